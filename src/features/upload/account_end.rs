@@ -3,14 +3,17 @@
 //! A slot's URL is valid without any row. So each deleted file gets a mark
 //! until it would have expired. The mark also tells a node that was away to delete its copy.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
 use jabiru_cluster::hash::stable_hash;
-use jabiru_router::account_end::{AccountEndFuture, AccountEndListener, EndedAccounts, search};
+use jabiru_router::account_end::{AccountEndFuture, AccountEndListener, EndedAccounts};
 use jabiru_router::extension::{Modules, RouterHandle};
 use jabiru_store::change::ChangeError;
+use jabiru_store::engine::StoreError;
+use jabiru_store::recent_deletions::RecentDeletions;
 use jabiru_store::schema::{IndexTerms, Place};
 use jabiru_store::table::GlobalTable;
 use jabiru_util::unix_time::now_seconds;
@@ -19,7 +22,7 @@ use jabiru_xmpp::jid::BareJid;
 
 use crate::upload::Uploads;
 use crate::upload::account_files::{BATCH_ROWS_MAX, UPLOADS};
-use crate::upload::slot::FileId;
+use crate::upload::slot::{FileId, FilePurpose};
 
 /// The marks of deleted files. The value is [`account_hash`], and the label its hex digits.
 pub(super) const DELETED: GlobalTable<FileId, Bytes> = GlobalTable::global(40, "deleted uploads")
@@ -104,25 +107,47 @@ impl Uploads {
     }
 
     /// Deletes this node's copies of marked files, and removes the marks of expired files.
-    pub(super) async fn tidy_deleted_files(&self) -> Result<(), ChangeError> {
-        let is_home = self.durable.global().is_home_node(&DELETED);
-        let mut expired = Vec::new();
-        for file in self.marked_files().await? {
+    pub(super) async fn tidy_deleted_files(
+        &self,
+        deletions: &RecentDeletions,
+    ) -> Result<(), ChangeError> {
+        let pass = deletions.begin(&self.durable);
+        for file in self.marked_files(pass.written()).await? {
             self.files.remove(file).await;
-            if is_home && self.retention.expires_at(file) < self.durable.deletion_time_seconds() {
-                expired.push(DELETED.remove(&file));
+        }
+        deletions.finish(pass);
+        if self.durable.global().is_home_node(&DELETED) {
+            for purpose in FilePurpose::ALL {
+                self.remove_expired_marks(purpose).await?;
             }
         }
-        self.change_in_batches(&expired).await
+        Ok(())
     }
 
-    pub(super) async fn marked_files(&self) -> Result<Vec<FileId>, ChangeError> {
-        let durable = Arc::clone(&self.durable);
-        search(move || {
-            let marks = durable.global().all(&DELETED)?.into_iter();
-            Ok(marks.map(|(file, _)| file).collect())
-        })
-        .await
+    async fn remove_expired_marks(&self, purpose: FilePurpose) -> Result<(), ChangeError> {
+        let now = self.durable.deletion_time_seconds();
+        let is_expired =
+            |file: &FileId| file.purpose() == purpose && self.retention.expires_at(*file) < now;
+        let mut next = Some(FileId::before_all_of(purpose).file_name().into_bytes());
+        while let Some(from) = next {
+            let page = self.durable.global().page(&DELETED, &from, BATCH_ROWS_MAX)?;
+            let count = page.rows.partition_point(|(file, _)| is_expired(file));
+            let removals: Vec<_> =
+                page.rows.iter().take(count).map(|(file, _)| DELETED.remove(file)).collect();
+            next = page.next.filter(|_| count == page.rows.len());
+            self.change_in_batches(&removals).await?;
+        }
+        Ok(())
+    }
+
+    /// The files whose marks were written in a range of milliseconds since 1970.
+    pub(super) async fn marked_files(
+        &self,
+        written: Range<u64>,
+    ) -> Result<Vec<FileId>, StoreError> {
+        let mut files = self.durable.find_by_time(&DELETED, written).await?.keys();
+        files.retain(|file| self.is_marked(*file));
+        Ok(files)
     }
 }
 

@@ -11,6 +11,7 @@ use std::time::Duration;
 use jabiru_cluster::protocol::Capability;
 use jabiru_store::change::{ChangeError, Precondition};
 use jabiru_store::readiness::wait_until_joined;
+use jabiru_store::recent_deletions::RecentDeletions;
 use jabiru_util::{debug, info};
 use tokio::time::{Instant, sleep};
 
@@ -93,6 +94,7 @@ impl Uploads {
         let Some(bucket) = &self.bucket else { return };
         wait_until_joined(&self.cluster).await;
         let (mut next_probe, mut next_tidying) = (Instant::now(), Instant::now());
+        let deletions = RecentDeletions::default();
         let mut erased = BTreeSet::new();
         loop {
             if bucket.fault().is_some() || Instant::now() >= next_probe {
@@ -102,7 +104,7 @@ impl Uploads {
                     && members.home_node(TIDYING_KEY) == members.me();
                 // a failure has been logged, and shows in the status
                 if bucket.probe().await.is_ok() && is_due {
-                    let _ = self.tidy_bucket(bucket, &mut erased).await;
+                    let _ = self.tidy_bucket(bucket, &deletions, &mut erased).await;
                     next_tidying = Instant::now() + TIDY_INTERVAL;
                 }
             }
@@ -110,17 +112,22 @@ impl Uploads {
         }
     }
 
-    /// `erased` are the marked files that an earlier call has deleted.
+    /// `erased` are the marked files that the last call has deleted.
     async fn tidy_bucket(
         &self,
         bucket: &Bucket,
+        deletions: &RecentDeletions,
         erased: &mut BTreeSet<FileId>,
     ) -> Result<(), BucketError> {
-        if let Ok(marked) = self.marked_files().await {
+        let pass = deletions.begin(&self.durable);
+        // the bucket may have failed for any time
+        let written = if pass.is_review { 0..u64::MAX } else { pass.written() };
+        if let Ok(marked) = self.marked_files(written).await {
             let new: Vec<FileId> =
                 marked.iter().filter(|file| !erased.contains(file)).copied().collect();
             bucket.remove(&new).await?;
             *erased = marked.into_iter().collect();
+            deletions.finish(pass);
         }
         let now = self.durable.deletion_time_seconds();
         let mut count = 0;

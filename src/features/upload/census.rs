@@ -22,7 +22,7 @@ use tokio::task::spawn_blocking;
 
 use crate::upload::account_files::AccountFile;
 use crate::upload::files::{FileListing, StorageRoom};
-use crate::upload::slot::FileId;
+use crate::upload::slot::{FileId, FilePurpose};
 use crate::upload::{Uploads, files_error};
 
 /// Lists the files of a node behind the given one. `None` if its folder cannot be read.
@@ -64,6 +64,8 @@ struct CountedNode {
 #[derive(Debug)]
 pub(super) struct Census {
     nodes: Vec<CountedNode>,
+    /// Files whose slots were granted before this second are left out.
+    since: u64,
     /// Whether all members have `[upload.s3]`.
     pub(super) have_all_bucket: bool,
 }
@@ -97,9 +99,11 @@ impl Census {
         &mut self,
         uploads: &Uploads,
     ) -> Result<Option<CountedFile>, StoreError> {
-        for node in self.nodes.iter_mut().filter(|node| node.files.is_empty()) {
-            if let Some((id, after)) = node.id.zip(node.after) {
-                node.add(uploads.list_files_of(id, &node.name, after).await?.listing);
+        for node in &mut self.nodes {
+            while node.files.is_empty()
+                && let Some((id, after)) = node.id.zip(node.after)
+            {
+                node.add(uploads.list_files_of(id, &node.name, after).await?.listing, self.since);
             }
         }
         let heads = self.nodes.iter().filter_map(|node| node.files.front().copied());
@@ -154,9 +158,12 @@ impl CountedNode {
         Self { name, id, is_keeper, room, files, after: None }
     }
 
-    fn add(&mut self, listing: FileListing) {
-        (self.after, self.room) = (listing.next(), listing.room);
+    fn add(&mut self, listing: FileListing, since: u64) {
+        self.after =
+            listing.next().map(|last| last.max(FileId::before_granted(last.purpose(), since)));
+        self.room = listing.room;
         self.files = listing.files.into();
+        self.files.retain(|(file, _)| file.granted_at() >= since);
     }
 
     fn holds(&self, counted: &CountedFile) -> bool {
@@ -173,19 +180,32 @@ impl Uploads {
         away: Vec<NodeName>,
         is_asked: fn(&ClusterMember) -> bool,
     ) -> Result<Census, StoreError> {
+        self.census_since(0, members, away, is_asked).await
+    }
+
+    /// Like [`Self::census`], for the files whose slots were granted at the second `since` or later.
+    pub(super) async fn census_since(
+        &self,
+        since: u64,
+        members: &ClusterMembers,
+        away: Vec<NodeName>,
+        is_asked: fn(&ClusterMember) -> bool,
+    ) -> Result<Census, StoreError> {
         let nodes = away.into_iter().map(|name| CountedNode::new(name, None, true)).collect();
-        let mut census = Census { nodes, have_all_bucket: true };
+        let mut census = Census { nodes, since, have_all_bucket: true };
+        let first = FileId::before_granted(FilePurpose::Message, since);
         for member in members.iter() {
             let (id, name) = (member.node.id, &member.node.name);
             let is_new = takes_part(members, id);
             let is_keeper = is_new && member.state != NodeState::Leaving;
             let mut node = CountedNode::new(name.clone(), Some(id), is_keeper);
             if is_new || id == members.me() {
-                let listed = self.list_files_of(id, name, FileId::BEFORE_ALL).await?;
+                let listed = self.list_files_of(id, name, first).await?;
                 census.have_all_bucket &= listed.has_bucket;
-                node.add(listed.listing);
+                node.add(listed.listing, since);
             } else if is_asked(member) {
                 node.files = self.files_of_older_node(id, name).await?;
+                node.files.retain(|(file, _)| file.granted_at() >= since);
             }
             census.nodes.push(node);
         }
@@ -283,7 +303,7 @@ mod tests {
         };
         let holders = nodes.match_indices(['h', 'l']).map(|(at, _)| id(at)).collect();
         let nodes = nodes.chars().zip(names).enumerate().map(node).collect();
-        let census = Census { nodes, have_all_bucket: false };
+        let census = Census { nodes, since: 0, have_all_bucket: false };
         let takers = census.takers(&CountedFile { file, bytes: 9, holders }).into_iter();
         let text = |taker: Taker| {
             format!("{}{}", taker.node.generation - 1, if taker.may_displace { "!" } else { "" })

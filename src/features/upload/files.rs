@@ -4,16 +4,18 @@
 use std::fs::{self, DirBuilder, Permissions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
+use jabiru_store::metrics::ROWS_SEARCHED;
 use jabiru_util::{info, warn};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::fs::{File, OpenOptions};
 use tokio::io::AsyncWriteExt;
 use tokio::task::spawn_blocking;
 
+use crate::upload::file_index::FileIndex;
 use crate::upload::file_records::{FileHasher, FileRecord};
 use crate::upload::retention::Retention;
 use crate::upload::slot::{FileId, FilePurpose};
@@ -38,9 +40,8 @@ pub(super) struct UploadFiles {
     folder: PathBuf,
     retention: Retention,
     bytes_max: u64,
-    /// Total size of all complete files, in bytes. Locked while files are removed, so that only one
-    /// task at a time removes files.
-    bytes: Mutex<u64>,
+    /// The complete files. Locked while the folder is changed.
+    index: Mutex<FileIndex>,
     /// Files whose uploads may still fail. They are not listed, so that no node copies them.
     unconfirmed: Mutex<Vec<FileId>>,
     /// Files that were removed to keep the limit, until the caller takes them.
@@ -101,7 +102,7 @@ impl Drop for Unconfirmed<'_> {
 pub struct PartialFile {
     file: File,
     path: PathBuf,
-    final_path: PathBuf,
+    id: FileId,
     /// Whether it takes the place of a file with the same name.
     replaces: bool,
     hasher: FileHasher,
@@ -155,10 +156,36 @@ impl UploadFiles {
         if let Err(error) = fs::set_permissions(&folder, Permissions::from_mode(0o700)) {
             warn!(%error, folder = %folder.display(), "cannot restrict the folder's permissions: other users of this machine may read uploaded files");
         }
-        let (bytes, unconfirmed, displaced) = Default::default();
-        let files = Self { folder, retention, bytes_max, bytes, unconfirmed, displaced };
-        files.remove_expired(0)?;
+        let index = Mutex::new(FileIndex::new(folder.clone()));
+        let (unconfirmed, displaced) = Default::default();
+        let files = Self { folder, retention, bytes_max, index, unconfirmed, displaced };
+        {
+            let mut index = files.current_index(true)?;
+            // the limit may have been lowered
+            let all: Vec<FileId> = index.after(FileId::BEFORE_ALL).map(|(file, _)| file).collect();
+            files.make_room(&mut index, &all);
+        }
         Ok(files)
+    }
+
+    /// The index after [`FileIndex::refresh`]. May block.
+    fn current_index(&self, is_forced: bool) -> io::Result<MutexGuard<'_, FileIndex>> {
+        // the folder may have been deleted with all files
+        DirBuilder::new().recursive(true).mode(0o700).create(self.folder.join(PARTIAL_FOLDER))?;
+        let mut index = self.index.lock();
+        index.refresh(is_forced)?;
+        Ok(index)
+    }
+
+    /// The files that another program has deleted since the last call. With `is_thorough`, reads the
+    /// whole folder, and so finds those that were cut short too.
+    pub(super) async fn take_vanished(
+        self: &Arc<Self>,
+        is_thorough: bool,
+    ) -> io::Result<Vec<FileId>> {
+        let files = Arc::clone(self);
+        spawn_blocking(move || Ok(std::mem::take(&mut files.current_index(is_thorough)?.vanished)))
+            .await?
     }
 
     fn path(&self, file: FileId) -> PathBuf {
@@ -167,7 +194,7 @@ impl UploadFiles {
 
     /// Whether a further file of this size fits into the limit without the removal of others.
     pub(super) fn has_room_for(&self, bytes: u64) -> bool {
-        let stored = *self.bytes.lock();
+        let stored = self.index.lock().bytes();
         stored.saturating_add(bytes) <= self.bytes_max
     }
 
@@ -189,28 +216,26 @@ impl UploadFiles {
         (file.metadata().await.ok()?.len() == bytes).then_some(file)
     }
 
-    /// Lists at most `limit` files behind `after`. May block.
+    /// Lists at most `limit` files behind `after`. The list ends with the first file of another
+    /// purpose, so that the caller can skip the old ones of that. May block.
     pub(super) fn list(&self, after: FileId, limit: usize) -> io::Result<FileListing> {
-        // the folder may have been deleted with all files
-        DirBuilder::new().recursive(true).mode(0o700).create(self.folder.join(PARTIAL_FOLDER))?;
-        let (mut found, mut room) = (Vec::new(), StorageRoom::default());
-        for entry in fs::read_dir(&self.folder)? {
-            let Some(file) = entry?.file_name().to_str().and_then(FileId::from_file_name) else {
-                continue;
-            };
-            let oldest = &mut room.oldest[usize::from(file.purpose() == FilePurpose::Profile)];
-            *oldest = Some(oldest.unwrap_or(u64::MAX).min(file.granted_at()));
-            found.extend((file > after).then_some(file));
-        }
-        found.sort_unstable();
+        let index = self.current_index(false)?;
         let unconfirmed = self.unconfirmed.lock().clone();
-        let confirmed = found.into_iter().filter(|file| !unconfirmed.contains(file));
-        // a file may have been removed meanwhile, and an empty one is damaged
-        let sized =
-            confirmed.filter_map(|file| Some((file, fs::metadata(self.path(file)).ok()?.len())));
-        let files: Vec<_> = sized.filter(|(_, bytes)| *bytes > 0).take(limit).collect();
-        room.bytes = self.bytes_max.saturating_sub(*self.bytes.lock());
-        Ok(FileListing { is_last: files.len() < limit, files, room })
+        // an empty file is damaged
+        let mut listed =
+            index.after(after).filter(|(file, bytes)| *bytes > 0 && !unconfirmed.contains(file));
+        let mut files = Vec::new();
+        for (file, bytes) in listed.by_ref().take(limit) {
+            files.push((file, bytes));
+            if file.purpose() != after.purpose() {
+                break;
+            }
+        }
+        ROWS_SEARCHED.add(files.len());
+        let oldest = |purpose| index.oldest(purpose).next().map(|(file, _)| file.granted_at());
+        let bytes = self.bytes_max.saturating_sub(index.bytes());
+        let room = StorageRoom { bytes, oldest: FilePurpose::ALL.map(oldest) };
+        Ok(FileListing { is_last: listed.next().is_none(), files, room })
     }
 
     pub(super) fn unconfirmed(&self, file: FileId) -> Unconfirmed<'_> {
@@ -226,7 +251,7 @@ impl UploadFiles {
     /// Starts writing a file that takes the place of this node's copy, if it has one.
     pub(super) async fn begin_replacement(&self, file: FileId) -> io::Result<PartialFile> {
         let name = format!("{:032x}", rand::random::<u128>());
-        let mut partial = self.create_partial(self.path(file), &name).await?;
+        let mut partial = self.create_partial(file, &name).await?;
         partial.replaces = true;
         Ok(partial)
     }
@@ -236,25 +261,22 @@ impl UploadFiles {
     /// # Errors
     /// Fails with `AlreadyExists` if this node already has the file. Also fails on disk errors.
     pub(super) async fn begin(&self, file: FileId) -> io::Result<PartialFile> {
-        let final_path = self.path(file);
-        if tokio::fs::try_exists(&final_path).await? {
+        if tokio::fs::try_exists(self.path(file)).await? {
             return Err(ErrorKind::AlreadyExists.into());
         }
-        self.create_partial(final_path, &format!("{:032x}", rand::random::<u128>())).await
+        self.create_partial(file, &format!("{:032x}", rand::random::<u128>())).await
     }
 
     /// Starts writing a file that a client uploads. The client may start a second upload for the
     /// same slot while the first one hangs. A third one fails with `StorageFull`, to limit the disk
     /// space that one slot can reserve. Other errors are as for [`UploadFiles::begin`].
     pub(super) async fn begin_upload(&self, file: FileId) -> io::Result<PartialFile> {
-        let final_path = self.path(file);
-        if tokio::fs::try_exists(&final_path).await? {
+        if tokio::fs::try_exists(self.path(file)).await? {
             return Err(ErrorKind::AlreadyExists.into());
         }
         for attempt in 0..UPLOADS_PER_SLOT_MAX {
-            let partial = self
-                .create_partial(final_path.clone(), &format!("{}.{attempt}", file.file_name()))
-                .await;
+            let partial =
+                self.create_partial(file, &format!("{}.{attempt}", file.file_name())).await;
             match partial {
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
                 partial => return partial,
@@ -263,11 +285,11 @@ impl UploadFiles {
         Err(ErrorKind::StorageFull.into())
     }
 
-    async fn create_partial(&self, final_path: PathBuf, name: &str) -> io::Result<PartialFile> {
+    async fn create_partial(&self, id: FileId, name: &str) -> io::Result<PartialFile> {
         let path = self.folder.join(PARTIAL_FOLDER).join(name);
         let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path).await?;
         let hasher = FileHasher::default();
-        Ok(PartialFile { file, path, final_path, replaces: false, hasher, bytes: 0 })
+        Ok(PartialFile { file, path, id, replaces: false, hasher, bytes: 0 })
     }
 
     /// Syncs a complete file to the disk, then gives it its final name.
@@ -280,41 +302,31 @@ impl UploadFiles {
         partial.file.flush().await?;
         partial.file.sync_all().await?;
         let files = Arc::clone(self);
-        let linked = spawn_blocking(move || {
-            match fs::metadata(&partial.final_path) {
-                Ok(old) if partial.replaces => {
-                    fs::rename(&partial.path, &partial.final_path)?;
-                    files.subtract(old.len());
-                }
-                _ => fs::hard_link(&partial.path, &partial.final_path)?,
-            }
-            // on failure the file is removed, because it would block another upload to the same
-            // slot
-            files.keep(&partial).inspect_err(|_| remove(&partial.final_path))
-        });
-        linked.await?
+        spawn_blocking(move || files.keep(&partial)).await?
     }
 
-    /// Adds a completed file to the total size, and removes old files if the total exceeds the
-    /// limit. Then syncs the folder, so that the file's final name survives a crash.
-    fn keep(&self, file: &PartialFile) -> io::Result<()> {
-        let bytes = {
-            let mut bytes = self.bytes.lock();
-            *bytes += file.bytes;
-            *bytes
+    /// Gives a completed file its name, and removes old files if the total exceeds the limit. Then
+    /// syncs the folder, so that the name survives a crash.
+    fn keep(&self, partial: &PartialFile) -> io::Result<()> {
+        let file = partial.id;
+        let link = || {
+            if partial.replaces {
+                fs::rename(&partial.path, self.path(file))
+            } else {
+                fs::hard_link(&partial.path, self.path(file))
+            }
         };
-        if bytes > self.bytes_max {
-            self.remove_expired(0)?;
-            if !fs::exists(&file.final_path)? {
-                return Err(ErrorKind::StorageFull.into());
-            }
+        let mut index = self.index.lock();
+        index.refresh(false)?;
+        index.change(file, Some(partial.bytes), link)?;
+        self.make_room(&mut index, &[file]);
+        if index.size_of(file).is_none() {
+            return Err(ErrorKind::StorageFull.into());
         }
-        fs::File::open(&self.folder)?.sync_all()
-    }
-
-    fn subtract(&self, removed: u64) {
-        let mut bytes = self.bytes.lock();
-        *bytes = bytes.saturating_sub(removed);
+        drop(index);
+        let synced = fs::File::open(&self.folder).and_then(|folder| folder.sync_all());
+        // the file would block another upload to the same slot
+        synced.inspect_err(|_| remove_all(&mut self.index.lock(), &[file]))
     }
 
     /// Removes a complete file, if this node has it. A failure is logged.
@@ -326,15 +338,8 @@ impl UploadFiles {
 
     /// Like [`Self::remove`], and returns the failure.
     pub(super) async fn remove_checked(self: &Arc<Self>, file: FileId) -> io::Result<()> {
-        let (files, path) = (Arc::clone(self), self.path(file));
-        let remove = move || -> io::Result<()> {
-            let bytes = fs::metadata(&path)?.len();
-            fs::remove_file(&path).map(|()| files.subtract(bytes))
-        };
-        match spawn_blocking(remove).await? {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-            result => result,
-        }
+        let files = Arc::clone(self);
+        spawn_blocking(move || files.index.lock().delete(file)).await?
     }
 
     /// Removes the files that have expired at `now`, in seconds since 1970. If the remaining files
@@ -343,80 +348,74 @@ impl UploadFiles {
     /// # Errors
     /// The folder cannot be read.
     pub(super) fn remove_expired(&self, now: u64) -> io::Result<()> {
-        let mut bytes = self.bytes.lock();
-        let (mut message_files, mut profile_files) = (Vec::new(), Vec::new());
-        for entry in fs::read_dir(&self.folder)? {
-            let entry = entry?;
-            let file = entry.file_name().to_str().and_then(FileId::from_file_name);
-            // the file may have been removed meanwhile
-            let (Some(file), Ok(metadata)) = (file, entry.metadata()) else { continue };
-            if self.retention.expires_at(file) < now {
-                remove(&entry.path());
-                continue;
-            }
-            let files = match file.purpose() {
-                FilePurpose::Message => &mut message_files,
-                FilePurpose::Profile => &mut profile_files,
-            };
-            files.push((file.granted_at(), metadata.len(), entry.path()));
+        let mut index = self.current_index(false)?;
+        for purpose in FilePurpose::ALL {
+            let files = index.oldest(purpose).map(|(file, _)| file);
+            let expired: Vec<_> =
+                files.take_while(|file| self.retention.expires_at(*file) < now).collect();
+            remove_all(&mut index, &expired);
         }
-        // message files cannot displace all profile files, nor the reverse
-        let message_bytes: u64 = message_files.iter().map(|(_, size, _)| size).sum();
-        let profile_bytes_max =
-            (self.bytes_max / PROFILE_SHARE).max(self.bytes_max.saturating_sub(message_bytes));
-        let mut removed = Vec::new();
-        let profile_bytes = remove_oldest(profile_files, profile_bytes_max, &mut removed);
-        let message_bytes_max = self.bytes_max - profile_bytes;
-        *bytes = profile_bytes + remove_oldest(message_files, message_bytes_max, &mut removed);
-        let mut displaced = self.displaced.lock();
-        displaced.extend(removed);
-        displaced.truncate(DISPLACED_MAX);
+        self.make_room(&mut index, &[]);
         Ok(())
     }
-}
 
-/// Removes the oldest files until the rest fit into `bytes_max`, and returns the total size of the
-/// remaining files. Each entry of `files` holds the time at which the file's slot was granted, the
-/// file's size, and its path. A file that is larger than `bytes_max` by itself is always removed,
-/// and does not cause the removal of other files. The removed files are added to `removed`.
-fn remove_oldest(
-    mut files: Vec<(u64, u64, PathBuf)>,
-    bytes_max: u64,
-    removed: &mut Vec<FileId>,
-) -> u64 {
-    files.sort_unstable_by(|left, right| right.cmp(left));
-    let (mut kept_bytes, mut removed_count, mut is_full) = (0, 0, false);
-    for (_, size, path) in files {
-        is_full |= size <= bytes_max && kept_bytes + size > bytes_max;
-        if size <= bytes_max && !is_full {
-            kept_bytes += size;
-            continue;
+    /// Removes the oldest files until the rest fit into the limit. One of the `new` files that is
+    /// too large by itself is removed first, and displaces no others.
+    fn make_room(&self, index: &mut FileIndex, new: &[FileId]) {
+        // message files cannot displace all profile files, nor the reverse
+        let beside_messages = self.bytes_max.saturating_sub(index.bytes_of(FilePurpose::Message));
+        let profile_bytes_max = beside_messages.max(self.bytes_max / PROFILE_SHARE);
+        let mut removed = remove_oldest(index, FilePurpose::Profile, profile_bytes_max, new);
+        let beside_profiles = self.bytes_max.saturating_sub(index.bytes_of(FilePurpose::Profile));
+        removed.extend(remove_oldest(index, FilePurpose::Message, beside_profiles, new));
+        if !removed.is_empty() {
+            info!(
+                files = removed.len(),
+                "removed the oldest uploaded files: [upload] bytes_max was exceeded"
+            );
+            let mut displaced = self.displaced.lock();
+            displaced.extend(removed);
+            displaced.truncate(DISPLACED_MAX);
         }
-        removed_count += 1;
-        removed.extend(path.file_name().and_then(|name| FileId::from_file_name(name.to_str()?)));
-        remove(&path);
     }
-    if removed_count > 0 {
-        info!(
-            files = removed_count,
-            "removed the oldest uploaded files: [upload] bytes_max was exceeded"
-        );
-    }
-    kept_bytes
 }
 
-/// Removes a file, unless another task has removed it already.
-fn remove(path: &Path) {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => {
+/// Does [`UploadFiles::make_room`] for the files of one purpose, and returns the removed ones.
+fn remove_oldest(
+    index: &mut FileIndex,
+    purpose: FilePurpose,
+    bytes_max: u64,
+    new: &[FileId],
+) -> Vec<FileId> {
+    let is_too_large =
+        |file: &FileId| file.purpose() == purpose && index.size_of(*file) > Some(bytes_max);
+    let too_large: Vec<FileId> = new.iter().copied().filter(is_too_large).collect();
+    remove_all(index, &too_large);
+    let mut bytes = index.bytes_of(purpose);
+    let mut oldest = Vec::new();
+    for (file, size) in index.oldest(purpose) {
+        if bytes <= bytes_max {
+            break;
+        }
+        bytes -= size;
+        oldest.push(file);
+    }
+    remove_all(index, &oldest);
+    [too_large, oldest].concat()
+}
+
+fn remove_all(index: &mut FileIndex, files: &[FileId]) {
+    for file in files {
+        if let Err(error) = index.delete(*file) {
             warn!(%error, "cannot remove an uploaded file");
         }
-        _ => {}
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use jabiru_util::unix_time::now_seconds;
 
     use super::*;
@@ -511,7 +510,6 @@ mod tests {
             Arc::new(files.expect("writable"))
         };
         let (files, file) = (open("files", 10), id(now_seconds(), 1));
-        // without its folder, the first cannot remove other files, and the second cannot sync
         for bytes_max in [0, 10] {
             let broken = open("broken", bytes_max);
             fs::remove_dir_all(&broken.folder).expect("ours");

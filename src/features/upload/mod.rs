@@ -22,6 +22,7 @@ pub mod config;
 mod daily_uploads;
 pub mod disk_space;
 pub mod download;
+mod file_index;
 mod file_records;
 pub mod files;
 pub mod imported_files;
@@ -46,8 +47,10 @@ use jabiru_store::DurableTables;
 use jabiru_store::budget::{Payer, Purpose};
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
+use jabiru_store::recent_deletions::RecentDeletions;
 use jabiru_store::schema::TableSchema;
 use jabiru_util::account_queues::AccountQueues;
+use jabiru_util::supervision::is_fault_wanted;
 use jabiru_util::units::Size;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_util::warn;
@@ -135,6 +138,11 @@ fn files_error(reason: impl ToString) -> StoreError {
     StoreError { place: "of uploaded files".into(), reason: reason.to_string().into() }
 }
 
+/// The time between two runs of a regular job, which a test can shorten.
+fn interval(usual: Duration) -> Duration {
+    if is_fault_wanted("files", b"soon") { Duration::from_millis(200) } else { usual }
+}
+
 /// Why a file is not accepted.
 #[derive(Debug, thiserror::Error)]
 pub enum PutError {
@@ -214,8 +222,9 @@ impl Uploads {
 
     /// Removes expired files regularly; never returns.
     pub async fn remove_expired_files(self: Arc<Self>) {
+        let deletions = RecentDeletions::default();
         loop {
-            tokio::time::sleep(TIDY_INTERVAL).await;
+            tokio::time::sleep(interval(TIDY_INTERVAL)).await;
             let files = Arc::clone(&self.files);
             let now = self.durable.deletion_time_seconds();
             if let Ok(Err(error)) = spawn_blocking(move || files.remove_expired(now)).await {
@@ -226,7 +235,7 @@ impl Uploads {
             if let Err(error) = self.remove_needless_records().await {
                 warn!(%error, "cannot remove the checksums of deleted files");
             }
-            if let Err(error) = self.tidy_deleted_files().await {
+            if let Err(error) = self.tidy_deleted_files(&deletions).await {
                 warn!(%error, "cannot delete the uploaded files of removed accounts");
             }
         }

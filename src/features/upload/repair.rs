@@ -1,8 +1,9 @@
 //! Makes the copies of uploaded files that this node lacks, and tells the status how many they are.
 //!
-//! A round counts all copies (`census`) and fetches what falls to this node. One begins when the
-//! members change, when another node asks for it, and from time to time. The third copy of a new
-//! file does not wait for a round: the node that has received the file names a node for it.
+//! A round counts copies (`census`) and fetches what falls to this node. It counts all files when the
+//! members change, when copies are known to be missing, and after a scrub; the regular rounds count
+//! only new files. The third copy of a new file does not wait for a round: the node that has received
+//! the file names a node for it.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -12,7 +13,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use jabiru_cluster::members::{ClusterMember, ClusterMembers};
-use jabiru_cluster::node::{NodeId, NodeState};
+use jabiru_cluster::node::{NodeId, NodeName, NodeState};
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_store::copies::{CopyState, Lack, RepairMeter, StoredCopies, absent_nodes, is_removed};
@@ -21,6 +22,7 @@ use jabiru_store::log::keepers::{COPIES, Placement};
 use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::backoff::Backoff;
 use jabiru_util::supervision::spawn;
+use jabiru_util::unix_time::now_seconds;
 use jabiru_util::{debug, info};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
@@ -29,7 +31,7 @@ use tokio::time::sleep;
 
 use crate::upload::census::{CountedFile, takes_part};
 use crate::upload::slot::FileId;
-use crate::upload::{Uploads, files_error};
+use crate::upload::{UNUSED_AFTER, Uploads, files_error, interval};
 
 /// Asks a node to fetch this file, of this size, from the caller, or without one to count again.
 const KEEP: Service<Option<(FileId, u64)>, ()> =
@@ -43,9 +45,6 @@ const ROUND_PAUSE_FACTOR: u32 = 100;
 
 /// The pauses after a round that has not made all copies.
 const RETRY_PAUSES: Backoff = Backoff::new(Duration::from_millis(250), ROUND_INTERVAL);
-
-/// How often the list of recorded files is searched for lost ones, besides after changes of members.
-const LOST_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// How often this node looks for nodes that were removed or have been away too long.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -73,7 +72,7 @@ type PlacementKey = (Vec<(NodeId, u64, bool)>, usize);
 #[derive(Debug)]
 pub(super) struct FileRepair {
     started: Instant,
-    state: Mutex<RepairState>,
+    state: Arc<Mutex<RepairState>>,
     wake: Notify,
     meter: RepairMeter,
     permits: Semaphore,
@@ -90,13 +89,19 @@ struct RepairState {
     missing: (u64, u64),
     /// The same for new files that are on their way.
     arriving: (u64, u64),
-    /// Whether a new file is on this node alone, and the others have not been told.
+    /// Whether a file may be on one node alone, and the others have not been told.
     has_single_copy: bool,
     obstacle: Option<String>,
     /// The number of recorded files that no node has intact.
     lost: usize,
-    /// When they were counted, and with which members.
-    lost_counted: Option<(Instant, PlacementKey)>,
+    /// The files that may be lost, or were at the last count.
+    suspects: BTreeSet<FileId>,
+    /// Whether all recorded files are to become suspects.
+    is_search_due: bool,
+    /// The nodes of the last round at which none was away.
+    nodes: BTreeSet<NodeName>,
+    /// Whether the next round reads this node's folder, and counts all files.
+    is_review_due: bool,
 }
 
 /// A copy that this node must make.
@@ -119,7 +124,7 @@ impl FileRepair {
     pub(super) fn new() -> Self {
         Self {
             started: Instant::now(),
-            state: Mutex::default(),
+            state: Arc::default(),
             wake: Notify::new(),
             meter: RepairMeter::default(),
             permits: Semaphore::new(FETCHES_MAX),
@@ -129,6 +134,14 @@ impl FileRepair {
     /// Asks for a round. This node counts as lacking copies until that has ended.
     pub(super) fn request_round(&self) {
         self.state.lock().requests += 1;
+        self.wake.notify_one();
+    }
+
+    /// Asks for a round that trusts no earlier one, and looks for lost files.
+    pub(super) fn request_review(&self) {
+        let mut state = self.state.lock();
+        state.is_review_due = true;
+        state.is_search_due = true;
         self.wake.notify_one();
     }
 }
@@ -156,31 +169,44 @@ impl Uploads {
     pub async fn keep_copies(self: Arc<Self>) {
         let (mut members, mut pauses) = (self.cluster.watch_members(), RETRY_PAUSES);
         let mut last_key = None;
+        // when the last round began, if it has made all copies
+        let mut counted_at: Option<u64> = None;
         loop {
             // without the rows, this node would not know which files were deleted
             while !self.durable.has_caught_up() {
                 sleep(ROWS_CHECK_INTERVAL).await;
             }
+            let is_review = self.check_folder().await;
             let (present, start) = self.round_start();
             // failures with other members say nothing about this round
             if last_key.replace(start.0.clone()).is_some_and(|last| last != start.0) {
                 pauses = RETRY_PAUSES;
             }
-            let result = self.run_round(&present, &start.0).await;
+            let now = now_seconds();
+            let is_regular = !is_review && self.repair.state.lock().done.as_ref() == Some(&start);
+            // an upload may end long after its slot was granted
+            let since = counted_at
+                .filter(|_| is_regular)
+                .map_or(0, |at| at.min(now).saturating_sub(UNUSED_AFTER.start));
+            let result = self.run_round(&present, &start.0, since).await;
+            counted_at = matches!(result, Ok(Some(_))).then_some(now);
             let pause = {
                 let mut state = self.repair.state.lock();
                 state.obstacle = result.as_ref().err().map(|error| error.reason.to_string());
                 match result {
                     Ok(Some(counting)) => {
                         (state.done, pauses) = (Some(start.clone()), RETRY_PAUSES);
-                        (counting * ROUND_PAUSE_FACTOR).max(ROUND_INTERVAL)
+                        interval((counting * ROUND_PAUSE_FACTOR).max(ROUND_INTERVAL))
                     }
                     Ok(None) => Duration::ZERO,
                     Err(_) => pauses.next_pause(),
                 }
             };
             let ended = Instant::now();
-            while ended.elapsed() < pause && self.round_start().1 == start {
+            while ended.elapsed() < pause
+                && self.round_start().1 == start
+                && !self.repair.state.lock().is_review_due
+            {
                 tokio::select! {
                     () = sleep(pause.saturating_sub(ended.elapsed())) => {}
                     () = self.repair.wake.notified() => {}
@@ -191,11 +217,28 @@ impl Uploads {
         }
     }
 
+    /// Makes all nodes count again if files have vanished from this one. Returns whether a review was
+    /// asked for.
+    async fn check_folder(&self) -> bool {
+        let is_review = std::mem::take(&mut self.repair.state.lock().is_review_due);
+        // the count reports a folder that cannot be read
+        let vanished = self.files.take_vanished(is_review).await.unwrap_or_default();
+        if !vanished.is_empty() {
+            let mut state = self.repair.state.lock();
+            state.suspects.extend(vanished);
+            state.has_single_copy = true;
+            state.requests += 1;
+        }
+        is_review
+    }
+
+    /// Counts at least the files whose slots were granted at the second `since` or later.
     /// Returns how long the count has taken, or `None` if another round must follow.
     async fn run_round(
         self: &Arc<Self>,
         members: &ClusterMembers,
         key: &PlacementKey,
+        since: u64,
     ) -> Result<Option<Duration>, StoreError> {
         let begin = Instant::now();
         self.report_single_copies(members).await?;
@@ -203,9 +246,12 @@ impl Uploads {
         if let Err(error) = self.remove_records(&self.files.take_displaced()).await {
             debug!(%error, "cannot remove the records of displaced files");
         }
-        let mut unseen = self.files_that_should_exist(members, key).await?;
+        let mut unseen = self.files_that_should_exist(members).await;
+        let has_doubts = self.repair.state.lock().lost > 0
+            || unseen.as_ref().is_some_and(|files| !files.is_empty());
+        let since = if has_doubts { 0 } else { since };
         let away = self.repair.state.lock().placement.lost();
-        let mut census = self.census(members, away, is_leaving).await?;
+        let mut census = self.census_since(since, members, away, is_leaving).await?;
         self.have_all_bucket.store(census.have_all_bucket, Ordering::Relaxed);
         let (mut missing, mut totals) = (Vec::new(), (0, 0));
         while let Some(counted) = census.next(self).await? {
@@ -224,11 +270,19 @@ impl Uploads {
                 missing.push(MissingCopy { counted, may_displace: taker.may_displace });
             }
         }
+        if let Some(unseen) = &mut unseen {
+            for file in unseen.clone() {
+                if !self.is_wanted(file) || self.record_of(file).await == Ok(None) {
+                    unseen.remove(&file);
+                }
+            }
+        }
         {
             let mut state = self.repair.state.lock();
             state.missing = totals;
             if let Some(unseen) = unseen {
-                (state.lost, state.lost_counted) = (unseen.len(), Some((begin, key.clone())));
+                state.lost = unseen.len();
+                state.suspects = unseen;
             }
         }
         let (counting, is_all) = (begin.elapsed(), missing.len() as u64 == totals.0);
@@ -236,31 +290,29 @@ impl Uploads {
         Ok((is_done && is_all).then_some(counting))
     }
 
-    /// The recorded files whose home node this is, if it is time to look for lost ones and all
-    /// nodes can be asked.
-    async fn files_that_should_exist(
-        &self,
-        members: &ClusterMembers,
-        key: &PlacementKey,
-    ) -> Result<Option<BTreeSet<FileId>>, StoreError> {
-        let is_current = {
-            let state = self.repair.state.lock();
-            let is_recent =
-                |(at, then): &(Instant, PlacementKey)| then == key && at.elapsed() < LOST_INTERVAL;
-            state.lost == 0 && state.lost_counted.as_ref().is_some_and(is_recent)
-        };
+    /// The files that may be lost, if all nodes can be asked. After a scrub, and when a node has gone
+    /// for good, these are all recorded files whose home node this is.
+    async fn files_that_should_exist(&self, members: &ClusterMembers) -> Option<BTreeSet<FileId>> {
         let are_all_new = members.iter().all(|member| takes_part(members, member.node.id));
-        if is_current
-            || self.has_bucket()
-            || !are_all_new
-            || !absent_nodes(&self.cluster).is_empty()
-        {
-            return Ok(None);
+        if self.has_bucket() || !are_all_new || !absent_nodes(&self.cluster).is_empty() {
+            return None;
         }
-        let is_own = |file: FileId| members.home_node(file.file_name().as_bytes()) == members.me();
-        let files = self.recorded_files(|file| is_own(file) && self.is_wanted(file)).await;
-        // copies are made even if the rows cannot be read
-        Ok(files.ok().map(BTreeSet::from_iter))
+        let is_search_due = {
+            let mut state = self.repair.state.lock();
+            let nodes = members.iter().map(|member| member.node.name.clone()).collect();
+            let former = std::mem::replace(&mut state.nodes, nodes);
+            std::mem::take(&mut state.is_search_due) || !former.is_subset(&state.nodes)
+        };
+        if is_search_due {
+            let is_own =
+                |file: FileId| members.home_node(file.file_name().as_bytes()) == members.me();
+            let files = self.recorded_files(is_own).await;
+            let mut state = self.repair.state.lock();
+            // copies are made even if the rows cannot be read
+            state.is_search_due |= files.is_err();
+            state.suspects.extend(files.ok()?);
+        }
+        Some(self.repair.state.lock().suspects.clone())
     }
 
     /// Returns `false` if the members have changed before all files were fetched.
@@ -355,8 +407,15 @@ impl Uploads {
             return;
         };
         if let Some(third) = self.copy_nodes(file).into_iter().find(|node| *node != holder) {
-            // if the request is lost, the next round makes the copy
-            drop(spawn(self.cluster.call(KEEP, third, &Some((file, bytes)))));
+            let call = self.cluster.call(KEEP, third, &Some((file, bytes)));
+            let state = Arc::clone(&self.repair.state);
+            spawn(async move {
+                // if the request is lost, the next round makes the copy of a new file anyway
+                let is_old = file.granted_at() + UNUSED_AFTER.start < now_seconds();
+                if call.await.is_err() && is_old {
+                    state.lock().has_single_copy = true;
+                }
+            });
         }
     }
 
@@ -471,6 +530,8 @@ impl StoredCopies for Uploads {
     }
 
     fn begin_take_over(&self, _: NodeId) {
+        // a copy that was cut short must not count
+        self.repair.state.lock().is_review_due = true;
         self.repair.request_round();
     }
 

@@ -29,6 +29,7 @@ impl Uploads {
             if let Err(error) = self.scrub_once().await {
                 warn!(%error, "cannot check the uploaded files on this disk");
             }
+            self.repair.request_review();
             sleep(SCRUB_PAUSE).await;
         }
     }
@@ -40,6 +41,11 @@ impl Uploads {
             next = listing.next();
             for (file, _) in listing.files {
                 sleep(FILE_PAUSE).await;
+                // this node may have been away for longer than the regular passes look back
+                if self.durable.has_caught_up() && self.is_marked(file) {
+                    self.files.remove(file).await;
+                    continue;
+                }
                 let Ok(Some(record)) = self.record_of(file).await else { continue };
                 if !self.differs(file, record, Some(SCRUB_BYTES_PER_SECOND)).await {
                     continue;

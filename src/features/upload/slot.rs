@@ -91,6 +91,8 @@ impl UploadSlot {
 }
 
 impl FilePurpose {
+    pub(super) const ALL: [Self; 2] = [Self::Message, Self::Profile];
+
     /// The [`FileId::index_time`]s of the slots that were granted in a range of seconds since 1970.
     pub(super) fn index_times(self, granted: std::ops::Range<u64>) -> std::ops::Range<u64> {
         self.stamp(granted.start) * 1_000..self.stamp(granted.end) * 1_000
@@ -112,7 +114,12 @@ impl FileId {
 
     /// Sorts before the id of every file with this purpose.
     pub(super) fn before_all_of(purpose: FilePurpose) -> Self {
-        Self { stamp: purpose.stamp(0), ..Self::BEFORE_ALL }
+        Self::before_granted(purpose, 0)
+    }
+
+    /// Sorts before the files with this purpose whose slots were granted at `seconds` or later.
+    pub(super) fn before_granted(purpose: FilePurpose, seconds: u64) -> Self {
+        Self { stamp: purpose.stamp(seconds), ..Self::BEFORE_ALL }
     }
 
     /// When the slot was granted, in seconds since 1970.
