@@ -161,6 +161,12 @@ impl C2sListener {
             };
             // of two resumptions at once, the one that comes second to take the stream gives up
             resumptions = Some(found.description.facts.resumptions);
+            // the adoption of many sessions can take longer than a handover may
+            if let Some(from) = found.description.facts.adoption
+                && self.router.adoption.wait_if_adopting(from.node).await
+            {
+                continue;
+            }
             if self.router.adoption.absences.are_absent(&found.absent).await
                 && let Some(resumed) = self.take_for_client(&claim, *found, connection).await
             {

@@ -23,14 +23,14 @@ use jabiru_cluster::core_events::ReturnReason;
 use jabiru_cluster::ephemeral_rows::SessionRow;
 use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::events::{ClusterEvent, ClusterJob};
-use jabiru_cluster::node::NodeId;
+use jabiru_cluster::node::{ClusterNode, NodeId};
 use jabiru_cluster::protocol::Capability;
-use jabiru_cluster::services::{Codec, Service};
+use jabiru_cluster::services::{CallError, Codec, Service};
 use jabiru_session_manager::session::{BoundSession, DISCONNECTED, RESUMABLE, SessionNumber};
 use jabiru_session_manager::session_backups::SessionBackups;
 use jabiru_session_manager::session_copy::SessionCopy;
 use jabiru_session_manager::sessions::{PUSH_SENT, SessionRegistry};
-use jabiru_util::supervision::{catch_panic, for_each_caught, spawn};
+use jabiru_util::supervision::{catch_panic, for_each_caught, is_fault_wanted, spawn};
 use jabiru_util::{info, metrics};
 use jabiru_xmpp::jid::FullJid;
 use parking_lot::Mutex;
@@ -68,6 +68,10 @@ const AWAIT_ADOPTIONS: Service<(), bool> =
 /// Upper bound for another node to notice the same loss and to answer: longer than a node stays a
 /// member without any link (`CoreSettings::unreachable_max`).
 const STEP_TIME_MAX: Duration = Duration::from_secs(15);
+
+/// How often a node is asked that does not answer in that time, as with very many sessions to adopt.
+/// Two steps of this length fit into the time for which an adopted session waits.
+const STEP_TRIES_MAX: usize = 8;
 
 /// Maximum number of envelopes that are parked for one lost node: as many as the queue to it holds.
 /// Further ones are handled as if no session had been adopted.
@@ -188,6 +192,35 @@ impl Adoption {
         self.wait_for_stage(node, Stage::Forwarded).await;
     }
 
+    /// Waits until this node has passed on what it had for the sessions of the lost `node`. Returns
+    /// `false` if it had done so already.
+    pub async fn wait_if_adopting(&self, node: NodeId) -> bool {
+        let loss = self.loss_of(node).filter(|loss| *loss.stage.borrow() < Stage::Forwarded);
+        let Some(loss) = loss else { return false };
+        loss.reach(Stage::Forwarded).await;
+        true
+    }
+
+    /// Asks all nodes about the lost `node`, and waits for those that are still adopting.
+    async fn ask_all<A>(&self, service: Service<NodeId, A>, node: NodeId) -> Vec<(ClusterNode, A)> {
+        let cluster = &self.modules.cluster;
+        let mut open: Vec<_> = cluster.members().iter().map(|member| member.node.clone()).collect();
+        let mut answers = Vec::new();
+        for _ in 0..STEP_TRIES_MAX {
+            for (asked, answer) in
+                cluster.call_each(service, std::mem::take(&mut open), &node).await
+            {
+                match answer {
+                    Ok(answer) => answers.push((asked, answer)),
+                    Err(CallError::TimedOut) => open.push(asked),
+                    // that node is lost too, or older
+                    Err(_) => {}
+                }
+            }
+        }
+        answers
+    }
+
     async fn wait_for_stage(&self, node: NodeId, stage: Stage) -> Option<Arc<Loss>> {
         self.modules.cluster.barrier_with(node).await;
         let loss = self.loss_of(node)?;
@@ -241,11 +274,14 @@ impl Adoption {
         let (cluster, this, own_loss) = (&self.modules.cluster, Arc::clone(self), Arc::clone(loss));
         let resumable = spawn_blocking(move || this.adopt_here(node, &own_loss, copies));
         let resumable = resumable.await.unwrap_or_default();
+        while is_fault_wanted("adoption", b"slow") {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
         loss.stage.send_replace(Stage::Adopted);
         let mut adopters = Adopters::default();
         if !resumable.is_empty() {
-            for (adopter, adopted) in cluster.call_all(ADOPTED, &node).await {
-                for number in adopted.unwrap_or_default() {
+            for (adopter, adopted) in self.ask_all(ADOPTED, node).await {
+                for number in adopted {
                     adopters.all.insert(adopter.id);
                     adopters.by_number.insert(number, adopter.id);
                 }
@@ -266,7 +302,7 @@ impl Adoption {
             spawn_blocking(move || this.report_unadopted(node, &lost));
         }
         if let Some(adopted) = loss.adopted_here.get().filter(|all| !all.is_empty()) {
-            cluster.call_all(AWAIT_MISSED, &node).await;
+            self.ask_all(AWAIT_MISSED, node).await;
             cluster.barrier().await;
             for_each_caught(adopted.values(), |session| {
                 if session.adoption().is_some() {
