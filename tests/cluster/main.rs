@@ -6,6 +6,7 @@
 #[path = "../support/mod.rs"]
 mod support;
 
+mod background_work;
 mod bucket;
 mod bucket_mock;
 mod copies;
