@@ -77,12 +77,14 @@ pub(super) fn incomplete(what: &str) -> DatabaseError {
     DatabaseError::Away(format!("its schema lacks {what}, as during a restore"))
 }
 
-/// Takes a missing schema, table or key for an outage.
+/// Takes a missing schema, table, key or column for an outage.
 pub(super) fn explained(error: DatabaseError) -> DatabaseError {
     match error {
         DatabaseError::Refused { code, .. } if code == "42P01" || code == "3F000" => {
             incomplete("tables or keys")
         }
+        // an older dump was restored between two probes
+        DatabaseError::Refused { code, .. } if code == "42703" => incomplete("columns"),
         error => error,
     }
 }

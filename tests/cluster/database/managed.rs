@@ -98,3 +98,19 @@ fn statements_share_the_connections_that_a_pooler_allows() {
     });
     assert_eq!(nodes.list[0].metric("jabiru_database_errors_total"), 0.0);
 }
+
+#[test]
+fn change_waits_for_the_upgrade_of_an_older_schema_that_was_restored_unnoticed() {
+    let server = Postgres::start();
+    let schema = Schema::at(&server.url());
+    let nodes = start(1, &schema.sections, &["romeo"]);
+    let mut romeo = Person::online(&nodes.list[0], "romeo");
+    schema.sql(
+        "BEGIN; ALTER TABLE S.items RENAME TO former; ALTER INDEX S.items_pkey RENAME TO former_key; \
+         ALTER TABLE S.former DROP labels, DROP due, DROP indexed; \
+         CREATE TABLE S.items (LIKE S.former INCLUDING ALL); INSERT INTO S.items TABLE S.former; \
+         DELETE FROM S.migrations WHERE version < 0; COMMIT",
+    );
+    romeo.add_contact("juliet");
+    assert_eq!(nodes.list[0].metric("jabiru_database_refusing"), 0.0);
+}
