@@ -177,9 +177,16 @@ impl PendingComponent {
     fn welcome(&self, domain: &Domain, component: Option<&Component>) {
         let own_domain = self.listener.own_domain();
         let announcements = component.into_iter().flat_map(|component| {
-            let privileges = component.privileges.announcement(own_domain, domain);
+            let privileges = &component.privileges;
+            let mut granting = Vec::from_iter(privileges.domains.iter().map(Some));
+            if granting.is_empty() {
+                granting.push(own_domain);
+            }
             let delegated = disco_info::delegation_announcement(component, own_domain, domain);
-            [privileges, delegated]
+            granting
+                .into_iter()
+                .map(move |from| privileges.announcement(from, domain))
+                .chain([delegated])
         });
         let announcements = announcements.flatten().map(|message| message.write());
         for element in std::iter::once(WELCOME.into()).chain(announcements) {

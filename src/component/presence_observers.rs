@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use jabiru_cluster::ephemeral_rows::{ComponentRow, EphemeralRow, RowChange};
 use jabiru_cluster::node::NodeId;
+use jabiru_router::authority::{Act, Caller};
 use jabiru_router::route_context::RouteContext;
 use jabiru_session_manager::session::{BoundSession, SessionRef};
 use jabiru_util::supervision::spawn;
@@ -37,8 +38,9 @@ impl ComponentService {
     /// Sends broadcast presence from a session of this node to the components that receive the
     /// presence of accounts.
     pub(super) fn send_presence_to_observers(&self, presence: &Stanza) {
+        let Some(account) = &presence.from else { return };
         for (domain, _) in self.components.presence_observers() {
-            self.send_presence_to_component(domain, presence);
+            self.send_presence_to_component(domain, account, presence);
         }
     }
 
@@ -64,14 +66,19 @@ impl ComponentService {
         }
         let contact = self.modules.contacts.contact(&account.bare(), &from.bare());
         if contact.is_ok_and(|contact| contact.is_subscribed_to()) {
-            observers.for_each(|(domain, _)| self.send_presence_to_component(domain, presence));
+            observers
+                .for_each(|(domain, _)| self.send_presence_to_component(domain, account, presence));
         }
     }
 
-    /// Sends presence to a component. If no instance of it is connected, the presence is dropped
-    /// without an error.
-    fn send_presence_to_component(&self, domain: &Domain, presence: &Stanza) {
-        if self.components.balance(domain.as_str()).is_some() {
+    /// Sends the presence of `account`, or of its contact, to a component that may see the account.
+    /// If no instance of it is connected, the presence is dropped without an error.
+    fn send_presence_to_component(&self, domain: &Domain, account: &Jid, presence: &Stanza) {
+        let may_see = self.components.rules(domain.as_str()).is_some_and(|rules| {
+            let caller = Caller::Component(&rules.observed_domains);
+            self.modules.permits(caller, Act::Manage(&account.bare()))
+        });
+        if may_see && self.components.balance(domain.as_str()).is_some() {
             let to = Some(domain.clone().into());
             self.router.route_with(Stanza { to, ..presence.clone() }, RouteContext::default());
         }
@@ -161,7 +168,7 @@ impl ComponentService {
                     // the lock is held, so that the session's next presence follows this one
                     let sent_presence = session.sent_presence();
                     if let Some(last) = &sent_presence.last {
-                        service.send_presence_to_component(&domain, last);
+                        service.send_presence_to_component(&domain, session.jid.as_jid(), last);
                     }
                 }
                 tokio::time::sleep(PRESENCE_BATCH_PAUSE).await;

@@ -2,9 +2,10 @@
 //! requests on behalf of local accounts, as configured. The presence that a component receives is
 //! in `component::presence_observers`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use jabiru_router::authority::{Act, Caller};
 use jabiru_util::supervision::spawn;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::StanzaCondition;
@@ -34,6 +35,8 @@ pub struct Privileges {
     /// Whether the component may upload files in its own name (XEP-0363). XEP-0356 does not have
     /// this privilege, so it is not announced.
     pub upload: bool,
+    /// The domains for whose accounts the privileges hold; all if it is empty.
+    pub domains: BTreeSet<Domain>,
 }
 
 /// Which types of requests a component may send on behalf of accounts.
@@ -77,7 +80,8 @@ impl Privileges {
     /// `own_domain` is the domain that this server uses as the sender. If it is `None`, the message
     /// has no `from`. `to` is the component's domain.
     pub(super) fn announcement(&self, own_domain: Option<&Domain>, to: &Domain) -> Option<Stanza> {
-        if *self == (Self { upload: self.upload, ..Self::default() }) {
+        if *self == (Self { upload: self.upload, domains: self.domains.clone(), ..Self::default() })
+        {
             return None;
         }
         let perm = |access: &str, kind: &str| {
@@ -138,6 +142,18 @@ pub(super) fn perform_privileged_action(
         privileged_action(privileges, &stanza, |domain| listener.is_local_domain(domain))
     else {
         return Some(stanza);
+    };
+    let may_represent = |account: &Jid| {
+        let caller = Caller::Component(&privileges.domains);
+        listener.router.modules.permits(caller, Act::Represent(&account.bare()))
+    };
+    let action = match action {
+        PrivilegedAction::SendMessage(sent) | PrivilegedAction::SendRequest(sent, _)
+            if !sent.from.as_ref().is_some_and(may_represent) =>
+        {
+            PrivilegedAction::Refused(StanzaCondition::Forbidden)
+        }
+        action => action,
     };
     match action {
         PrivilegedAction::SendMessage(message) => {

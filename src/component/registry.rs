@@ -62,6 +62,8 @@ pub struct ComponentRules {
     pub delegation: BTreeSet<String>,
     /// Whose presence the component receives.
     pub presence: PresencePermission,
+    /// The domains for whose accounts `presence` holds; all if it is empty.
+    pub observed_domains: BTreeSet<Domain>,
 }
 
 /// Whose presence a component receives in addition to what is sent to it (XEP-0356 §7).

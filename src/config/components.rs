@@ -45,6 +45,10 @@ pub(super) fn faults(config: &Config) -> Vec<ConfigFault> {
     }
     for (domain, component) in &section.domains {
         check_component(domain, component, &mut faults);
+        for unknown in component.privileges.domains.difference(&own_domains) {
+            let text = format!("{domain}: privileges.domains has {unknown}, which is not served");
+            faults.push(("component.domains", text));
+        }
     }
     let proxy_protocol = &section.proxy_protocol;
     let has_proxies =
@@ -104,6 +108,10 @@ fn check_component(domain: &Domain, component: &Component, faults: &mut Vec<Conf
     ];
     if sources.into_iter().filter(|is_set| *is_set).count() != 1 {
         let text = format!("{domain} needs one of secret, secret_file and secret_env");
+        faults.push(("component.domains", text));
+    }
+    if !component.privileges.domains.is_empty() && !component.check_from {
+        let text = format!("{domain}: privileges.domains needs check_from");
         faults.push(("component.domains", text));
     }
     let can_read_roster =
@@ -167,6 +175,9 @@ mod tests {
         check(two, "component.domains", "gw needs one of secret");
         let presence = format!("{gw}[component.domains.gw.privileges]\npresence = 'roster'");
         check(&presence, "component.domains", "to receive the presence of contacts");
+        let limited = format!("{gw}privileges.domains = ['x']\ncheck_from = false");
+        check(&limited, "component.domains", "has x, which is not served");
+        check(&limited, "component.domains", "needs check_from");
         check(&format!("{gw}also = ['gw']"), "component.domains", "gw is listed twice");
         check(&format!("{gw}weights = {{ a = 11 }}"), "component.domains", "the weight of \"a\"");
         check("[domain_balancing.im]", "domain_balancing", "im is served by");

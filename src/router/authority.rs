@@ -1,11 +1,11 @@
-//! Decides who may act on what. The HTTP API, ad-hoc commands and stanzas all ask
+//! Decides who may act on what. The HTTP API, ad-hoc commands, components and stanzas all ask
 //! [`Modules::permits`] when they act, so a reload of the configuration holds at once.
 //!
 //! Scopes of tokens, and the rights that rooms and nodes give to ordinary users, come on top.
 
 use std::collections::BTreeSet;
 
-use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::jid::{BareJid, Domain};
 
 use crate::extension::Modules;
 
@@ -14,6 +14,8 @@ use crate::extension::Modules;
 pub enum Caller<'a> {
     /// A token of the HTTP API, with the domains to which it is limited.
     Token(Option<&'a BTreeSet<Box<str>>>),
+    /// A privileged component, with the domains to which it is limited. Without any, it has all.
+    Component(&'a BTreeSet<Domain>),
     /// A client of this account.
     Account(&'a BareJid),
 }
@@ -39,6 +41,7 @@ impl Modules {
         let administrators = &self.administrators;
         let has_all = match caller {
             Caller::Token(domains) => domains.is_none(),
+            Caller::Component(domains) => domains.is_empty(),
             // every stanza to a room asks
             Caller::Account(account) if !administrators.contains(account) => return false,
             Caller::Account(account) => administrators.is_of_server(account),
@@ -49,6 +52,7 @@ impl Modules {
                 self.serves(domain) && administrators.administers(account, domain)
             }
             Caller::Token(None) => true,
+            Caller::Component(domains) => domains.iter().any(|one| one.as_str() == domain),
         };
         let manages = |address: &BareJid| {
             let domain = address.domain();

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use crate::chat_api::{send_with_key, text};
 use crate::domains::{add_account, command, enter, has, iq, log_in, open, registration};
 use crate::http_api::{ALL_SCOPES, answer, check, nodes, token};
+use crate::support::component::Component;
 use crate::support::raw::Raw;
 use crate::support::{Node, wait_for};
 
@@ -291,4 +292,49 @@ fn retraction_by_an_application_has_its_effect_or_fails() {
     has(&read("/accounts/ann@localhost/messages"), &["mistake"], &[]);
     send("localhost", ann, &retract(&sent["id"], ""), 201);
     wait_for("the text is gone", || !read("/accounts/ann@localhost/messages").contains("mistake"));
+}
+
+#[test]
+fn privileged_component_reaches_only_its_domains() {
+    let gateway = "[component.domains.gw]\nsecret = 's3cret'\n[component.domains.gw.privileges]\n\
+        message = true\nroster = 'get'\npresence = 'managed_entity'\n\
+        iq = { 'jabber:iq:private' = 'get' }\ndomains = ['localhost']\n";
+    let (nodes, _) = nodes(1, &format!("{SETTINGS}{gateway}"));
+    let node = &nodes.list[0];
+    let mut gateway = Component::online(node, "gw", "s3cret");
+    let mut heard = String::new();
+    let mut clients = Vec::new();
+    for (account, refusals) in
+        [("bob@other.localhost", 3), ("ab@localhost", 3), ("ann@localhost", 0)]
+    {
+        add_account(node, account);
+        let mut client = log_in(node, account, "r");
+        client.send(format!("<presence><status>{account} is here</status></presence>").as_bytes());
+        client.read_until("is here");
+        clients.push(client);
+        gateway.send(&format!(
+            "<message from='gw' to='localhost'><privilege xmlns='urn:xmpp:privilege:2'>\
+             <forwarded xmlns='urn:xmpp:forward:0'><message xmlns='jabber:client' from='{account}' \
+             to='{account}' type='chat'><body>forged</body></message></forwarded></privilege></message>"
+        ));
+        let mut answers = String::new();
+        for (query, end) in [
+            ("<query xmlns='jabber:iq:roster'/>", "</iq>"),
+            (
+                "<privileged_iq xmlns='urn:xmpp:privilege:2'><iq xmlns='jabber:client' type='get' id='x'>\
+                 <query xmlns='jabber:iq:private'><a xmlns='u'/></query></iq></privileged_iq>",
+                if refusals == 0 { "</privilege></iq>" } else { "</error></iq>" },
+            ),
+        ] {
+            gateway.send(&format!("<iq from='gw' to='{account}' type='get' id='q'>{query}</iq>"));
+            answers += &gateway.read_until("id='q'");
+            answers += &gateway.read_until(end);
+        }
+        assert_eq!(answers.matches("<forbidden ").count(), refusals, "{answers}");
+        heard += &answers;
+    }
+    clients[2].read_until("forged");
+    clients[2].send(b"<presence><status>the end</status></presence>");
+    heard += &gateway.read_until("the end");
+    has(&heard, &["ann@localhost is here"], &["bob@other.localhost is here"]);
 }
