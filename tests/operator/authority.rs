@@ -290,6 +290,7 @@ fn retraction_by_an_application_has_its_effect_or_fails() {
 
     let sent = send("localhost", ann, "<body>mistake</body>", 201);
     has(&read("/accounts/ann@localhost/messages"), &["mistake"], &[]);
+    send("localhost", ann, &retract(&sent["archive_id"], ""), 409);
     send("localhost", ann, &retract(&sent["id"], ""), 201);
     wait_for("the text is gone", || !read("/accounts/ann@localhost/messages").contains("mistake"));
 }

@@ -12,6 +12,8 @@ use jabiru_features::operator::scope::Scope;
 use jabiru_features::operator::text::counted_table;
 use jabiru_features::operator::{ActionError, ActionResult, parse_limit};
 use jabiru_router::archive::config::Config;
+use jabiru_router::archive::content::retracted_id;
+use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::{QueriedMessage, QueriedPage};
 use jabiru_util::unix_time::system_time;
 use jabiru_xml::element::Element;
@@ -32,6 +34,9 @@ const READ: Service<(BareJid, Selection), Result<QueriedPage, ReadFailure>> =
         .since(Protocol::V4)
         .long_answer()
         .deadline(Duration::from_secs(20));
+
+/// A random id can have the form of an archive's. The time in a real one is below this (year 2255).
+const ID_MICROS_MAX: u64 = 1 << 53;
 
 pub(super) fn declare(catalog: &mut Catalog) {
     catalog
@@ -112,7 +117,7 @@ archive_query!(RoomArchiveQuery {
 });
 
 /// Which page of an archive is wanted. Part of the protocol between nodes.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 struct Selection {
     with: Option<String>,
     start: Option<String>,
@@ -244,6 +249,37 @@ async fn of_room(admin: &Admin, query: RoomArchiveQuery) -> ActionResult<Message
     let room = BareJid::parse(&query.room).ok().filter(is_room);
     let foreign = || ActionError::argument("room", "this is no address of a room on this server");
     read(admin, room.ok_or_else(foreign)?, query.selection()?).await
+}
+
+/// Refuses a retraction in a chat that names a message of its sender by the id in the archive of
+/// `owner`. That is right only in a room (XEP-0424): clients and archives would keep the text.
+pub(super) async fn check_retraction(
+    admin: &Admin,
+    owner: &BareJid,
+    message: &Stanza,
+) -> ActionResult<()> {
+    let elements = message.elements().unwrap_or_default();
+    let target = retracted_id(&elements).and_then(|id| id.parse::<ArchiveId>().ok());
+    let Some(target) = target.filter(|id| id.micros < ID_MICROS_MAX) else { return Ok(()) };
+    let time = Some(utc_millis(system_time(Duration::from_micros(target.micros))));
+    let limit = parse_limit(None)?;
+    let selection = Selection { start: time.clone(), end: time, limit, ..Selection::default() };
+    let page = match read(admin, owner.clone(), selection).await {
+        // the domain has no archives
+        Err(ActionError::Refused(_)) => return Ok(()),
+        page => page?,
+    };
+    let target = target.to_string();
+    let sender = message.from.as_ref().map(Jid::bare_str);
+    let is_meant = |one: &ArchivedMessage| {
+        one.archive_id == target
+            && one.from.as_deref().and_then(|from| from.split('/').next()) == sender
+    };
+    if page.messages.iter().any(is_meant) {
+        let text = "a retraction in a chat names the `id` of the message, not its `archive_id`";
+        return Err(ActionError::Refused(text.into()));
+    }
+    Ok(())
 }
 
 async fn read(admin: &Admin, owner: BareJid, selection: Selection) -> ActionResult<MessageList> {

@@ -23,6 +23,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::Admin;
+use crate::chat::archives::check_retraction;
 use crate::chat::delivery::{self, Message};
 use crate::chat::idempotency::{self, KeyedMessage};
 use crate::chat::{load_account, use_account};
@@ -102,7 +103,11 @@ async fn send(admin: &Admin, mut input: NewMessage) -> ActionResult<SentMessage>
     let (mut stanza, from, to) = read(admin, &input)?;
     check_sender(admin, &reach, &from).await?;
     let archive = check_recipient(admin, &reach, (&from, &to), stanza.kind).await?;
-    let is_outsider = admin.modules.muc_domains.contains(to.domain()) && !reach.has(to.as_str());
+    let is_for_room = admin.modules.muc_domains.contains(to.domain());
+    if input.stanza.is_some() && !is_for_room && archive.local().is_some() {
+        check_retraction(admin, &archive, &stanza).await?;
+    }
+    let is_outsider = is_for_room && !reach.has(to.as_str());
     if is_outsider && admin.cluster.members().version() < Protocol::V5 {
         let message = "a token can write to rooms outside its domains when all nodes are upgraded";
         return Err(ActionError::Unable(message.into()));
