@@ -112,6 +112,26 @@ fn declines_and_requests_are_no_way_around_a_block_or_a_ban_on_private_messages(
 }
 
 #[test]
+fn reasons_reach_occupants_only_from_users_who_may_write_to_them() {
+    let (_nodes, [mut ann, mut bob]) = start("");
+    let password = "<password>rose</password>";
+    try_to_enter(&mut ann, HALL, "Ann", password);
+    configure(&mut ann, HALL, "roomname", "Hall");
+    let has_reason = |bob: &mut Client, ann: &mut Client, name: &str, to: &str| {
+        let request = format!("<{name} to='{to}'><reason>psst</reason></{name}>");
+        bob.send(&format!("<message to='{HALL}'><x xmlns='{MUC}#user'>{request}</x></message>"));
+        ann.read_until(&format!("<{name} "));
+        ann.read_until("</message>").contains("psst")
+    };
+    assert!(has_reason(&mut bob, &mut ann, "decline", "ann@localhost"));
+    assert!(!has_reason(&mut bob, &mut ann, "decline", &format!("{HALL}/Ann")));
+    try_to_enter(&mut bob, HALL, "Bob", password);
+    assert!(has_reason(&mut bob, &mut ann, "invite", "ann@localhost"));
+    configure(&mut ann, HALL, "allowpm", "none");
+    assert!(!has_reason(&mut bob, &mut ann, "invite", "ann@localhost"));
+}
+
+#[test]
 fn room_counts_for_its_creator_and_not_for_its_owner() {
     let (mut nodes, [mut ann, mut bob]) = start("[muc]\nrooms_per_account_max = 2\n");
     let room = |name: &str| format!("{name}@conference.localhost");

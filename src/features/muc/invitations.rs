@@ -78,6 +78,15 @@ impl RoomHandler<'_> {
         let (mut invitations, mut members) = (invitations?, Vec::new());
         let mut invited = BTreeSet::new();
         invitations.retain(|invitation| invited.insert(invitation.to.clone()));
+        // for a user who is in the room, the reason is only a private message
+        if self.origin != Origin::Operator && self.check_private(role).is_err() {
+            for invitation in &mut invitations {
+                let account = invitation.to.bare();
+                if self.state.occupants().any(|occupant| occupant.account == account) {
+                    invitation.reason = None;
+                }
+            }
+        }
         let accounts: BTreeSet<BareJid> = invited.iter().map(Jid::bare).collect();
         let (has_several, mut fan_out) = (accounts.len() > 1, FanOut::new(self.state));
         for account in accounts {
@@ -168,6 +177,8 @@ impl RoomHandler<'_> {
         let to = to.ok_or(StanzaCondition::JidMalformed)?;
         // an invitation may name the inviter by the address in the room
         let account = to.bare();
+        // nicknames are no way to write to occupants for a user who lacks the password
+        let reason = reason.filter(|_| account != self.state.jid || self.may_read_room());
         let inviter = match account == self.state.jid {
             true => self.state.occupant_by_nick(to.resource().unwrap_or_default()),
             false => self.state.occupants().find(|occupant| occupant.account == account),
