@@ -200,6 +200,8 @@ pub const PUSH: &str = "urn:xmpp:push:0";
 pub const PUSH_SUMMARY: &str = "urn:xmpp:push:summary";
 /// Jingle message initiation: call setup by messages (XEP-0353).
 pub const CALLS: &str = "urn:xmpp:jingle-message:0";
+/// Invitations to calls, also of groups (XEP-0482).
+pub const CALL_INVITES: &str = "urn:xmpp:call-invites:0";
 /// Jingle sessions (XEP-0166).
 pub const JINGLE: &str = "urn:xmpp:jingle:1";
 /// OpenPGP encryption (XEP-0373).

@@ -317,6 +317,11 @@ fn calls_do_not_wait_for_the_pause_between_notifications() {
     romeo.send_chat("juliet@localhost", "Speak again");
     romeo.send(&propose);
     service.wait_for_counts(&[("n", 9)]);
+    romeo.send(
+        "<message to='juliet@localhost' type='chat'>\
+         <invite xmlns='urn:xmpp:call-invites:0' id='d'/></message>",
+    );
+    service.wait_for_counts(&[("n", 10)]);
     assert!(begun.elapsed() < Duration::from_secs(45), "{:?}", begun.elapsed());
 }
 

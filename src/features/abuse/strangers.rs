@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 use dashmap::DashMap;
 use hashbrown::DefaultHashBuilder;
 use jabiru_net::rate_limit::UseRateLimit;
-use jabiru_router::archive::content::is_user_content;
+use jabiru_router::archive::content::{is_about_call, is_user_content};
 use jabiru_session_manager::guests::is_guest;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::kind::{Kind, MessageType};
-use jabiru_xmpp::namespaces::{CALLS, CLIENT};
+use jabiru_xmpp::namespaces::CLIENT;
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::abuse::config::Config;
@@ -152,7 +152,7 @@ impl StrangerLimits {
         if is_message {
             let elements = stanza.elements().unwrap_or_default();
             let is_content = |element: &Element| {
-                element.ns != CALLS && (is_user_content(element) || is_subject(element))
+                !is_about_call(element) && (is_user_content(element) || is_subject(element))
             };
             if !elements.iter().any(is_content) {
                 return Ok(());
@@ -268,7 +268,7 @@ fn may_have_text(stanza: &Stanza) -> bool {
 /// call (XEP-0353). Typing notifications and receipts do not count.
 pub(super) fn is_answer(stanza: &Stanza) -> bool {
     let accepts_call = |element: &Element| {
-        element.ns == CALLS && (element.name == "proceed" || element.name == "accept")
+        is_about_call(element) && (element.name == "proceed" || element.name == "accept")
     };
     let elements = stanza.elements().unwrap_or_default();
     elements.iter().any(|element| accepts_call(element) || is_user_content(element))

@@ -1,10 +1,10 @@
 //! Decides whether a message deserves a push notification. Texts, calls and invitations do. Typing
 //! notifications and read markers do not. No I/O.
 
-use jabiru_router::archive::content::is_user_content;
+use jabiru_router::archive::content::{is_about_call, is_user_content};
 use jabiru_xml::element::Element;
 use jabiru_xmpp::kind::{IqType, Kind, MessageType};
-use jabiru_xmpp::namespaces::{CALLS, CARBONS, CLIENT, FORWARD, JINGLE};
+use jabiru_xmpp::namespaces::{CARBONS, CLIENT, FORWARD, JINGLE};
 use jabiru_xmpp::stanza::Stanza;
 
 /// How soon a client has to hear of a stanza.
@@ -24,7 +24,7 @@ pub(super) fn urgency_of(stanza: &Stanza) -> Option<Urgency> {
     match stanza.kind {
         Kind::Message(MessageType::Chat | MessageType::Normal) => {}
         Kind::Message(MessageType::Groupchat) => {
-            return elements.iter().any(is_user_content).then_some(Urgency::Message);
+            return elements.iter().filter_map(urgency_of_received).max();
         }
         Kind::Iq(IqType::Set) => {
             let jingle = elements.iter().find(|one| one.is("jingle", JINGLE))?;
@@ -43,11 +43,15 @@ pub(super) fn urgency_of(stanza: &Stanza) -> Option<Urgency> {
     if copy.name == "received" {
         return original.filter_map(urgency_of_received).max();
     }
-    original.any(|one| one.is("proceed", CALLS) || one.is("reject", CALLS)).then_some(Urgency::Call)
+    original
+        .any(|one| {
+            is_about_call(one) && matches!(one.name.as_str(), "proceed" | "accept" | "reject")
+        })
+        .then_some(Urgency::Call)
 }
 
 fn urgency_of_received(element: &Element) -> Option<Urgency> {
-    if element.is("propose", CALLS) || element.is("retract", CALLS) {
+    if is_about_call(element) && matches!(element.name.as_str(), "propose" | "invite" | "retract") {
         return Some(Urgency::Call);
     }
     is_user_content(element).then_some(Urgency::Message)
@@ -98,6 +102,8 @@ mod tests {
     fn calls_and_invitations_are_worth_a_push() {
         check(Chat, "<propose xmlns='urn:xmpp:jingle-message:0' id='1'/>", true);
         check(Chat, "<retract xmlns='urn:xmpp:jingle-message:0' id='1'/>", true);
+        check(Groupchat, "<invite xmlns='urn:xmpp:call-invites:0' id='1'/>", true);
+        check(Groupchat, "<left xmlns='urn:xmpp:call-invites:0' id='1'/>", false);
         check(Normal, "<x xmlns='jabber:x:conference' jid='a@b'/>", true);
         let muc = "http://jabber.org/protocol/muc#user";
         check(Normal, &format!("<x xmlns='{muc}'><invite from='a@b'/></x>"), true);

@@ -6,7 +6,7 @@ use jabiru_xml::element::Element;
 use jabiru_xml::escape::may_hold;
 use jabiru_xmpp::kind::{Kind, MessageType};
 use jabiru_xmpp::namespaces::{
-    CALLS, CHAT_MARKERS, CLIENT, CONFERENCE, FASTENING, HINTS, MUC_USER, OLD_OPENPGP,
+    CALL_INVITES, CALLS, CHAT_MARKERS, CLIENT, CONFERENCE, FASTENING, HINTS, MUC_USER, OLD_OPENPGP,
     OLD_RETRACTION, OPENPGP, REACTIONS, RECEIPTS, RETRACTION,
 };
 use jabiru_xmpp::stanza::Stanza;
@@ -49,7 +49,7 @@ fn has_archivable_content(message: &Stanza, is_also_archived: impl Fn(&Element) 
             || child.is("received", RECEIPTS)
             || (child.ns == CHAT_MARKERS && child.name != "markable")
             // the progress of a call, except ringing (XEP-0353)
-            || (child.ns == CALLS && child.name != "ringing")
+            || (is_about_call(child) && child.name != "ringing")
             || is_also_archived(child)
     };
     has_hint("store") || children.iter().any(is_archived)
@@ -64,11 +64,16 @@ pub fn is_user_content(element: &Element) -> bool {
         // OMEMO of any version; without a payload it only exchanges keys
         ("encrypted", _) => has("payload"),
         ("openpgp", OPENPGP) | ("x", OLD_OPENPGP) => true,
-        ("propose", CALLS) => true,
+        ("propose", CALLS) | ("invite", CALL_INVITES) => true,
         ("x", CONFERENCE) => true,
         ("x", MUC_USER) => has("invite"),
         _ => false,
     }
+}
+
+/// Whether an element begins, answers or ends a call (XEP-0353, XEP-0482).
+pub fn is_about_call(element: &Element) -> bool {
+    element.ns == CALLS || element.ns == CALL_INVITES
 }
 
 /// Whether an element retracts an earlier message (XEP-0424) or reacts to it (XEP-0444). Every
@@ -132,6 +137,7 @@ mod tests {
     fn calls_and_encrypted_messages_are_archived() {
         check(Chat, "<propose xmlns='urn:xmpp:jingle-message:0' id='1'/>", true);
         check(Chat, "<reject xmlns='urn:xmpp:jingle-message:0' id='1'/>", true);
+        check(Chat, "<left xmlns='urn:xmpp:call-invites:0' id='1'/>", true);
         check(Chat, "<ringing xmlns='urn:xmpp:jingle-message:0' id='1'/>", false);
         check(Chat, "<encrypted xmlns='urn:xmpp:omemo:2'><payload>x</payload></encrypted>", true);
     }
