@@ -1,5 +1,7 @@
 //! Actions on accounts.
 
+use std::time::Duration;
+
 use clap::Args;
 use jabiru_features::operator::catalog::Catalog;
 use jabiru_features::operator::command::{ActionName, CommandResult, Count, Printed, Terminal};
@@ -13,6 +15,7 @@ use jabiru_features::operator::{
 use jabiru_router::extension::Modules;
 use jabiru_session_manager::accounts::AccountBan;
 use jabiru_util::units::Span;
+use jabiru_util::unix_time::system_time;
 use jabiru_xmpp::date::utc;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -316,6 +319,10 @@ struct AccountInfo {
     /// When the account's last session ended, as an XEP-0082 timestamp; null if unknown.
     #[schema(format = DateTime)]
     last: Option<String>,
+    /// When the account was last used in any way, also by an application or by a client without
+    /// presence; null if unknown. It may lack uses of up to 12 hours.
+    #[schema(format = DateTime)]
+    used: Option<String>,
     /// Status text of the account's last unavailable presence. It is empty if that presence had no
     /// status text, and null if the presence is unknown.
     last_status: Option<String>,
@@ -334,8 +341,11 @@ struct BanInfo {
 async fn details(modules: &Modules, OfAccount { account }: OfAccount) -> ActionResult<AccountInfo> {
     let AccountDetails { created_at, is_online, last_activity, ban } =
         accounts::details(modules, &account)?;
+    let account = parse_account(&account)?.to_string();
+    let used = modules.uses.last_known(&account)?;
     Ok(AccountInfo {
-        account: parse_account(&account)?.to_string(),
+        account,
+        used: used.map(|millis| utc(system_time(Duration::from_millis(millis)))),
         made: created_at.map(utc),
         is_online,
         last_status: last_activity.as_ref().map(|activity| activity.status.clone()),
@@ -351,6 +361,7 @@ struct UserInfo {
     made: Option<String>,
     is_online: bool,
     last: Option<String>,
+    used: Option<String>,
     /// When the account was banned.
     banned: Option<String>,
 }
@@ -368,6 +379,7 @@ impl Printed for UserInfo {
             ["CREATED", self.made.as_deref().unwrap_or("unknown")],
             ["LAST ONLINE", last],
             ["BANNED SINCE", &or_dash(self.banned.as_ref())],
+            ["LAST USED", &or_dash(self.used.as_ref())],
         ];
         format_columns(&rows.map(|row| row.map(str::to_owned).to_vec()))
     }
@@ -375,9 +387,9 @@ impl Printed for UserInfo {
 
 async fn show(modules: &Modules, input: OfAccount) -> ActionResult<UserInfo> {
     look_up(modules, &input.account).await?;
-    let AccountInfo { account, made, is_online, last, banned, .. } =
+    let AccountInfo { account, made, is_online, last, used, banned, .. } =
         details(modules, input).await?;
-    Ok(UserInfo { account, made, is_online, last, banned: banned.map(|ban| ban.since) })
+    Ok(UserInfo { account, made, is_online, last, used, banned: banned.map(|ban| ban.since) })
 }
 
 /// Arguments of `jabiru user reset-identity`.

@@ -325,3 +325,18 @@ fn a_limited_token_reaches_only_its_domains_in_every_operation() {
     }
     assert!(refused > 35, "{refused}");
 }
+
+#[test]
+fn account_that_only_an_application_uses_shows_its_last_use() {
+    let (nodes, ports) = nodes(1, SETTINGS);
+    let all = &token(&nodes, "all", ALL_SCOPES);
+    nodes.account("shop", "secret");
+    let details = || check(ports[0], "GET /accounts/shop@localhost", all, None, 200);
+    assert!(details()["used"].is_null());
+    // a use in the second of the creation is not kept
+    wait_for("the use is shown", || {
+        check(ports[0], "GET /accounts/shop@localhost/messages", all, None, 200);
+        details()["used"].is_string()
+    });
+    assert!(details()["last"].is_null());
+}

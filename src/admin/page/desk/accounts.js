@@ -126,7 +126,7 @@ async function accountDetails(account) {
     /** @type {Promise<LoginReport>} */ (api('GET', path`accounts/${account}/login`)),
     ifAllowed(/** @type {Promise<{sessions: Session[]}>} */ (api('GET', 'sessions', { account }))),
   ]);
-  const { banned, is_online: isOnline, made, last, last_status: status } = details;
+  const { banned, is_online: isOnline, made, last, used, last_status: status } = details;
   const sessions = (online?.sessions ?? []).map(({ jid, address, bound, is_away: isAway }) => [
     h('span', {}, named(jid.slice(jid.indexOf('/') + 1)), ' ', isAway && badge('connection lost', 'warn')),
     address,
@@ -139,6 +139,7 @@ async function accountDetails(account) {
     facts([
       ['Created', made && time(made)],
       ['Last online', isOnline ? 'now' : last ? time(last) : 'never'],
+      ['Last used', !isOnline && used !== last && used && time(used)],
       ['Last status', !isOnline && status && words(status)],
       ['Banned since', banned && time(banned.since)],
       ['Reason', banned && words(banned.reason)],

@@ -1,7 +1,7 @@
 // Requests to the HTTP API, and the types of its answers.
 
 /** @typedef {{domain: string, rooms: string[]}} Domain */
-/** @typedef {{account: string, made: string | null, is_online: boolean, last: string | null, last_status: string | null, banned: {since: string, reason: string} | null}} Account */
+/** @typedef {{account: string, made: string | null, is_online: boolean, last: string | null, used: string | null, last_status: string | null, banned: {since: string, reason: string} | null}} Account */
 /** @typedef {{jid: string, node: string, bound: number, address: string | null, is_away: boolean}} Session */
 /** @typedef {{obstacles: {words: string}[], failed: {address: string, words: string, count: number, last: number}[]}} LoginReport */
 /** @typedef {{id: string, domain: string, account: string | null, inviter: string | null, registers: boolean, is_reusable: boolean, state: string, used_by: string[], ends: string}} Invitation */
