@@ -6,18 +6,26 @@ use jabiru_router::account_end::{AccountEndFuture, AccountEndListener, EndedAcco
 use jabiru_router::extension::{Modules, RouterHandle};
 use jabiru_router::storage_config::{Config, includes};
 use jabiru_session_manager::account_commands::AccountCommandError;
+use jabiru_session_manager::contacts::ROSTER;
 use jabiru_session_manager::guests::is_guest;
-use jabiru_store::budget::{Purpose, TABLES};
+use jabiru_session_manager::vcards::VCARDS;
+use jabiru_store::budget::{Holding, Purpose, TABLES};
+use jabiru_store::engine::StoreError;
+use jabiru_store::owner_rows::OwnerRows;
+use jabiru_store::schema::TableSchema;
 use jabiru_xmpp::jid::{BareJid, Jid};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::account_tables::{BLOCKED, PRIVATE_XML};
 use crate::feature::Feature;
 use crate::operator::catalog::Catalog;
 use crate::operator::command::Printed;
 use crate::operator::scope::Scope;
 use crate::operator::text::format_columns;
 use crate::operator::{ActionError, ActionResult, OfAccount, parse_account};
+use crate::pubsub::service::ledger::USAGE;
+use crate::pubsub::store::{OF_ACCOUNTS, OF_SERVICES};
 
 pub(crate) const FEATURE: Feature = Feature {
     tables: TABLES,
@@ -25,7 +33,7 @@ pub(crate) const FEATURE: Feature = Feature {
     start: |router| {
         let modules = Arc::downgrade(router.modules());
         let durable = &router.modules().durable;
-        durable.start_budgets(move |address| budget_of(&*modules.upgrade()?, address));
+        durable.start_budgets(move |address| budget_of(&*modules.upgrade()?, address), holdings_of);
     },
     account_end_listener: |_| Some(Arc::new(BudgetEnd)),
     ..Feature::NONE
@@ -45,6 +53,30 @@ fn budget_of(modules: &Modules, address: &Jid) -> Option<u64> {
     let bytes = config.account_bytes_max.bytes() as u64;
     let has_one = is_user && address.local().is_some() && !includes(&config.exempt, address);
     (has_one && bytes > 0).then_some(bytes)
+}
+
+/// Subscriptions, rooms and offline messages are left out: other users may have caused them.
+fn holdings_of(rows: &OwnerRows<'_>) -> Result<Vec<Holding>, StoreError> {
+    const OWN: &[TableSchema] =
+        &[ROSTER.schema(), VCARDS.schema(), PRIVATE_XML.schema(), BLOCKED.schema()];
+    const PEP: &[TableSchema] = &[
+        OF_ACCOUNTS.nodes.schema(),
+        OF_ACCOUNTS.items.schema(),
+        OF_ACCOUNTS.affiliations.schema(),
+    ];
+    const NODE: &[TableSchema] = &[
+        OF_SERVICES.nodes.schema(),
+        OF_SERVICES.items.schema(),
+        OF_SERVICES.affiliations.schema(),
+    ];
+    let mut holdings = vec![
+        Holding { owner: rows.owner().to_owned(), tables: OWN, purpose: Purpose::Accounts },
+        Holding { owner: rows.owner().to_owned(), tables: PEP, purpose: Purpose::Pep },
+    ];
+    for (owner, _) in rows.all(&USAGE)? {
+        holdings.push(Holding { owner, tables: NODE, purpose: Purpose::OwnNodes });
+    }
+    Ok(holdings)
 }
 
 /// Lets a later account of the same name begin with its whole budget.
@@ -126,7 +158,7 @@ async fn show(modules: &Modules, OfAccount { account }: OfAccount) -> ActionResu
     Ok(StorageUse {
         bytes_max: durable.budget_of(account.as_jid()),
         bytes: usage.total(),
-        accounts_bytes: usage.of(Purpose::Accounts),
+        accounts_bytes: usage.of(Purpose::Accounts) + usage.of(Purpose::Pep),
         rooms_bytes: usage.of(Purpose::Rooms),
         pubsub_bytes: usage.of(Purpose::OwnNodes) + usage.of(Purpose::OtherNodes),
         messages_bytes: usage.of(Purpose::Messages),

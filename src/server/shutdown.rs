@@ -40,6 +40,11 @@ const EXIT_TIME_MAX: Duration = Duration::from_secs(2);
 /// if its gossip protocol has stopped.
 const FAULT_DISCONNECT_TIME_MAX: Duration = Duration::from_secs(1);
 
+/// Time limit for storing the last charges to storage budgets, and the number of accounts for which
+/// that is done at a time. Unmeasured defaults.
+const CHARGES_TIME_MAX: Duration = Duration::from_secs(3);
+const PARALLEL_CHARGES: usize = 64;
+
 /// How often a stopping node checks whether it still has work to finish.
 const IDLE_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -80,6 +85,11 @@ pub(super) async fn stop(server: RunningServer, is_well: bool) -> String {
     if is_well && timeout_at(work_deadline, wait_for_pending_work(&server.admin)).await.is_err() {
         let work = server.admin.router.unfinished_work();
         warn!(?work, "some work was not finished in time and may be lost");
+    }
+    let charges = server.admin.durable.store_charges(PARALLEL_CHARGES);
+    let charges_deadline = work_deadline.min(Instant::now() + CHARGES_TIME_MAX);
+    if is_well && timeout_at(charges_deadline, charges).await.is_err() {
+        info!("some of the latest writes will not count towards storage budgets");
     }
     let events = server.admin.modules.accounts.events.waiting_count();
     if events > 0 {

@@ -83,6 +83,9 @@ impl KeySpace {
     /// The accounts themselves, whose rows decide which other rows belong to them (`row_owners`).
     pub const ACCOUNTS: Self = Self(1);
 
+    /// Offline messages. Budgets count their tombstones by time, and not by reading them.
+    pub(crate) const OFFLINE: Self = Self(4);
+
     /// Shared by tables that belong to no account.
     pub const SETTINGS: Self = Self(10);
 

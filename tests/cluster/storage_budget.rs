@@ -1,5 +1,7 @@
 //! The storage budget of an account (`[storage]`), on both stores.
 
+mod over_time;
+
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
@@ -89,6 +91,12 @@ fn subscribe(to: &str, node: &str, user: &str) -> String {
     as_owner(to, &format!("<subscriptions node='{node}'>{entry}</subscriptions>"))
 }
 
+fn subscribe_all(node: &str, users: impl Iterator<Item = String>) -> String {
+    let entry = |user| format!("<subscription jid='{user}@localhost' subscription='subscribed'/>");
+    let entries = String::from_iter(users.map(entry));
+    as_owner(SERVICE, &format!("<subscriptions node='{node}'>{entries}</subscriptions>"))
+}
+
 fn create_room(name: &str) -> String {
     let room = format!("{name}@conference.localhost");
     let form = form(&format!("{MUC}#roomconfig"), "muc#roomconfig_persistentroom", "1");
@@ -98,6 +106,13 @@ fn create_room(name: &str) -> String {
 
 fn private(name: &str, bytes: usize) -> String {
     query("", "jabber:iq:private", &format!("<x xmlns='a:{name}'>{}</x>", "x".repeat(bytes)))
+}
+
+fn message(user: &str, bytes: usize) -> String {
+    format!(
+        "<message to='{user}@localhost' type='chat'><body>{}</body></message>",
+        "x".repeat(bytes)
+    )
 }
 
 fn kinds() -> Vec<Kind> {
@@ -161,6 +176,26 @@ fn kinds() -> Vec<Kind> {
             let room = format!("{}@conference.localhost", "r".repeat(900));
             vec![query(&room, &format!("{MUC}#admin"), &String::from_iter((0..8).map(item)))]
         }),
+        kind("hats", &[create_room(&"h".repeat(900))], |name| {
+            let request = |verb| {
+                let command = format!(
+                    "<command xmlns='http://jabber.org/protocol/commands' node='urn:xmpp:hats:commands:{verb}'>\
+                     <x xmlns='jabber:x:data' type='submit'><field var='hats#title'><value>a</value></field>\
+                     <field var='hats#uri'><value>a:{}</value></field></x></command>",
+                    &name[800..]
+                );
+                set(&format!("{}@conference.localhost", "h".repeat(900)), &command)
+            };
+            ["create", "destroy"].map(request).into()
+        }),
+        kind("bookmarks", &[], |name| {
+            let room = format!("<conference jid='{name}@conference.localhost'/>");
+            let list = format!("<storage xmlns='storage:bookmarks'>{room}</storage>");
+            vec![query("", "jabber:iq:private", &list)]
+        }),
+        kind("pepnodes", &[], |name| {
+            vec![publish("", name, "1", 1), as_owner("", &format!("<delete node='{name}'/>"))]
+        }),
         kind("push", &[], |name| {
             let request = |verb| {
                 set(
@@ -195,7 +230,7 @@ fn fill(node: &Node, kind: &Kind) {
         }
         is_refused
     };
-    let rounds = (0..120).find(|number| is_round_refused(*number));
+    let rounds = (0..200).find(|number| is_round_refused(*number));
     assert!(rounds.is_some_and(|rounds| rounds > 3), "{}: refused in round {rounds:?}", kind.user);
     assert!((200..210).all(is_round_refused), "{}", kind.user);
 }
@@ -239,13 +274,45 @@ fn each_kind_of_request_ends_near_the_budget_in_a_database() {
 }
 
 #[test]
-fn quota_of_pubsub_ends_subscribers_and_tombstones_too() {
-    let nodes = Nodes::start_with(1, "[pubsub]\naccount_bytes_max = \"64KiB\"\n");
-    for kind in kinds().iter().filter(|kind| ["items", "subscribers"].contains(&kind.user)) {
+fn quotas_of_pubsub_and_pep_end_subscribers_and_tombstones_too() {
+    let nodes = Nodes::start_with(
+        1,
+        "[pubsub]\naccount_bytes_max = \"64KiB\"\n[xep.pep]\nbytes_max = \"64KiB\"\n",
+    );
+    for kind in kinds().iter().filter(|kind| ["items", "subscribers", "pep"].contains(&kind.user)) {
         nodes.account(kind.user, "secret");
         fill(&nodes.list[0], kind);
         assert!(!is_refused(&mut log_in(&nodes.list[0], kind.user), &private("rest", 50_000)));
     }
+}
+
+#[test]
+fn large_item_for_many_absent_subscribers_is_refused_by_default() {
+    let nodes = Nodes::start(1);
+    nodes.account("romeo", "secret");
+    let mut romeo = log_in(&nodes.list[0], "romeo");
+    ask(&mut romeo, &create(SERVICE, "n", "notification_type", "normal")).unwrap();
+    ask(&mut romeo, &subscribe_all("n", (0..1_000).map(|number| format!("u{number}")))).unwrap();
+    assert!(is_refused(&mut romeo, &publish(SERVICE, "n", "1", 190_000)));
+    assert!(!is_refused(&mut romeo, &publish(SERVICE, "n", "1", 5_000)));
+}
+
+#[test]
+fn sender_pays_for_invitations_and_subscription_requests() {
+    let nodes = Nodes::start(1);
+    let node = &nodes.list[0];
+    ["romeo", "juliet"].iter().for_each(|user| nodes.account(user, "secret"));
+    let mut romeo = log_in(node, "romeo");
+    ask(&mut romeo, &create_room("hall")).unwrap();
+    let stanzas = format!(
+        "<message to='hall@conference.localhost'><x xmlns='{MUC}#user'><invite to='juliet@localhost'/></x></message>\
+         <presence to='juliet@localhost' type='subscribe'><status>{}</status></presence>",
+        "x".repeat(1_500)
+    );
+    romeo.send(stanzas.as_bytes());
+    wait_for("the request counts", || usage(node, "romeo", "accounts_bytes") > 1_500);
+    wait_for("the invitation counts", || usage(node, "romeo", "messages_bytes") > 0);
+    assert_eq!(usage(node, "juliet", "bytes"), 0);
 }
 
 #[test]

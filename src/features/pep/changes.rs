@@ -3,6 +3,7 @@
 
 use jabiru_router::extension::{Effect, HookVerdict, IqContext, IqReply, IqResult};
 use jabiru_session_manager::guests::is_guest;
+use jabiru_store::budget::{Payer, Purpose};
 use jabiru_store::engine::StoreError;
 use jabiru_xmpp::error::StanzaCondition;
 use jabiru_xmpp::jid::BareJid;
@@ -143,7 +144,8 @@ impl Pep {
         }
         let context = self.context(cx, (account, &node), actor);
         context.check_newcomers(&request).await?;
-        let mut outcome = context.run_paid(request).await?;
+        let run = Box::pin(context.run_paid(request));
+        let mut outcome = Payer::part(Purpose::Pep, context.limits.bytes, run).await?;
         context.withhold_blocked(&mut outcome.messages);
         // who gets an event without its payload reads the item at once, on any cluster node
         let is_fetched = outcome.event.is_some()

@@ -4,12 +4,14 @@
 use std::borrow::Cow;
 
 use jabiru_session_manager::delivery_token::Transit;
-use jabiru_session_manager::offline::with_offline_row;
+use jabiru_session_manager::offline::{OFFLINE, time_of, with_offline_row};
 use jabiru_session_manager::server_events::{EventKind, ServerEvent};
 use jabiru_store::budget::{Cost, Need, Payer, Purpose};
+use jabiru_store::change::ChangeError;
 use jabiru_util::metrics;
 use jabiru_xmpp::error::StanzaCondition;
-use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::namespaces::MUC_USER;
 use jabiru_xmpp::stanza::Stanza;
 
 use super::OfflineMessages;
@@ -21,6 +23,9 @@ use crate::storage_config::{Config, includes};
 /// Size up to which a sender at its budget can still leave a message. It is what archives take
 /// while a disk is low.
 const SHORT_BYTES_MAX: usize = 16 << 10;
+
+/// An account is dormant if a message has waited for it this long. Unmeasured default.
+const DORMANT_MILLIS: u64 = 7 * 86_400_000;
 
 type Messages = Vec<(Stanza, RouteContext)>;
 
@@ -49,7 +54,7 @@ impl OfflineMessages {
                     + texts.chain(addresses).sum::<usize>();
                 let need = if bytes <= SHORT_BYTES_MAX { Need::Essential } else { Need::Optional };
                 let cost = with_offline_row(Cost::new(need), account.as_str(), bytes);
-                match self.modules.durable.charge(&payer, &cost).await {
+                match self.charge(&payer, &cost, account).await {
                     Ok(purpose) => charge = Some((payer, cost, purpose)),
                     Err(error) => {
                         metrics::add(metrics::OFFLINE_REFUSED, 1);
@@ -62,6 +67,32 @@ impl OfflineMessages {
             messages.push((stanza, context));
         }
         SenderCharges(charges)
+    }
+
+    /// Messages for dormant accounts may stay for good. They get none of the reserve, so that a bot
+    /// which has filled its budget with them still reaches all others.
+    async fn charge(
+        &self,
+        payer: &Payer,
+        cost: &Cost,
+        account: &BareJid,
+    ) -> Result<Purpose, ChangeError> {
+        let durable = &self.modules.durable;
+        let purpose = durable.charge(payer, cost).await?;
+        if purpose == Purpose::Reserve && self.is_dormant(account) {
+            durable.refund(payer, cost.clone(), purpose);
+            return Err(durable.refuse_payer(payer));
+        }
+        Ok(purpose)
+    }
+
+    fn is_dormant(&self, account: &BareJid) -> bool {
+        let durable = &self.modules.durable;
+        // a tombstone in the first place shows that the account has fetched messages lately
+        let first = durable.loaded(account.as_str()).and_then(|rows| rows.page(&OFFLINE, b"", 1));
+        let sent_micros = first.ok().and_then(|page| time_of(&page.rows.first()?.0));
+        sent_micros
+            .is_some_and(|sent| sent / 1_000 + DORMANT_MILLIS < durable.cluster_time_millis())
     }
 
     /// Takes back the charges for messages that were not stored. `times` are those of the result.
@@ -77,6 +108,14 @@ impl OfflineMessages {
 
     fn payer_of(&self, message: &Stanza) -> Option<Payer> {
         let from = message.from.as_ref()?;
+        if self.modules.muc_domains.contains(from.domain()) {
+            let elements = message.elements().ok()?;
+            let x = elements.iter().find(|element| element.is("x", MUC_USER))?;
+            // a private message has an occupant's address, and any content
+            let invitation = x.find("invite", MUC_USER).filter(|_| from.resource().is_none())?;
+            let inviter = Jid::parse(invitation.attribute("from")?).ok()?;
+            return Some(Payer::new(&inviter, Purpose::Messages));
+        }
         // the server writes from an account's bare address: events, which their publisher has paid
         let is_of_server = from.resource().is_none() && self.modules.serves(from.domain());
         let exempt = &self.modules.settings::<ArchiveConfig>(from.domain()).exempt;

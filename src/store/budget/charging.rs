@@ -1,10 +1,13 @@
 //! Charges payers on the node that makes their changes. The node adds its own charges to the stored
 //! sums, and passes them to the payer's home node in steps, so most changes cause no second write.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_util::supervision::spawn;
@@ -30,15 +33,18 @@ const PASS_ON: Service<String, ()> =
         .since(Protocol::V5);
 
 /// Charges are passed on when they reach the budget divided by this, or [`STEP_BYTES_MAX`]. Other
-/// nodes do not know of less, and a restart forgets it.
+/// nodes do not know of less until the next round of `upkeep`.
 const STEPS: u64 = 64;
 const STEP_BYTES_MAX: u64 = 256 << 10;
 
-/// Maximum number of places of one payer in memory. Further charges have no place.
+/// Charges below this wait in memory for further ones: a ledger would cost about as much to store.
+const STORED_BYTES_MIN: u64 = 4 << 10;
+
+/// Maximum number of places in one settlement. The others go with the next one.
 const PLACES_MAX: usize = 8_192;
 
 /// Number of payers and places in memory, about 15 MB, above which the payers with the smallest
-/// charges are forgotten. It is checked whenever as many were added.
+/// charges are forgotten, but none with a whole step. It is checked whenever as many were added.
 const ENTRIES_MAX: usize = 50_000;
 
 /// The least pause after a settlement that has failed, and between two recounts for a payer at its
@@ -100,10 +106,7 @@ impl PayerState {
         usage
     }
 
-    fn add(&mut self, mut key: (RowPlace, Purpose), bytes: i64) {
-        if self.unsettled.len() >= PLACES_MAX && !self.unsettled.contains_key(&key) {
-            key.0 = RowPlace::default();
-        }
+    fn add(&mut self, key: (RowPlace, Purpose), bytes: i64) {
         *self.unsettled_sums.entry(key.1).or_default() += bytes;
         *self.unsettled.entry(key).or_default() += bytes;
         self.moved_bytes += bytes.unsigned_abs();
@@ -122,9 +125,10 @@ impl Budgets {
         if *added_entries > ENTRIES_MAX {
             *added_entries = 0;
             let mut bytes_min = 1;
-            let size = |it: &PayerState| if it.is_settling() { 0 } else { 1 + it.unsettled.len() };
+            let stays = |it: &PayerState| it.is_settling() || it.moved_bytes > STEP_BYTES_MAX;
+            let size = |it: &PayerState| if stays(it) { 0 } else { 1 + it.unsettled.len() };
             while by_name.values().map(size).sum::<usize>() > ENTRIES_MAX {
-                by_name.retain(|_, state| state.is_settling() || state.moved_bytes >= bytes_min);
+                by_name.retain(|_, state| stays(state) || state.moved_bytes >= bytes_min);
                 bytes_min = (bytes_min * 4).max(1 << 10);
             }
         }
@@ -140,15 +144,9 @@ impl Budgets {
 }
 
 impl DurableTables {
-    /// Begins to keep budgets. `budget_of` gives that of an address in bytes; an address without one
-    /// is not counted.
-    pub fn start_budgets(
-        self: &Arc<Self>,
-        budget_of: impl Fn(&Jid) -> Option<u64> + Send + Sync + 'static,
-    ) {
-        self.budgets.budget_of.get_or_init(|| Box::new(budget_of));
+    pub(super) fn start_charging(self: &Arc<Self>, budget_of: BudgetOf) {
+        self.budgets.budget_of.get_or_init(|| budget_of);
         REFUSED.describe();
-        self.serve_settlements();
         self.cluster.serve_async(PASS_ON, self, |durable, payer: String| async move {
             // after a failure, the charges go with the next step
             let _ = durable.pass_on(&payer, false).await;
@@ -167,6 +165,25 @@ impl DurableTables {
     pub async fn budget_usage(self: &Arc<Self>, account: &str) -> Result<Usage, ChangeError> {
         self.cluster.call_all(PASS_ON, &account.to_owned()).await;
         self.pass_on(account, true).await
+    }
+
+    /// Stores the charges that only this node has, the largest first, for so many payers at a time.
+    pub async fn store_charges(self: &Arc<Self>, parallel: usize) {
+        let mut payers = Vec::new();
+        for (name, state) in &self.budgets.payers.lock().by_name {
+            if state.moved_bytes >= STORED_BYTES_MIN || state.is_settling() {
+                payers.push((Reverse(state.moved_bytes), name.clone()));
+            }
+        }
+        payers.sort_unstable();
+        let mut running = FuturesUnordered::new();
+        for (_, payer) in payers {
+            running.push(self.pass_on(&payer, false));
+            if running.len() >= parallel {
+                running.next().await;
+            }
+        }
+        while running.next().await.is_some() {}
     }
 
     /// Forgets what this node knows of the budget of an account that was removed.
@@ -274,10 +291,12 @@ impl DurableTables {
         if admitted == Some(purpose) && cost.bytes() > 0 {
             let _ = CURRENT.try_with(|scope| scope.has_begun.set(true));
         }
-        admitted.ok_or_else(|| self.refusal(name))
+        admitted.ok_or_else(|| self.refuse_payer(payer))
     }
 
-    fn refusal(&self, payer: &str) -> ChangeError {
+    /// Counts and logs that a write of `payer` is refused, and returns the error for it.
+    pub fn refuse_payer(&self, payer: &Payer) -> ChangeError {
+        let payer = payer.address.bare_str();
         REFUSED.add(1);
         let is_news = self.budgets.update(payer, |state| {
             let warned_at = state.warned_at.filter(|at| at.elapsed() < WARNING_PAUSE);
@@ -314,7 +333,7 @@ impl DurableTables {
 
     /// Passes this node's charges to the payer's home node, and returns the sums. They stay here if
     /// that fails, as it does while the home node has an older version. It goes on without the future.
-    fn pass_on(
+    pub(super) fn pass_on(
         self: &Arc<Self>,
         payer: &str,
         wants_recount: bool,
@@ -347,8 +366,10 @@ impl DurableTables {
         let is_same = |state: &PayerState| Arc::ptr_eq(&state.turn, turn);
         let charges = self.budgets.update(payer, |state| {
             is_same(state).then(|| {
-                state.moved_bytes = 0;
-                std::mem::take(&mut state.unsettled)
+                let taken = std::iter::from_fn(|| state.unsettled.pop_first());
+                let charges: Charges = taken.take(PLACES_MAX).collect();
+                state.moved_bytes = state.unsettled.values().map(|it| it.unsigned_abs()).sum();
+                charges
             })
         });
         let charges = charges.ok_or(ChangeError::Missing)?;

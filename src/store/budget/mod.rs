@@ -14,18 +14,23 @@
 //! | `ledger` | the stored charges of a payer |
 //! | `charging` | the charges that a node has not passed on |
 //! | `settlement` | the payer's home node, which stores and recounts |
+//! | `counting` | what the rows of places take |
+//! | `upkeep` | payers that have stopped writing |
 
 mod charging;
+mod counting;
 mod ledger;
 mod metrics;
 mod rules;
 mod settlement;
+mod upkeep;
 
 use std::cell::Cell;
 
 use jabiru_xmpp::jid::Jid;
 
 pub(crate) use self::charging::Budgets;
+pub use self::counting::{Holding, HoldingsOf};
 pub(crate) use self::ledger::RowPlace;
 pub use self::ledger::{Purpose, TABLES, Usage};
 pub use self::rules::Cost;
@@ -58,10 +63,14 @@ impl Payer {
         Self { address: address.clone(), purpose, purpose_bytes_max: u64::MAX }
     }
 
-    /// Limits what the payer has for this purpose, within its budget.
+    /// Limits what the payer has for this purpose, for a feature with a quota of its own. Such a
+    /// quota counts a key once, and all that fits into it must fit here.
     #[must_use]
-    pub fn with_share(self, purpose_bytes_max: u64) -> Self {
-        Self { purpose_bytes_max, ..self }
+    pub fn with_quota(self, quota_bytes: usize) -> Self {
+        /// So that even a small quota leaves room for tombstones and subscribers.
+        const FURTHER_BYTES: usize = 1 << 20;
+        let bytes = quota_bytes.saturating_mul(KEY_COPIES).saturating_add(FURTHER_BYTES);
+        Self { purpose_bytes_max: bytes as u64, ..self }
     }
 
     /// Runs `request` so that `payer` pays for its changes. A task that it spawns has no payer.
@@ -73,6 +82,17 @@ impl Payer {
     /// Like [`Self::scope`], for work that completes a stored change, and so is never refused.
     pub fn follow_up<F: Future>(payer: Option<Self>, work: F) -> impl Future<Output = F::Output> {
         CURRENT.scope(Scope { payer, has_begun: Cell::new(false), need_min: Need::Required }, work)
+    }
+
+    /// Runs a part of the running request for another purpose, with [a quota](Self::with_quota).
+    pub async fn part<F: Future>(purpose: Purpose, quota_bytes: usize, work: F) -> F::Output {
+        let payer = Self::current().map(|payer| Self { purpose, ..payer }.with_quota(quota_bytes));
+        let outer = CURRENT.try_with(|scope| (scope.has_begun.clone(), scope.need_min));
+        let (has_begun, need_min) = outer.unwrap_or((Cell::new(false), Need::Optional));
+        let work = async { (work.await, CURRENT.with(|scope| scope.has_begun.get())) };
+        let (output, has_begun) = CURRENT.scope(Scope { payer, has_begun, need_min }, work).await;
+        let _ = CURRENT.try_with(|scope| scope.has_begun.set(has_begun));
+        output
     }
 
     /// The payer of the running request.

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use super::ledger::{Purpose, RowPlace, Usage};
 use crate::change::DurableChange;
 use crate::fields::without_field_times;
+use crate::layout::KeySpace;
 use crate::row::DurableRow;
 use crate::schema::{IndexedRow, Need, TableRegistry};
 use crate::table::OwnerTable;
@@ -78,6 +79,12 @@ impl Cost {
         let prefix = table.schema.key_prefix(owner);
         *self.places.entry(RowPlace::of(&prefix)).or_default() +=
             row_bytes(prefix.len() + key_bytes, value_bytes);
+        // Its tombstone does not show the sender. If a recount held the charge against all
+        // tombstones of the recipient, a sender's charges would add up over the years.
+        if KeySpace::of(&prefix) == KeySpace::OFFLINE {
+            *self.places.entry(RowPlace::default()).or_default() +=
+                row_bytes(prefix.len() + key_bytes, 0);
+        }
         self
     }
 

@@ -1,22 +1,21 @@
 //! A payer's home node, which adds the charges of all nodes to its ledger, and recounts it.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_util::warn;
+use jabiru_xmpp::jid::Jid;
 use serde::{Deserialize, Serialize};
+use tokio::sync::Semaphore;
 
-use super::ledger::{Charges, LEDGERS, RowPlace, SUMS, Usage};
-use super::rules::{label_bytes, row_bytes};
+use super::counting::HoldingsOf;
+use super::ledger::{Charges, LEDGERS, Ledger, PAGES, SUMS, Usage};
 use crate::DurableTables;
 use crate::change::ChangeError;
 use crate::engine::StoreError;
-use crate::fields::without_field_times;
 use crate::layout::{KeySpace, row_key};
-use crate::row::DurableRow;
 
 /// The deadline is longer than a change waits for a database by default.
 const SETTLE: Service<Settlement, Result<Usage, ChangeError>> =
@@ -24,11 +23,15 @@ const SETTLE: Service<Settlement, Result<Usage, ChangeError>> =
         .deadline(Duration::from_secs(40))
         .since(Protocol::V5);
 
-/// How often the ledger of a payer that goes on writing is recounted. Unmeasured default.
-const RECOUNT_SECONDS: u64 = 6 * 3_600;
-
-/// Number of rows that a recount reads at a time. One can have 512 KiB.
-const READ_ROWS: usize = 32;
+/// What the settlements on one node share.
+struct Settlements {
+    holdings_of: HoldingsOf,
+    /// A new ledger takes over the holdings from before this time. The charges for later rows are
+    /// still in memory, or are those of other payers.
+    started_millis: u64,
+    /// Has one permit, because a recount has all pages of its ledger in memory.
+    large_recounts: Semaphore,
+}
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Settlement {
@@ -38,12 +41,20 @@ pub(super) struct Settlement {
 }
 
 impl DurableTables {
-    pub(super) fn serve_settlements(self: &Arc<Self>) {
+    pub(super) fn serve_settlements(self: &Arc<Self>, holdings_of: HoldingsOf) {
+        let shared = Arc::new(Settlements {
+            holdings_of,
+            started_millis: self.cluster_time_millis(),
+            large_recounts: Semaphore::new(1),
+        });
         self.cluster.serve_in_queue(
             SETTLE,
             (self, &Arc::default()),
             |settlement| &settlement.payer,
-            |durable, settlement| async move { durable.settle_here(settlement).await },
+            move |durable, settlement| {
+                let shared = Arc::clone(&shared);
+                async move { durable.settle_here(&shared, settlement).await }
+            },
         );
     }
 
@@ -52,78 +63,102 @@ impl DurableTables {
         answer.map_err(|error| ChangeError::Store(error.to_string()))?
     }
 
-    async fn settle_here(self: &Arc<Self>, settlement: Settlement) -> Result<Usage, ChangeError> {
+    async fn settle_here(
+        self: &Arc<Self>,
+        shared: &Settlements,
+        settlement: Settlement,
+    ) -> Result<Usage, ChangeError> {
         let Settlement { payer, charges, wants_recount } = settlement;
         self.load_row(&LEDGERS.stored_key(&payer, &())).await?;
         let rows = self.load(&payer).await?;
         let before = rows.get(&SUMS, &())?.unwrap_or_default();
+        let is_account = self.value_at(&row_key(KeySpace::ACCOUNTS, payer.as_bytes()))?.is_some();
+        let budget = Jid::parse(&payer).ok().and_then(|address| self.budget_of(&address));
         let millis = self.cluster_time_millis();
         let now = millis / 1_000;
-        let mut ledger = rows.get(&LEDGERS, &())?.unwrap_or_default();
-        let has_charges = !charges.is_empty();
-        ledger.add(charges, now);
-        if wants_recount || now.abs_diff(ledger.recounted_at) >= RECOUNT_SECONDS {
-            match self.sizes(ledger.settled_places()).await {
-                Ok(sizes) => ledger.recount(sizes),
+        let kept = self.keyed_tombstones_kept().as_secs();
+        let stored = rows.get(&LEDGERS, &())?;
+        let is_new = stored.is_none();
+        let is_due = before.recount_at.is_some_and(|at| at <= now);
+        let needs_write = !is_new && !charges.is_empty() || is_due;
+
+        let mut ledger = stored.unwrap_or_default();
+        ledger.add(charges, now, kept);
+        if is_new && budget.is_some() {
+            for holding in (shared.holdings_of)(&rows)? {
+                ledger.add(self.charges_for(holding, shared.started_millis).await?, now, kept);
+            }
+        }
+        let mut former_pages = Vec::new();
+        if wants_recount || ledger.is_recount_due(now, budget.unwrap_or(0)) {
+            ledger.note_recount(now);
+            match self.recount(shared, &payer, ledger.clone(), now).await {
+                Ok(recounted) => (ledger, former_pages) = recounted,
                 Err(error) => warn!(%error, account = payer, "cannot recount a storage budget"),
             }
-            ledger.recounted_at = now;
         }
-        if !has_charges && ledger.usage(before.version) == before {
+        let mut usage = ledger.usage(millis.max(before.version + 1));
+        if !needs_write && usage.bytes == before.bytes {
             return Ok(before);
         }
-        let usage = ledger.usage(millis.max(before.version + 1));
-        self.change([SUMS.put(&payer, &(), &usage), LEDGERS.put(&payer, &(), &ledger)]).await?;
-        // two other disks may have confirmed it, and the next settlement reads this one
-        self.flush().await;
+        if !is_account || !ledger.ends_with(&payer) {
+            usage.recount_at = Some(ledger.idle_recount_at(now, kept));
+        }
+        self.store_ledger(&payer, ledger, &usage, former_pages).await?;
         Ok(usage)
     }
 
-    /// What the rows of `account` itself take, whoever has caused them, in the measure of budgets.
-    ///
-    /// # Errors
-    /// [`StoreError`].
-    pub async fn stored_bytes(&self, account: &str) -> Result<u64, StoreError> {
-        let spaces = KeySpace::all().filter(|space| space.belongs_to_accounts());
-        let places = spaces.map(|space| (RowPlace(row_key(space, account.as_bytes())), u64::MAX));
-        Ok(self.sizes(places.collect()).await?.values().sum())
-    }
-
-    /// What the rows and tombstones of places take. A place need not be read beyond the given size.
-    async fn sizes(
+    /// Returns the ledger with all its entries, and the keys of the payer's stored pages.
+    async fn recount(
         &self,
-        mut places: HashMap<RowPlace, u64>,
-    ) -> Result<HashMap<RowPlace, u64>, StoreError> {
-        if let Some(database) = self.used_database() {
-            return Ok(database.sizes(places.into_keys().collect()).await?);
+        shared: &Settlements,
+        payer: &str,
+        mut ledger: Ledger,
+        now: u64,
+    ) -> Result<(Ledger, Vec<Vec<u8>>), StoreError> {
+        let _permit = shared.large_recounts.acquire_many(u32::from(ledger.has_pages())).await;
+        if ledger.has_pages() {
+            self.load_whole(payer).await?;
         }
-        self.on_blocking_thread(move |durable| {
-            for (place, bytes) in &mut places {
-                *bytes = durable.size_on_disk(place, *bytes)?;
-            }
-            Ok(places)
-        })
-        .await
+        let payer = payer.to_owned();
+        let merged = self.on_blocking_thread(move |durable| {
+            let pages = durable.loaded(&payer)?.all(&PAGES)?;
+            let keys = Vec::from_iter(pages.iter().map(|(key, _)| key.clone()));
+            ledger.merge_pages(pages, now);
+            Ok((ledger.settled_places(now), ledger, keys))
+        });
+        let (places, mut ledger, keys) = merged.await?;
+        ledger.recount(self.sizes(places).await?, now);
+        Ok((ledger, keys))
     }
 
-    fn size_on_disk(&self, RowPlace(place): &RowPlace, enough: u64) -> Result<u64, StoreError> {
-        let size = |key: &[u8], row: &[u8]| {
-            let value =
-                self.tables.may_have_terms(key).then(|| DurableRow::decode(row)?.value).flatten();
-            let labels =
-                value.map_or(0, |it| label_bytes(&self.tables, key, without_field_times(&it)));
-            row_bytes(key.len(), row.len() + labels).cast_unsigned()
-        };
-        let mut bytes = self.store.get(place)?.map_or(0, |row| size(place, &row));
-        let prefix = [place, &[0][..]].concat();
-        let mut from = Vec::new();
-        while bytes < enough {
-            let rows = self.store.scan(&prefix, &from, READ_ROWS)?;
-            bytes += rows.iter().map(|(key, row)| size(key, row)).sum::<u64>();
-            let Some((last, _)) = rows.get(READ_ROWS - 1) else { break };
-            from = [last, &[0][..]].concat();
+    /// New pages have new keys, so the stored ledger is whole wherever this fails.
+    async fn store_ledger(
+        self: &Arc<Self>,
+        payer: &str,
+        mut ledger: Ledger,
+        usage: &Usage,
+        mut former_pages: Vec<Vec<u8>>,
+    ) -> Result<(), ChangeError> {
+        for (key, page) in ledger.split_off_pages() {
+            self.change([PAGES.put(payer, &key, &page)]).await?;
         }
-        Ok(bytes)
+        let changes = if usage.bytes == Usage::default().bytes {
+            [SUMS.remove(payer, &()), LEDGERS.remove(payer, &())]
+        } else {
+            [SUMS.put(payer, &(), usage), LEDGERS.put(payer, &(), &ledger)]
+        };
+        self.change(changes).await?;
+        former_pages.retain(|key| !ledger.has_page(key));
+        for key in former_pages {
+            if let Err(error) = self.change([PAGES.remove(payer, &key)]).await {
+                warn!(%error, account = payer, "old rows of a budget stay until its next recount");
+                break;
+            }
+        }
+        // two other disks may have confirmed it, and the next settlement reads this one
+        self.flush().await;
+        Ok(())
     }
 }
 
@@ -132,7 +167,7 @@ mod tests {
     use jabiru_util::wire_format::WireFormatTest;
 
     use super::*;
-    use crate::budget::ledger::{Ledger, Purpose};
+    use crate::budget::ledger::{Purpose, RowPlace};
     use crate::table::RowValue;
 
     #[test]
@@ -141,13 +176,14 @@ mod tests {
         let placed = ((RowPlace::of(b"\x04c@d\0k"), Purpose::Messages), 7);
         let charges = Charges::from([placed, ((RowPlace::default(), Purpose::Rooms), 9)]);
         let mut ledger = Ledger::default();
-        ledger.add(charges.clone(), 30);
+        ledger.add(charges.clone(), 30, 10);
         let settlement = Settlement { payer: "a@b".into(), charges, wants_recount: true };
         test.check_encoding("settlement", &postcard::to_stdvec(&settlement).expect("plain data"));
         test.check_encoding("key of a ledger", &LEDGERS.stored_key("a@b", &()));
         test.check_encoding("ledger", &ledger.to_row());
         test.check_encoding("key of sums", &SUMS.stored_key("a@b", &()));
         test.check_encoding("sums", &ledger.usage(5).to_row());
+        test.check_encoding("key of a page", &PAGES.stored_key("a@b", &1_u64.to_be_bytes()));
         test.finish();
     }
 }

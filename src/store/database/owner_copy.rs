@@ -23,7 +23,7 @@ const COPY_OVERHEAD_BYTES: usize = 256;
 
 /// How long the tombstone of a row with a key stays. It only has to outlast repeated requests, and
 /// is loaded with its owner until then.
-const KEYED_TOMBSTONES_KEPT: Duration = Duration::from_secs(86_400);
+pub(super) const KEYED_TOMBSTONES_KEPT: Duration = Duration::from_secs(86_400);
 
 /// Tells the changes of this process from those of others.
 static WRITER: LazyLock<i32> = LazyLock::new(rand::random);

@@ -1,11 +1,12 @@
 //! What budgets read from the database: the sizes of places, and the rows that changes replace.
 
 use std::collections::HashMap;
+use std::time::Duration;
 
 use tokio::time::Instant;
 
 use super::Database;
-use super::owner_copy::Extent;
+use super::owner_copy::{Extent, KEYED_TOMBSTONES_KEPT, OwnerCopy};
 use super::sql::{DatabaseError, Parameter, Statement, owner_id};
 use crate::DurableTables;
 use crate::budget::{KEY_COPIES, ROW_BYTES, RowPlace, SHORT_KEY_BYTES_MAX};
@@ -24,13 +25,15 @@ impl Database {
         if self.is_moving() {
             return Err(DatabaseError::Unusable("the rows are being moved into it".into()));
         }
+        let KeySpace(offline) = KeySpace::OFFLINE;
         let text = format!(
             "SELECT owner, substring(key FROM 1 FOR 1), \
                  sum({KEY_COPIES} * (length(key) + length(tail)) + length(value) + {ROW_BYTES} \
                      + CASE WHEN length(key) > {SHORT_KEY_BYTES_MAX} AND labels IS NOT NULL \
                          THEN length(key) * cardinality(labels) ELSE 0 END)::bigint \
              FROM {{s}}.items WHERE owner = ANY($1) AND key >= $3 AND key < $4 \
-                 AND (expires IS NULL OR expires > $2) GROUP BY 1, 2"
+                 AND (expires IS NULL OR expires > $2 AND get_byte(key, 0) <> {offline}) \
+             GROUP BY 1, 2"
         );
         let mut sizes = HashMap::new();
         places.sort_unstable();
@@ -61,6 +64,22 @@ impl Database {
 }
 
 impl DurableTables {
+    /// How long the tombstone of a row with a key stays.
+    pub(crate) fn keyed_tombstones_kept(&self) -> Duration {
+        let kept = self.core.lock().settings.tombstones_kept;
+        if self.is_in_database() { kept.min(KEYED_TOMBSTONES_KEPT) } else { kept }
+    }
+
+    /// Loads an owner with its large rows.
+    pub(crate) async fn load_whole(&self, owner: &str) -> Result<(), StoreError> {
+        let Some(database) = self.used_database() else { return Ok(()) };
+        let owner = owner.as_bytes();
+        if database.cache.read(owner, OwnerCopy::is_whole) != Some(true) {
+            Box::pin(database.read_patiently(owner, Extent::Whole, Instant::now())).await?;
+        }
+        Ok(())
+    }
+
     /// Loads the row with this key in the store, also if it is large.
     pub(crate) async fn load_row(&self, stored_key: &[u8]) -> Result<(), StoreError> {
         let Some(database) = self.used_database() else { return Ok(()) };

@@ -15,6 +15,11 @@ use crate::pubsub::request::PubsubRequest;
 /// What an event has besides its node, its item and addresses. An estimate from above.
 const EVENT_BYTES: usize = 160;
 
+/// The copies of one item may take the budget divided by this, because all are written at once.
+/// Unmeasured defaults: of 512 MiB, enough for 1 KiB to the most subscribers that a node can have.
+const ITEM_PARTS: u64 = 8;
+const ITEM_BYTES_MIN: u64 = 1 << 20;
+
 const STORED: Kind = Kind::Message(MessageType::Normal);
 
 impl NodeContext<'_> {
@@ -41,6 +46,10 @@ impl NodeContext<'_> {
             let options = self.node_to_change()?;
             self.check_publish(&options)?;
             let payload = if options.delivery.has_payloads { payload } else { 0 };
+            let budget = durable.budget_of(self.actor.as_jid()).unwrap_or(u64::MAX);
+            if ((id + payload) * absent.len()) as u64 > (budget / ITEM_PARTS).max(ITEM_BYTES_MIN) {
+                return Err(refusal(durable.refuse_payer(&payer)));
+            }
             let cost = copies(EVENT_BYTES + self.node.len() + id + payload, Need::Optional);
             // in a scope of its own, because nothing of this request is stored yet
             Payer::scope(None, durable.check_budget(&payer, &cost)).await.map_err(refusal)?;
@@ -106,8 +115,8 @@ impl NodeContext<'_> {
 fn refusal(error: ChangeError) -> StanzaError {
     match error {
         ChangeError::OverBudget => StanzaError::from(error).with_text(
-            "the copies for absent subscribers exceed your storage budget: let the node send \
-             events without payloads, or of type headline",
+            "the copies for absent subscribers take too much of your storage budget: let the node \
+             send events without payloads, or of type headline",
         ),
         _ => error.into(),
     }

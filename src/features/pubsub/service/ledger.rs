@@ -36,8 +36,7 @@ pub(in crate::pubsub) const DIRECTORY: OwnerTable<str, ()> =
 pub(crate) const LINKS: OwnerTable<str, Link> =
     OwnerTable::of_names(164, "pubsub nodes of users").with_need(Need::Optional);
 /// For each payer, the bytes that are reserved for each of its nodes, by [`RowOwner::name`].
-pub(in crate::pubsub) const USAGE: OwnerTable<str, u64> =
-    OwnerTable::of_names(165, "storage of pubsub nodes");
+pub(crate) const USAGE: OwnerTable<str, u64> = OwnerTable::of_names(165, "storage of pubsub nodes");
 
 /// The deadline of a call that stores rows. It is longer than a change waits for a database by
 /// default.
@@ -125,19 +124,13 @@ async fn call(
     granted.ok_or(pubsub_error(StanzaCondition::ResourceConstraint, "max-nodes-exceeded"))
 }
 
-/// The actor of a request, as the payer of its rows. In the nodes that it has created, all else may
-/// take as much as the items may: subscriptions, affiliations, keys and tombstones.
+/// The actor of a request, as the payer of its rows.
 pub(super) fn payer(cx: &NodeContext<'_>) -> Result<Payer, StoreError> {
-    /// So that a small quota for items leaves room for the nodes themselves.
-    const FURTHER_BYTES_MIN: u64 = 512 << 10;
     let origin = cx.store.node(cx.node)?.and_then(|options| options.origin);
-    if origin.is_some_and(|origin| origin.payer != cx.actor) {
-        return Ok(Payer::new(cx.actor.as_jid(), Purpose::OtherNodes));
-    }
+    let is_own = origin.is_none_or(|origin| origin.payer == cx.actor);
+    let purpose = if is_own { Purpose::OwnNodes } else { Purpose::OtherNodes };
     let config = Pubsub::config_of(cx.modules, cx.store.address.as_str());
-    let items = config.account_bytes_max.bytes() as u64;
-    let share = items + items.max(FURTHER_BYTES_MIN);
-    Ok(Payer::new(cx.actor.as_jid(), Purpose::OwnNodes).with_share(share))
+    Ok(Payer::new(cx.actor.as_jid(), purpose).with_quota(config.account_bytes_max.bytes()))
 }
 
 /// Counts a new node towards the limits of its payer.
