@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::owner_copy::{Extent, OwnerUpdate};
+use super::owner_copy::{Extent, OwnerUpdate, Version};
 use super::sql::DatabaseError;
 use super::{Database, items};
 use crate::DurableTables;
@@ -42,8 +42,12 @@ const ROUNDS: u32 = 3;
 /// Shortest pause between two comparisons.
 const ROUND_PAUSE_MIN: Duration = Duration::from_secs(1);
 
-/// The pause after a comparison is at least this multiple of its duration.
+/// The pause after a comparison is this multiple of the time of its work.
 const ROUND_PAUSE_FACTOR: u32 = 5;
+
+/// How much of a statement's time counts as work. The rest is a wait for a connection, a lock or a
+/// frozen server, after which copies must not stay outdated. Unmeasured default.
+const STATEMENT_WORK_MAX: Duration = Duration::from_millis(200);
 
 /// Maximum number of versions that one statement reads.
 const COMPARED_MAX: usize = 1_000;
@@ -58,6 +62,11 @@ pub(super) struct Doubts {
     has_rounds: Notify,
     /// The nodes that must be told that they have missed an update.
     behind: Mutex<BTreeSet<NodeId>>,
+}
+
+fn pause_after(comparison: Duration, copies: usize) -> Duration {
+    let statements = u32::try_from(copies.div_ceil(COMPARED_MAX)).unwrap_or(u32::MAX);
+    comparison.min(STATEMENT_WORK_MAX * statements) * ROUND_PAUSE_FACTOR
 }
 
 impl Database {
@@ -209,7 +218,9 @@ impl Database {
             }
             self.client.wait_until_back().await;
             let (begun, covered) = (Instant::now(), self.doubts.uncovered.load(Ordering::SeqCst));
-            match self.compare_all().await {
+            let copies = self.cache.versions();
+            let count = copies.len();
+            match self.compare_all(copies).await {
                 Ok(()) => {
                     if self.doubts.uncovered.fetch_sub(covered, Ordering::SeqCst) == covered {
                         let fewer = |rounds: u32| rounds.checked_sub(1);
@@ -227,12 +238,15 @@ impl Database {
                 }
                 Err(error) => debug!(%error, "cannot compare the copies with the database"),
             }
-            sleep(begun.elapsed() * ROUND_PAUSE_FACTOR).await;
+            sleep(pause_after(begun.elapsed(), count)).await;
         }
     }
 
-    async fn compare_all(self: &Arc<Self>) -> Result<(), DatabaseError> {
-        for copies in self.cache.versions().chunks(COMPARED_MAX) {
+    async fn compare_all(
+        self: &Arc<Self>,
+        copies: Vec<(Box<[u8]>, Version)>,
+    ) -> Result<(), DatabaseError> {
+        for copies in copies.chunks(COMPARED_MAX) {
             let owners: Vec<&[u8]> = copies.iter().map(|(owner, _)| &owner[..]).collect();
             let rows = self.client.query(items::versions(&owners, self.client.has_citus())).await?;
             for ((owner, version), stored) in
@@ -248,5 +262,16 @@ impl Database {
             }
         }
         self.load_kept().await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn comparison_that_has_waited_does_not_delay_the_next() {
+        let seconds = |copies| pause_after(Duration::from_secs(6), copies).as_secs();
+        assert_eq!([seconds(20), seconds(1_000_000)], [1, 30]);
     }
 }
