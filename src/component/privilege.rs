@@ -157,6 +157,9 @@ pub(super) fn perform_privileged_action(
     };
     match action {
         PrivilegedAction::SendMessage(message) => {
+            if let Some(account) = &message.from {
+                listener.router.modules.uses.note(account.bare_str());
+            }
             let refusal = listener.router.send_for_account(message).err();
             if let Some(error) = refusal.and_then(|error| stanza.error(error)) {
                 instance.send_request(&error);

@@ -5,6 +5,7 @@ use serde_json::json;
 use crate::chat_api::text;
 use crate::http_api::{ALL_SCOPES, check as check_api, nodes, token};
 use crate::run_command;
+use crate::support::component::Component;
 use crate::support::raw::Raw;
 use crate::support::{Nodes, wait_for};
 
@@ -61,14 +62,18 @@ fn old_messages_and_accounts_are_listed_and_deleted() {
 
 #[test]
 fn any_use_at_any_node_keeps_an_account_from_the_purge() {
-    let (mut nodes, ports) = nodes(2, "requests_per_second_max = 0\n[archive]");
+    let settings = "requests_per_second_max = 0\n[archive]\n\
+        [storage]\nwithout_offline_store = ['inbox@localhost']\n\
+        [component.domains.gw]\nsecret = 's3cret'\nprivileges.message = true";
+    let (mut nodes, ports) = nodes(2, settings);
     let all = &token(&nodes, "all", ALL_SCOPES);
-    for user in ["script", "login", "bot", "checked", "idle"] {
+    for user in ["inbox", "bridged", "script", "login", "bot", "checked", "idle"] {
         nodes.account(user, "secret");
     }
     let socket = format!("--socket={}", nodes.list[0].socket());
     let purge = |flag| run_command(&["purge", &socket, "accounts", "--older-than=8s", flag], "");
-    wait_for("all accounts are unused", || purge("--dry-run").1.contains("5 accounts"));
+    let mut gateway = Component::online(&nodes.list[1], "gw", "s3cret");
+    wait_for("all accounts are unused", || purge("--dry-run").1.contains("6 accounts"));
 
     let node = &nodes.list[1];
     Raw::direct(node).bind("script", "secret", "without-presence");
@@ -81,6 +86,12 @@ fn any_use_at_any_node_keeps_an_account_from_the_purge() {
         201,
     );
     node.jabiru(&["user", "check", "checked@localhost"], "secret");
+    gateway.send(
+        "<message from='gw' to='localhost'><privilege xmlns='urn:xmpp:privilege:2'>\
+         <forwarded xmlns='urn:xmpp:forward:0'><message xmlns='jabber:client' type='chat' \
+         from='bridged@localhost' to='ann@gw'><body>x</body></message></forwarded></privilege></message>",
+    );
+    gateway.read_until("<body>x</body>");
     wait_for("the session has ended", || nodes.list[0].sessions().is_empty());
     assert_eq!(purge("--yes"), (0, "idle@localhost\n1 account deleted\n".into()));
 
@@ -90,7 +101,7 @@ fn any_use_at_any_node_keeps_an_account_from_the_purge() {
     assert!(exit == 1 && output.contains("may be in use at the node n1"), "{output}");
     nodes.list[1].start();
     purge("--yes");
-    assert_eq!(nodes.list[0].accounts().len(), 4);
+    assert_eq!(nodes.list[0].accounts().len(), 6);
 }
 
 #[test]

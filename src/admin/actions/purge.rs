@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use jabiru_features::operator::ActionError;
 use jabiru_router::archive::{MessageArchive, OldMessageCounts};
 use jabiru_router::extension::Modules;
+use jabiru_router::storage_config::Config as StorageConfig;
 use jabiru_session_manager::account_commands::{self, AccountCommand, AccountCommandError};
 use jabiru_session_manager::offline::{OFFLINE, time_of};
 use jabiru_store::DurableTables;
@@ -93,7 +94,7 @@ pub(crate) fn young_record_warning(
 }
 
 /// Deletes the accounts that were certainly not used for `options.age`; with the age zero, all that
-/// have no session. Administrators are kept.
+/// have no session. Those that the configuration needs are kept.
 ///
 /// # Errors
 ///
@@ -117,8 +118,7 @@ pub async fn purge_accounts(
         let (accounts, next) = accounts::list(modules, filter.clone(), at, BATCH_MAX).await?;
         let mut accounts = accounts.into_iter().peekable();
         while let Some(account) = accounts.next() {
-            let is_spared = modules.administrators.all.contains(&account);
-            if !is_spared
+            if !is_spared(modules, &account)
                 && (options.age.is_zero()
                     || modules.uses.is_unused_since(&account, cutoff_millis).await?)
                 && (options.is_dry_run || remove_if_unused(modules, &filter, &account).await?)
@@ -133,6 +133,14 @@ pub async fn purge_accounts(
         from = next;
     }
     Ok(purged)
+}
+
+/// Whether the configuration names the account as an administrator, or as one that receives messages
+/// without logging in.
+fn is_spared(modules: &Modules, account: &str) -> bool {
+    let storage = modules.per_domain::<StorageConfig>().of_address(account);
+    modules.administrators.all.contains(account)
+        || storage.without_offline_store.iter().any(|named| named.as_str() == account)
 }
 
 /// Removes an account if it still matches `filter`. The filter is checked again because the account
