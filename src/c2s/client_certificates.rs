@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use jabiru_net::peer_certificate::{permits_domain, verify_path, xmpp_addresses};
 use jabiru_util::debug;
+use jabiru_util::units::utf8;
 use jabiru_xmpp::jid::{BareJid, Domain};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
@@ -47,7 +48,7 @@ impl ClientAuthorities {
             return Ok(None);
         }
         let failed = |source| ClientAuthoritiesError::Read { path: path.to_owned(), source };
-        let text = fs::read(path).map_err(failed)?;
+        let text = fs::read(path).map(utf8).map_err(failed)?;
         let unusable = || ClientAuthoritiesError::Pem { path: path.to_owned() };
         let mut anchors = Vec::new();
         for certificate in CertificateDer::pem_slice_iter(&text) {

@@ -8,6 +8,7 @@ use jabiru_features::operator::OfAccount;
 use jabiru_features::operator::command::CommandResult;
 use jabiru_features::operator::confirmation::{ConfirmationArgs, confirm_deletion};
 use jabiru_features::operator::text::counted;
+use jabiru_util::units::read_text;
 
 use crate::cli::Exit;
 use crate::cli::control_socket::{LoadConfig, SocketArgs};
@@ -86,7 +87,7 @@ pub fn vcard(args: VcardArgs, load: LoadConfig<'_>) -> CommandResult {
     let Some(VcardCommand::Set { file }) = args.command else {
         return terminal.show(VCARD_GET, &OfAccount { account }, false);
     };
-    let vcard = std::fs::read_to_string(&file)
+    let vcard = read_text(&file)
         .map_err(|error| (terminal.fail)(&format!("{}: {error}", file.display()), Exit::Failed))?;
     terminal.show(VCARD_SET, &NewVcard { account, vcard }, false)
 }

@@ -7,6 +7,7 @@ use clap::Args;
 use jabiru_admin::control_protocol::LINE_BYTES_MAX;
 use jabiru_admin::messages::{SEND, SEND_STANZA, TextMessage, TextMessageType, WholeStanza};
 use jabiru_features::operator::command::CommandResult;
+use jabiru_util::units::utf8;
 
 use crate::cli::Exit;
 use crate::cli::control_socket::{LoadConfig, SocketArgs};
@@ -53,11 +54,11 @@ pub fn send(args: SendArgs, load: LoadConfig<'_>) -> CommandResult {
 }
 
 fn read_stanza(file: &PathBuf) -> io::Result<String> {
-    let mut text = String::new();
+    let mut bytes = Vec::new();
     let bytes_max = LINE_BYTES_MAX as u64;
     match file.as_os_str() == "-" {
-        true => io::stdin().take(bytes_max).read_to_string(&mut text)?,
-        false => std::fs::File::open(file)?.take(bytes_max).read_to_string(&mut text)?,
+        true => io::stdin().take(bytes_max).read_to_end(&mut bytes)?,
+        false => std::fs::File::open(file)?.take(bytes_max).read_to_end(&mut bytes)?,
     };
-    Ok(text)
+    String::from_utf8(utf8(bytes)).map_err(|_| io::Error::other("it is not valid UTF-8"))
 }

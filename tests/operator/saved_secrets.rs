@@ -1,12 +1,12 @@
-//! Cookies and passwords in files, as editors save them.
+//! Cookies, passwords and other files, as editors save them.
 
 use std::fs;
 
 use jabiru::cluster::cookie::Cookie;
 use jabiru::cluster::keyring::Keyring;
 
-use crate::support::Nodes;
 use crate::support::raw::Raw;
+use crate::support::{Nodes, tls, wait_for};
 
 fn utf_16(text: &str) -> Vec<u8> {
     format!("\u{feff}{text}\r\n").encode_utf16().flat_map(u16::to_le_bytes).collect()
@@ -42,4 +42,30 @@ fn cookie_file_gives_the_cookie_of_released_versions_or_else_of_the_clean_file()
         let read = Keyring::read(file.path()).expect("a cookie");
         assert_eq!(read.fingerprints(), expected.fingerprints());
     }
+}
+
+#[test]
+fn lists_stanzas_and_authorities_are_read_as_people_save_them() {
+    let mut nodes = Nodes::prepare(1, "");
+    let file = nodes.folder.path().join("file");
+    let path = file.to_str().expect("text");
+    let node = &mut nodes.list[0];
+    let authority = fs::read_to_string(tls().join("ca.pem")).expect("an authority");
+    fs::write(node.folder.join("ca"), utf_16(&authority)).expect("writable");
+    node.configure("[c2s]\n", "[c2s]\nclient_certificate_authorities = \"ca\"\n");
+    node.start();
+    let run = |args: &[&str], text: &str| {
+        fs::write(&file, utf_16(text)).expect("writable");
+        node.jabiru(&[args, &[path]].concat(), "")
+    };
+    let list = "```csv\nname,account,password\n\"Anna\nBerg\",anna@localhost,s3cret\n```";
+    run(&["user", "add", "--list"], list);
+    assert!(Raw::direct(node).can_log_in("anna", "s3cret"));
+    run(&["vcard", "anna@localhost", "set"], "<vCard xmlns='vcard-temp'><FN>Änne</FN></vCard>");
+    assert!(node.jabiru(&["vcard", "anna@localhost"], "").contains("Änne"));
+    let message = "<message from='localhost' to='anna@localhost'><body>Grüße</body></message>";
+    run(&["send", "--stanza"], message);
+    wait_for("the message", || {
+        node.jabiru(&["message", "list", "anna@localhost"], "").contains("Grüße")
+    });
 }

@@ -143,6 +143,9 @@ impl AccountList<'_> {
         else {
             return Ok(row);
         };
+        // such a line is no account of its own, even if its quotation mark is a stray one
+        let is_short =
+            last < *account && split(&line.replace('"', ""), *delimiter).len() < header.len();
         let (mut text, mut whole) = (line.to_owned(), None);
         for (at, next) in lines.peek(CELL_LINES_MAX)?.enumerate() {
             let Ok(next) = &next.text else { break };
@@ -151,7 +154,11 @@ impl AccountList<'_> {
             let name = text_at(&alone, *account);
             let is_name =
                 !name.is_empty() && !name.contains([' ', '"']) && alone.len() >= header.len();
-            if is_name || self.domains.is_account(name) && alone.len() > 1 {
+            let closes_cell = is_short
+                && alone
+                    .first()
+                    .is_some_and(|it| it.quoting == Quoting::None && it.text.ends_with('"'));
+            if !closes_cell && (is_name || self.domains.is_account(name) && alone.len() > 1) {
                 break;
             }
             text.extend(["\n", next]);
@@ -176,7 +183,9 @@ impl AccountList<'_> {
         let has_hash =
             line.trim_start().starts_with('#') && (layout.account == 0 || name.is_empty());
         let is_header = layout.header.as_ref().is_some_and(|names| *names == column_names(row));
-        if filled(row) == 0 || is_header || has_hash && address(name).is_none() {
+        // ends a block of code in Markdown
+        let is_fence = line.trim() == "```";
+        if filled(row) == 0 || is_header || is_fence || has_hash && address(name).is_none() {
             return None;
         }
         // a bare name may be a password in the wrong column, and a line with another separator may
