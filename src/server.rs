@@ -57,6 +57,7 @@ use jabiru_net::tls::Certificates;
 use jabiru_router::Router;
 use jabiru_router::extension::{self, AccountEndListener, Extension, RouterHandle};
 use jabiru_router::im;
+use jabiru_router::late_roster_changes::push_late_changes;
 use jabiru_router::local_router::LocalRouter;
 use jabiru_s2s::routing::RemoteServers;
 use jabiru_session_manager::account_uses::AccountUses;
@@ -374,6 +375,7 @@ pub async fn serve(
     router.removal.finish_removals();
     spawn_critical("removals of accounts", Arc::clone(&router.removal).complete_removals());
     spawn_critical("departed guests", forget_departed_guests(Arc::clone(&router)));
+    spawn_critical("late roster changes", push_late_changes(Arc::clone(&router)));
     spawn_critical("recovery", Arc::clone(&router).recover_abandoned(abandoned));
     spawn_critical(
         "sessions of removed accounts",

@@ -20,6 +20,8 @@ use jabiru_store::schema::key_names_account;
 use jabiru_store::table::{OwnerTable, PostcardValue};
 use jabiru_util::warn;
 use jabiru_xmpp::jid::BareJid;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use crate::contact::{Contact, ContactSubscription, RosterItem};
 use crate::roster_summary::RosterSummary;
@@ -63,7 +65,14 @@ pub struct ContactStore {
     presence_contacts: AccountRowCache<Contact>,
     /// Cache of [`ContactStore::roster_summary`], as lists of one summary.
     summaries: AccountRowCache<RosterSummary>,
+    /// Accounts, each with a contact as it was before a change that the database has not answered.
+    unanswered: Mutex<Vec<(BareJid, Contact)>>,
+    has_unanswered: Notify,
 }
+
+/// Number of unanswered changes that are remembered. Later ones are not: only the first changes of
+/// an outage reach the database. This is an unmeasured default.
+const UNANSWERED_MAX: usize = 4_096;
 
 /// Capacity of the cache of [`ContactStore::presence_contacts`]. Each account and each of its
 /// contacts counts as one entry. A full cache takes about 30 MB (not measured).
@@ -141,7 +150,17 @@ impl ContactStore {
             shared,
             presence_contacts: AccountRowCache::new(CACHED_ROWS_MAX),
             summaries: AccountRowCache::new(CACHED_ROWS_MAX),
+            unanswered: Mutex::default(),
+            has_unanswered: Notify::new(),
         }
+    }
+
+    /// Waits until changes have failed, and reads show whether the database has made them anyway.
+    /// Returns their accounts, each with the contact as it was before.
+    pub async fn next_unanswered_changes(&self) -> Vec<(BareJid, Contact)> {
+        self.has_unanswered.notified().await;
+        self.durable.wait_for_late_commits().await;
+        std::mem::take(&mut *self.unanswered.lock())
     }
 
     /// The source of the contacts that are not the accounts' own.
@@ -357,7 +376,15 @@ impl ContactStore {
         let from = self.change_counters(account)?;
         let has_changed = (before.item != after.item, before.subscription != after.subscription);
         let to = (from.0 + u64::from(has_changed.0), from.1 + u64::from(has_changed.1));
-        let confirmation = self.durable.change(rows).await?;
+        let result = self.durable.change(rows).await;
+        if matches!(result, Err(ChangeError::Store(_))) && self.durable.is_in_database() {
+            let mut unanswered = self.unanswered.lock();
+            if unanswered.len() < UNANSWERED_MAX {
+                unanswered.push((account.clone(), before.clone()));
+                self.has_unanswered.notify_one();
+            }
+        }
+        let confirmation = result?;
         self.summaries.change(account.as_str(), (from.0 + from.1, to.0 + to.1), |summaries| {
             summaries.iter().map(|summary| summary.without(before).with(after)).collect()
         });

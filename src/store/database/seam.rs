@@ -172,6 +172,14 @@ impl DurableTables {
         }
     }
 
+    /// Waits until the database is back, and reads show the changes that it has committed although
+    /// their callers had an error.
+    pub async fn wait_for_late_commits(&self) {
+        if let Some(database) = self.used_database() {
+            database.wait_for_comparisons().await;
+        }
+    }
+
     /// The accounts that come online with this node as their home node, or get it as such. `None`
     /// without a database, and for all callers but the first.
     pub fn watch_accounts_at_home(&self) -> Option<mpsc::Receiver<Box<str>>> {

@@ -60,6 +60,7 @@ pub(super) struct Doubts {
     /// How many doubts no finished comparison has covered.
     uncovered: AtomicU32,
     has_rounds: Notify,
+    has_compared: Notify,
     /// The nodes that must be told that they have missed an update.
     behind: Mutex<BTreeSet<NodeId>>,
 }
@@ -183,6 +184,17 @@ impl Database {
         self.doubts.uncovered.load(Ordering::SeqCst) > 0
     }
 
+    /// Waits until all comparisons that follow a doubt have been made.
+    pub(super) async fn wait_for_comparisons(&self) {
+        loop {
+            let compared = self.doubts.has_compared.notified();
+            if self.doubts.rounds.load(Ordering::SeqCst) == 0 {
+                return;
+            }
+            compared.await;
+        }
+    }
+
     /// Whether a copy may be behind: there were doubts a moment ago, or a node is missing.
     pub(super) fn may_miss_updates(&self) -> bool {
         let lacks_node =
@@ -235,6 +247,7 @@ impl Database {
                         self.counters.count_spaces();
                         self.report_commit(&[]);
                     }
+                    self.doubts.has_compared.notify_waiters();
                 }
                 Err(error) => debug!(%error, "cannot compare the copies with the database"),
             }

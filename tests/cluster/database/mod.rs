@@ -4,6 +4,7 @@
 mod checks;
 mod contents;
 mod index;
+mod late_commits;
 mod logins;
 mod lost_answers;
 mod managed;
