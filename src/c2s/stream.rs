@@ -191,7 +191,7 @@ impl C2sStream<'_> {
         let (mut client, mut connection) = *bound;
         client.listener.note_stream_end(&client.session, false);
         if let Some(state) = &client.stream_management {
-            state.client_tokens.forget_refusals();
+            state.client_tokens.close().await;
         }
         // from here on, the router sends no more stanzas to this session
         client.listener.sessions.release(&client.session);

@@ -57,6 +57,11 @@ impl AckDuty {
         self.from
     }
 
+    /// The number that the sending node has given to the delivery.
+    pub fn number(&self) -> u64 {
+        self.number
+    }
+
     /// How often processing of the delivery has failed.
     pub fn tries(&self) -> u8 {
         self.tries

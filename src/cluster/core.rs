@@ -187,6 +187,11 @@ impl ClusterCore {
         self.reliable_delivery.undelivered()
     }
 
+    /// What waits for an envelope that `to` has not acknowledged, if it is of type `S`.
+    pub(crate) fn subject<S: 'static>(&self, to: NodeId, number: u64) -> Option<&S> {
+        self.reliable_delivery.token(to, number)?.subject()
+    }
+
     /// Version of this node's own ephemeral rows: the number of changes to them since it started.
     pub fn own_rows_version(&self) -> u64 {
         self.replicator.own_rows.version()

@@ -29,6 +29,11 @@ pub trait EnvelopeObserver: Any + Debug + Send + Sync {
     /// copy, so from now on the delivery survives the failure of either node.
     fn on_copied(&self) {}
 
+    /// What waits for the delivery, for [`EnvelopeToken::subject`].
+    fn subject(&self) -> Option<&dyn Any> {
+        None
+    }
+
     /// The receiver has processed the delivery.
     fn on_processed(self: Arc<Self>);
 }
@@ -49,6 +54,11 @@ impl EnvelopeToken {
     pub fn into_inner<S: EnvelopeObserver>(self) -> Option<S> {
         let observer: Arc<dyn Any + Send + Sync> = self.0?;
         Arc::into_inner(observer.downcast::<S>().ok()?)
+    }
+
+    /// What waits for the delivery, if it is of type `S`.
+    pub fn subject<S: Any>(&self) -> Option<&S> {
+        self.0.as_ref()?.subject()?.downcast_ref()
     }
 
     pub(super) fn notify_returned(&self) {

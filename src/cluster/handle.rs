@@ -280,6 +280,17 @@ impl Cluster {
         state.core.undelivered() + self.side_tasks.count()
     }
 
+    /// Reads the [subject](EnvelopeToken::subject) of an envelope that `to` has not acknowledged.
+    /// `read` must not call the cluster.
+    pub fn read_subject<S: 'static, T>(
+        &self,
+        to: NodeId,
+        number: u64,
+        read: impl FnOnce(&S) -> T,
+    ) -> Option<T> {
+        self.state.lock().core.subject(to, number).map(read)
+    }
+
     /// Version of this node's own ephemeral rows: the number of changes to them since it started.
     pub fn own_rows_version(&self) -> u64 {
         self.state.lock().core.own_rows_version()

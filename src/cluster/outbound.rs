@@ -152,6 +152,10 @@ impl OutboundEnvelopes {
         self.last_unreceived().is_none()
     }
 
+    pub(super) fn token(&self, number: u64) -> Option<&EnvelopeToken> {
+        self.envelopes.get(&number).map(|envelope| &envelope.token)
+    }
+
     /// Number of the last envelope, unless the peer has confirmed its receipt.
     pub(super) fn last_unreceived(&self) -> Option<u64> {
         self.envelopes.last_key_value().map(|(last, _)| *last).filter(|last| *last > self.received)

@@ -291,6 +291,10 @@ impl ReliableDelivery {
         self.outbound.values().map(OutboundEnvelopes::unreceived).sum()
     }
 
+    pub(super) fn token(&self, to: NodeId, number: u64) -> Option<&EnvelopeToken> {
+        self.outbound.get(&to)?.token(number)
+    }
+
     /// Removes and returns, in order, the envelopes that `peer` has not acknowledged. Each comes
     /// with the reason to report to the module that sent it. Called when the peer is no longer a
     /// member.

@@ -7,26 +7,23 @@
 //! node or a store has taken it over. A message that is sent again keeps its deduplication id, so
 //! that no session gets the message twice.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use jabiru_cluster::node::NodeId;
 use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::congestion::is_from_own_account;
 use jabiru_session_manager::dedup::DedupId;
-use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
+use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::offline_rules::{OfflineDecision, decide_offline};
 use jabiru_session_manager::session::{
     BoundSession, CARBONS, SessionRef, SessionWriteError, SessionWriteOutcome,
 };
 use jabiru_util::supervision::{fault, spawn};
 use jabiru_util::{debug, trace, warn};
-use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::kind::Kind;
 use jabiru_xmpp::stanza::Stanza;
 use smallvec::SmallVec;
-use tokio::sync::oneshot;
 
 use crate::Router;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader, SessionRefs, StanzaEnvelopeToken};
@@ -312,30 +309,12 @@ impl Router {
 
     /// Returns an undeliverable stanza to its sender as an error, if the protocol allows that.
     pub fn return_to_sender(&self, stanza: &Stanza, context: RouteContext, error: StanzaError) {
-        self.operator_stanzas.report_refusal(stanza, error, &context.token);
-        let is_temporary = matches!(stanza.kind, Kind::Message(_)) && error.kind == ErrorType::Wait;
-        if !is_temporary || !context.token.needs_ack() {
-            self.bounce(stanza, error);
-            if is_temporary {
-                context.token.note_refused();
-            }
-            return context.token.returned();
+        self.operator_stanzas.report_refusal(stanza, error, &context);
+        if let Kind::Message(_) = stanza.kind {
+            return self.receipts.refuse(stanza.error(error), context, error);
         }
-        // Acknowledgements between nodes overtake envelopes. A client that leaves as soon as its
-        // message is acknowledged would not learn that it has to send it again.
-        let (in_transit, arrived) = oneshot::channel::<()>();
-        if let Some(answer) = stanza.error(error) {
-            let transit = Transit::of(in_transit);
-            self.route_with(answer, RouteContext { transit, ..RouteContext::default() });
-        }
-        let acknowledgements = (context.token.into_held(), context.receipt);
-        let cluster = Arc::clone(&self.modules.cluster);
-        spawn(async move {
-            // ends when `in_transit` is dropped
-            let _ = arrived.await;
-            cluster.barrier().await;
-            drop(acknowledgements);
-        });
+        self.bounce(stanza, error);
+        context.token.returned();
     }
 
     /// Routes a stanza again after a failed delivery, unless one of its other recipient sessions

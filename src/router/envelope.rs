@@ -227,6 +227,10 @@ pub(super) struct StanzaEnvelopeToken {
 }
 
 impl EnvelopeObserver for StanzaEnvelopeToken {
+    fn subject(&self) -> Option<&dyn std::any::Any> {
+        Some(&self.token)
+    }
+
     fn on_copied(&self) {
         if self.receipt.is_none() {
             self.token.note_replicated();

@@ -14,7 +14,7 @@ use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
 use jabiru_session_manager::recovery::TRIES_MAX;
 use jabiru_util::warn;
-use jabiru_xmpp::error::StanzaCondition;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::Router;
@@ -207,10 +207,17 @@ impl Router {
         if header.command.has_single_recipient()
             && matches!(reason, ReturnReason::Full | ReturnReason::TooLarge)
         {
-            match reason {
-                ReturnReason::TooLarge => self.return_too_large(stanza),
-                _ => self.return_from_overloaded_node(stanza),
-            }
+            let error = match reason {
+                ReturnReason::TooLarge => StanzaError::from(StanzaCondition::PolicyViolation)
+                    .with_text("the stanza is too large"),
+                _ => StanzaCondition::ResourceConstraint.into(),
+            };
+            let token = envelope_token.subject::<DeliveryToken>().map(DeliveryToken::share);
+            let context =
+                RouteContext { token: token.unwrap_or_default(), ..RouteContext::default() };
+            self.parse_for_routing(stanza, context, |stanza, context| {
+                self.return_to_sender(&stanza, context, error);
+            });
             return envelope_token.complete();
         }
         let (content, token) = (stanza, envelope_token);

@@ -36,6 +36,7 @@ pub mod outbound_iq;
 mod owner_loading;
 pub mod pair_order;
 pub mod presence;
+pub mod receipts;
 pub mod resumption;
 mod route_choices;
 pub mod route_context;
@@ -47,7 +48,6 @@ use std::fmt;
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
-use bytes::Bytes;
 use jabiru_cluster::ephemeral_rows::SessionRow;
 use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::node::NodeId;
@@ -59,7 +59,7 @@ use jabiru_session_manager::recovery::RecoverySender;
 use jabiru_session_manager::session::{CARBONS, DISCONNECTED, SessionRef};
 use jabiru_store::engine::StoreError;
 use jabiru_util::account_queues::AccountQueues;
-use jabiru_util::{trace, warn};
+use jabiru_util::trace;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::kind::{Kind, PresenceType};
@@ -83,6 +83,7 @@ use crate::ordered_routing::OrderedRouting;
 use crate::outbound_iq::OutboundIqs;
 use crate::owner_loading::OwnerLoading;
 use crate::presence::Presence;
+use crate::receipts::Receipts;
 use crate::resumption::{Resumption, is_better_stored};
 use crate::route_context::RouteContext;
 
@@ -116,6 +117,8 @@ pub struct Router {
     pub outbound_iqs: Arc<OutboundIqs>,
     /// Sends stanzas for operators, and tells their commands of refusals.
     pub operator_stanzas: Arc<OperatorStanzas>,
+    /// Keeps acknowledgements from covering messages that are not stored.
+    pub receipts: Arc<Receipts>,
     /// Keeps the order of the stanzas that enter the cluster at this node.
     pub order: Arc<OrderedRouting>,
     /// Follows the members of the cluster and their rows.
@@ -187,6 +190,7 @@ impl Router {
             loading: OwnerLoading::new(&this, &modules),
             outbound_iqs: OutboundIqs::new(&this, &modules),
             operator_stanzas: OperatorStanzas::new(&this, &modules),
+            receipts: Receipts::new(&this, &modules),
             order: OrderedRouting::new(&this, &modules),
             node_changes: NodeChanges::new(&this, &modules),
             hooks: ExtensionHooks::new(&this, &modules),
@@ -204,6 +208,7 @@ impl Router {
         router.resumption.serve();
         router.adoption.serve();
         router.operator_stanzas.serve();
+        router.receipts.serve();
         router
     }
 
@@ -472,27 +477,6 @@ impl Router {
         match stanza.kind {
             Kind::Presence(_) => {}
             _ => self.bounce(stanza, StanzaCondition::ServiceUnavailable.into()),
-        }
-    }
-
-    /// Returns a stanza to its sender with an error, because another node is overloaded. The sender
-    /// may try again.
-    pub(crate) fn return_from_overloaded_node(&self, stanza: Bytes) {
-        match Stanza::parse_bytes(stanza) {
-            Ok(stanza) => self.bounce(&stanza, StanzaCondition::ResourceConstraint.into()),
-            Err(error) => warn!(%error, "cannot parse a stanza that this node has written"),
-        }
-    }
-
-    /// Returns a stanza to its sender with an error, because it is too large to be sent from one
-    /// node to another. The sender may send a smaller one.
-    pub(crate) fn return_too_large(&self, stanza: Bytes) {
-        match Stanza::parse_bytes(stanza) {
-            Ok(stanza) => {
-                let error = StanzaError::from(StanzaCondition::PolicyViolation);
-                self.bounce(&stanza, error.with_text("the stanza is too large"));
-            }
-            Err(error) => warn!(%error, "cannot parse a stanza that this node has written"),
         }
     }
 

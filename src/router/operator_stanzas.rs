@@ -90,17 +90,14 @@ impl OperatorStanzas {
         self.waiting.remove(&id).and_then(|(_, refusal)| refusal).map_or(Ok(()), Err)
     }
 
-    /// If a command waits for a refused stanza, tells it the reason. The stanza's `token` does not
+    /// If a command waits for a refused stanza, tells it the reason. The stanza's token does not
     /// end before the node of the command knows it.
     pub(super) fn report_refusal(
         &self,
         stanza: &Stanza,
         error: StanzaError,
-        token: &DeliveryToken,
+        context: &RouteContext,
     ) {
-        if let Some(submission) = token.submission() {
-            return submission.note_refusal(error);
-        }
         let Some(id) = stanza.id.as_deref() else { return };
         let reason = || match error.text {
             Some(text) => format!("{} ({text})", error.condition.word()),
@@ -117,11 +114,11 @@ impl OperatorStanzas {
         };
         let report =
             self.modules.cluster.call(REFUSAL, member.node.id, &format!("{id} {}", reason()));
-        let token = token.share();
+        let acknowledgements = (Transit::delaying(&context.token), context.receipt.clone());
         spawn(async move {
             // if the report is lost, the command says "sent", as it does for any later error
             let _ = report.await;
-            token.returned();
+            drop(acknowledgements);
         });
     }
 

@@ -34,7 +34,7 @@ use jabiru_util::metrics;
 use jabiru_xmpp::jid::{FullJid, Jid};
 use jabiru_xmpp::stanza::Stanza;
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::oneshot;
+use tokio::sync::{RwLock, oneshot};
 
 use crate::dedup::DedupId;
 use crate::delivery_token::{DeliveryToken, Duty};
@@ -61,6 +61,8 @@ pub struct ClientTokens {
     /// recipient's session uses these ids to recognise a message that arrives twice.
     seed: u64,
     mirror: OnceLock<Weak<dyn CountMirror>>,
+    /// Whether errors have ceased to reach the client. Locked for reading while one is sent.
+    is_closed: RwLock<bool>,
     /// Metric of the time from the receipt of a message until it is safe. Kept here, so that it is
     /// not looked up for each message.
     delivery_time: ::metrics::Histogram,
@@ -101,7 +103,7 @@ struct StanzaCounts {
     mirrored: Option<u64>,
     /// Set while the client may send messages that another node has handled: when it has resumed.
     resending_since: Option<Instant>,
-    /// The first message that was refused for the moment, since [`ClientTokens::forget_refusals`].
+    /// The first message that was refused for the moment, after [`ClientTokens::close`].
     first_refused: Option<u64>,
     /// Dropped when all stanzas are safe.
     on_all_safe: Option<oneshot::Sender<()>>,
@@ -155,7 +157,15 @@ impl ClientTokens {
         };
         let (count, outbox) = (Mutex::new(count), Arc::downgrade(outbox));
         let delivery_time = ::metrics::histogram!(metrics::DELIVERY_TIME);
-        Arc::new(Self { count, outbox, client, seed, mirror: OnceLock::new(), delivery_time })
+        Arc::new(Self {
+            count,
+            outbox,
+            client,
+            seed,
+            mirror: OnceLock::new(),
+            is_closed: RwLock::new(false),
+            delivery_time,
+        })
     }
 
     /// Makes `mirror` follow the count.
@@ -199,17 +209,15 @@ impl ClientTokens {
         to_wire_count(self.lock().safe)
     }
 
-    /// To be called when errors cease to reach the client: see [`Self::last_count`].
-    pub fn forget_refusals(&self) {
-        self.lock().first_refused = None;
+    /// To be called before errors cease to reach the client: see [`Self::last_count`].
+    pub async fn close(&self) {
+        *self.is_closed.write().await = true;
     }
 
     /// The count for the end of the stream. It leaves out a message that the client should send
     /// again, but whose error it does not get.
     pub fn last_count(&self) -> u32 {
-        let count = self.lock();
-        let taken = count.first_refused.map_or(count.safe, |first| count.safe.min(first - 1));
-        to_wire_count(taken.max(count.acknowledged))
+        to_wire_count(self.lock().taken())
     }
 
     /// Waits until all stanzas are safe, or until another caller waits for that.
@@ -368,7 +376,12 @@ impl StanzaCounts {
     }
 
     fn acknowledgeable(&self) -> u64 {
-        self.mirrored.map_or(self.safe, |mirrored| mirrored.min(self.safe))
+        self.taken().min(self.mirrored.unwrap_or(u64::MAX))
+    }
+
+    fn taken(&self) -> u64 {
+        self.first_refused
+            .map_or(self.safe, |first| self.safe.min(first - 1).max(self.acknowledged))
     }
 
     fn mirrorable(&self) -> u64 {
@@ -405,9 +418,13 @@ impl ClientToken {
         }
     }
 
-    pub(super) fn note_refused(&self) {
-        let mut count = self.client_tokens.lock();
-        count.first_refused = Some(count.first_refused.unwrap_or(u64::MAX).min(self.number));
+    pub(super) fn refuse(&self, send_error: impl FnOnce()) {
+        let open = self.client_tokens.is_closed.try_read().ok().filter(|is_closed| !**is_closed);
+        if open.is_none() {
+            let mut count = self.client_tokens.lock();
+            count.first_refused = Some(count.first_refused.unwrap_or(u64::MAX).min(self.number));
+        }
+        send_error();
     }
 
     /// Whether the client still waits for an acknowledgement of the message, because the message

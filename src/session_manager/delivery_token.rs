@@ -278,15 +278,26 @@ impl DeliveryToken {
         }
     }
 
-    /// The submission, if an application has submitted the message at this node.
+    /// The token that this one wraps, whose duty is to the client, application or node that has
+    /// sent the message.
+    pub fn of_sender(&self) -> &Self {
+        match self.duty() {
+            Some(
+                Duty::WithDedupId(_, token)
+                | Duty::RecipientArchive(_, token)
+                | Duty::SenderArchive(_, token)
+                | Duty::LocalArchive(token)
+                | Duty::Component(_, token)
+                | Duty::InTransit(_, token),
+            ) => token.of_sender(),
+            _ => self,
+        }
+    }
+
+    /// The submission, if the message was submitted at this node.
     pub fn submission(&self) -> Option<&Arc<Submission>> {
-        match self.duty()? {
+        match self.of_sender().duty()? {
             Duty::Submitted(submission, _) => Some(submission),
-            Duty::WithDedupId(_, token)
-            | Duty::RecipientArchive(_, token)
-            | Duty::SenderArchive(_, token)
-            | Duty::Component(_, token)
-            | Duty::InTransit(_, token) => token.submission(),
             _ => None,
         }
     }
@@ -400,17 +411,12 @@ impl DeliveryToken {
         }
     }
 
-    /// Notes that the message is refused for the moment, if a client of this node has sent it.
-    pub fn note_refused(&self) {
-        match self.duty() {
-            Some(Duty::Client(client_token)) => client_token.note_refused(),
-            Some(
-                Duty::WithDedupId(_, token)
-                | Duty::RecipientArchive(_, token)
-                | Duty::Component(_, token)
-                | Duty::InTransit(_, token),
-            ) => token.note_refused(),
-            _ => {}
+    /// Refuses the message for the moment, by `send_error`. If a client of this node has sent it
+    /// and gets no more errors, the message stays unacknowledged.
+    pub fn refuse(&self, send_error: impl FnOnce()) {
+        match self.of_sender().duty() {
+            Some(Duty::Client(client_token)) => client_token.refuse(send_error),
+            _ => send_error(),
         }
     }
 

@@ -30,6 +30,11 @@ impl Submission {
         *self.refusal.lock() = Some(error);
     }
 
+    /// The error with which the message was returned.
+    pub fn refusal(&self) -> Option<StanzaError> {
+        *self.refusal.lock()
+    }
+
     /// Notes the id that the message has in the archive of `account`.
     pub fn note_archived(&self, account: &BareJid, id: String) {
         self.archive_ids.lock().push((account.clone(), id));
@@ -42,7 +47,7 @@ impl Submission {
     /// The error with which the message was returned.
     pub async fn outcome(&self, account: &BareJid) -> Result<Option<String>, StanzaError> {
         self.safe.wait().await;
-        if let Some(error) = *self.refusal.lock() {
+        if let Some(error) = self.refusal() {
             return Err(error);
         }
         let ids = self.archive_ids.lock();

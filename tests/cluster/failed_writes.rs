@@ -17,7 +17,7 @@ const ROOM: &str = "hall@conference.localhost";
 const ACK_REQUEST: &[u8] = b"<r xmlns='urn:xmpp:sm:3'/>";
 
 /// The key space of offline messages.
-const OFFLINE: &str = "\x04";
+pub(super) const OFFLINE: &str = "\x04";
 
 fn start(nodes: &mut Nodes, users: &[&str]) {
     nodes.list.iter_mut().for_each(Node::start);
@@ -26,7 +26,7 @@ fn start(nodes: &mut Nodes, users: &[&str]) {
 }
 
 /// Starts nodes whose changes fail as the returned file says.
-fn start_fallible(count: usize, config: &str, users: &[&str]) -> (Nodes, PathBuf) {
+pub(super) fn start_fallible(count: usize, config: &str, users: &[&str]) -> (Nodes, PathBuf) {
     let mut nodes = Nodes::prepare(count, config);
     let rule = nodes.folder.path().join("fault");
     for node in &mut nodes.list {
@@ -36,24 +36,24 @@ fn start_fallible(count: usize, config: &str, users: &[&str]) -> (Nodes, PathBuf
     (nodes, rule)
 }
 
-fn log_in(node: &Node, user: &str) -> Raw {
+pub(super) fn log_in(node: &Node, user: &str) -> Raw {
     let mut raw = Raw::direct(node);
     raw.bind(user, "secret", &node.name);
     raw
 }
 
-fn with_acks(mut raw: Raw) -> Raw {
+pub(super) fn with_acks(mut raw: Raw) -> Raw {
     raw.send(b"<enable xmlns='urn:xmpp:sm:3'/>");
     raw.read_until("<enabled");
     raw
 }
 
-fn say(raw: &mut Raw, to: &str, text: &str) {
+pub(super) fn say(raw: &mut Raw, to: &str, text: &str) {
     let kind = if to == ROOM { "groupchat" } else { "chat" };
     raw.send(format!("<message to='{to}' type='{kind}'><body>{text}</body></message>").as_bytes());
 }
 
-fn acknowledged(raw: &mut Raw) -> String {
+pub(super) fn acknowledged(raw: &mut Raw) -> String {
     raw.send(ACK_REQUEST);
     attribute(&raw.read_until("<a "), "h")
 }

@@ -23,6 +23,7 @@ mod faults;
 mod hanging_rooms;
 mod load_balancers;
 mod membership;
+mod receipts;
 mod released_data;
 mod simulated_peer;
 mod storage_budget;

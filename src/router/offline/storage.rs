@@ -232,10 +232,7 @@ impl OfflineMessages {
             // the failed write may have been made
             context.is_repeated = true;
             context.transit = Transit::default();
-            // envelopes that stay open for long would hold up all others between the two nodes
-            if context.token.needs_ack() && self.has_too_many_pending_acks() {
-                context.token = std::mem::take(&mut context.token).without_sender_duty();
-            }
+            context.token = self.router.receipts.for_long_wait(std::mem::take(&mut context.token));
         }
         messages.extend(self.take_unstored(&account));
         if !messages.is_empty() {

@@ -141,6 +141,10 @@ pub struct MucService {
 struct RoomEnvelopeToken(DeliveryToken, Option<FlowGuard<BareJid, NodeId>>);
 
 impl EnvelopeObserver for RoomEnvelopeToken {
+    fn subject(&self) -> Option<&dyn std::any::Any> {
+        Some(&self.0)
+    }
+
     fn on_copied(&self) {
         self.0.note_replicated();
     }
@@ -423,8 +427,12 @@ impl MucService {
                 Payer::follow_up(payer, self.conclude_step(name, step, context.token, query)).await;
             }
             Err(error) => {
-                self.refuse(&input.stanza, error);
-                context.token.returned();
+                if let Kind::Message(_) = input.stanza.kind {
+                    self.router.receipts.refuse(error_by(&input.stanza, error), context, error);
+                } else {
+                    self.refuse(&input.stanza, error);
+                    context.token.returned();
+                }
                 self.finish_changes(name).await;
             }
         }

@@ -1,0 +1,258 @@
+//! Tells the sender of a message that it is refused, or not stored yet. The acknowledgement of an
+//! envelope cannot say either, so the node that has sent the envelope is called before it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use dashmap::DashMap;
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::protocol::Protocol;
+use jabiru_cluster::services::{CallError, Codec, Service};
+use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
+use jabiru_session_manager::submission::Submission;
+use jabiru_util::supervision::spawn;
+use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
+use jabiru_xmpp::stanza::Stanza;
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
+use tokio::time::sleep;
+
+use crate::RouterRef;
+use crate::extension::Modules;
+use crate::route_context::RouteContext;
+
+/// The answer says whether the node waits for [`Receipt::Ended`].
+const RECEIPT: Service<Receipt, bool> =
+    Service::new(201, "receipts of messages", Codec::POSTCARD, Codec::POSTCARD).since(Protocol::V5);
+
+/// How often [`Receipt::Ended`] is sent, and the pause between tries. A node that cannot be reached
+/// for that long has given this one up.
+const TRIES_MAX: usize = 60;
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// What has become of the message in an envelope. Part of the protocol between nodes.
+#[derive(Debug, Serialize, Deserialize)]
+enum Receipt {
+    /// `answer` is the error stanza, if the called node is to send it.
+    Refused { envelope: u64, refusal: Refusal, answer: Option<Bytes> },
+    /// The envelope will be acknowledged although its message still waits for the store.
+    Kept { envelope: u64, ticket: u64 },
+    /// That wait is over.
+    Ended { ticket: u64, refusal: Option<Refusal> },
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Refusal {
+    condition: String,
+    is_temporary: bool,
+}
+
+impl Refusal {
+    fn of(error: StanzaError) -> Self {
+        Self {
+            condition: error.condition.word().into(),
+            is_temporary: error.kind == ErrorType::Wait,
+        }
+    }
+
+    fn error(&self) -> StanzaError {
+        let known = StanzaCondition::ALL.iter().copied().find(|one| one.word() == self.condition);
+        let error = StanzaError::from(known.unwrap_or(StanzaCondition::UndefinedCondition));
+        error.with_type(if self.is_temporary { ErrorType::Wait } else { ErrorType::Cancel })
+    }
+}
+
+/// Keeps acknowledgements from covering messages that are not stored.
+#[derive(Debug)]
+pub struct Receipts {
+    router: RouterRef,
+    modules: Arc<Modules>,
+    /// The messages that other nodes keep, by ticket. The queues of those nodes bound it.
+    kept: DashMap<u64, oneshot::Sender<Option<Refusal>>>,
+}
+
+/// The node that waits for `token`, and the number of its envelope.
+fn envelope_of(token: &DeliveryToken) -> Option<(NodeId, u64)> {
+    match token.of_sender().duty()? {
+        Duty::Ack(duty, _) if !duty.is_released() => Some((duty.from(), duty.number())),
+        _ => None,
+    }
+}
+
+/// Refuses a message whose sender is at this node, and ends its token.
+fn refuse_here(token: DeliveryToken, error: StanzaError, send_error: impl FnOnce()) {
+    if let Some(submission) = token.submission() {
+        submission.note_refusal(error);
+    }
+    if error.kind == ErrorType::Wait {
+        token.refuse(send_error);
+    } else {
+        send_error();
+    }
+    token.returned();
+}
+
+impl Receipts {
+    pub(crate) fn new(router: &RouterRef, modules: &Arc<Modules>) -> Arc<Self> {
+        Arc::new(Self {
+            router: router.clone(),
+            modules: Arc::clone(modules),
+            kept: DashMap::new(),
+        })
+    }
+
+    pub(crate) fn serve(self: &Arc<Self>) {
+        self.modules.cluster.serve(RECEIPT, self, |this, receipt, reply| {
+            let is_waiting = this.receive(reply.from(), receipt);
+            reply.send(&is_waiting);
+        });
+    }
+
+    /// Refuses a message with `answer`, the stanza for `error`. An error of type `wait` arrives
+    /// before the acknowledgement, so a client that leaves then knows that it has to send it again.
+    pub fn refuse(&self, answer: Option<Stanza>, context: RouteContext, error: StanzaError) {
+        let send = |answer: Option<Stanza>| {
+            if let Some(answer) = answer {
+                self.router.route_with(answer, RouteContext::default());
+            }
+        };
+        let Some((node, envelope)) = envelope_of(&context.token) else {
+            return refuse_here(context.token, error, || send(answer));
+        };
+        let refusal = Refusal::of(error);
+        let mut unsent = answer;
+        if !refusal.is_temporary {
+            send(unsent.take());
+        }
+        let answer = unsent.as_ref().map(Stanza::write);
+        let told = self.modules.cluster.call(
+            RECEIPT,
+            node,
+            &Receipt::Refused { envelope, refusal, answer },
+        );
+        let acknowledgements = (context.token.into_held(), context.receipt);
+        let router = self.router.shared();
+        spawn(async move {
+            if told.await.is_err()
+                && let Some(answer) = unsent
+            {
+                let (in_transit, arrived) = oneshot::channel::<()>();
+                let transit = Transit::of(in_transit);
+                router.route_with(answer, RouteContext { transit, ..RouteContext::default() });
+                let _ = arrived.await;
+                // acknowledgements between nodes overtake envelopes
+                router.modules.cluster.barrier().await;
+            }
+            drop(acknowledgements);
+        });
+    }
+
+    /// Returns the token for a message that may wait for the store for long. Many open envelopes
+    /// would hold up all others between two nodes, so from a limit on the envelope is acknowledged,
+    /// and the node that has sent it holds back the acknowledgement to the sender.
+    pub fn for_long_wait(&self, token: DeliveryToken) -> DeliveryToken {
+        let open = envelope_of(&token).filter(|_| self.router.offline.has_too_many_pending_acks());
+        let Some((node, envelope)) = open else { return token };
+        let (guard, ended) = oneshot::channel::<()>();
+        let inner = DeliveryToken::default().with_dedup_id(token.dedup_id());
+        let submission = Arc::new(Submission::default());
+        let duty = Duty::Submitted(Arc::clone(&submission), inner.with_transit(Transit::of(guard)));
+        let cluster = Arc::clone(&self.modules.cluster);
+        let ticket: u64 = rand::random();
+        let mut acknowledgement = Some(token.into_held());
+        spawn(async move {
+            match cluster.call(RECEIPT, node, &Receipt::Kept { envelope, ticket }).await {
+                Ok(false) | Err(CallError::OlderVersion) => return,
+                Ok(true) => drop(acknowledgement.take()),
+                Err(_) => {}
+            }
+            let _ = ended.await;
+            let receipt = Receipt::Ended { ticket, refusal: submission.refusal().map(Refusal::of) };
+            for _ in 0..TRIES_MAX {
+                if cluster.call(RECEIPT, node, &receipt).await.is_ok() {
+                    return;
+                }
+                sleep(RETRY_PAUSE).await;
+            }
+        });
+        DeliveryToken::new(duty)
+    }
+
+    fn receive(self: Arc<Self>, from: NodeId, receipt: Receipt) -> bool {
+        match receipt {
+            Receipt::Refused { envelope, refusal, answer } => {
+                refuse_here(self.senders_token(from, envelope), refusal.error(), || {
+                    if let Some(answer) = answer {
+                        self.router.reroute(answer, RouteContext::default());
+                    }
+                });
+            }
+            Receipt::Kept { envelope, ticket } => {
+                let token = self.senders_token(from, envelope);
+                if token.is_awaited() {
+                    self.hold(from, ticket, token);
+                    return true;
+                }
+                token.forwarded();
+            }
+            Receipt::Ended { ticket, refusal } => {
+                if let Some((_, end)) = self.kept.remove(&ticket) {
+                    let _ = end.send(refusal);
+                }
+            }
+        }
+        false
+    }
+
+    fn senders_token(&self, to: NodeId, envelope: u64) -> DeliveryToken {
+        let share = |token: &DeliveryToken| token.of_sender().share();
+        self.modules.cluster.read_subject(to, envelope, share).unwrap_or_default()
+    }
+
+    /// Holds `token` while `node` keeps its message.
+    fn hold(self: Arc<Self>, node: NodeId, ticket: u64, token: DeliveryToken) {
+        // no early acknowledgement
+        token.expect_archive();
+        let (end, ended) = oneshot::channel();
+        self.kept.insert(ticket, end);
+        let mut members = self.modules.cluster.watch_members();
+        spawn(async move {
+            let lost = async { members.wait_for(|members| !members.contains(node)).await.is_ok() };
+            let outcome = tokio::select! {
+                outcome = ended => outcome.ok(),
+                _ = lost => None,
+            };
+            self.kept.remove(&ticket);
+            match outcome {
+                Some(None) => token.stored(),
+                Some(Some(refusal)) => refuse_here(token, refusal.error(), || {}),
+                // the message is routed again
+                None => drop(token),
+            }
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
+    use super::*;
+
+    #[test]
+    fn receipts_keep_their_wire_format() {
+        let mut wire_format = WireFormatTest::load("router", "receipts");
+        let refusal = Refusal { condition: "gone".into(), is_temporary: true };
+        for (name, receipt) in [
+            ("refused", Receipt::Refused { envelope: 300, refusal, answer: Some("x".into()) }),
+            ("kept", Receipt::Kept { envelope: 300, ticket: 7 }),
+            ("ended", Receipt::Ended { ticket: 7, refusal: None }),
+        ] {
+            let encode = |receipt: &Receipt| postcard::to_stdvec(receipt).expect("plain");
+            wire_format
+                .check_codec(name, &receipt, encode, |bytes| postcard::from_bytes(bytes).ok());
+        }
+        wire_format.finish();
+    }
+}
