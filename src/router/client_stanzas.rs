@@ -18,9 +18,9 @@ use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::kind::{Kind, PresenceType};
 use jabiru_xmpp::stanza::Stanza;
 
-use crate::Router;
 use crate::extension::{Effect, HookVerdict};
 use crate::route_context::RouteContext;
+use crate::{Router, embedded_requests};
 
 impl Router {
     /// Handles a stanza from a session of this node. The caller has verified the stanza's `from`.
@@ -108,16 +108,8 @@ impl Router {
         context: RouteContext,
         session: Option<&BoundSession>,
     ) {
-        if let Some(marker) = self.local_router.take_account_request(&mut stanza)
-            && let Some(account) = marker.to.as_ref().map(Jid::bare)
-        {
-            let token =
-                session.map(|session| self.begin_account_change(session)).unwrap_or_default();
-            self.answer_for_account(
-                marker,
-                &account,
-                RouteContext { token, ..RouteContext::default() },
-            );
+        if let Some(request) = self.local_router.take_account_request(&mut stanza) {
+            embedded_requests::carry_out(self, request, (&stanza, &context.token), session);
         }
         self.hooks.report_sent_message(&stanza, &context.token);
         let archive = self.archive_routing();

@@ -19,6 +19,7 @@ pub mod dispatch;
 pub mod domain_flow_control;
 pub mod domain_service;
 pub mod domains;
+mod embedded_requests;
 pub mod envelope;
 pub mod envelope_flow;
 pub mod extension;

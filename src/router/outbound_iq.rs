@@ -10,7 +10,7 @@ use dashmap::DashMap;
 use jabiru_xmpp::error::StanzaCondition;
 use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::stanza::Stanza;
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 
 use crate::RouterRef;
@@ -35,6 +35,7 @@ pub struct OutboundIqs {
     /// The unanswered requests, by request number. Each entry holds the request's recipient and the
     /// channel to the task that waits for the answer.
     waiting: DashMap<u64, (Jid, oneshot::Sender<Stanza>)>,
+    permits: Semaphore,
 }
 
 impl OutboundIqs {
@@ -43,6 +44,7 @@ impl OutboundIqs {
             router: router.clone(),
             modules: Arc::clone(modules),
             waiting: DashMap::default(),
+            permits: Semaphore::new(REQUESTS_MAX),
         })
     }
 
@@ -50,19 +52,32 @@ impl OutboundIqs {
     /// answer. `request` must be of type `get` or `set`. If no answer arrives within
     /// `ANSWER_TIME_MAX`, returns an error stanza. Returns `None` if `request` has no `to`.
     pub async fn send(&self, request: Stanza) -> Option<Stanza> {
-        if self.waiting.len() >= REQUESTS_MAX {
+        let Ok(_permit) = self.permits.try_acquire() else {
             return request.error(StanzaCondition::ResourceConstraint.into());
-        }
-        let (number, (sender, receiver)) = (rand::random(), oneshot::channel());
+        };
+        self.send_by(request, &mut |request| self.router.route(request))?.await
+    }
+
+    /// Like [`Self::send`], but calls `route` at once, and leaves the limit to the caller.
+    pub(crate) fn send_by(
+        &self,
+        request: Stanza,
+        route: &mut (dyn FnMut(Stanza) + Send),
+    ) -> Option<impl Future<Output = Option<Stanza>> + Send + use<>> {
+        let number: u64 = rand::random();
+        let (sender, receiver) = oneshot::channel();
         self.waiting.insert(number, (request.to.clone()?, sender));
         let id = Some(encode_request_id(ID_PREFIX, self.router.me().random, number).into());
-        self.router.route(Stanza { id, ..request.clone() });
-        let answer = timeout(ANSWER_TIME_MAX, receiver).await;
-        self.waiting.remove(&number);
-        match answer {
-            Ok(Ok(answer)) => Some(Stanza { id: request.id, ..answer }),
-            _ => request.error(StanzaCondition::RemoteServerTimeout.into()),
-        }
+        route(Stanza { id, ..request.clone() });
+        let this = Arc::clone(&self.router.outbound_iqs);
+        Some(async move {
+            let answer = timeout(ANSWER_TIME_MAX, receiver).await;
+            this.waiting.remove(&number);
+            match answer {
+                Ok(Ok(answer)) => Some(Stanza { id: request.id, ..answer }),
+                _ => request.error(StanzaCondition::RemoteServerTimeout.into()),
+            }
+        })
     }
 
     /// Handles an IQ answer that is addressed to an account or a domain of this server, not to a

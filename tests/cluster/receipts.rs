@@ -41,3 +41,23 @@ fn many_unstored_offline_messages_are_kept_without_an_acknowledgement() {
     say(&mut juliet, "romeo@localhost", "last");
     wait_for("the store works again", || acknowledged(&mut juliet) == "1");
 }
+
+#[test]
+fn read_marker_that_is_not_stored_is_an_error_before_the_acknowledgement() {
+    let (nodes, rule) = start_fallible(2, "", &["romeo", "juliet"]);
+    for node in &nodes.list {
+        let marker = format!(
+            "<message to='romeo@localhost' type='chat'><displayed xmlns='urn:xmpp:mds:displayed:0'>\
+             <stanza-id xmlns='urn:xmpp:sid:0' by='juliet@localhost' id='{}'/></displayed></message>\
+             <r xmlns='urn:xmpp:sm:3'/>",
+            node.name
+        );
+        let mut juliet = with_acks(log_in(node, "juliet"));
+        for (count, fault) in [(1, "juliet@:1000000"), (2, "")] {
+            fs::write(&rule, fault).expect("writable");
+            juliet.send(marker.as_bytes());
+            let received = juliet.read_until(&format!("h='{count}'"));
+            assert_eq!(received.contains("type='wait'"), !fault.is_empty(), "{received}");
+        }
+    }
+}
