@@ -177,6 +177,9 @@ impl Router {
             from,
             tries, "handling a message failed at every try; returned an error to its sender"
         );
+        if let Some(submission) = context.token.submission() {
+            submission.note_refusal(StanzaCondition::InternalServerError.into());
+        }
         // The token ends before the error is sent. If sending the error panics too, a token that
         // has not ended would make the server handle the message again, for ever.
         context.token.returned();

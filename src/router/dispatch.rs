@@ -187,7 +187,17 @@ impl Router {
         if self.is_kept_from(session_ref, &bytes) {
             return token.returned();
         }
-        match self.modules.sessions.write(session_ref.number, bytes, token, context.dedup_id) {
+        let ends_here = token.submission().is_some_and(|one| one.waits_only_for_stores());
+        let sender = ends_here.then(|| token.share());
+        let written =
+            self.modules.sessions.write(session_ref.number, bytes, token, context.dedup_id);
+        if let Some(sender) = sender {
+            if written.is_ok() {
+                sender.note_replicated();
+            }
+            sender.forwarded();
+        }
+        match written {
             Ok(SessionWriteOutcome::Written | SessionWriteOutcome::Duplicate) => {}
             Ok(SessionWriteOutcome::AwaitsResumption(message)) => {
                 if let Some(session) = self.modules.sessions.local(session_ref.number) {

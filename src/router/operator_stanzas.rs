@@ -6,18 +6,19 @@ use std::time::Duration;
 
 use dashmap::DashMap;
 use jabiru_cluster::services::{Codec, Service};
-use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
+use jabiru_session_manager::delivery_token::Transit;
+use jabiru_session_manager::recovery::QueueDuty;
+use jabiru_session_manager::submission::Submission;
 use jabiru_util::supervision::spawn;
 use jabiru_xmpp::error::StanzaError;
-use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::kind::Kind;
 use jabiru_xmpp::stanza::Stanza;
-use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use crate::RouterRef;
 use crate::extension::{Modules, decode_request_id, encode_request_id};
 use crate::route_context::RouteContext;
+use crate::submissions::may_be_stored;
 
 /// Reports a refusal to the node of the command: the stanza's id, a space and the reason.
 const REFUSAL: Service<String, ()> =
@@ -27,7 +28,7 @@ const REFUSAL: Service<String, ()> =
 /// Prefix of the ids of operators' messages. The rest names the node of the command.
 const ID_PREFIX: &str = "sent-";
 
-/// How long a command waits until the offline store has taken or refused its message. After that,
+/// How long a command waits until the stores have taken or refused its message. After that,
 /// the command fails. This is an unmeasured default, below the timeout of the command.
 const STORE_TIME_MAX: Duration = Duration::from_secs(5);
 
@@ -53,7 +54,7 @@ impl OperatorStanzas {
     /// Routes a stanza that an operator has submitted, as if the address in its `from` had sent it.
     ///
     /// # Errors
-    /// The reason, if this node refuses the stanza, or the offline store does. Errors of clients,
+    /// The reason, if this node refuses the stanza, or a store does. Errors of clients,
     /// components and other servers come later, and go only to the sender's address.
     pub async fn send(&self, mut stanza: Stanza) -> Result<(), String> {
         let is_message = matches!(stanza.kind, Kind::Message(_));
@@ -66,24 +67,19 @@ impl OperatorStanzas {
             return Ok(());
         };
         self.waiting.insert(id.clone(), None);
-        let is_offline = |to: &Jid| {
-            self.modules.serves(to.domain()) && self.modules.sessions.of(to.bare_str()).is_empty()
-        };
-        let to = stanza.to.clone();
-        if is_message && to.as_ref().is_some_and(is_offline) {
-            let token = DeliveryToken::default().with_queue_duty(self.router.recovery(), &stanza);
-            let (guard, ended) = oneshot::channel::<()>();
-            let token = token.with_transit(Transit::of(guard));
+        if may_be_stored(&self.router, &stanza) {
+            let submission = Submission::until_stored();
+            let token =
+                QueueDuty::new(self.router.recovery(), &stanza).submitted(&submission, None);
             self.router.route_with(
                 stanza,
                 RouteContext { is_first: true, token, ..RouteContext::default() },
             );
-            // a recipient who has come meanwhile may be slow to acknowledge it
-            if timeout(STORE_TIME_MAX, ended).await.is_err() && to.as_ref().is_some_and(is_offline)
-            {
-                let late = "the store has not taken it in time, but it may still arrive";
-                self.waiting.alter(&id, |_, refusal| refusal.or(Some(late.to_owned())));
-            }
+            let failure = match timeout(STORE_TIME_MAX, submission.wait_until_safe()).await {
+                Ok(()) => submission.refusal().map(|error| error.condition.word()),
+                Err(_) => Some("the store has not taken it in time, but it may still arrive"),
+            };
+            self.waiting.alter(&id, |_, refusal| refusal.or(failure.map(str::to_owned)));
         } else {
             self.router.inject(stanza);
         }

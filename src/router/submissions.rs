@@ -3,11 +3,13 @@
 use std::sync::Arc;
 
 use jabiru_session_manager::dedup::DedupId;
-use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
+use jabiru_session_manager::recovery::QueueDuty;
 use jabiru_session_manager::submission::Submission;
+use jabiru_xmpp::kind::Kind;
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::Router;
+use crate::archive::content::is_conversation;
 use crate::extension::HookVerdict;
 use crate::route_context::RouteContext;
 
@@ -24,9 +26,7 @@ pub fn submit(
     is_repeated: bool,
 ) -> Arc<Submission> {
     let submission = Arc::new(Submission::default());
-    let inner = router.recoverable_token(&message, DeliveryToken::default());
-    let token =
-        DeliveryToken::new(Duty::Submitted(Arc::clone(&submission), inner.with_dedup_id(dedup_id)));
+    let token = QueueDuty::new(router.recovery(), &message).submitted(&submission, Some(dedup_id));
     let context = RouteContext { token, is_repeated, ..RouteContext::default() };
     // a domain has no archive and no sessions
     if message.from.as_ref().is_none_or(|from| from.local().is_none()) {
@@ -43,4 +43,11 @@ pub fn submit(
         HookVerdict::Ignore => context.token.returned(),
     }
     submission
+}
+
+/// Whether a stanza is a message that an account or a room of this server may store.
+pub(crate) fn may_be_stored(router: &Router, stanza: &Stanza) -> bool {
+    let (Kind::Message(_), Some(to)) = (stanza.kind, &stanza.to) else { return false };
+    is_conversation(stanza.kind) && router.modules.serves(to.domain())
+        || router.modules.muc_domains.contains(to.domain())
 }

@@ -6,6 +6,8 @@
 //! Messages from other nodes do not use the recovery channel. If one of them is abandoned,
 //! `cluster::ack_duty` passes it to this node's router again.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use jabiru_util::metrics;
 use jabiru_xmpp::jid::{BareJid, FullJid};
@@ -14,6 +16,7 @@ use tokio::sync::mpsc;
 
 use crate::dedup::DedupId;
 use crate::delivery_token::{DeliveryToken, Duty};
+use crate::submission::Submission;
 
 /// Maximum number of attempts to handle a message. If the message is abandoned in the last attempt
 /// too, its sender gets an error. This is an unmeasured default, chosen on the assumption that a
@@ -72,6 +75,7 @@ pub struct QueueDuty {
     /// no session gets the message twice.
     dedup_id: DedupId,
     tries: u8,
+    submission: Option<Arc<Submission>>,
 }
 
 /// Responsibility for answering a request. If this value is dropped before [`Self::done`] is
@@ -88,7 +92,33 @@ impl QueueDuty {
     /// called, the router routes the copy again.
     pub fn new(recovery: &RecoverySender, stanza: &Stanza) -> Self {
         let (recovery, stanza) = (recovery.clone(), Some(Box::new(stanza.clone())));
-        Self { recovery, stanza, dedup_id: rand::random::<DedupId>().max(1), tries: 0 }
+        Self {
+            recovery,
+            stanza,
+            dedup_id: rand::random::<DedupId>().max(1),
+            tries: 0,
+            submission: None,
+        }
+    }
+
+    /// Returns the token of a submitted message. `submission` also follows its later tries.
+    pub fn submitted(
+        mut self,
+        submission: &Arc<Submission>,
+        dedup_id: Option<DedupId>,
+    ) -> DeliveryToken {
+        self.submission = Some(Arc::clone(submission));
+        self.dedup_id = dedup_id.unwrap_or(self.dedup_id);
+        self.into_token()
+    }
+
+    fn into_token(self) -> DeliveryToken {
+        let submission = self.submission.clone();
+        let token = DeliveryToken::new(Duty::Queue(self));
+        match submission {
+            Some(submission) => DeliveryToken::new(Duty::Submitted(submission, token)),
+            None => token,
+        }
     }
 
     /// The message's deduplication id.
@@ -109,13 +139,10 @@ impl Drop for QueueDuty {
         let Some(stanza) = self.stanza.take() else { return };
         let (recovery, dedup_id) = (self.recovery.clone(), self.dedup_id);
         let tries = self.tries.saturating_add(1);
+        let submission = self.submission.take();
         self.recovery.send("waiting", move || {
-            let duty = Self { recovery, stanza: Some(stanza.clone()), dedup_id, tries };
-            RecoveryItem::QueuedMessage {
-                stanza,
-                tries,
-                token: DeliveryToken::new(Duty::Queue(duty)),
-            }
+            let duty = Self { recovery, stanza: Some(stanza.clone()), dedup_id, tries, submission };
+            RecoveryItem::QueuedMessage { stanza, tries, token: duty.into_token() }
         });
     }
 }

@@ -1,5 +1,7 @@
-//! A message that an application has submitted, and whose fate it awaits. The delivery token of the
-//! message leads here, so the node that routes it can tell what has happened.
+//! A message that an application, an operator or another server has submitted, and whose fate it
+//! awaits. The delivery token of the message leads here.
+
+use std::sync::Arc;
 
 use jabiru_xmpp::error::StanzaError;
 use jabiru_xmpp::jid::BareJid;
@@ -10,18 +12,36 @@ use tokio::sync::SetOnce;
 #[derive(Debug, Default)]
 pub struct Submission {
     safe: SetOnce<()>,
+    waits_only_for_stores: bool,
     refusal: Mutex<Option<StanzaError>>,
     /// The accounts that have archived the message on this node, each with the id.
     archive_ids: Mutex<Vec<(BareJid, String)>>,
 }
 
 impl Submission {
+    /// A submission that waits for archives, the offline store and webhooks, but not for the
+    /// recipient's client.
+    pub fn until_stored() -> Arc<Self> {
+        Arc::new(Self { waits_only_for_stores: true, ..Self::default() })
+    }
+
+    /// Whether [`Self::until_stored`] has made it.
+    pub fn waits_only_for_stores(&self) -> bool {
+        self.waits_only_for_stores
+    }
+
+    /// Waits until the message is safe or refused.
+    pub async fn wait_until_safe(&self) {
+        self.safe.wait().await;
+    }
+
     /// Notes that a client would get the acknowledgement of the message now.
-    pub(super) fn note_safe(&self) {
+    pub fn note_safe(&self) {
         let _ = self.safe.set(());
     }
 
-    pub(super) fn is_safe(&self) -> bool {
+    /// Whether the message is safe or refused.
+    pub fn is_safe(&self) -> bool {
         self.safe.initialized()
     }
 
