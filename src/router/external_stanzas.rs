@@ -4,50 +4,86 @@
 //! account queue. The holder of a stanza's delivery token is responsible for the stanza, until a
 //! client, another node or a store has taken it over.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
 use jabiru_session_manager::guests::is_guest;
-use jabiru_xmpp::error::StanzaCondition;
+use jabiru_session_manager::recovery::QueueDuty;
+use jabiru_session_manager::submission::Submission;
+use jabiru_util::supervision::spawn;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::kind::Kind;
 use jabiru_xmpp::stanza::Stanza;
+use tokio::time::timeout;
 
 use crate::Router;
 use crate::dispatch::HOPS_MAX;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
 use crate::extension::HookVerdict;
 use crate::route_context::RouteContext;
+use crate::submissions::may_be_stored;
+
+/// How long the acknowledgement to another server waits for one message. It holds up those of all
+/// later stanzas, so after that the sender gets an error instead. Unmeasured default.
+const STORE_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// Routes a stanza from another server, whose `from` has been verified. For other servers, guests
-/// do not exist.
-pub fn route_from_server(router: &Router, stanza: Stanza) {
-    match (stanza.to.as_ref().is_some_and(|to| is_guest(to.as_str())), stanza.kind) {
-        (false, _) => router.route_external(stanza),
-        (true, Kind::Presence(_)) => {}
-        (true, _) => router.bounce(&stanza, StanzaCondition::ServiceUnavailable.into()),
+/// do not exist. `receipt` becomes safe when the stanza may be acknowledged.
+pub fn route_from_server(router: &Router, stanza: Stanza, receipt: Option<Arc<Submission>>) {
+    let token = receipt.map(|receipt| token_for(router, &stanza, receipt)).unwrap_or_default();
+    if !stanza.to.as_ref().is_some_and(|to| is_guest(to.as_str())) {
+        return route(router, stanza, RouteContext { token, ..RouteContext::default() });
+    }
+    token.returned();
+    if !matches!(stanza.kind, Kind::Presence(_)) {
+        router.bounce(&stanza, StanzaCondition::ServiceUnavailable.into());
+    }
+}
+
+fn token_for(router: &Router, stanza: &Stanza, receipt: Arc<Submission>) -> DeliveryToken {
+    if !may_be_stored(router, stanza) {
+        receipt.note_safe();
+        return DeliveryToken::default();
+    }
+    let token = QueueDuty::new(router.recovery(), stanza).submitted(&receipt, None);
+    let message = stanza.clone();
+    let router = router.shared();
+    spawn(async move {
+        if timeout(STORE_TIME_MAX, receipt.wait_until_safe()).await.is_err() {
+            let error = StanzaError::from(StanzaCondition::ResourceConstraint);
+            router.bounce(
+                &message,
+                error.with_text("the message is not stored yet; it may still arrive"),
+            );
+            receipt.note_safe();
+        }
+    });
+    token
+}
+
+fn route(router: &Router, stanza: Stanza, context: RouteContext) {
+    if let Some(account) = router.loading.awaited(stanza.to.as_ref()) {
+        return router.loading.wait(account, (stanza, context), route);
+    }
+    let token = router.recoverable_token(&stanza, context.token);
+    let context = RouteContext { is_first: true, token, ..RouteContext::default() };
+    match router.local_router.filter_external(&stanza) {
+        HookVerdict::Pass => {
+            if let Kind::Message(_) = stanza.kind {
+                router.hooks.report_sent_message(&stanza, &context.token);
+            }
+            router.route_with(stanza, context);
+        }
+        HookVerdict::Reject(error) => router.return_to_sender(&stanza, context, error),
+        HookVerdict::Ignore => context.token.returned(),
     }
 }
 
 impl Router {
-    /// Routes a stanza from another server or a component, whose `from` has been verified.
+    /// Routes a stanza from a component, whose `from` has been verified.
     pub fn route_external(&self, stanza: Stanza) {
-        if let Some(account) = self.loading.awaited(stanza.to.as_ref()) {
-            let waiting = (stanza, RouteContext::default());
-            return self.loading.wait(account, waiting, |router, stanza, context| {
-                router.route_external(stanza);
-                context.token.forwarded();
-            });
-        }
-        let token = self.recoverable_token(&stanza, DeliveryToken::default());
-        let context = RouteContext { is_first: true, token, ..RouteContext::default() };
-        match self.local_router.filter_external(&stanza) {
-            HookVerdict::Pass => {
-                if let Kind::Message(_) = stanza.kind {
-                    self.hooks.report_sent_message(&stanza, &context.token);
-                }
-                self.route_with(stanza, context);
-            }
-            HookVerdict::Reject(error) => self.return_to_sender(&stanza, context, error),
-            HookVerdict::Ignore => context.token.returned(),
-        }
+        route(self, stanza, RouteContext::default());
     }
 
     /// Makes sure that a message is routed again if the task that handles it panics. Called for

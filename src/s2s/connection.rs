@@ -29,6 +29,7 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::S2sListener;
 use crate::manager::incoming_streams::IncomingStreamGuard;
+use crate::manager::stream_receipts::StreamReceipts;
 use crate::manager::stream_sender::PeerNotReading;
 use crate::manager::stream_sender::event_or_capacity;
 use crate::manager::transit::TransitToken;
@@ -47,6 +48,7 @@ pub struct S2sConnection<'a> {
     /// Signals that this node is stopping.
     shutdown: ShutdownWatch,
     pub(super) reverse: ReverseDirection,
+    pub(super) receipts: StreamReceipts,
     pub(super) framer: Framer,
     pub(super) machine: IncomingS2sMachine,
     pub(super) peer_trust: S2sPeerTrust,
@@ -118,6 +120,7 @@ impl<'a> S2sConnection<'a> {
             tls_mode,
             shutdown,
             reverse: ReverseDirection::new(&listener.modules.links),
+            receipts: StreamReceipts::default(),
             framer: Framer::new(listener.unauthenticated_limits()),
             machine: IncomingS2sMachine::new(S2sChannel::Plain),
             peer_trust: S2sPeerTrust::plain(Arc::clone(listener.modules.links.trust())),
@@ -182,23 +185,23 @@ impl<'a> S2sConnection<'a> {
             };
             let event = tokio::select! {
                 () = self.shutdown.started() => {
-                    self.refuse(&StreamCondition::SystemShutdown.into());
+                    self.refuse(&StreamCondition::SystemShutdown.into()).await;
                     return S2sConnectionEnd::Stopped;
                 }
                 () = close_requested => {
-                    self.refuse(&StreamCondition::Reset.into());
+                    self.refuse(&StreamCondition::Reset.into()).await;
                     return S2sConnectionEnd::Stopped;
                 }
                 () = taken_over => return S2sConnectionEnd::Lost(io::ErrorKind::ConnectionReset.into()),
                 () = expired => {
                     let text = "your certificate is not valid any more";
-                    self.refuse(&StreamError::new(StreamCondition::Reset, text));
+                    self.refuse(&StreamError::new(StreamCondition::Reset, text)).await;
                     return S2sConnectionEnd::Stopped;
                 }
                 () = sleep_until(deadline), if !is_authenticated => {
                     let condition = StreamCondition::ConnectionTimeout;
                     let text = "authentication took too long";
-                    self.refuse(&StreamError::new(condition, text));
+                    self.refuse(&StreamError::new(condition, text)).await;
                     return S2sConnectionEnd::Refused;
                 }
                 Some(verification) = self.dialback_checks.join_next() => match verification {
@@ -206,6 +209,12 @@ impl<'a> S2sConnection<'a> {
                     Err(_) => S2sConnectionEvent::Nothing,
                 },
                 () = sleep_until(paused_until.unwrap_or(deadline)), if paused_until.is_some() => {
+                    S2sConnectionEvent::Nothing
+                }
+                answer = self.receipts.next_answer(self.machine.handled()) => {
+                    if let Err(error) = self.reverse.send_element(answer) {
+                        return error.into();
+                    }
                     S2sConnectionEvent::Nothing
                 }
                 event = self.reverse.next() => {
@@ -294,7 +303,7 @@ impl<'a> S2sConnection<'a> {
                     );
                 }
                 Err(error) => {
-                    self.refuse(&jabiru_net::connections::xml_stream_error(error));
+                    self.refuse(&jabiru_net::connections::xml_stream_error(error)).await;
                     return Err(S2sConnectionEnd::Refused);
                 }
             }
@@ -338,10 +347,16 @@ impl<'a> S2sConnection<'a> {
                 IncomingS2sAction::Resume(pair, id, h) => {
                     Box::pin(self.resume(pair, id, h)).await?
                 }
+                IncomingS2sAction::AckRequested(received) => {
+                    if let Some(answer) = self.receipts.request(received) {
+                        self.reverse.send_element(answer)?;
+                    }
+                }
                 IncomingS2sAction::Acknowledged(h) => match self.reverse.acknowledge(h) {
                     Ok(true) => self.note_bidirectional(false),
                     Ok(false) => {}
                     Err(AckTooHigh) => {
+                        self.receipts.settle().await;
                         self.refuse_acknowledgement(h);
                         return Err(S2sConnectionEnd::Refused);
                     }
@@ -377,7 +392,9 @@ impl<'a> S2sConnection<'a> {
                 IncomingS2sAction::Close(last_bytes, error) => {
                     debug!(%error, "stream refused");
                     metrics::count(metrics::S2S_CLOSED, error.condition.word());
-                    self.reverse.finish(last_bytes);
+                    self.receipts.settle().await;
+                    let answer = self.receipts.last_answer().unwrap_or_default();
+                    self.reverse.finish([answer, last_bytes].concat().into());
                     return Err(S2sConnectionEnd::Refused);
                 }
                 IncomingS2sAction::StartTls(domain) => {
@@ -424,7 +441,8 @@ impl<'a> S2sConnection<'a> {
     }
 
     pub(super) fn route(&mut self, stanza: Stanza) {
-        crate::link_input::route_received(&self.listener.modules.router, stanza);
+        let receipt = self.receipts.add(&stanza, self.machine.handled());
+        crate::link_input::route_received(&self.listener.modules.router, stanza, receipt);
     }
 }
 

@@ -9,6 +9,7 @@ use jabiru_net::throttled_domains::THROTTLE_CHECK_INTERVAL;
 use jabiru_router::Router;
 use jabiru_router::cluster_backpressure::ClusterBackpressure;
 use jabiru_router::external_stanzas::route_from_server;
+use jabiru_session_manager::submission::Submission;
 use jabiru_util::log::Instrument;
 use jabiru_util::metrics;
 use jabiru_util::supervision::{catch_panic, spawn};
@@ -38,16 +39,19 @@ pub async fn route_links(router: Arc<Router>, mut channels: mpsc::Receiver<Recei
 
 /// Routes a stanza from another server, unless the recipient's domain refuses that server. No stream
 /// is accepted for such a pair, so this only happens while a reload closes one.
-pub(crate) fn route_received(router: &Router, stanza: Stanza) {
+pub(crate) fn route_received(router: &Router, stanza: Stanza, receipt: Option<Arc<Submission>>) {
     let rules = router.modules.per_domain::<FederationRules>();
     let [ours, theirs] = [&stanza.to, &stanza.from].map(|jid| jid.as_ref().map_or("", Jid::domain));
     if rules.has_overrides() && !rules.get(ours).allows(theirs) {
+        if let Some(receipt) = receipt {
+            receipt.note_safe();
+        }
         return debug!(
             ours,
             theirs, "stanza dropped: the domain does not federate with its sender"
         );
     }
-    route_from_server(router, stanza);
+    route_from_server(router, stanza, receipt);
 }
 
 /// Routes the stanzas that arrive on one link, until the link ends.
@@ -55,14 +59,14 @@ async fn route_link(router: Arc<Router>, mut channel: ReceivedS2sStanzas) {
     let stanzas = ::metrics::counter!(metrics::S2S_STANZAS_IN);
     let mut backpressure = ClusterBackpressure::default();
     while let Some(received) = channel.recv().await {
-        if let ReceivedS2sStanza::Stanza(stanza) = &*received {
+        if let ReceivedS2sStanza::Stanza(stanza, _) = &*received {
             backpressure.count(stanza.payload.len(), &router.congestion().cluster);
         }
         // a panic in one stanza must not stop the following ones
         catch_panic(|| match *received {
-            ReceivedS2sStanza::Stanza(stanza) => {
+            ReceivedS2sStanza::Stanza(stanza, receipt) => {
                 stanzas.increment(1);
-                route_received(&router, stanza);
+                route_received(&router, stanza, receipt);
             }
             ReceivedS2sStanza::ErrorReply(stanza) => router.route(stanza),
         });

@@ -41,8 +41,12 @@ impl S2sConnection<'_> {
         id: String,
         h: u32,
     ) -> Result<(), S2sConnectionEnd> {
-        let suspended = self.listener.resumption_table.take_state(&id, &pair).await;
-        let handled = suspended.as_ref().map(|suspended| suspended.handled);
+        let mut suspended = self.listener.resumption_table.take_state(&id, &pair).await;
+        let mut handled = None;
+        if let Some(suspended) = &mut suspended {
+            suspended.receipts.settle().await;
+            handled = Some(suspended.receipts.safe_count(suspended.handled));
+        }
         let mut out = Vec::new();
         self.machine.handle(
             IncomingS2sEvent::Resumed(id.clone(), handled),
@@ -81,8 +85,9 @@ impl S2sConnection<'_> {
                 None => sleep(time).await,
             }
         };
+        let receipts = std::mem::take(&mut self.receipts);
         // dropping the state ends its link
-        entry.store_state(SuspendedS2sStream { handled, reverse }, expiry, drop);
+        entry.store_state(SuspendedS2sStream { handled, receipts, reverse }, expiry, drop);
         true
     }
 

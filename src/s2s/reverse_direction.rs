@@ -23,6 +23,7 @@ use tokio::time::{sleep, sleep_until};
 use crate::manager::link::{S2sLink, S2sLinkProperties};
 use crate::manager::link_rate_limiter::S2sLinkRateLimiter;
 use crate::manager::links::S2sLinks;
+use crate::manager::stream_receipts::StreamReceipts;
 use crate::manager::stream_sender::{PeerNotReading, S2sStreamSender};
 use crate::manager::transit::TransitToken;
 
@@ -50,6 +51,7 @@ pub(super) struct ReverseDirection {
 pub(super) struct SuspendedS2sStream {
     /// Number of stanzas received from the peer since stream management was enabled.
     pub(super) handled: u32,
+    pub(super) receipts: StreamReceipts,
     /// The direction from this server to the peer, with the stanzas that the peer has not
     /// acknowledged.
     pub(super) reverse: ReverseDirection,

@@ -36,6 +36,7 @@ impl S2sConnection<'_> {
                 return self.reverse.end(unwritten.unwrap_or_default());
             }
             S2sConnectionEnd::Closed => {
+                self.receipts.settle().await;
                 self.reverse.abort(self.final_bytes("</stream:stream>".into()))
             }
             S2sConnectionEnd::Refused | S2sConnectionEnd::Stopped => Vec::new(),
@@ -94,7 +95,8 @@ impl S2sConnection<'_> {
     /// Ends the stream with a stream error, which is written after the elements that are already
     /// queued. This method does not stop reading: the caller decides whether stanzas that still
     /// arrive are processed.
-    pub(super) fn refuse(&mut self, error: &StreamError) {
+    pub(super) async fn refuse(&mut self, error: &StreamError) {
+        self.receipts.settle().await;
         debug!(%error, "stream refused");
         metrics::count(metrics::S2S_CLOSED, error.condition.word());
         self.reverse.send_remaining();
@@ -116,7 +118,7 @@ impl S2sConnection<'_> {
     /// Returns the bytes that close the stream: a final acknowledgement if stream management is
     /// enabled, and then `last_bytes`.
     fn final_bytes(&self, last_bytes: Bytes) -> Bytes {
-        match self.machine.handled() {
+        match self.machine.handled().map(|received| self.receipts.safe_count(received)) {
             Some(handled) => [&ack::answer(handled)[..], &last_bytes].concat().into(),
             None => last_bytes,
         }

@@ -20,6 +20,7 @@ mod prosody_and_ejabberd;
 mod publishing;
 mod pubsub_service;
 mod rate_limits;
+mod receipts;
 mod services;
 mod sleeping_phones;
 mod spam;

@@ -406,6 +406,7 @@ impl<T: OutboxToken + Unpin> OutgoingNegotiation<T> {
                 }
                 // these actions follow only after authentication, when this negotiation has ended
                 OutgoingS2sAction::Acknowledged(_)
+                | OutgoingS2sAction::AckRequested(_)
                 | OutgoingS2sAction::AcksRefused
                 | OutgoingS2sAction::Resumable(_)
                 | OutgoingS2sAction::Stanza(_)

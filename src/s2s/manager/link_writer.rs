@@ -25,6 +25,7 @@ use crate::manager::link::{S2sLink, S2sLinkResumption};
 use crate::manager::link_rate_limiter::S2sLinkRateLimiter;
 use crate::manager::links::S2sLinks;
 use crate::manager::received_stanza::ReceivedS2sStanza;
+use crate::manager::stream_receipts::StreamReceipts;
 use crate::manager::stream_sender::{PeerNotReading, S2sStreamSender, event_or_capacity};
 use crate::manager::transit::TransitToken;
 use crate::manager::trust::S2sPeerTrust;
@@ -82,6 +83,7 @@ pub(super) struct S2sLinkWriter<'a, T> {
     machine: OutgoingS2sMachine,
     peer_trust: S2sPeerTrust,
     sender: S2sStreamSender<TransitToken<T>>,
+    receipts: StreamReceipts,
     /// The channel that passes the peer's stanzas to the router. It is `None` if the peer may not
     /// send stanzas on this link, or if this node no longer accepts them.
     to_router: Option<mpsc::Sender<Box<ReceivedS2sStanza>>>,
@@ -127,6 +129,7 @@ impl<'a, T: OutboxToken + Unpin> S2sLinkWriter<'a, T> {
             sender,
             to_router,
             resume_id: None,
+            receipts: StreamReceipts::default(),
             timeouts,
             write_limiter: S2sLinkRateLimiter::new(config.outgoing_rate(theirs)),
             read_limiter: S2sLinkRateLimiter::new(config.incoming_rate(theirs)),
@@ -217,6 +220,11 @@ impl<'a, T: OutboxToken + Unpin> S2sLinkWriter<'a, T> {
                 }), if has_capacity => {
                     if let OutboxAction::Finish(_) = action {
                         return S2sLinkEnd::Requested;
+                    }
+                }
+                answer = self.receipts.next_answer(self.machine.handled()) => {
+                    if let Err(error) = self.sender.send_element(answer) {
+                        return error.into();
                     }
                 }
                 () = self.link.close_signal.notified() => return S2sLinkEnd::Requested,
@@ -319,10 +327,16 @@ impl<'a, T: OutboxToken + Unpin> S2sLinkWriter<'a, T> {
             OutgoingS2sAction::Acknowledged(h) => {
                 self.sender.acknowledge(h).map_err(|AckTooHigh| self.ack_too_high(h))?;
             }
+            OutgoingS2sAction::AckRequested(received) => {
+                if let Some(answer) = self.receipts.request(received) {
+                    self.sender.send_element(answer)?;
+                }
+            }
             OutgoingS2sAction::AcksRefused => self.sender.disable_acks(),
             OutgoingS2sAction::Resumable(id) => self.resume_id = Some(id),
             OutgoingS2sAction::Stanza(stanza) => {
-                self.pass_to_router(ReceivedS2sStanza::Stanza(stanza)).await?
+                let receipt = self.receipts.add(&stanza, self.machine.handled());
+                self.pass_to_router(ReceivedS2sStanza::Stanza(stanza, receipt)).await?
             }
             OutgoingS2sAction::ErrorReply(stanza) => {
                 self.pass_to_router(ReceivedS2sStanza::ErrorReply(stanza)).await?
@@ -368,6 +382,9 @@ impl<'a, T: OutboxToken + Unpin> S2sLinkWriter<'a, T> {
         mut self: Box<Self>,
         end: &S2sLinkEnd,
     ) -> (Vec<OutboxItem<TransitToken<T>>>, Option<S2sLinkResumption>) {
+        if !matches!(end, S2sLinkEnd::Requested) {
+            self.receipts.settle().await;
+        }
         let params = match end {
             S2sLinkEnd::ConnectionLost => self.resume_params(),
             _ => None,
@@ -380,6 +397,7 @@ impl<'a, T: OutboxToken + Unpin> S2sLinkWriter<'a, T> {
             S2sLinkEnd::Requested => {
                 // the queue is still sent, and acknowledgements are awaited as far as time permits
                 let _ = timeout(CLOSE_TIME_MAX, self.wait_for_acks()).await;
+                self.receipts.settle().await;
                 self.sender.outbox().finish(self.with_last_ack(STREAM_END));
                 if self.machine.handled().is_some() {
                     // the peer sends later stanzas again, because they are not acknowledged
@@ -418,14 +436,15 @@ impl<'a, T: OutboxToken + Unpin> S2sLinkWriter<'a, T> {
 
     /// The parameters for resuming the stream, or `None` if it cannot be resumed.
     fn resume_params(&self) -> Option<S2sResumeParams> {
-        let (id, handled) = (self.resume_id.clone()?, self.machine.handled()?);
+        let id = self.resume_id.clone()?;
+        let handled = self.receipts.safe_count(self.machine.handled()?);
         Some(S2sResumeParams { id, handled, acknowledged: self.sender.acknowledged()? })
     }
 
     /// Prepends a final acknowledgement of the peer's stanzas to `last_bytes`, the bytes that close
     /// the stream. Without stream management, returns `last_bytes` unchanged.
     fn with_last_ack(&self, last_bytes: Bytes) -> Bytes {
-        match self.machine.handled() {
+        match self.machine.handled().map(|received| self.receipts.safe_count(received)) {
             Some(handled) => [&ack::answer(handled)[..], &last_bytes].concat().into(),
             None => last_bytes,
         }
@@ -437,7 +456,16 @@ impl<'a, T: OutboxToken + Unpin> S2sLinkWriter<'a, T> {
         let stanzas = self.link.outbox.close().into();
         self.sender.send_stanzas(self.without_too_large(stanzas));
         while !self.sender.is_acknowledged() {
-            match self.connection.next_event(self.sender.outbox()).await {
+            let event = tokio::select! {
+                event = self.connection.next_event(self.sender.outbox()) => event,
+                answer = self.receipts.next_answer(self.machine.handled()) => {
+                    if self.sender.send_element(answer).is_err() {
+                        return;
+                    }
+                    continue;
+                }
+            };
+            match event {
                 Ok(ConnectionEvent::Read) => {}
                 Ok(ConnectionEvent::PeerClosed | ConnectionEvent::OutputFinished) | Err(_) => {
                     return;

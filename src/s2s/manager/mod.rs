@@ -24,6 +24,7 @@ mod own_server;
 pub mod public_address;
 pub mod received_stanza;
 pub mod resolver;
+pub(crate) mod stream_receipts;
 pub mod stream_sender;
 mod tlsa_lookup;
 pub mod transit;

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use jabiru_net::throttled_domains::ThrottledDomains;
+use jabiru_session_manager::submission::Submission;
 use jabiru_xml::limits::Limits;
 use jabiru_xmpp::stanza::Stanza;
 use tokio::sync::mpsc;
@@ -23,8 +24,9 @@ pub(super) const STANZAS_MAX: usize = 16;
 /// What a link passes to the router when the other server has sent a stanza.
 #[derive(Debug)]
 pub enum ReceivedS2sStanza {
-    /// A stanza for a domain of this server; its `from` is authenticated.
-    Stanza(Stanza),
+    /// A stanza for a domain of this server; its `from` is authenticated. Its acknowledgement
+    /// waits for the receipt.
+    Stanza(Stanza, Option<Arc<Submission>>),
     /// An error reply to be sent to the other server, in answer to an invalid stanza.
     ErrorReply(Stanza),
 }

@@ -66,6 +66,8 @@ pub enum IncomingS2sAction {
     Resume(DomainPair, String, u32),
     /// The peer has received this many of our stanzas since stream management was enabled.
     Acknowledged(u32),
+    /// The peer asks for an acknowledgement, after this many of its stanzas.
+    AckRequested(u32),
     /// The peer has failed to authenticate. The caller must log and count the failure.
     AuthFailed,
     /// Write these bytes, then close the stream.

@@ -58,6 +58,8 @@ pub enum OutgoingS2sAction {
     Established(S2sProof, AckSupport),
     /// Total number of our stanzas that the peer has acknowledged (`h` in XEP-0198).
     Acknowledged(u32),
+    /// The peer asks for an acknowledgement, after this many of its stanzas.
+    AckRequested(u32),
     /// The peer has offered stream management, but refused to enable it. So it acknowledges no
     /// stanzas.
     AcksRefused,

@@ -149,7 +149,7 @@ impl AcceptedS2sStream {
                     _ => send(ack::failed("item-not-found")),
                 }
             }
-            ("r", Some(handled)) => send(ack::answer(handled)),
+            ("r", Some(handled)) => out.push(IncomingS2sAction::AckRequested(handled)),
             ("a", Some(_)) => {
                 let h = raw.number("h").ok_or(StreamCondition::BadFormat)?;
                 out.push(IncomingS2sAction::Acknowledged(h));

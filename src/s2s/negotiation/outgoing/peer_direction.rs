@@ -65,7 +65,7 @@ impl PeerDirection {
                 out.push(OutgoingS2sAction::Acknowledged(h));
             }
             ("r", STREAM_MANAGEMENT) => {
-                out.push(OutgoingS2sAction::Send(ack::answer(self.handled.unwrap_or(0))));
+                out.push(OutgoingS2sAction::AckRequested(self.handled.unwrap_or(0)));
             }
             ("enabled", STREAM_MANAGEMENT) => {
                 self.handled = Some(0);

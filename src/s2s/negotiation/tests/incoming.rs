@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use jabiru_net::stanza_limit;
+use jabiru_net::{ack, stanza_limit};
 use jabiru_xml::framer::Frame;
 use jabiru_xmpp::domain_pair::DomainPair;
 
@@ -166,6 +166,9 @@ impl IncomingStreamTest {
                 }
                 IncomingS2sAction::Resume(pair, id, h) => {
                     output.push(format!("resume {} {} {id} {h}", pair.ours, pair.theirs));
+                }
+                IncomingS2sAction::AckRequested(h) => {
+                    output.extend(self.ours.describe(&ack::answer(h)))
                 }
                 IncomingS2sAction::Acknowledged(h) => output.push(format!("handled {h}")),
                 IncomingS2sAction::AuthFailed => output.push("failed".to_owned()),

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use jabiru_net::stanza_limit;
+use jabiru_net::{ack, stanza_limit};
 use jabiru_xml::framer::Frame;
 use jabiru_xmpp::domain_pair::DomainPair;
 
@@ -155,6 +155,9 @@ impl OutgoingStreamTest {
                 }
                 OutgoingS2sAction::Established(proof, acks) => {
                     output.push(format!("established {} {acks:?}", proof.word()));
+                }
+                OutgoingS2sAction::AckRequested(h) => {
+                    output.extend(self.ours.describe(&ack::answer(h)))
                 }
                 OutgoingS2sAction::Acknowledged(h) => output.push(format!("handled {h}")),
                 OutgoingS2sAction::AcksRefused => output.push("uncounted".to_owned()),
