@@ -209,7 +209,8 @@ impl PendingClient<'_> {
             session
         };
         let started = ServerEvent::SessionStarted(&session.jid, session.row().bound);
-        listener.accounts.events.report(started, Transit::default);
+        // a lost event is made up for when the outbox compares its sessions with the live ones
+        let _ = listener.accounts.events.report(started, Transit::default);
         let jid = session.jid.clone();
         self.session = Some(session);
         Ok(jid)

@@ -111,7 +111,9 @@ impl Router {
         if let Some(request) = self.local_router.take_account_request(&mut stanza) {
             embedded_requests::carry_out(self, request, (&stanza, &context.token), session);
         }
-        self.hooks.report_sent_message(&stanza, &context.token);
+        if let Err(error) = self.hooks.admit_message(&stanza, &context.token) {
+            return self.return_to_sender(&stanza, context, error);
+        }
         let archive = self.archive_routing();
         if !archive.is_some_and(|archive| archive.archive_for_sender(self, &stanza, &context)) {
             self.copy_to_senders_sessions(&stanza, context.token.dedup_id(), &context.token);

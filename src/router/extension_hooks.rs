@@ -13,6 +13,7 @@ use jabiru_session_manager::access_model::AccessModel;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
 use jabiru_session_manager::server_events::{EventKind, ServerEvent};
 use jabiru_session_manager::session::{BoundSession, SessionRef};
+use jabiru_xmpp::error::StanzaError;
 use jabiru_xmpp::jid::{BareJid, FullJid};
 use jabiru_xmpp::stanza::Stanza;
 
@@ -96,13 +97,18 @@ impl ExtensionHooks {
     }
 
     /// Reports a message that enters the cluster at this node, before it is routed. Its sender gets
-    /// no acknowledgement until the event is stored.
+    /// no acknowledgement until the event is stored. After an error, the message must be refused.
     #[inline]
-    pub(super) fn report_sent_message(&self, message: &Stanza, token: &DeliveryToken) {
+    pub(super) fn admit_message(
+        &self,
+        message: &Stanza,
+        token: &DeliveryToken,
+    ) -> Result<(), StanzaError> {
         if let Some(listener) = self.modules.accounts.events.listener_for(EventKind::MessageSent) {
             let event = ServerEvent::MessageSent(message, token.dedup_id());
-            listener.take(event, Transit::delaying_ack(token));
+            listener.take(event, Transit::delaying_ack(token))?;
         }
+        Ok(())
     }
 
     /// Starts the tasks of the extensions. Called once, when the server starts.

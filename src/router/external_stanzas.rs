@@ -70,8 +70,10 @@ fn route(router: &Router, stanza: Stanza, context: RouteContext) {
     let context = RouteContext { is_first: true, token, ..RouteContext::default() };
     match router.local_router.filter_external(&stanza) {
         HookVerdict::Pass => {
-            if let Kind::Message(_) = stanza.kind {
-                router.hooks.report_sent_message(&stanza, &context.token);
+            if let Kind::Message(_) = stanza.kind
+                && let Err(error) = router.hooks.admit_message(&stanza, &context.token)
+            {
+                return router.return_to_sender(&stanza, context, error);
             }
             router.route_with(stanza, context);
         }

@@ -151,7 +151,7 @@ impl Receipts {
     /// Returns the token for a message that may wait for the store for long. Many open envelopes
     /// would hold up all others between two nodes, so from a limit on the envelope is acknowledged,
     /// and the node that has sent it holds back the acknowledgement to the sender.
-    pub fn for_long_wait(&self, token: DeliveryToken) -> DeliveryToken {
+    pub(crate) fn for_long_wait(&self, token: DeliveryToken) -> DeliveryToken {
         let open = envelope_of(&token).filter(|_| self.router.offline.has_too_many_pending_acks());
         let Some((node, envelope)) = open else { return token };
         let (guard, ended) = oneshot::channel::<()>();
@@ -177,6 +177,11 @@ impl Receipts {
             }
         });
         DeliveryToken::new(duty)
+    }
+
+    /// Like [`Transit::delaying`], for a wait that may be long.
+    pub fn delaying(&self, token: &DeliveryToken) -> Transit {
+        Transit::of(self.for_long_wait(token.of_sender().share()).into_held())
     }
 
     fn receive(self: Arc<Self>, from: NodeId, receipt: Receipt) -> bool {

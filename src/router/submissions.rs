@@ -30,8 +30,10 @@ pub fn submit(
     let context = RouteContext { token, is_repeated, ..RouteContext::default() };
     // a domain has no archive and no sessions
     if message.from.as_ref().is_none_or(|from| from.local().is_none()) {
-        router.hooks.report_sent_message(&message, &context.token);
-        router.route_with(message, RouteContext { is_first: true, ..context });
+        match router.hooks.admit_message(&message, &context.token) {
+            Ok(()) => router.route_with(message, RouteContext { is_first: true, ..context }),
+            Err(error) => router.return_to_sender(&message, context, error),
+        }
         return submission;
     }
     match router.local_router.filter_sent(&message) {

@@ -6,16 +6,34 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use bytes::Bytes;
 use jabiru_store::change::ChangeError;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
 use jabiru_xmpp::stanza::Stanza;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
+use tokio::time::timeout;
 
 use crate::dedup::DedupId;
 use crate::delivery_token::Transit;
+
+/// How long a login, a room or a command waits until its event is stored. Longer than nodes need to
+/// replace a silent one.
+pub const HOLD_TIME_MAX: Duration = Duration::from_secs(8);
+
+/// Too many events wait for the store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct EventQueueFull;
+
+impl From<EventQueueFull> for StanzaError {
+    fn from(_: EventQueueFull) -> Self {
+        Self::from(StanzaCondition::ResourceConstraint)
+            .with_text("the server cannot store the message for its webhooks; try again later")
+    }
+}
 
 /// The kind of a [`ServerEvent`], with its name in the configuration and for receivers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -94,10 +112,20 @@ pub type ListenerFuture<'a> = Pin<Box<dyn Future<Output = Result<(), ChangeError
 
 /// Stores events. No method waits for those who receive them.
 pub trait EventListener: fmt::Debug + Send + Sync {
-    /// Takes an event, and keeps `guard` until the event is stored or given up.
-    fn take(&self, event: ServerEvent<'_>, guard: Transit);
+    /// Takes an event, and keeps `guard` until the event is stored.
+    ///
+    /// # Errors
+    /// [`EventQueueFull`]: the event is dropped.
+    fn take(&self, event: ServerEvent<'_>, guard: Transit) -> Result<(), EventQueueFull>;
 
-    /// Keeps `guard` until the events of `account` that this node has reported are stored.
+    /// Whether a receiver of the events of `account` gets this one.
+    fn wants(&self, event: ServerEvent<'_>, account: &str) -> bool;
+
+    /// Whether messages that cause such events are to be refused, so that those under way fit.
+    fn is_full(&self, kind: EventKind, account: &str) -> bool;
+
+    /// Keeps `guard` until the events of `account` that this node has reported are stored, for
+    /// [`HOLD_TIME_MAX`] at most.
     fn follow(&self, account: &str, guard: Transit);
 
     /// Notes that `account` is about to be created, so that another node can report it if this one
@@ -167,16 +195,29 @@ impl ServerEvents {
     }
 
     /// Reports an event. If it is wanted, what `guard` returns is kept until the event is stored.
+    ///
+    /// # Errors
+    /// [`EventQueueFull`]: the event is dropped.
     #[inline]
-    pub fn report(&self, event: ServerEvent<'_>, guard: impl FnOnce() -> Transit) {
-        if let Some(listener) = self.listener_for(event.kind()) {
-            listener.take(event, guard());
-        }
+    pub fn report(
+        &self,
+        event: ServerEvent<'_>,
+        guard: impl FnOnce() -> Transit,
+    ) -> Result<(), EventQueueFull> {
+        self.listener_for(event.kind()).map_or(Ok(()), |listener| listener.take(event, guard()))
     }
 
-    /// Reports an event. The future waits until it is stored, for some seconds at most.
-    pub fn report_and_wait(&self, event: ServerEvent<'_>) -> impl Future<Output = ()> + use<> {
-        self.wait(event.kind(), |listener, guard| listener.take(event, guard))
+    /// Reports an event, and waits until it is stored.
+    ///
+    /// # Errors
+    /// If it is not stored within [`HOLD_TIME_MAX`].
+    pub async fn report_and_wait(&self, event: ServerEvent<'_>) -> Result<(), ChangeError> {
+        let mut taken = Ok(());
+        let stored = self.wait(event.kind(), |listener, guard| taken = listener.take(event, guard));
+        if taken.is_err() || timeout(HOLD_TIME_MAX, stored).await.is_err() {
+            return Err(ChangeError::Store("the event for a webhook cannot be stored".into()));
+        }
+        Ok(())
     }
 
     /// Runs `create`, and reports `account` if it exists then.

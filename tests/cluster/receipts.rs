@@ -1,6 +1,7 @@
 //! What the sender of a message is told when another node, or another store, does not take it.
 
 use std::fs;
+use std::net::TcpListener;
 
 use crate::failed_writes::{OFFLINE, acknowledged, log_in, say, start_fallible, with_acks};
 use crate::support::resumption::attribute;
@@ -59,5 +60,53 @@ fn read_marker_that_is_not_stored_is_an_error_before_the_acknowledgement() {
             let received = juliet.read_until(&format!("h='{count}'"));
             assert_eq!(received.contains("type='wait'"), !fault.is_empty(), "{received}");
         }
+    }
+}
+
+#[test]
+fn messages_wait_for_their_webhook_events_and_are_refused_at_a_full_queue() {
+    const ROOM: &str = "hall@conference.localhost";
+    let receiver = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let secret = tempfile::NamedTempFile::new().expect("a file");
+    fs::write(&secret, format!("whsec_{}", "A".repeat(32))).expect("writable");
+    let config = format!(
+        "[c2s.per_account]\nexempt = ['romeo@localhost']\n[[webhooks]]\nname = 'hooked'\n\
+         url = 'http://{}/'\nsecret_file = {:?}\nevents = ['message.sent', 'room.message']\n",
+        receiver.local_addr().expect("bound"),
+        secret.path(),
+    );
+    let (nodes, rule) = start_fallible(2, &config, &["romeo", "juliet", "nurse"]);
+    nodes.list[0].jabiru(&["ctl", "create_room", "hall", "conference.localhost", "localhost"], "");
+    let mut senders = Vec::new();
+    for node in &nodes.list {
+        let mut nurse = log_in(node, "nurse");
+        let muc = "<x xmlns='http://jabber.org/protocol/muc'/>";
+        nurse.send(format!("<presence to='{ROOM}/{}'>{muc}</presence>", node.name).as_bytes());
+        nurse.read_until("<subject");
+        senders.push((with_acks(nurse), ROOM));
+    }
+    senders.push((with_acks(log_in(&nodes.list[1], "juliet")), "juliet@localhost/n1"));
+    let mut romeo = log_in(&nodes.list[0], "romeo");
+    wait_for("all nodes see all", || nodes.list.iter().all(|node| node.sessions().len() == 4));
+    fs::write(&rule, "hooked:1000000").expect("writable");
+    for (sender, to) in &mut senders {
+        say(sender, to, "delivered");
+        sender.read_until("delivered");
+    }
+    let text = "x".repeat(45_000);
+    let is_refused = |_| {
+        say(&mut romeo, "romeo@localhost/n0", &text);
+        romeo.read_until("</message>").contains("for its webhooks")
+    };
+    assert!((0..200).any(is_refused));
+    wait_for("the events are late", || nodes.list[1].log().contains("they wait in memory"));
+    std::thread::scope(|scope| {
+        for (sender, _) in &mut senders {
+            scope.spawn(move || assert_eq!(acknowledged(sender), "0"));
+        }
+    });
+    fs::remove_file(&rule).expect("it was written");
+    for (sender, _) in &mut senders {
+        sender.read_until("h='1'");
     }
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::protocol::Capability;
 use jabiru_session_manager::delivery_token::Transit;
+use jabiru_session_manager::server_events::{EventQueueFull, HOLD_TIME_MAX};
 use jabiru_util::backoff::Backoff;
 use jabiru_util::supervision::spawn;
 use jabiru_util::unix_time::now_millis;
@@ -21,12 +22,8 @@ use crate::webhooks::metrics;
 use crate::webhooks::outbox::{APPEND, Append, Appended, BATCH_BYTES_MAX};
 
 /// Maximum size of the events that wait in memory for one part, as they do while the store is away.
-/// Further ones are dropped and counted.
+/// Further messages are refused. Events of what has happened already may take as much again.
 const WAITING_BYTES_MAX: usize = 8 << 20;
-
-/// How long an acknowledgement or a login waits until its event is stored. After that, none waits
-/// until a batch is stored again. Longer than nodes need to replace a silent one.
-const HOLD_TIME_MAX: Duration = Duration::from_secs(8);
 
 /// Pauses between tries to store a batch.
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
@@ -49,11 +46,12 @@ pub(super) struct Feeder {
 #[derive(Debug, Default)]
 struct Queue {
     /// The events that are not stored yet, including the batch that is under way.
-    events: VecDeque<Report>,
+    /// Each holds back the acknowledgement of its cause.
+    events: VecDeque<(Report, Transit)>,
     bytes: usize,
     /// How many events were removed from `events` so far.
     stored: u64,
-    /// Each is dropped when `stored` reaches its number.
+    /// Each is dropped when `stored` reaches its number, or when a batch is late.
     guards: VecDeque<(u64, Transit)>,
     /// Whether the batch that is under way has exceeded [`HOLD_TIME_MAX`].
     is_late: bool,
@@ -66,20 +64,30 @@ impl Feeder {
         Arc::new(Self { part, cluster: Arc::clone(cluster), queue: Mutex::default() })
     }
 
-    /// Queues an event.
-    pub(super) fn push(self: &Arc<Self>, event: Report) {
+    /// Queues an event, and keeps a clone of `receipt` until it is stored.
+    pub(super) fn push(
+        self: &Arc<Self>,
+        event: Report,
+        receipt: &Transit,
+    ) -> Result<(), EventQueueFull> {
         let mut queue = self.queue.lock();
-        if queue.bytes + event.bytes() > WAITING_BYTES_MAX {
-            return metrics::count_dropped("not stored", 1);
+        if queue.bytes + event.bytes() > 2 * WAITING_BYTES_MAX {
+            metrics::count_dropped("not stored", 1);
+            return Err(EventQueueFull);
         }
         queue.bytes += event.bytes();
-        queue.events.push_back(event);
+        queue.events.push_back((event, receipt.clone()));
         if queue.events.len() == 1 {
             spawn(Arc::clone(self).run());
         }
+        Ok(())
     }
 
-    /// Keeps a clone of `guard` until the queued events are stored.
+    pub(super) fn is_full(&self) -> bool {
+        self.queue.lock().bytes >= WAITING_BYTES_MAX
+    }
+
+    /// Keeps a clone of `guard` until the queued events are stored or late.
     pub(super) fn hold(&self, guard: &Transit) {
         let mut queue = self.queue.lock();
         if !guard.is_empty() && !queue.events.is_empty() && !queue.is_late {
@@ -109,7 +117,8 @@ impl Feeder {
                 storing.await;
             }
             // guards end delivery tokens, so they are dropped without the lock
-            let (_guards, is_empty) = self.finish_batch(&request.events);
+            let (guards, is_empty) = self.finish_batch(&request.events);
+            drop(guards);
             if is_empty {
                 return;
             }
@@ -127,7 +136,14 @@ impl Feeder {
             bytes += event.bytes();
             had_space
         };
-        self.queue.lock().events.iter().take_while(has_space).cloned().collect()
+        self.queue
+            .lock()
+            .events
+            .iter()
+            .map(|(event, _)| event)
+            .take_while(has_space)
+            .cloned()
+            .collect()
     }
 
     fn give_up_guards(&self) -> VecDeque<(u64, Transit)> {
@@ -137,14 +153,16 @@ impl Feeder {
     }
 
     /// Removes a stored batch. Returns its guards, and whether no event is left.
-    fn finish_batch(&self, batch: &[Report]) -> (Vec<(u64, Transit)>, bool) {
+    fn finish_batch(&self, batch: &[Report]) -> (Vec<Transit>, bool) {
         let queue = &mut *self.queue.lock();
-        queue.events.drain(..batch.len());
+        let mut guards: Vec<_> =
+            queue.events.drain(..batch.len()).map(|(_, guard)| guard).collect();
         queue.bytes -= batch.iter().map(Report::bytes).sum::<usize>();
         queue.stored += batch.len() as u64;
         (queue.is_late, queue.has_failed) = (false, false);
         let due = queue.guards.partition_point(|(number, _)| *number <= queue.stored);
-        (queue.guards.drain(..due).collect(), queue.events.is_empty())
+        guards.extend(queue.guards.drain(..due).map(|(_, guard)| guard));
+        (guards, queue.events.is_empty())
     }
 
     async fn store(&self, request: &Append) {

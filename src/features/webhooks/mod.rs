@@ -31,7 +31,9 @@ use std::time::Duration;
 use jabiru_cluster::services::Reply;
 use jabiru_router::extension::{Modules, RouterHandle};
 use jabiru_session_manager::delivery_token::Transit;
-use jabiru_session_manager::server_events::{EventListener, ListenerFuture, ServerEvent};
+use jabiru_session_manager::server_events::{
+    EventKind, EventListener, EventQueueFull, ListenerFuture, ServerEvent,
+};
 use jabiru_store::engine::StoreError;
 use jabiru_store::table::OwnerTable;
 use jabiru_util::backoff::Backoff;
@@ -293,11 +295,14 @@ fn feeder_of<'a>(feeders: &'a [Arc<Feeder>], account: &str) -> Option<&'a Arc<Fe
 }
 
 impl EventListener for Webhooks {
-    fn take(&self, event: ServerEvent<'_>, guard: Transit) {
+    fn take(&self, event: ServerEvent<'_>, guard: Transit) -> Result<(), EventQueueFull> {
         let kind = event.kind();
         let modules = self.modules();
-        let Some(report) = Report::of(event, |domain| modules.serves(domain)) else { return };
+        let Some(report) = Report::of(event, |domain| modules.serves(domain)) else {
+            return Ok(());
+        };
         let feeds = self.feeds.read();
+        let mut reports = Vec::new();
         for (receiver, feeders) in feeds.iter().filter(|feed| feed.0.reported.contains(&kind)) {
             let report = match event {
                 _ if receiver.covers(modules, report.account()) => Some(report.clone()),
@@ -310,10 +315,35 @@ impl EventListener for Webhooks {
             if let Some(report) = report
                 && let Some(feeder) = feeder_of(feeders, report.account())
             {
-                feeder.push(report);
-                feeder.hold(&guard);
+                // the message is not routed yet, and no webhook is to hear of it if it is refused
+                if kind == EventKind::MessageSent && feeder.is_full() {
+                    return Err(EventQueueFull);
+                }
+                reports.push((feeder, report));
             }
         }
+        let mut taken = Ok(());
+        for (feeder, report) in reports {
+            taken = feeder.push(report, &guard).and(taken);
+        }
+        taken
+    }
+
+    fn wants(&self, event: ServerEvent<'_>, account: &str) -> bool {
+        let modules = self.modules();
+        let is_receiver = |(receiver, _): &Feed| {
+            receiver.reported.contains(&event.kind()) && receiver.covers(modules, account)
+        };
+        self.feeds.read().iter().any(is_receiver)
+            && Report::of(event, |domain| modules.serves(domain)).is_some()
+    }
+
+    fn is_full(&self, kind: EventKind, account: &str) -> bool {
+        self.feeds.read().iter().any(|(receiver, feeders)| {
+            receiver.reported.contains(&kind)
+                && feeder_of(feeders, account).is_some_and(|feeder| feeder.is_full())
+                && receiver.covers(self.modules(), account)
+        })
     }
 
     fn follow(&self, account: &str, guard: Transit) {

@@ -139,10 +139,18 @@ impl OfflineMessages {
         self.router.hooks.report_waiting_messages(account, WaitingPlace::OfflineStore, || {
             messages.iter().map(|(stanza, _)| Cow::Borrowed(stanza))
         });
-        for (stanza, context) in messages {
-            let event = ServerEvent::MessageOffline(&stanza, context.dedup_id);
-            events.report(event, || Transit::delaying(&context.token));
-            context.token.stored();
+        messages.into_iter().for_each(|(stanza, context)| self.confirm(&stanza, context));
+    }
+
+    /// Confirms a message for an absent account, as soon as its event for webhooks is stored.
+    pub(super) fn confirm(&self, message: &Stanza, context: RouteContext) {
+        let event = ServerEvent::MessageOffline(message, context.dedup_id);
+        let guard = || {
+            Transit::of((self.router.receipts.delaying(&context.token), context.receipt.clone()))
+        };
+        match self.modules.accounts.events.report(event, guard) {
+            Ok(()) => context.token.stored(),
+            Err(full) => self.router.return_to_sender(message, context, full.into()),
         }
     }
 }

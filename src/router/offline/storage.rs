@@ -13,7 +13,6 @@ use bytes::{BufMut, Bytes, BytesMut};
 use jabiru_session_manager::delivery_token::Transit;
 use jabiru_session_manager::offline::{OfflineMessage, SenderQuotas};
 use jabiru_session_manager::offline_rules::{OfflineDecision, decide_offline};
-use jabiru_session_manager::server_events::ServerEvent;
 use jabiru_session_manager::session::DISCONNECTED;
 use jabiru_store::change::{CHANGE_BYTES_MAX, ChangeError};
 use jabiru_util::metrics;
@@ -186,11 +185,7 @@ impl OfflineMessages {
             });
             // another session may have become available in the meantime
             self.request_fetch(account);
-            for (stanza, context) in &unstored {
-                let event = ServerEvent::MessageOffline(stanza, context.dedup_id);
-                self.modules.accounts.events.report(event, || Transit::delaying(&context.token));
-            }
-            unstored.into_iter().for_each(|(_, context)| context.token.stored());
+            unstored.into_iter().for_each(|(stanza, context)| self.confirm(&stanza, context));
         }
     }
 

@@ -165,7 +165,8 @@ impl Presence {
             && self.modules.sessions.successor_of(session).is_none()
         {
             let ended = ServerEvent::SessionEnded(&session.jid, session.row().bound);
-            listener.take(ended, Transit::default());
+            // a lost event is made up for when the outbox compares its sessions with the live ones
+            let _ = listener.take(ended, Transit::default());
         }
     }
 

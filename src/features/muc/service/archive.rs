@@ -11,6 +11,7 @@ use bytes::Bytes;
 use jabiru_router::archive::content::is_archivable_in_room;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::rooms::{RoomArchiveState, SenderVisibility};
+use jabiru_session_manager::server_events::{EventKind, EventQueueFull};
 use jabiru_store::change::ChangeError;
 use jabiru_util::supervision::spawn;
 use jabiru_util::{debug, warn};
@@ -96,6 +97,13 @@ impl MucService {
         let rows = self.modules.durable.load(name.as_str()).await?;
         let access =
             RowAccess { rows: Some(&rows), is_writable: has_tables(&self.modules), is_stored };
+        if let Some(listener) = self.modules.accounts.events.listener_for(EventKind::RoomMessage)
+            && !is_stored
+            && input.stanza.kind == Kind::Message(MessageType::Groupchat)
+            && listener.is_full(EventKind::RoomMessage, name.as_str())
+        {
+            return Err(EventQueueFull.into());
+        }
         let mut space = Ok(());
         let mut step = None;
         self.router.archive().with_room_archive(name, &mut |archive| {

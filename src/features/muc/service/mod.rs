@@ -53,6 +53,7 @@ use jabiru_session_manager::cluster_secret::ClusterSecret;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::guests::is_guest;
+use jabiru_session_manager::server_events::EventKind;
 use jabiru_session_manager::session::{BoundSession, SessionRef};
 use jabiru_store::budget::{Cost, Need, Payer, Purpose};
 use jabiru_util::account_queues::AccountQueueFull;
@@ -307,9 +308,10 @@ impl MucService {
         if matches!(
             input.stanza.kind,
             Kind::Message(MessageType::Groupchat | MessageType::Chat | MessageType::Normal)
-        ) && self.router.archive().is_on()
+        ) && (self.router.archive().is_on()
+            || self.modules.accounts.events.listener_for(EventKind::RoomMessage).is_some())
         {
-            // the room acknowledges the message when it is on the disks of its archive
+            // the room acknowledges the message when its archive and its webhooks have stored it
             context.token.expect_disk();
         }
         let envelope_token = EnvelopeToken::of(RoomEnvelopeToken(context.token, route_guard));

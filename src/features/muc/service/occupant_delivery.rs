@@ -209,8 +209,12 @@ impl MucService {
         if let Some(said) = &effect.said {
             let (sender, message) = (&said.author, &said.message);
             let event = ServerEvent::RoomMessage { room: &room, sender, message, dedup_id };
-            // until the event is stored, the backup node would replay the step
-            self.modules.accounts.events.report(event, || Transit::delaying(&delivery_token));
+            if let Some(listener) = self.modules.accounts.events.listener_for(event.kind()) {
+                // the room has checked that there is space
+                let _ = listener.take(event, self.router.receipts.delaying(&token));
+                // until the event is stored, the backup node would replay the step
+                listener.follow(room.as_str(), Transit::delaying(&delivery_token));
+            }
         }
         let mut deliveries = OccupantDeliveries::default();
         for (recipients, stanza) in &stanzas.stanzas {
