@@ -88,6 +88,12 @@ fn account_without_an_offline_store_has_all_messages_in_its_archive() {
     visitor.send(b"<iq type='get' id='v' to='support@localhost'><vCard xmlns='vcard-temp'/></iq>");
     let answers = visitor.read_until("id='v'");
     assert!(!answers.contains("<message"), "{answers}");
+    let unarchived = "<body>lost</body><no-permanent-store xmlns='urn:xmpp:hints'/>";
+    visitor.send(
+        format!("<message to='support@localhost' type='chat' id='u'>{unarchived}</message>")
+            .as_bytes(),
+    );
+    assert!(visitor.read_until("id='u'").contains("<service-unavailable"));
     let mut support = online(node, "support");
     support.send(b"<iq type='set' id='m'><query xmlns='urn:xmpp:mam:2'/></iq>");
     assert_eq!(support.read_until("<fin").matches("<body>question").count(), 20);

@@ -59,6 +59,14 @@ pub fn without_forged_ids(message: Stanza, account: &BareJid) -> Result<Stanza, 
     }
 }
 
+/// Whether a message that has passed the account's archive is in it.
+pub(crate) fn has_stanza_id(message: &Stanza, account: &BareJid) -> bool {
+    let is_own = |child: &Element| {
+        child.is("stanza-id", STANZA_ID) && child.attribute("by") == Some(account.as_str())
+    };
+    message.elements().is_ok_and(|children| children.iter().any(is_own))
+}
+
 /// Adds the id that the message has in the account's archive.
 pub fn with_stanza_id(message: Stanza, account: &BareJid, id: ArchiveId) -> Stanza {
     // nearly every message gets one: an `Element` would cost several allocations

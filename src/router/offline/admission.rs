@@ -5,7 +5,7 @@ use std::borrow::Cow;
 
 use jabiru_session_manager::delivery_token::Transit;
 use jabiru_session_manager::offline::{OFFLINE, time_of, with_offline_row};
-use jabiru_session_manager::server_events::{EventKind, ServerEvent};
+use jabiru_session_manager::server_events::ServerEvent;
 use jabiru_store::budget::{Cost, Need, Payer, Purpose};
 use jabiru_store::change::ChangeError;
 use jabiru_util::metrics;
@@ -16,7 +16,9 @@ use jabiru_xmpp::stanza::Stanza;
 
 use super::OfflineMessages;
 use crate::archive::config::Config as ArchiveConfig;
+use crate::archive::stanza_id::has_stanza_id;
 use crate::extension::WaitingPlace;
+use crate::operator_stanzas::is_of_operator;
 use crate::route_context::RouteContext;
 use crate::storage_config::{Config, includes};
 
@@ -122,18 +124,26 @@ impl OfflineMessages {
         (!is_of_server && !includes(exempt, from)).then(|| Payer::new(from, Purpose::Messages))
     }
 
-    /// Handles messages for an account without an offline store. They have arrived if archives or
-    /// webhooks take messages; otherwise their senders are told (RFC 6121 §8.5.2.2.1).
-    fn pass_over(&self, account: &BareJid, messages: Messages) {
-        let events = &self.modules.accounts.events;
-        let kinds = [EventKind::MessageSent, EventKind::MessageOffline];
-        if !self.modules.settings::<ArchiveConfig>(account.domain()).enabled
-            && kinds.into_iter().all(|kind| events.listener_for(kind).is_none())
-        {
-            let error = StanzaCondition::ServiceUnavailable.into();
-            for (stanza, context) in messages {
-                self.router.return_to_sender(&stanza, context, error);
-            }
+    /// Handles messages for an account without an offline store. One has arrived if the archive or a
+    /// webhook has taken it; otherwise its sender is told (RFC 6121 §8.5.2.2.1).
+    fn pass_over(&self, account: &BareJid, mut messages: Messages) {
+        let is_wanted = |event: ServerEvent<'_>| {
+            let listener = self.modules.accounts.events.listener_for(event.kind());
+            listener.is_some_and(|listener| listener.wants(event, account.as_str()))
+        };
+        let is_taken = |message: &Stanza| {
+            self.router.archive().is_on() && has_stanza_id(message, account)
+                || is_wanted(ServerEvent::MessageOffline(message, 0))
+                || !is_of_operator(message) && is_wanted(ServerEvent::MessageSent(message, 0))
+        };
+        for (stanza, context) in messages.extract_if(.., |(stanza, _)| !is_taken(stanza)) {
+            self.router.return_to_sender(
+                &stanza,
+                context,
+                StanzaCondition::ServiceUnavailable.into(),
+            );
+        }
+        if messages.is_empty() {
             return;
         }
         self.router.hooks.report_waiting_messages(account, WaitingPlace::OfflineStore, || {
