@@ -203,10 +203,11 @@ impl Router {
     /// Handles a stanza without `to`: it is for the sender's own account (RFC 6120 §10.3).
     fn route_unaddressed(&self, session: &BoundSession, stanza: Stanza, token: DeliveryToken) {
         if let Kind::Message(_) = stanza.kind {
-            return self.route_with(
-                stanza,
-                RouteContext { is_first: true, token, ..RouteContext::default() },
-            );
+            let context = RouteContext { is_first: true, token, ..RouteContext::default() };
+            return match self.hooks.check_size(&stanza) {
+                Ok(()) => self.route_with(stanza, context),
+                Err(error) => self.return_to_sender(&stanza, context, error),
+            };
         }
         token.delivered();
         match stanza.kind {

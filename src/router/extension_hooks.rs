@@ -14,9 +14,12 @@ use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
 use jabiru_session_manager::server_events::{EventKind, ServerEvent};
 use jabiru_session_manager::session::{BoundSession, SessionRef};
 use jabiru_xmpp::error::StanzaError;
-use jabiru_xmpp::jid::{BareJid, FullJid};
+use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
 use jabiru_xmpp::stanza::Stanza;
 
+use crate::archive::config::Config as ArchiveConfig;
+use crate::archive::content::is_conversation;
+use crate::archive::size;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
 use crate::extension::{
     AccountJob, Effect, HookVerdict, Modules, PresenceHooks, RequestAnswer, RouterHandle,
@@ -104,11 +107,24 @@ impl ExtensionHooks {
         message: &Stanza,
         token: &DeliveryToken,
     ) -> Result<(), StanzaError> {
+        self.check_size(message)?;
         if let Some(listener) = self.modules.accounts.events.listener_for(EventKind::MessageSent) {
             let event = ServerEvent::MessageSent(message, token.dedup_id());
             listener.take(event, Transit::delaying_ack(token))?;
         }
         Ok(())
+    }
+
+    /// Checks that a message fits into the archives of its accounts or its room.
+    pub(super) fn check_size(&self, message: &Stanza) -> Result<(), StanzaError> {
+        let has_archive = |jid: &Jid| {
+            let is_account = is_conversation(message.kind) && self.modules.serves(jid.domain());
+            (is_account || self.modules.muc_domains.contains(jid.domain()))
+                && self.modules.settings::<ArchiveConfig>(jid.domain()).enabled
+        };
+        size::check(message, || {
+            self.router.archive().is_on() && message.from.iter().chain(&message.to).any(has_archive)
+        })
     }
 
     /// Starts the tasks of the extensions. Called once, when the server starts.

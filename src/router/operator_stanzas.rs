@@ -76,10 +76,11 @@ impl OperatorStanzas {
             let submission = Submission::until_stored();
             let token =
                 QueueDuty::new(self.router.recovery(), &stanza).submitted(&submission, None);
-            self.router.route_with(
-                stanza,
-                RouteContext { is_first: true, token, ..RouteContext::default() },
-            );
+            let context = RouteContext { is_first: true, token, ..RouteContext::default() };
+            match self.router.hooks.check_size(&stanza) {
+                Ok(()) => self.router.route_with(stanza, context),
+                Err(error) => self.router.return_to_sender(&stanza, context, error),
+            }
             let failure = match timeout(STORE_TIME_MAX, submission.wait_until_safe()).await {
                 Ok(()) => submission.refusal().map(|error| error.condition.word()),
                 Err(_) => Some("the store has not taken it in time, but it may still arrive"),

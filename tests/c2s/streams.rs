@@ -93,6 +93,9 @@ fn largest_stanza_reaches_another_node() {
     let received = juliet.read_until("id='after'");
     let places = ["id='before'", "id='large'", &lang].map(|part| received.find(part));
     assert!(places[0].is_some() && places.is_sorted(), "{places:?}");
+    let text = "x".repeat((512 << 10) - 100);
+    romeo.send(format!("<message {to}><body>{text}</body></message>").as_bytes());
+    assert!(romeo.read_until("</error>").contains("too large for the archive"));
     // the connection between the nodes is not affected
     nodes.wait_until_all_agree();
     assert!(!nodes.list[0].http("/metrics").contains("jabiru_cluster_too_large_total 1"));

@@ -10,6 +10,7 @@ pub mod id;
 pub mod preferences;
 pub mod rooms;
 pub mod routing;
+pub(crate) mod size;
 pub mod stanza_id;
 
 use std::collections::HashMap;

@@ -1,0 +1,37 @@
+//! Refuses a message that fits into no record of an archive, before it is delivered.
+
+use jabiru_store::log::record::VALUE_BYTES_MAX;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::kind::{Kind, MessageType};
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::archive::content::{is_archivable, is_archivable_in_room};
+
+/// Space for the fields of a record, and for the ids and the nickname that a room adds.
+const RECORD_BYTES: usize = 1 << 10;
+
+/// Up to this size of its parts a message fits, even if each of their characters is escaped.
+const SMALL_BYTES_MAX: usize = VALUE_BYTES_MAX / 8;
+
+/// `is_archived` says whether an archive of this server is in charge of the message.
+#[inline]
+pub(crate) fn check(
+    message: &Stanza,
+    is_archived: impl FnOnce() -> bool,
+) -> Result<(), StanzaError> {
+    let texts: usize = message.id.iter().chain(&message.lang).map(|text| text.len()).sum();
+    if message.payload.len() + message.extra.len() + texts <= SMALL_BYTES_MAX {
+        return Ok(());
+    }
+    let addresses: usize =
+        message.from.iter().chain(&message.to).map(|jid| jid.as_str().len()).sum();
+    let is_groupchat = message.kind == Kind::Message(MessageType::Groupchat);
+    if message.write().len() + 2 * addresses + RECORD_BYTES > VALUE_BYTES_MAX
+        && is_archived()
+        && (is_archivable(message) || is_groupchat && is_archivable_in_room(message))
+    {
+        let error = StanzaError::from(StanzaCondition::PolicyViolation);
+        return Err(error.with_text("the message is too large for the archive"));
+    }
+    Ok(())
+}
