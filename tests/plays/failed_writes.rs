@@ -138,7 +138,7 @@ fn play_with_failure(
     let before = export(&service)?;
     std::fs::write(&rule, format!(":1000000:{stored_count}")).expect("writable");
     let is_confirmed = run.is_confirmed(&scenario.lines[*at], ANSWER_TIME_MAX)?;
-    (0..NODES).for_each(|node| service.kill(node));
+    service.kill_all();
     std::fs::write(&rule, "").expect("writable");
     service.restart();
     // some work is stored as a task, which the nodes finish after their start

@@ -113,6 +113,16 @@ impl Service {
         self.nodes.write().expect("no panic").list[node].kill();
     }
 
+    /// Kills all nodes. None sees another die, or it would record new last activities for the
+    /// accounts that were online there.
+    pub fn kill_all(&self) {
+        let mut nodes = self.nodes.write().expect("no panic");
+        let ids = nodes.list.iter().map(|node| node.id().to_string());
+        let mut stop = std::process::Command::new("kill");
+        crate::support::deadline::succeed(stop.arg("-STOP").args(ids), "");
+        nodes.list.iter_mut().for_each(Node::kill);
+    }
+
     /// Starts all nodes again after they were killed.
     pub fn restart(&self) {
         let mut nodes = self.nodes.write().expect("no panic");
