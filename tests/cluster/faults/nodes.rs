@@ -1,10 +1,15 @@
 //! Nodes that are killed or frozen, or run on machines with faults.
 
+use std::time::Duration;
+
 use super::flood::{Flood, FloodResult};
 use super::scenario::Scenario;
 use super::{LATENCY_MAX, reports_problem, run_alone, seconds};
 use crate::support::disk::SmallDisk;
 use crate::support::{DOMAIN, Nodes};
+
+/// Maximum latency of messages to accounts whose home node is frozen.
+const TAKEOVER_TIME_MAX: Duration = seconds(2);
 
 #[test]
 fn killed_node_returns() {
@@ -43,23 +48,22 @@ fn archives_are_whole_after_a_node_was_frozen() {
     });
 }
 
-/// Freezes a node. Without archives: with them, messages pass the home nodes of both accounts, and
-/// wait until a frozen one is noticed.
+/// Freezes a node. Messages to the accounts that it is home to wait until it is noticed or goes on.
+/// Others do not wait.
 async fn freeze(time: u64) {
-    let without_archives = |nodes: &mut Nodes| {
-        nodes.list.iter().for_each(|node| {
-            node.configure("[archive]", "[archive]\nenabled = false");
-        });
-    };
-    let mut scenario = Scenario::begin_with(3, without_archives).await;
-    scenario.all_may_lose(1);
+    let mut scenario = Scenario::begin(3).await;
+    // it is home to the fewest users, which leaves enough other messages to time in a second
+    scenario.all_may_lose(0);
     let baseline = scenario.record_baseline().await;
     let begin = scenario.load.now();
-    scenario.signal(1, "-STOP");
+    scenario.signal(0, "-STOP");
     scenario.chat_for(seconds(time)).await;
     let end = scenario.load.now();
-    scenario.signal(1, "-CONT");
-    scenario.check_latency(&[0, 2], (begin, end), Some(baseline), LATENCY_MAX);
+    scenario.signal(0, "-CONT");
+    scenario.chat_for(TAKEOVER_TIME_MAX).await;
+    scenario.check_latency(&[1, 2], (begin, end), Some(baseline), TAKEOVER_TIME_MAX);
+    scenario.untimed_users = scenario.users_at_home(0);
+    scenario.check_latency(&[1, 2], (begin, end), Some(baseline), LATENCY_MAX);
     scenario.end().await;
 }
 

@@ -4,6 +4,9 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use jabiru::cluster::home_node::rendezvous_hash;
+use jabiru::cluster::node::NodeName;
+
 use super::archives;
 use super::both_sides::SPARE_USER;
 use super::history::Time;
@@ -36,6 +39,8 @@ pub struct Scenario {
     was_killed: Vec<bool>,
     /// Nodes that may lose another one from their view: pairs of the observer and the lost node.
     may_lose: Vec<(usize, usize)>,
+    /// Messages to these users do not count for latencies.
+    pub untimed_users: Vec<usize>,
     /// The violations that were found so far.
     pub violations: Vec<String>,
 }
@@ -84,6 +89,7 @@ impl Scenario {
             load,
             was_killed,
             may_lose: Vec::new(),
+            untimed_users: Vec::new(),
             violations: Vec::new(),
         };
         scenario
@@ -320,6 +326,17 @@ impl Scenario {
         violations
     }
 
+    /// The users whose home node is this one while all nodes run.
+    pub fn users_at_home(&self, at: usize) -> Vec<usize> {
+        let name = |at: usize| self.nodes.list[at].name.parse::<NodeName>().expect("a name");
+        let is_at_home = |user: &usize| {
+            let jid = format!("u{user}@{DOMAIN}");
+            let rank = |at: &usize| rendezvous_hash(jid.as_bytes(), &name(*at));
+            (0..self.nodes.list.len()).max_by_key(rank) == Some(at)
+        };
+        (0..USERS).filter(is_at_home).collect()
+    }
+
     /// Lets some time pass without a fault, for comparison: on a busy machine, messages are slow
     /// anyway.
     pub async fn record_baseline(&mut self) -> Span {
@@ -356,7 +373,9 @@ impl Scenario {
 
     /// A quantile of the time that messages between clients of these nodes took, in thousandths.
     pub fn quantile(&mut self, among: &[usize], span: Span, thousandths: usize) -> Duration {
-        let took = invariants::latencies(&self.load.history(), |at| among.contains(&at), span);
+        let mut history = self.load.history().clone();
+        history.sent.retain(|sent| !self.untimed_users.contains(&sent.to));
+        let took = invariants::latencies(&history, |at| among.contains(&at), span);
         let time = invariants::quantile(&took, thousandths);
         eprintln!("    {} messages among {among:?}, {thousandths} ‰ within {time:?}", took.len());
         if took.len() < 50 {
