@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::delay::Delay;
+use super::invariants::latencies;
 use super::scenario::Scenario;
 use super::{notes, reports_problem, run_alone, seconds};
 
@@ -121,18 +122,44 @@ fn all_links_fail_for_a_moment() {
     });
 }
 
+/// Delays each packet by 300 to 360 ms, so that they arrive out of order.
+fn slow_down(scenario: &Scenario) -> Delay {
+    Delay::begin(&scenario.network, 3, Duration::from_millis(300), Duration::from_millis(60))
+}
+
+/// Latency has no limit here: with the traffic of archives, it depends on the kernel's congestion
+/// control.
 #[test]
 fn slow_network() {
     run_alone(async {
-        // The network delivers out of order, which leaves a connection little throughput. Archives
-        // would take most of it.
+        let mut scenario = Scenario::begin(3).await;
+        let delay = slow_down(&scenario);
+        let begin = scenario.load.now();
+        scenario.chat_for(seconds(5)).await;
+        let span = (begin, scenario.load.now());
+        scenario.chat_for(seconds(5)).await;
+        scenario
+            .wait("messages arrive while the network is slow", |scenario| {
+                !latencies(&scenario.load.history(), |_| true, span).contains(&Duration::MAX)
+            })
+            .await;
+        scenario.heal();
+        delay.end();
+        scenario.end().await;
+    });
+}
+
+/// The manual advises this for nodes that are far apart.
+#[test]
+#[ignore = "repeats slow_network with another configuration: scripts/test --long"]
+fn archives_off_keep_chat_fast_between_distant_nodes() {
+    run_alone(async {
         let mut scenario = Scenario::begin_with(3, |nodes| {
             let off = "[archive]\nenabled = false";
             nodes.list.iter().for_each(|node| node.configure("[archive]", off));
         })
         .await;
-        let (delay, jitter) = (Duration::from_millis(300), Duration::from_millis(60));
-        let delay = Delay::begin(&scenario.network, 3, delay, jitter);
+        let delay = slow_down(&scenario);
         scenario.chat_for(seconds(5)).await;
         let begin = scenario.load.now();
         scenario.chat_for(seconds(7)).await;
