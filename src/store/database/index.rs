@@ -19,6 +19,10 @@ use crate::queries::PAGE_ROWS;
 /// The table is vacuumed after so many pages of rows were indexed at once. Unmeasured default.
 const VACUUM_PAGES_MIN: usize = 20;
 
+/// Maximum number of labels in one statement. The planner expects each in 0.5 % of the rows that have
+/// any. Measured with a million accounts: for 256 labels, it reads the whole table.
+const LABELS_MAX: usize = 4;
+
 impl Database {
     /// The keys of at most `limit` of the wanted rows.
     pub(crate) async fn find(
@@ -39,7 +43,15 @@ impl Database {
         if !matches!(wanted, Wanted::Peers(_)) {
             self.complete_index().await?;
         }
-        let rows = self.client.query(lookup(wanted, limit)).await?;
+        let mut rows = Vec::new();
+        if let Wanted::Labels(labels) = wanted {
+            for labels in labels.chunks(LABELS_MAX) {
+                let statement = lookup(&Wanted::Labels(labels.to_vec()), limit - rows.len());
+                rows.extend(self.client.query(statement).await?);
+            }
+        } else {
+            rows = self.client.query(lookup(wanted, limit)).await?;
+        }
         ROWS_SEARCHED.add(rows.len());
         Ok(rows.into_iter().filter_map(|mut row| row.bytes()).collect())
     }
