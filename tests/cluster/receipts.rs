@@ -3,9 +3,10 @@
 use std::fs;
 use std::net::TcpListener;
 
+use crate::drain::run_command;
 use crate::failed_writes::{OFFLINE, acknowledged, log_in, say, start_fallible, with_acks};
 use crate::support::resumption::attribute;
-use crate::support::wait_for;
+use crate::support::{Nodes, wait_for};
 
 /// One of the two senders is at the recipient's home node.
 #[test]
@@ -109,4 +110,20 @@ fn messages_wait_for_their_webhook_events_and_are_refused_at_a_full_queue() {
     for (sender, _) in &mut senders {
         sender.read_until("h='1'");
     }
+}
+
+#[test]
+fn message_of_an_operator_is_sent_when_its_archive_has_it() {
+    let mut nodes = Nodes::prepare(1, "");
+    let disk = nodes.list[0].placement.slow_disk(nodes.folder.path());
+    nodes.list[0].start();
+    nodes.account("romeo", "secret");
+    let node = &nodes.list[0];
+    let mut romeo = log_in(node, "romeo");
+    node.jabiru(&["send", "localhost", "romeo@localhost/n0", "stored"], "");
+    disk.set_hanging(true);
+    let (code, text) = run_command(node, &["send", "localhost", "romeo@localhost/n0", "unsafe"]);
+    disk.set_hanging(false);
+    assert!(code == 1 && text.contains("the store has not taken it in time"), "{text}");
+    romeo.read_until("unsafe");
 }
