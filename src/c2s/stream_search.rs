@@ -289,7 +289,9 @@ impl C2sListener {
         if search.h.is_some() {
             written.clear();
         }
-        let may_repeat = facts.may_repeat || handled != tokens.received_count();
+        // the client may have lost this connection before it could send anything again
+        let may_repeat =
+            facts.may_repeat || tokens.expects_repetitions() || handled != tokens.received_count();
         let from = SessionRef { owner: self.cluster.me().id, number };
         let found = FoundStream {
             from,

@@ -238,6 +238,11 @@ impl ClientTokens {
         self.lock().resending_since = Some(Instant::now());
     }
 
+    /// Whether the client may still have such messages to send.
+    pub fn expects_repetitions(&self) -> bool {
+        self.lock().resending_since.is_some()
+    }
+
     fn report_count(&self, has_grown: bool) {
         if has_grown && let Some(mirror) = self.mirror.get().and_then(Weak::upgrade) {
             mirror.count_changed();

@@ -46,6 +46,8 @@ fn resent_messages_pass_a_waiting_change_and_arrive_once() {
         [("nurse", "a"), ("juliet", "b"), ("tybalt", "c"), ("juliet", "d"), ("juliet", "e")];
     for count in [2, 4, 5] {
         if count > 2 {
+            // this connection is lost before the phone sends anything
+            drop(resume(node, &id));
             phone = resume(node, &id);
         }
         messages[..count].iter().for_each(|(to, text)| phone.say(to, text));
