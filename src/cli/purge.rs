@@ -22,7 +22,7 @@ pub struct PurgeArgs {
     /// `[admin] admins` are never deleted.
     what: PurgeableData,
     /// Minimum age of what is deleted, for example 90d, 6mo or 1y; m means minutes. The age of an
-    /// account is the time since it was last online. The age of a message is the time since it was
+    /// account is the time since it was last used. The age of a message is the time since it was
     /// stored.
     #[arg(long, value_name = "TIME")]
     older_than: Span,
