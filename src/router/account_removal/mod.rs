@@ -34,7 +34,6 @@ use jabiru_util::supervision::{for_each_caught, spawn};
 use jabiru_util::{info, warn};
 use jabiru_xmpp::error::{StreamCondition, StreamError};
 use jabiru_xmpp::jid::BareJid;
-use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
 use self::announcement::ADDRESSES_MAX;
@@ -484,10 +483,7 @@ impl AccountRemoval {
             let members = this.modules.cluster.members();
             loop {
                 let is_synced = this.is_synced_with_all();
-                let searcher = Arc::clone(&this);
-                let search = move || searcher.queue_unfinished_removals(is_synced);
-                // an error means a panic, which has been logged
-                if let Ok(Err(error)) = tokio::task::spawn_blocking(search).await {
+                if let Err(error) = this.queue_unfinished_removals(is_synced).await {
                     warn!(%error, "cannot search for accounts to remove");
                 }
                 if is_synced {
@@ -564,8 +560,11 @@ impl AccountRemoval {
     /// Queues the interrupted removals of accounts that have this node as their home node. If
     /// `is_synced` is true, also queues the deletion of data that removed accounts have left
     /// behind. `is_synced` means that this node has received the database rows of all other nodes.
-    fn queue_unfinished_removals(&self, is_synced: bool) -> Result<(), StoreError> {
-        for account in self.at_home(self.modules.accounts.being_removed()?) {
+    async fn queue_unfinished_removals(
+        self: &Arc<Self>,
+        is_synced: bool,
+    ) -> Result<(), ChangeError> {
+        for account in self.own_accounts(AccountStore::being_removed).await? {
             self.queue_removal(account);
         }
         if !is_synced {
@@ -574,10 +573,15 @@ impl AccountRemoval {
         self.schedule.may_have_missed.store(true, Ordering::Relaxed);
         self.schedule.has_work.notify_one();
         let pass = self.schedule.emptied.begin(&self.modules.durable);
+        let ended = self.ended_accounts(&pass, &[REMOVED, RECREATED]).await?;
+        let this = Arc::clone(self);
+        search(move || this.queue_deletions(ended, pass)).await
+    }
+
+    /// Queues the deletion of what these accounts have left behind. Reads the store.
+    fn queue_deletions(&self, ended: Vec<BareJid>, pass: DeletionPass) -> Result<(), StoreError> {
         let mut is_clean = true;
-        for account in
-            Handle::current().block_on(self.ended_accounts(&pass, &[REMOVED, RECREATED]))?
-        {
+        for account in ended {
             let is_removed = self.is_removed(&account)?;
             if is_removed && self.has_account_rows(&account)? {
                 self.queue_leftover_deletion(account);
