@@ -151,7 +151,6 @@ fn slow_network() {
 
 /// The manual advises this for nodes that are far apart.
 #[test]
-#[ignore = "repeats slow_network with another configuration: scripts/test --long"]
 fn archives_off_keep_chat_fast_between_distant_nodes() {
     run_alone(async {
         let mut scenario = Scenario::begin_with(3, |nodes| {
