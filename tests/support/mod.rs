@@ -427,11 +427,23 @@ impl Node {
         self.child.as_ref().expect("the node is running").id()
     }
 
-    /// Sends its process a signal, for example `-STOP`.
+    /// Sends its process a signal. After `-STOP`, waits until the process is frozen.
     #[track_caller]
     pub fn signal(&self, signal: &str) {
         let mut kill = Command::new("kill");
         deadline::succeed(kill.args([signal, &self.id().to_string()]), "");
+        if signal == "-STOP" {
+            wait_for(&format!("{} is frozen", self.name), || self.is_frozen_or_ended());
+        }
+    }
+
+    /// One thread takes SIGSTOP, and stops the others. They go on until it gets a CPU.
+    fn is_frozen_or_ended(&self) -> bool {
+        let Ok(threads) = fs::read_dir(format!("/proc/{}/task", self.id())) else { return true };
+        threads.flatten().any(|thread| {
+            let stat = fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
+            stat.rsplit_once(") ").is_some_and(|(_, state)| state.starts_with(['T', 't', 'Z']))
+        })
     }
 
     pub fn log(&self) -> String {
