@@ -67,6 +67,8 @@ fn one_node_orders_for_all_and_any_node_answers_the_challenge() {
     let text = nodes.list[responder].jabiru(&["status"], "");
     assert!(text.contains("the certificate of localhost (ACME) is valid until 2"), "{text}");
     let issued = |node: &Node| node.metric("jabiru_acme_orders_total{reason=\"issued\"}") as u32;
+    // the nodes use the certificate before the last of them has confirmed its row
+    wait_for("the order is counted", || issued(&nodes.list[orderer]) > 0);
     let orders: Vec<u32> = nodes.list.iter().map(issued).collect();
     assert_eq!((orders.iter().sum::<u32>(), orders[orderer]), (1, 1));
 
