@@ -11,11 +11,15 @@ use crate::config::Config;
 
 const PROGRAM: &str = "jabiru";
 
-/// Adds the paths of all files in `folder` and its subfolders to `files`.
+/// Adds the paths of all files in `folder` and its subfolders to `files`, except pictures.
 fn add_files(folder: &Path, files: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(folder).expect("a folder") {
         let path = entry.expect("readable").path();
-        if path.is_dir() { add_files(&path, files) } else { files.push(path) }
+        if path.is_dir() {
+            add_files(&path, files)
+        } else if path.extension().is_none_or(|it| it != "png") {
+            files.push(path)
+        }
     }
 }
 
