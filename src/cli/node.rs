@@ -316,17 +316,21 @@ impl PasswordArgs {
     }
 }
 
-/// A file is read like those of all secrets. A pipe comes from a program, and is taken as it is.
+/// A file is read like those of all secrets, but a user's password can begin or end with a space.
+/// A pipe comes from a program, and is taken as it is.
 fn password_in(path: &Path) -> io::Result<String> {
     if !path.is_file() {
         return first_line(File::open(path)?);
     }
     let text = read_secret_text(path)?;
-    let password = parse_secrets(&text).first().map_or_else(String::new, |it| it.as_str().into());
-    if text.contains(&format!("{password} ")) || text.contains(&format!(" {password}")) {
-        eprintln!("jabiru: spaces around the password are ignored; standard input keeps them");
+    let line = first_line(text.as_bytes())?;
+    if line.is_empty() || line.contains(char::is_control) {
+        return Ok(parse_secrets(&text).first().map_or_else(String::new, |it| it.as_str().into()));
     }
-    Ok(password)
+    if line.trim() != line {
+        eprintln!("jabiru: the spaces around the password in {} are part of it", path.display());
+    }
+    Ok(line)
 }
 
 fn first_line(from: impl Read) -> io::Result<String> {

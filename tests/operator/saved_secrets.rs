@@ -16,7 +16,7 @@ fn utf_16(text: &str) -> Vec<u8> {
 fn password_file_gives_the_password_of_the_clean_file() {
     let nodes = Nodes::start(1);
     let (node, file) = (&nodes.list[0], nodes.folder.path().join("password"));
-    let texts = ["a bö  \n", "\r\na bö\u{200b}\r\n", "a bö\rold\r", "a bö\x1a"];
+    let texts = ["\u{feff}a bö\n", "\r\na bö\u{200b}\r\n", "a bö\rold\r", "a bö\x1a"];
     for (number, bytes) in texts.map(Vec::from).into_iter().chain([utf_16("a bö")]).enumerate() {
         fs::write(&file, bytes).expect("writable");
         let account = format!("u{number}@localhost");
@@ -25,6 +25,13 @@ fn password_file_gives_the_password_of_the_clean_file() {
     }
     node.jabiru(&["user", "add", "piped@localhost"], " a \n");
     assert!(Raw::direct(node).can_log_in("piped", " a "));
+    // as in all released versions
+    fs::write(&file, " a \r\n").expect("writable");
+    node.jabiru(
+        &["user", "add", "spaced@localhost", "--password-file", &file.to_string_lossy()],
+        "",
+    );
+    assert!(Raw::direct(node).can_log_in("spaced", " a "));
 }
 
 #[test]
