@@ -86,7 +86,9 @@ fn blocked_address_is_cut_off_on_all_nodes() {
 
     let unblock = list("unblock", &["romeo@localhost"]);
     phone.succeed("set", "", &unblock);
-    juliet.read_until(&unblock);
+    // presence from a third node can overtake the push
+    let before = juliet.read_until(&unblock);
+    juliet.received.insert_str(0, &before);
     lane.read_until("from='juliet@localhost/balcony'");
     lane.read_until("<show>dnd</show>");
     juliet.read_until("from='romeo@localhost/garden'");
