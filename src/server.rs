@@ -255,6 +255,7 @@ pub async fn serve(
         reserved_domains: domains.reserved.clone(),
         administrators: domains.administrators.clone(),
         uploading_domains: config.component.uploading_domains(),
+        component_reach: config.component.reach(),
         data_dir: data_dir.clone(),
         roster_items_max: config.im.roster_items_max,
         cluster: Arc::clone(&cluster),

@@ -161,6 +161,13 @@ impl Config {
         })
     }
 
+    /// [`Privileges::domains`] for each domain of a component.
+    pub fn reach(&self) -> BTreeMap<Box<str>, BTreeSet<Domain>> {
+        self.all_domains()
+            .map(|(domain, one)| (domain.as_str().into(), one.privileges.domains.clone()))
+            .collect()
+    }
+
     /// The domains of the components that may upload files.
     pub fn uploading_domains(&self) -> BTreeSet<Box<str>> {
         let uploading = self.all_domains().filter(|(_, component)| component.privileges.upload);

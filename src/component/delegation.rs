@@ -9,6 +9,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
+use jabiru_router::authority::Act;
 use jabiru_router::route_context::RouteContext;
 use jabiru_sasl::hash::HashFunction;
 use jabiru_util::debug;
@@ -43,7 +44,12 @@ impl ComponentService {
     /// is no such component, returns the request to the caller.
     pub(super) fn delegate_to_component(&self, request: Stanza) -> Option<Stanza> {
         let ns = request.child.as_ref().map(|child| &*child.ns)?;
-        let Some(domain) = self.components.delegate(ns) else { return Some(request) };
+        let may_answer = |component: &Domain| {
+            request.to.as_ref().is_some_and(|to| {
+                self.modules.permits_component(component.as_str(), Act::Represent(&to.bare()))
+            })
+        };
+        let Some(domain) = self.components.delegate(ns, may_answer) else { return Some(request) };
         let (Some(requester), Some(recipient), Some(id)) =
             (request.from.clone(), request.to.clone(), request.id.clone())
         else {

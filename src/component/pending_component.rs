@@ -182,11 +182,10 @@ impl PendingComponent {
             if granting.is_empty() {
                 granting.push(own_domain);
             }
-            let delegated = disco_info::delegation_announcement(component, own_domain, domain);
-            granting
-                .into_iter()
-                .map(move |from| privileges.announcement(from, domain))
-                .chain([delegated])
+            granting.into_iter().flat_map(move |from| {
+                let delegated = disco_info::delegation_announcement(component, from, domain);
+                [privileges.announcement(from, domain), delegated]
+            })
         });
         let announcements = announcements.flatten().map(|message| message.write());
         for element in std::iter::once(WELCOME.into()).chain(announcements) {

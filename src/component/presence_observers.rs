@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use jabiru_cluster::ephemeral_rows::{ComponentRow, EphemeralRow, RowChange};
 use jabiru_cluster::node::NodeId;
-use jabiru_router::authority::{Act, Caller};
+use jabiru_router::authority::Act;
 use jabiru_router::route_context::RouteContext;
 use jabiru_session_manager::session::{BoundSession, SessionRef};
 use jabiru_util::supervision::spawn;
@@ -74,10 +74,7 @@ impl ComponentService {
     /// Sends the presence of `account`, or of its contact, to a component that may see the account.
     /// If no instance of it is connected, the presence is dropped without an error.
     fn send_presence_to_component(&self, domain: &Domain, account: &Jid, presence: &Stanza) {
-        let may_see = self.components.rules(domain.as_str()).is_some_and(|rules| {
-            let caller = Caller::Component(&rules.observed_domains);
-            self.modules.permits(caller, Act::Manage(&account.bare()))
-        });
+        let may_see = self.modules.permits_component(domain.as_str(), Act::Manage(&account.bare()));
         if may_see && self.components.balance(domain.as_str()).is_some() {
             let to = Some(domain.clone().into());
             self.router.route_with(Stanza { to, ..presence.clone() }, RouteContext::default());

@@ -35,7 +35,7 @@ pub struct Privileges {
     /// Whether the component may upload files in its own name (XEP-0363). XEP-0356 does not have
     /// this privilege, so it is not announced.
     pub upload: bool,
-    /// The domains for whose accounts the privileges hold; all if it is empty.
+    /// The domains for which privileges and delegated namespaces hold; all if it is empty.
     pub domains: BTreeSet<Domain>,
 }
 

@@ -62,8 +62,6 @@ pub struct ComponentRules {
     pub delegation: BTreeSet<String>,
     /// Whose presence the component receives.
     pub presence: PresencePermission,
-    /// The domains for whose accounts `presence` holds; all if it is empty.
-    pub observed_domains: BTreeSet<Domain>,
 }
 
 /// Whose presence a component receives in addition to what is sent to it (XEP-0356 §7).
@@ -94,8 +92,8 @@ pub struct Components {
     next_number: AtomicU64,
     rules: BTreeMap<Box<str>, ComponentRules>,
     policies: balance::Config,
-    /// For each delegated namespace, the component that answers requests instead of the server.
-    delegation: BTreeMap<Box<str>, Domain>,
+    /// Delegated namespaces, each with a component that answers requests instead of the server.
+    delegation: Vec<(Box<str>, Domain)>,
     /// The components that receive the presence of accounts.
     presence_observers: Vec<(Domain, PresencePermission)>,
     /// Secret that authenticates the ids of delegated requests (XEP-0355); the same on all nodes.
@@ -243,10 +241,11 @@ impl Components {
         self.rules.get(domain)
     }
 
-    /// Returns the component to which requests in the namespace `ns` are delegated, or `None` if
-    /// the server answers them itself.
-    pub fn delegate(&self, ns: &str) -> Option<&Domain> {
-        self.delegation.get(ns)
+    /// Returns the component to which requests in the namespace `ns` are delegated, among those that
+    /// `may_answer`, or `None` if the server answers them itself.
+    pub fn delegate(&self, ns: &str, may_answer: impl Fn(&Domain) -> bool) -> Option<&Domain> {
+        let found = self.delegation.iter().find(|(one, domain)| **one == *ns && may_answer(domain));
+        found.map(|(_, domain)| domain)
     }
 
     /// The components that receive the presence of accounts.

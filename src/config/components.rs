@@ -37,10 +37,15 @@ pub(super) fn faults(config: &Config) -> Vec<ConfigFault> {
             faults.push(("component.domains", format!("{domain} is listed twice")));
         }
     }
-    let mut delegated = BTreeSet::new();
-    for ns in section.domains.values().flat_map(|component| &component.delegation) {
-        if !delegated.insert(ns) {
-            faults.push(("component.domains", format!("{ns} is delegated twice")));
+    for (index, one) in section.domains.values().enumerate() {
+        for other in section.domains.values().take(index) {
+            let ours = &one.privileges.domains;
+            let theirs = &other.privileges.domains;
+            if ours.is_empty() || theirs.is_empty() || !ours.is_disjoint(theirs) {
+                for ns in one.delegation.intersection(&other.delegation) {
+                    faults.push(("component.domains", format!("{ns} is delegated twice")));
+                }
+            }
         }
     }
     for (domain, component) in &section.domains {

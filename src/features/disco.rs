@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use jabiru_router::authority::Act;
 use jabiru_router::domains::DomainOwner;
 use jabiru_router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext, Modules};
 use jabiru_session_manager::guests::is_guest;
@@ -90,7 +91,7 @@ impl Extension for Disco {
                     Element::new("query", DISCO_ITEMS)
                 }
                 (DISCO_INFO, IqAddressee::Host) => {
-                    with_delegated_features(cx, host_info(&offer), 'h')
+                    with_delegated_features(cx, request, host_info(&offer), 'h')
                 }
                 // XEP-0175: a guest has none of the features of an account
                 (DISCO_INFO, IqAddressee::Account) if is_for_guest(request) => {
@@ -98,7 +99,7 @@ impl Extension for Disco {
                         .child(Element::new("feature", DISCO_INFO).attr("var", DISCO_INFO))
                 }
                 (DISCO_INFO, IqAddressee::Account) => {
-                    with_delegated_features(cx, account_info(&offer.extensions), 'a')
+                    with_delegated_features(cx, request, account_info(&offer.extensions), 'a')
                 }
                 (_, IqAddressee::Host) => host_items(cx, &offer),
                 _ => {
@@ -173,11 +174,20 @@ fn form_type(form: &Element) -> Option<&Element> {
 ///
 /// The server's capabilities hash is computed without calling this function, so that the hash does
 /// not depend on which components are connected.
-fn with_delegated_features(cx: &IqContext<'_>, info: Element, prefix: char) -> Element {
+fn with_delegated_features(
+    cx: &IqContext<'_>,
+    request: &Stanza,
+    info: Element,
+    prefix: char,
+) -> Element {
+    let Some(addressee) = request.to.as_ref().or(request.from.as_ref()) else { return info };
+    let addressee = addressee.bare();
     let mut lines: BTreeSet<String> = BTreeSet::new();
     cx.modules.cluster.tables().components.for_each(|entry| {
         let matching = entry.row.nested.lines().filter_map(|line| line.strip_prefix(prefix));
-        lines.extend(matching.map(str::to_owned));
+        if cx.modules.permits_component(&entry.row.domain, Act::Represent(&addressee)) {
+            lines.extend(matching.map(str::to_owned));
+        }
     });
     lines.iter().fold(info, |info, line| {
         let element = match line.split_at_checked(1) {

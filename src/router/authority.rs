@@ -78,6 +78,12 @@ impl Modules {
         }
     }
 
+    /// Whether `act` is within the domains of the component that serves `component`.
+    pub fn permits_component(&self, component: &str, act: Act<'_>) -> bool {
+        let domains = self.component_reach.get(component);
+        domains.is_none_or(|domains| self.permits(Caller::Component(domains), act))
+    }
+
     /// Whether the clients of `account` may [manage](Act::Manage) a domain or a service.
     pub fn is_administrator_of(&self, account: &BareJid, domain: &str) -> bool {
         self.administrators.contains(account)

@@ -34,7 +34,7 @@ use jabiru_store::engine::StoreError;
 use jabiru_util::metrics::Metric;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
-use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::jid::{BareJid, Domain, Jid};
 use jabiru_xmpp::stanza::{ChildName, Stanza};
 use serde::{Deserialize, Serialize};
 
@@ -103,6 +103,8 @@ pub struct Modules {
     pub administrators: Administrators,
     /// The domains of components that may upload files.
     pub uploading_domains: BTreeSet<Box<str>>,
+    /// For each domain of a component, the domains to which it is limited. Without any, it has all.
+    pub component_reach: BTreeMap<Box<str>, BTreeSet<Domain>>,
     /// This node's data directory.
     pub data_dir: PathBuf,
     /// Maximum number of items in one roster (`[im] roster_items_max`).

@@ -28,7 +28,6 @@ pub(super) fn new_registry(
             reachable_from: component.reachable_from.clone(),
             weights: component.weights.clone(),
             delegation: component.delegation.iter().filter(|_| is_first).cloned().collect(),
-            observed_domains: component.privileges.domains.clone(),
             presence: if is_first {
                 component.privileges.presence
             } else {

@@ -296,6 +296,46 @@ fn retraction_by_an_application_has_its_effect_or_fails() {
 }
 
 #[test]
+fn delegation_holds_only_for_the_domains_of_a_component() {
+    let gateways = "[component.domains.a]\nsecret = 's3cret'\ndelegation = ['u:both', 'u:own']\n\
+        privileges.domains = ['localhost']\n\
+        [component.domains.b]\nsecret = 's3cret'\ndelegation = ['u:both']\n\
+        privileges.domains = ['other.localhost']\n";
+    let (nodes, _) = nodes(1, &format!("{SETTINGS}{gateways}"));
+    let node = &nodes.list[0];
+    let [(mut gateway, mut ann), (_other, mut bob)] =
+        [("a", "ann", "localhost"), ("b", "bob", "other.localhost")].map(|(name, user, domain)| {
+            let mut gateway = Component::online(node, name, "s3cret");
+            let announcement = gateway.read_until("</delegation>");
+            assert!(announcement.contains(&format!("from='{domain}'")), "{announcement}");
+            let account = format!("{user}@{domain}");
+            add_account(node, &account);
+            let mut client = log_in(node, &account, "r");
+            for to in [domain, account.as_str()] {
+                client.send(
+                    format!("<iq type='get' id='1' to='{to}'><x xmlns='u:both'/></iq>").as_bytes(),
+                );
+                gateway.read_until("<x xmlns='u:both'");
+            }
+            (gateway, client)
+        });
+    for attributes in ["type='get'", "type='get' to='other.localhost'"] {
+        has(&iq(&mut bob, attributes, "<x xmlns='u:own'/>"), &["<service-unavailable"], &[]);
+    }
+
+    let query = "<query xmlns='http://jabber.org/protocol/disco#info'";
+    gateway.send(&format!(
+        "<iq type='result' from='a' to='localhost' id='jabiru-nested urn:xmpp:delegation:2::u:own'>\
+         {query}><feature var='u:own'/></query></iq>"
+    ));
+    let mut offers = |domain: &str| {
+        iq(&mut ann, &format!("type='get' to='{domain}'"), &format!("{query}/>")).contains("u:own")
+    };
+    wait_for("its domain has the feature", || offers("localhost"));
+    assert!(!offers("other.localhost"));
+}
+
+#[test]
 fn privileged_component_reaches_only_its_domains() {
     let gateway = "[component.domains.gw]\nsecret = 's3cret'\n[component.domains.gw.privileges]\n\
         message = true\nroster = 'get'\npresence = 'managed_entity'\n\
