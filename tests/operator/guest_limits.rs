@@ -1,6 +1,7 @@
 //! Guests as strangers, what they may ask of services, and the account that they write to.
 
 use crate::chat_api::online;
+use crate::domains::{enter, has, log_in};
 use crate::guests::guest;
 use crate::support::Nodes;
 use crate::support::component::Component;
@@ -52,6 +53,33 @@ fn guest_sends_links_only_after_an_answer() {
     visitor.read_until("manual.example");
     write(&mut visitor, "romeo@localhost", "https://order.example/");
     romeo.read_until("order.example");
+}
+
+#[test]
+fn guest_sends_no_links_in_errors_or_to_an_occupant() {
+    let nodes = Nodes::start_with(1, &format!("{GUESTS}[abuse]\nlinks = false\n"));
+    let node = &nodes.list[0];
+    let hall = "hall@conference.localhost";
+    nodes.account("romeo", "secret");
+    node.jabiru(&["room", "create", hall], "");
+    let mut romeo = log_in(node, "romeo@localhost", "r");
+    let (mut visitor, _) = guest(node);
+    for (client, nick) in [(&mut romeo, "Romeo"), (&mut visitor, "Visitor")] {
+        client.send(enter(&format!("{hall}/{nick}")).as_bytes());
+        client.read_until("<subject");
+    }
+    for (to, kind) in [("romeo@localhost/r".to_owned(), "error"), (format!("{hall}/Romeo"), "chat")]
+    {
+        let harmless = format!("harmless {kind}");
+        for text in ["https://spam.example/", harmless.as_str()] {
+            let message = format!("<message to='{to}' type='{kind}'><body>{text}</body></message>");
+            visitor.send(message.as_bytes());
+        }
+        has(&romeo.read_until(&harmless), &[harmless.as_str()], &["spam.example"]);
+    }
+    visitor.read_until("cannot send this link");
+    write(&mut romeo, &format!("{hall}/Visitor"), "https://manual.example/");
+    visitor.read_until("manual.example");
 }
 
 #[test]

@@ -161,6 +161,8 @@ pub enum AbuseRefusal {
     Links,
     /// Strangers may not send files.
     Files,
+    /// A guest's private message in a room has a link or a file, which strangers may not send.
+    GuestInRoom,
     /// The sender has contacted too many accounts that do not know the sender.
     Accounts,
     /// Too many strangers have written to the recipient.
@@ -176,7 +178,7 @@ impl AbuseRefusal {
             Self::Blocked => "blocked",
             Self::Listed => "listed",
             Self::Unanswered => "unanswered",
-            Self::Links => "links",
+            Self::Links | Self::GuestInRoom => "links",
             Self::Files => "files",
             Self::Accounts => "accounts",
             Self::Strangers => "strangers",
@@ -208,6 +210,9 @@ impl AbuseRefusal {
                 ErrorType::Modify,
                 "the recipient does not know you: send no files until it answers",
             ),
+            Self::GuestInRoom => {
+                (ErrorType::Modify, "a guest cannot send this link or file to an occupant")
+            }
             Self::Accounts => (
                 ErrorType::Wait,
                 "you write to too many people who do not know you: try again later",
@@ -375,6 +380,12 @@ impl AbuseFilter {
             return AbuseVerdict::Pass;
         }
         let (is_message, is_limited) = match stanza.kind {
+            // clients show the text of an error
+            Kind::Message(MessageType::Error) if is_recipient_local && to.local().is_some() => {
+                let elements = stanza.elements().unwrap_or_default();
+                let refusal = self.forbidden_content(&elements, from, to);
+                return refusal.map_or(AbuseVerdict::Pass, |why| self.refuse(stanza, to, why));
+            }
             Kind::Message(MessageType::Error) => return AbuseVerdict::Pass,
             Kind::Message(kind) => (true, kind != MessageType::Groupchat),
             Kind::Presence(PresenceType::Subscribe) => (false, true),
@@ -385,6 +396,14 @@ impl AbuseFilter {
             _ => return AbuseVerdict::Pass,
         };
         if self.local.conferences.contains(to.domain()) {
+            // An exception for occupants who know the guest would show who is behind a nickname.
+            if to.resource().is_some()
+                && is_guest(from.as_str())
+                && let Some(limits) = self.limits_between(from, to)
+                && content::check(&limits, &stanza.elements().unwrap_or_default()).is_err()
+            {
+                return self.refuse(stanza, to, AbuseRefusal::GuestInRoom);
+            }
             return self.check_invitations(stanza, from, to);
         }
         let is_own_service = !is_recipient_local && self.is_local_domain(to.domain());
