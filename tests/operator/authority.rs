@@ -291,7 +291,17 @@ fn retraction_by_an_application_has_its_effect_or_fails() {
     let sent = send("localhost", ann, "<body>mistake</body>", 201);
     has(&read("/accounts/ann@localhost/messages"), &["mistake"], &[]);
     send("localhost", ann, &retract(&sent["archive_id"], ""), 409);
-    send("localhost", ann, &retract(&sent["id"], ""), 201);
+    for (by, id, is_found) in [
+        ("localhost", &json!("unknown"), false),
+        (ann, &sent["id"], false),
+        ("localhost", &sent["id"], true),
+    ] {
+        assert_eq!(
+            send(by, ann, &retract(id, ""), 201)["target_found"],
+            json!(is_found),
+            "{by} {id}"
+        );
+    }
     wait_for("the text is gone", || !read("/accounts/ann@localhost/messages").contains("mistake"));
 }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
+use jabiru_features::archive::store::chat_retraction::Retraction;
 use jabiru_features::operator::catalog::Catalog;
 use jabiru_features::operator::command::Printed;
 use jabiru_features::operator::scope::Scope;
@@ -37,6 +38,9 @@ const READ: Service<(BareJid, Selection), Result<QueriedPage, ReadFailure>> =
 
 /// A random id can have the form of an archive's. The time in a real one is below this (year 2255).
 const ID_MICROS_MAX: u64 = 1 << 53;
+
+/// How many pages of a chat are searched for a retracted message. Unmeasured default.
+const SEARCHED_PAGES_MAX: usize = 10;
 
 pub(super) fn declare(catalog: &mut Catalog) {
     catalog
@@ -280,6 +284,29 @@ pub(super) async fn check_retraction(
         return Err(ActionError::Refused(text.into()));
     }
     Ok(())
+}
+
+/// Whether the archive of `owner` has the message that `message` retracts. `None` if it is no
+/// retraction, or if the search has not reached the beginning of the chat.
+pub(super) async fn has_target(admin: &Admin, owner: &BareJid, message: &Stanza) -> Option<bool> {
+    let retraction = Retraction::read(message, owner)?;
+    let sender = message.from.as_ref()?.bare_str();
+    let with = if sender == owner.as_str() { message.to.as_ref()?.bare_str() } else { sender };
+    let limit = parse_limit(None).ok()?;
+    let mut from = None;
+    for _ in 0..SEARCHED_PAGES_MAX {
+        let with = Some(with.to_owned());
+        let selection = Selection { with, from, limit, newest_first: true, ..Selection::default() };
+        let page = read(admin, owner.clone(), selection).await.ok()?;
+        let is_found = page.messages.into_iter().any(|one| {
+            Stanza::parse_bytes(one.stanza.into()).is_ok_and(|one| retraction.names(&one, owner))
+        });
+        if is_found || page.next.is_none() {
+            return Some(is_found);
+        }
+        from = page.next;
+    }
+    None
 }
 
 async fn read(admin: &Admin, owner: BareJid, selection: Selection) -> ActionResult<MessageList> {

@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::Admin;
-use crate::chat::archives::check_retraction;
+use crate::chat::archives::{check_retraction, has_target};
 use crate::chat::delivery::{self, Message};
 use crate::chat::idempotency::{self, KeyedMessage};
 use crate::chat::{load_account, use_account};
@@ -83,11 +83,18 @@ struct SentMessage {
     archive_id: Option<String>,
     /// The room or the recipient. For a recipient on another server or a guest, the sender.
     archive: String,
+    /// For a retraction in a chat: whether `archive` has the message that it names. Absent if that
+    /// is not known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    target_found: Option<bool>,
 }
 
 impl Printed for SentMessage {
     fn text(&self) -> String {
         match &self.archive_id {
+            _ if self.target_found == Some(false) => {
+                format!("message sent, but it retracts nothing in the archive of {}", self.archive)
+            }
             Some(id) => format!("message sent: it is {id} in the archive of {}", self.archive),
             None => "message sent".into(),
         }
@@ -104,8 +111,11 @@ async fn send(admin: &Admin, mut input: NewMessage) -> ActionResult<SentMessage>
     check_sender(admin, &reach, &from).await?;
     let archive = check_recipient(admin, &reach, (&from, &to), stanza.kind).await?;
     let is_for_room = admin.modules.muc_domains.contains(to.domain());
+    let mut target_found = None;
     if input.stanza.is_some() && !is_for_room && archive.local().is_some() {
         check_retraction(admin, &archive, &stanza).await?;
+        // no reason to refuse: devices may have a message that has expired or was never archived
+        target_found = has_target(admin, &archive, &stanza).await;
     }
     let is_outsider = is_for_room && !reach.has(to.as_str());
     if is_outsider && admin.cluster.members().version() < Protocol::V5 {
@@ -132,7 +142,7 @@ async fn send(admin: &Admin, mut input: NewMessage) -> ActionResult<SentMessage>
         }
         None => delivery::send(admin, message).await?,
     };
-    Ok(SentMessage { id, archive_id, archive: name })
+    Ok(SentMessage { id, archive_id, archive: name, target_found })
 }
 
 /// 128 bits of a hash of the value.

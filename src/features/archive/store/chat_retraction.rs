@@ -95,6 +95,13 @@ impl Retraction {
         })
     }
 
+    /// Whether it names `message`, an earlier one in the archive of `owner`.
+    pub fn names(&self, message: &Stanza, owner: &BareJid) -> bool {
+        let mut search = RetractionSearch::new(owner);
+        search.add(self, ());
+        search.check(message).is_some()
+    }
+
     /// What remains of `message` if it is retracted at the time `stamp`.
     pub(super) fn tombstone(&self, message: Stanza, stamp: SystemTime) -> Bytes {
         let (children, mut payload) = (message.elements().unwrap_or_default(), Vec::new());
