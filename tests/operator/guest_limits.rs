@@ -39,6 +39,18 @@ fn guests_have_their_own_share_of_an_offline_store() {
 }
 
 #[test]
+fn error_of_a_full_offline_store_says_that_the_archive_has_the_message() {
+    let nodes = Nodes::start_with(1, GUESTS);
+    nodes.account("juliet", "secret");
+    let (mut visitor, _) = guest(&nodes.list[0]);
+    (0..4).for_each(|at| write(&mut visitor, "juliet@localhost", &format!("question{at}")));
+    has(&visitor.read_until("</message>"), &["question3", "only in its archive"], &[]);
+    let mut juliet = log_in(&nodes.list[0], "juliet@localhost", "r");
+    juliet.send(b"<iq type='set' id='m'><query xmlns='urn:xmpp:mam:2'/></iq>");
+    has(&juliet.read_until("<fin"), &["<body>question3"], &[]);
+}
+
+#[test]
 fn guest_sends_links_only_after_an_answer() {
     let nodes = Nodes::start_with(1, &format!("{GUESTS}[abuse]\nlinks = false\n"));
     nodes.account("romeo", "secret");

@@ -29,6 +29,7 @@ use tokio::time::sleep;
 
 use super::OfflineMessages;
 use super::postponed::{RETRY_PAUSE, UnstoredMessages, bytes_of};
+use crate::archive::stanza_id::has_stanza_id;
 use crate::extension::WaitingPlace;
 use crate::route_context::RouteContext;
 
@@ -178,7 +179,15 @@ impl OfflineMessages {
             self.postpone(account, failed, error);
         }
         let full = StanzaError::from(StanzaCondition::ResourceConstraint);
-        self.return_messages(refused, full.with_text("the account's offline storage is full"));
+        for (stanza, context) in refused {
+            // also an archived message gets the error (XEP-0160 §2): not all clients read archives
+            let text = if self.router.archive().is_on() && has_stanza_id(&stanza, account) {
+                "the account's offline storage is full: the message is only in its archive"
+            } else {
+                "the account's offline storage is full"
+            };
+            self.router.return_to_sender(&stanza, context, full.with_text(text));
+        }
         if !unstored.is_empty() {
             self.router.hooks.report_waiting_messages(account, WaitingPlace::OfflineStore, || {
                 unstored.iter().map(|(stanza, _)| Cow::Borrowed(stanza))
