@@ -273,6 +273,65 @@ fn each_kind_of_request_ends_near_the_budget_in_a_database() {
     assert!(growth.iter().all(|(_, bytes)| *bytes < BUDGET * 9 / 8), "{growth:?}");
 }
 
+/// Thousands of these rows fit into a budget, so push registrations fill most of it.
+#[test]
+fn tokens_slots_reports_registrations_and_subscriptions_count_and_end_at_the_budget() {
+    let nodes = Nodes::start_with(1, STORAGE);
+    let node = &nodes.list[0];
+    ["push", "first", "second"].iter().for_each(|user| nodes.account(user, "secret"));
+    let gets_token = |device: usize| {
+        let inside = format!(
+            "<user-agent id='{device}'/><request-token xmlns='urn:xmpp:fast:0' mechanism='HT-SHA-256-NONE'/>"
+        );
+        let mut client = Raw::direct(node);
+        client.send_sasl2(("PLAIN", b"\0push\0secret"), &inside);
+        client.read_until("</success>").contains("<token ")
+    };
+    let slot = "<iq type='get' id='q' to='upload.localhost'>\
+                <request xmlns='urn:xmpp:http:upload:0' filename='a' size='1'/></iq>";
+    let report = format!(
+        "<block xmlns='urn:xmpp:blocking'><item jid='spam@localhost'><report xmlns='urn:xmpp:reporting:1' \
+         reason='urn:xmpp:reporting:spam'><text>{}</text></report></item></block>",
+        "x".repeat(1_000)
+    );
+    let report = set("", &report);
+    let [first_room, second_room] = ["first", "second"].map(|name| {
+        let room = format!("{name}@conference.localhost");
+        node.jabiru(&["room", "create", &room], "");
+        let form = form(&format!("{MUC}#register"), "muc#register_roomnick", "me");
+        query(&room, "jabber:iq:register", &form)
+    });
+
+    let used = || usage(node, "push", "bytes");
+    // a login does not wait long for its token
+    wait_for("a token counts", || gets_token(0) && used() > 0);
+    let mut client = log_in(node, "push");
+    for (request, bytes) in [(slot, 100), (report.as_str(), 1_000), (first_room.as_str(), 100)] {
+        let before = used();
+        ask(&mut client, request).unwrap();
+        wait_for(request, || used() > before + bytes);
+    }
+    let before = usage(node, "push", "accounts_bytes");
+    client.send(b"<presence to='first@localhost' type='subscribe'/>");
+    wait_for("the request counts", || usage(node, "push", "accounts_bytes") > before);
+    drop(client);
+
+    fill(node, kinds().iter().find(|kind| kind.user == "push").unwrap());
+    let mut client = log_in(node, "push");
+    let refusal = (0..100).find_map(|_| ask(&mut client, slot).err()).expect("slots end");
+    assert!(refusal.contains("your upload limit is reached"), "{refusal}");
+    assert!(!(1..4).all(gets_token), "tokens end");
+    ask(&mut client, &report).expect("the block holds without its report");
+    assert_eq!(node.jabiru(&["reports", "--json"], "").matches("spam@localhost").count(), 1);
+    assert!(is_refused(&mut client, &second_room));
+    // only available sessions get the error
+    client.send(b"<presence/>");
+    client.read_until("<presence");
+    client.send(b"<presence to='second@localhost' type='subscribe'/>");
+    client.read_until("storage budget");
+    assert!(used() + usage(node, "push", "reserve_bytes") <= BUDGET * 17 / 8);
+}
+
 #[test]
 fn quotas_of_pubsub_and_pep_end_subscribers_and_tombstones_too() {
     let nodes = Nodes::start_with(
