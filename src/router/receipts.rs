@@ -11,12 +11,13 @@ use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{CallError, Codec, Service};
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
 use jabiru_session_manager::submission::Submission;
+use jabiru_util::backoff::Backoff;
 use jabiru_util::supervision::spawn;
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use jabiru_xmpp::stanza::Stanza;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::RouterRef;
 use crate::extension::Modules;
@@ -26,10 +27,10 @@ use crate::route_context::RouteContext;
 const RECEIPT: Service<Receipt, bool> =
     Service::new(201, "receipts of messages", Codec::POSTCARD, Codec::POSTCARD).since(Protocol::V5);
 
-/// How often [`Receipt::Ended`] is sent, and the pause between tries. A node that cannot be reached
-/// for that long has given this one up.
-const TRIES_MAX: usize = 60;
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// For how long [`Receipt::Ended`] is sent, and the pauses between tries. A node that cannot be
+/// reached for that long has given this one up. Unmeasured defaults.
+const ENDED_TIME_MAX: Duration = Duration::from_secs(180);
+const ENDED_PAUSES: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 
 /// What has become of the message in an envelope. Part of the protocol between nodes.
 #[derive(Debug, Serialize, Deserialize)]
@@ -169,12 +170,13 @@ impl Receipts {
             }
             let _ = ended.await;
             let receipt = Receipt::Ended { ticket, refusal: submission.refusal().map(Refusal::of) };
-            for _ in 0..TRIES_MAX {
-                if cluster.call(RECEIPT, node, &receipt).await.is_ok() {
-                    return;
+            let telling = async {
+                let mut pauses = ENDED_PAUSES;
+                while cluster.call(RECEIPT.repeatable(), node, &receipt).await.is_err() {
+                    sleep(pauses.next_pause()).await;
                 }
-                sleep(RETRY_PAUSE).await;
-            }
+            };
+            let _ = timeout(ENDED_TIME_MAX, telling).await;
         });
         DeliveryToken::new(duty)
     }
