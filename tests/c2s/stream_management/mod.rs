@@ -278,6 +278,9 @@ fn check_acknowledged_message_survives(at: [usize; 2]) {
     send_numbered(&mut juliet, "romeo@localhost", 1);
     romeo.read_until("word 1.");
     romeo.acknowledge();
+    // when this is acknowledged, the copy of his session has his acknowledgement too
+    romeo.raw.send(b"<iq type='result' id='none' to='localhost'/>");
+    wait_for_ack(&mut romeo.raw, 2);
     wait_for_ack(&mut juliet, 1);
     // romeo stops answering: his connection stays open, and he does not acknowledge the message
     send_numbered(&mut juliet, "romeo@localhost", 2);

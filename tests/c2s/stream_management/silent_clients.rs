@@ -139,6 +139,9 @@ fn message_given_to_one_of_two_clients_survives_a_killed_node() {
         let mut phone = ResumableClient::online(&nodes, 0, "phone");
         desk.read_until("from='romeo@localhost/phone'");
         desk.acknowledge();
+        // the acknowledgement waits for the copy of the session
+        phone.raw.send(format!("<r xmlns='{SM}'/>").as_bytes());
+        phone.read_until("h='1'");
         let mut juliet = juliet_with_acks(&nodes, 0);
         juliet.send(b"<message to='romeo@localhost' id='m1'><body>word 1.</body></message>");
         wait_for_ack(&mut juliet, 1);
