@@ -23,6 +23,7 @@ async fn clients_on_two_nodes_chat() {
     juliet.send_chat(&romeo.jid.to_bare().into(), "Here!").await;
     let (from, text) = romeo.next_chat().await;
     assert_eq!((from, text.as_str()), (juliet.jid.clone(), "Here!"));
+    wait_for("the third node knows both sessions", || nodes.list[2].sessions().len() == 2);
     let mut seen = nodes.list[2].sessions();
     seen.sort();
     assert_eq!(seen, [juliet.jid.to_string(), romeo.jid.to_string()]);
