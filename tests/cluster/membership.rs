@@ -476,9 +476,7 @@ fn copy_all(from: &std::path::Path, to: &std::path::Path) {
 fn silent_seed_is_reported() {
     let mut nodes = Nodes::prepare(2, "");
     let host = nodes.list[0].placement.host;
-    let silent = std::net::TcpListener::bind((host, 0)).expect("a free port");
-    let seed = silent.local_addr().expect("bound").to_string();
-    drop(silent);
+    let seed = format!("{host}:{}", support::free_port());
     nodes.list[0].configure("seeds = [", &format!("seeds = [\"{seed}\", "));
     nodes.list.iter_mut().for_each(support::Node::start);
     nodes.wait_until_all_agree();
