@@ -12,6 +12,9 @@ mod sleeping_phones;
 mod splits;
 mod stored_copies;
 
+use jabiru::cluster::home_node::home_node;
+use jabiru::cluster::node::NodeName;
+
 use crate::support::raw::Raw;
 use crate::support::resumption::{
     ResumableClient, SM, attribute, juliet, message_numbers, send_numbered, stanzas,
@@ -20,6 +23,17 @@ use crate::support::{Nodes, wait_for};
 
 fn start(count: usize, c2s_keys: &str) -> Nodes {
     start_with(count, c2s_keys, "")
+}
+
+/// As [`start`], with Romeo's home node first in the list.
+fn start_with_home_first(count: usize, c2s_keys: &str) -> Nodes {
+    let mut nodes = start(count, c2s_keys);
+    let names: Vec<NodeName> =
+        nodes.list.iter().map(|node| node.name.parse().expect("a name")).collect();
+    let home = home_node(b"romeo@localhost", &names);
+    let at = names.iter().position(|name| Some(name) == home);
+    nodes.list.swap(0, at.expect("a home node"));
+    nodes
 }
 
 fn start_with(count: usize, c2s_keys: &str, sections: &str) -> Nodes {

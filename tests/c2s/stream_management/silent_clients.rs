@@ -3,12 +3,11 @@
 
 use std::time::{Duration, Instant};
 
-use jabiru::cluster::home_node::home_node;
-use jabiru::cluster::node::NodeName;
 use socket2::SockRef;
 
 use super::{
-    ResumableClient, SM, juliet, message_numbers, send_numbered, stanzas, start, wait_for_ack,
+    ResumableClient, SM, juliet, message_numbers, send_numbered, stanzas, start,
+    start_with_home_first, wait_for_ack,
 };
 use crate::support::raw::Raw;
 use crate::support::{Nodes, STEP_TIME_MAX, wait_for};
@@ -129,12 +128,10 @@ fn messages_to_a_silent_client_are_safe_within_a_second() {
 #[test]
 fn message_given_to_one_of_two_clients_survives_a_killed_node() {
     for is_at_home in [true, false] {
-        let mut nodes = start(3, "");
-        let names: Vec<NodeName> =
-            nodes.list.iter().map(|node| node.name.parse().expect("a name")).collect();
-        let home = home_node(b"romeo@localhost", &names);
-        let first = names.iter().position(|name| (Some(name) == home) == is_at_home);
-        nodes.list.swap(0, first.expect("such a node"));
+        let mut nodes = start_with_home_first(3, "");
+        if !is_at_home {
+            nodes.list.swap(0, 1);
+        }
         let mut desk = ResumableClient::online(&nodes, 0, "desk");
         let mut phone = ResumableClient::online(&nodes, 0, "phone");
         desk.read_until("from='romeo@localhost/phone'");

@@ -2,7 +2,10 @@
 //! lost. They are deleted when the client acknowledges them.
 
 use super::silent_clients::juliet_with_acks;
-use super::{ResumableClient, juliet, message_numbers, send_numbered, start, wait_for_ack};
+use super::{
+    ResumableClient, juliet, message_numbers, send_numbered, start, start_with_home_first,
+    wait_for_ack,
+};
 use crate::support::raw::Raw;
 use crate::support::{Nodes, wait_for};
 
@@ -26,7 +29,8 @@ impl ResumableClient {
 }
 
 /// A phone that has moved from the first node to the second before it acknowledged the first
-/// message, and has received the second message there.
+/// message, and has received the second message there. The first node must be its home node:
+/// a message that has passed another one gets no copy while the connection lasts.
 fn moved_phone(nodes: &Nodes) -> ResumableClient {
     let mut phone = ResumableClient::online(nodes, 0, "phone");
     phone.acknowledge();
@@ -89,7 +93,7 @@ fn stored_copy_is_deleted_when_both_clients_acknowledge() {
 
 #[test]
 fn message_of_a_moved_session_survives_the_new_node() {
-    let mut nodes = start(3, "");
+    let mut nodes = start_with_home_first(3, "");
     let _phone = moved_phone(&nodes);
     nodes.list[1].kill();
     // the first message is reserved for the phone until the other nodes notice the failure
@@ -102,7 +106,7 @@ fn message_of_a_moved_session_survives_the_new_node() {
 
 #[test]
 fn message_of_a_moved_session_survives_the_session() {
-    let nodes = start(2, "resume_time_max = \"2s\"");
+    let nodes = start_with_home_first(2, "resume_time_max = \"2s\"");
     let phone = moved_phone(&nodes);
     drop(phone);
     wait_for("the session ends", || !nodes.list[0].jabiru(&["sessions"], "").contains("phone"));
