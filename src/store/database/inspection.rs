@@ -47,6 +47,11 @@ const CATALOG: &str = "\
 const NO_ACTIVITY: &str = "(VALUES ('', '', '', '', now())) \
     AS hidden (query, state, wait_event, wait_event_type, query_start)";
 
+/// Every user sees the name and the database of each connection.
+const RESTORES: &str = "SELECT pid::text FROM pg_stat_get_activity(NULL) \
+    WHERE application_name = 'pg_restore' \
+    AND datid = (SELECT oid FROM pg_database WHERE datname = current_database())";
+
 /// What an inspection has found on a server that accepts writes.
 #[derive(Debug, Clone)]
 pub(super) struct Inspection {
@@ -60,6 +65,8 @@ pub(super) struct Inspection {
     pub(super) keys: String,
     /// Whether the index exists that a restore makes last.
     pub(super) has_last_index: bool,
+    /// Whether that index is missing while `pg_restore` is connected to the database.
+    pub(super) is_being_restored: bool,
     /// The rows of the table `state`; none if the schema has not been created.
     pub(super) state: BTreeMap<String, String>,
     /// The tags of the statements in progress, if the server tells.
@@ -150,6 +157,7 @@ impl Inspection {
             keys: row.text(),
             tables: row.text(),
             has_last_index: row.int() > 0,
+            is_being_restored: false,
             started: row.text(),
             running: (row.text() == "on" && !hides_activity).then_some(row.text()),
             hides_activity,
@@ -167,6 +175,9 @@ impl Inspection {
             Some(earlier) => earlier.timeline,
             None => read_timeline(lease).await?,
         };
+        if !found.has_last_index && !hides_activity {
+            found.is_being_restored = !optional(lease, RESTORES).await?.is_empty();
+        }
         if is_created {
             let state = format!("{SHORT_LOCKS}; SELECT name, value FROM {{s}}.state");
             let rows = lease.run(&Statement::script(state), None).await.map_err(explained)?;

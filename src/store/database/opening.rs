@@ -114,6 +114,11 @@ impl OpeningDatabase {
         found: Inspection,
     ) -> Result<OpenDatabase, DatabaseError> {
         let client = &self.client;
+        // the restore would fail at a table or an index that this node has created
+        if found.is_being_restored {
+            let text = "its schema is not complete, and pg_restore is connected to it";
+            return Err(DatabaseError::Away(format!("{}: {text}", client.server_name())));
+        }
         // before anything is written
         let phase = found.state.get("phase").map(|text| StoredPhase::parse(text)).transpose()?;
         check_belonging(store, found.value("id"), phase.unwrap_or(StoredPhase::Unused))?;

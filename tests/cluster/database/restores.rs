@@ -129,3 +129,27 @@ fn nodes_that_start_during_a_restore_wait_for_it() {
     wait_until_ready(empty);
     assert_eq!(empty.accounts(), ["romeo@localhost"]);
 }
+
+#[test]
+fn empty_node_without_peers_waits_for_pg_restore() {
+    let server = Postgres::start();
+    let schema = Schema::at(&server.url());
+    let mut nodes = start(1, &schema.sections, &["romeo"]);
+    kill_and_empty(&mut nodes);
+    let dump = server.dump(&schema.name);
+    server.sql(&format!("ALTER SCHEMA {} RENAME TO former", schema.name));
+    // holds up the first statement of the restore
+    let obstacle = server.begin(&format!("CREATE SCHEMA {}", schema.name));
+    let restore = std::thread::spawn(move || {
+        server.restore(&dump, &[]);
+        server
+    });
+    let restores = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'pg_restore'";
+    wait_for("the restore has begun", || schema.sql(restores) == "1");
+    let node = &mut nodes.list[0];
+    start_waiting(node, "pg_restore is connected");
+    drop(obstacle);
+    let _server = restore.join().expect("the restore succeeds");
+    wait_until_ready(node);
+    assert_eq!(node.accounts(), ["romeo@localhost"]);
+}
