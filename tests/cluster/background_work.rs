@@ -5,7 +5,8 @@ use std::path::PathBuf;
 
 use jabiru::util::unix_time::now_seconds;
 
-use crate::copies::{log_in, stored, upload};
+use crate::copies::{log_in, slot, stored, upload};
+use crate::support::files::put;
 use crate::support::population::{self, CIRCLE, jid, user};
 use crate::support::resumption::{ResumableClient, juliet, message_numbers, send_numbered};
 use crate::support::{Node, Nodes, STEP_TIME_MAX, wait_for, wait_within};
@@ -91,6 +92,26 @@ fn upload_without_any_copy_is_reported_until_it_is_restored() {
     wait_for("it is reported after a restart", || is_reported(node) == Some(true));
     node.jabiru(&["restore", &backup], "");
     wait_for("the report has ended", || is_reported(node) == Some(false));
+}
+
+#[test]
+fn checksum_whose_row_fails_at_the_upload_is_stored_later() {
+    let mut nodes = Nodes::prepare(1, EMBEDDED);
+    let rule = nodes.folder.path().join("rule");
+    start_all(&mut nodes, &format!("change:@{}", rule.display()));
+    nodes.account("romeo", "secret");
+    let url = slot(&mut log_in(&nodes.list[0], "romeo"), 5);
+    fs::write(&rule, ":1000000").expect("writable");
+    assert_eq!(put(&nodes.list[0], &url, b"12345"), 201);
+    nodes.list[0].kill();
+    fs::write(&stored(&nodes.list[0], "uploads")[0], "54321").expect("writable");
+    start_all(&mut nodes, "files:soon:1000000");
+    let node = &mut nodes.list[0];
+    wait_for("the row is written", || stored(node, "uploads/checksums-1").is_empty());
+    // a scrub follows the start
+    node.kill();
+    node.start();
+    wait_for("the damage is found", || node.log().contains("an uploaded file is damaged"));
 }
 
 /// Waits until a check of the archives' limits has begun and ended.

@@ -1,14 +1,13 @@
 //! The list of the files that should exist: a row for each file whose upload has succeeded.
 //!
 //! The row marks the slot as used, wherever the file is, and has the checksum by which a damaged
-//! copy is told from an intact one. Files of earlier versions have no row, and neither have those
-//! that were uploaded while an older node was a member.
+//! copy is told from an intact one. Files of earlier versions have no row. A row that cannot be
+//! written at the upload is made up later (`pending_records`).
 
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
 use jabiru_store::schema::{BackupPolicy, IndexTerms};
 use jabiru_store::table::{OwnerTable, PostcardValue};
-use jabiru_util::debug;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
@@ -35,7 +34,7 @@ const RECENT_MARKS_MILLIS: u64 = 3_600_000;
 pub(super) struct FileRecord {
     pub(super) bytes: u64,
     /// The first half of the content's SHA-256.
-    checksum: [u8; 16],
+    pub(super) checksum: [u8; 16],
 }
 
 impl PostcardValue for FileRecord {}
@@ -68,13 +67,6 @@ impl FileRecord {
 impl Uploads {
     pub(super) async fn record_of(&self, file: FileId) -> Result<Option<FileRecord>, StoreError> {
         self.durable.load(&file.file_name()).await?.get(&RECORDS, &())
-    }
-
-    /// Records a file that the nodes have stored. Without its row, it is still served and copied.
-    pub(super) async fn add_record(&self, file: FileId, record: FileRecord) {
-        if let Err(error) = self.durable.change([record.put(file)]).await {
-            debug!(%error, "an uploaded file has no checksum");
-        }
     }
 
     /// The recorded files that `is_selected` selects.

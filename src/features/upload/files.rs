@@ -37,7 +37,7 @@ const DISPLACED_MAX: usize = 100_000;
 
 #[derive(Debug)]
 pub(super) struct UploadFiles {
-    folder: PathBuf,
+    pub(super) folder: PathBuf,
     retention: Retention,
     bytes_max: u64,
     /// The complete files. Locked while the folder is changed.

@@ -27,6 +27,7 @@ mod file_records;
 pub mod files;
 pub mod imported_files;
 pub mod node_requests;
+mod pending_records;
 pub mod repair;
 mod retention;
 mod scrub;
@@ -230,6 +231,9 @@ impl Uploads {
             if let Ok(Err(error)) = spawn_blocking(move || files.remove_expired(now)).await {
                 warn!(%error, "cannot remove expired uploaded files");
             }
+            if let Err(error) = self.add_pending_records().await {
+                warn!(%error, "cannot store the checksums of uploaded files yet");
+            }
             self.remove_stale_records().await;
             self.remove_expired_links().await;
             if let Err(error) = self.remove_needless_records().await {
@@ -284,7 +288,8 @@ impl Uploads {
     /// one that is reachable. The future must not be dropped, or the file may have one copy.
     ///
     /// # Errors
-    /// [`PutError`]: why the file is not accepted. The file is then removed.
+    /// [`PutError`]: why the file is not accepted. The file is then removed, unless only its
+    /// checksum could not be stored.
     pub async fn finish(&self, partial: PartialFile, slot: &UploadSlot) -> Result<(), PutError> {
         self.store(partial, slot.file).await
     }
@@ -301,8 +306,7 @@ impl Uploads {
         }
         drop(unconfirmed);
         self.announce(file, record.bytes, holder?);
-        self.add_record(file, record).await;
-        Ok(())
+        self.add_record(file, record).await.map_err(PutError::Disk)
     }
 
     /// Grants a slot if the account's limits allow it.

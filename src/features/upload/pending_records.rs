@@ -1,0 +1,70 @@
+//! Keeps the checksums of uploads whose rows cannot be written, and writes the rows later. A checksum
+//! that was computed later could be that of a damaged copy, which would then replace the intact ones.
+
+use std::io::{self, ErrorKind};
+
+use jabiru_util::debug;
+use tokio::fs::{self, File};
+
+use crate::upload::Uploads;
+use crate::upload::file_records::FileRecord;
+use crate::upload::slot::FileId;
+
+/// Has an empty file `NAME.SIZE.CHECKSUM` for each missing row. Another format gets another number.
+const FOLDER: &str = "checksums-1";
+
+fn note_name(file: FileId, record: FileRecord) -> String {
+    format!("{}.{}.{:032x}", file.file_name(), record.bytes, u128::from_be_bytes(record.checksum))
+}
+
+fn parse_note(name: &str) -> Option<(FileId, FileRecord)> {
+    let (file, rest) = name.split_once('.')?;
+    let (bytes, checksum) = rest.split_once('.')?;
+    let checksum = u128::from_str_radix(checksum, 16).ok()?.to_be_bytes();
+    Some((FileId::from_file_name(file)?, FileRecord { bytes: bytes.parse().ok()?, checksum }))
+}
+
+impl Uploads {
+    /// Records a file that the nodes have stored: in its row, or else on this node's disk.
+    pub(super) async fn add_record(&self, file: FileId, record: FileRecord) -> io::Result<()> {
+        let Err(error) = self.durable.change([record.put(file)]).await else { return Ok(()) };
+        debug!(%error, "the checksum of an uploaded file waits on this node's disk");
+        let folder = self.files.folder.join(FOLDER);
+        fs::create_dir_all(&folder).await?;
+        File::create(folder.join(note_name(file, record))).await?.sync_all().await?;
+        File::open(&folder).await?.sync_all().await?;
+        let parent = File::open(&self.files.folder).await?;
+        parent.sync_all().await
+    }
+
+    /// Writes the rows that [`Self::add_record`] could not.
+    pub(super) async fn add_pending_records(&self) -> io::Result<()> {
+        let mut notes = match fs::read_dir(self.files.folder.join(FOLDER)).await {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+            notes => notes?,
+        };
+        while let Some(note) = notes.next_entry().await? {
+            let name = note.file_name();
+            let Some((file, record)) = name.to_str().and_then(parse_note) else { continue };
+            // with a row, a file that `[upload] bytes_max` has ended would count as lost
+            if self.is_wanted(file) && self.files.open(file).await.is_some() {
+                self.durable.change([record.put(file)]).await.map_err(io::Error::other)?;
+            }
+            fs::remove_file(note.path()).await?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn notes_of_checksums_keep_their_format() {
+        let name = format!("{:010x}{:032x}.12.{:032x}", 300, 7, 255);
+        let (file, record) = parse_note(&name).expect("a note");
+        assert_eq!((file.granted_at(), record.bytes, record.checksum[15]), (300, 12, 255));
+        assert_eq!(note_name(file, record), name);
+    }
+}
