@@ -57,7 +57,7 @@ use jabiru_net::tls::Certificates;
 use jabiru_router::Router;
 use jabiru_router::extension::{self, AccountEndListener, Extension, RouterHandle};
 use jabiru_router::im;
-use jabiru_router::late_roster_changes::push_late_changes;
+use jabiru_router::late_changes::push_late_changes;
 use jabiru_router::local_router::LocalRouter;
 use jabiru_s2s::routing::RemoteServers;
 use jabiru_session_manager::account_uses::AccountUses;
@@ -250,6 +250,7 @@ pub async fn serve(
     let component_domains = config.component.all_domains().map(|(domain, _)| domain.clone());
     shared.insert(Guests::new(config.guests.clone(), component_domains.collect()));
     let modules = Arc::new(extension::Modules {
+        unanswered: Default::default(),
         domains: domains.accounts.clone(),
         muc_domains: domains.rooms.clone(),
         reserved_domains: domains.reserved.clone(),
@@ -376,7 +377,7 @@ pub async fn serve(
     router.removal.finish_removals();
     spawn_critical("removals of accounts", Arc::clone(&router.removal).complete_removals());
     spawn_critical("departed guests", forget_departed_guests(Arc::clone(&router)));
-    spawn_critical("late roster changes", push_late_changes(Arc::clone(&router)));
+    spawn_critical("late changes", push_late_changes(Arc::clone(&router)));
     spawn_critical("recovery", Arc::clone(&router).recover_abandoned(abandoned));
     spawn_critical(
         "sessions of removed accounts",

@@ -13,12 +13,13 @@ use jabiru_xml::pieces::children;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::kind::{IqType, Kind};
-use jabiru_xmpp::namespaces::{CLIENT, OLD_BOOKMARKS, PRIVATE};
+use jabiru_xmpp::namespaces::{BOOKMARKS, CLIENT, OLD_BOOKMARKS, PRIVATE};
 use jabiru_xmpp::stanza::{ChildName, Stanza};
 
 use crate::account_tables::PRIVATE_XML;
 use crate::config::limit;
 use crate::pep::bookmarks;
+use crate::pep::late_events::ItemChange;
 use crate::pep::store::PepStore;
 
 limit!(
@@ -95,6 +96,7 @@ impl PrivateXmlStorage {
             stored.into_iter().map(|(name, element)| (name, element.len())).collect();
         let (mut changes, mut effects_after) = (Vec::new(), Vec::new());
         let mut names = BTreeSet::new();
+        let mut items = ItemChange::default();
         let store = PepStore::of(&cx.modules.durable, account);
         for element in elements {
             let name = element_key(element)?;
@@ -107,6 +109,7 @@ impl PrivateXmlStorage {
                 bookmarks::merge_old_list(&store).await?;
                 let planned = bookmarks::plan_changes(&store, &bytes, cx.now)?;
                 changes.extend(planned.changes);
+                items = planned.items;
                 effects_after.extend(planned.notifications);
                 is_empty = planned.other_elements.elements().next().is_none();
                 bytes = planned.other_elements.to_bytes(PRIVATE);
@@ -123,7 +126,8 @@ impl PrivateXmlStorage {
             return Err(StanzaError::from(StanzaCondition::ResourceConstraint)
                 .with_text("the account's storage limit is exceeded"));
         }
-        cx.modules.durable.change(changes).await?;
+        let stored = cx.modules.durable.change(changes).await;
+        stored.map_err(|error| items.failed(cx, (account, BOOKMARKS), error.into()))?;
         if elements.iter().any(is_bookmarks) {
             effects_after.push(bookmarks::old_notification(&store)?);
         }

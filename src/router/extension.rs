@@ -31,6 +31,7 @@ use jabiru_session_manager::sessions::SessionRegistry;
 use jabiru_store::DurableTables;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
+use jabiru_store::unanswered::UnansweredChanges;
 use jabiru_util::metrics::Metric;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
@@ -131,7 +132,13 @@ pub struct Modules {
     /// State that features share with each other and with administrative commands. Each value is
     /// looked up by its Rust type. The router does not use it.
     pub shared: hyper::http::Extensions,
+    /// The changes of accounts that have failed in extensions, and that a database may still commit.
+    pub unanswered: UnansweredChanges<(BareJid, LateCheck)>,
 }
+
+/// Reads whether a failed change of an account was made, and returns what clients must then get. It
+/// runs in the account's queue, perhaps after later changes.
+pub type LateCheck = Box<dyn FnOnce(&Modules, &BareJid) -> Result<Vec<Effect>, StoreError> + Send>;
 
 /// Invitations with which an account approves subscription requests in advance (XEP-0379).
 pub trait Preapprovals: fmt::Debug + Send + Sync {

@@ -27,7 +27,7 @@ pub mod extension_hooks;
 pub mod external_stanzas;
 pub mod im;
 pub mod inbound_envelopes;
-pub mod late_roster_changes;
+pub mod late_changes;
 pub mod local_router;
 pub mod node_changes;
 pub mod offline;

@@ -18,10 +18,9 @@ use jabiru_store::change::{ChangeConfirmation, ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
 use jabiru_store::schema::key_names_account;
 use jabiru_store::table::{OwnerTable, PostcardValue};
+use jabiru_store::unanswered::UnansweredChanges;
 use jabiru_util::warn;
 use jabiru_xmpp::jid::BareJid;
-use parking_lot::Mutex;
-use tokio::sync::Notify;
 
 use crate::contact::{Contact, ContactSubscription, RosterItem};
 use crate::roster_summary::RosterSummary;
@@ -66,13 +65,8 @@ pub struct ContactStore {
     /// Cache of [`ContactStore::roster_summary`], as lists of one summary.
     summaries: AccountRowCache<RosterSummary>,
     /// Accounts, each with a contact as it was before a change that the database has not answered.
-    unanswered: Mutex<Vec<(BareJid, Contact)>>,
-    has_unanswered: Notify,
+    pub unanswered: UnansweredChanges<(BareJid, Contact)>,
 }
-
-/// Number of unanswered changes that are remembered. Later ones are not: only the first changes of
-/// an outage reach the database. This is an unmeasured default.
-const UNANSWERED_MAX: usize = 4_096;
 
 /// Capacity of the cache of [`ContactStore::presence_contacts`]. Each account and each of its
 /// contacts counts as one entry. A full cache takes about 30 MB (not measured).
@@ -150,17 +144,8 @@ impl ContactStore {
             shared,
             presence_contacts: AccountRowCache::new(CACHED_ROWS_MAX),
             summaries: AccountRowCache::new(CACHED_ROWS_MAX),
-            unanswered: Mutex::default(),
-            has_unanswered: Notify::new(),
+            unanswered: UnansweredChanges::default(),
         }
-    }
-
-    /// Waits until changes have failed, and reads show whether the database has made them anyway.
-    /// Returns their accounts, each with the contact as it was before.
-    pub async fn next_unanswered_changes(&self) -> Vec<(BareJid, Contact)> {
-        self.has_unanswered.notified().await;
-        self.durable.wait_for_late_commits().await;
-        std::mem::take(&mut *self.unanswered.lock())
     }
 
     /// The source of the contacts that are not the accounts' own.
@@ -377,12 +362,12 @@ impl ContactStore {
         let has_changed = (before.item != after.item, before.subscription != after.subscription);
         let to = (from.0 + u64::from(has_changed.0), from.1 + u64::from(has_changed.1));
         let result = self.durable.change(rows).await;
-        if matches!(result, Err(ChangeError::Store(_))) && self.durable.is_in_database() {
-            let mut unanswered = self.unanswered.lock();
-            if unanswered.len() < UNANSWERED_MAX {
-                unanswered.push((account.clone(), before.clone()));
-                self.has_unanswered.notify_one();
-            }
+        if matches!(result, Err(ChangeError::Store(_))) {
+            self.unanswered.add(
+                &self.durable,
+                size_of::<Contact>(),
+                (account.clone(), before.clone()),
+            );
         }
         let confirmation = result?;
         self.summaries.change(account.as_str(), (from.0 + from.1, to.0 + to.1), |summaries| {

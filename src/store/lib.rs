@@ -28,6 +28,7 @@ pub mod recent_deletions;
 pub mod row;
 pub mod schema;
 pub mod table;
+pub mod unanswered;
 #[cfg(test)]
 mod wire_format;
 

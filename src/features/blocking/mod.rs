@@ -10,11 +10,12 @@ use bytes::Bytes;
 use jabiru_cluster::ephemeral_rows::SessionRow;
 use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_router::extension::{
-    Answer, Effect, Extension, ExtensionInfo, HookVerdict, IqContext, IqReply, IqResult, Modules,
-    SessionFlagChange, StanzaHooks,
+    Answer, Effect, Extension, ExtensionInfo, HookVerdict, IqContext, IqReply, IqResult, LateCheck,
+    Modules, SessionFlagChange, StanzaHooks,
 };
 use jabiru_session_manager::contact::Contact;
 use jabiru_session_manager::session;
+use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_util::warn;
 use jabiru_xml::element::Element;
@@ -198,17 +199,12 @@ impl Blocking {
         }
         // first, so that an error leaves no block of which the clients are not told
         let notifications = reporting::store_reports(modules, account, element).await?;
-        self.block_lists.change(&modules.durable, account, &new, BlockListChange::Block).await?;
+        self.change(modules, account, &before, &new, BlockListChange::Block).await?;
         let after = self.block_lists.of(&modules.durable, account.as_str())?;
         let mut effects_after =
             pushes(modules, account, &item_list("block", items.iter().map(Jid::as_str)));
         effects_after.extend(notifications);
-        let mut effects_before = Vec::new();
-        for (contact, address) in newly_covered(modules, account, &before, &after, &new)? {
-            if contact.is_subscriber() {
-                effects_before.extend(unavailable_presence(modules, account, &address));
-            }
-        }
+        let effects_before = hide_presence(modules, account, &before, &after, &new)?;
         Ok(IqReply { effects_before, effects_after, ..IqReply::default() })
     }
 
@@ -221,26 +217,97 @@ impl Blocking {
             }
             false => items.iter().filter(|item| before.has(item)).cloned().collect(),
         };
-        self.block_lists.change(&modules.durable, account, &old, BlockListChange::Unblock).await?;
+        self.change(modules, account, &before, &old, BlockListChange::Unblock).await?;
         let after = self.block_lists.of(&modules.durable, account.as_str())?;
         let mut effects_after =
             pushes(modules, account, &item_list("unblock", items.iter().map(Jid::as_str)));
-        for (contact, viewer) in newly_covered(modules, account, &after, &before, &old)? {
-            if contact.is_subscriber() {
-                effects_after.push(Effect::SendPresence { account: account.clone(), viewer });
-            }
-            // presence that the contact has sent while it was blocked was dropped: request it again
-            if contact.is_subscribed_to() {
-                let to = contact.jid.into();
-                effects_after.push(Effect::Route(presence(
-                    PresenceType::Probe,
-                    account.clone().into(),
-                    to,
-                )));
-            }
-        }
+        effects_after.extend(show_presence(modules, account, &before, &after, &old)?);
         Ok(IqReply { effects_after, ..IqReply::default() })
     }
+
+    /// Changes the list `before`. If that fails and is committed later, clients are told then.
+    async fn change(
+        &self,
+        modules: &Modules,
+        account: &BareJid,
+        before: &AccountBlockList,
+        addresses: &[Jid],
+        operation: BlockListChange,
+    ) -> Result<(), ChangeError> {
+        let result = self.block_lists.change(&modules.durable, account, addresses, operation).await;
+        if matches!(result, Err(ChangeError::Store(_))) {
+            let bytes = addresses.iter().map(|jid| size_of::<Jid>() + jid.as_str().len()).sum();
+            let check = self.late_check(before.clone(), addresses.to_vec(), operation);
+            modules.unanswered.add(&modules.durable, bytes, (account.clone(), check));
+        }
+        result
+    }
+
+    fn late_check(
+        &self,
+        before: AccountBlockList,
+        mut changed: Vec<Jid>,
+        operation: BlockListChange,
+    ) -> LateCheck {
+        let lists = Arc::clone(&self.block_lists);
+        Box::new(move |modules: &Modules, account: &BareJid| {
+            let after = lists.of(&modules.durable, account.as_str())?;
+            changed.retain(|jid| after.has(jid) != before.has(jid));
+            if changed.is_empty() {
+                return Ok(Vec::new());
+            }
+            let (name, mut effects) = match operation {
+                BlockListChange::Block => {
+                    ("block", hide_presence(modules, account, &before, &after, &changed)?)
+                }
+                BlockListChange::Unblock => {
+                    ("unblock", show_presence(modules, account, &before, &after, &changed)?)
+                }
+            };
+            let list = item_list(name, changed.iter().map(Jid::as_str));
+            effects.extend(pushes(modules, account, &list));
+            Ok(effects)
+        })
+    }
+}
+
+/// The presence that follows from blocking the addresses `new`.
+fn hide_presence(
+    modules: &Modules,
+    account: &BareJid,
+    before: &AccountBlockList,
+    after: &AccountBlockList,
+    new: &[Jid],
+) -> Result<Vec<Effect>, StoreError> {
+    let mut effects = Vec::new();
+    for (contact, address) in newly_covered(modules, account, before, after, new)? {
+        if contact.is_subscriber() {
+            effects.extend(unavailable_presence(modules, account, &address));
+        }
+    }
+    Ok(effects)
+}
+
+/// The presence that follows from unblocking the addresses `old`.
+fn show_presence(
+    modules: &Modules,
+    account: &BareJid,
+    before: &AccountBlockList,
+    after: &AccountBlockList,
+    old: &[Jid],
+) -> Result<Vec<Effect>, StoreError> {
+    let mut effects = Vec::new();
+    for (contact, viewer) in newly_covered(modules, account, after, before, old)? {
+        if contact.is_subscriber() {
+            effects.push(Effect::SendPresence { account: account.clone(), viewer });
+        }
+        // presence that the contact has sent while it was blocked was dropped: request it again
+        if contact.is_subscribed_to() {
+            let to = contact.jid.into();
+            effects.push(Effect::Route(presence(PresenceType::Probe, account.clone().into(), to)));
+        }
+    }
+    Ok(effects)
 }
 
 /// Whether a message comes from a chat room itself, or is a private message of an occupant

@@ -25,6 +25,7 @@ use jabiru_xmpp::namespaces::{AVATAR_DATA, AVATAR_METADATA, CLIENT, VCARD, VCARD
 use jabiru_xmpp::stanza::Stanza;
 use sha1::{Digest, Sha1};
 
+use crate::pep::late_events::ItemChange;
 use crate::pep::may_read;
 use crate::pep::store::PepStore;
 use crate::pubsub::options::NodeOptions;
@@ -329,7 +330,9 @@ pub async fn publish_from_vcard(
         None => return Ok(Vec::new()),
     };
     let payload = metadata.to_bytes("");
-    replace_item(cx, &store, AVATAR_METADATA, &id, payload.clone()).await?;
+    let change = ItemChange { published: vec![id.clone()], ..ItemChange::default() };
+    let stored = replace_item(cx, &store, AVATAR_METADATA, &id, payload.clone()).await;
+    stored.map_err(|error| change.failed(cx, (account, AVATAR_METADATA), error))?;
     let access = store.node(AVATAR_METADATA)?.unwrap_or_default().access;
     let event = xml::event(account, AVATAR_METADATA, NodeEvent::Published(&id, &payload));
     Ok(vec![Effect::SendPepEvent { node: AVATAR_METADATA.into(), access, event }])

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 
-use jabiru_router::extension::{Effect, Extension, ExtensionInfo};
+use jabiru_router::extension::{Effect, Extension, ExtensionInfo, IqContext};
 use jabiru_session_manager::access_model::AccessModel;
 use jabiru_store::change::DurableChange;
 use jabiru_store::engine::StoreError;
@@ -17,6 +17,7 @@ use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::namespaces::{BOOKMARKS, OLD_BOOKMARKS};
 
 use crate::account_tables::PRIVATE_XML;
+use crate::pep::late_events::ItemChange;
 use crate::pep::store::PepStore;
 use crate::pubsub::options::{NodeOptions, SendLastItem};
 use crate::pubsub::store::Item;
@@ -66,6 +67,8 @@ pub struct BookmarkChanges {
     /// A `<storage/>` element with the parts of the older client's list that are not bookmarks of
     /// rooms. The caller stores the element in private XML.
     pub other_elements: Element,
+    /// For the caller, if the changes fail.
+    pub items: ItemChange,
 }
 
 /// Default configuration of a PEP node for bookmarks, which only the account itself may read.
@@ -175,19 +178,20 @@ pub async fn merge_old_list(store: &PepStore<'_>) -> Result<(), StanzaError> {
 ///
 /// Errors of [`plan_changes`], of the database and of other cluster nodes.
 pub async fn store_old_list(
+    cx: &IqContext<'_>,
     store: &PepStore<'_>,
     storage: &[u8],
-    now: SystemTime,
 ) -> Result<Vec<Effect>, StanzaError> {
     merge_old_list(store).await?;
-    let BookmarkChanges { mut changes, mut notifications, other_elements } =
-        plan_changes(store, storage, now)?;
+    let BookmarkChanges { mut changes, mut notifications, other_elements, items } =
+        plan_changes(store, storage, cx.now)?;
     let account = store.account.as_str();
     changes.push(match other_elements.elements().next() {
         Some(_) => PRIVATE_XML.put(account, OTHER_ELEMENTS, &other_elements.to_bytes("")),
         None => PRIVATE_XML.remove(account, OTHER_ELEMENTS),
     });
-    store.durable.change(changes).await?;
+    let stored = store.durable.change(changes).await;
+    stored.map_err(|error| items.failed(cx, (store.account, BOOKMARKS), error.into()))?;
     notifications.push(old_notification(store)?);
     Ok(notifications)
 }
@@ -214,6 +218,7 @@ pub fn plan_changes(
     let mut planned = BookmarkChanges {
         changes: Vec::new(),
         notifications: Vec::new(),
+        items: ItemChange { sequel: Some(old_notification), ..ItemChange::default() },
         other_elements: Element::new("storage", OLD_BOOKMARKS),
     };
     let mut notify = |change: NodeEvent<'_>| {
@@ -244,6 +249,7 @@ pub fn plan_changes(
             time = time.saturating_add(1);
             let payload = new.to_bytes("");
             notify(NodeEvent::Published(room, &payload));
+            planned.items.published.push(room.clone());
             planned.changes.push(store.put_item(BOOKMARKS, room, &Item::new(time, payload)));
         }
     }
@@ -255,6 +261,7 @@ pub fn plan_changes(
         }
         planned.changes.extend(removed.iter().map(|room| store.remove_item(BOOKMARKS, room)));
     }
+    planned.items.retracted = removed;
     if planned.notifications.len() > SHARED_EVENTS_MAX {
         for effect in &mut planned.notifications {
             if let Effect::SendPepEvent { access, .. } = effect {

@@ -11,6 +11,7 @@ use jabiru_xmpp::kind::{Kind, MessageType};
 use jabiru_xmpp::namespaces::{AVATAR_METADATA, BOOKMARKS, OLD_BOOKMARKS};
 use jabiru_xmpp::stanza::Stanza;
 
+use crate::pep::late_events::ItemChange;
 use crate::pep::store::PepStore;
 use crate::pep::{Pep, avatar, bookmarks, displayed_sync, notifier};
 use crate::pubsub::errors::{precondition_error, pubsub_error};
@@ -144,8 +145,14 @@ impl Pep {
         }
         let context = self.context(cx, (account, &node), actor);
         context.check_newcomers(&request).await?;
+        let mut change = ItemChange::of(&request, actor == account);
+        if node == BOOKMARKS {
+            change.sequel = Some(bookmarks::old_notification);
+        }
         let run = Box::pin(context.run_paid(request));
-        let mut outcome = Payer::part(Purpose::Pep, context.limits.bytes, run).await?;
+        let outcome = Payer::part(Purpose::Pep, context.limits.bytes, run).await;
+        let mut outcome =
+            outcome.map_err(|error| change.failed(cx, (account, node.as_str()), error))?;
         context.withhold_blocked(&mut outcome.messages);
         // who gets an event without its payload reads the item at once, on any cluster node
         let is_fetched = outcome.event.is_some()
@@ -189,7 +196,7 @@ impl Pep {
                 if payload.len() > self.limits.item_bytes_max.bytes() {
                     return Err(pubsub_error(StanzaCondition::NotAcceptable, "payload-too-big"));
                 }
-                let effects_after = bookmarks::store_old_list(&store, &payload, cx.now).await?;
+                let effects_after = bookmarks::store_old_list(cx, &store, &payload).await?;
                 let id = id.as_deref().unwrap_or(bookmarks::OLD_ITEM_ID);
                 let payload = xml::publish_result(OLD_BOOKMARKS, id);
                 Ok(IqReply { payload, effects_after, ..IqReply::default() })

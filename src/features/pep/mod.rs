@@ -12,6 +12,7 @@ pub mod bookmarks;
 mod capabilities;
 mod changes;
 pub mod displayed_sync;
+pub mod late_events;
 pub mod limits;
 mod notifier;
 mod remote_clients;

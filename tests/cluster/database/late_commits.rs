@@ -26,3 +26,61 @@ fn late_change_of_a_roster_is_pushed() {
     drop((row, table));
     romeo.hear("name='Sun'");
 }
+
+#[test]
+fn late_changes_of_block_lists_and_pep_items_are_announced() {
+    let pubsub =
+        |xml: &str| format!("<pubsub xmlns='http://jabber.org/protocol/pubsub'>{xml}</pubsub>");
+    let publish = |id: &str| {
+        pubsub(&format!("<publish node='n'><item id='{id}'><a xmlns='urn:a'/></item></publish>"))
+    };
+    let blocking = |verb: &str, jid: &str| {
+        format!("<{verb} xmlns='urn:xmpp:blocking'><item jid='{jid}'/></{verb}>")
+    };
+    let retract = pubsub("<retract node='n' notify='1'><item id='held-old'/></retract>");
+    let cases = [
+        ("ann", blocking("block", "held-new@localhost"), "<item jid='held-new@localhost'"),
+        ("bob", blocking("unblock", "held-old@localhost"), "<unblock "),
+        ("cyd", publish("held-new"), "<items node='n'><item id='held-new'"),
+        ("dan", retract, "<retract id='held-old'"),
+    ];
+    let server = Postgres::start();
+    let schema = Schema::at(&server.url());
+    let users = Vec::from_iter(cases.iter().map(|case| case.0));
+    // each change that waits holds a connection
+    let sections = schema.sections.replace("connections_max = 4", "connections_max = 10");
+    let nodes = start(1, &format!("{sections}wait_time_max = '2s'\n"), &users);
+    let mut people = Vec::new();
+    for user in users {
+        let mut person = Person::online(&nodes.list[0], user);
+        person.block("held-old");
+        person.ask("type='get'", "<blocklist xmlns='urn:xmpp:blocking'/>");
+        person.set(&publish("held-old"));
+        person.set(&pubsub(&format!("<subscribe node='n' jid='{user}@localhost'/>")));
+        people.push(person);
+    }
+    let name = &schema.name;
+    // holds up these four changes, and none that a node makes by itself
+    schema.sql(
+        "CREATE FUNCTION S.hold() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN \
+         PERFORM pg_advisory_xact_lock_shared(1) \
+         WHERE position('held-'::bytea IN coalesce(NEW.key, OLD.key)) > 0; RETURN NULL; END $$; \
+         CREATE TRIGGER hold AFTER INSERT OR UPDATE OR DELETE ON S.items \
+         FOR EACH ROW EXECUTE FUNCTION S.hold()",
+    );
+    let rows = server.begin("SELECT pg_advisory_xact_lock(1)");
+    for (person, (_, request, _)) in people.iter_mut().zip(&cases) {
+        person.send(&format!("<iq type='set' id='change'>{request}</iq>"));
+    }
+    let waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'advisory'";
+    wait_for("the statements wait", || server.sql(waiting) == "4");
+    let table = server.begin(&format!("LOCK TABLE {name}.records"));
+    for person in &mut people {
+        assert!(person.hear_error("change").contains("type='wait'"));
+        person.received.clear();
+    }
+    drop((rows, table));
+    for (person, (_, _, announcement)) in people.iter_mut().zip(&cases) {
+        person.hear(announcement);
+    }
+}
