@@ -62,6 +62,31 @@ fn uploads_and_regular_counts_do_not_read_the_old_files() {
 }
 
 #[test]
+fn restart_of_another_node_lists_only_the_files_near_a_missing_one() {
+    // the scrub, which is followed by a count of all files, takes a minute for so many
+    const FILES: u64 = 3_000;
+    let mut nodes = Nodes::prepare(2, EMBEDDED);
+    let first = now_seconds() - 5 * 86_400;
+    for node in &nodes.list {
+        for at in 0..FILES {
+            plant_file(node, first + at * 100);
+        }
+    }
+    let missing = plant_file(&nodes.list[1], first + FILES / 2 * 100);
+    start_all(&mut nodes, "");
+    // the scrub lists the node's own files at some time after the start
+    wait_for("a restart makes the other node list few files", || {
+        let before = nodes.list[0].metric(SEARCHED);
+        nodes.list[1].kill();
+        fs::remove_file(&missing).expect("a file");
+        nodes.list[1].start();
+        wait_for("the file is back", || missing.exists());
+        nodes.wait_until_all_agree();
+        nodes.list[0].metric(SEARCHED) - before < FILES as f64
+    });
+}
+
+#[test]
 fn upload_that_vanishes_from_a_running_node_is_fetched_again() {
     let mut nodes = Nodes::prepare(2, EMBEDDED);
     let stamp = now_seconds() - 86_400;

@@ -3,9 +3,10 @@
 //!
 //! A file should be on three nodes. Missing copies are made by the first nodes that lack it, in the
 //! rendezvous order of its name. All nodes count for themselves and reach the same decision.
+//! After a change of members, only those spans of time are listed whose digests ask for it (`spans`).
 
 use std::cmp::Reverse;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,6 +24,7 @@ use tokio::task::spawn_blocking;
 use crate::upload::account_files::AccountFile;
 use crate::upload::files::{FileListing, StorageRoom};
 use crate::upload::slot::{FileId, FilePurpose};
+use crate::upload::spans::{MemberDigests, SpanDigests, SpanHolders, file_digest, is_settled};
 use crate::upload::{Uploads, files_error};
 
 /// Lists the files of a node behind the given one. `None` if its folder cannot be read.
@@ -30,6 +32,18 @@ const LIST: Service<FileId, Option<ListedFiles>> =
     Service::new(81, "list of files", Codec::POSTCARD, Codec::POSTCARD)
         .repeatable()
         .since(Protocol::V4);
+
+/// Like [`LIST`], up to the end of the given file's span.
+const LIST_SPAN: Service<FileId, Option<FileListing>> =
+    Service::new(85, "files of a span", Codec::POSTCARD, Codec::POSTCARD)
+        .repeatable()
+        .since(Protocol::V5);
+
+/// Asks for the digests of a node's files, and whether it has `[upload.s3]`.
+const DIGESTS: Service<(), Option<(SpanDigests, bool)>> =
+    Service::new(86, "digests of files", Codec::POSTCARD, Codec::POSTCARD)
+        .repeatable()
+        .since(Protocol::V5);
 
 /// How long a node may take to list its files. Most answer at once, so the first request is soon
 /// taken for lost.
@@ -61,13 +75,17 @@ struct CountedNode {
 }
 
 /// A count that is under way.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Census {
     nodes: Vec<CountedNode>,
     /// Files whose slots were granted before this second are left out.
     since: u64,
     /// Whether all members have `[upload.s3]`.
     pub(super) have_all_bucket: bool,
+    /// The spans that are still to be listed, if not all files are.
+    spans: Option<BTreeSet<u64>>,
+    /// The holders of each span so far; `None` if one of its files lacks a copy.
+    holders: BTreeMap<u64, Option<SpanHolders>>,
 }
 
 /// A file, and the nodes that have it.
@@ -93,19 +111,17 @@ pub(super) fn takes_part(members: &ClusterMembers, node: NodeId) -> bool {
     members.protocol_of(node) >= Some(Protocol::V4)
 }
 
+fn unreadable_folder(node: &NodeName) -> StoreError {
+    files_error(format!("{node} cannot read its folder of files"))
+}
+
 impl Census {
     /// Returns the next file, in the order of names.
     pub(super) async fn next(
         &mut self,
         uploads: &Uploads,
     ) -> Result<Option<CountedFile>, StoreError> {
-        for node in &mut self.nodes {
-            while node.files.is_empty()
-                && let Some((id, after)) = node.id.zip(node.after)
-            {
-                node.add(uploads.list_files_of(id, &node.name, after).await?.listing, self.since);
-            }
-        }
+        self.fill(uploads).await?;
         let heads = self.nodes.iter().filter_map(|node| node.files.front().copied());
         let Some((file, bytes)) = heads.min_by_key(|(file, bytes)| (*file, Reverse(*bytes))) else {
             return Ok(None);
@@ -116,7 +132,55 @@ impl Census {
                 holders.extend(node.id);
             }
         }
-        Ok(Some(CountedFile { file, bytes, holders }))
+        let counted = CountedFile { file, bytes, holders };
+        self.note_holders(&counted);
+        Ok(Some(counted))
+    }
+
+    /// Fetches lists until the next file of each node is known.
+    async fn fill(&mut self, uploads: &Uploads) -> Result<(), StoreError> {
+        loop {
+            for node in &mut self.nodes {
+                while node.files.is_empty()
+                    && let Some((id, after)) = node.id.zip(node.after)
+                {
+                    let listing = if self.spans.is_some() {
+                        uploads.request_list(LIST_SPAN, id, &node.name, after).await?
+                    } else {
+                        uploads.list_files_of(id, &node.name, after).await?.listing
+                    };
+                    node.add(listing, self.since);
+                }
+            }
+            if self.nodes.iter().any(|node| !node.files.is_empty()) {
+                return Ok(());
+            }
+            let Some(span) = self.spans.as_mut().and_then(BTreeSet::pop_first) else {
+                return Ok(());
+            };
+            for node in &mut self.nodes {
+                node.after = Some(FileId::before_span(span));
+            }
+        }
+    }
+
+    /// Digests are computed from what was counted, because the nodes' files change meanwhile.
+    fn note_holders(&mut self, counted: &CountedFile) {
+        let span = counted.file.span();
+        if self.copies(counted) < COPIES {
+            self.holders.insert(span, None);
+        }
+        if let Some(holders) = self.holders.entry(span).or_insert(Some(SpanHolders::new())) {
+            let digest = file_digest(counted.file, counted.bytes);
+            for node in self.nodes.iter().filter(|node| node.is_keeper && node.holds(counted)) {
+                *holders.entry(node.name.clone()).or_default() ^= digest;
+            }
+        }
+    }
+
+    /// The spans in which each file has all its copies.
+    pub(super) fn into_complete_spans(self) -> BTreeMap<u64, SpanHolders> {
+        self.holders.into_iter().filter_map(|(span, holders)| Some((span, holders?))).collect()
     }
 
     /// The number of copies on nodes that stay in the cluster.
@@ -192,7 +256,7 @@ impl Uploads {
         is_asked: fn(&ClusterMember) -> bool,
     ) -> Result<Census, StoreError> {
         let nodes = away.into_iter().map(|name| CountedNode::new(name, None, true)).collect();
-        let mut census = Census { nodes, since, have_all_bucket: true };
+        let mut census = Census { nodes, since, have_all_bucket: true, ..Census::default() };
         let first = FileId::before_granted(FilePurpose::Message, since);
         for member in members.iter() {
             let (id, name) = (member.node.id, &member.node.name);
@@ -212,32 +276,66 @@ impl Uploads {
         Ok(census)
     }
 
+    /// Like [`Self::census`], without the spans in which no copy is to be made. `complete` is from an
+    /// earlier count. All members must have protocol 5.
+    pub(super) async fn census_by_digests(
+        &self,
+        members: &ClusterMembers,
+        away: Vec<NodeName>,
+        mut complete: BTreeMap<u64, SpanHolders>,
+    ) -> Result<Census, StoreError> {
+        let nodes = away.iter().map(|name| CountedNode::new(name.clone(), None, true)).collect();
+        let mut census = Census { nodes, have_all_bucket: true, ..Census::default() };
+        let mut all = Vec::new();
+        let mut spans = BTreeSet::<u64>::new();
+        for member in members.iter() {
+            let name = member.node.name.clone();
+            let (digests, has_bucket) =
+                self.request_list(DIGESTS, member.node.id, &name, ()).await?;
+            let is_keeper = member.state != NodeState::Leaving;
+            census.have_all_bucket &= has_bucket;
+            census.nodes.push(CountedNode::new(name.clone(), Some(member.node.id), is_keeper));
+            spans.extend(digests.keys());
+            all.push(MemberDigests { name, is_keeper, digests });
+        }
+        let mut unsettled = BTreeSet::new();
+        for span in spans {
+            if is_settled(span, &all, &away, complete.get(&span)) {
+                census.holders.insert(span, complete.remove(&span));
+            } else {
+                unsettled.insert(span);
+            }
+        }
+        Ok(Census { spans: Some(unsettled), ..census })
+    }
+
     async fn list_files_of(
         &self,
         node: NodeId,
         name: &NodeName,
         after: FileId,
     ) -> Result<ListedFiles, StoreError> {
-        let listed = match node == self.cluster.me().id {
-            true => Ok(self.list_files(after).await),
-            false => self.request_list(node, after).await,
-        };
-        let listed = listed.map_err(|_| files_error(format!("{name} does not list its files")))?;
-        listed.ok_or_else(|| files_error(format!("{name} cannot read its folder of files")))
+        if node == self.cluster.me().id {
+            return self.list_files(after).await.ok_or_else(|| unreadable_folder(name));
+        }
+        self.request_list(LIST, node, name, after).await
     }
 
-    async fn request_list(
+    async fn request_list<Q, A>(
         &self,
+        service: Service<Q, Option<A>>,
         node: NodeId,
-        after: FileId,
-    ) -> Result<Option<ListedFiles>, CallError> {
+        name: &NodeName,
+        request: Q,
+    ) -> Result<A, StoreError> {
         for deadline in LIST_DEADLINES {
-            match self.cluster.call(LIST.deadline(deadline), node, &after).await {
+            match self.cluster.call(service.deadline(deadline), node, &request).await {
+                Ok(answer) => return answer.ok_or_else(|| unreadable_folder(name)),
                 Err(CallError::TimedOut) => {}
-                result => return result,
+                Err(_) => break,
             }
         }
-        Err(CallError::TimedOut)
+        Err(files_error(format!("{name} does not list its files")))
     }
 
     async fn list_files(&self, after: FileId) -> Option<ListedFiles> {
@@ -269,6 +367,14 @@ impl Uploads {
     }
 
     pub(super) fn serve_lists(self: &Arc<Self>) {
+        self.cluster.serve_async(DIGESTS, self, |uploads, ()| async move {
+            let digests = move || Some((uploads.files.digests().ok()?, uploads.has_bucket()));
+            spawn_blocking(digests).await.ok().flatten()
+        });
+        self.cluster.serve_async(LIST_SPAN, self, |uploads, after: FileId| async move {
+            let list = move || uploads.files.list_through(after, after.span(), LISTED_FILES).ok();
+            spawn_blocking(list).await.ok().flatten()
+        });
         self.cluster.serve_async(LIST, self, |uploads, after| async move {
             uploads.list_files(after).await
         });
@@ -303,7 +409,7 @@ mod tests {
         };
         let holders = nodes.match_indices(['h', 'l']).map(|(at, _)| id(at)).collect();
         let nodes = nodes.chars().zip(names).enumerate().map(node).collect();
-        let census = Census { nodes, since: 0, have_all_bucket: false };
+        let census = Census { nodes, ..Census::default() };
         let takers = census.takers(&CountedFile { file, bytes: 9, holders }).into_iter();
         let text = |taker: Taker| {
             format!("{}{}", taker.node.generation - 1, if taker.may_displace { "!" } else { "" })
@@ -334,6 +440,9 @@ mod tests {
         let mut wire_format = WireFormatTest::load("upload", "lists");
         let room = StorageRoom { bytes: 300, oldest: [Some(7), None] };
         let listing = FileListing { files: vec![(file(300), 9)], is_last: true, room };
+        wire_format.check_encoding("a span", &(Codec::POSTCARD.encode)(&Some(listing.clone())));
+        let digests = Some((SpanDigests::from([(2, 300)]), true));
+        wire_format.check_encoding("digests", &(Codec::POSTCARD.encode)(&digests));
         let listed = Some(ListedFiles { listing, has_bucket: false });
         wire_format.check_encoding("a list", &(Codec::POSTCARD.encode)(&listed));
         wire_format.finish();

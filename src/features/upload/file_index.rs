@@ -13,11 +13,13 @@ use std::time::SystemTime;
 use jabiru_store::metrics::ROWS_SEARCHED;
 
 use crate::upload::slot::{FileId, FilePurpose};
+use crate::upload::spans::{SpanDigests, file_digest};
 
 #[derive(Debug)]
 pub(super) struct FileIndex {
     folder: PathBuf,
     sizes: BTreeMap<FileId, u64>,
+    pub(super) digests: SpanDigests,
     /// The sum of the sizes for each purpose.
     bytes: [u64; 2],
     /// The folder's time after the last known change. `None` if the folder must be read.
@@ -29,7 +31,14 @@ pub(super) struct FileIndex {
 impl FileIndex {
     /// An index that is empty until [`Self::refresh`].
     pub(super) fn new(folder: PathBuf) -> Self {
-        Self { folder, sizes: BTreeMap::new(), bytes: [0; 2], modified: None, vanished: Vec::new() }
+        Self {
+            folder,
+            sizes: BTreeMap::new(),
+            digests: SpanDigests::new(),
+            bytes: [0; 2],
+            modified: None,
+            vanished: Vec::new(),
+        }
     }
 
     fn folder_time(&self) -> io::Result<SystemTime> {
@@ -67,6 +76,13 @@ impl FileIndex {
         };
         let bytes = &mut self.bytes[file.purpose() as usize];
         *bytes = *bytes + size.unwrap_or(0) - before.unwrap_or(0);
+        let digest = self.digests.entry(file.span()).or_default();
+        for bytes in before.into_iter().chain(size) {
+            *digest ^= file_digest(file, bytes);
+        }
+        if *digest == 0 {
+            self.digests.remove(&file.span());
+        }
     }
 
     /// Runs `change`, after which the folder has `file` with this size, or lacks it.

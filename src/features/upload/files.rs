@@ -19,6 +19,7 @@ use crate::upload::file_index::FileIndex;
 use crate::upload::file_records::{FileHasher, FileRecord};
 use crate::upload::retention::Retention;
 use crate::upload::slot::{FileId, FilePurpose};
+use crate::upload::spans::SpanDigests;
 
 /// The folder of incomplete files.
 const PARTIAL_FOLDER: &str = "half";
@@ -219,11 +220,28 @@ impl UploadFiles {
     /// Lists at most `limit` files behind `after`. The list ends with the first file of another
     /// purpose, so that the caller can skip the old ones of that. May block.
     pub(super) fn list(&self, after: FileId, limit: usize) -> io::Result<FileListing> {
+        self.list_through(after, u64::MAX, limit)
+    }
+
+    /// May block.
+    pub(super) fn digests(&self) -> io::Result<SpanDigests> {
+        Ok(self.current_index(false)?.digests.clone())
+    }
+
+    /// Like [`Self::list`], as if there were no files behind `last_span`.
+    pub(super) fn list_through(
+        &self,
+        after: FileId,
+        last_span: u64,
+        limit: usize,
+    ) -> io::Result<FileListing> {
         let index = self.current_index(false)?;
         let unconfirmed = self.unconfirmed.lock().clone();
         // an empty file is damaged
-        let mut listed =
-            index.after(after).filter(|(file, bytes)| *bytes > 0 && !unconfirmed.contains(file));
+        let mut listed = index
+            .after(after)
+            .take_while(|(file, _)| file.span() <= last_span)
+            .filter(|(file, bytes)| *bytes > 0 && !unconfirmed.contains(file));
         let mut files = Vec::new();
         for (file, bytes) in listed.by_ref().take(limit) {
             files.push((file, bytes));

@@ -33,6 +33,7 @@ mod retention;
 mod scrub;
 pub mod slot;
 pub mod slot_requests;
+mod spans;
 
 use std::io::{self, ErrorKind};
 use std::ops::Range;

@@ -1,12 +1,14 @@
 //! Makes the copies of uploaded files that this node lacks, and tells the status how many they are.
 //!
-//! A round counts copies (`census`) and fetches what falls to this node. It counts all files when the
-//! members change, when copies are known to be missing, and after a scrub; the regular rounds count
-//! only new files. The third copy of a new file does not wait for a round: the node that has received
+//! A round counts copies (`census`) and fetches what falls to this node. It counts all files after a
+//! scrub and while some may be lost. When the members change or copies are missing, it compares digests
+//! first. The regular rounds count only new files.
+//!
+//! The third copy of a new file does not wait for a round: the node that has received
 //! the file names a node for it.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -31,6 +33,7 @@ use tokio::time::sleep;
 
 use crate::upload::census::{CountedFile, takes_part};
 use crate::upload::slot::FileId;
+use crate::upload::spans::SpanHolders;
 use crate::upload::{UNUSED_AFTER, Uploads, files_error, interval};
 
 /// Asks a node to fetch this file, of this size, from the caller, or without one to count again.
@@ -102,6 +105,8 @@ struct RepairState {
     nodes: BTreeSet<NodeName>,
     /// Whether the next round reads this node's folder, and counts all files.
     is_review_due: bool,
+    /// The spans in which each file had all its copies at the last count of old files.
+    complete_spans: BTreeMap<u64, SpanHolders>,
 }
 
 /// A copy that this node must make.
@@ -188,7 +193,7 @@ impl Uploads {
             let since = counted_at
                 .filter(|_| is_regular)
                 .map_or(0, |at| at.min(now).saturating_sub(UNUSED_AFTER.start));
-            let result = self.run_round(&present, &start.0, since).await;
+            let result = self.run_round(&present, &start.0, since, is_review).await;
             counted_at = matches!(result, Ok(Some(_))).then_some(now);
             let pause = {
                 let mut state = self.repair.state.lock();
@@ -239,6 +244,7 @@ impl Uploads {
         members: &ClusterMembers,
         key: &PlacementKey,
         since: u64,
+        is_review: bool,
     ) -> Result<Option<Duration>, StoreError> {
         let begin = Instant::now();
         self.report_single_copies(members).await?;
@@ -251,7 +257,14 @@ impl Uploads {
             || unseen.as_ref().is_some_and(|files| !files.is_empty());
         let since = if has_doubts { 0 } else { since };
         let away = self.repair.state.lock().placement.lost();
-        let mut census = self.census_since(since, members, away, is_leaving).await?;
+        let has_digests =
+            members.iter().all(|member| members.protocol_of(member.node.id) >= Some(Protocol::V5));
+        let mut census = if since == 0 && has_digests && !is_review && !has_doubts {
+            let complete = self.repair.state.lock().complete_spans.clone();
+            self.census_by_digests(members, away, complete).await?
+        } else {
+            self.census_since(since, members, away, is_leaving).await?
+        };
         self.have_all_bucket.store(census.have_all_bucket, Ordering::Relaxed);
         let (mut missing, mut totals) = (Vec::new(), (0, 0));
         while let Some(counted) = census.next(self).await? {
@@ -280,6 +293,9 @@ impl Uploads {
         {
             let mut state = self.repair.state.lock();
             state.missing = totals;
+            if since == 0 {
+                state.complete_spans = census.into_complete_spans();
+            }
             if let Some(unseen) = unseen {
                 state.lost = unseen.len();
                 state.suspects = unseen;

@@ -41,6 +41,9 @@ const NAME_BYTES_MAX: usize = 200;
 /// time at which the slot was granted.
 const PROFILE_BIT: u64 = 1 << 36;
 
+/// The length of a [`FileId::span`], about 4.5 hours. All nodes must use the same.
+const SPAN_SECONDS: u64 = 1 << 14;
+
 /// What a file is for (XEP-0363 §5).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FilePurpose {
@@ -125,6 +128,16 @@ impl FileId {
     /// When the slot was granted, in seconds since 1970.
     pub(super) fn granted_at(&self) -> u64 {
         self.stamp & !PROFILE_BIT
+    }
+
+    /// The number of the span of time in which the slot was granted. Each purpose has its own spans.
+    pub(super) fn span(&self) -> u64 {
+        self.stamp / SPAN_SECONDS
+    }
+
+    /// Sorts before the files of a span, and belongs to it.
+    pub(super) fn before_span(span: u64) -> Self {
+        Self { stamp: span.saturating_mul(SPAN_SECONDS), ..Self::BEFORE_ALL }
     }
 
     /// The file's time in the index, where each purpose has a range of its own.
