@@ -30,7 +30,7 @@ use utoipa::ToSchema;
 
 use crate::Admin;
 use crate::actions::account_lookup::look_up;
-use crate::actions::accounts::{parse_existing, send_command};
+use crate::actions::accounts::{parse_existing, parse_for_change, send_command};
 
 /// Maximum size of a vCard in bytes, including its photo. The limit ensures that the vCard fits
 /// into one request between nodes.
@@ -215,7 +215,8 @@ async fn add_contact(admin: &Admin, input: NewContact) -> ActionResult {
     let NewContact { account, contact, place: settings } = input;
     look_up(&admin.modules, &account).await?;
     look_up(&admin.modules, &contact).await?;
-    let (jid, contact) = (parse_existing(&admin.modules, &account)?, parse_account(&contact)?);
+    let jid = parse_for_change(&admin.modules, &account).await?;
+    let contact = parse_account(&contact)?;
     let is_silent = settings.name.is_none() && settings.groups.is_empty();
     let known = admin.modules.contacts.own_contact(&jid, &contact)?;
     let known = known.item.unwrap_or_default();
@@ -233,7 +234,7 @@ async fn add_contact(admin: &Admin, input: NewContact) -> ActionResult {
     let state = settings.subscription.as_deref().map(parse_subscription).transpose()?;
     let is_local = admin.modules.serves(contact.domain());
     if is_local {
-        parse_existing(&admin.modules, contact.as_str())?;
+        parse_for_change(&admin.modules, contact.as_str()).await?;
     }
     let item = (!is_silent).then_some(item);
     let command = AccountCommand::Contact { jid: contact.clone(), item, state };
@@ -288,7 +289,8 @@ async fn remove_contact(
     modules: &Modules,
     OfContact { account, contact }: OfContact,
 ) -> ActionResult {
-    let (jid, contact) = (parse_existing(modules, &account)?, parse_account(&contact)?);
+    let jid = parse_for_change(modules, &account).await?;
+    let contact = parse_account(&contact)?;
     let message = format!("{jid} has {contact} no longer in its roster");
     stored(
         message,

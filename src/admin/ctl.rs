@@ -613,8 +613,8 @@ async fn send_command(
     account: &str,
     command: &AccountCommand,
 ) -> Result<(), ActionError> {
-    let account = accounts::parse_existing(&admin.modules, account)?;
-    let result = account_commands::send(&admin.cluster, &account, command).await;
+    let account = accounts::parse_for_change(&admin.modules, account).await?;
+    let result = account_commands::send(&admin.durable, &account, command).await;
     result.map(drop).map_err(|reason| ActionError::Account { account, reason })
 }
 

@@ -376,7 +376,7 @@ async fn import_ban(admin: &Admin, jid: &BareJid, ban: AccountBan) -> Result<(),
     let is_banned = admin.modules.accounts.ban(jid).map_err(|error| error.to_string())?.is_some();
     if !mark.is_empty() && !is_banned {
         let banned =
-            account_commands::send(&admin.cluster, jid, &AccountCommand::Ban(ban.reason)).await;
+            account_commands::send(&admin.durable, jid, &AccountCommand::Ban(ban.reason)).await;
         banned.map_err(|error| format!("it cannot be banned: {error}"))?;
     }
     write_changes(admin, mark).await

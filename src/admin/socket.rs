@@ -33,6 +33,10 @@ use crate::{Admin, backup, ctl, export, import, import_files, lifecycle, members
 /// Time limit for receiving a command, and for writing its response.
 const COMMAND_TIME_MAX: Duration = Duration::from_secs(10);
 
+/// Time between two signs of life during an action. The command line takes 15 s of silence for a
+/// node that hangs.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
+
 /// Size of the first read from a connection, in bytes. Most commands are shorter.
 const FIRST_BYTES: usize = 4_096;
 
@@ -93,7 +97,21 @@ pub async fn serve(admin: Arc<Admin>, listener: UnixListener) {
 async fn handle_connection(admin: &Arc<Admin>, stream: UnixStream) -> io::Result<()> {
     let (request, file, mut writing) = receive(stream).await?;
     match request {
-        Ok(request) => write_line(&mut writing, run(admin, request, file).await).await,
+        Ok(request) => {
+            let is_action = matches!(request, ControlRequest::Action { .. });
+            let mut left = admin.durable.outage_wait_max();
+            let mut running = std::pin::pin!(run(admin, request, file));
+            // an action may wait for the database, and JSON may begin with spaces
+            while is_action && !left.is_zero() {
+                if let Ok(response) = timeout(KEEPALIVE_INTERVAL, &mut running).await {
+                    return write_line(&mut writing, response).await;
+                }
+                left = left.saturating_sub(KEEPALIVE_INTERVAL);
+                // the action goes on if its client has left
+                let _ = writing.write_all(b" ").await;
+            }
+            write_line(&mut writing, running.await).await
+        }
         Err(response) => respond(&mut writing, &response).await,
     }
 }

@@ -3,13 +3,12 @@
 //! one at a time. It answers once all reachable nodes have acknowledged the change, or after a time
 //! limit. The receiving side is `router::account_commands`.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_sasl::credentials::Credentials;
+use jabiru_store::DurableTables;
 use jabiru_store::change::{ChangeConfirmation, ChangeError};
 use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
@@ -17,14 +16,14 @@ use serde::{Deserialize, Serialize};
 use crate::contact::RosterItem;
 use crate::subscription::SubscriptionState;
 
-/// Carries out a command at the account's home node.
-///
 /// The deadline must allow for the slowest command, removing an account, which needs several
 /// transactions that may each wait for slow nodes. It is shorter than the timeout of the `jabiru`
 /// command-line tool.
+const COMMAND_TIME_MAX: Duration = Duration::from_secs(12);
+
+/// Carries out a command at the account's home node.
 pub const COMMAND: Service<(BareJid, AccountCommand), AccountCommandResult> =
-    Service::new(12, "account commands", REQUEST, Codec::POSTCARD)
-        .deadline(Duration::from_secs(12));
+    Service::new(12, "account commands", REQUEST, Codec::POSTCARD);
 
 /// A command and its account. The encoding of `Credentials` leaves out the keys for SCRAM-SHA-512,
 /// so for a command that sets a password, these keys are appended.
@@ -125,6 +124,11 @@ impl From<ChangeConfirmation> for AccountCommandDone {
 /// The home node's answer to a command.
 pub type AccountCommandResult = Result<AccountCommandDone, AccountCommandError>;
 
+/// How long the home node may take for a command, with the wait for a database that is away.
+pub fn time_max(durable: &DurableTables) -> Duration {
+    COMMAND_TIME_MAX + durable.outage_wait_max()
+}
+
 /// Sends a command to the account's home node, and returns its answer. If the home node dies, the
 /// command is sent again, to the account's new home node.
 ///
@@ -132,12 +136,13 @@ pub type AccountCommandResult = Result<AccountCommandDone, AccountCommandError>;
 /// [`AccountCommandError`]. `Add` may create the account and still report that it already exists.
 /// That happens if the first home node creates the account and dies before it answers.
 pub async fn send(
-    cluster: &Arc<Cluster>,
+    durable: &DurableTables,
     account: &BareJid,
     command: &AccountCommand,
 ) -> AccountCommandResult {
     let request = (account.clone(), command.clone());
-    let answer = cluster.call_home(COMMAND, account.as_str(), &request).await;
+    let service = COMMAND.deadline(time_max(durable));
+    let answer = durable.cluster().call_home(service, account.as_str(), &request).await;
     answer.unwrap_or(Err(AccountCommandError::NoAnswer))
 }
 

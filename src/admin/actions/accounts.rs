@@ -66,6 +66,16 @@ pub fn parse_existing(modules: &Modules, text: &str) -> Result<BareJid, ActionEr
     }
 }
 
+/// Like [`parse_existing`], and waits for a database that is away, as the change itself would.
+pub(crate) async fn parse_for_change(
+    modules: &Modules,
+    text: &str,
+) -> Result<BareJid, ActionError> {
+    let account = parse_account(text)?;
+    modules.durable.load(account.as_str()).await?;
+    parse_existing(modules, text)
+}
+
 /// Creates an account.
 ///
 /// # Errors
@@ -381,6 +391,6 @@ pub(crate) async fn send_command(
     account: BareJid,
     command: AccountCommand,
 ) -> Result<AccountCommandDone, ActionError> {
-    let result = account_commands::send(&modules.cluster, &account, &command).await;
+    let result = account_commands::send(&modules.durable, &account, &command).await;
     result.map_err(|reason| ActionError::Account { account, reason })
 }

@@ -236,7 +236,7 @@ async fn delete_old_messages(
         .map_err(|_| ActionError::Unable(format!("{owner:?} is not an account")))?;
     let mut total = 0;
     loop {
-        let result = account_commands::send(&modules.cluster, &account, &command).await;
+        let result = account_commands::send(&modules.durable, &account, &command).await;
         match result.map_err(|reason| ActionError::Account { account: account.clone(), reason })? {
             outcome if outcome.count == 0 => return Ok((total, true)),
             outcome => total += outcome.count,

@@ -390,7 +390,7 @@ impl Invites {
         credentials: &Credentials,
     ) -> Result<(), RegisterError> {
         let command = AccountCommand::Add(credentials.clone());
-        match account_commands::send(self.durable.cluster(), account, &command).await {
+        match account_commands::send(&self.durable, account, &command).await {
             Ok(_) => Ok(()),
             Err(AccountCommandError::Change(ChangeError::Exists)) => {
                 // an earlier attempt may have created the account, if the home node was killed
@@ -420,15 +420,14 @@ impl Invites {
     ) -> Result<(), AccountCommandError> {
         let inviter = BareJid::parse(&invitation.inviter).ok().filter(|_| invitation.adds_contact);
         let Some(inviter) = inviter else { return Ok(()) };
-        let cluster = self.durable.cluster();
         let contact_command = |jid: &BareJid| {
             let (jid, state) = (jid.clone(), Some(SubscriptionState::Both));
             AccountCommand::Contact { jid, item: None, state }
         };
-        match account_commands::send(cluster, &inviter, &contact_command(new)).await {
-            Ok(_) => {
-                account_commands::send(cluster, new, &contact_command(&inviter)).await.map(drop)
-            }
+        match account_commands::send(&self.durable, &inviter, &contact_command(new)).await {
+            Ok(_) => account_commands::send(&self.durable, new, &contact_command(&inviter))
+                .await
+                .map(drop),
             // no other attempt is made, because it would end with the same error
             Err(
                 error @ (AccountCommandError::NoAccount

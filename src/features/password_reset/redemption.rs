@@ -2,13 +2,13 @@
 //! stores the password in one job of the account's queue, so of two uses at once only one succeeds.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_router::extension::{Modules, RouterHandle};
 use jabiru_sasl::credentials::Credentials;
+use jabiru_session_manager::account_commands;
 use jabiru_session_manager::all_nodes;
 use jabiru_store::change::ChangeError;
 use jabiru_util::{info, warn};
@@ -16,10 +16,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::password_reset::link::{LINKS, LinkProof};
 
-/// The deadline is that of other commands for accounts.
 const REDEEM: Service<(LinkProof, Credentials), Redemption> =
     Service::new(191, "reset of a password", Codec { encode, decode }, Codec::POSTCARD)
-        .deadline(Duration::from_secs(12))
         .since(Protocol::V4);
 
 /// The result of using a link. New variants may only be appended.
@@ -49,7 +47,8 @@ fn decode(body: Bytes) -> Option<(LinkProof, Credentials)> {
 /// Uses a link, from any node.
 pub(super) async fn redeem(modules: &Modules, proof: LinkProof, new: Credentials) -> Redemption {
     let request = (proof, new);
-    let answer = modules.cluster.call_home(REDEEM, request.0.account.as_str(), &request).await;
+    let service = REDEEM.deadline(account_commands::time_max(&modules.durable));
+    let answer = modules.cluster.call_home(service, request.0.account.as_str(), &request).await;
     answer.unwrap_or(Redemption::Unable)
 }
 

@@ -322,7 +322,7 @@ impl AccountStore {
             return Ok(());
         }
         let command = AccountCommand::Add(Credentials::without_keys());
-        match account_commands::send(self.durable.cluster(), account, &command).await {
+        match account_commands::send(&self.durable, account, &command).await {
             // another login has created the row in the meantime
             Ok(_) | Err(AccountCommandError::Change(ChangeError::Exists)) => Ok(()),
             Err(error) => Err(error),

@@ -172,6 +172,12 @@ impl DurableTables {
         }
     }
 
+    /// How long a change waits for a database that is away. A call that makes one needs that time
+    /// besides its own.
+    pub fn outage_wait_max(&self) -> Duration {
+        self.used_database().map_or(Duration::ZERO, |database| database.client.wait_time_max())
+    }
+
     /// Waits until the database is back, and reads show the changes that it has committed although
     /// their callers had an error.
     pub async fn wait_for_late_commits(&self) {

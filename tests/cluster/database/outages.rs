@@ -185,3 +185,24 @@ fn standby_replaces_a_frozen_primary_and_nothing_is_lost_or_doubled() {
     assert_eq!(bodies(&nurse.received), offline);
     assert_eq!(nurse.archive(""), offline);
 }
+
+#[test]
+#[ignore = "the outage has to outlast timeouts of 15 s"]
+fn account_command_waits_as_long_as_other_changes() {
+    let mut server = Postgres::start();
+    let schema = Schema::at(&server.url());
+    let mut nodes = start(1, &format!("{}wait_time_max = '2m'\n", schema.sections), &["juliet"]);
+    // afterwards the node has no copy of the account
+    kill_and_empty(&mut nodes);
+    start_all(&mut nodes);
+    server.stop();
+    std::thread::scope(|scope| {
+        scope
+            .spawn(|| nodes.list[0].jabiru(&["roster", "juliet@localhost", "add", "a@b.test"], ""));
+        scope.spawn(|| nodes.account("romeo", "secret"));
+        // the length of the outage
+        std::thread::sleep(std::time::Duration::from_secs(18));
+        server.run();
+    });
+    assert_eq!(nodes.list[0].accounts(), ["juliet@localhost", "romeo@localhost"]);
+}
