@@ -97,6 +97,11 @@ impl Peer {
         self.link.exchange("", &[stanzas, &ping].concat(), &id)
     }
 
+    /// Returns what arrives up to `end`, or until the stream ends.
+    pub fn read_until(&mut self, end: &str) -> String {
+        self.link.exchange("", "", end)
+    }
+
     /// Sends an IQ set, waits for its answer, and returns whether that is a result.
     pub fn set(&mut self, to: &str, payload: &str) -> bool {
         self.set_all(to, [payload.to_owned()])

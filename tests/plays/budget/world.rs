@@ -230,8 +230,10 @@ impl World {
         }
         self.fill_archive(&mut romeo, &format!("type='chat' to='m0@{CROWD}'"));
         let subscriber = format!("m{}@{CROWD}", ONLINE - 1);
-        let state = self.node().subscription_state(ROMEO, &subscriber);
-        assert_eq!(state.map(|(subscription, _)| subscription).as_deref(), Some("from"));
+        crate::support::wait_for("all have subscribed", || {
+            let state = self.node().subscription_state(ROMEO, &subscriber);
+            state.is_some_and(|(subscription, _)| subscription == "from")
+        });
     }
 
     fn fill_archive(&self, sender: &mut Peer, attributes: &str) {
@@ -271,7 +273,7 @@ impl World {
             format!("<presence from='m{number}@{CROWD}/x' to='{room}/{nick}'>{join}</presence>")
         });
         let last = format!("{room}/m{}'", ONLINE - 1);
-        crate::support::wait_for("all have joined", || keeper.exchange("").contains(&last));
+        assert!(keeper.read_until(&last).contains(&last), "not all have joined");
         keeper.close("");
     }
 
