@@ -21,6 +21,11 @@ const STREAM_ERRORS: &str = "urn:ietf:params:xml:ns:xmpp-streams";
 /// Prefix of the ids of requests that are not part of the scenario.
 const OWN_ID_PREFIX: &str = "play-";
 
+/// A request that changes nothing. A node answers it after a barrier with all other nodes, when it
+/// has written the rows that have reached it.
+pub const CATCH_UP: &str = "<iq type='get' id='play-catch-up' to='pubsub.localhost'>\
+    <pubsub xmlns='http://jabber.org/protocol/pubsub'><affiliations/></pubsub></iq>";
+
 pub struct Client {
     raw: Raw,
     reader: Reader,
@@ -122,6 +127,11 @@ impl Client {
     /// Sends a request that is not part of the scenario, and waits for the answer.
     pub fn request(&mut self, xml: &str) -> Result<Tree, StepError> {
         self.send(xml);
+        self.next_answer()
+    }
+
+    /// The next answer to a request that is not part of the scenario.
+    pub fn next_answer(&mut self) -> Result<Tree, StepError> {
         self.wait_for("an answer to the harness", |client| client.answers.pop_front())
     }
 

@@ -46,6 +46,8 @@ pub struct ScenarioRun<'a> {
     known: Bindings,
     /// The client whose last stanzas may not have had their effect on all nodes yet.
     last_sender: Option<ParticipantIndex>,
+    /// Whether a subscription stanza may still be on its way to the roster of its recipient.
+    has_pending_subscription: bool,
 }
 
 /// Runs a scenario.
@@ -113,6 +115,7 @@ impl<'a> ScenarioRun<'a> {
             passwords: BTreeMap::new(),
             known: Bindings::new(),
             last_sender: None,
+            has_pending_subscription: false,
         };
         run.create_accounts().map_err(|why| format!("preparation: {why}"))?;
         Ok(run)
@@ -264,6 +267,10 @@ impl<'a> ScenarioRun<'a> {
 
     fn log_in(&mut self, who: ParticipantIndex, password: Option<&str>) -> Result<(), StepError> {
         self.settle(None)?;
+        if self.has_pending_subscription {
+            // its sender hears nothing when an account without a session has stored it
+            self.wait_until_idle()?;
+        }
         self.open(who)?;
         self.authenticate(who, password)?.map_err(|why| format!("authentication: {why}"))?;
         let jid = self.full_jid(&self.scenario.participants[who]);
@@ -300,6 +307,7 @@ impl<'a> ScenarioRun<'a> {
             xml = xml.replace(&format!("{{{name}}}"), &map(value, self.number));
         }
         self.client(who)?.send(&xml);
+        self.has_pending_subscription |= xml.contains("<presence") && xml.contains("subscribe");
         self.last_sender = Some(who);
         Ok(())
     }
@@ -378,7 +386,10 @@ impl<'a> ScenarioRun<'a> {
     fn wait_for_session_end(&mut self, who: ParticipantIndex) -> Result<(), StepError> {
         let jid = self.full_jid(&self.scenario.participants[who]);
         self.service.wait_for_session(&jid, false)?;
-        self.run_rounds(ROUNDS_BETWEEN)
+        self.run_rounds(ROUNDS_BETWEEN)?;
+        // the last activity goes to the home node's disk, and from that node to the others
+        self.rounds.wait_for_rows()?;
+        self.rounds.wait_for_rows()
     }
 
     fn expect_stream_error(
@@ -403,10 +414,13 @@ impl<'a> ScenarioRun<'a> {
             let printed = [output.stdout, output.stderr].concat();
             return Err(format!("{args:?}: {}", String::from_utf8_lossy(&printed)));
         }
-        Ok(())
+        self.rounds.wait_for_rows()
     }
 
     fn kill(&mut self, who: ParticipantIndex) -> Result<(), StepError> {
+        // these clients ask for no acknowledgements, so a stanza that waits in the node is lost
+        self.settle(None)?;
+        self.service.wait_for_empty_queues();
         self.wait_until_idle()?;
         let node = self.node(who);
         self.service.kill(node);
@@ -482,19 +496,34 @@ impl<'a> ScenarioRun<'a> {
                 return Err("the server does not answer a ping".into());
             }
         }
-        self.run_rounds(ROUNDS_BETWEEN)
+        self.run_rounds(ROUNDS_BETWEEN)?;
+        self.rounds.wait_for_rows()
     }
 
     /// Waits until everything that was sent has had its effect: see [`Rounds`].
     fn wait_until_idle(&mut self) -> Result<(), StepError> {
         self.settle(None)?;
         for _ in 0..HOME_NODE_QUERIES {
-            for client in self.clients.values_mut() {
-                if client.is_bound && !client.is_closed {
-                    client.query_home_node()?;
-                }
-            }
+            self.query_home_nodes()?;
             self.run_rounds(ROUNDS_BETWEEN)?;
+        }
+        self.has_pending_subscription = false;
+        self.rounds.wait_for_rows()
+    }
+
+    /// Waits for the jobs that the home nodes have for the accounts of this run.
+    fn query_home_nodes(&mut self) -> Result<(), StepError> {
+        let mut asked = Vec::new();
+        for (who, client) in &mut self.clients {
+            if client.is_bound && !client.is_closed {
+                client.query_home_node()?;
+                asked.push(&self.scenario.participants[*who]);
+            }
+        }
+        for account in self.passwords.keys() {
+            if !asked.iter().any(|participant| self.bare_jid(participant) == *account) {
+                self.service.query_home_node(account)?;
+            }
         }
         Ok(())
     }

@@ -11,7 +11,7 @@ use jabiru::cluster::home_node::home_node;
 use jabiru::cluster::node::NodeName;
 use serde_json::{Value, json};
 
-use super::client::{Client, StepError, Transport, Unmap};
+use super::client::{CATCH_UP, Client, StepError, Transport, Unmap};
 use crate::support::{Node, Nodes, STEP_TIME_MAX, run, wait_for};
 
 /// The password of all accounts.
@@ -131,14 +131,16 @@ impl Service {
         nodes.wait_until_all_agree();
     }
 
-    /// Whether no node has a job in a queue, or an envelope under way.
-    pub fn is_idle(&self) -> bool {
-        self.nodes().list.iter().all(|node| node.metric("jabiru_waiting{") == 0.0)
+    /// Waits until no node has a job in a queue, or an envelope under way. Not for nodes that
+    /// several scenarios share.
+    pub fn wait_for_empty_queues(&self) {
+        let is_idle = |at: usize| self.nodes().list[at].metric("jabiru_waiting{") == 0.0;
+        wait_for("the nodes are idle", || self.running().into_iter().all(is_idle));
     }
 
     /// Waits until all nodes have stored what has reached any of them.
     pub fn wait_until_stored(&self) {
-        wait_for("the nodes are idle", || self.is_idle());
+        self.wait_for_empty_queues();
         if self.count() > 1 {
             self.nodes().wait_until_all_agree();
         }
@@ -170,6 +172,14 @@ impl Service {
             }
             _ => Err(format!("no account {jid}: {answer}")),
         }
+    }
+
+    /// As [`Client::query_home_node`], for an account without a session.
+    pub fn query_home_node(&self, jid: &str) -> Result<(), StepError> {
+        let node = *self.running().first().ok_or("no node runs")?;
+        let contact = "nobody@play.invalid";
+        let request = json!({ "do": "roster-remove", "account": jid, "contact": contact });
+        self.control(node, &request).map(drop)
     }
 
     /// Runs a command on the first running node.
@@ -219,7 +229,7 @@ impl Service {
 /// the home nodes are asked three times, with two rounds after each, before the test concludes that
 /// no more stanzas arrive.
 ///
-/// An account without a session cannot be asked. If its stanzas arrive after all these rounds, they
+/// For an account without a session, the operator asks. Stanzas that arrive after all these rounds
 /// are unexpected at a later step, or at the end of the scenario. So a scenario can pass wrongly
 /// only if the server sends too much, and later than that.
 pub struct Rounds {
@@ -264,6 +274,21 @@ impl Rounds {
                 if number != Some(count.as_str()) {
                     return Err(format!("round {count} received {message}"));
                 }
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until each node has written the rows that were sent to it. A round does not wait for
+    /// disks, and a change is confirmed without a third disk that is slow.
+    pub fn wait_for_rows(&mut self) -> Result<(), StepError> {
+        for (_, client) in &mut self.clients {
+            client.send(CATCH_UP);
+        }
+        for (at, client) in &mut self.clients {
+            let answer = client.next_answer()?;
+            if answer.attribute("type") != Some("result") {
+                return Err(format!("n{at} does not catch up: {answer}"));
             }
         }
         Ok(())

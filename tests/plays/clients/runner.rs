@@ -575,6 +575,7 @@ impl ScenarioRun<'_> {
     /// Logs in with PLAIN, and sends available presence.
     fn go_online(&mut self, participant: ParticipantIndex, id: &str) -> Result<(), StepError> {
         self.connect(participant, Transport::Tls)?;
+        let is_jabiru = self.server.nodes().is_ok();
         let jid = with_number(&self.scenario.participants[participant].jid, self.number);
         let resource = jid.split_once('/').map_or("", |(_, resource)| resource).to_owned();
         let plain = STANDARD.encode(format!("\0{}\0{PASSWORD}", self.user(participant)));
@@ -600,6 +601,11 @@ impl ScenarioRun<'_> {
              node='urn:example:any' ver='{hash}'/></presence>"
         ));
         connection.wait_for("its own presence", answers(format!("{id}3")))?;
+        if is_jabiru {
+            // requests come straight from any node, and this one answers from its own rows
+            connection.queue(crate::client::CATCH_UP);
+            connection.wait_for("its node to catch up", answers("play-catch-up".to_owned()))?;
+        }
         self.wait_until_routable(participant)
     }
 
