@@ -49,6 +49,8 @@ pub struct FlowWaiter<K: Eq + Hash, R> {
 struct FlowState<R> {
     /// The route of the last stanza.
     route: R,
+    /// See [`FlowOrder::divert`].
+    is_diverted: bool,
     guard_count: usize,
     waiter_count: usize,
     /// Wakes the waiting tasks when no stanza of the flow is in transit any more. `None` if no task
@@ -94,18 +96,33 @@ impl<K: Eq + Hash + Clone, R: Copy + Eq> FlowOrder<K, R> {
         FlowWaiter { order: Arc::clone(self), key: key.clone() }
     }
 
+    /// Notes that a stanza in transit has left the flow's route. Later stanzas could overtake it on
+    /// that route too, so [`Self::begin`] makes them wait whatever their route.
+    pub fn divert(&self, key: &K) {
+        if let Some(mut flow) = self.flows.get_mut(key) {
+            flow.is_diverted = true;
+        }
+    }
+
     /// Whether no stanza of the flow is in transit or waiting. Cheaper than [`Self::begin`].
     pub fn is_idle(&self, key: &K) -> bool {
         !self.flows.contains_key(key)
     }
 
     fn lock(&self, key: &K, route: R) -> RefMut<'_, K, FlowState<R>> {
-        let new = || FlowState { route, guard_count: 0, waiter_count: 0, drained: None };
+        let new = || FlowState {
+            route,
+            is_diverted: false,
+            guard_count: 0,
+            waiter_count: 0,
+            drained: None,
+        };
         self.flows.entry(key.clone()).or_insert_with(new)
     }
 
     fn guard(self: &Arc<Self>, key: &K, route: R, flow: &mut FlowState<R>) -> FlowGuard<K, R> {
         flow.route = route;
+        flow.is_diverted = false;
         flow.guard_count += 1;
         FlowGuard { order: Arc::clone(self), key: key.clone() }
     }
@@ -140,7 +157,7 @@ impl<K: Eq + Hash + Clone, R: Copy + Eq> FlowWaiter<K, R> {
 
 impl<R: Eq> FlowState<R> {
     fn is_free_for(&self, route: R) -> bool {
-        self.guard_count == 0 || self.route == route
+        self.guard_count == 0 || (self.route == route && !self.is_diverted)
     }
 }
 
@@ -214,6 +231,19 @@ mod tests {
         assert!(order.begin(&1, "new").is_ok());
         drop(third);
         assert!(order.flows.is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stanzas_wait_for_a_diverted_one_on_its_former_route() {
+        let order = order();
+        let first = order.begin(&1, "old").expect("it is the first");
+        order.divert(&1);
+        let waiter = order.begin(&1, "old").expect_err("the first has left this route");
+        assert!(timeout(TIME_MAX / 2, waiter.wait(TIME_MAX, || "old")).await.is_err());
+        drop(first);
+        let _second = waiter.wait(TIME_MAX, || "old").await;
+        drop(waiter);
+        assert!(order.begin(&1, "old").is_ok(), "the second is on this route");
     }
 
     #[tokio::test(start_paused = true)]

@@ -190,6 +190,8 @@ impl ArchiveRouting for ArchiveRouter {
         let Some((account, _)) = party.account_and_contact(&stanza) else {
             return context.token.returned();
         };
+        // the lost home node may be back before this message is handled
+        self.transfers.divert(&account);
         let home = router.home_node_of(&account);
         self.send_to_archive(router, stanza, party, context, home);
     }

@@ -23,6 +23,7 @@ mod net;
 mod nodes;
 mod partitions;
 mod pubsub;
+mod resent_messages;
 mod rooms;
 mod scenario;
 mod slow_disk;
