@@ -259,7 +259,7 @@ impl OfflineStore {
             }
             unsynced
         };
-        self.sync_wait.wait(unsynced).await
+        self.sync_wait.wait(unsynced, || self.durable.time_since_fetch()).await
     }
 
     /// Removes this node's records of which messages were handed out, for accounts that now have

@@ -8,8 +8,8 @@
 //! The requesting node then knows that this node is alive, and asks again.
 //!
 //! The rows of another node may never arrive, for example if its disk cannot be read. So the total
-//! wait for each node is limited too. Once that limit is reached, this node waits for the other
-//! node again only if it rejoins the cluster.
+//! wait for each node is limited too, with a higher limit while rows arrive. After that, this node
+//! waits for the other node again only if it rejoins the cluster.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,6 +26,11 @@ const REQUEST_TIME_MAX: Duration = Duration::from_millis(2_500);
 /// Maximum total time, over all requests for offline messages, to wait for the rows of one node.
 /// This is an unmeasured default, chosen to allow three attempts to fetch the rows.
 const NODE_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// Replaces [`NODE_TIME_MAX`] if rows have arrived within that time. They come in no order, so a part
+/// of them has gaps. A limit remains, because sessions hold back new messages meanwhile. This is an
+/// unmeasured default.
+const FETCH_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// How often the home node checks whether the rows of the other nodes have arrived.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -45,16 +50,20 @@ pub(super) struct SyncWait {
 
 impl SyncWait {
     /// Waits until offline messages may be handed out. The closure `unsynced` lists the nodes whose
-    /// rows are still missing.
+    /// rows are still missing, and `since_fetch` says how long ago missing rows last arrived.
     ///
-    /// The wait for a node is over when its rows have arrived, or after [`NODE_TIME_MAX`]. Returns
+    /// The wait for a node is over when its rows have arrived, or at its time limit. Returns
     /// `true` once the wait is over for all nodes.
     ///
     /// Returns `false` if this call has lasted [`REQUEST_TIME_MAX`]. The caller must then call
     /// again before it hands out offline messages.
-    pub(super) async fn wait(&self, unsynced: impl Fn() -> UnsyncedNodes) -> bool {
+    pub(super) async fn wait(
+        &self,
+        unsynced: impl Fn() -> UnsyncedNodes,
+        since_fetch: impl Fn() -> Option<Duration>,
+    ) -> bool {
         let deadline = Instant::now() + REQUEST_TIME_MAX;
-        while self.must_wait(&unsynced()) {
+        while self.must_wait(&unsynced(), since_fetch()) {
             if Instant::now() >= deadline {
                 return false;
             }
@@ -64,15 +73,17 @@ impl SyncWait {
     }
 
     /// Returns `true` if `unsynced` contains a node for which this node has waited less than
-    /// [`NODE_TIME_MAX`].
-    fn must_wait(&self, unsynced: &UnsyncedNodes) -> bool {
+    /// [`NODE_TIME_MAX`] or [`FETCH_TIME_MAX`].
+    fn must_wait(&self, unsynced: &UnsyncedNodes, since_fetch: Option<Duration>) -> bool {
+        let is_fetching = since_fetch.is_some_and(|time| time < NODE_TIME_MAX);
+        let time_max = if is_fetching { FETCH_TIME_MAX } else { NODE_TIME_MAX };
         let now = Instant::now();
         let mut since = self.since.lock();
         since.retain(|node, (arrival, _)| unsynced.get(node) == Some(arrival));
         for (node, arrival) in unsynced {
             since.entry(*node).or_insert((*arrival, now));
         }
-        since.values().any(|(_, since)| now.duration_since(*since) < NODE_TIME_MAX)
+        since.values().any(|(_, since)| now.duration_since(*since) < time_max)
     }
 }
 
@@ -89,7 +100,7 @@ mod tests {
         // waits again and again until it need not, and returns how long that took
         let wait_for = async |unsynced: &[(NodeId, u64)]| {
             let begin = Instant::now();
-            while !sync_wait.wait(|| unsynced.iter().copied().collect()).await {}
+            while !sync_wait.wait(|| unsynced.iter().copied().collect(), || None).await {}
             begin.elapsed()
         };
         let is_all = |took: Duration| took >= NODE_TIME_MAX && took <= NODE_TIME_MAX + 2 * PAUSE;
@@ -103,9 +114,21 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn sync_wait_lasts_longer_while_rows_arrive() {
+        for (last_row, end) in [(5, 15), (60, 30)] {
+            let sync_wait = SyncWait::default();
+            let begin = Instant::now();
+            let since_fetch =
+                || Some(begin.elapsed().saturating_sub(Duration::from_secs(last_row)));
+            while !sync_wait.wait(|| [(A, 1)].into(), since_fetch).await {}
+            assert_eq!(begin.elapsed().as_secs(), end);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn one_request_is_answered_before_its_timeout() {
         let (sync_wait, begin) = (SyncWait::default(), Instant::now());
-        assert!(!sync_wait.wait(|| [(A, 1)].into()).await);
+        assert!(!sync_wait.wait(|| [(A, 1)].into(), || None).await);
         assert!(begin.elapsed() <= REQUEST_TIME_MAX + 2 * PAUSE);
     }
 
@@ -115,7 +138,7 @@ mod tests {
         let begin = Instant::now();
         let is_synced = || begin.elapsed() >= 5 * PAUSE;
         let unsynced = || if is_synced() { UnsyncedNodes::new() } else { [(A, 1)].into() };
-        assert!(sync_wait.wait(unsynced).await);
+        assert!(sync_wait.wait(unsynced, || None).await);
         assert!(begin.elapsed() <= 6 * PAUSE);
         assert!(sync_wait.since.lock().is_empty());
     }

@@ -240,6 +240,9 @@ impl DurableCore {
         comparison.unwritten_pages = comparison.unwritten_pages.saturating_sub(1);
         comparison.unwritten_bytes = comparison.unwritten_bytes.saturating_sub(page.bytes);
         comparison.fetched_rows += outcome.stored_rows;
+        if outcome.stored_rows > 0 {
+            self.comparisons.fetched_at = Some(at.steady);
+        }
         // a node that joins has no clients and is the home node of no account
         if !self.is_joining() {
             comparison.announcement.add(&self.settings.tables, outcome.new_value_keys);

@@ -6,6 +6,8 @@
 //! Nodes whose clocks are too far from cluster time (the time of day that the nodes agree on)
 //! exchange no rows with the others.
 
+use std::time::Duration;
+
 use jabiru_cluster::node::NodeId;
 
 use crate::DurableTables;
@@ -45,6 +47,12 @@ impl DurableTables {
     /// clocks are too far from cluster time do not count.
     pub fn has_caught_up(&self) -> bool {
         self.core.lock().has_caught_up()
+    }
+
+    /// How long ago this node last fetched rows that it lacked. `None` if it never has.
+    pub fn time_since_fetch(&self) -> Option<Duration> {
+        let fetched_at = self.core.lock().comparisons.fetched_at?;
+        Some(Duration::from_millis(self.read_clocks().steady.saturating_sub(fetched_at)))
     }
 
     /// Returns the other nodes whose clocks are too far from cluster time. They exchange no rows

@@ -32,6 +32,8 @@ pub(super) struct Comparisons {
     /// Whether this node has been in sync with the other nodes at least once since it started.
     /// Ensures that `DurableLogMessage::InSync` is logged only once.
     pub(super) has_been_in_sync: bool,
+    /// When a comparison last stored rows that this node lacked, by the monotonic clock.
+    pub(super) fetched_at: Option<u64>,
     pub(super) copy: TableCopy,
 }
 

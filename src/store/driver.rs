@@ -255,7 +255,7 @@ impl DurableTables {
         self.next_number.fetch_add(1, Ordering::Relaxed)
     }
 
-    fn read_clocks(&self) -> ClockReading {
+    pub(super) fn read_clocks(&self) -> ClockReading {
         let steady = self.started.elapsed().as_millis();
         ClockReading { steady: u64::try_from(steady).unwrap_or(u64::MAX), wall: now_millis() }
     }
