@@ -45,8 +45,9 @@ impl Flood {
         };
         let (mut writer, mut reader) = (log_in(from, "writer").await, log_in(to, "reader").await);
         let address = format!("{SPARE_USER}@{DOMAIN}/reader");
-        wait_for("the writer's node knows the reader", || {
-            scenario.nodes.list[from].sessions().contains(&address)
+        // the account's home node chooses the session
+        wait_for("all nodes know the reader", || {
+            scenario.nodes.list.iter().all(|node| node.sessions().contains(&address))
         });
         let is_over = Arc::new(AtomicBool::new(false));
         let (should_stop, begin) = (Arc::clone(&is_over), Instant::now());

@@ -247,16 +247,18 @@ fn end_of_a_replaced_session_does_not_undo_the_presence_of_the_new_one() {
         let (mut former, mut witness, mut laptop) =
             (online(0, "phone"), online(0, "desk"), online(1, "laptop"));
         laptop.read_until("from='romeo@localhost/phone'");
+        witness.read_until("from='romeo@localhost/phone'");
         let delay = Delay::begin(&network, NODES, Duration::from_millis(80), Duration::ZERO);
 
         let mut phone = Raw::direct(&nodes.list[1]);
         phone.bind("romeo", "r0m30", "phone");
         former.read_until_closed();
         witness.read_until("type='unavailable'");
-        phone.send(b"<presence><status>at 1</status></presence>");
+        phone.send(b"<presence><status>back</status></presence>");
         // behind the end of the former session, on the same link
         witness.send(b"<presence><status>last</status></presence>");
         let seen = laptop.read_until("last</status>");
+        let seen = laptop.read_more_until(seen, "back</status>");
         end(&network, delay);
 
         let latest = seen.rsplit("from='romeo@localhost/phone'").next().expect("a part");
@@ -264,7 +266,7 @@ fn end_of_a_replaced_session_does_not_undo_the_presence_of_the_new_one() {
             latest
                 .split("</presence>")
                 .next()
-                .is_some_and(|one| one.contains("at 1") && !one.contains("unavailable")),
+                .is_some_and(|one| one.contains("back") && !one.contains("unavailable")),
             "{seen}"
         );
     });
