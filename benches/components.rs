@@ -34,6 +34,8 @@ use support::raw::Raw;
 /// Default number of requests while instances and a node are killed.
 const STANZAS: usize = 100_000;
 const CLIENTS: usize = 200;
+/// Time after which an unanswered request counts as lost. Detecting a killed node is faster.
+const LOST_AFTER: Duration = Duration::from_secs(15);
 const INSTANCES: usize = 12;
 
 /// How often an instance connects in the part `known`.
@@ -115,7 +117,7 @@ fn measure_stanzas() {
             .take(20)
             .map(|name| Requester::online(address, name, name))
             .collect();
-        let plan = Plan { to: "x@gw.localhost", count: 10_000, window: 50 };
+        let plan = Plan { to: "x@gw.localhost", count: 10_000, window: 50, lost_after: LOST_AFTER };
         let (before, begin) = (cpu_seconds(&service.pids()), Instant::now());
         crowd::run_all(&mut requesters, &plan, |_| {});
         let (cpu_used, took) = (cpu_seconds(&service.pids()) - before, begin.elapsed());
@@ -196,8 +198,12 @@ fn run_with_faults(service: &mut dyn Service, ports: Vec<u16>, to: impl Fn(usize
         .enumerate()
         .map(|(number, name)| Requester::online(addresses[number % 3], name, name))
         .collect();
-    let plan =
-        Plan { to: "x@gw.localhost", count: stanzas.unwrap_or(STANZAS) / CLIENTS, window: 10 };
+    let plan = Plan {
+        to: "x@gw.localhost",
+        count: stanzas.unwrap_or(STANZAS) / CLIENTS,
+        window: 10,
+        lost_after: LOST_AFTER,
+    };
     let total = plan.count * CLIENTS;
     let (mut step, begin) = (0, Instant::now());
     crowd::run_all(&mut requesters, &plan, |done| {

@@ -16,9 +16,6 @@ use crate::support::component::{header, proof};
 use crate::support::deadline::Deadline;
 use crate::support::raw::Raw;
 
-/// Time after which an unanswered request counts as lost. Detecting a killed node is faster.
-const LOST_AFTER: Duration = Duration::from_secs(15);
-
 /// What each client does.
 pub struct Plan {
     pub to: &'static str,
@@ -26,6 +23,8 @@ pub struct Plan {
     pub count: usize,
     /// Maximum number of unanswered requests.
     pub window: usize,
+    /// Time after which an unanswered request counts as lost.
+    pub lost_after: Duration,
 }
 
 /// What the instances have received.
@@ -277,7 +276,7 @@ impl Requester {
             let before = self.waiting.len();
             self.parse_responses();
             self.waiting.retain(|id, since| {
-                let is_pending = since.elapsed() < LOST_AFTER;
+                let is_pending = since.elapsed() < plan.lost_after;
                 if !is_pending {
                     self.lost.insert(*id);
                 }
