@@ -257,8 +257,8 @@ fn disconnected_client_is_notified_while_another_reads() {
     // the phone receives the message and does not acknowledge it; the tablet will find it in the
     // archive
     romeo.send_chat("juliet@localhost", "one");
-    phone.read_until("one");
-    desk.read_until("one");
+    phone.read_until("<body>one</body>");
+    desk.read_until("<body>one</body>");
     service.wait_for_counts(&[("tablet", 1)]);
     phone.raw = Raw::plain(&nodes.list[0]);
     service.wait_for_counts(&[("phone", 1), ("tablet", 1)]);

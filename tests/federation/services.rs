@@ -17,9 +17,9 @@ const ONE_WAY: &str = "bidirectional = false";
 #[track_caller]
 pub(crate) fn exchange_messages(one: &mut Person, other: &mut Person) {
     one.send_chat(other, "hi");
-    other.read_until("hi");
+    other.read_until("<body>hi</body>");
     other.send_chat(one, "ho");
-    one.read_until("ho");
+    one.read_until("<body>ho</body>");
 }
 
 #[test]
