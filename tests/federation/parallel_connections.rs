@@ -12,6 +12,9 @@ use crate::support::{Node, wait_for};
 /// Number of clients of each node.
 const CLIENTS_PER_NODE: usize = 4;
 
+/// Number of rounds of messages while all nodes run.
+const ROUNDS_BEFORE: usize = 10;
+
 /// Number of rounds of messages after a node has stopped or died.
 const ROUNDS_AFTER: usize = 20;
 
@@ -57,7 +60,7 @@ fn read_all(recipient: &mut Person, mut received: String, last: &[(String, usize
 /// All clients send messages until `is_over`, and some more rounds. Returns the number of rounds,
 /// and what each client has received.
 fn send_rounds(people: &mut [Person], to: &str, is_over: &AtomicBool) -> (usize, Vec<String>) {
-    let (mut number, mut after) = (0, 0);
+    let (mut number, mut after) = (ROUNDS_BEFORE, 0);
     let mut received = vec![String::new(); people.len()];
     while after < ROUNDS_AFTER {
         after += usize::from(is_over.load(Ordering::Relaxed));
@@ -100,16 +103,20 @@ fn send_during_node_exit(end_node: fn(&mut Node)) -> Outcome {
     }
     people.iter_mut().flatten().for_each(|person| send_numbered(person, &to, 0));
     wait_for("there are two links", || links(&services[0]).len() == 2);
-    for number in 1..10 {
+    for number in 1..ROUNDS_BEFORE {
         people.iter_mut().flatten().for_each(|person| send_numbered(person, &to, number));
     }
-    let last: Vec<_> = people.iter().flatten().map(|person| (person.jid.clone(), 9)).collect();
+    let last: Vec<_> =
+        people.iter().flatten().map(|person| (person.jid.clone(), ROUNDS_BEFORE - 1)).collect();
     let received = read_all(&mut romeo, String::new(), &last);
     for (jid, _) in &last {
-        assert_eq!(numbers(&received, jid), (0..10).collect::<Vec<_>>(), "{jid}");
+        assert_eq!(numbers(&received, jid), (0..ROUNDS_BEFORE).collect::<Vec<_>>(), "{jid}");
     }
-    let carried = links(&services[0]);
-    assert_eq!(carried.len(), 2, "{carried:?}");
+    let mut carried = Vec::new();
+    wait_for("a third link has ended", || {
+        carried = links(&services[0]);
+        carried.len() == 2
+    });
     for (node, stanzas) in &carried {
         assert!(*stanzas > 0, "{node} carries nothing: {carried:?}");
     }
@@ -129,7 +136,7 @@ fn send_during_node_exit(end_node: fn(&mut Node)) -> Outcome {
             .filter(|(jid, _)| !jid.starts_with(&format!("p{at}")))
             .map(|(jid, _)| (jid.clone(), rounds - 1))
             .collect();
-        (rounds, responses, read_all(&mut romeo, String::new(), &last))
+        (rounds, responses, read_all(&mut romeo, received, &last))
     });
     let people = people.iter().zip(responses);
     let people =

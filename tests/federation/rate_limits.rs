@@ -114,11 +114,10 @@ fn check_outgoing_rate(rules: &str, direction: &str, set_up: fn(&mut Person, &mu
     wait_for("b.example is held back", || held_servers(&services[0], direction) == ["b.example"]);
     send_all(&mut juliet, &tybalt);
     read_all(&mut tybalt, &juliet);
-    assert_eq!(
-        held_servers(&services[0], direction),
-        ["b.example"],
-        "b.example is still held back"
-    );
+    // the mark is off for a moment whenever a stanza is due
+    wait_for("b.example is still held back", || {
+        held_servers(&services[0], direction) == ["b.example"]
+    });
     read_all(&mut romeo, &juliet);
     assert!(begin.elapsed() >= DURATION_MIN, "{:?}", begin.elapsed());
     let table = services[0].nodes.list[0].jabiru(&["s2s"], "");

@@ -259,15 +259,15 @@ fn nodes_share_one_connection_and_replace_it_when_its_node_is_killed() {
     juliet.send(&format!("<message to='{}' type='chat'><body>end</body></message>", romeo.jid));
     let received = romeo.read_until("<body>end</body>");
     let returned = juliet.read_until_ping();
-    let mut duplicates = 0;
     for number in 0..total {
         let body = format!("<body>{number}.</body>");
         let count = received.matches(&body).count();
         let is_returned = returned.contains(&format!("id='m{number}' type='error'"));
         assert!(count > 0 || is_returned, "message {number} is lost");
-        duplicates += count.saturating_sub(1);
+        // what the other server had not stored at the kill was not acknowledged
+        let count_max = if number <= total / 2 { 2 } else { 1 };
+        assert!(count <= count_max, "message {number} arrived {count} times");
     }
-    assert!(duplicates < 100, "{duplicates} messages arrived twice");
     let positions = received.match_indices("<body>").map(|(at, _)| at).collect::<Vec<_>>();
     assert!(positions.len() >= total - 1);
     services[0].wait_for_log("to a server opened");
@@ -306,9 +306,9 @@ fn unreachable_server_is_retried() {
     // a failed link is not tried again before the end of a pause, however many messages there are
     support::wait_for("the link is tried again", || {
         juliet.send(message);
-        !juliet.read_until_ping().contains("type='error'")
+        juliet.read_until_ping();
+        romeo.read_until_ping().contains("<body>hi</body>")
     });
-    romeo.read_until("<body>hi</body>");
 }
 
 #[test]
