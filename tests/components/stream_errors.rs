@@ -1,6 +1,6 @@
 //! Components that send forbidden stanzas, do not know the secret, or do not read.
 
-use crate::routing::CONFIG;
+use crate::routing::{CONFIG, wait_for_components};
 use crate::support::component::Component;
 use crate::support::raw::Raw;
 use crate::support::{self, Nodes};
@@ -135,6 +135,7 @@ fn component_that_does_not_read_is_disconnected() {
     let nodes = Nodes::start_with(2, CONFIG);
     nodes.account("romeo", "r0m30");
     let mut stalled = Component::online(&nodes.list[0], "gw.localhost", "s3cret");
+    wait_for_components(&nodes, 1);
     let mut romeo = Raw::direct(&nodes.list[1]);
     romeo.bind("romeo", "r0m30", "orchard");
     let body = "x".repeat(2_000);

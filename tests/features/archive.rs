@@ -307,6 +307,13 @@ fn new_room_has_no_messages_of_one_that_ended_before_archives_were_turned_off() 
     );
 }
 
+/// The number of messages in the files of a node's log.
+fn count_on_disk(node: &Node) -> usize {
+    let files = fs::read_dir(node.folder.join("data/archives")).expect("a folder of archives");
+    let contents = files.filter_map(|file| fs::read(file.ok()?.path()).ok());
+    contents.map(|bytes| memchr::memmem::find_iter(&bytes, b"<body>m").count()).sum()
+}
+
 /// Changes a byte in the middle of each file, not counting zeros at its end, or removes all files.
 fn damage(node: &Node, removes_all: bool) {
     let folder = node.folder.join("data/archives");
@@ -338,6 +345,9 @@ fn archives_are_whole_after_two_disks_were_damaged() {
     }
     let all: Vec<usize> = (0..COUNT).collect();
     wait_for("the recipient's archive is complete", || archived(&nodes.list[1], "juliet") == all);
+    wait_for("the disk that stays has both archives", || {
+        count_on_disk(&nodes.list[2]) >= 2 * COUNT
+    });
     nodes.list.iter_mut().for_each(Node::kill);
     damage(&nodes.list[0], false);
     damage(&nodes.list[1], true);

@@ -13,6 +13,7 @@ fn contacts_see_the_last_activity() {
     let mut juliet = online(&nodes.list[1], "juliet", "balcony");
     let mut nurse = online(&nodes.list[2], "nurse", "kitchen");
     befriend(&mut romeo, &mut juliet);
+    nodes.wait_until_all_agree();
     let query = "<query xmlns='jabber:iq:last'/>";
     let response = romeo.succeed("get", "juliet@localhost", query);
     assert!(response.contains("<query xmlns='jabber:iq:last' seconds='0'/>"), "{response}");

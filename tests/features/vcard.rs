@@ -31,6 +31,9 @@ fn vcard_is_readable_by_everybody_on_all_nodes() {
     let stored = juliet.succeed("get", "", query);
     assert!(stored.contains("xmlns:p='u'") && stored.contains("p:x='1'"), "{stored}");
     juliet.succeed("set", "", vcard);
+    assert!(juliet.succeed("get", "", query).contains(vcard));
+    // each node answers from its own disk, and the third may be late
+    nodes.wait_until_all_agree();
     for client in [&mut juliet, &mut nurse, &mut romeo] {
         let response = client.succeed("get", "juliet@localhost", query);
         assert!(response.contains(vcard), "{response}");

@@ -42,6 +42,7 @@ pub async fn check_common_features(kind: Kind, proof: Proof, count: usize) {
     }
     let name = "<vCard xmlns='vcard-temp'><FN>Romeo Montague</FN></vCard>";
     romeo.request("set", &format!("romeo@{OURS}"), name).await;
+    fixture.ours.nodes.wait_until_all_agree();
     let seen = anna.request("get", &format!("romeo@{OURS}"), vcard).await;
     assert!(seen.contains("Romeo Montague"), "{seen}");
     let unknown = anna.request("get", &format!("nobody@{OURS}"), vcard).await;
@@ -57,8 +58,8 @@ pub async fn check_common_features(kind: Kind, proof: Proof, count: usize) {
     anna.read_presence(&format!("romeo@{OURS}"), "unavailable").await;
     // messages are stored while they are away
     anna.send_chat(&format!("romeo@{OURS}"), "later").await;
-    // the message is stored when a later request is answered
-    anna.request("get", OURS, disco).await;
+    // the home node has the message when a later request to the account is answered
+    anna.request("get", &romeo_jid, vcard).await;
     let mut romeo = fixture.local_client("romeo", count - 1).await;
     let later = romeo.read_message("later").await;
     assert!(later.contains("<delay"), "{later}");
