@@ -30,8 +30,8 @@ const PRIVILEGED_IQ: Service<Stanza, Bytes> = Service::new(
 
 impl ComponentService {
     /// Answers a request that a component makes on behalf of an account of this server. A request
-    /// that changes the account is handled on the account's home node. Returns `None` if the stanza
-    /// cannot be answered, for example because it has no `from`.
+    /// to the account is handled on its home node: this node's disk may still lack the component's
+    /// last change. Returns `None` if the stanza cannot be answered, for example without a `from`.
     pub async fn answer_privileged_iq(&self, request: Stanza) -> Option<Stanza> {
         let account = request.from.as_ref().map(|from| from.bare())?;
         let exists = match self.modules.accounts.exists(&account) {
@@ -45,8 +45,7 @@ impl ComponentService {
             return self.router.outbound_iqs.send(request).await;
         }
         let home = self.modules.cluster.members().home_node(account.as_str().as_bytes());
-        let changes_account = request.kind == Kind::Iq(IqType::Set);
-        if !changes_account || home == self.router.me() {
+        if home == self.router.me() {
             return self.answer_privileged_iq_here(request).await;
         }
         // a lost node may have made the change, and only the component knows if it can be repeated
@@ -54,6 +53,9 @@ impl ComponentService {
             self.modules.cluster.call_home_once(PRIVILEGED_IQ, account.as_str(), &request).await;
         match result.map(Stanza::parse_bytes) {
             Ok(Ok(answer)) => Some(answer),
+            _ if request.kind == Kind::Iq(IqType::Get) => {
+                self.answer_privileged_iq_here(request).await
+            }
             Ok(Err(_)) | Err(_) => request.error(retry_later_error()),
         }
     }
