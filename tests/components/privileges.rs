@@ -116,7 +116,8 @@ fn gateway_writes_adds_contacts_and_uploads_as_slidge_does() {
     romeo.bind("romeo", "r0m30", "orchard");
     romeo.send(b"<iq type='set' id='c'><enable xmlns='urn:xmpp:carbons:2'/></iq>");
     romeo.send(b"<iq type='get' id='r'><query xmlns='jabber:iq:roster'/></iq><presence/>");
-    romeo.read_until("<presence from='romeo@localhost/orchard'");
+    let received = romeo.read_until("<presence from='romeo@localhost/orchard'");
+    romeo.read_more_until(received, "id='r'");
     let mut gateway = Component::online(&nodes.list[0], "gw.localhost", "s3cret");
     let mut other = Component::online(&nodes.list[2], "other.gw", "s3cret");
     wait_for_components(&nodes, 2);
@@ -347,6 +348,7 @@ fn privileged_component_receives_presence() {
     let _juliet = available(&nodes.list[2], "juliet");
     let received = component.read_until("<presence from='juliet@localhost/r' to='gw.localhost'/>");
     assert!(!received.contains("you"), "{received}");
+    nodes.wait_until_all_agree();
     nodes.list[2].kill();
     component
         .read_until("<presence from='juliet@localhost/r' to='gw.localhost' type='unavailable'/>");

@@ -115,6 +115,8 @@ fn absent_members_are_woken_also_after_a_restart_of_all_nodes() {
     say(&mut ann, &room, "one");
     service.wait_for_counts(&[("bob", 1), ("dan", 1)]);
     desk.read_until("<body>one</body>");
+    // delivery does not wait for the disks, but a query does
+    desk.succeed("set", &room, "<query xmlns='urn:xmpp:mam:2'/>");
     drop((desk, ann, service));
 
     nodes.list.iter_mut().for_each(Node::kill);
