@@ -12,7 +12,7 @@
 //     NAME online JID | NAME heard FROM TEXT | NAME resumed | NAME offline
 //     NAME loses JID | NAME returns | NAME error TEXT | meta URL
 
-import { webcrypto } from "node:crypto";
+import { pbkdf2Sync, webcrypto } from "node:crypto";
 import { setDefaultResultOrder } from "node:dns";
 import { once } from "node:events";
 import { createRequire } from "node:module";
@@ -26,6 +26,8 @@ setDefaultResultOrder("ipv4first");
 // what browsers have, and not every version of Node
 globalThis.crypto ??= webcrypto;
 globalThis.WebSocket ??= packages("ws");
+// the library waits for another thread in each iteration, which on a busy machine outlasts the time for a login
+packages("sasl-scram-sha-1/lib/bitops").Hi = (password, salt, count) => pbkdf2Sync(password, salt, count, 20, "sha1");
 const { client, xml } = await import(pathToFileURL(packages.resolve("@xmpp/client")));
 
 const clients = {};
