@@ -102,7 +102,8 @@ impl Wire {
         Wire::authenticate_at(trust, address, DOMAIN, user).await
     }
 
-    async fn authenticate_at(
+    /// As [`Wire::authenticate`], at any domain.
+    pub async fn authenticate_at(
         trust: &TlsConnector,
         address: SocketAddr,
         domain: &str,

@@ -37,7 +37,13 @@ impl Person {
     }
 
     async fn bound(trust: &TlsConnector, endpoint: SocketAddr, user: &str, domain: &str) -> Person {
-        let wire = Wire::open_at(trust, endpoint, domain, user, "r").await;
+        // the first login at ejabberd takes many seconds on a busy machine
+        let login = async {
+            let mut wire = Wire::authenticate_at(trust, endpoint, domain, user).await?;
+            wire.bind("r").await?;
+            Ok::<Wire, std::io::Error>(wire)
+        };
+        let wire = timeout(STEP_TIME_MAX, login).await.expect("a login in time");
         let wire = wire.unwrap_or_else(|error| panic!("{user}@{domain}: {error}"));
         Person { wire, jid: format!("{user}@{domain}/r"), received: Vec::new(), request_count: 0 }
     }

@@ -17,7 +17,7 @@ const MESSAGE_COUNT: usize = 1_000;
 
 /// The other server is killed and started again. Then both can exchange messages again.
 pub async fn check_peer_restart(kind: Kind) {
-    let mut fixture = Fixture::start(kind, Proof::External, 1, SHORT_TIMEOUTS);
+    let mut fixture = Fixture::start(kind, Proof::External, 1, "");
     let mut romeo = fixture.local_client("romeo", 0).await;
     let mut anna = fixture.remote_client("anna").await;
     romeo.send_chat(&anna.jid.clone(), "before").await;
