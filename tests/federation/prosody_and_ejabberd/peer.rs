@@ -160,6 +160,8 @@ impl Peer {
         let expression = format!("spawn(fun()->{},{ready},{stay} end).", registrations.join(","));
         let mut command = world.command(self.host, "erl");
         command
+            // Erlang's busy waiting makes it several times slower beside other busy processes
+            .args(["+sbwt", "none", "+sbwtdcpu", "none", "+sbwtdio", "none"])
             .args(["-noinput", "+K", "true", "-mnesia", "dir"])
             .arg(format!("\"{}\"", self.folder.join("data").display()))
             .args(["-s", "ejabberd", "-eval", &expression])
