@@ -13,6 +13,7 @@ use tempfile::TempDir;
 
 use crate::accounts::check;
 use crate::domains::{add_account, has, log_in};
+use crate::old_servers::WITHOUT_BUSY_WAITING;
 use crate::support::deadline::{Deadline, lines};
 use crate::support::raw::{HEADER, Raw};
 use crate::support::{Nodes, STEP_TIME_MAX, free_port, run, wait_for};
@@ -50,6 +51,7 @@ impl Ejabberd {
         let at = |name: &str| folder.path().join(name);
         fs::write(at("ejabberd.yml"), config).expect("writable");
         let mut child = Command::new("erl")
+            .args(WITHOUT_BUSY_WAITING)
             .args(["-noshell", "+K", "true", "-mnesia", "dir"])
             .arg(format!("\"{}\"", at("data").display()))
             .args(["-ejabberd", "quiet", "true", "-s", "ejabberd", "-eval", COMMAND_LOOP])

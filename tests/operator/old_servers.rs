@@ -32,6 +32,10 @@ const EXPORT_TIME_MAX: Duration = Duration::from_secs(600);
 /// ejabberd prints this when it has started completely. It listens before that.
 const READY: &str = "ready for clients";
 
+/// Arguments of `erl`, whose busy waiting makes it several times slower beside other busy processes.
+pub(super) const WITHOUT_BUSY_WAITING: [&str; 6] =
+    ["+sbwt", "none", "+sbwtdcpu", "none", "+sbwtdio", "none"];
+
 /// A server of another project. Its data is in its folder.
 pub(super) struct OldServer {
     folder: TempDir,
@@ -98,6 +102,7 @@ impl OldServer {
         );
         let mut command = Command::new("erl");
         command
+            .args(WITHOUT_BUSY_WAITING)
             .args(["-noshell", "+K", "true", "-mnesia", "dir", &format!("\"{path}/data\"")])
             .args(["-eval", &script])
             .env("EJABBERD_CONFIG_PATH", "ejabberd.yml")
