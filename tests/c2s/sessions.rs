@@ -138,6 +138,10 @@ fn messages_of_a_disconnected_device_reach_the_other_device_once() {
         }
         if number % 100 == 99 {
             received += &active.read_until(&format!("id='m{number}'"));
+            // a sender is refused when about 4,000 of these messages wait for the disk
+            support::wait_for("the archives keep up", || {
+                nodes.list[0].metric("jabiru_waiting{") < 2_000.0
+            });
         }
     }
     let output = stalled.read_until_closed();
