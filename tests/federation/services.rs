@@ -247,7 +247,15 @@ fn nodes_share_one_connection_and_replace_it_when_its_node_is_killed() {
     assert_eq!(count, 1, "three nodes have one link");
     // some messages may arrive twice, but each is delivered or returned
     let total = 1_000;
+    let mut received = String::new();
     for number in 0..total {
+        // the other server acknowledges what it has stored, so its disk sets the pace
+        if number % 10 == 1 && number < total / 2 {
+            received += &romeo.read_until(&format!("<body>{}.</body>", number - 1));
+            support::wait_for("the other server has stored all", || {
+                services[1].nodes.list.iter().all(|node| node.metric("jabiru_waiting{") == 0.0)
+            });
+        }
         let (to, id) = (&romeo.jid, format!("m{number}"));
         juliet.send(&format!(
             "<message to='{to}' type='chat' id='{id}'><body>{number}.</body></message>"
@@ -257,8 +265,9 @@ fn nodes_share_one_connection_and_replace_it_when_its_node_is_killed() {
         }
     }
     juliet.send(&format!("<message to='{}' type='chat'><body>end</body></message>", romeo.jid));
-    let received = romeo.read_until("<body>end</body>");
+    received += &romeo.read_until("<body>end</body>");
     let returned = juliet.read_until_ping();
+    let mut duplicates = 0;
     for number in 0..total {
         let body = format!("<body>{number}.</body>");
         let count = received.matches(&body).count();
@@ -267,7 +276,10 @@ fn nodes_share_one_connection_and_replace_it_when_its_node_is_killed() {
         // what the other server had not stored at the kill was not acknowledged
         let count_max = if number <= total / 2 { 2 } else { 1 };
         assert!(count <= count_max, "message {number} arrived {count} times");
+        duplicates += count.saturating_sub(1);
     }
+    eprintln!("{duplicates} messages arrived twice");
+    assert!(duplicates < 100);
     let positions = received.match_indices("<body>").map(|(at, _)| at).collect::<Vec<_>>();
     assert!(positions.len() >= total - 1);
     services[0].wait_for_log("to a server opened");
