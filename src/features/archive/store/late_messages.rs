@@ -285,7 +285,8 @@ impl ArchiveStore {
         let mut count_before_loss = 0;
         loop {
             let (present, late) = (Arc::clone(&members.borrow_and_update()), &self.late_messages);
-            late.separations.lock().update(&present, self.now_micros());
+            let is_in_database = self.durable.is_in_database();
+            late.separations.lock().update(&present, self.now_micros(), is_in_database);
             let now = node_ids(&present);
             if now != before {
                 late.changed_micros.store(self.now_micros() + 999, Ordering::Relaxed);

@@ -4,6 +4,9 @@
 //! to a session was cut off. That session goes on getting newer messages of its own side. It is
 //! ended when the split heals, but its client then asks only for what follows those. So the time
 //! before a separation is an overlap of every archive.
+//!
+//! In a database, both sides go on writing to the same archive. No message arrives late there and
+//! shows the stretch, so the whole separation is an overlap.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -33,7 +36,7 @@ pub(super) struct Separations {
 
 impl Separations {
     /// Notes the members at the time `now`, in microseconds since 1970.
-    pub(super) fn update(&mut self, members: &ClusterMembers, now: u64) {
+    pub(super) fn update(&mut self, members: &ClusterMembers, now: u64, is_in_database: bool) {
         let arrivals = members.others().map(|member| (member.node.id, member.arrival)).collect();
         let former = std::mem::replace(&mut self.arrivals, arrivals);
         let left = former.iter().filter(|(node, arrival)| self.arrivals.get(node) != Some(arrival));
@@ -43,7 +46,8 @@ impl Separations {
         if let Some((first, last)) = times.clone().min().zip(times.max()) {
             let at = |micros| ArchiveId { micros, dedup_id: 0 };
             let mut first = at(first.saturating_sub(HANDOVER_MICROS_MAX));
-            let mut last = at(last + LATER_MICROS_MAX);
+            let end = if is_in_database { now } else { last };
+            let mut last = at(end + LATER_MICROS_MAX);
             // the nodes of the other side come back one by one
             while let Some(same) = self.overlaps.pop_back_if(|earlier| earlier.last >= first) {
                 (first, last) = (first.min(same.first), last.max(same.last));
