@@ -97,7 +97,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: jabiru
-          image: registry.example.org/jabiru:0.2.0
+          image: registry.example.org/jabiru:0.3.0
           env:
             - name: JABIRU_COOKIE
               valueFrom:
