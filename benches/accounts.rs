@@ -7,6 +7,8 @@
 //!
 //! `JABIRU_ACCOUNTS=SMALL,LARGE` sets other sizes, and `JABIRU_IDLE_SECONDS` another idle time.
 
+#![allow(clippy::disallowed_methods, reason = "only the product must use `jabiru_host`")]
+
 #[path = "cluster/cpu_time.rs"]
 mod cpu_time;
 #[path = "../tests/support/mod.rs"]

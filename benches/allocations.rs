@@ -1,5 +1,7 @@
 //! Memory allocations for one chat message, step by step.
 
+#![allow(clippy::disallowed_methods, reason = "only the product must use `jabiru_host`")]
+
 use std::hint::black_box;
 
 use bytes::{Bytes, BytesMut};

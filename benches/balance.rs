@@ -1,5 +1,7 @@
 //! Cost of choosing a component instance for a stanza.
 
+#![allow(clippy::disallowed_methods, reason = "only the product must use `jabiru_host`")]
+
 use std::hint::black_box;
 
 use criterion::{Criterion, criterion_group, criterion_main};

@@ -5,6 +5,8 @@
 //! `cargo bench --bench cluster` runs all of it; `-- memory`, `-- routable`, `-- kill` or
 //! `-- join` one part. It needs 30,000 open files (`ulimit -n`).
 
+#![allow(clippy::disallowed_methods, reason = "only the product must use `jabiru_host`")]
+
 #[path = "cluster/cpu_time.rs"]
 mod cpu_time;
 #[path = "cluster/join.rs"]

@@ -5,6 +5,8 @@
 //! `cargo bench --bench durable` runs all of it; `-- changes`, `-- paced` or `-- open` one part.
 //! The last one writes half a GB.
 
+#![allow(clippy::disallowed_methods, reason = "only the product must use `jabiru_host`")]
+
 #[path = "../tests/support/mod.rs"]
 mod support;
 

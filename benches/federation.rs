@@ -4,6 +4,8 @@
 //! `cargo bench --bench federation` runs all of it; `-- open`, `-- first` or `-- idle` one part.
 //! Two services on loopback are connected with TLS 1.3 and certificates.
 
+#![allow(clippy::disallowed_methods, reason = "only the product must use `jabiru_host`")]
+
 #[path = "../tests/servers/mod.rs"]
 mod servers;
 #[path = "../tests/support/mod.rs"]

@@ -1,5 +1,7 @@
 //! Cost of validating and parsing one chat message, and of parsing addresses.
 
+#![allow(clippy::disallowed_methods, reason = "only the product must use `jabiru_host`")]
+
 use std::hint::black_box;
 
 use bytes::BytesMut;

@@ -8,6 +8,7 @@
 //! `cargo bench --bench gone` runs all of it; `-- killed`, `-- cut` or `-- idle` one part. Needs
 //! root, iproute2, iptables, and Debian's ejabberd and Prosody.
 
+#![allow(clippy::disallowed_methods, reason = "only the product must use `jabiru_host`")]
 #![allow(dead_code, unreachable_pub)]
 
 #[path = "../tests/support/mod.rs"]

@@ -25,6 +25,7 @@
 //! Jabiru and Prosody keep 10,000 messages of an account, ejabberd has no such limit. ejabberd
 //! archives in SQLite, Prosody in files. Only Jabiru syncs every message to the disk.
 
+#![allow(clippy::disallowed_methods, reason = "only the product must use `jabiru_host`")]
 #![allow(dead_code, unreachable_pub)]
 
 #[path = "../tests/support/mod.rs"]

@@ -1,6 +1,8 @@
 //! Cost of single steps of routing a message: choosing the recipients, finding the home node,
 //! packing an envelope and a frame for another node, and writing to many outboxes.
 
+#![allow(clippy::disallowed_methods, reason = "only the product must use `jabiru_host`")]
+
 use std::collections::VecDeque;
 use std::hint::black_box;
 use std::sync::Arc;

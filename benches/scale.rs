@@ -5,6 +5,8 @@
 //! The nodes have real sockets for each other and no listeners for clients. The observed one is in
 //! this process.
 
+#![allow(clippy::disallowed_methods, reason = "only the product must use `jabiru_host`")]
+
 #[path = "../tests/support/mod.rs"]
 mod support;
 

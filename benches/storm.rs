@@ -4,6 +4,8 @@
 //! remembered keys over plain TCP: with TLS, the clients in this process would take as much CPU
 //! time as the server.
 
+#![allow(clippy::disallowed_methods, reason = "only the product must use `jabiru_host`")]
+
 #[path = "../tests/support/mod.rs"]
 mod support;
 

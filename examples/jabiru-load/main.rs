@@ -14,6 +14,7 @@
 //! are measured. `--json` prints one line for programs. The load generator uses one core; `relay`
 //! and `chat --bare` show how much it can do at most, because they only copy bytes.
 
+#![allow(clippy::disallowed_methods, reason = "only the product must use `jabiru_host`")]
 #![forbid(unsafe_code)]
 #![allow(unreachable_pub)]
 

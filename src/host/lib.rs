@@ -4,3 +4,22 @@
 //! implementations (`tests/simulator`). Without it, each call goes straight to the system.
 
 #![allow(clippy::disallowed_methods, reason = "this crate is the way to the system")]
+
+pub mod runtime;
+
+/// Whether to do without the calls that only Linux has. True on all other systems.
+///
+/// In a build for tests, the variable `JABIRU_PORTABLE` in the real environment chooses this on
+/// Linux too.
+#[inline]
+pub fn is_portable() -> bool {
+    #[cfg(feature = "simulated")]
+    {
+        static IS_CHOSEN: std::sync::LazyLock<bool> =
+            std::sync::LazyLock::new(|| std::env::var_os("JABIRU_PORTABLE").is_some());
+        if *IS_CHOSEN {
+            return true;
+        }
+    }
+    !cfg!(target_os = "linux")
+}

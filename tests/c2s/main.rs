@@ -1,6 +1,7 @@
 //! Client connections. The stream protocol is tested without sockets; streams, TLS, sessions,
 //! accounts, stream management, WebSocket and BOSH are tested with real nodes.
 
+#![allow(clippy::disallowed_methods, reason = "only the product must use `jabiru_host`")]
 #![allow(unreachable_pub)]
 
 #[path = "../servers/mod.rs"]

@@ -1,6 +1,7 @@
 //! The cluster on real sockets: membership, durable tables, failover, drains, load balancers, and
 //! faults of processes and networks.
 
+#![allow(clippy::disallowed_methods, reason = "only the product must use `jabiru_host`")]
 #![allow(unreachable_pub)]
 
 #[path = "../support/mod.rs"]

@@ -1,5 +1,6 @@
 //! External components (XEP-0114) on real nodes: slixmpp, biboumi, and clients that send any bytes.
 
+#![allow(clippy::disallowed_methods, reason = "only the product must use `jabiru_host`")]
 #![allow(unreachable_pub)]
 
 #[path = "../support/mod.rs"]

@@ -1,5 +1,6 @@
 //! Protocol extensions for clients, on real nodes: each client is connected to another one.
 
+#![allow(clippy::disallowed_methods, reason = "only the product must use `jabiru_host`")]
 #![allow(unreachable_pub)]
 
 #[path = "../support/mod.rs"]

@@ -1,5 +1,6 @@
 //! Federation: real nodes with servers of the same build, of other projects, and of the tests.
 
+#![allow(clippy::disallowed_methods, reason = "only the product must use `jabiru_host`")]
 #![allow(unreachable_pub)]
 
 #[allow(dead_code)]

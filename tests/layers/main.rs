@@ -1,6 +1,8 @@
 //! Modules import only modules of lower layers, files of one module do not import each other in a
 //! cycle, and every file says what it is for.
 
+#![allow(clippy::disallowed_methods, reason = "only the product must use `jabiru_host`")]
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};

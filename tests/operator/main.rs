@@ -1,5 +1,6 @@
 //! What operators use: commands, configuration, the HTTP API, imports, certificates and packages.
 
+#![allow(clippy::disallowed_methods, reason = "only the product must use `jabiru_host`")]
 #![allow(unreachable_pub)]
 
 #[path = "../support/mod.rs"]

@@ -9,6 +9,7 @@
 //! The module `clients` has the scenarios of real clients, which have a format of their own.
 //! The module `budget` sends the requests of all scenarios at their largest size.
 
+#![allow(clippy::disallowed_methods, reason = "only the product must use `jabiru_host`")]
 #![allow(unreachable_pub)]
 
 #[path = "../servers/mod.rs"]

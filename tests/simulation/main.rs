@@ -10,6 +10,7 @@
 //! `JABIRU_SEED=n cargo test --test simulation` repeats it, and `JABIRU_SEEDS=n` sets the number of
 //! runs. `scripts/mutants` plants bugs and checks that each invariant notices them.
 
+#![allow(clippy::disallowed_methods, reason = "only the product must use `jabiru_host`")]
 #![allow(unreachable_pub)]
 
 mod archives;
