@@ -1,3 +1,27 @@
 //! A simulated host: runs whole programs in one process, on a virtual clock, from one seed.
+//! `docs/simulation.md` says how to use it.
 
 #![allow(clippy::disallowed_methods, reason = "the simulator itself runs on the real host")]
+
+mod c_library;
+mod chance;
+mod clock;
+#[cfg(test)]
+mod contract;
+mod process;
+mod runs;
+mod scheduler;
+mod timers;
+
+pub use chance::{random, seed, trace};
+pub use clock::now;
+pub use process::Process;
+pub use runs::{Outcome, Run, Simulation, enter, finish_all, pass_seeds, seeds};
+pub use scheduler::{is_active, outside};
+pub use timers::after;
+
+/// Puts the simulated parts in the place of those of the real host.
+fn install_host() {}
+
+/// Frees what a process holds, as the kernel does when it ends.
+fn release(_process: Process) {}

@@ -1,0 +1,3 @@
+//! Holds the simulated host to the real one: the same functions run on both.
+
+mod threads;
