@@ -5,34 +5,66 @@
 pub use tracing;
 pub use tracing::{Id, Instrument, field};
 
-/// A module's path in the crate `jabiru`, followed by zeros: `jabiru_router::presence` becomes
-/// `jabiru::router::presence`. `N` is greater than the length of `path`.
-#[doc(hidden)]
-pub const fn public_path<const N: usize>(path: &str) -> [u8; N] {
-    const SEPARATOR: usize = "jabiru".len();
-    let (path, mut public) = (path.as_bytes(), [0; N]);
-    let (mut from, mut to) = (0, 0);
-    while from < path.len() {
-        if from == SEPARATOR && path[from] == b'_' {
-            (public[to], public[to + 1]) = (b':', b':');
-            to += 2;
-        } else {
-            public[to] = path[from];
-            to += 1;
+/// The beginning of a module's path, and what its target has instead. The first match counts.
+/// Filters in operators' configurations name the targets, so code that moves keeps its target.
+const PREFIXES: &[(&str, &str)] = &[
+    ("jabiru_accounts", "jabiru::session_manager"),
+    ("jabiru_import", "jabiru::cli::import"),
+    ("jabiru_pubsub", "jabiru::features::pubsub"),
+    ("jabiru_rooms", "jabiru::features::muc"),
+    ("jabiru_", "jabiru::"),
+];
+
+/// The target of the module `path`, in two parts.
+const fn target_parts(path: &str) -> (&[u8], &[u8]) {
+    let path = path.as_bytes();
+    let mut prefixes = PREFIXES;
+    while let [(prefix, replacement), others @ ..] = prefixes {
+        // `==` is not available for slices in a constant
+        if let Some((start, rest)) = path.split_at_checked(prefix.len())
+            && start.eq_ignore_ascii_case(prefix.as_bytes())
+        {
+            return (replacement.as_bytes(), rest);
         }
-        from += 1;
+        prefixes = others;
     }
-    public
+    (&[], path)
 }
 
-/// The result of [`public_path`] as text.
+/// The length of [`target`].
 #[doc(hidden)]
-pub const fn as_text(path: &[u8]) -> &str {
-    let ([path @ .., 0] | path) = path;
-    match str::from_utf8(path) {
+pub const fn target_bytes(path: &str) -> usize {
+    let (start, rest) = target_parts(path);
+    start.len() + rest.len()
+}
+
+/// The target of the module `path`: `jabiru_router::presence` becomes `jabiru::router::presence`.
+#[doc(hidden)]
+pub const fn target<const N: usize>(path: &str) -> [u8; N] {
+    let (start, rest) = target_parts(path);
+    let mut target = [0; N];
+    let (front, back) = target.split_at_mut(start.len());
+    front.copy_from_slice(start);
+    back.copy_from_slice(rest);
+    target
+}
+
+/// The result of [`target`] as text.
+#[doc(hidden)]
+pub const fn as_text(target: &[u8]) -> &str {
+    match str::from_utf8(target) {
         Ok(text) => text,
         Err(_) => panic!("a module's path is text"),
     }
+}
+
+#[doc(hidden)]
+#[macro_export]
+macro_rules! log_target {
+    ($path:expr) => {{
+        const BYTES: [u8; $crate::log::target_bytes($path)] = $crate::log::target($path);
+        $crate::log::as_text(&BYTES)
+    }};
 }
 
 #[doc(hidden)]
@@ -42,8 +74,7 @@ macro_rules! log_with {
         $crate::log::tracing::$macro!(target: $($arguments)+)
     };
     ($macro:ident, $($arguments:tt)+) => {{
-        const PATH: [u8; module_path!().len() + 1] = $crate::log::public_path(module_path!());
-        const PUBLIC_PATH: &str = $crate::log::as_text(&PATH);
+        const PUBLIC_PATH: &str = $crate::log_target!(module_path!());
         $crate::log::tracing::$macro!(target: PUBLIC_PATH, $($arguments)+)
     }};
 }
@@ -86,15 +117,18 @@ macro_rules! debug_span {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-
     #[test]
     fn targets_are_paths_in_the_crate_jabiru() {
-        assert_eq!(
-            as_text(&public_path::<25>("jabiru_session_manager::")),
-            "jabiru::session_manager::"
-        );
-        assert_eq!(as_text(&public_path::<15>("jabiru::server")), "jabiru::server");
-        assert_eq!(as_text(&public_path::<7>("jabiru")), "jabiru");
+        assert_eq!(log_target!("jabiru_session_manager::csi"), "jabiru::session_manager::csi");
+        assert_eq!(log_target!("jabiru::server"), "jabiru::server");
+        assert_eq!(log_target!("jabiru"), "jabiru");
+    }
+
+    #[test]
+    fn code_in_a_crate_of_its_own_keeps_its_target() {
+        assert_eq!(log_target!("jabiru_accounts::auth"), "jabiru::session_manager::auth");
+        assert_eq!(log_target!("jabiru_import::prosody"), "jabiru::cli::import::prosody");
+        assert_eq!(log_target!("jabiru_pubsub::node"), "jabiru::features::pubsub::node");
+        assert_eq!(log_target!("jabiru_rooms"), "jabiru::features::muc");
     }
 }
