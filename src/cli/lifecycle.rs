@@ -166,21 +166,8 @@ impl NodeProcess {
     }
 
     fn has_ended(self) -> bool {
-        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.0));
-        let threads = std::fs::read_dir(format!("/proc/{}/task", self.0));
-        has_ended(stat.ok().as_deref(), threads.map_or(0, Iterator::count))
+        jabiru_host::process::has_ended(self.0.unsigned_abs())
     }
-}
-
-/// Whether a process has ended. `stat` is the content of `/proc/PID/stat`, or `None` if that file
-/// does not exist. `threads` is the number of threads that the process has.
-///
-/// A zombie (an exited process that its parent has not reaped) counts as ended only if at most one
-/// thread is left. If there are more, a thread is still waiting for disk I/O and keeps the files of
-/// the process open.
-fn has_ended(stat: Option<&str>, threads: usize) -> bool {
-    let state = stat.and_then(|stat| stat.rsplit_once(") ")).map(|(_, state)| state);
-    state.is_none_or(|state| state.starts_with(['Z', 'X']) && threads <= 1)
 }
 
 /// Waits until the node's process has ended, and then prints `response`, the node's answer to the
@@ -207,17 +194,4 @@ pub(super) fn print_response_at_end(
         std::thread::sleep(END_CHECK_INTERVAL);
     }
     print_response(response)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::has_ended;
-
-    #[test]
-    fn a_process_has_ended_when_no_thread_of_it_is_left() {
-        assert!(has_ended(None, 0));
-        assert!(has_ended(Some("7 (jabiru) Z 1 7"), 1));
-        assert!(!has_ended(Some("7 (jabiru) Z 1 7"), 2), "one waits for a disk");
-        assert!(!has_ended(Some("7 (a) Z b) S 1 7"), 9));
-    }
 }

@@ -7,6 +7,7 @@ use std::net::{SocketAddr, TcpListener as StdListener, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
+use jabiru_host::time::Alarm;
 use jabiru_util::{error, warn};
 
 use jabiru_util::supervision::{critical, spawn_critical_thread};
@@ -17,7 +18,6 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::address;
-use crate::alarm::Alarm;
 use crate::config::Config;
 use crate::driver_state::Driver;
 use crate::driver_tasks;

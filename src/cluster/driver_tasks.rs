@@ -11,6 +11,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use jabiru_host::time::Alarm;
 use jabiru_util::beat::is_on_beat;
 use jabiru_util::supervision::spawn;
 use jabiru_util::warn;
@@ -21,7 +22,6 @@ use tokio::time::{MissedTickBehavior, sleep};
 
 use crate::address;
 use crate::admission_check;
-use crate::alarm::Alarm;
 use crate::config::Config;
 use crate::core_events::{CoreEvent, LinkOrigin};
 use crate::driver_state::Driver;

@@ -76,7 +76,6 @@ mod action_executor;
 mod address;
 pub mod admission;
 mod admission_check;
-mod alarm;
 pub mod driver;
 mod driver_state;
 mod driver_tasks;

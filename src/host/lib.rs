@@ -5,7 +5,17 @@
 
 #![allow(clippy::disallowed_methods, reason = "this crate is the way to the system")]
 
+pub mod hash;
+pub mod process;
 pub mod runtime;
+pub mod thread;
+pub mod time;
+
+/// Whether this process is part of a simulation. Constant without the feature `simulated`.
+#[inline(always)]
+pub fn is_simulated() -> bool {
+    process::simulated().is_some()
+}
 
 /// Whether to do without the calls that only Linux has. True on all other systems.
 ///

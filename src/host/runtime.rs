@@ -13,6 +13,11 @@ pub fn multi_thread() -> Builder {
 }
 
 fn with_drivers(mut builder: Builder) -> Builder {
-    builder.enable_all();
+    if crate::is_simulated() {
+        // without the I/O driver an idle thread waits on a futex, which the simulator sees
+        builder.enable_time().worker_threads(crate::thread::cores());
+    } else {
+        builder.enable_all();
+    }
     builder
 }

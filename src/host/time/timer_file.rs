@@ -1,5 +1,4 @@
-//! A timer that wakes its thread once. One of Tokio wakes it twice if it is set for more than 64 ms,
-//! as that for the next heartbeat is, and wake-ups are most of what an idle node costs.
+//! Linux's `timerfd`.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -15,11 +14,10 @@ use tokio::io::unix::AsyncFd;
 /// Longer times take several steps.
 const STEP_MAX: Duration = Duration::from_secs(3_600);
 
-/// See the top of this file.
 #[derive(Debug)]
-pub(super) struct Alarm(AsyncFd<OwnedFd>);
+pub(super) struct TimerFile(AsyncFd<OwnedFd>);
 
-impl Alarm {
+impl TimerFile {
     /// Must be called in the runtime that will wait.
     #[expect(
         deprecated,
@@ -46,30 +44,6 @@ impl Alarm {
             if Instant::now() >= time {
                 return Ok(());
             }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use tokio::time::timeout;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn alarm_is_never_early_and_can_be_set_again() {
-        const SHORT: Duration = Duration::from_millis(2);
-        let mut alarm = Alarm::new().expect("a timer");
-        let never = Instant::now() + Duration::from_micros(u64::MAX);
-        for pause in [Duration::ZERO, SHORT, Duration::ZERO, SHORT] {
-            // leaves a report of the timer behind
-            drop(timeout(Duration::ZERO, alarm.wait_until(Instant::now() + SHORT)).await);
-            tokio::time::sleep(2 * SHORT).await;
-            let time = Instant::now() + pause;
-            let waited = timeout(Duration::from_secs(20), alarm.wait_until(time)).await;
-            waited.expect("in time").expect("it works");
-            assert!(Instant::now() >= time);
-            assert!(timeout(SHORT, alarm.wait_until(never)).await.is_err());
         }
     }
 }
