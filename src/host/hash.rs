@@ -1,6 +1,8 @@
 //! Fast hash maps. Their seeds come from `rand`: those of `hashbrown` come from addresses, which
 //! differ between two runs of a simulation.
 
+#![allow(clippy::disallowed_types, reason = "they get another hasher here")]
+
 use std::hash::BuildHasher;
 use std::sync::LazyLock;
 

@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use dashmap::DashMap;
-use hashbrown::DefaultHashBuilder;
+use jabiru_host::hash::DefaultHashBuilder;
 use jabiru_util::flow_order::{FlowGuard, FlowOrder, FlowWaiter};
 
 /// Upper bound of the wait for the earlier stanzas of a pair, after which a stanza is sent anyway.

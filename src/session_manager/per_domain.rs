@@ -12,7 +12,7 @@ use std::iter::successors;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use hashbrown::DefaultHashBuilder;
+use jabiru_host::hash::DefaultHashBuilder;
 use parking_lot::Mutex;
 
 /// Number of buckets of a [`NameIndex`]. With 10,000 names, a lookup compares about ten.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use dashmap::DashMap;
-use hashbrown::DefaultHashBuilder;
+use jabiru_host::hash::DefaultHashBuilder;
 use jabiru_store::engine::StoreError;
 use parking_lot::Mutex;
 

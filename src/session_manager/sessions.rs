@@ -12,13 +12,13 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use dashmap::DashMap;
-use hashbrown::DefaultHashBuilder;
 use jabiru_cluster::ephemeral_rows::{EphemeralRow, RowChange, SessionRow};
 use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::Capability;
 use jabiru_cluster::services::{Codec, Service};
+use jabiru_host::hash::DefaultHashBuilder;
 use jabiru_net::outbox::{Outbox, OutboxItem, OutboxLevel};
 use jabiru_util::metrics;
 use jabiru_util::unix_time::now_millis;

@@ -4,7 +4,7 @@
 use std::hash::BuildHasher;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use hashbrown::DefaultHashBuilder;
+use jabiru_host::hash::DefaultHashBuilder;
 
 use crate::engine::StoreWrite;
 use crate::layout::{KeySpace, owner_in};

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use dashmap::DashMap;
 use dashmap::mapref::one::RefMut;
-use hashbrown::DefaultHashBuilder;
+use jabiru_host::hash::DefaultHashBuilder;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Instant;
 
 use bytes::Bytes;
-use hashbrown::HashMap;
+use jabiru_host::hash::HashMap;
 use parking_lot::Mutex;
 
 use crate::node::NodeId;

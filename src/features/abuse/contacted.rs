@@ -9,7 +9,7 @@ use std::hash::BuildHasher;
 use std::sync::Arc;
 
 use dashmap::DashSet;
-use hashbrown::DefaultHashBuilder;
+use jabiru_host::hash::DefaultHashBuilder;
 use jabiru_session_manager::guests::is_guest;
 use jabiru_store::DurableTables;
 use jabiru_store::budget::{Payer, Purpose};

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use dashmap::DashMap;
-use hashbrown::DefaultHashBuilder;
+use jabiru_host::hash::DefaultHashBuilder;
 use jabiru_net::rate_limit::UseRateLimit;
 use jabiru_router::archive::content::{is_about_call, is_user_content};
 use jabiru_session_manager::guests::is_guest;

@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use hashbrown::HashMap;
 use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
+use jabiru_host::hash::HashMap;
 use jabiru_util::supervision::spawn_critical;
 use jabiru_util::{info, warn};
 use parking_lot::Mutex;
@@ -114,7 +114,7 @@ impl ArchiveBacklog {
     fn forget_ended(&self, state: &mut BacklogState) {
         state.reports.retain(|_, (bytes, at)| *bytes > 0 && at.elapsed() < REPORT_AGE_MAX);
         if state.reports.is_empty() {
-            state.sender_bytes = HashMap::new();
+            state.sender_bytes = HashMap::default();
         }
         self.has_reports.store(!state.reports.is_empty(), Ordering::Relaxed);
     }

@@ -12,7 +12,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use dashmap::{DashMap, DashSet};
-use hashbrown::DefaultHashBuilder;
+use jabiru_host::hash::DefaultHashBuilder;
 use jabiru_router::account_end::{AccountEndFuture, AccountEndListener, EndedAccounts, search};
 use jabiru_router::archive::DISKS_BEHIND;
 use jabiru_router::archive::config::Config;

@@ -7,11 +7,11 @@
 
 use std::sync::Arc;
 
-use hashbrown::HashMap;
 use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
+use jabiru_host::hash::HashMap;
 use jabiru_router::route_context::RouteContext;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, TokenWatch, Transit};

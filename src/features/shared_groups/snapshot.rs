@@ -10,8 +10,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
-use hashbrown::{HashMap, HashSet};
 use jabiru_cluster::hash::stable_hash;
+use jabiru_host::hash::{HashMap, HashSet};
 use jabiru_session_manager::contact::{Contact, ContactSubscription, RosterItem};
 use jabiru_session_manager::guests::is_guest;
 use jabiru_session_manager::roster_summary;
@@ -191,7 +191,7 @@ impl GroupSnapshot {
                     .for_each(|jid| add_member(jid, ""));
             }
         }
-        let mut classes_by_groups = HashMap::new();
+        let mut classes_by_groups = HashMap::default();
         for (jid, (groups, name)) in members {
             let class = snapshot.class(&mut classes_by_groups, groups);
             let Some(members) = snapshot.classes.get_mut(class).map(|class| &mut class.members)
@@ -473,7 +473,7 @@ impl GroupSnapshotDiff {
     /// The changes from `old` to `new`.
     pub fn between(old: Arc<GroupSnapshot>, new: Arc<GroupSnapshot>) -> Self {
         let matching_classes = same_classes(&old, &new);
-        let mut changed_accounts = HashSet::new();
+        let mut changed_accounts = HashSet::default();
         for (jid, position) in &old.positions {
             let new_position = new.positions.get(jid);
             let is_unchanged = new_position.is_some_and(|new_position| {

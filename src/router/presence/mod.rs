@@ -13,8 +13,8 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use dashmap::DashMap;
-use hashbrown::DefaultHashBuilder;
 use jabiru_cluster::node::NodeId;
+use jabiru_host::hash::DefaultHashBuilder;
 use jabiru_session_manager::contacts::PresenceContacts;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
 use jabiru_session_manager::server_events::{EventKind, ServerEvent};

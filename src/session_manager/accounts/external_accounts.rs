@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use dashmap::DashMap;
-use hashbrown::DefaultHashBuilder;
+use jabiru_host::hash::DefaultHashBuilder;
 use jabiru_sasl::credentials::{
     Credentials, InvalidPassword, PASSWORD_BYTES_MAX, check_password_length,
 };

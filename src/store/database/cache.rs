@@ -7,7 +7,7 @@ use std::hash::BuildHasher;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 
-use hashbrown::{DefaultHashBuilder, HashMap};
+use jabiru_host::hash::{DefaultHashBuilder, HashMap};
 use parking_lot::{Mutex, RwLock};
 
 use super::owner_copy::{OwnerCopy, OwnerUpdate, Version};

@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 
 use bytes::{Bytes, BytesMut};
-use hashbrown::HashMap;
+use jabiru_host::hash::HashMap;
 use parking_lot::{Mutex, RwLock};
 
 use crate::log::frame::{

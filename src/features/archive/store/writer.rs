@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use hashbrown::HashMap;
+use jabiru_host::hash::HashMap;
 use jabiru_store::DurableTables;
 use jabiru_store::log::requests::APPEND_BYTES_MAX;
 use jabiru_util::beat::Pace;
@@ -203,7 +203,7 @@ impl ArchiveStore {
 
 /// Groups messages by owner.
 fn by_owner(writes: Vec<ArchiveWrite>) -> WritesByOwner {
-    let mut owners = WritesByOwner::new();
+    let mut owners = WritesByOwner::default();
     for write in writes {
         match owners.get_mut(&write.owner) {
             Some(writes) => writes.push(write),
