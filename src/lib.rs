@@ -3,6 +3,8 @@
 //! Each layer up to `admin` is a crate in a folder of `src`, and a module of this one. Only `xml`,
 //! `xmpp` and `units` are meant for use by other programs.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "unit tests use the real host"))]
+
 pub use jabiru_admin as admin;
 pub use jabiru_c2s as c2s;
 pub use jabiru_cluster as cluster;

@@ -52,6 +52,7 @@ use jabiru_features::guests::Guests;
 use jabiru_features::muc::service::MucService;
 use jabiru_features::webhooks::Webhooks;
 use jabiru_features::webhooks::receiver::Receiver;
+use jabiru_host::process::{Signal, SignalKind, signal};
 use jabiru_net::connections::address_limiter::AddressLimiter;
 use jabiru_net::tls::Certificates;
 use jabiru_router::Router;
@@ -85,7 +86,6 @@ use jabiru_xmpp::jid::Domain;
 use metrics_exporter_prometheus::PrometheusHandle;
 use parking_lot::RwLock;
 use tokio::net::TcpListener;
-use tokio::signal::unix::{Signal, SignalKind, signal};
 use tracing::info;
 
 use crate::config::{Config, ConfigOrigin};

@@ -3,24 +3,21 @@
 //! directly from a queue, so it never waits for the async runtime.
 
 use std::collections::VecDeque;
-use std::num::NonZero;
-use std::sync::LazyLock;
-use std::thread::available_parallelism;
 
+use jabiru_host::process::ProcessLocal;
 use jabiru_util::supervision::catch_panic;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 /// The passwords that are waiting to be hashed. The queue needs no size limit, because only a
 /// limited number of import commands run at once, each with a limited number of accounts.
-static QUEUE: Mutex<HashingQueue> =
-    Mutex::new(HashingQueue { jobs: VecDeque::new(), thread_count: 0 });
+static QUEUE: ProcessLocal<Mutex<HashingQueue>> = ProcessLocal::new(Mutex::default);
 
-static THREADS_MAX: LazyLock<usize> =
-    LazyLock::new(|| available_parallelism().map_or(1, NonZero::get));
+static THREADS_MAX: ProcessLocal<usize> = ProcessLocal::new(jabiru_host::thread::cores);
 
 type Job = Box<dyn FnOnce() + Send>;
 
+#[derive(Default)]
 struct HashingQueue {
     jobs: VecDeque<Job>,
     /// Number of threads that work on the queue.

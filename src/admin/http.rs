@@ -152,12 +152,16 @@ struct MonitoringState {
 ///
 /// # Errors
 ///
-/// If a recorder is installed already.
+/// If the recorder refuses the buckets of the histograms.
 pub fn install_metrics_recorder()
 -> Result<PrometheusHandle, metrics_exporter_prometheus::BuildError> {
     let times = Matcher::Suffix("_seconds".into());
     let builder = PrometheusBuilder::new().set_buckets_for_metric(times, &TIME_BUCKETS)?;
-    let handle = builder.install_recorder()?;
+    let recorder = builder.build_recorder();
+    let handle = recorder.handle();
+    jabiru_host::process::set_global(recorder, |recorder| {
+        ::metrics::set_global_recorder(recorder).expect("a process has one recorder");
+    });
     metrics::describe();
     jabiru_store::copies::metrics::ALL.iter().for_each(metrics::Metric::describe);
     Ok(handle)

@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use base64::Engine as _;
@@ -20,6 +20,7 @@ use jabiru_features::muc::fields::ROOMS;
 use jabiru_features::muc::room_parts::StoredRoom;
 pub use jabiru_features::operator::import::ImportRemark;
 use jabiru_features::operator::import::Remarks;
+use jabiru_host::process::ProcessLocal;
 use jabiru_sasl::credentials::{Credentials, Iterations, ScramKeys, check_password};
 use jabiru_sasl::hash::HashFunction;
 use jabiru_session_manager::account_commands::{self, AccountCommand};
@@ -78,7 +79,7 @@ const UNSUPPORTED_HASH: &str = "its password is hashed in a way that is not supp
 ///
 /// The hasher is seeded randomly, so tickets cannot be forged. They become invalid when this node
 /// restarts.
-static TICKET_HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+static TICKET_HASHER: ProcessLocal<RandomState> = ProcessLocal::new(RandomState::new);
 
 /// Settings that apply to all accounts of an import request.
 struct ImportSettings {

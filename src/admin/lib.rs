@@ -2,6 +2,8 @@
 //! commands, and an HTTP server for monitoring. The first three are derived from the actions in the
 //! [`catalog`]. The module `acme` orders certificates.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "unit tests use the real host"))]
+
 pub mod account_data;
 pub mod accounts;
 pub mod acme;

@@ -100,7 +100,7 @@ impl MachineMonitor {
             now.descriptors = descriptors;
             metrics::set_bytes(metrics::DESCRIPTORS, descriptors);
         }
-        if let Ok((limit, _)) = rlimit::getrlimit(rlimit::Resource::NOFILE) {
+        if let Ok(limit) = jabiru_host::process::open_files_max() {
             now.descriptors_max = limit;
             metrics::set_bytes(metrics::DESCRIPTORS_MAX, limit);
         }

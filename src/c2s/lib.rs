@@ -1,5 +1,7 @@
 //! Client connections: listeners, negotiation, sessions, stream management, WebSocket and BOSH.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "unit tests use the real host"))]
+
 mod bosh;
 pub mod client_certificates;
 pub mod config;

@@ -100,7 +100,7 @@ fn check_login(args: &PasswordArgs, config: &Config) -> Exit {
         Ok(password) => password,
         Err(exit) => return exit,
     };
-    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+    let runtime = match jabiru_host::runtime::current_thread().build() {
         Ok(runtime) => runtime,
         Err(error) => return report_failure(&error),
     };
@@ -135,7 +135,7 @@ fn check_groups(config: &Config) -> Exit {
         Ok(services) => services,
         Err(error) => return report_failure(&error),
     };
-    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+    let runtime = match jabiru_host::runtime::current_thread().build() {
         Ok(runtime) => runtime,
         Err(error) => return report_failure(&error),
     };
@@ -176,7 +176,7 @@ pub fn run_check(command: &CheckCommand, config: Config) -> Exit {
         eprintln!("jabiru: {domain:?} is not a domain");
         return Exit::Usage;
     };
-    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+    let runtime = match jabiru_host::runtime::current_thread().build() {
         Ok(runtime) => runtime,
         Err(error) => return report_failure(&error),
     };

@@ -10,7 +10,7 @@ use crate::config::Config;
 /// [`BucketError`], which says what is wrong.
 pub(super) fn check(config: &Config) -> Result<(), BucketError> {
     let Some(s3) = &config.upload.s3 else { return Ok(()) };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = jabiru_host::runtime::current_thread().build();
     let runtime = runtime.map_err(|error| BucketError(error.to_string()))?;
     runtime.block_on(async { Bucket::open(s3)?.check().await })?;
     println!("the bucket {} works", s3.url);

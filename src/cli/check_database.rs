@@ -33,7 +33,7 @@ pub(super) fn check(config: &Config) -> Result<bool, Exit> {
     if !config.database.is_on() {
         return Ok(true);
     }
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = jabiru_host::runtime::current_thread().build();
     let runtime = runtime.map_err(|error| DatabaseError::Unusable(error.to_string()));
     match runtime.and_then(|runtime| runtime.block_on(database::check(&config.database))) {
         Ok(CheckedDatabase { description, mut warnings }) => {

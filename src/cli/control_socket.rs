@@ -13,6 +13,7 @@ use jabiru_admin::control_protocol::{
 };
 use jabiru_features::operator::command::Terminal;
 use jabiru_features::operator::text::escape_json;
+use jabiru_host::process;
 use rustix::cmsg_space;
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 use serde::Serialize;
@@ -38,11 +39,14 @@ const ANSWER_BYTES_MAX: u64 = 256 << 20;
 const UNIT_FILES: [&str; 2] =
     ["/etc/systemd/system/jabiru.service", "/usr/lib/systemd/system/jabiru.service"];
 
+/// The environment variable that stands for `--socket`.
+const SOCKET_VARIABLE: &str = "JABIRU_SOCKET";
+
 /// Arguments that say to which node a command is sent.
 #[derive(Debug, Args)]
 pub struct SocketArgs {
     /// The control socket of the node. Default: the one in the configuration.
-    #[arg(long, env = "JABIRU_SOCKET", value_name = "FILE", global = true)]
+    #[arg(long, env = SOCKET_VARIABLE, value_name = "FILE", global = true)]
     socket: Option<PathBuf>,
 }
 
@@ -54,7 +58,12 @@ impl SocketArgs {
 
     /// Whether `--socket` or `JABIRU_SOCKET` names the node.
     pub(super) fn is_given(&self) -> bool {
-        self.socket.is_some()
+        self.given().is_some()
+    }
+
+    fn given(&self) -> Option<PathBuf> {
+        // clap does not see the environment of a simulated process
+        self.socket.clone().or_else(|| process::var_os(SOCKET_VARIABLE).map(PathBuf::from))
     }
 
     /// The path of the control socket: the one in these arguments, or else the one in the
@@ -63,8 +72,8 @@ impl SocketArgs {
     /// # Errors
     /// When the configuration cannot be read.
     pub fn path(&self, load: LoadConfig<'_>) -> Result<PathBuf, Exit> {
-        match &self.socket {
-            Some(path) => Ok(path.clone()),
+        match self.given() {
+            Some(path) => Ok(path),
             None => Ok(load()?.admin.socket),
         }
     }

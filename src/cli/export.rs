@@ -15,6 +15,7 @@ use jabiru_admin::export::ROOMS;
 use jabiru_admin::import::{PIE, PIE_JABIRU, PIE_MAM, PIE_SCRAM};
 use jabiru_features::REGISTERED;
 use jabiru_features::operator::FromStart;
+use jabiru_host::process;
 use jabiru_xml::element::Element;
 use jabiru_xml::escape::escape_attribute;
 use jabiru_xmpp::namespaces::PUBSUB;
@@ -110,7 +111,7 @@ fn try_export(
     }
     let is_everything = args.accounts.is_empty() && args.domain.is_none();
     let mut out: Box<dyn Write> = match &args.output {
-        None => Box::new(BufWriter::new(io::stdout().lock())),
+        None => Box::new(BufWriter::new(process::stdout())),
         Some(path) => Box::new(create_private(path)?),
     };
     write_document(&mut out, |out| {

@@ -3,13 +3,14 @@
 
 use std::fmt::Display;
 use std::fs::{self, Permissions};
-use std::io::{self, IsTerminal, Write as _};
+use std::io::Write as _;
 use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
 use jabiru_cluster::node::NodeName;
 use jabiru_cluster::seeds;
+use jabiru_host::process;
 use jabiru_util::shell::shell_word;
 use jabiru_xmpp::jid::Domain;
 use toml::Value;
@@ -85,7 +86,7 @@ pub fn init(mut args: InitArgs) -> Exit {
 /// in `args`, and returns whether a domain was entered. If standard input is not a terminal, asks
 /// nothing and returns `false`.
 fn ask_for_domains(args: &mut InitArgs) -> bool {
-    if !io::stdin().is_terminal() {
+    if !process::stdin().is_terminal() {
         return false;
     }
     let domain = "Domain of the service, the part of addresses after the @: ";
@@ -102,9 +103,9 @@ fn ask_for_domains(args: &mut InitArgs) -> bool {
 fn prompt<T>(question: &str, read: fn(&str) -> Result<T, String>) -> Vec<T> {
     loop {
         print!("{question}");
-        let _ = io::stdout().flush();
+        let _ = process::stdout().flush();
         let mut line = String::new();
-        if !matches!(io::stdin().read_line(&mut line), Ok(1..)) {
+        if !matches!(process::stdin().read_line(&mut line), Ok(1..)) {
             return Vec::new();
         }
         let words = line.split([' ', ',', '\n']).filter(|word| !word.is_empty());
@@ -229,11 +230,10 @@ struct NextSteps {
 
 impl NextSteps {
     fn from_args(args: &InitArgs) -> Self {
-        let host = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
         Self {
             folder: shell_word(args.folder.display()),
             domain: args.domains.first().map_or("", Domain::as_str).to_owned(),
-            host: host.trim().to_lowercase(),
+            host: process::host_name().to_lowercase(),
             is_system: is_system(args),
             has_systemd: Path::new("/run/systemd/system").exists(),
             has_seeds: !args.seeds.is_empty(),

@@ -160,7 +160,7 @@ impl NodeProcess {
     /// there, or if the operating system does not report the process id.
     pub(super) fn find(args: &SocketArgs, load: LoadConfig<'_>) -> Option<Self> {
         let path = args.path(load).ok()?;
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build().ok()?;
+        let runtime = jabiru_host::runtime::current_thread().build().ok()?;
         let stream = runtime.block_on(tokio::net::UnixStream::connect(path)).ok()?;
         stream.peer_cred().ok()?.pid().filter(|process| *process > 0).map(Self)
     }

@@ -3,8 +3,8 @@
 
 use std::io::{self, Write};
 use std::os::fd::AsFd;
-use std::sync::LazyLock;
 
+use jabiru_host::process::{self, ProcessLocal};
 use jabiru_util::terminal::single_line;
 use rustix::fs::fstat;
 use tracing::{Level, Metadata};
@@ -16,9 +16,11 @@ use tracing_subscriber::fmt::{FormatFields, MakeWriter};
 /// contains the device and inode numbers of that output stream.
 const JOURNAL_VARIABLE: &str = "JOURNAL_STREAM";
 
-static IS_JOURNAL: LazyLock<bool> = LazyLock::new(|| {
-    let stream = std::env::var(JOURNAL_VARIABLE).ok();
-    stream.is_some_and(|stream| is_stream(io::stderr(), &stream))
+static IS_JOURNAL: ProcessLocal<bool> = ProcessLocal::new(|| {
+    let stream = process::var(JOURNAL_VARIABLE).ok();
+    stream.is_some_and(|stream| {
+        process::stderr().descriptor().is_ok_and(|output| is_stream(output, &stream))
+    })
 });
 
 /// Whether `file` has the device and inode numbers given in `stream`, which has the form
@@ -61,14 +63,14 @@ impl<'a> FormatFields<'a> for SingleLineFields {
 pub(super) struct LogOutput;
 
 impl<'a> MakeWriter<'a> for LogOutput {
-    type Writer = LineWriter<io::Stderr>;
+    type Writer = LineWriter<process::Stderr>;
 
     fn make_writer(&'a self) -> Self::Writer {
-        LineWriter { prefix: "", output: io::stderr() }
+        LineWriter { prefix: "", output: process::stderr() }
     }
 
     fn make_writer_for(&'a self, metadata: &Metadata<'_>) -> Self::Writer {
-        LineWriter { prefix: level_prefix(*metadata.level()), output: io::stderr() }
+        LineWriter { prefix: level_prefix(*metadata.level()), output: process::stderr() }
     }
 }
 

@@ -120,7 +120,9 @@ pub fn leave(args: &LeaveArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit 
     };
     let response = std::thread::scope(|scope| {
         let (_running, ended) = mpsc::channel();
-        scope.spawn(move || print_progress(&path, &ended));
+        // the command also works without reports of progress
+        let _ = jabiru_host::thread::named("progress")
+            .spawn_scoped(scope, move || print_progress(&path, &ended));
         send_request_within(&args.socket, &load, &request, LEAVE_TIME_MAX)
     });
     match response {

@@ -36,15 +36,18 @@ pub mod top;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::LazyLock;
 use std::time::Duration;
 
-use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use jabiru_admin::http;
 use jabiru_features::operator::command::CommandResult;
 pub use jabiru_features::operator::command::Exit;
+use jabiru_host::process;
 use jabiru_util::error_chain::error_chain;
 use jabiru_util::supervision::spawn_critical;
-use tracing::Level;
+use parking_lot::Mutex;
+use tracing::{Dispatch, Level};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::reload::Handle;
@@ -63,9 +66,12 @@ const CONFIG_FILES: [&str; 2] = ["jabiru.toml", "/etc/jabiru/jabiru.toml"];
 /// How long the exiting process waits for threads that are still reading or writing files.
 const THREADS_TIME_MAX: Duration = Duration::from_secs(1);
 
+/// Help texts are hard to read if they are wider.
+const HELP_COLUMNS_MAX: usize = 100;
+
 /// A masterless XMPP cluster server.
 #[derive(Debug, Parser)]
-#[command(name = "jabiru", version, about, max_term_width = 100)]
+#[command(name = "jabiru", version, about, max_term_width = HELP_COLUMNS_MAX)]
 struct Cli {
     #[command(subcommand)]
     command: CliCommand,
@@ -177,16 +183,37 @@ fn command_line() -> clap::Command {
 pub fn run() -> ExitCode {
     parse_and_run().map_or_else(
         |error| {
-            // clap also returns help and version as errors; those go to standard output
-            let _ = error.print();
+            print_usage(&error);
             if error.use_stderr() { Exit::Usage.into() } else { Exit::Done.into() }
         },
         ExitCode::from,
     )
 }
 
+/// clap also returns help and version as errors; those go to standard output.
+fn print_usage(error: &clap::Error) {
+    if !jabiru_host::is_simulated() {
+        #[expect(clippy::disallowed_methods, reason = "it has colours for a real terminal")]
+        let _ = error.print();
+    } else if error.use_stderr() {
+        eprint!("{error}");
+    } else {
+        print!("{error}");
+    }
+}
+
+fn parse_arguments() -> Result<ArgMatches, clap::Error> {
+    /// Building it takes longer than most commands, of which a simulation runs thousands.
+    static SHARED: LazyLock<Mutex<clap::Command>> =
+        LazyLock::new(|| Mutex::new(command_line().term_width(HELP_COLUMNS_MAX)));
+    if jabiru_host::is_simulated() {
+        return SHARED.lock().try_get_matches_from_mut(process::args_os());
+    }
+    command_line().try_get_matches_from(process::args_os())
+}
+
 fn parse_and_run() -> Result<Exit, clap::Error> {
-    let matches = command_line().try_get_matches()?;
+    let matches = parse_arguments()?;
     let origin = config_origin(&ConfigArgs::from_arg_matches(&matches)?);
     let load = || load_config(&origin);
     let exit = |result: CommandResult| result.err().unwrap_or(Exit::Done);
@@ -316,7 +343,7 @@ fn start_log(level: &str, format: LogFormat, limiter: LogLimitLayer) -> SetLogLe
     let log = tracing_subscriber::fmt()
         .with_env_filter(log_filter(level).unwrap_or_default())
         .with_writer(LogOutput)
-        .with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr()));
+        .with_ansi(process::stderr().is_terminal());
     fn change<S: 'static>(handle: Handle<EnvFilter, S>) -> SetLogLevel {
         Box::new(move |level| {
             let filter = log_filter(level).map_err(|error| error.to_string())?;
@@ -327,13 +354,13 @@ fn start_log(level: &str, format: LogFormat, limiter: LogLimitLayer) -> SetLogLe
         LogFormat::Text => {
             let log = log.fmt_fields(SingleLineFields).with_filter_reloading();
             let handle = log.reload_handle();
-            log.finish().with(limiter).init();
+            process::set_global(Dispatch::new(log.finish().with(limiter)), Dispatch::init);
             change(handle)
         }
         LogFormat::Json => {
             let log = log.json().with_filter_reloading();
             let handle = log.reload_handle();
-            log.finish().with(limiter).init();
+            process::set_global(Dispatch::new(log.finish().with(limiter)), Dispatch::init);
             change(handle)
         }
     }
@@ -347,7 +374,7 @@ fn serve(config: Config, origin: ConfigOrigin) -> Exit {
     }
     jabiru_util::supervision::log_panics();
     // each session is an open file; raise the soft limit to the hard one
-    match rlimit::increase_nofile_limit(rlimit::INFINITY) {
+    match process::raise_open_files_max() {
         Ok(files) => tracing::info!(files, "open files allowed"),
         Err(error) => tracing::warn!(%error, "cannot raise the limit of open files"),
     }
@@ -355,7 +382,7 @@ fn serve(config: Config, origin: ConfigOrigin) -> Exit {
         Ok(metrics) => metrics,
         Err(error) => return report_failure(&error),
     };
-    let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
+    let runtime = match jabiru_host::runtime::multi_thread().build() {
         Ok(runtime) => runtime,
         Err(error) => return report_failure(&error),
     };

@@ -1,7 +1,7 @@
 //! The commands `jabiru status`, `backup` and `restore`, and those of `user` that read passwords.
 
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, IsTerminal, Read, Write};
+use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
@@ -13,6 +13,7 @@ use jabiru_admin::accounts::{
 };
 use jabiru_admin::control_protocol::{ControlRequest, ControlResponse};
 use jabiru_features::operator::command::CommandResult;
+use jabiru_host::process;
 use jabiru_net::secret_file::{parse_secrets, read_secret_text};
 use jabiru_store::backup;
 use jabiru_xmpp::jid::Domain;
@@ -168,7 +169,7 @@ pub fn status(args: &StatusArgs, load: impl Fn() -> Result<Config, Exit>) -> Exi
             Ok(other) => print_response(other),
             Err(exit) => exit,
         };
-        if !args.watch || exit == Exit::NoNode || io::stdout().flush().is_err() {
+        if !args.watch || exit == Exit::NoNode || process::stdout().flush().is_err() {
             return exit;
         }
         std::thread::sleep(Duration::from_secs(1));
@@ -272,11 +273,11 @@ pub fn restore(args: &RestoreArgs, load: impl Fn() -> Result<Config, Exit>) -> E
 /// Copies a backup from standard input into an unnamed temporary file. The copy is needed because
 /// the node reads a backup twice, which a pipe does not allow.
 fn standard_input() -> io::Result<File> {
-    let path = std::env::temp_dir().join(format!("jabiru-{}", std::process::id()));
+    let path = process::temp_dir().join(format!("jabiru-{}", process::id()));
     let mut options = File::options();
     let mut file = options.read(true).write(true).create_new(true).mode(0o600).open(&path)?;
     std::fs::remove_file(&path)?;
-    io::copy(&mut io::stdin().lock(), &mut file)?;
+    io::copy(&mut process::stdin(), &mut file)?;
     Ok(file)
 }
 
@@ -293,8 +294,8 @@ fn read_password(args: &PasswordArgs, is_new: bool) -> Result<String, Exit> {
         if let Some(path) = &args.password_file {
             return password_in(path);
         }
-        if !io::stdin().is_terminal() {
-            return first_line(io::stdin());
+        if !process::stdin().is_terminal() {
+            return first_line(process::stdin());
         }
         let first = rpassword::prompt_password(format!("password of {}: ", args.account))?;
         if !is_new {

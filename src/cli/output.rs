@@ -9,8 +9,9 @@
 //! characters as escapes, which leaves nothing to replace.
 
 use std::fmt;
-use std::io::{self, ErrorKind, Write};
+use std::io::{ErrorKind, Write};
 
+use jabiru_host::process;
 use jabiru_util::terminal::{multi_line, single_line};
 
 /// Writes to standard output, or ends the process if that is not possible.
@@ -24,12 +25,12 @@ pub(super) fn clear_screen() {
 }
 
 fn write_unchanged(text: &str) {
-    let Err(error) = io::stdout().lock().write_all(text.as_bytes()) else { return };
+    let Err(error) = process::stdout().write_all(text.as_bytes()) else { return };
     if error.kind() == ErrorKind::BrokenPipe {
-        std::process::exit(0);
+        process::exit(0);
     }
     write_stderr_line(format_args!("jabiru: cannot write to standard output: {error}"));
-    std::process::exit(1);
+    process::exit(1);
 }
 
 /// Writes to standard error. A carriage return at the end stays: it lets the next line of progress
@@ -37,7 +38,7 @@ fn write_unchanged(text: &str) {
 pub(super) fn write_stderr(text: fmt::Arguments<'_>) {
     let text = text.to_string();
     let (text, end) = text.strip_suffix('\r').map_or((&*text, ""), |text| (text, "\r"));
-    let _ = write!(io::stderr().lock(), "{}{end}", multi_line(text));
+    let _ = process::stderr().write_all(format!("{}{end}", multi_line(text)).as_bytes());
 }
 
 /// Writes one line to standard error.

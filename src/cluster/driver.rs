@@ -105,10 +105,7 @@ pub fn start(
     let handshaker = Handshaker::new(me.clone(), Arc::clone(ring), config.protocol())?;
     let (writer_guard, writers_done) = mpsc::channel(1);
     let refusals = parking_lot::Mutex::default();
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(anyhow::Error::from)?;
+    let runtime = jabiru_host::runtime::current_thread().build().map_err(anyhow::Error::from)?;
     // a program may also use the cluster without a runtime of its own
     let callers_runtime = Handle::try_current().unwrap_or_else(|_| runtime.handle().clone());
     cluster.side_tasks.use_runtime(&callers_runtime);

@@ -10,6 +10,7 @@ use std::sync::{Arc, Once};
 use chacha20poly1305::aead::{Aead, KeyInit, Payload};
 use chacha20poly1305::{XChaCha20Poly1305, XNonce};
 use data_encoding::HEXLOWER;
+use jabiru_host::process::ProcessLocal;
 use jabiru_net::secret_file::parse_secrets;
 use jabiru_util::warn;
 use parking_lot::RwLock;
@@ -173,7 +174,7 @@ fn parse_cookies(text: &str) -> Result<Vec<Cookie>, CookieError> {
     };
     if marked.iter().map(Cookie::text).ne(clean) {
         // the file is read every few seconds
-        static WARNING: Once = Once::new();
+        static WARNING: ProcessLocal<Once> = ProcessLocal::new(Once::new);
         WARNING.call_once(|| { warn!(
             "a cookie has an invisible character, such as a byte-order mark: it differs from one \
              that looks the same. Give all nodes exact copies of one file"

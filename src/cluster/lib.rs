@@ -5,6 +5,8 @@
 //! Sockets and the clock are in `driver`, and the secret that all nodes share in `keyring`. Tables
 //! on the disk are in the module `store`.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "unit tests use the real host"))]
+
 pub mod moment;
 pub mod node;
 

@@ -4,6 +4,8 @@
 //!
 //! This file defines the listener, which holds the state that all component connections share.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "unit tests use the real host"))]
+
 mod affinity;
 pub mod balance;
 pub mod config;

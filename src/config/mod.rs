@@ -20,6 +20,7 @@ use jabiru_cluster::hash::stable_hash;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::seeds;
 use jabiru_features::{shared_groups, webhooks};
+use jabiru_host::process;
 use jabiru_net::pem::CertificateConfig;
 use jabiru_sasl::credentials::Iterations;
 use jabiru_sasl::hash::HashFunction;
@@ -125,7 +126,7 @@ impl ConfigOrigin {
     /// # Errors
     /// As [`Config::load`].
     pub fn load(&self) -> Result<Config, Vec<ConfigError>> {
-        let config = Config::load(&self.files, std::env::vars(), &self.flags)?;
+        let config = Config::load(&self.files, process::vars(), &self.flags)?;
         let components = config.component.domains.values();
         child_process::hide_variables(components.filter_map(|one| one.secret_env.clone()));
         Ok(config)

@@ -1,6 +1,8 @@
 //! Protocol features. Each feature has its own file or folder and an entry in [`all`]. Its
 //! configuration keys, if any, are listed in this file and form the section `[xep]`.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "unit tests use the real host"))]
+
 pub mod abuse;
 pub mod account_tables;
 pub mod announcements;

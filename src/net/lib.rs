@@ -2,6 +2,8 @@
 //! kinds share: acknowledgements, rate limits and limits for each address. Also the client for HTTP
 //! services.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "unit tests use the real host"))]
+
 pub mod ack;
 pub mod ack_tracker;
 pub mod ack_window;

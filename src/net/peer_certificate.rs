@@ -79,6 +79,12 @@ pub enum S2sCertificateError {
 /// one certificate in DER, as Windows exports it. Damaged PEM is `InvalidData`.
 pub(crate) fn read_authorities(file: Option<&Path>) -> io::Result<Vec<CertificateDer<'static>>> {
     let Some(file) = file else {
+        if jabiru_host::is_simulated() {
+            // the library would read the environment and the files of the real machine
+            let file = jabiru_host::process::var_os("SSL_CERT_FILE");
+            return file.map_or(Ok(Vec::new()), |file| read_authorities(Some(file.as_ref())));
+        }
+        #[expect(clippy::disallowed_methods, reason = "the process is real")]
         let native = rustls_native_certs::load_native_certs();
         for error in &native.errors {
             warn!(%error, "cannot read some of the system's certificate authorities");

@@ -5,6 +5,8 @@
 //! it. The home node makes all changes of an account. Stanzas for other domains go to a
 //! [`DomainService`].
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "unit tests use the real host"))]
+
 mod account_commands;
 pub mod account_end;
 mod account_lookup;

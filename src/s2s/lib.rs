@@ -4,6 +4,8 @@
 //!
 //! This file has the listener: the data that all incoming connections share.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "unit tests use the real host"))]
+
 pub mod config;
 pub mod connection;
 pub mod link_input;

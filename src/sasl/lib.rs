@@ -1,5 +1,7 @@
 //! The server's side of SASL (RFC 6120 §6). No I/O.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "unit tests use the real host"))]
+
 pub mod credentials;
 pub mod failure;
 pub mod hash;

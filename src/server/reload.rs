@@ -7,6 +7,7 @@ use jabiru_admin::control_protocol::{ControlResponse, NEEDS_RESTART, done, faile
 use jabiru_admin::servers::{close_refused, close_where};
 use jabiru_cluster::cookie::COOKIE_VARIABLE;
 use jabiru_cluster::history::ClusterHistoryEvent;
+use jabiru_host::process;
 use jabiru_util::error_chain::error_chain;
 use jabiru_xmpp::jid::Domain;
 use tracing::{debug, error, info, warn};
@@ -207,7 +208,7 @@ impl RunningServer {
     /// Reads the cookie file if it has changed. If it cannot be read, the old cookies stay.
     /// `last_error` keeps the last logged error, so that the same error is not logged again.
     pub(super) fn reload_cookies(&self, last_error: &mut String) {
-        if std::env::var(COOKIE_VARIABLE).is_ok() {
+        if process::var(COOKIE_VARIABLE).is_ok() {
             return;
         }
         match self.admin.keyring.reload(&self.config.cluster.cookie_file) {

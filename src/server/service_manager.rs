@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jabiru_cluster::handle::Cluster;
+use jabiru_host::process;
 use jabiru_store::readiness::wait_until_joined;
 use tracing::debug;
 
@@ -44,7 +45,7 @@ pub(super) fn report_stopping(time_max: Duration) {
 }
 
 fn notify(state: &str) {
-    let Some(socket) = std::env::var_os(SOCKET) else { return };
+    let Some(socket) = process::var_os(SOCKET) else { return };
     if let Err(error) = send(&socket, state) {
         debug!(%error, "cannot report the state to the service manager");
     }

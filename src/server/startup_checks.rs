@@ -14,6 +14,7 @@ use jabiru_cluster::node::NodeName;
 use jabiru_component::negotiation::ComponentSecret;
 use jabiru_features::upload::bucket::Bucket;
 use jabiru_features::webhooks::receiver::Receiver;
+use jabiru_host::process;
 use jabiru_net::peer_certificate::Roots;
 use jabiru_net::secret_file::{SecretFile, parse_secrets};
 use jabiru_s2s::manager;
@@ -93,7 +94,7 @@ pub(super) fn read_component_secrets(
                 secrets_by_domain.insert(domain.clone(), vec![ComponentSecret::File(file)]);
                 continue;
             }
-            (_, _, Some(name)) => std::env::var(name)
+            (_, _, Some(name)) => process::var(name)
                 .map_err(|_| to_error(format!("is not in the environment as {name}")))?,
             _ => return Err(to_error("is nowhere".into())),
         };
@@ -123,7 +124,7 @@ pub(super) fn client_endpoint(config: &Config) -> ClientEndpoint {
 /// # Errors
 /// [`CookieError`]: there is no cookie, or it cannot be used.
 pub fn read_keyring(config: &Config) -> Result<Arc<Keyring>, CookieError> {
-    match std::env::var(COOKIE_VARIABLE) {
+    match process::var(COOKIE_VARIABLE) {
         Ok(text) => Keyring::new(&text),
         Err(_) => Keyring::read(&config.cluster.cookie_file),
     }
@@ -133,8 +134,7 @@ pub(super) fn node_name(config: &Config) -> Result<NodeName, ServerStartError> {
     if let Some(name) = &config.cluster.name {
         return Ok(name.clone());
     }
-    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-    NodeName::new(&host.trim().to_lowercase()).map_err(ServerStartError::NodeName)
+    NodeName::new(&process::host_name().to_lowercase()).map_err(ServerStartError::NodeName)
 }
 
 #[cfg(test)]

@@ -5,6 +5,8 @@
 //! queue (`util::account_queues`). Every node computes an account's home node from the names of
 //! the live nodes (`cluster::home_node`).
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "unit tests use the real host"))]
+
 pub mod access_model;
 pub mod account_commands;
 pub mod account_uses;

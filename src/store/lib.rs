@@ -19,6 +19,8 @@
 //!
 //! With a `database`, the rows are there instead, behind the same methods.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "unit tests use the real host"))]
+
 pub mod engine;
 pub mod log;
 pub mod metrics;

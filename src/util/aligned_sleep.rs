@@ -1,14 +1,14 @@
 //! Aligns the pauses of periodic tasks so that the tasks wake at the same time, and an idle process
 //! wakes rarely.
 
-use std::sync::LazyLock;
 use std::time::Duration;
 
+use jabiru_host::process::ProcessLocal;
 use tokio::time::{Instant, sleep_until};
 
 /// When this process first called [`aligned_sleep`]. Each pause ends at a multiple of its interval
 /// after this time.
-static START: LazyLock<Instant> = LazyLock::new(Instant::now);
+static START: ProcessLocal<Instant> = ProcessLocal::new(Instant::now);
 
 /// Sleeps until the next tick of a schedule that the whole process shares. The ticks are `interval`
 /// apart, counted from the first call of this function. All tasks with the same `interval`

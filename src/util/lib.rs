@@ -1,5 +1,7 @@
 //! Small tools that all modules use: metrics, supervision of tasks, shutdown, time.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "unit tests use the real host"))]
+
 pub mod account_queues;
 pub mod aligned_sleep;
 pub mod backoff;

@@ -6,9 +6,9 @@ use std::any::Any;
 use std::future::Future;
 use std::panic::{AssertUnwindSafe, PanicHookInfo, catch_unwind};
 use std::pin::{Pin, pin};
-use std::sync::LazyLock;
 use std::thread;
 
+use jabiru_host::process::{self, ProcessLocal};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -17,8 +17,8 @@ use crate::metrics;
 use crate::task_time;
 
 /// Name of the first critical task that has panicked.
-static FAILED_TASK: LazyLock<watch::Sender<Option<&'static str>>> =
-    LazyLock::new(|| watch::Sender::new(None));
+static FAILED_TASK: ProcessLocal<watch::Sender<Option<&'static str>>> =
+    ProcessLocal::new(|| watch::Sender::new(None));
 
 /// Guard that makes the process end if a critical task or thread panics. Contains the task's name.
 ///
@@ -74,7 +74,7 @@ pub fn spawn_critical_thread(
         work();
         drop(guard);
     };
-    thread::Builder::new().name(name.into()).spawn(work).map(drop)
+    jabiru_host::thread::named(name).spawn(work).map(drop)
 }
 
 /// Runs `work` and catches a panic, so that the calling task continues. Returns `None` if `work`
@@ -99,13 +99,13 @@ pub async fn wait_for_failed_task() -> &'static str {
 
 /// Installs a panic hook that logs and counts panics.
 pub fn log_panics() {
-    std::panic::set_hook(Box::new(|panic: &PanicHookInfo<'_>| {
+    process::set_panic_hook(|panic: &PanicHookInfo<'_>| {
         let location = panic.location().map(ToString::to_string).unwrap_or_default();
         let thread = thread::current();
         let thread = thread.name().unwrap_or_default();
         error!(thread, place = %location, message = message(panic.payload()), "panic");
         metrics::add(metrics::PANICS, 1);
-    }));
+    });
 }
 
 fn message(payload: &(dyn Any + Send)) -> &str {
@@ -113,7 +113,7 @@ fn message(payload: &(dyn Any + Send)) -> &str {
     text.or_else(|| payload.downcast_ref::<String>().map(String::as_str)).unwrap_or("no message")
 }
 
-/// Injects a panic, for tests that run real server processes. A test enables it by setting the
+/// Injects a panic, for tests that run whole nodes. A test enables it by setting the
 /// environment variable `JABIRU_FAULT` to `PLACE:WORD:COUNT`. A call matches if `place` is `PLACE`
 /// and `bytes` contains `WORD`. The first `COUNT` matching calls panic. All other calls, and all
 /// calls in release builds, do nothing.
@@ -130,10 +130,10 @@ pub fn fault(place: &str, bytes: &[u8]) {
 #[cfg(debug_assertions)]
 pub fn is_fault_wanted(place: &str, bytes: &[u8]) -> bool {
     use std::sync::{Mutex, PoisonError};
-    static WANTED: LazyLock<String> =
-        LazyLock::new(|| std::env::var("JABIRU_FAULT").unwrap_or_default());
+    static WANTED: ProcessLocal<String> =
+        ProcessLocal::new(|| process::var("JABIRU_FAULT").unwrap_or_default());
     /// The latest rule, and the number of calls that have matched it.
-    static MATCHED: Mutex<(String, u64)> = Mutex::new((String::new(), 0));
+    static MATCHED: ProcessLocal<Mutex<(String, u64)>> = ProcessLocal::new(Mutex::default);
     let Some(rule) = WANTED.strip_prefix(place).and_then(|rest| rest.strip_prefix(':')) else {
         return false;
     };

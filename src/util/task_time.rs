@@ -5,7 +5,7 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::time::{Duration, Instant};
 
-use rustix::time::{ClockId, clock_gettime};
+use jabiru_host::time::thread_cpu_time;
 
 use crate::metrics;
 
@@ -40,15 +40,11 @@ fn begin_sample(weight: &mut u32) -> Option<Duration> {
     *weight = weight.saturating_add(SAMPLE);
     // The call makes Linux notice that the thread has had its share of a busy core. The threads that
     // then run give the task more work than its other polls find, so such a poll is no sample.
-    let (start, time) = (Instant::now(), thread_time());
+    let (start, time) = (Instant::now(), thread_cpu_time());
     (start.elapsed() <= READ_TIME_MAX).then_some(time)
 }
 
 fn add_sample(name: &'static str, before: Duration, weight: u32) {
-    let estimate = thread_time().saturating_sub(before) * weight;
+    let estimate = thread_cpu_time().saturating_sub(before) * weight;
     ::metrics::gauge!(metrics::TASK_CPU, "task" => name).increment(estimate);
-}
-
-fn thread_time() -> Duration {
-    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
 }

@@ -5,6 +5,8 @@
 //! RFC 6120 §11 forbids, such as comments. It only parses those elements, already accepted by the
 //! framer, that the server itself has to interpret (see `element`).
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "unit tests use the real host"))]
+
 mod assembly;
 mod bindings;
 pub mod characters;

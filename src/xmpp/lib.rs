@@ -1,5 +1,7 @@
 //! Addresses, stanzas and errors of RFC 6120 and RFC 7622 as types, without I/O.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "unit tests use the real host"))]
+
 pub mod application;
 pub mod circular;
 pub mod content;

@@ -7,6 +7,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use jabiru_host::process::{self, ProcessLocal};
 use miniz_oxide::inflate::stream::{InflateState, inflate};
 use miniz_oxide::{DataFormat, MZFlush, MZStatus};
 use parking_lot::Mutex;
@@ -34,7 +35,8 @@ const REFUSED: [(usize, &[u8], &str); 5] = [
 ];
 
 /// Copies of the inputs that can be read only once. The readers go through a dump several times.
-static COPIES: Mutex<BTreeMap<PathBuf, Arc<File>>> = Mutex::new(BTreeMap::new());
+static COPIES: ProcessLocal<Mutex<BTreeMap<PathBuf, Arc<File>>>> =
+    ProcessLocal::new(Mutex::default);
 
 /// Reads a file from a position of its own.
 struct SharedFile {
@@ -93,7 +95,7 @@ fn with_start(mut input: impl Read + 'static) -> io::Result<(Vec<u8>, Box<dyn Bu
 
 /// `/var/tmp` unless `TMPDIR` is set: `/tmp` is often kept in memory.
 pub(super) fn temporary_folder() -> PathBuf {
-    std::env::var_os("TMPDIR").map_or_else(|| "/var/tmp".into(), PathBuf::from)
+    process::var_os("TMPDIR").map_or_else(|| "/var/tmp".into(), PathBuf::from)
 }
 
 /// Creates a file without a name, because the content of an import has keys of passwords.
@@ -112,7 +114,7 @@ fn copy_of(path: &Path) -> io::Result<Arc<File>> {
         return Ok(Arc::clone(copy));
     }
     let mut input: Box<dyn Read> = match path == Path::new(STANDARD_INPUT) {
-        true => Box::new(io::stdin().lock()),
+        true => Box::new(process::stdin()),
         false => Box::new(File::open(path)?),
     };
     let copy = temporary_file().and_then(|mut copy| {

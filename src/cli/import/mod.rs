@@ -155,7 +155,9 @@ fn run_import(
         let (socket, report) = (&socket, &report);
         let start_worker = |_| {
             let (sender, batches) = sync_channel(1);
-            (sender, scope.spawn(move || send_batches(batches, socket, args.dry_run, report)))
+            let work = move || send_batches(batches, socket, args.dry_run, report);
+            let worker = jabiru_host::thread::named("import").spawn_scoped(scope, work);
+            (sender, worker.expect("the system allows a few threads"))
         };
         let (senders, workers): (Vec<_>, Vec<_>) = (0..WORKERS).map(start_worker).unzip();
         let mut dispatcher = ImportDispatcher::new(senders, report);

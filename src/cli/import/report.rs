@@ -3,12 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs::File;
-use std::io::{self, BufWriter, IsTerminal, Write};
+use std::io::{self, BufWriter, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use jabiru_admin::import::{ImportOutcome, ImportResult};
 use jabiru_features::operator::text::format_columns;
+use jabiru_host::process;
 use jabiru_util::terminal::single_line;
 use parking_lot::{Mutex, MutexGuard};
 
@@ -174,7 +175,7 @@ impl ImportReport {
         }
         if self.progress_shown_at.elapsed() > PROGRESS_INTERVAL {
             self.progress_shown_at = Instant::now();
-            let end = if io::stderr().is_terminal() { "\r" } else { "\n" };
+            let end = if process::stderr().is_terminal() { "\r" } else { "\n" };
             eprint!("{} accounts so far{end}", self.created_count + self.existing_count);
         }
     }

@@ -61,7 +61,7 @@ impl SqliteDump {
     fn start(database: &Path) -> io::Result<Self> {
         // a name that begins with `-` would be taken for an option
         let path = Path::new(".").join(database);
-        let mut command = bare_command("sqlite3");
+        let mut command = bare_command("sqlite3")?;
         command.arg("-readonly").arg(path).arg(".dump").stdin(Stdio::null());
         let mut child =
             command.stdout(Stdio::piped()).spawn().map_err(|error| match error.kind() {

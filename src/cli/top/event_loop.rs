@@ -1,7 +1,7 @@
 //! Main loop of `jabiru top`, and the threads that send it keys, signals and the answers of the
 //! node.
 
-use std::io::{self, IsTerminal};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::thread;
@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use jabiru_admin::control_protocol::{ControlRequest, ControlResponse};
 use jabiru_admin::membership::merge_events;
+use jabiru_host::process::{self, Signal, SignalKind, signal};
 use ratatui::DefaultTerminal;
 use ratatui::crossterm::event::{self, Event};
-use tokio::runtime::{Builder, Runtime};
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::runtime::Runtime;
 
 use crate::cli::Exit;
 use crate::cli::control_socket::exchange;
@@ -57,8 +57,8 @@ impl Drop for TopEventSender {
 /// Runs `jabiru top`, fetching its data from the node at this control socket. Returns when the user
 /// quits, a termination signal arrives, or the terminal is lost.
 pub(super) fn run(socket: &Path) -> Exit {
-    let is_dumb = std::env::var("TERM").is_ok_and(|term| term == "dumb");
-    if !io::stdout().is_terminal() || !io::stdin().is_terminal() || is_dumb {
+    let is_dumb = process::var("TERM").is_ok_and(|term| term == "dumb");
+    if !process::stdout().is_terminal() || !process::stdin().is_terminal() || is_dumb {
         eprintln!(
             "jabiru: `top` needs a terminal; `jabiru status` shows the nodes once, `jabiru status --json` for scripts"
         );
@@ -114,21 +114,21 @@ fn run_loop(
 fn start_threads(socket: &Path, signals: EndSignals) -> Receiver<TopEvent> {
     let (sender, events) = sync_channel(TOP_EVENTS_MAX);
     let event_sender = TopEventSender(sender.clone());
-    thread::spawn(move || {
+    spawn("signals", move || {
         signals.wait();
         drop(event_sender);
     });
-    let start = |work: fn(&TopEventSender, &Path)| {
+    let start = |name, work: fn(&TopEventSender, &Path)| {
         let (event_sender, socket): (_, PathBuf) =
             (TopEventSender(sender.clone()), socket.to_owned());
-        thread::spawn(move || work(&event_sender, &socket));
+        spawn(name, move || work(&event_sender, &socket));
     };
-    start(|event_sender, _| {
+    start("keyboard", |event_sender, _| {
         while let Ok(event) = event::read()
             && event_sender.0.send(TopEvent::Terminal(event)).is_ok()
         {}
     });
-    start(|event_sender, socket| {
+    start("status", |event_sender, socket| {
         loop {
             thread::sleep(REFRESH_INTERVAL);
             if event_sender.0.send(TopEvent::Answer(fetch_snapshot(socket).map(Box::new))).is_err()
@@ -140,13 +140,17 @@ fn start_threads(socket: &Path, signals: EndSignals) -> Receiver<TopEvent> {
     events
 }
 
+fn spawn(name: &str, work: impl FnOnce() + Send + 'static) {
+    jabiru_host::thread::named(name).spawn(work).expect("the system allows three threads");
+}
+
 /// Catches termination signals, so that the terminal can be restored before the process exits.
 struct EndSignals(Runtime, [Signal; 3]);
 
 impl EndSignals {
     /// Catches SIGTERM, SIGHUP and SIGINT: from here on, they do not end the process by themselves.
     fn catch() -> io::Result<Self> {
-        let runtime = Builder::new_current_thread().enable_io().build()?;
+        let runtime = jabiru_host::runtime::current_thread().build()?;
         let context = runtime.enter();
         let signals = [
             signal(SignalKind::terminate())?,

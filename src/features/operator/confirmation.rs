@@ -1,8 +1,9 @@
 //! The question before a command deletes many things.
 
-use std::io::{self, IsTerminal};
+use std::io::Write;
 
 use clap::Args;
+use jabiru_host::process;
 
 use crate::operator::command::Exit;
 
@@ -17,7 +18,7 @@ pub struct ConfirmationArgs {
 impl ConfirmationArgs {
     /// Whether to ask. Scripts are not asked: a person must both see the question and type.
     pub fn is_needed(&self) -> bool {
-        !self.yes && io::stdin().is_terminal() && io::stderr().is_terminal()
+        !self.yes && process::stdin().is_terminal() && process::stderr().is_terminal()
     }
 }
 
@@ -26,12 +27,12 @@ impl ConfirmationArgs {
 /// # Errors
 /// [`Exit::Failed`] after any answer but yes.
 pub fn confirm_deletion(what: &str) -> Result<(), Exit> {
-    eprint!("Delete {what}? This cannot be undone. [y/N] ");
+    let _ = write!(process::stderr(), "Delete {what}? This cannot be undone. [y/N] ");
     let mut answer = String::new();
-    let is_read = io::stdin().read_line(&mut answer).is_ok();
+    let is_read = process::stdin().read_line(&mut answer).is_ok();
     if is_read && matches!(&*answer.trim().to_lowercase(), "y" | "yes") {
         return Ok(());
     }
-    eprintln!("jabiru: nothing was deleted");
+    let _ = writeln!(process::stderr(), "jabiru: nothing was deleted");
     Err(Exit::Failed)
 }

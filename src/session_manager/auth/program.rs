@@ -62,12 +62,14 @@ impl ProgramBackend {
 
     fn start(&self) -> Result<ProgramProcess, ServiceError> {
         let (program, arguments) = self.command.split_first().expect("the configuration names it");
-        let child = Command::from(child_process::command(program))
-            .args(arguments)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .kill_on_drop(true)
-            .spawn();
+        let child = child_process::command(program).and_then(|command| {
+            Command::from(command)
+                .args(arguments)
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped())
+                .kill_on_drop(true)
+                .spawn()
+        });
         let mut child =
             child.map_err(|error| ServiceError(format!("cannot start {program}: {error}")))?;
         let (input, output) = (child.stdin.take(), child.stdout.take());

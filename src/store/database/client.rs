@@ -15,7 +15,7 @@ use jabiru_util::supervision::spawn_critical_thread;
 use jabiru_util::unix_time::now_millis;
 use jabiru_util::{error, info};
 use parking_lot::Mutex;
-use tokio::runtime::{Builder, Handle, RuntimeFlavor};
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::{block_in_place, unconstrained};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -86,7 +86,7 @@ impl Client {
         let late_ends = Arc::default();
         let servers = Server::all(config, &late_ends)?;
         let failed = |error| DatabaseError::Unusable(format!("cannot start a thread: {error}"));
-        let runtime = Builder::new_current_thread().enable_all().build().map_err(failed)?;
+        let runtime = jabiru_host::runtime::current_thread().build().map_err(failed)?;
         let handle = runtime.handle().clone();
         let run = move || runtime.block_on(std::future::pending::<()>());
         spawn_critical_thread("database", run).map_err(failed)?;

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::sync::LazyLock;
 use std::time::Duration;
 
 use bytes::Bytes;
+use jabiru_host::process::ProcessLocal;
 use serde::{Deserialize, Serialize};
 
 use crate::encoded_rows;
@@ -26,7 +26,7 @@ const COPY_OVERHEAD_BYTES: usize = 256;
 pub(super) const KEYED_TOMBSTONES_KEPT: Duration = Duration::from_secs(86_400);
 
 /// Tells the changes of this process from those of others.
-static WRITER: LazyLock<i32> = LazyLock::new(rand::random);
+static WRITER: ProcessLocal<i32> = ProcessLocal::new(rand::random);
 
 /// The version of an owner. The default is that of an owner that the database does not have.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

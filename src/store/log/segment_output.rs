@@ -52,7 +52,7 @@ struct Run {
 
 /// A further thread for a rewrite.
 pub(super) fn rewrite_thread() -> thread::Builder {
-    thread::Builder::new().name("archive rewrite".into())
+    jabiru_host::thread::named("archive rewrite")
 }
 
 impl SegmentOutput {
