@@ -8,7 +8,8 @@
 //! The faults of a `Run` are drawn from its seed. When they are over, the run checks the
 //! invariants that `checks` lists. A run that fails prints its seed.
 //! `JABIRU_SEED=n cargo test --test simulation` repeats it, and `JABIRU_SEEDS=n` sets the number of
-//! runs. `scripts/mutants` plants bugs and checks that each invariant notices them.
+//! runs, from `JABIRU_FIRST_SEED` on. `scripts/mutants` plants bugs and checks that each
+//! invariant notices them.
 
 #![allow(clippy::disallowed_methods, reason = "only the product must use `jabiru_host`")]
 #![allow(unreachable_pub)]
@@ -34,26 +35,32 @@ use run::Run;
 /// Number of runs if `JABIRU_SEEDS` is not set.
 const SEEDS: u64 = 1_000;
 
+/// Unlike `JABIRU_SEEDS`, `JABIRU_MODEL_SEEDS` leaves the simulations of whole nodes as they are.
+fn wanted_runs() -> Option<u64> {
+    env_number("JABIRU_SEEDS").or_else(|| env_number("JABIRU_MODEL_SEEDS"))
+}
+
 fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
 /// Simulates one run for each seed, on all cores, and names the first seed that fails.
 fn simulate(kind: &str, seeds: u64, run: impl Fn(u64) + Sync) {
-    simulate_seeds(kind, env_number("JABIRU_SEEDS").unwrap_or(seeds), run);
+    simulate_seeds(kind, wanted_runs().unwrap_or(seeds), run);
 }
 
 fn simulate_seeds(kind: &str, seeds: u64, run: impl Fn(u64) + Sync) {
     if let Some(seed) = env_number("JABIRU_SEED") {
         return run(seed);
     }
+    let first = env_number("JABIRU_FIRST_SEED").unwrap_or(0);
     let workers = std::thread::available_parallelism().map_or(2, |n| n.get() as u64);
     let first_failed = std::thread::scope(|scope| {
         let workers: Vec<_> = (0..workers)
             .map(|worker| {
                 let run = &run;
                 scope.spawn(move || {
-                    (worker..seeds)
+                    (first + worker..first + seeds)
                         .step_by(workers as usize)
                         .find(|seed| catch_unwind(AssertUnwindSafe(|| run(*seed))).is_err())
                 })
@@ -114,7 +121,7 @@ const NODES: u64 = 25;
 #[test]
 fn invariants_hold_with_many_nodes() {
     let nodes = env_number("JABIRU_NODES").unwrap_or(NODES).max(5) as usize;
-    let runs = env_number("JABIRU_SEEDS").unwrap_or(SEEDS).div_ceil(SEEDS / 2);
+    let runs = wanted_runs().unwrap_or(SEEDS).div_ceil(SEEDS / 2);
     simulate_seeds("many nodes", runs, |seed| Run::of_many(seed, nodes).run_and_check());
 }
 
@@ -125,7 +132,7 @@ fn durable_rows_survive_and_converge() {
 
 /// Number of runs of the archives, which are long: one for each ten others.
 fn archive_seeds() -> u64 {
-    env_number("JABIRU_SEEDS").unwrap_or(SEEDS).div_ceil(10)
+    wanted_runs().unwrap_or(SEEDS).div_ceil(10)
 }
 
 #[test]
