@@ -9,6 +9,7 @@ mod clock;
 #[cfg(test)]
 mod contract;
 mod process;
+pub mod program;
 mod runs;
 mod scheduler;
 mod timers;
@@ -17,11 +18,15 @@ pub use chance::{random, seed, trace};
 pub use clock::now;
 pub use process::Process;
 pub use runs::{Outcome, Run, Simulation, enter, finish_all, pass_seeds, seeds};
-pub use scheduler::{is_active, outside};
+pub use scheduler::{is_active, outside, timeless};
 pub use timers::after;
 
 /// Puts the simulated parts in the place of those of the real host.
-fn install_host() {}
+fn install_host() {
+    program::install();
+}
 
 /// Frees what a process holds, as the kernel does when it ends.
-fn release(_process: Process) {}
+fn release(process: Process) {
+    program::process_ended(process);
+}

@@ -98,13 +98,17 @@ impl Process {
 
     /// Ends it, like SIGKILL: no destructor runs. Does not return to a thread of this process.
     pub fn kill(self) {
-        if !self.is_alive() {
-            return;
-        }
-        crate::release(self);
-        scheduler().groups[self.0].state = GroupState::Ended;
+        self.end();
         while self == Process::current() {
             std::thread::park();
+        }
+    }
+
+    /// Like [`Self::kill`], but a thread of this process goes on until it waits or ends.
+    pub(crate) fn end(self) {
+        if self.is_alive() {
+            crate::release(self);
+            scheduler().groups[self.0].state = GroupState::Ended;
         }
     }
 

@@ -109,6 +109,8 @@ impl Run {
         command.args([&test_name(), "--exact", "--include-ignored", "--nocapture", "--quiet"]);
         // with two threads, the harness would print a warning after a minute
         command.arg("--test-threads=1").env(SEED_OF_CHILD, seed.to_string());
+        // clap reads it from the real environment
+        command.env_remove("JABIRU_SOCKET");
         Run { seed, command }
     }
 

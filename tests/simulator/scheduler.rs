@@ -40,6 +40,7 @@ static SCHEDULER: Mutex<Scheduler> = Mutex::new(Scheduler {
 
 thread_local! {
     static CURRENT: Cell<Option<&'static Thread>> = const { Cell::new(None) };
+    static IS_TIMELESS: Cell<bool> = const { Cell::new(false) };
     static IS_OUTSIDE: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -180,6 +181,14 @@ pub fn outside<T>(work: impl FnOnce() -> T) -> T {
     result
 }
 
+/// Runs `work`, whose readings of the clock take no time and so change nothing in the run.
+pub fn timeless<T>(work: impl FnOnce() -> T) -> T {
+    let was_timeless = IS_TIMELESS.replace(true);
+    let result = work();
+    IS_TIMELESS.set(was_timeless);
+    result
+}
+
 /// The calling thread, if its calls are simulated.
 pub(crate) fn current() -> Option<&'static Thread> {
     CURRENT.get().filter(|_| !IS_OUTSIDE.get())
@@ -248,6 +257,9 @@ impl Thread {
 
     /// Lets a little time pass, so that a loop that polls the clock or yields comes to its end.
     pub(crate) fn tick(&'static self) {
+        if IS_TIMELESS.get() {
+            return;
+        }
         clock::advance_to(now() + TICK);
         if TICKS.fetch_add(1, Relaxed) >= TICKS_MAX {
             self.sleep_until(now());

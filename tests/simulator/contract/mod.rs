@@ -1,3 +1,4 @@
 //! Holds the simulated host to the real one: the same functions run on both.
 
+mod programs;
 mod threads;
