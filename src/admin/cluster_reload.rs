@@ -3,8 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use jabiru_cluster::protocol::Protocol;
-use jabiru_cluster::services::{CallError, Codec, Service};
+use jabiru_cluster::services::{Codec, Service};
 use jabiru_features::operator::catalog::Catalog;
 use jabiru_features::operator::command::{ActionName, Printed};
 use jabiru_features::operator::scope::Scope;
@@ -23,8 +22,7 @@ pub const RELOAD_ALL: ActionName<NoInput, ClusterReload> = ActionName::new("relo
 /// is shorter than the timeout of the command line.
 const RELOAD: Service<(), Result<String, String>> =
     Service::new(190, "reload of the configuration", Codec::POSTCARD, Codec::POSTCARD)
-        .deadline(Duration::from_secs(12))
-        .since(Protocol::V4);
+        .deadline(Duration::from_secs(12));
 
 pub(super) fn declare(catalog: &mut Catalog) {
     catalog.subject("cluster");
@@ -83,12 +81,7 @@ impl Printed for ClusterReload {
 async fn reload_all(admin: &Admin, _: NoInput) -> ActionResult<ClusterReload> {
     let mut nodes = Vec::new();
     for (node, answer) in admin.cluster.call_all(RELOAD, &()).await {
-        let result = answer.unwrap_or_else(|error| match error {
-            CallError::OlderVersion => {
-                Err("it runs an older version: run `jabiru reload` there".into())
-            }
-            error => Err(error.to_string()),
-        });
+        let result = answer.unwrap_or_else(|error| Err(error.to_string()));
         let (is_done, Ok(message) | Err(message)) = (result.is_ok(), result);
         nodes.push(NodeReload { node: node.name.to_string(), is_done, message });
     }

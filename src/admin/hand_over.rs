@@ -7,11 +7,9 @@ use std::time::{Duration, Instant};
 
 use jabiru_cluster::members::ClusterMember;
 use jabiru_cluster::node::{NodeId, NodeState};
-use jabiru_cluster::protocol::Protocol;
-use jabiru_cluster::services::{CallError, Codec, Service};
+use jabiru_cluster::services::{Codec, Service};
 use jabiru_features::operator::text::counted;
 use jabiru_store::log::replication::is_settled;
-use jabiru_util::supervision::spawn;
 use jabiru_util::{debug, info};
 use tokio::time::sleep;
 
@@ -20,14 +18,7 @@ use crate::Admin;
 /// Asks whether a node has its share of the caller's data. With `true`, it first begins to fetch
 /// that. The answer is `None` if the node does not know yet that the caller is leaving.
 const TAKE_OVER: Service<bool, Option<bool>> =
-    Service::new(84, "hand-over of data", Codec::POSTCARD, Codec::POSTCARD).since(Protocol::V4);
-
-/// The same in protocol 3. A node answers once it has the caller's data, and not at all if that
-/// takes longer than [`CATCH_UP_TIME_MAX`]. It keeps what it has fetched until then.
-const CATCH_UP: Service<(), String> =
-    Service::new(22, "catching up", Codec::POSTCARD, Codec::TEXT).deadline(CATCH_UP_TIME_MAX);
-
-const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(60);
+    Service::new(84, "hand-over of data", Codec::POSTCARD, Codec::POSTCARD);
 
 /// Time between two questions.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -42,7 +33,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// operator. This node must be in the state `Leaving`.
 pub(super) async fn hand_over(admin: &Admin) -> Result<String, String> {
     // by id and arrival: a node that was away for a moment begins again
-    let (mut begun, mut older_done) = (BTreeSet::new(), BTreeSet::new());
+    let mut begun = BTreeSet::new();
     let mut logged = Instant::now();
     loop {
         let members = admin.cluster.members();
@@ -58,14 +49,6 @@ pub(super) async fn hand_over(admin: &Admin) -> Result<String, String> {
                 Ok(Some(has_all)) => {
                     begun.insert(key);
                     has_all
-                }
-                Err(CallError::OlderVersion) => {
-                    if !older_done.contains(&key)
-                        && admin.cluster.call(CATCH_UP, node, &()).await.is_ok()
-                    {
-                        older_done.insert(key);
-                    }
-                    older_done.contains(&key)
                 }
                 Ok(None) | Err(_) => false,
             };
@@ -123,21 +106,5 @@ pub(super) fn serve(admin: &Arc<Admin>) {
             admin.has_taken_over(node)
         });
         reply.send(&has_all);
-    });
-    admin.cluster.serve(CATCH_UP, admin, |admin, (), reply| {
-        let (node, begin) = (reply.from(), Instant::now());
-        spawn(async move {
-            let mut has_begun = false;
-            while begin.elapsed() < CATCH_UP_TIME_MAX && admin.cluster.members().contains(node) {
-                if !has_begun && admin.sees_leaving(node) {
-                    has_begun = true;
-                    admin.begin_take_over(node);
-                }
-                if has_begun && admin.has_taken_over(node) {
-                    return reply.send(&"met".into());
-                }
-                sleep(POLL_INTERVAL).await;
-            }
-        });
     });
 }

@@ -140,7 +140,7 @@ pub struct NodeStatus {
     /// the sum of what the other nodes have counted since they started. The described node catches
     /// up on these writes later.
     pub durable_late: u64,
-    /// Whether the described node has said which copies it lacks. Older versions do not.
+    /// Whether the described node has said which copies it lacks.
     #[serde(default)]
     pub counts_copies: bool,
     /// Seconds until the draining node tells its remaining clients to reconnect. Null if the node

@@ -30,8 +30,6 @@ pub(super) async fn check(admin: &Admin) -> Result<(), StopObstacle> {
     let (passing, faults): (Vec<_>, Vec<_>) = faults.partition(|alarm| alarm.may_pass);
     let of_others = faults.iter().filter(|alarm| alarm.is_critical && alarm.node != status.from);
     lasting.extend(of_others.map(|alarm| alarm.words.clone()));
-    let older = others().filter(|node| node.state != "silent" && !node.counts_copies);
-    lasting.extend(older.map(|node| format!("{} runs a version that counts no copies", node.node)));
     let mut repairs: Vec<String> = status.copies.iter().map(|missing| missing.words()).collect();
     let moving = others().filter(|node| ["joining", "leaving"].contains(&&*node.state));
     repairs.extend(moving.map(|node| format!("{} is {}", node.node, node.state)));

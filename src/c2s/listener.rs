@@ -231,7 +231,6 @@ impl C2sListener {
     /// Registers the services for other nodes: resumption, BOSH and the list of failed logins.
     pub fn serve_other_nodes(self: &Arc<Self>) {
         self.this.get_or_init(|| Arc::downgrade(self));
-        self.serve_resumption();
         self.serve_stream_search();
         self.serve_stream_adoption();
         self.serve_stream_contest();

@@ -9,67 +9,39 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use jabiru_cluster::node::NodeId;
-use jabiru_cluster::protocol::Capability;
-use jabiru_cluster::services::{Codec, Service};
 use jabiru_net::ack;
 use jabiru_net::connection::StreamConnection;
 use jabiru_net::outbox::Outbox;
-use jabiru_router::resumption::SETTLE_TIME_MAX;
 use jabiru_session_manager::client_tokens::ClientTokens;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::{BoundSession, SessionRef};
 use jabiru_session_manager::session_backups::send_marker;
 use jabiru_session_manager::session_copy::SessionCopy;
-use jabiru_session_manager::session_description::SessionDescription;
-use jabiru_session_manager::session_handover::SessionHandover;
 use jabiru_session_manager::session_mirror::SessionMirror;
 use jabiru_session_manager::sessions::STAMP_STEP;
 use jabiru_session_manager::stream_facts::{Since, StreamFacts, Suspension};
 use jabiru_util::drain::ShutdownWatch;
 use jabiru_util::{debug, info};
 use jabiru_xmpp::jid::BareJid;
-use serde::{Deserialize, Serialize};
 
 use crate::listener::C2sListener;
 use crate::negotiation::ClientResumeRequest;
 use crate::stream::C2sStream;
 use crate::stream::stream_management::StreamManagementState;
-use crate::stream_search::{
-    ANSWER_TIME_MAX, FoundStream, Purpose, StreamAnswer, StreamSearch, StreamTaking,
-};
+use crate::stream_search::{FoundStream, Purpose, StreamAnswer, StreamSearch, StreamTaking};
 use crate::suspended_stream::SuspendedC2sStream;
-
-/// Between nodes of which one has protocol 3: asks the node that has a stream for its description,
-/// from which the asking node creates the new session.
-const DESCRIBE: Service<StreamClaim, Option<StreamDescription>> =
-    Service::new(32, "description of a stream", Codec::POSTCARD, Codec::POSTCARD)
-        .deadline(ANSWER_TIME_MAX.saturating_add(SETTLE_TIME_MAX));
-
-/// Between the same nodes: asks the node that has a stream to hand it over, with its undelivered
-/// stanzas, to a new session.
-const HAND_OVER: Service<(StreamClaim, SessionRef), bool> =
-    Service::new(33, "handover of a stream", Codec::POSTCARD, Codec::POSTCARD)
-        .deadline(ANSWER_TIME_MAX);
 
 /// How often a resumption is tried, if nodes move the stream between its two steps. This is an
 /// unmeasured default.
 const TRIES_MAX: usize = 3;
 
-/// A client's request to resume a stream, in the form of protocol 3.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+/// A client's request to resume a stream.
+#[derive(Debug)]
 struct StreamClaim {
     account: BareJid,
     id: Box<str>,
     /// How many stanzas of the stream the client has received from the server.
     h: u32,
-}
-
-/// The description of a stream in protocol 3.
-#[derive(Debug, Serialize, Deserialize)]
-struct StreamDescription {
-    handled: u32,
-    session_state: SessionHandover,
 }
 
 /// The result of a successful resumption: the new session, and the state of the client's stream.
@@ -147,11 +119,7 @@ impl C2sListener {
         let ClientResumeRequest { id, h } = previous;
         let (claim, mut resumptions) = (StreamClaim { account, id: id.into(), h }, None);
         for _ in 0..TRIES_MAX {
-            let mut answer = self.find_stream(&claim.search(resumptions)).await;
-            if matches!(answer, StreamAnswer::Unknown) {
-                answer = self.find_on_older_nodes(&claim, connection.0).await;
-            }
-            let found = match answer {
+            let found = match self.find_stream(&claim.search(resumptions)).await {
                 StreamAnswer::Found(found) => found,
                 StreamAnswer::Ended(handled) => return Err(ack::failed_after(handled)),
                 StreamAnswer::WrongCount { handled, sent } => {
@@ -209,7 +177,7 @@ impl C2sListener {
         let to = SessionRef { owner: self.cluster.me().id, number: session.number };
         // must happen before the node that hands over the state redirects requests to this node
         self.moved_streams.remove(&claim.id);
-        if !self.request_handover(claim, from, to).await
+        if !self.take_stream(from.owner, &claim.taking(from, to)).await
             || self.accounts.may_be_used(&claim.account) != Ok(true)
         {
             self.discard_successor(&session);
@@ -239,107 +207,19 @@ impl C2sListener {
         self.router.reroute_unwritten(session.take_waiting());
         session.detach_mirror();
     }
-
-    fn is_older(&self, node: NodeId) -> bool {
-        let members = self.cluster.members();
-        node != members.me()
-            && members.contains(node)
-            && !members.node_supports(node, Capability::SessionBackups)
-    }
-
-    async fn find_on_older_nodes(&self, claim: &StreamClaim, address: SocketAddr) -> StreamAnswer {
-        let owners = self.sessions.of(claim.account.as_str()).into_iter().map(|entry| entry.owner);
-        let mut owners: Vec<NodeId> = owners.chain(self.moved_streams.find(&claim.id)).collect();
-        owners.sort_unstable();
-        owners.dedup();
-        for owner in owners.into_iter().filter(|owner| self.is_older(*owner)) {
-            if let Ok(Some(StreamDescription { handled, session_state })) =
-                self.cluster.call(DESCRIBE, owner, claim).await
-            {
-                let description = SessionDescription {
-                    state: session_state,
-                    facts: StreamFacts::new(claim.id.clone(), None),
-                    address,
-                    incarnation: None,
-                    bound: 0,
-                    is_asleep: false,
-                    interests: Default::default(),
-                };
-                let (from, (written, absent)) =
-                    (SessionRef { owner, number: 0 }, Default::default());
-                let found =
-                    FoundStream { from, description, handled, may_repeat: false, written, absent };
-                return StreamAnswer::Found(Box::new(found));
-            }
-        }
-        StreamAnswer::Unknown
-    }
-
-    async fn request_handover(
-        &self,
-        claim: &StreamClaim,
-        from: SessionRef,
-        to: SessionRef,
-    ) -> bool {
-        match self.is_older(from.owner) {
-            true => {
-                self.cluster.call(HAND_OVER, from.owner, &(claim.clone(), to)).await == Ok(true)
-            }
-            false => self.take_stream(from.owner, &claim.taking(from, to)).await,
-        }
-    }
-
-    async fn describe_for_older_node(&self, claim: &StreamClaim) -> Option<StreamDescription> {
-        match self.find_here(&claim.search(None)).await {
-            StreamAnswer::Found(found) => {
-                let session = self.sessions.local(found.from.number)?;
-                // such a node does not recognise what its client sends again
-                let handled = session.mirror()?.client_tokens.received_count();
-                Some(StreamDescription { handled, session_state: found.description.state })
-            }
-            StreamAnswer::Moved(owner) => self.cluster.call(DESCRIBE, owner, claim).await.ok()?,
-            _ => None,
-        }
-    }
-
-    async fn hand_over_to_older_node(&self, claim: &StreamClaim, to: SessionRef) -> bool {
-        if let Some(session) = self.session_of_stream(&claim.account, &claim.id) {
-            let from = SessionRef { owner: self.cluster.me().id, number: session.number };
-            return self.give_stream(&claim.taking(from, to)).await;
-        }
-        let Some(owner) = self.moved_streams.find(&claim.id) else { return false };
-        self.cluster.call(HAND_OVER, owner, &(claim.clone(), to)).await == Ok(true)
-    }
-
-    pub(super) fn serve_resumption(self: &Arc<Self>) {
-        self.cluster.serve_async(DESCRIBE, self, async |listener, claim| {
-            listener.describe_for_older_node(&claim).await
-        });
-        self.cluster.serve_async(HAND_OVER, self, async |listener, (claim, to)| {
-            listener.hand_over_to_older_node(&claim, to).await
-        });
-    }
 }
 
 #[cfg(test)]
 mod tests {
+    use jabiru_session_manager::session_handover::SessionHandover;
     use jabiru_util::wire_format::WireFormatTest;
     use jabiru_xmpp::jid::{FullJid, Jid};
 
-    use super::*;
-
     #[test]
-    fn resumption_requests_keep_their_wire_format() {
+    fn state_of_a_resumed_session_keeps_its_wire_format() {
         let mut wire_format = WireFormatTest::load("c2s", "resuming");
         let full_jid = |text| FullJid::parse(text).expect("an address");
-        let account = BareJid::parse("romeo@example.org").expect("an address");
-        let claim = StreamClaim { account, id: "id".into(), h: 300 };
-        wire_format.check_codec("show", &claim, as_bytes, |bytes| postcard::from_bytes(bytes).ok());
-        let owner = NodeId { generation: 300, random: 2 };
-        let handover = (claim, SessionRef { owner, number: 7 });
-        wire_format
-            .check_codec("give", &handover, as_bytes, |bytes| postcard::from_bytes(bytes).ok());
-        let session_state = SessionHandover {
+        let state = SessionHandover {
             jid: full_jid("romeo@example.org/garden"),
             priority: Some(-1),
             flags: 3,
@@ -349,14 +229,12 @@ mod tests {
             lost_sessions: [full_jid("nurse@example.org/hall")].into(),
             dedup_ids: vec![300, 7],
         };
-        let description = Some(StreamDescription { handled: 300, session_state });
-        wire_format
-            .check_codec("shown", &description, as_bytes, |bytes| postcard::from_bytes(bytes).ok());
-        wire_format.check_codec("given", &true, as_bytes, |bytes| postcard::from_bytes(bytes).ok());
+        wire_format.check_codec(
+            "state of a session",
+            &state,
+            |state| postcard::to_stdvec(state).expect("postcard knows all fields"),
+            |bytes| postcard::from_bytes(bytes).ok(),
+        );
         wire_format.finish();
-    }
-
-    fn as_bytes<T: Serialize>(value: &T) -> Vec<u8> {
-        postcard::to_stdvec(value).expect("postcard knows all fields")
     }
 }

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jabiru_cluster::node::{NodeId, NodeState};
-use jabiru_cluster::protocol::Capability;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_net::outbox::{Outbox, OutboxItem};
 use jabiru_router::adoption::StreamAdopter;
@@ -30,8 +29,7 @@ use crate::suspended_stream::SuspendedC2sStream;
 /// Asks a node to take this stream from the calling one, and to keep it for its client.
 const KEEP: Service<(BareJid, Box<str>), bool> =
     Service::new(127, "keeping of a stream", Codec::POSTCARD, Codec::POSTCARD)
-        .deadline(ANSWER_TIME_MAX.saturating_mul(2).saturating_add(SETTLE_TIME_MAX))
-        .since(Capability::SessionBackups.since());
+        .deadline(ANSWER_TIME_MAX.saturating_mul(2).saturating_add(SETTLE_TIME_MAX));
 
 /// How long before its adoption a session may have stopped getting stanzas: the time in which a
 /// silent host is noticed, with a margin.

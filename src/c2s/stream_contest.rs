@@ -5,7 +5,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use jabiru_cluster::protocol::Capability;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_router::resumption::SETTLE_TIME_MAX;
 use jabiru_session_manager::session::{BoundSession, SessionNumber, SessionRef};
@@ -24,8 +23,7 @@ use crate::stream_search::{ANSWER_TIME_MAX, Purpose, StreamTaking};
 const CONTEST: Service<Challenge, Verdict> =
     Service::new(128, "two sessions of one stream", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(ANSWER_TIME_MAX.saturating_add(SETTLE_TIME_MAX))
-        .remembered(ANSWER_TIME_MAX.saturating_add(SETTLE_TIME_MAX))
-        .since(Capability::SessionBackups.since());
+        .remembered(ANSWER_TIME_MAX.saturating_add(SETTLE_TIME_MAX));
 
 /// Pause before the rows are compared again, if nothing was decided. This is an unmeasured default.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);

@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use jabiru_cluster::node::NodeId;
-use jabiru_cluster::protocol::Capability;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_net::outbox::OutboxItem;
 use jabiru_router::resumption::{HANDOVER_TIME_MAX, SETTLE_TIME_MAX};
@@ -29,16 +28,14 @@ use crate::suspended_stream::SuspendedC2sStream;
 const FIND: Service<StreamSearch, StreamAnswer> =
     Service::new(125, "search for a stream", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(ANSWER_TIME_MAX.saturating_add(SETTLE_TIME_MAX))
-        .repeatable()
-        .since(Capability::SessionBackups.since());
+        .repeatable();
 
 /// Asks the node that has a stream to hand it over. Of several such requests, one succeeds. A lost
 /// answer is repeated only while that node still waits for the successor.
 const TAKE: Service<StreamTaking, bool> =
     Service::new(126, "taking of a stream", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(ANSWER_TIME_MAX)
-        .remembered(HANDOVER_TIME_MAX.checked_div(2).expect("not zero"))
-        .since(Capability::SessionBackups.since());
+        .remembered(HANDOVER_TIME_MAX.checked_div(2).expect("not zero"));
 
 /// Time limit for another node to answer a request about a stream. That node may first have to
 /// close the client's old connection. This is an unmeasured default.
@@ -212,7 +209,7 @@ impl C2sListener {
         })
     }
 
-    pub(super) async fn find_here(&self, search: &StreamSearch) -> StreamAnswer {
+    async fn find_here(&self, search: &StreamSearch) -> StreamAnswer {
         let StreamSearch { account, id, .. } = search;
         for _ in 0..HOPS_MAX {
             self.router.adoption.absences.wait_for_reports().await;
@@ -312,7 +309,7 @@ impl C2sListener {
         }
     }
 
-    pub(super) async fn give_stream(&self, taking: &StreamTaking) -> bool {
+    async fn give_stream(&self, taking: &StreamTaking) -> bool {
         let StreamTaking { account, id, from, to, purpose } = taking;
         if *purpose == Purpose::Merge {
             self.resumption_table.read_state(id, account, |_| ()).await;

@@ -50,9 +50,9 @@ const DOUBTFUL_ASKED_MAX: usize = 32;
 const OTHERS_ASKED: usize = 3;
 
 mod key {
-    /// Only its presence matters: builds before release 0.1.0 do not send it.
+    /// Read only by older nodes, for which only its presence matters.
     pub(super) const RELEASE: &str = "release";
-    /// The newest protocol that the node speaks. A node of protocol 3 does not send it.
+    /// The newest protocol that the node speaks.
     pub(super) const PROTOCOL: &str = "protocol";
     pub(super) const MESH: &str = "mesh";
     /// Gossip key whose value has two parts: the node's state (such as `serving`), and the time at
@@ -233,11 +233,7 @@ fn read_peer(id: &ChitchatId, keys: &ChitchatState) -> Option<GossipPeer> {
     let address = keys.get(key::MESH).filter(|value| value.len() <= VALUE_BYTES_MAX)?;
     let state_since = keys.get(key::STATE_SINCE).and_then(read_state_since);
     let (state, state_since) = state_since.unwrap_or((NodeState::Joining, 0));
-    let protocol = match keys.get(key::PROTOCOL) {
-        Some(number) => number.parse().ok().and_then(Protocol::new).unwrap_or(Protocol::NEWEST),
-        None if keys.get(key::RELEASE).is_some() => Protocol::V3,
-        None => Protocol::TOO_OLD,
-    };
+    let protocol = Protocol::announced(keys.get(key::PROTOCOL));
     Some(GossipPeer {
         node: ClusterNode { id: read_id(id)?, name: name.parse().ok()? },
         address: address.parse().ok()?,

@@ -142,7 +142,9 @@ impl Handshaker {
 fn check_supported(negotiated: Option<Protocol>) -> Result<Protocol, HandshakeError> {
     match negotiated {
         None => Err(HandshakeError::UnknownProtocol),
-        Some(Protocol::TOO_OLD) => Err(HandshakeError::NotAdmitted(AdmissionVerdict::TooOld)),
+        Some(protocol) if protocol < Protocol::OLDEST => {
+            Err(HandshakeError::NotAdmitted(AdmissionVerdict::TooOld))
+        }
         Some(protocol) => Ok(protocol),
     }
 }
@@ -267,15 +269,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn node_of_protocol_2_is_refused_with_advice() {
-        let old = || handshaker("old", COOKIE, Protocol::TOO_OLD);
-        let new = || newest_handshaker("new", COOKIE);
-        let (request, verdict) = (HandshakeRequest::Link, AdmissionVerdict::Admitted);
-        let [dialed, _] = run_handshake(new(), old(), request, verdict).await;
-        let [_, accepted] = run_handshake(old(), new(), request, verdict).await;
-        for result in [dialed, accepted] {
-            let error = result.expect_err("it is refused").to_string();
-            assert!(error.contains("upgrade it to 0.1.0 first"), "{error}");
+    async fn node_before_version_0_2_is_refused_with_both_ways_to_upgrade() {
+        for protocol in Protocol::TOO_OLD {
+            let old = || handshaker("old", COOKIE, protocol);
+            let new = || newest_handshaker("new", COOKIE);
+            let (request, verdict) = (HandshakeRequest::Link, AdmissionVerdict::Admitted);
+            let [dialed, _] = run_handshake(new(), old(), request, verdict).await;
+            let [_, accepted] = run_handshake(old(), new(), request, verdict).await;
+            for result in [dialed, accepted] {
+                let error = result.expect_err("it is refused").to_string();
+                assert!(error.contains("to 0.2.0 first"), "{error}");
+                assert!(error.contains("all at once"), "{error}");
+            }
         }
     }
 }

@@ -4,7 +4,7 @@
 
 use super::home_node::home_node;
 use super::node::{ClusterNode, NodeId, NodeName, NodeState};
-use super::protocol::{Capability, Protocol, UpgradePending};
+use super::protocol::Protocol;
 
 /// A member of the cluster and its state.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -97,32 +97,6 @@ impl ClusterMembers {
     pub fn version(&self) -> Protocol {
         let protocols = self.list.iter().filter_map(|member| self.protocol_of(member.node.id));
         protocols.min().unwrap_or(Protocol::NEWEST)
-    }
-
-    /// Whether the version of the cluster has `capability`.
-    pub fn supports(&self, capability: Capability) -> bool {
-        self.version() >= capability.since()
-    }
-
-    /// Whether `id` is a member with which this node can use `capability`.
-    pub fn node_supports(&self, id: NodeId, capability: Capability) -> bool {
-        self.protocol_of(id) >= Some(capability.since())
-    }
-
-    /// Checks that the version of the cluster has `capability`.
-    ///
-    /// # Errors
-    /// [`UpgradePending`], whose text is for operators.
-    pub fn require(&self, capability: Capability) -> Result<(), UpgradePending> {
-        // a node that is limited to an older protocol does not learn what the others could speak
-        let is_me_older = !self.node_supports(self.me, capability);
-        let is_older = |node: &&ClusterNode| match is_me_older {
-            true => node.id == self.me,
-            false => !self.node_supports(node.id, capability),
-        };
-        let older = self.list.iter().map(|member| &member.node).filter(is_older);
-        let names: Vec<String> = older.map(|node| node.name.to_string()).collect();
-        if names.is_empty() { Ok(()) } else { Err(UpgradePending(names)) }
     }
 
     /// Sets whether this node's store accepts changes.
@@ -246,18 +220,13 @@ mod tests {
     #[test]
     fn version_is_the_lowest_protocol_of_the_members() {
         let members = ClusterMembers::new(member(2, "b"), [member(3, "c"), member(1, "a")]);
-        assert_eq!(members.require(Capability::Barrier), Ok(()));
+        assert_eq!(members.version(), Protocol::NEWEST);
         let (old, new) = (NodeId::new(3, 0), NodeId::new(1, 0));
-        let mixed = members.with_protocols([(old, Protocol::V3), (new, Protocol::V4)]);
-        assert_eq!(mixed.version(), Protocol::V3);
-        assert!(!mixed.supports(Capability::Barrier));
-        assert!(mixed.node_supports(new, Capability::Barrier));
-        assert!(!mixed.node_supports(NodeId::new(9, 0), Capability::Barrier), "it is no member");
-        assert_eq!(
-            mixed.require(Capability::Barrier).map_err(|error| error.to_string()),
-            Err("this waits until all nodes are upgraded; an older version runs on: c".into())
-        );
-        assert_eq!(mixed.with_others(|member| member.node.id != old).version(), Protocol::V4);
+        let mixed = members.with_protocols([(old, Protocol::V4), (new, Protocol::V5)]);
+        assert_eq!(mixed.version(), Protocol::V4);
+        assert_eq!(mixed.protocol_of(new), Some(Protocol::V5));
+        assert_eq!(mixed.protocol_of(NodeId::new(9, 0)), None, "it is no member");
+        assert_eq!(mixed.with_others(|member| member.node.id != old).version(), Protocol::V5);
     }
 
     #[test]

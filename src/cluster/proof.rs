@@ -98,7 +98,7 @@ pub enum AdmissionVerdict {
     /// The other node speaks no supported protocol. This node finds that out itself, so the verdict
     /// is never sent.
     #[error(
-        "it speaks protocol 2, which is older than release 0.1.0: upgrade it to 0.1.0 first, and do not set `[cluster] protocol_max` there"
+        "it speaks the protocol of version 0.1.0: upgrade the nodes one by one to 0.2.0 first, without `[cluster] protocol_max`, or stop them and upgrade all at once"
     )]
     TooOld,
 }

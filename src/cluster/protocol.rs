@@ -4,9 +4,9 @@
 //! Two nodes negotiate the newest common version by ALPN (RFC 7301) in the TLS handshake.
 //!
 //! - 1 and 2: builds before release 0.1.0. Their nodes are refused.
-//! - 3: release 0.1.0.
-//! - 4: release 0.2.0, which adds what [`Capability`] lists. Frames are those of protocol 3.
-//! - 5: release 0.3.0, with the same frames.
+//! - 3: release 0.1.0. Its nodes are refused.
+//! - 4: release 0.2.0.
+//! - 5: release 0.3.0, with the same frames and further services.
 
 use std::fmt;
 
@@ -15,19 +15,17 @@ use std::fmt;
 pub struct Protocol(u8);
 
 impl Protocol {
-    /// The protocol of version 0.1.0.
-    pub const V3: Self = Self(3);
     /// The protocol of version 0.2.0.
     pub const V4: Self = Self(4);
     /// The protocol of version 0.3.0.
     pub const V5: Self = Self(5);
     /// Oldest supported version.
-    pub const OLDEST: Self = Self::V3;
+    pub const OLDEST: Self = Self::V4;
     /// Newest supported version.
     pub const NEWEST: Self = Self::V5;
-    /// The version before [`Self::OLDEST`]. It is offered in the TLS handshake only to recognise its
-    /// nodes, so that they can be refused with a reason.
-    pub(super) const TOO_OLD: Self = Self(2);
+    /// The versions before [`Self::OLDEST`], the newest first. They are offered in the TLS handshake
+    /// only to recognise their nodes, so that these can be refused with a reason.
+    pub(super) const TOO_OLD: [Self; 2] = [Self(3), Self(2)];
 
     /// The version with this number, if it is supported.
     pub fn new(number: u8) -> Option<Self> {
@@ -46,7 +44,15 @@ impl Protocol {
 
     /// The versions that a node offers in the TLS handshake, beginning with `newest`.
     pub(super) fn offered(newest: Self) -> impl Iterator<Item = Self> {
-        (Self::TOO_OLD.0..=newest.0).rev().map(Self)
+        let supported = (Self::OLDEST.0..=Self::NEWEST.0).rev().map(Self);
+        supported.chain(Self::TOO_OLD).filter(move |protocol| *protocol <= newest)
+    }
+
+    /// The newest version in common with a node that announces `number` by gossip. It may be too
+    /// old: nodes of release 0.1.0 announce none.
+    pub(super) fn announced(number: Option<&str>) -> Self {
+        let Some(number) = number else { return Self::TOO_OLD[0] };
+        number.parse().map_or(Self::NEWEST, Self).min(Self::NEWEST)
     }
 }
 
@@ -56,42 +62,15 @@ impl fmt::Display for Protocol {
     }
 }
 
-/// Something between nodes that not all supported versions have. Ask
-/// [`ClusterMembers::supports`](crate::members::ClusterMembers::supports) before using it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Capability {
-    /// The markers of the barrier.
-    Barrier,
-    /// Requests and answers that travel in parts.
-    LargeValues,
-    /// A node says why it does not answer a request.
-    Refusals,
-    /// A backup node can take over a replicated state with many steps under way.
-    StepPipeline,
-    /// Resumable sessions have a copy on a backup node, which adopts them.
-    SessionBackups,
-    /// A node keeps records of the log that were stored below a deletion mark.
-    RecordsBelowMarks,
-    /// Durable rows in other key spaces than the first 14.
-    FurtherTables,
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-impl Capability {
-    /// The first version that has it.
-    pub const fn since(self) -> Protocol {
-        match self {
-            Self::Barrier => Protocol::V4,
-            Self::LargeValues => Protocol::V4,
-            Self::Refusals => Protocol::V4,
-            Self::StepPipeline => Protocol::V4,
-            Self::SessionBackups => Protocol::V4,
-            Self::RecordsBelowMarks => Protocol::V4,
-            Self::FurtherTables => Protocol::V4,
-        }
+    #[test]
+    fn gossip_tells_older_nodes_from_newer_ones() {
+        assert!(Protocol::announced(None) < Protocol::OLDEST);
+        assert!(Protocol::announced(Some("3")) < Protocol::OLDEST, "0.2.0 with `protocol_max`");
+        assert_eq!(Protocol::announced(Some("4")), Protocol::V4);
+        assert_eq!(Protocol::announced(Some("200")), Protocol::NEWEST);
     }
 }
-
-/// Error: something needs a newer version than some members have. It names those members.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("this waits until all nodes are upgraded; an older version runs on: {}", .0.join(", "))]
-pub struct UpgradePending(pub Vec<String>);

@@ -72,8 +72,8 @@ pub enum EnvelopeCommand {
     /// The receiving node has a connection to the recipient's server, or may be able to open one:
     /// send the stanza to that server.
     RemoteServer,
-    /// The receiving node is the recipient's home node: deliver the stanza in the account queue, so
-    /// that earlier changes of the account are made first. Only nodes of protocol 3 begin this.
+    /// Route the stanza. No supported version begins this; the variant keeps the numbers of the
+    /// following ones.
     AccountQueue,
     /// Write the stanza to the given session, which has resumed a session of the sending node.
     ///

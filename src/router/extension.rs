@@ -629,9 +629,6 @@ pub trait AccountEndListener: fmt::Debug + Send + Sync {
 
     /// Called on every node. Changes what only this node has, and `holders`: those of all
     /// listeners' holders whose home node is this one.
-    ///
-    /// A node of protocol 3 has no listeners. Its holders are given to the node that has
-    /// called [`Self::begin`].
     fn on_each_node(
         self: Arc<Self>,
         router: Arc<dyn RouterHandle>,

@@ -1,13 +1,12 @@
 //! Stanzas from other servers and components.
 //!
-//! Each account has a home node, which makes all changes of the account, one after the other in the
-//! account queue. The holder of a stanza's delivery token is responsible for the stanza, until a
-//! client, another node or a store has taken it over.
+//! The holder of a stanza's delivery token is responsible for the stanza, until a client, another
+//! node or a store has taken it over.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
+use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::guests::is_guest;
 use jabiru_session_manager::recovery::QueueDuty;
 use jabiru_session_manager::submission::Submission;
@@ -18,8 +17,6 @@ use jabiru_xmpp::stanza::Stanza;
 use tokio::time::timeout;
 
 use crate::Router;
-use crate::dispatch::HOPS_MAX;
-use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
 use crate::extension::HookVerdict;
 use crate::route_context::RouteContext;
 use crate::submissions::may_be_stored;
@@ -98,23 +95,5 @@ impl Router {
             Kind::Message(_) => token.with_queue_duty(self.recovery(), stanza),
             _ => token,
         }
-    }
-
-    /// Delivers a stanza at the recipient's home node, in the account queue. Nodes of protocol 3
-    /// send presence this way after a subscription stanza.
-    pub(super) fn deliver_in_account_queue(&self, stanza: Stanza, context: RouteContext) {
-        let Some(account) = stanza.to.as_ref().map(|to| to.bare()) else {
-            return context.token.returned();
-        };
-        let home = self.home_node_of(&account);
-        if home != self.me() && context.hops < HOPS_MAX {
-            let header = EnvelopeHeader::new(EnvelopeCommand::AccountQueue, context.hops + 1);
-            return self.send_envelope(home, &header, &stanza.write(), context.token);
-        }
-        let transit = Transit::delaying(&context.token);
-        let next_context = RouteContext { hops: context.hops, transit, ..RouteContext::default() };
-        self.run_in_account_queue(account.as_str(), stanza, context, |router, stanza| async move {
-            router.route_with(stanza, next_context);
-        });
     }
 }

@@ -72,7 +72,7 @@ impl Router {
             }
             EnvelopeCommand::AccountQueue => {
                 self.parse_for_routing(stanza, context, |stanza, context| {
-                    self.deliver_in_account_queue(stanza, context)
+                    self.route_with(stanza, context);
                 });
             }
             EnvelopeCommand::FromPredecessor(number) => {
@@ -252,7 +252,7 @@ impl Router {
             }
             EnvelopeCommand::AccountQueue => {
                 self.parse_for_routing(stanza, context, |stanza, context| {
-                    self.deliver_in_account_queue(stanza, context)
+                    self.route_with(stanza, context);
                 });
             }
             // the node is gone, and with it the session that was resumed there

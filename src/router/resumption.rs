@@ -22,7 +22,6 @@ use dashmap::DashMap;
 use jabiru_cluster::ephemeral_rows::SessionRow;
 use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::node::NodeId;
-use jabiru_cluster::protocol::{Capability, Protocol};
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_net::ack_tracker::OutboxToken;
 use jabiru_net::ack_window::AckWindow;
@@ -69,23 +68,20 @@ pub const DISCONNECTED_AFTER: Duration = Duration::from_millis(500);
 const AWAIT_ANNOUNCEMENT: Service<SessionNumber, ()> =
     Service::new(120, "announcement of a resumed session", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(HANDOVER_TIME_MAX)
-        .repeatable()
-        .since(Protocol::V4);
+        .repeatable();
 
 /// Asks a node to answer when it knows this successor of a session of this account, and has queued
 /// all stanzas whose way it had chosen before.
 const AWAIT_CHOICES: Service<(Box<str>, SessionRef), ()> =
     Service::new(121, "last stanzas for a former session", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(HANDOVER_TIME_MAX)
-        .repeatable()
-        .since(Protocol::V4);
+        .repeatable();
 
 /// Asks a home node to answer when it has the messages that other nodes have sent it for storage.
 const AWAIT_MESSAGES: Service<(), ()> =
     Service::new(122, "messages on their way to a home node", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(HANDOVER_TIME_MAX)
-        .repeatable()
-        .since(Protocol::V4);
+        .repeatable();
 
 /// Maximum length of each of the two queues in which a former session collects late stanzas for its
 /// successor. Late stanzas are those that arrive after the former session has ended.
@@ -157,9 +153,6 @@ const ADOPTION_TIME_MAX: Duration = Duration::from_secs(300);
 
 /// Upper bound of [`Resumption::wait_until_settled`]. A node that asks for a stream allows for it.
 pub const SETTLE_TIME_MAX: Duration = HOLD_TIME_MAX;
-
-/// The same bound in a cluster with nodes of protocol 3, which wait only six seconds for a stream.
-const SETTLE_TIME_MAX_V3: Duration = Duration::from_secs(3);
 
 /// Passes the stanzas of sessions on to the sessions that resume them.
 #[derive(Debug)]
@@ -557,12 +550,10 @@ impl Resumption {
                     true => self.token_of_moved(&session, &stanza, dedup_id, token),
                     false => token,
                 };
-                // an older node describes a session with the ids of the stanzas that it has yet to send
-                let result =
-                    match members.supports(Capability::SessionBackups) && members.contains(from) {
-                        true => session.write_missed(OutboxItem { bytes: stanza, token }, dedup_id),
-                        false => session.write_undelivered(stanza, token),
-                    };
+                let result = match members.contains(from) {
+                    true => session.write_missed(OutboxItem { bytes: stanza, token }, dedup_id),
+                    false => session.write_undelivered(stanza, token),
+                };
                 session.forward_when_mirrored(sender);
                 result
             }
@@ -658,9 +649,6 @@ impl Resumption {
     /// its backup node has them. The handover has begun `time` ago.
     fn handle_broken_handover(&self, session: &Arc<BoundSession>, node: NodeId, time: Duration) {
         let (members, absences) = (self.modules.cluster.members(), &self.router.adoption.absences);
-        if !members.supports(Capability::SessionBackups) {
-            return;
-        }
         if !members.contains(node) {
             absences.demand_merges(node, vec![Arc::clone(session)], time);
         } else if absences.end(session) {
@@ -693,9 +681,7 @@ impl Resumption {
     pub async fn wait_until_settled(&self, number: SessionNumber) {
         let settled = self.unsettled.get(&number).map(|unsettled| unsettled.end.subscribe());
         if let Some(mut settled) = settled {
-            let has_older_nodes = self.modules.cluster.members().version() < Protocol::V4;
-            let time_max = if has_older_nodes { SETTLE_TIME_MAX_V3 } else { SETTLE_TIME_MAX };
-            let _ = timeout(time_max, settled.changed()).await;
+            let _ = timeout(SETTLE_TIME_MAX, settled.changed()).await;
         }
     }
 

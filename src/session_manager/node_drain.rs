@@ -16,7 +16,6 @@ use std::time::{Duration, SystemTime};
 use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::{NodeId, NodeState};
-use jabiru_cluster::protocol::Capability;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_util::info;
 use jabiru_util::supervision::spawn;
@@ -343,10 +342,9 @@ impl NodeDrain {
         mut report: impl FnMut(&BoundSession, bool),
     ) {
         let members = self.cluster.members();
-        let has_taker = members.supports(Capability::SessionBackups)
-            && members.others().any(|member| {
-                member.state != NodeState::Leaving && member.state != NodeState::Joining
-            });
+        let has_taker = members
+            .others()
+            .any(|member| member.state != NodeState::Leaving && member.state != NodeState::Joining);
         let mover = self.mover.get().and_then(Weak::upgrade).filter(|_| has_taker);
         let mut handovers = JoinSet::new();
         loop {

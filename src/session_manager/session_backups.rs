@@ -19,7 +19,6 @@ use jabiru_cluster::envelope_token::{EnvelopeObserver, EnvelopeToken};
 use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
-use jabiru_cluster::protocol::Capability;
 use jabiru_cluster::replicated::mirror::{BrokenStream, CopyChange, MirrorCopies};
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_util::beat::{BEAT, Pace};
@@ -44,8 +43,7 @@ use crate::stream_facts::Fork;
 
 /// Tells a node that the copies of its link with this epoch are gone.
 const COPIES_LOST: Service<u64, ()> =
-    Service::new(123, "lost copies of sessions", Codec::POSTCARD, Codec::POSTCARD)
-        .since(Capability::SessionBackups.since());
+    Service::new(123, "lost copies of sessions", Codec::POSTCARD, Codec::POSTCARD);
 
 /// Pause before the sessions of a link are copied again, if the link has failed although its node
 /// is a member. This is an unmeasured default.
@@ -137,10 +135,8 @@ impl SessionBackups {
     pub fn begin_anew(self: &Arc<Self>, node: NodeId) {
         let former = self.links.read().get(&node).cloned();
         former.iter().for_each(|link| link.fail());
-        if self.cluster.members().supports(Capability::SessionBackups) {
-            // no session has the number 0: this only makes the link send its first batch
-            self.link_to(node).push(0, CopyChange::End, Bytes::new());
-        }
+        // no session has the number 0: this only makes the link send its first batch
+        self.link_to(node).push(0, CopyChange::End, Bytes::new());
     }
 
     /// Whether the backup nodes have all steps so far.
@@ -152,7 +148,7 @@ impl SessionBackups {
         let members = self.cluster.members();
         let account = session.jid.as_jid().bare_str();
         let node = members.backup_node(account.as_bytes(), members.me())?;
-        members.supports(Capability::SessionBackups).then(|| self.link_to(node))
+        Some(self.link_to(node))
     }
 
     fn link_to(self: &Arc<Self>, node: NodeId) -> Arc<BackupLink> {

@@ -16,7 +16,6 @@ use jabiru_cluster::ephemeral_rows::{EphemeralRow, RowChange, SessionRow};
 use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::node::NodeId;
-use jabiru_cluster::protocol::Capability;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_host::hash::DefaultHashBuilder;
 use jabiru_net::outbox::{Outbox, OutboxItem, OutboxLevel};
@@ -96,8 +95,7 @@ impl ReplacedSessions {
 
 /// Tells a node that a push notification was sent to the client of this session.
 pub const PUSH_SENT: Service<SessionNumber, ()> =
-    Service::new(124, "push for a sleeping session", Codec::POSTCARD, Codec::POSTCARD)
-        .since(Capability::SessionBackups.since());
+    Service::new(124, "push for a sleeping session", Codec::POSTCARD, Codec::POSTCARD);
 
 /// Decides between two sessions with the same full JID that may continue the same stream.
 pub trait StreamArbiter: Send + Sync {

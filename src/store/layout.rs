@@ -70,7 +70,7 @@ pub const READABLE_FORMATS: std::ops::RangeInclusive<u8> = 1..=FORMAT;
 ///
 /// | numbers | contain |
 /// |---|---|
-/// | 1 to 14 | the tables of protocol 3 |
+/// | 1 to 14 | the tables of version 0.1.0 |
 /// | 15 to 63 | nothing: these are the ids of tables that share one of those key spaces |
 /// | 64 to 127 | further tables of accounts |
 /// | 128 to 191 | other further tables |
@@ -114,11 +114,6 @@ impl KeySpace {
     /// Whether the keys are those of rows, and not of indexes or other data of the store.
     pub fn has_rows(self) -> bool {
         matches!(self.0, 1..=14 | 64..=191)
-    }
-
-    /// Whether nodes of protocol 3 would drop the rows.
-    pub(super) fn is_further(self) -> bool {
-        self.0 > 14
     }
 
     /// Whether the rows are removed with the account that owns them.

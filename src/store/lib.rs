@@ -98,7 +98,6 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::node::NodeId;
-use jabiru_cluster::protocol::{Capability, UpgradePending};
 use jabiru_cluster::services::Reply;
 use jabiru_util::info;
 use jabiru_util::log_rate_limiter::LogRateLimiter;
@@ -343,11 +342,6 @@ impl DurableTables {
         if changes.iter().any(|change| is_fault_wanted("change", change.stored_key())) {
             info!("a test makes a change fail");
             return Err(ChangeError::Store("a test wants it".into()));
-        }
-        if changes.iter().any(|change| change.space().is_further()) {
-            let members = self.cluster.members();
-            let pending = |pending: UpgradePending| ChangeError::Store(pending.to_string());
-            members.require(Capability::FurtherTables).map_err(pending)?;
         }
         let now = hlc_from_millis(self.cluster_time_millis());
         changes.iter_mut().for_each(|change| change.record_changed_fields(&self.tables, now));

@@ -10,7 +10,7 @@ use crate::engine::StoreWrite;
 use crate::layout::{KeySpace, owner_in};
 use crate::schema::TableSchema;
 
-/// Number of blocks of per-owner counters. The key spaces of protocol 3 have one each; further ones
+/// Number of blocks of per-owner counters. The first 14 key spaces have one each; further ones
 /// share them.
 const BLOCKS: usize = 16;
 

@@ -174,20 +174,7 @@ fn requests_reach_any_node_once_and_in_order() {
 
 #[test]
 fn answer_through_another_node_may_be_long() {
-    check_long_answer(&start());
-}
-
-#[test]
-fn answer_through_a_node_of_protocol_3_may_be_long() {
-    let mut nodes = Nodes::prepare(2, "");
-    nodes.list[1].configure("[cluster]", "[cluster]\nprotocol_max = 3");
-    nodes.list.iter_mut().for_each(Node::start);
-    nodes.wait_until_all_agree();
-    nodes.account("romeo", "secret");
-    check_long_answer(&nodes);
-}
-
-fn check_long_answer(nodes: &Nodes) {
+    let nodes = start();
     let [here, there] = &nodes.list[..] else { panic!("two nodes") };
     // a roster of 1.2 MB
     let mut phone = online(here, "romeo");

@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use crate::client::{Client, log_in, online};
 use crate::push::{Service, enable};
-use crate::rooms::{between, enter, room_at};
+use crate::rooms::{INSTANT, between, enter, room_at};
 use crate::support::component::Component;
 use crate::support::{Node, Nodes, run, wait_for};
 
@@ -338,44 +338,23 @@ fn members_of_a_large_group_outlive_its_home_node_but_not_the_group() {
     assert_eq!(member_pages(&mut ann, &room), Vec::<String>::new());
 }
 
+/// Such a room has all members in its own row, like one that version 0.1.0 has stored.
 #[test]
-fn group_works_beside_a_node_of_protocol_3_and_grows_after_its_upgrade() {
-    let mut nodes = Nodes::prepare(2, "");
-    let (cookie, own) = ("cookie_file = \"../cookie\"", nodes.list[1].placement.program.clone());
-    let limited = format!("{cookie}\nprotocol_max = 3");
-    match std::env::var("JABIRU_BEFORE") {
-        Ok(program) => nodes.list[1].placement.program = program,
-        Err(_) => nodes.list[1].configure(cookie, &limited),
-    }
-    nodes.list.iter_mut().for_each(Node::start);
-    nodes.wait_until_all_agree();
+fn group_keeps_the_members_that_it_had_before_it_became_persistent() {
+    let mut nodes = Nodes::start_with(2, "");
     ["ann", "zoe"].iter().for_each(|user| nodes.account(user, "secret"));
     let room = room_at(0, &nodes);
-    room_command(
-        &nodes.list[0],
-        &format!("create {room} --owner ann@localhost --members-only true"),
-    );
     let mut ann = online(&nodes.list[0], "ann", "desk");
+    enter(&mut ann, &room, "Ann");
+    ann.succeed("set", &room, INSTANT);
     add_members(&mut ann, &room, 200);
     room_command(&nodes.list[0], &format!("affiliate {room} member zoe@localhost"));
     let mut zoe = online(&nodes.list[0], "zoe", "desk");
     enter(&mut zoe, &room, "Zoe");
-    zoe.fail("set", &room, &registration("Z", None), "service-unavailable");
-    assert!(
-        refusal(&nodes.list[0], &format!("room set {room} --language de")).contains("upgraded")
-    );
-
-    nodes.list[1].stop();
-    nodes.list[1].placement.program = own;
-    if nodes.list[1].config_contains(&limited) {
-        nodes.list[1].configure(&limited, cookie);
-    }
-    nodes.list[1].start();
-    nodes.wait_until_all_agree();
-    wait_for("the old room is indexed", || {
+    room_command(&nodes.list[0], &format!("set {room} --persistent true"));
+    wait_for("the room is indexed", || {
         room_command(&nodes.list[1], "of zoe@localhost").contains(&room)
     });
-    // this change moves the members into rows of their own
     ann.succeed("set", &room, &admin_query("<item jid='m000@far.example' affiliation='none'/>"));
     zoe.succeed("set", &room, &registration("Z", None));
     nodes.wait_until_all_agree();

@@ -85,24 +85,10 @@ fn room_of_hundreds_is_closed_with_a_reason() {
     assert_reachable(&mut ann, &mut dan, ("ann@localhost/a", "dan@localhost/d"));
 }
 
+/// The room moves to the first node when that starts, and back when it stops.
 #[test]
 fn room_of_more_than_a_mebibyte_moves_whole() {
-    check_move_of_large_room(Nodes::prepare(3, CONFIG));
-}
-
-#[test]
-fn large_room_moves_to_and_from_a_node_of_protocol_3() {
     let mut nodes = Nodes::prepare(3, CONFIG);
-    let cookie = "cookie_file = \"../cookie\"";
-    match std::env::var("JABIRU_BEFORE") {
-        Ok(program) => nodes.list[0].placement.program = program,
-        Err(_) => nodes.list[0].configure(cookie, &format!("{cookie}\nprotocol_max = 3")),
-    }
-    check_move_of_large_room(nodes);
-}
-
-/// The room moves to the first node when that starts, and back when it stops.
-fn check_move_of_large_room(mut nodes: Nodes) {
     nodes.list[1].start();
     nodes.list[2].start();
     nodes.wait_until_those_agree(&[1, 2]);

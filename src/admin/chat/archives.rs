@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_features::archive::store::chat_retraction::Retraction;
 use jabiru_features::operator::catalog::Catalog;
@@ -32,7 +31,6 @@ use crate::chat::{refusal, use_account};
 /// Reads a page at the home node of the archive.
 const READ: Service<(BareJid, Selection), Result<QueriedPage, ReadFailure>> =
     Service::new(174, "page of an archive", Codec::POSTCARD, Codec::POSTCARD)
-        .since(Protocol::V4)
         .long_answer()
         .deadline(Duration::from_secs(20));
 

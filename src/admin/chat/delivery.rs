@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{CallError, Codec, Service};
 use jabiru_features::muc::handler::Origin;
 use jabiru_features::muc::operator_message;
@@ -26,7 +25,6 @@ const SAFE_TIME_MAX: Duration = Duration::from_secs(10);
 
 const SEND: Service<Message, Outcome> =
     Service::new(172, "message of an application", Codec::POSTCARD, Codec::POSTCARD)
-        .since(Protocol::V4)
         .deadline(SAFE_TIME_MAX.saturating_add(Duration::from_secs(2)));
 
 /// A checked message. Part of the protocol between nodes.

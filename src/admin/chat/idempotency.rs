@@ -7,7 +7,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_features::operator::ActionError;
 use jabiru_session_manager::dedup::DedupId;
@@ -30,7 +29,6 @@ pub(super) const KEYS: OwnerTable<(), KeyUse> = OwnerTable::of_names(168, "idemp
 
 const SEND_ONCE: Service<KeyedMessage, Outcome> =
     Service::new(173, "message with an idempotency key", KEYED_MESSAGE, Codec::POSTCARD)
-        .since(Protocol::V4)
         .deadline(Duration::from_secs(25));
 
 /// A byte at the end stands for [`Message::is_outsider`].

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_features::operator::catalog::Catalog;
 use jabiru_features::operator::command::Printed;
@@ -25,9 +24,7 @@ use crate::chat::{NO_ACCOUNT, load_account};
 
 /// Asks a node for the presence of its sessions of an account.
 const PRESENCE: Service<BareJid, Vec<SessionPresence>> =
-    Service::new(175, "presence of an account", Codec::POSTCARD, Codec::JSON)
-        .since(Protocol::V4)
-        .repeatable();
+    Service::new(175, "presence of an account", Codec::POSTCARD, Codec::JSON).repeatable();
 
 pub(super) fn declare(catalog: &mut Catalog) {
     catalog

@@ -7,7 +7,6 @@ use std::time::SystemTime;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use data_encoding::HEXLOWER;
-use jabiru_cluster::protocol::Capability;
 use jabiru_features::operator::import::fields;
 use jabiru_features::pep::bookmarks;
 use jabiru_features::pep::store::PepStore;
@@ -161,16 +160,12 @@ impl<'a> ImportConverter<'a> {
         if word == "none" || Jid::parse(jid).is_ok_and(|jid| jid.bare() == *self.account) {
             return Ok(());
         }
-        if let Ok(user) = Jid::parse(jid)
-            && self.admin.modules.cluster.members().supports(Capability::FurtherTables)
-        {
+        if let Ok(user) = Jid::parse(jid) {
             let affiliation = Affiliation::read(word).unwrap_or(Affiliation::Outcast);
             return self.put(self.pep_store().set_affiliation(node, &user.bare(), affiliation));
         }
         if ["owner", "publisher", "publish-only", "member"].contains(&word) {
-            return Err(format!(
-                "the node {node}: {jid} as {word}: the address is not valid, or an upgrade is under way"
-            ));
+            return Err(format!("the node {node}: {jid} as {word}: the address is not valid"));
         }
         let has_options = self.pep_nodes.contains_key(node);
         let stored = self.pep_store().node(node).map_err(|error| error.to_string())?;
@@ -200,11 +195,7 @@ impl<'a> ImportConverter<'a> {
                 None => Ok(()),
             },
             Some("none") => Ok(()),
-            Some("pending")
-                if self.admin.modules.cluster.members().supports(Capability::FurtherTables) =>
-            {
-                self.put(self.pep_store().put_pending(node, &jid))
-            }
+            Some("pending") => self.put(self.pep_store().put_pending(node, &jid)),
             _ => Err(format!("the node {node}: the subscription of {jid} was not in force")),
         }
     }

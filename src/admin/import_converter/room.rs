@@ -1,6 +1,5 @@
 //! Converts a persistent chat room: its options, affiliations and subject.
 
-use jabiru_features::muc::account_rooms::has_tables;
 use jabiru_features::muc::affiliation::Affiliation;
 use jabiru_features::muc::options::{OPTION_FIELDS, RoomOptions};
 use jabiru_features::muc::room_parts::StoredRoom;
@@ -25,11 +24,9 @@ impl ImportConverter<'_> {
         let (mut stored, archive_choice) = StoredRoom::import(self.account, room)
             .map_err(|error| error.text.unwrap_or(default_reason).to_owned())?;
         self.remarks.add_unread(room, &[], &["x", "query", "message", "restricted"]);
-        // while a node of version 0.1.0 runs, a room has only its own row
-        let has_tables = has_tables(&self.admin.modules);
-        let options = room.find("x", DATA).filter(|_| has_tables);
-        let options =
-            options.and_then(|form| RoomOptions::default().with_form(form, usize::MAX).ok());
+        let options = room
+            .find("x", DATA)
+            .and_then(|form| RoomOptions::default().with_form(form, usize::MAX).ok());
         let own = StoredRoom::default().export(Some(true), &RoomOptions::default());
         if let Some(forms) = room.find("x", DATA).zip(own.find("x", DATA)) {
             self.remarks.add_unknown_fields("room option", forms, |name, value| {
@@ -59,10 +56,8 @@ impl ImportConverter<'_> {
         let mut rows = RowChanges::new(self.account, RowAccess::default());
         rows.set_options(&RoomOptions::default(), &options.unwrap_or_default());
         self.changes.extend(rows.finish().map_err(|error| error.to_string())?);
-        if has_tables {
-            let members = stored.split_off_members(self.account);
-            self.changes.extend(members.map_err(|error| error.to_string())?);
-        }
+        let members = stored.split_off_members(self.account);
+        self.changes.extend(members.map_err(|error| error.to_string())?);
         let (count, ban_count) = (stored.affiliations.len(), bans(&stored));
         let mut stored = stored.without_excess_affiliations();
         let excess = count - stored.affiliations.len();

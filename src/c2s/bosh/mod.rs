@@ -10,7 +10,6 @@ pub(super) mod session;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use bytes::BytesMut;
 use dashmap::DashMap;
 use jabiru_cluster::node::NodeId;
 use jabiru_net::connections::address_limiter::AddressPermit;
@@ -40,10 +39,6 @@ pub(super) struct BoshSessions {
     /// a handle cancels the request. The key is the forwarding node and the number that it gave to
     /// the request.
     pub(super) forwarded: DashMap<(NodeId, u64), oneshot::Sender<()>>,
-    /// Buffers for the responses to requests that this node has forwarded to other nodes. A
-    /// response can arrive in several parts, which are collected here. The key is the number that
-    /// this node gave to the request.
-    pub(super) answer_parts: DashMap<u64, BytesMut>,
     pub(super) new_streams: mpsc::Sender<NewBoshStream>,
     pub(super) new_stream_receiver: Mutex<Option<mpsc::Receiver<NewBoshStream>>>,
     /// Whether this node is stopping.
@@ -80,23 +75,10 @@ impl BoshSessions {
             sessions_max,
             large_request_permits: Semaphore::new(LARGE_MAX),
             forwarded: DashMap::new(),
-            answer_parts: DashMap::new(),
             new_streams,
             new_stream_receiver: Mutex::new(Some(new_stream_receiver)),
             is_stopping: watch::Sender::new(false),
         }
-    }
-
-    /// Appends `part` to the partly received response to the forwarded request `number`. `offset`
-    /// is the position of the part in the response, in bytes. Returns `false` if the request has
-    /// ended, or if an earlier part is missing.
-    pub(super) fn add_answer_part(&self, number: u64, offset: usize, part: &[u8]) -> bool {
-        let Some(mut parts) = self.answer_parts.get_mut(&number) else { return false };
-        let is_next = parts.len() == offset;
-        if is_next {
-            parts.extend_from_slice(part);
-        }
-        is_next
     }
 
     /// Waits until this node is stopping, so that idle connections of BOSH clients can be closed.

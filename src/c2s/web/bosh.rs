@@ -17,7 +17,6 @@ use axum::http::{HeaderValue, Method, Request, Response, StatusCode};
 use bytes::{Bytes, BytesMut};
 use hyper::body::{Body as _, Incoming};
 use jabiru_cluster::node::{NodeId, NodeState};
-use jabiru_cluster::protocol::Capability;
 use jabiru_cluster::services::{CallError, Codec, MESSAGE_BYTES_MAX, Reply, Service};
 use jabiru_net::connections::address_limiter::AddressRefusal;
 use jabiru_net::connections::config::STANZA_BYTES_MAX;
@@ -65,20 +64,10 @@ const BEGIN: Service<(SocketAddr, Bytes), Bytes> =
 const LOST: Service<u64, ()> =
     Service::new(36, "lost BOSH request", Codec::POSTCARD, Codec::POSTCARD);
 
-/// One part of a long answer to a forwarded request, with its offset, such as a large roster. Only
-/// used with a node of protocol 3, which takes no answer above [`MESSAGE_BYTES_MAX`]. The last part
-/// is the answer to [`FORWARD`].
-const PART: Service<(u64, usize, Bytes), bool> =
-    Service::new(37, "part of a BOSH answer", Codec::POSTCARD, Codec::POSTCARD)
-        .deadline(Duration::from_secs(10));
-
 /// Maximum size of a request: enough for the largest stanza and 256 KiB of other elements.
 const REQUEST_BYTES_MAX: usize = STANZA_BYTES_MAX + (256 << 10);
 
 const _: () = assert!(REQUEST_BYTES_MAX < MESSAGE_BYTES_MAX);
-
-/// Size of a [`PART`].
-const PART_BYTES: usize = MESSAGE_BYTES_MAX / 2;
 
 /// Time limit for receiving the body of an HTTP request. This is an unmeasured default.
 const READ_TIME_MAX: Duration = Duration::from_secs(30);
@@ -339,13 +328,9 @@ impl C2sListener {
         let Some(node) = self.bosh_session_node(sid) else { return Ok(not_found) };
         let mut forwarded = ForwardedBoshRequest::new(self, node);
         let result = self.cluster.call(FORWARD, node, &(forwarded.number, body)).await;
-        let mut parts = forwarded.end();
+        forwarded.is_answered = true;
         match result {
-            Ok(answer) if parts.is_empty() => Ok(answer),
-            Ok(last) => {
-                parts.extend_from_slice(&last);
-                Ok(parts.freeze())
-            }
+            Ok(answer) => Ok(answer),
             Err(error) => {
                 debug!(%node, %error, "forwarded BOSH request was not answered");
                 match (error, self.bosh_session_node(sid)) {
@@ -375,9 +360,6 @@ impl C2sListener {
             listener.bosh.forwarded.remove(&(reply.from(), number));
             reply.send(&());
         });
-        self.cluster.serve_now(PART, self, |listener, (number, offset, part)| {
-            listener.bosh.add_answer_part(number, offset, &part)
-        });
     }
 
     fn answer_forwarded(
@@ -399,34 +381,8 @@ impl C2sListener {
             self.bosh.forwarded.remove(&key);
             let Some(answer) = answer else { return };
             let answer = answer.unwrap_or_else(|_| terminate_body(Some("policy-violation")));
-            // if a part is lost, so is the answer: the client repeats its request and gets it again
-            if let Some(last) = self.send_answer_parts(key, answer).await {
-                reply.send(&last);
-            }
+            reply.send(&answer);
         });
-    }
-
-    /// Sends all but the last part of a long answer to the node that forwarded the request.
-    ///
-    /// `to` is the forwarding node, and `number` identifies its request.
-    ///
-    /// Returns the last part, which the caller must send as the response. For a short answer, that
-    /// is the whole answer. Returns `None` if `to` did not accept a part.
-    async fn send_answer_parts(
-        &self,
-        (to, number): (NodeId, u64),
-        mut answer: Bytes,
-    ) -> Option<Bytes> {
-        let mut offset = 0;
-        let takes_any_size = self.cluster.members().node_supports(to, Capability::LargeValues);
-        while !takes_any_size && answer.len() > MESSAGE_BYTES_MAX {
-            let part = (number, offset, answer.split_to(PART_BYTES));
-            if self.cluster.call(PART, to, &part).await != Ok(true) {
-                return None;
-            }
-            offset += PART_BYTES;
-        }
-        Some(answer)
     }
 
     /// Serves the streams of BOSH sessions until this node shuts down.
@@ -471,18 +427,7 @@ struct ForwardedBoshRequest<'a> {
 
 impl<'a> ForwardedBoshRequest<'a> {
     fn new(listener: &'a C2sListener, node: NodeId) -> Self {
-        let number = rand::random();
-        listener.bosh.answer_parts.insert(number, BytesMut::new());
-        Self { listener, node, number, is_answered: false }
-    }
-
-    /// Marks the request as finished, and returns all parts of its answer but the last,
-    /// concatenated. The caller must append the last part, which comes in the other node's reply.
-    /// The result is empty if the answer was not split.
-    fn end(&mut self) -> BytesMut {
-        self.is_answered = true;
-        let parts = self.listener.bosh.answer_parts.remove(&self.number);
-        parts.map(|(_, parts)| parts).unwrap_or_default()
+        Self { listener, node, number: rand::random(), is_answered: false }
     }
 }
 
@@ -491,7 +436,6 @@ impl Drop for ForwardedBoshRequest<'_> {
         if self.is_answered {
             return;
         }
-        self.end();
         // if the notice is lost, the other node holds the request until its time limit
         self.listener.cluster.send_notice(LOST, self.node, &self.number);
     }
@@ -514,13 +458,10 @@ mod tests {
             "topics: answer, begin, lost",
             &[FORWARD.topic(), BEGIN.topic(), LOST.topic()],
         );
-        wire_format.check_encoding("topic: part", &[PART.topic()]);
         let answer = (300_u64, Bytes::from_static(b"<a/>"));
         wire_format.check_codec("answer", &answer, write, |bytes| postcard::from_bytes(bytes).ok());
         let begin = (SocketAddr::from(([192, 0, 2, 7], 4000)), Bytes::from_static(b"<a/>"));
         wire_format.check_codec("begin", &begin, write, |bytes| postcard::from_bytes(bytes).ok());
-        let part = (300_u64, 524_288_usize, Bytes::from_static(b"<a/>"));
-        wire_format.check_codec("part", &part, write, |bytes| postcard::from_bytes(bytes).ok());
         wire_format.finish();
     }
 }

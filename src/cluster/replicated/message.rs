@@ -20,7 +20,7 @@ const HEADER_BYTES: usize = 64;
 const UNSPLIT_BYTES_MAX: usize = ENVELOPE_BYTES_MAX - HEADER_BYTES;
 
 /// Size of the parts of a larger message, and of a replica that does not fit into one answer.
-pub(super) const PART_BYTES: usize = 512 << 10;
+const PART_BYTES: usize = 512 << 10;
 
 /// Maximum size of a message in bytes. A state that does not fit has no backup copy.
 ///

@@ -12,7 +12,7 @@ use crate::replicated::Unfinished;
 
 /// Maximum number of effects in a pipeline. While it is full, the queue of its key waits. A state
 /// thus makes 1,600 steps a second if a round trip to its backup node takes 160 ms.
-pub(super) const WINDOW_STEPS: usize = 256;
+const WINDOW_STEPS: usize = 256;
 
 /// Size of the steps and effects at which a pipeline is full. This is an unmeasured default.
 const WINDOW_BYTES: usize = 4 << 20;
@@ -100,8 +100,8 @@ impl<E> Pipeline<E> {
         !self.is_running && self.items.is_empty()
     }
 
-    pub(super) fn is_full(&self, window_steps: usize) -> bool {
-        self.effect_count >= window_steps || self.bytes >= WINDOW_BYTES
+    pub(super) fn is_full(&self) -> bool {
+        self.effect_count >= WINDOW_STEPS || self.bytes >= WINDOW_BYTES
     }
 
     pub(super) fn progress(&self) -> Arc<Notify> {

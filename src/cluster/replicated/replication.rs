@@ -14,9 +14,8 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::envelope_token::{EnvelopeObserver, EnvelopeToken};
 use crate::node::NodeId;
-use crate::protocol::Capability;
 use crate::replicated::message::ReplicaMessage;
-use crate::replicated::pipeline::{PendingAck, Pipeline, PipelineItem, WINDOW_STEPS};
+use crate::replicated::pipeline::{PendingAck, Pipeline, PipelineItem};
 use crate::replicated::replica::{BackupReplica, HomeReplica, Replica, encoded_bytes};
 use crate::replicated::{Replicas, Replicated, ReplicatedState, StepOf, Unfinished};
 
@@ -70,10 +69,7 @@ impl<R: Replicated> Replicas<R> {
             }
             home.pipeline.push(PipelineItem::Effect { effect, unfinished, bytes });
         });
-        // an older backup node would replay all steps with the latest state
-        let is_pipelined = self.network.members().supports(Capability::StepPipeline);
-        let window_steps = if is_pipelined { WINDOW_STEPS } else { 1 };
-        self.wait_while(key, |pipeline| pipeline.is_full(window_steps)).await;
+        self.wait_while(key, Pipeline::is_full).await;
     }
 
     /// Waits until all committed effects are released. Must run in the queue of `key`.

@@ -20,19 +20,12 @@ use super::{CallError, Codec, Service};
 use crate::handle::Cluster;
 use crate::node::NodeId;
 use crate::progress::Progress;
-use crate::protocol::Capability;
 
 /// The marker. The deadline is that of the first try, and doubles with each further one.
 const MARKER: Service<Progress, Progress> =
     Service::new(100, "barrier", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(Duration::from_secs(1))
-        .repeatable()
-        .since(Capability::Barrier.since());
-
-/// The marker for a node of protocol 3: its request for the addresses of sessions, with an empty
-/// list. Such a node answers in order with envelopes and row changes.
-const ECHO: Service<Vec<u64>, ()> =
-    Service::new(16, "addresses of sessions", Codec::POSTCARD, Codec::POSTCARD).repeatable();
+        .repeatable();
 
 /// Upper bound for a member that sends heartbeats, so that it is not lost, but handles no events.
 /// Unmeasured default.
@@ -80,9 +73,7 @@ impl Cluster {
     /// An event is handled when its handler has returned; work that the handler has left to a task
     /// or a queue may be unfinished. The wait takes about one round trip, and callers share markers.
     ///
-    /// A member of protocol 3 gives the same guarantee only for the rows of the two nodes, and only
-    /// while the path to it does not change; the wait for it ends after two seconds. The wait for
-    /// any other member that is neither lost nor answers ends after 30 seconds, with a warning.
+    /// The wait for a member that is neither lost nor answers ends after 30 seconds, with a warning.
     pub async fn barrier(self: &Arc<Self>) {
         if self.members().count() == 1 {
             return;
@@ -101,10 +92,7 @@ impl Cluster {
 
     /// Like [`Self::barrier`], for the one member `node`.
     pub async fn barrier_with(self: &Arc<Self>, node: NodeId) {
-        let protocol = self.members().protocol_of(node);
-        if protocol.is_some_and(|protocol| protocol < MARKER.terms.since) {
-            let _ = timeout(ECHO.terms.deadline, self.exchange_echo(node)).await;
-        } else if timeout(TIME_MAX, self.exchange_markers(node)).await.is_err() {
+        if timeout(TIME_MAX, self.exchange_markers(node)).await.is_err() {
             warn!(%node, "a node is alive but has not caught up with this one for 30 seconds");
         }
     }
@@ -138,13 +126,6 @@ impl Cluster {
                 Ok(Err(_)) => sleep(NO_PATH_PAUSE).await,
                 Err(_) => deadline = deadlines.next_pause(),
             }
-        }
-        self.catch_up_with(node, Progress::default()).await;
-    }
-
-    async fn exchange_echo(self: &Arc<Self>, node: NodeId) {
-        while self.members().contains(node) && self.call(ECHO, node, &Vec::new()).await.is_err() {
-            sleep(NO_PATH_PAUSE).await;
         }
         self.catch_up_with(node, Progress::default()).await;
     }

@@ -14,7 +14,6 @@ use tokio::sync::Semaphore;
 use super::{CallError, Codec, Service};
 use crate::handle::Cluster;
 use crate::node::NodeId;
-use crate::protocol::Capability;
 
 /// Maximum size of an encoded request or answer. Unmeasured default.
 pub const VALUE_BYTES_MAX: usize = 64 << 20;
@@ -37,8 +36,7 @@ const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
 const PART: Service<(u64, usize), Bytes> =
     Service::new(101, "part of a large value", Codec::POSTCARD, Codec::BYTES)
         .deadline(Duration::from_secs(10))
-        .long_answer()
-        .since(Capability::LargeValues.since());
+        .long_answer();
 
 /// Names a value that its sender keeps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

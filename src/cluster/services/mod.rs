@@ -63,7 +63,7 @@ impl<Q, A> Service<Q, A> {
     /// Declares a service that all supported versions have. Its requests are sent once, with a
     /// deadline of two seconds. `topic` is its number between nodes, and `name` is for the log.
     pub const fn new(topic: u8, name: &'static str, request: Codec<Q>, answer: Codec<A>) -> Self {
-        let (kind, since) = (RequestKind::Once, Protocol::V3);
+        let (kind, since) = (RequestKind::Once, Protocol::OLDEST);
         let terms = ServiceTerms { topic, name, deadline: DEADLINE, kind, since };
         Self { terms, request, answer, is_elsewhere: |_| false }
     }
@@ -181,8 +181,7 @@ impl<T> Clone for Codec<T> {
 
 impl<T> Copy for Codec<T> {}
 
-/// Why a call has no answer. A node of protocol 3 neither sends nor gets the reasons for which a
-/// request is refused, so such a call ends with [`CallError::TimedOut`].
+/// Why a call has no answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
     /// There is no path to the node, or this node waits for too many answers.
@@ -194,8 +193,8 @@ pub enum CallError {
     /// The deadline has passed. The node may have carried out the request.
     #[error("the node did not answer in time")]
     TimedOut,
-    /// The request or the answer exceeds [`VALUE_BYTES_MAX`], or [`MESSAGE_BYTES_MAX`] with a node
-    /// of protocol 3. In the case of the answer, the node has carried out the request.
+    /// The request or the answer exceeds [`VALUE_BYTES_MAX`]. In the case of the answer, the node
+    /// has carried out the request.
     #[error("the request or its answer is too long")]
     TooLong,
     /// The node does not have the service.

@@ -24,14 +24,13 @@ use crate::events::{ClusterEvent, ClusterJob};
 use crate::handle::Cluster;
 use crate::members::ClusterMembers;
 use crate::node::NodeId;
-use crate::protocol::Capability;
 
 /// Message type of a request. The type is sent in the `channel` field of
 /// [`CoreEvent::SendUnacked`].
 const REQUEST_CHANNEL: u8 = 0;
 /// Message type of an answer.
 const ANSWER_CHANNEL: u8 = 1;
-/// Message type of [`Refusal::TooLong`], the only refusal that protocol 3 has.
+/// Message type of [`Refusal::TooLong`].
 const TOO_LONG_CHANNEL: u8 = 2;
 /// Message type of any other [`Refusal`].
 const REFUSAL_CHANNEL: u8 = 3;
@@ -40,7 +39,7 @@ const REFUSAL_CHANNEL: u8 = 3;
 const NOTICE_NUMBER: u64 = 0;
 
 /// Maximum size of a request or an answer that travels in one message, less than the maximum size
-/// of a frame. A larger one travels in parts, which nodes of protocol 3 do not know.
+/// of a frame. A larger one travels in parts.
 pub const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
 /// Maximum number of requests that wait for an answer. At this limit, a new request fails with
@@ -75,7 +74,7 @@ pub(crate) struct Message {
     pub(crate) extras: Extras,
 }
 
-/// What protocol 4 adds to a message. It follows the body, and is left out if it is empty.
+/// The optional part of a message. It follows the body, and is left out if it is empty.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Extras {
     /// The receiver refuses the request unless it takes itself for the home node of this key.
@@ -107,9 +106,6 @@ impl Message {
     fn new(cluster: &Cluster, to: NodeId, topic: u8, body: Bytes) -> Result<Self, CallError> {
         if body.len() <= MESSAGE_BYTES_MAX || to == cluster.me().id {
             return Ok(Self { topic, body, ..Self::default() });
-        }
-        if !cluster.members().node_supports(to, Capability::LargeValues) {
-            return Err(CallError::TooLong);
         }
         let offer = cluster.services.large_values.offer(body).ok_or(CallError::TooLong)?;
         let extras = Extras { offer: Some(offer), home_key: None };
@@ -397,8 +393,7 @@ pub(crate) fn send_request(
     let requests = &cluster.services.requests;
     let mut message = new_request(cluster, to, terms, body)?;
     message.number = requests.last_number.fetch_add(1, Ordering::Relaxed) + 1;
-    let can_refuse = |_: &&str| cluster.members().node_supports(to, Capability::Refusals);
-    message.extras.home_key = home_key.filter(can_refuse).map(Into::into);
+    message.extras.home_key = home_key.map(Into::into);
     let (number, kind, sent_at) = (message.number, terms.kind, tokio::time::Instant::now());
     let deadline =
         terms.deadline + message.extras.offer.map_or(Duration::ZERO, Offer::transfer_time);
@@ -497,7 +492,7 @@ impl Caller {
             self.cluster.services.requests.end((self.node, self.number), Err(refusal.into()));
         } else if refusal == Refusal::TooLong {
             self.send(TOO_LONG_CHANNEL, empty);
-        } else if self.cluster.members().node_supports(self.node, Capability::Refusals) {
+        } else {
             let body = postcard::to_stdvec(&refusal).expect("postcard can encode a variant").into();
             self.send(REFUSAL_CHANNEL, Message { body, ..empty });
         }

@@ -338,7 +338,7 @@ impl ArchiveRouter {
             }
         });
         if awaits_notice {
-            self.notices.expect(&router.modules.cluster, home, context.dedup_id, &context.token);
+            self.notices.expect(context.dedup_id, &context.token);
         }
         self.send_to_archive(router, stanza, party, context, home);
     }

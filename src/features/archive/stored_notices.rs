@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::node::NodeId;
-use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_host::hash::HashMap;
 use jabiru_router::route_context::RouteContext;
@@ -21,7 +20,7 @@ use tokio::sync::Notify;
 
 /// The deduplication ids of messages that their archives cannot lose any more.
 const STORED: Service<Vec<DedupId>, ()> =
-    Service::new(71, "archived messages", Codec::POSTCARD, Codec::POSTCARD).since(Protocol::V4);
+    Service::new(71, "archived messages", Codec::POSTCARD, Codec::POSTCARD);
 
 /// Maximum number of messages in one notice.
 const NOTICE_IDS_MAX: usize = 1_024;
@@ -69,17 +68,8 @@ impl StoredNotices {
         spawn_critical("notices of archives", Arc::clone(self).send_all(Arc::clone(cluster)));
     }
 
-    /// Makes the sender's acknowledgement wait for the notice of `home`, if that node sends any.
-    pub(super) fn expect(
-        &self,
-        cluster: &Cluster,
-        home: NodeId,
-        dedup_id: DedupId,
-        token: &DeliveryToken,
-    ) {
-        if cluster.members().protocol_of(home).is_some_and(|spoken| spoken < Protocol::V4) {
-            return;
-        }
+    /// Makes the sender's acknowledgement wait for the notice of the archive's home node.
+    pub(super) fn expect(&self, dedup_id: DedupId, token: &DeliveryToken) {
         token.expect_disk();
         let mut awaited = self.awaited.lock();
         awaited.tokens.insert(dedup_id, token.watch());

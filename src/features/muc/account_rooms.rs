@@ -2,14 +2,14 @@
 //!
 //! Nodes of protocol 4 use [`ACCOUNT_ROOMS`] instead, and so does the search for departed guests. A
 //! room's home node writes that table with each change. While such nodes are members, a background
-//! pass adds what imports, restores and nodes of version 0.1.0 have written.
+//! pass adds what imports, restores and version 0.1.0 have written.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::stream::{self, StreamExt, TryStreamExt};
 use jabiru_cluster::hash::stable_hash;
-use jabiru_cluster::protocol::{Capability, Protocol};
+use jabiru_cluster::protocol::Protocol;
 use jabiru_router::extension::{Modules, RouterHandle};
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
@@ -46,11 +46,6 @@ impl StoredRoom {
         let entries = self.affiliations.iter();
         entries.filter(|(_, entry)| entry.affiliation >= Affiliation::Member).map(|(jid, _)| jid)
     }
-}
-
-/// Whether all nodes have the tables in `tables`.
-pub fn has_tables(modules: &Modules) -> bool {
-    modules.cluster.members().supports(Capability::FurtherTables)
 }
 
 /// The persistent rooms with which `account` may have an affiliation, in the order of their

@@ -227,8 +227,8 @@ impl Config {
         (!is_language(&self.defaults.language)).then(|| ("muc.defaults.language", reason()))
     }
 
-    /// The text whose hash nodes compare. While the keys that version 0.1.0 lacks have their
-    /// defaults, it is that version's text.
+    /// The text whose hash nodes compare. The keys from `creation` on are left out while they have
+    /// their defaults, as in version 0.2.0.
     pub fn shared_json(&self) -> String {
         let json = |config: &Self| serde_json::to_string(config).unwrap_or_default();
         let (own, usual) = (json(self), json(&Self::default()));

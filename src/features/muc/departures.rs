@@ -19,8 +19,7 @@ impl RoomHandler<'_> {
     /// Decides whether the others hear only later that `count` occupants are removed.
     pub(super) fn plan_removals(&mut self, count: usize) {
         let staying = self.state.session_count().saturating_sub(count);
-        // a node of version 0.1.0 would take a departed occupant for a present one
-        self.defers_departures = self.access.is_writable && count * staying > STANZAS_MAX;
+        self.defers_departures = count * staying > STANZAS_MAX;
     }
 }
 

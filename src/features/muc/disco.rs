@@ -31,8 +31,8 @@ const FEATURES: [&str; 9] = [
     VCARD,
 ];
 
-/// The features of a room that need the tables which version 0.1.0 lacks.
-const TABLE_FEATURES: [&str; 4] =
+/// The features that each room announces, but not the service.
+const ROOM_FEATURES: [&str; 4] =
     [REGISTER, "http://tigase.org/protocol/muc#offline", HATS, COMMANDS];
 
 fn disco_info(name: &str, features: impl IntoIterator<Item = &'static str>) -> Element {
@@ -78,13 +78,13 @@ impl RoomState {
     }
 
     /// Builds the disco#info answer of the room. `history` is how many recent messages the service
-    /// keeps for new occupants, and `has_tables` whether all nodes are upgraded.
+    /// keeps for new occupants.
     ///
     /// `vcard` is the room's vCard, from which the avatar hash is
     /// computed. `shows_subject`: the requester may read what is written in the room.
     pub(super) fn disco_info(
         &self,
-        (history, has_tables): (usize, bool),
+        history: usize,
         archive: RoomArchiveState,
         vcard: Option<&Bytes>,
         shows_subject: bool,
@@ -122,7 +122,7 @@ impl RoomState {
             RoomArchiveState::Off | RoomArchiveState::Unavailable => &[],
         };
         let features = FEATURES.into_iter().chain(room_features).chain(archive.iter().copied());
-        let features = features.chain(TABLE_FEATURES.into_iter().filter(|_| has_tables));
+        let features = features.chain(ROOM_FEATURES);
         disco_info(self.title(), features).child(info)
     }
 }

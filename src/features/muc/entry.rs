@@ -119,8 +119,7 @@ impl RoomHandler<'_> {
         if settings != self.state.stored.settings {
             changes.push(RoomChange::Settings(settings));
         }
-        let options =
-            if self.access.is_writable { defaults.options() } else { RoomOptions::default() };
+        let options = defaults.options();
         let mut rows = RowChanges::new(&self.state.jid, self.access);
         rows.set_options(&RoomOptions::default(), &options);
         self.store_room(&changes);

@@ -111,7 +111,12 @@ pub fn handle_stanza(
     input: &RoomInput,
     context: RoomContext<'_>,
 ) -> RoomStep {
-    handle_with_rows(state, input, context, (RowAccess::default(), Origin::User))
+    let mut pass = |is_stored| {
+        let access = RowAccess { rows: None, is_stored };
+        handle_with_rows(state, input, context, (access, Origin::User))
+    };
+    let step = pass(false);
+    if step.row_changes.is_empty() { step } else { pass(true) }
 }
 
 /// As [`handle_stanza`], for a room that has further rows, or for an operator.

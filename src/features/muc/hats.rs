@@ -95,9 +95,8 @@ impl RowCache {
 
 impl RoomHandler<'_> {
     fn may_use(&self, command: HatCommand) -> bool {
-        self.access.is_writable
-            && (self.authority() >= Affiliation::Admin
-                || command == HatCommand::List && self.may_read_room())
+        self.authority() >= Affiliation::Admin
+            || command == HatCommand::List && self.may_read_room()
     }
 
     /// Lists the commands that the sender may use (XEP-0050 §2.2).
@@ -115,9 +114,6 @@ impl RoomHandler<'_> {
     }
 
     pub(super) fn handle_command(&mut self, request: &Element) -> Result<(), StanzaError> {
-        if !self.access.is_writable {
-            return Err(StanzaCondition::ServiceUnavailable.into());
-        }
         if self.input.stanza.kind != Kind::Iq(IqType::Set) {
             return Err(StanzaCondition::BadRequest.into());
         }

@@ -38,8 +38,8 @@ impl RoomHandler<'_> {
                 None | Some("") => {
                     let RoomContext { config, archive, vcard, .. } = self.context;
                     let shows_subject = self.may_read_room();
-                    let service = (config.history_max, self.access.is_writable);
-                    let info = self.state.disco_info(service, archive, vcard, shows_subject);
+                    let info =
+                        self.state.disco_info(config.history_max, archive, vcard, shows_subject);
                     self.reply_result(info.to_bytes(CLIENT));
                 }
                 Some(RESERVED_NICK_NODE) => return self.reply_reserved_nick(),

@@ -1,5 +1,5 @@
 //! Where an affiliation is stored. Owners, admins, bans, domains and the first members are in the
-//! room's own row, which version 0.1.0 reads too. Each further member of a persistent room is a row
+//! room's own row. Each further member of a persistent room is a row
 //! of [`MEMBERS`], so that a change costs the same in a room of any size.
 
 use std::cmp::Reverse;
@@ -116,7 +116,7 @@ impl RoomHandler<'_> {
         mut changes: RowChanges<'_>,
     ) -> Result<bool, StanzaError> {
         let (stored, rows) = (&self.state.stored, &self.state.home.rows);
-        let has_tables = self.access.is_writable && stored.settings.is_persistent;
+        let is_persistent = stored.settings.is_persistent;
         let has_more = rows.may_have(Counted::Registrations) || rows.may_have(Counted::Wearers);
         let members_before = self.state.sizes().members;
         let (mut members, mut inline, mut in_rows) = (members_before, Vec::new(), HashSet::new());
@@ -125,7 +125,7 @@ impl RoomHandler<'_> {
                 (rows.member(account), stored.affiliations.contains_key(account));
             if !is_inline
                 && can_be_row(account, entry)
-                && (row.is_some() || has_tables && members >= INLINE_MEMBERS_MAX)
+                && (row.is_some() || is_persistent && members >= INLINE_MEMBERS_MAX)
             {
                 changes.set_member(account, row, Some(entry))?;
                 in_rows.insert(account.clone());
@@ -139,7 +139,7 @@ impl RoomHandler<'_> {
                 changes.set_member(account, row, None)?;
                 let is_lowered =
                     is_inline || row.is_some() || entry.affiliation == Affiliation::Outcast;
-                if is_lowered && has_more && self.access.is_writable {
+                if is_lowered && has_more {
                     changes.forget(account)?;
                 }
             }
@@ -151,7 +151,7 @@ impl RoomHandler<'_> {
             return Err(StanzaError::from(StanzaCondition::ResourceConstraint)
                 .with_text("the room has too many members"));
         }
-        if has_tables {
+        if is_persistent {
             self.record_former_owners(entries, &mut changes);
         }
         self.in_rows = in_rows;

@@ -139,7 +139,6 @@ async fn add(modules: &Modules, new: NewRoom) -> ActionResult {
     let owner = owner.map_err(|error| ActionError::argument("owner", error))?;
     let fields = form_fields(&new);
     match fields.is_empty() {
-        // a node of version 0.1.0 understands this too
         true => rooms::create(modules, &new.room, owner.as_ref()).await?,
         false => {
             drop(requests::send(modules, &new.room, RoomRequest::Create { owner, fields }).await?)

@@ -3,7 +3,6 @@
 
 use clap::Args;
 use futures::stream::{self, StreamExt};
-use jabiru_cluster::protocol::Capability;
 use jabiru_router::extension::Modules;
 use jabiru_util::units::Span;
 use jabiru_util::unix_time::since_1970;
@@ -520,8 +519,6 @@ struct AccountRoomList {
 
 async fn rooms_of(modules: &Modules, query: AccountRoomQuery) -> ActionResult<AccountRoomList> {
     let (account, limit) = (local_account(modules, &query.account)?, parse_limit(query.limit)?);
-    let upgraded = modules.cluster.members().require(Capability::FurtherTables);
-    upgraded.map_err(|pending| ActionError::Unable(pending.to_string()))?;
     let mut names = rooms_naming(modules, &account, &query.from.unwrap_or_default()).await?;
     let next = names.get(limit).map(ToString::to_string);
     names.truncate(limit);

@@ -1,4 +1,4 @@
-//! The settings of a room that version 0.1.0 does not have. Each is a row of its own, so that the
+//! The settings of a room beyond those in its own row. Each is a row of its own, so that the
 //! room's row keeps its format.
 
 use jabiru_xml::element::Element;

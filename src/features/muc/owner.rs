@@ -53,10 +53,7 @@ impl RoomHandler<'_> {
         }
         if self.input.stanza.kind == Kind::Iq(IqType::Get) {
             let (config, is_archived) = (self.context.config, self.context.archive.is_on());
-            let options = match self.access.is_writable {
-                true => self.state.home.rows.options.form_fields(config.history_max),
-                false => Vec::new(),
-            };
+            let options = self.state.home.rows.options.form_fields(config.history_max);
             let settings = &self.state.stored.settings;
             let form =
                 form::configuration_form(settings, config.occupants_max, is_archived, options);
@@ -75,10 +72,7 @@ impl RoomHandler<'_> {
                 let settings = form::parse_configuration(&self.state.stored.settings, form)?;
                 self.state.check_size_limits(&[RoomChange::Settings(settings.clone())])?;
                 let old_options = &self.state.home.rows.options;
-                let options = match self.access.is_writable {
-                    true => old_options.with_form(form, self.context.config.history_max)?,
-                    false => old_options.clone(),
-                };
+                let options = old_options.with_form(form, self.context.config.history_max)?;
                 let mut changes = RowChanges::new(&self.state.jid, self.access);
                 changes.set_options(old_options, &options);
                 let before = self.context.archive.is_on();

@@ -50,7 +50,7 @@ impl RoomHandler<'_> {
             return self.unregister(&account);
         }
         // nothing would remove the row when the guest leaves
-        if !self.access.is_writable || is_guest(account.as_str()) {
+        if is_guest(account.as_str()) {
             return Err(StanzaCondition::ServiceUnavailable.into());
         }
         self.may_be_in_room(&account)?;

@@ -1,10 +1,9 @@
-//! The requests of operators to a room's home node that version 0.1.0 does not have, and their
+//! The requests of operators to a room's home node besides those of `actions`, and their
 //! answers. `service::operator_requests` carries them out.
 
 use std::time::Duration;
 
-use jabiru_cluster::protocol::Protocol;
-use jabiru_cluster::services::{CallError, Codec, Service};
+use jabiru_cluster::services::{Codec, Service};
 use jabiru_router::extension::Modules;
 use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
@@ -18,7 +17,6 @@ use crate::muc::options::PrivateMessages;
 /// be shorter than the timeout of the `jabiru` command line.
 pub(super) const ROOM_REQUEST: Service<(BareJid, RoomRequest), Result<RoomAnswer, RoomError>> =
     Service::new(45, "request for a room", Codec::JSON, Codec::JSON)
-        .since(Protocol::V4)
         .deadline(Duration::from_secs(10))
         .elsewhere(|answer| matches!(answer, Ok(RoomAnswer::Elsewhere)));
 
@@ -236,13 +234,8 @@ pub async fn send(
     request: RoomRequest,
 ) -> Result<RoomAnswer, RoomError> {
     let request = (parse_room(modules, room)?, request);
-    match modules.cluster.call_home(ROOM_REQUEST, request.0.as_str(), &request).await {
-        Ok(answer) => answer,
-        Err(CallError::OlderVersion) => {
-            Err(RoomError::Unable("its home node runs an older version: upgrade it first".into()))
-        }
-        Err(_) => Err(RoomError::Silent),
-    }
+    let answer = modules.cluster.call_home(ROOM_REQUEST, request.0.as_str(), &request).await;
+    answer.unwrap_or(Err(RoomError::Silent))
 }
 
 #[cfg(test)]

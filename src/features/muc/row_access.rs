@@ -24,14 +24,12 @@ use crate::muc::tables::{
 pub struct RowAccess<'a> {
     /// The rows.
     pub rows: Option<&'a OwnerRows<'a>>,
-    /// Whether all nodes have the tables.
-    pub is_writable: bool,
     /// Whether this is the second pass.
     pub is_stored: bool,
 }
 
 impl<'a> RowAccess<'a> {
-    /// Access for reading only.
+    /// Access for reading, or for the first pass.
     pub fn of(rows: &'a OwnerRows<'a>) -> Self {
         Self { rows: Some(rows), ..Self::default() }
     }

@@ -1,5 +1,4 @@
-//! The tables of rooms besides [`ROOMS`](crate::muc::fields::ROOMS). Version 0.1.0 has none of
-//! them, so they are written only when all nodes are upgraded.
+//! The tables of rooms besides [`ROOMS`](crate::muc::fields::ROOMS).
 //!
 //! A room has no rows in the other tables of `ROOM_TABLES` unless it has one in [`DETAILS`].
 

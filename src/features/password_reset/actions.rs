@@ -3,7 +3,6 @@
 use std::ops::RangeInclusive;
 
 use clap::Args;
-use jabiru_cluster::protocol::Capability;
 use jabiru_router::extension::Modules;
 use jabiru_session_manager::account_commands::AccountCommandError;
 use jabiru_util::info;
@@ -138,9 +137,6 @@ async fn create(modules: &Modules, options: LinkOptions) -> ActionResult<ResetLi
             "browsers cannot reach this server: see [c2s.websocket] and [invitations] url",
         );
     };
-    if let Err(pending) = modules.cluster.members().require(Capability::FurtherTables) {
-        return refused(&pending.to_string());
-    }
     let token = ResetToken::new(account.clone());
     let link = StoredLink {
         secret_hash: token.proof().secret_hash,

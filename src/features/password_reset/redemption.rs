@@ -4,7 +4,6 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_router::extension::{Modules, RouterHandle};
 use jabiru_sasl::credentials::Credentials;
@@ -17,8 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::password_reset::link::{LINKS, LinkProof};
 
 const REDEEM: Service<(LinkProof, Credentials), Redemption> =
-    Service::new(191, "reset of a password", Codec { encode, decode }, Codec::POSTCARD)
-        .since(Protocol::V4);
+    Service::new(191, "reset of a password", Codec { encode, decode }, Codec::POSTCARD);
 
 /// The result of using a link. New variants may only be appended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

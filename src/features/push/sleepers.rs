@@ -64,7 +64,7 @@ fn in_queue(
 }
 
 async fn store(durable: &Arc<DurableTables>, change: DurableChange) {
-    // refused while older nodes are members; a record is written again whenever its stream sleeps
+    // a record is written again whenever its stream sleeps
     if let Err(error) = durable.change([change]).await {
         debug!(%error, "cannot change the record of a sleeping client");
     }

@@ -10,8 +10,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use jabiru_cluster::protocol::Protocol;
-use jabiru_cluster::services::{CallError, Codec, Service};
+use jabiru_cluster::services::{Codec, Service};
 use jabiru_router::extension::{Modules, RouterHandle};
 use jabiru_router::im::{presence, roster};
 use jabiru_session_manager::contact::Contact;
@@ -45,15 +44,14 @@ const REST_INTERVAL: Duration = Duration::from_secs(1);
 /// store. The deadline is for a node that never has these groups, as after a reload on one node.
 const PUSHED: Service<u64, ()> =
     Service::new(150, "roster pushes of shared groups", Codec::POSTCARD, Codec::POSTCARD)
-        .deadline(PUSHED_TIME_MAX)
-        .since(Protocol::V4);
+        .deadline(PUSHED_TIME_MAX);
 
 /// How long a node waits for the roster pushes of the others. This is an unmeasured default.
 const PUSHED_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// The time that nodes of protocol 3 get for their roster pushes, because they cannot be asked.
+/// The time that the other nodes get for their roster pushes even if the groups change again.
 /// This is an unmeasured default, chosen to be a few times [`CHECK_PAUSE`].
-const PROTOCOL_3_PAUSE: Duration = Duration::from_millis(300);
+const PUSHED_TIME_MIN: Duration = Duration::from_millis(300);
 
 /// Number of accounts that are sent their roster pushes in one batch. The next batch starts when
 /// the account queues have sent all pushes of the current one.
@@ -118,20 +116,15 @@ async fn announce_changes(router: Arc<dyn RouterHandle>, pushed: Arc<watch::Send
 /// Waits until the other nodes have sent their roster pushes for the snapshot with this number and
 /// fingerprint. Does not wait on if the groups change again: the others may skip this state.
 async fn wait_for_other_pushes(modules: &Modules, number: u64, fingerprint: u64) {
-    let answers = async {
-        let answers = modules.cluster.call_all(PUSHED, &fingerprint).await;
-        if answers.iter().any(|(_, answer)| *answer == Err(CallError::OlderVersion)) {
-            sleep(PROTOCOL_3_PAUSE).await;
-        }
-    };
+    let answers = modules.cluster.call_all(PUSHED, &fingerprint);
     let next_change = async {
-        sleep(PROTOCOL_3_PAUSE).await;
+        sleep(PUSHED_TIME_MIN).await;
         while !SharedGroups::of(modules).is_outdated(number) {
             sleep(CHECK_PAUSE).await;
         }
     };
     tokio::select! {
-        () = answers => {}
+        _ = answers => {}
         () = next_change => {}
     }
 }

@@ -3,7 +3,6 @@
 use std::ops::RangeInclusive;
 
 use clap::Args;
-use jabiru_cluster::protocol::Capability;
 use jabiru_router::extension::Modules;
 use jabiru_util::info;
 use jabiru_xmpp::jid::Domain;
@@ -137,8 +136,6 @@ pub async fn add(modules: &Modules, new: NewAnnouncement) -> ActionResult<Announ
         _ => Err(ActionError::argument("domain", format!("{name:?} is not served here"))),
     };
     let domain = Reach::current().one_domain(domain, false)?.map(served).transpose()?;
-    let upgrade = modules.cluster.members().require(Capability::FurtherTables);
-    upgrade.map_err(|pending| ActionError::Refused(pending.to_string()))?;
     let mut waiting = waiting(modules)?;
     waiting.retain(|(_, one)| one.domain == domain);
     let bytes: usize = waiting.iter().map(|(_, one)| one.subject.len() + one.text.len()).sum();

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
-use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_router::extension::{Effect, Modules, RouterHandle};
 use jabiru_session_manager::guests::is_guest;
@@ -35,8 +34,7 @@ use crate::stored_announcements::store::{
 /// Asks the home node of an account to send it the announcements that it has yet to get. The answer
 /// says whether that has worked.
 const DELIVER: Service<BareJid, bool> =
-    Service::new(192, "delivery of announcements", Codec::POSTCARD, Codec::POSTCARD)
-        .since(Protocol::V4);
+    Service::new(192, "delivery of announcements", Codec::POSTCARD, Codec::POSTCARD);
 
 /// How often a node looks for new announcements, and repeats deliveries that have failed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);

@@ -91,7 +91,7 @@ impl Uploads {
         {
             return Ok(true);
         }
-        let mut census = self.census(&self.cluster.members(), Vec::new(), |_| true).await?;
+        let mut census = self.census(&self.cluster.members()).await?;
         Ok(census.next(self).await?.is_some())
     }
 
@@ -120,7 +120,7 @@ impl Uploads {
             false => summary.damaged += 1,
         };
         // the nodes first: a file that is moved meanwhile is then found in the bucket
-        let mut census = self.census(&self.cluster.members(), Vec::new(), |_| true).await?;
+        let mut census = self.census(&self.cluster.members()).await?;
         while let Some(counted) = census.next(self).await? {
             if !self.is_wanted(counted.file) || self.is_in_bucket(&counted).await {
                 continue;

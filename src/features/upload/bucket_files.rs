@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use jabiru_cluster::protocol::Capability;
 use jabiru_store::change::{ChangeError, Precondition};
 use jabiru_store::readiness::wait_until_joined;
 use jabiru_store::recent_deletions::RecentDeletions;
@@ -39,8 +38,7 @@ impl Uploads {
 
     /// The bucket, if new files go there. While some members lack it, they could not serve them.
     pub(super) fn bucket_for_uploads(&self) -> Option<&Bucket> {
-        let is_shared = self.have_all_bucket.load(Ordering::Relaxed)
-            && self.cluster.members().supports(Capability::FurtherTables);
+        let is_shared = self.have_all_bucket.load(Ordering::Relaxed);
         self.bucket.as_ref().filter(|_| is_shared)
     }
 

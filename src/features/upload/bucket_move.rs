@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_store::copies::absent_nodes;
 use jabiru_store::engine::StoreError;
@@ -21,8 +20,7 @@ use crate::upload::{Uploads, files_error};
 /// Counts the files on a node's disk. With `true`, the node also begins to move them, or goes on.
 const MOVE: Service<bool, Result<FileMoveProgress, String>> =
     Service::new(83, "move of files", Codec::POSTCARD, Codec::POSTCARD)
-        .deadline(Duration::from_secs(10))
-        .since(Protocol::V4);
+        .deadline(Duration::from_secs(10));
 
 /// For how long a node counts its files. With very many, the progress shows too few at first.
 const COUNT_TIME_MAX: Duration = Duration::from_secs(3);

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jabiru_cluster::home_node::rendezvous_hash;
-use jabiru_cluster::members::{ClusterMember, ClusterMembers};
+use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::{NodeId, NodeName, NodeState};
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{CallError, Codec, Service};
@@ -21,7 +21,6 @@ use jabiru_store::log::replication::DISKS_MIN;
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
-use crate::upload::account_files::AccountFile;
 use crate::upload::files::{FileListing, StorageRoom};
 use crate::upload::slot::{FileId, FilePurpose};
 use crate::upload::spans::{MemberDigests, SpanDigests, SpanHolders, file_digest, is_settled};
@@ -29,9 +28,7 @@ use crate::upload::{Uploads, files_error};
 
 /// Lists the files of a node behind the given one. `None` if its folder cannot be read.
 const LIST: Service<FileId, Option<ListedFiles>> =
-    Service::new(81, "list of files", Codec::POSTCARD, Codec::POSTCARD)
-        .repeatable()
-        .since(Protocol::V4);
+    Service::new(81, "list of files", Codec::POSTCARD, Codec::POSTCARD).repeatable();
 
 /// Like [`LIST`], up to the end of the given file's span.
 const LIST_SPAN: Service<FileId, Option<FileListing>> =
@@ -104,11 +101,6 @@ pub(super) struct Taker {
     /// Whether older files may be deleted to make room (`[upload] bytes_max`). That is so for the
     /// first two copies, as for a new upload. The third is made only where there is room.
     pub(super) may_displace: bool,
-}
-
-/// Whether a member lists its files and makes missing copies.
-pub(super) fn takes_part(members: &ClusterMembers, node: NodeId) -> bool {
-    members.protocol_of(node) >= Some(Protocol::V4)
 }
 
 fn unreadable_folder(node: &NodeName) -> StoreError {
@@ -236,41 +228,29 @@ impl CountedNode {
 }
 
 impl Uploads {
-    /// Begins a count among `members`. `away` are lost nodes that may come back. Older nodes cannot
-    /// list their files: those that `is_asked` selects are asked for each slot that was granted.
-    pub(super) async fn census(
-        &self,
-        members: &ClusterMembers,
-        away: Vec<NodeName>,
-        is_asked: fn(&ClusterMember) -> bool,
-    ) -> Result<Census, StoreError> {
-        self.census_since(0, members, away, is_asked).await
+    /// Begins a count of all files among `members`.
+    pub(super) async fn census(&self, members: &ClusterMembers) -> Result<Census, StoreError> {
+        self.census_since(0, members, Vec::new()).await
     }
 
     /// Like [`Self::census`], for the files whose slots were granted at the second `since` or later.
+    /// `away` are lost nodes that may come back.
     pub(super) async fn census_since(
         &self,
         since: u64,
         members: &ClusterMembers,
         away: Vec<NodeName>,
-        is_asked: fn(&ClusterMember) -> bool,
     ) -> Result<Census, StoreError> {
         let nodes = away.into_iter().map(|name| CountedNode::new(name, None, true)).collect();
         let mut census = Census { nodes, since, have_all_bucket: true, ..Census::default() };
         let first = FileId::before_granted(FilePurpose::Message, since);
         for member in members.iter() {
             let (id, name) = (member.node.id, &member.node.name);
-            let is_new = takes_part(members, id);
-            let is_keeper = is_new && member.state != NodeState::Leaving;
+            let is_keeper = member.state != NodeState::Leaving;
             let mut node = CountedNode::new(name.clone(), Some(id), is_keeper);
-            if is_new || id == members.me() {
-                let listed = self.list_files_of(id, name, first).await?;
-                census.have_all_bucket &= listed.has_bucket;
-                node.add(listed.listing, since);
-            } else if is_asked(member) {
-                node.files = self.files_of_older_node(id, name).await?;
-                node.files.retain(|(file, _)| file.granted_at() >= since);
-            }
+            let listed = self.list_files_of(id, name, first).await?;
+            census.have_all_bucket &= listed.has_bucket;
+            node.add(listed.listing, since);
             census.nodes.push(node);
         }
         Ok(census)
@@ -348,22 +328,6 @@ impl Uploads {
         let files = Arc::clone(&self.files);
         let listing = spawn_blocking(move || files.list(after, LISTED_FILES)).await;
         listing.map_err(files_error)?.map_err(files_error)
-    }
-
-    async fn files_of_older_node(
-        &self,
-        node: NodeId,
-        name: &NodeName,
-    ) -> Result<VecDeque<(FileId, u64)>, StoreError> {
-        let mut files = Vec::new();
-        for (_, AccountFile { file, bytes }) in self.account_files.find_all(|_, _| true).await? {
-            let has_file = self.has_file(node, file, bytes).await;
-            if has_file.ok_or_else(|| files_error(format!("{name} does not answer")))? {
-                files.push((file, bytes));
-            }
-        }
-        files.sort_unstable();
-        Ok(files.into())
     }
 
     pub(super) fn serve_lists(self: &Arc<Self>) {

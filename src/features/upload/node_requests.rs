@@ -11,7 +11,6 @@ use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::home_node::rendezvous_hash;
 use jabiru_cluster::node::{NodeId, NodeState};
 use jabiru_cluster::services::{Codec, Service};
-use jabiru_store::log::replication::DISKS_MIN;
 use jabiru_util::supervision::spawn;
 use jabiru_util::{debug, warn};
 use serde::{Deserialize, Serialize};
@@ -167,19 +166,6 @@ impl Uploads {
         self.cluster.call(COPY.deadline(timeout), node, &(file, size)).await.ok()
     }
 
-    /// Asks each of `nodes` for a copy of a file until two have it. Returns whether any has.
-    pub(super) async fn give_copy(&self, nodes: &[NodeId], file: FileId, size: u64) -> bool {
-        let mut copies = 0;
-        for node in nodes {
-            let result = self.ask_for_copy(*node, file, size).await;
-            copies += usize::from(result.is_some_and(|result| result != FileCopyResult::Failed));
-            if copies >= DISKS_MIN {
-                break;
-            }
-        }
-        copies > 0
-    }
-
     /// Fetches a file from the first of `nodes` that has it intact. It replaces this node's copy.
     /// `on_bytes` gets the size of each part that arrives.
     ///
@@ -273,7 +259,7 @@ impl Uploads {
     }
 
     /// Whether another node has all `bytes` of a file; `None` if it does not answer.
-    pub(super) async fn has_file(&self, node: NodeId, file: FileId, bytes: u64) -> Option<bool> {
+    async fn has_file(&self, node: NodeId, file: FileId, bytes: u64) -> Option<bool> {
         let last = self.cluster.call(PART, node, &(file, bytes.saturating_sub(1))).await.ok()?;
         Some(last.is_some_and(|last| !last.is_empty()))
     }

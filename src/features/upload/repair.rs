@@ -31,16 +31,14 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::upload::census::{CountedFile, takes_part};
+use crate::upload::census::CountedFile;
 use crate::upload::slot::FileId;
 use crate::upload::spans::SpanHolders;
 use crate::upload::{UNUSED_AFTER, Uploads, files_error, interval};
 
 /// Asks a node to fetch this file, of this size, from the caller, or without one to count again.
 const KEEP: Service<Option<(FileId, u64)>, ()> =
-    Service::new(82, "further copies of files", Codec::POSTCARD, Codec::POSTCARD)
-        .repeatable()
-        .since(Protocol::V4);
+    Service::new(82, "further copies of files", Codec::POSTCARD, Codec::POSTCARD).repeatable();
 
 /// Time between two rounds if nothing happens. It is at least so many times as long as the count.
 const ROUND_INTERVAL: Duration = Duration::from_secs(60);
@@ -263,7 +261,7 @@ impl Uploads {
             let complete = self.repair.state.lock().complete_spans.clone();
             self.census_by_digests(members, away, complete).await?
         } else {
-            self.census_since(since, members, away, is_leaving).await?
+            self.census_since(since, members, away).await?
         };
         self.have_all_bucket.store(census.have_all_bucket, Ordering::Relaxed);
         let (mut missing, mut totals) = (Vec::new(), (0, 0));
@@ -309,8 +307,7 @@ impl Uploads {
     /// The files that may be lost, if all nodes can be asked. After a scrub, and when a node has gone
     /// for good, these are all recorded files whose home node this is.
     async fn files_that_should_exist(&self, members: &ClusterMembers) -> Option<BTreeSet<FileId>> {
-        let are_all_new = members.iter().all(|member| takes_part(members, member.node.id));
-        if self.has_bucket() || !are_all_new || !absent_nodes(&self.cluster).is_empty() {
+        if self.has_bucket() || !absent_nodes(&self.cluster).is_empty() {
             return None;
         }
         let is_search_due = {
@@ -439,7 +436,7 @@ impl Uploads {
         if !std::mem::take(&mut self.repair.state.lock().has_single_copy) {
             return Ok(());
         }
-        for other in members.others().filter(|other| takes_part(members, other.node.id)) {
+        for other in members.others() {
             if self.cluster.call(KEEP, other.node.id, &None).await.is_err() {
                 self.repair.state.lock().has_single_copy = true;
                 return Err(files_error(format!("{} does not answer", other.node.name)));
@@ -465,14 +462,13 @@ impl Uploads {
         });
     }
 
-    /// Counts the files that this node, which is leaving, has and no staying node. Older nodes do
-    /// not fetch files by themselves, so they are given those that no other node takes.
+    /// Counts the files that this node, which is leaving, has and no staying node.
     ///
     /// # Errors
     /// [`StoreError`] if a node does not list its files.
     pub async fn files_left_behind(&self) -> Result<FilesLeftBehind, StoreError> {
         let members = self.cluster.members();
-        let mut census = self.census(&members, Vec::new(), |_| false).await?;
+        let mut census = self.census(&members).await?;
         let mut left = FilesLeftBehind::default();
         while let Some(counted) = census.next(self).await? {
             let is_only_here =
@@ -480,15 +476,10 @@ impl Uploads {
             if !is_only_here || !self.is_wanted(counted.file) || self.is_in_bucket(&counted).await {
                 continue;
             }
-            let is_older = |node: &NodeId| !takes_part(&members, *node);
-            let older: Vec<NodeId> =
-                self.copy_nodes(counted.file).into_iter().filter(is_older).collect();
-            if !census.takers(&counted).is_empty() {
-                left.waiting += u64::from(self.is_intact(counted.file).await);
-            } else if older.is_empty() {
+            if census.takers(&counted).is_empty() {
                 left.displaced += 1;
-            } else if !self.give_copy(&older, counted.file, counted.bytes).await {
-                left.waiting += 1;
+            } else {
+                left.waiting += u64::from(self.is_intact(counted.file).await);
             }
         }
         Ok(left)

@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use jabiru_cluster::protocol::Capability;
 use jabiru_router::extension::{Modules, RouterHandle};
 use jabiru_session_manager::server_events::ServerEvent;
 use jabiru_store::change::ChangeError;
@@ -19,15 +18,9 @@ pub(super) const CREATIONS: OwnerTable<(), ()> =
 /// Number of rows that a search reads at a time.
 const PAGE_ROWS: usize = 1_000;
 
-fn has_table(modules: &Modules) -> bool {
-    modules.cluster.members().supports(Capability::FurtherTables)
-}
-
 /// Writes the note.
 pub(super) async fn begin(modules: &Modules, account: &BareJid) -> Result<(), ChangeError> {
-    if has_table(modules) {
-        modules.durable.change([CREATIONS.put(account.as_str(), &(), &())]).await?;
-    }
+    modules.durable.change([CREATIONS.put(account.as_str(), &(), &())]).await?;
     Ok(())
 }
 
@@ -40,9 +33,7 @@ pub(super) async fn end(modules: &Modules, account: &BareJid) -> Result<(), Chan
         let event = ServerEvent::AccountCreated(account, incarnation.created_millis());
         modules.accounts.events.report_and_wait(event).await?;
     }
-    if has_table(modules) {
-        modules.durable.change([CREATIONS.remove(account.as_str(), &())]).await?;
-    }
+    modules.durable.change([CREATIONS.remove(account.as_str(), &())]).await?;
     Ok(())
 }
 

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jabiru_cluster::handle::Cluster;
-use jabiru_cluster::protocol::Capability;
 use jabiru_session_manager::delivery_token::Transit;
 use jabiru_session_manager::server_events::{EventQueueFull, HOLD_TIME_MAX};
 use jabiru_util::backoff::Backoff;
@@ -168,9 +167,6 @@ impl Feeder {
     async fn store(&self, request: &Append) {
         let mut pauses = PAUSES;
         loop {
-            if !self.cluster.members().supports(Capability::FurtherTables) {
-                return metrics::count_dropped("upgrade pending", request.events.len());
-            }
             if self.cluster.call_home(APPEND, &self.part, request).await == Ok(Appended::Done) {
                 return;
             }

@@ -11,6 +11,7 @@ pub(super) const REQUESTS: Metric = Metric {
 pub(super) const DROPPED: Metric = Metric {
     name: "jabiru_webhook_events_dropped_total",
     description: "Events that their receiver will never get, by reason.",
+    // "upgrade pending" is always 0, and stays for the queries that name it
     reasons: &["outbox full", "expired", "not stored", "upgrade pending", "other domain"],
 };
 

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use jabiru_cluster::hash::stable_hash;
-use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_store::schema::BackupPolicy;
 use jabiru_store::table::OwnerTable;
@@ -30,7 +29,6 @@ pub(super) const OUTBOXES: OwnerTable<[u8], Bytes> =
 /// a change waits for a database.
 pub(super) const APPEND: Service<Append, Appended> =
     Service::new(171, "events for a webhook", Codec::POSTCARD, Codec::POSTCARD)
-        .since(Protocol::V4)
         .deadline(Duration::from_secs(40))
         .elsewhere(|answer| *answer == Appended::Elsewhere);
 

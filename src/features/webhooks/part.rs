@@ -9,7 +9,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use jabiru_cluster::node::NodeState;
-use jabiru_cluster::protocol::Capability;
 use jabiru_cluster::services::Reply;
 use jabiru_router::extension::Modules;
 use jabiru_session_manager::server_events::EventKind;
@@ -223,9 +222,6 @@ impl Part {
     /// Looks for rows of other nodes, and for sessions that are not as they were reported. Returns
     /// whether it could.
     async fn search_again(&mut self) -> bool {
-        if !self.modules.cluster.members().supports(Capability::FurtherTables) {
-            return true;
-        }
         let follower = self.window.receiver().filter(|_| self.follows_sessions());
         if let Err(error) = self.sessions.compare(follower.as_deref()).await {
             return self.note_failure(&error);

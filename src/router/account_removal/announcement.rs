@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::services::{CallError, Codec, Reply, Service};
-use jabiru_session_manager::all_nodes::{COUNT, KICK};
+use jabiru_session_manager::all_nodes::KICK;
 use jabiru_store::change::ChangeError;
 use jabiru_store::node_registry::NodeRegistry;
 use jabiru_util::supervision::spawn;
@@ -20,8 +20,7 @@ use super::AccountRemoval;
 use crate::account_end::{AccountEndListener, EndedAccounts};
 
 /// The first byte of an [`AccountEndRequest`], which has the topic of [`KICK`]. No address
-/// begins with this byte. So a node of protocol 3 answers at once that it has closed no
-/// session, whereas it would not answer an unknown topic.
+/// begins with this byte.
 const MARK: u8 = 0xFF;
 
 /// Maximum number of accounts in one event, and of holders in one request. An address has at most
@@ -30,7 +29,7 @@ pub(super) const ADDRESSES_MAX: usize = 250;
 
 /// Calls the listeners of a node. They go on after the deadline, so a repeated request finds less to
 /// do. The deadline is shorter than that of account commands.
-const ACCOUNT_END: Service<AccountEndRequest, Result<NodeAnswer, ChangeError>> = Service::new(
+const ACCOUNT_END: Service<AccountEndRequest, Result<(), ChangeError>> = Service::new(
     KICK.topic(),
     "end of accounts",
     Codec {
@@ -41,27 +40,14 @@ const ACCOUNT_END: Service<AccountEndRequest, Result<NodeAnswer, ChangeError>> =
 )
 .deadline(Duration::from_secs(8));
 
-/// The result of the listeners, or the count 0 from a node that has none.
-const ANSWER: Codec<Result<NodeAnswer, ChangeError>> = Codec {
-    encode: |answer| (Codec::POSTCARD.encode)(&answer.clone().map(drop)),
-    decode: |body| match (COUNT.decode)(body.clone()) {
-        Some(0) => Some(Ok(NodeAnswer::OlderVersion)),
-        _ => Some(postcard::from_bytes::<Result<(), _>>(&body).ok()?.map(|()| NodeAnswer::Done)),
-    },
-};
+/// The result of the listeners.
+const ANSWER: Codec<Result<(), ChangeError>> = Codec::POSTCARD;
 
 /// Asks a node to call [`AccountEndListener::on_each_node`]. Fields may be appended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AccountEndRequest {
     ended: EndedAccounts,
     holders: Vec<BareJid>,
-}
-
-/// Whether a node that has answered has listeners.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum NodeAnswer {
-    Done,
-    OlderVersion,
 }
 
 impl AccountEndRequest {
@@ -89,7 +75,7 @@ impl AccountRemoval {
     }
 
     /// Tells all listeners on all members that accounts have ended. Returns whether that has
-    /// reached the whole cluster: `false` if a node is away or runs an older version.
+    /// reached the whole cluster: `false` if a node is away.
     pub(super) async fn announce_end(&self, ended: EndedAccounts) -> Result<bool, ChangeError> {
         let (ended, members) = (Arc::new(ended), self.modules.cluster.members());
         // the search reads this node's disk, which may get rows later than other disks
@@ -109,11 +95,10 @@ impl AccountRemoval {
             holders.dedup();
             requests.spawn(async move { this.tell_node(node, ended, holders).await });
         }
-        let answers: Result<Vec<_>, _> = requests.join_all().await.into_iter().collect();
-        let have_listeners = !answers?.contains(&NodeAnswer::OlderVersion);
+        requests.join_all().await.into_iter().collect::<Result<(), _>>()?;
         // a room that has moved in the meantime may have been on neither node when that was asked
         let is_stable = self.modules.cluster.members() == members;
-        Ok(have_listeners && is_stable && NodeRegistry::are_all_members(&self.modules.durable)?)
+        Ok(is_stable && NodeRegistry::are_all_members(&self.modules.durable)?)
     }
 
     async fn tell_node(
@@ -121,19 +106,15 @@ impl AccountRemoval {
         node: NodeId,
         ended: Arc<EndedAccounts>,
         mut holders: Vec<BareJid>,
-    ) -> Result<NodeAnswer, ChangeError> {
+    ) -> Result<(), ChangeError> {
         loop {
             let part = holders.split_off(holders.len().saturating_sub(ADDRESSES_MAX));
             let request = AccountEndRequest { ended: EndedAccounts::clone(&ended), holders: part };
             let answer = self.modules.cluster.call(ACCOUNT_END, node, &request).await;
             let silent = |error: CallError| ChangeError::Store(format!("{node}: {error}"));
-            if answer.map_err(silent)?? == NodeAnswer::OlderVersion {
-                holders.extend(request.holders);
-                self.call_listeners(ended, holders).await?;
-                return Ok(NodeAnswer::OlderVersion);
-            }
+            answer.map_err(silent)??;
             if holders.is_empty() {
-                return Ok(NodeAnswer::Done);
+                return Ok(());
             }
         }
     }
@@ -147,7 +128,7 @@ impl AccountRemoval {
         let this = Arc::clone(self);
         spawn(async move {
             let result = this.call_listeners(Arc::new(request.ended), request.holders).await;
-            reply.send(&(ANSWER.encode)(&result.map(|()| NodeAnswer::Done)));
+            reply.send(&(ANSWER.encode)(&result));
         });
     }
 

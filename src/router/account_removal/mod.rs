@@ -13,7 +13,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use jabiru_cluster::protocol::Protocol;
 use jabiru_session_manager::account_commands::AccountCommandError;
 use jabiru_session_manager::accounts::removed_names::RemovedName;
 use jabiru_session_manager::accounts::{ACCOUNTS, AccountStore};
@@ -317,8 +316,7 @@ impl AccountRemoval {
             return Ok(());
         }
         let pass = self.schedule.announced.begin(&self.modules.durable);
-        // with older nodes, the other home nodes have incomplete removals too
-        let mut are_all_complete = self.modules.cluster.members().version() >= Protocol::V4;
+        let mut are_all_complete = true;
         for accounts in self.ended_accounts(&pass, &[REMOVED]).await?.chunks(ADDRESSES_MAX) {
             let mut ended = EndedAccounts::default();
             for account in accounts {

@@ -22,7 +22,6 @@ use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::hash::stable_hash;
 use jabiru_cluster::members::{ClusterMember, ClusterMembers};
 use jabiru_cluster::node::{NodeId, NodeName};
-use jabiru_cluster::protocol::Capability;
 use jabiru_cluster::services::{CallError, Codec, Service};
 use jabiru_session_manager::congestion::is_from_own_account;
 use jabiru_session_manager::delivery_token::Transit;
@@ -50,8 +49,7 @@ use crate::extension::Modules;
 const MISSED: Service<MissedReport, ()> =
     Service::new(131, "what the sessions of a node have missed", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(Duration::from_secs(10))
-        .repeatable()
-        .since(Capability::SessionBackups.since());
+        .repeatable();
 
 /// Pause before a report is sent again to a member that cannot be reached yet.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
@@ -382,9 +380,7 @@ impl Absences {
             let absence = self.change(|by_node| by_node.remove(&node));
             let is_met_again =
                 former.get(&node).is_some_and(|former| former.arrival != member.arrival);
-            if (is_met_again || absence.is_some())
-                && members.node_supports(node, Capability::SessionBackups)
-            {
+            if is_met_again || absence.is_some() {
                 self.hold_until_reported(Some(node));
             }
             if let Some(absence) = absence {

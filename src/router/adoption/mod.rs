@@ -24,7 +24,6 @@ use jabiru_cluster::ephemeral_rows::SessionRow;
 use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::events::{ClusterEvent, ClusterJob};
 use jabiru_cluster::node::{ClusterNode, NodeId};
-use jabiru_cluster::protocol::Capability;
 use jabiru_cluster::services::{CallError, Codec, Service};
 use jabiru_session_manager::session::{BoundSession, DISCONNECTED, RESUMABLE, SessionNumber};
 use jabiru_session_manager::session_backups::SessionBackups;
@@ -47,23 +46,20 @@ use crate::extension::{Modules, StreamEnd};
 const ADOPTED: Service<NodeId, Vec<SessionNumber>> =
     Service::new(129, "adopted sessions", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(STEP_TIME_MAX)
-        .repeatable()
-        .since(Capability::SessionBackups.since());
+        .repeatable();
 
 /// Asks a node to answer when it has passed on all that it had for the sessions of this lost node.
 const AWAIT_MISSED: Service<NodeId, ()> =
     Service::new(130, "last stanzas for a lost node", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(STEP_TIME_MAX)
-        .repeatable()
-        .since(Capability::SessionBackups.since());
+        .repeatable();
 
 /// Asks a node to answer when it has adopted its share of the sessions of all lost nodes. The answer
 /// says whether a loss was being settled.
 const AWAIT_ADOPTIONS: Service<(), bool> =
     Service::new(132, "adoptions that are under way", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(STEP_TIME_MAX.saturating_mul(2))
-        .repeatable()
-        .since(Capability::SessionBackups.since());
+        .repeatable();
 
 /// Upper bound for another node to notice the same loss and to answer: longer than a node stays a
 /// member without any link (`CoreSettings::unreachable_max`).
@@ -213,7 +209,7 @@ impl Adoption {
                 match answer {
                     Ok(answer) => answers.push((asked, answer)),
                     Err(CallError::TimedOut) => open.push(asked),
-                    // that node is lost too, or older
+                    // that node is lost too
                     Err(_) => {}
                 }
             }
@@ -328,13 +324,12 @@ impl Adoption {
         let (cluster, mut rows) = (&self.modules.cluster, Vec::new());
         cluster.tables().sessions.for_each_of(node, |entry| rows.push(entry));
         self.absences.note_rows(node, &rows);
-        let has_backups = cluster.members().supports(Capability::SessionBackups);
         // of a session and its successor, the successor goes on
         rows.sort_unstable_by_key(|entry| std::cmp::Reverse(entry.row.bound));
         let (resumable, others): (Vec<_>, Vec<_>) =
             rows.into_iter().partition(|entry| entry.row.flags & RESUMABLE != 0);
         let mut adopted = AdoptedSessions::new();
-        let adopter = self.adopter.get().and_then(Weak::upgrade).filter(|_| has_backups);
+        let adopter = self.adopter.get().and_then(Weak::upgrade);
         // a session without a row has ended, even if its copy has not heard of that
         for entry in &resumable {
             if let (Some(adopter), Some(copy)) = (&adopter, copies.remove(&entry.number))

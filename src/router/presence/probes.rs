@@ -6,11 +6,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 use jabiru_cluster::node::NodeId;
-use jabiru_cluster::protocol::Capability;
 use jabiru_session_manager::contacts::PresenceContacts;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::{BoundSession, DIRECTED_MAX, SessionRef};
@@ -27,10 +26,6 @@ use crate::envelope::{EnvelopeCommand, EnvelopeHeader, address_batches};
 use crate::extension::{HookVerdict, VisibleAccounts};
 use crate::im::presence;
 use crate::route_context::RouteContext;
-
-/// How long the rows of a node of protocol 3 may take after it has reconnected. Such a node cannot
-/// say when they have arrived, and compares session tables only once a second.
-const ROWS_ARRIVAL_TIME: Duration = Duration::from_secs(2);
 
 impl Presence {
     /// Sends a new session the presence of all accounts that it may see, and the subscription
@@ -249,10 +244,7 @@ impl Presence {
             return;
         }
         // only members who are online on `to` get the presence, so this node needs its rows
-        match self.modules.cluster.members().node_supports(to, Capability::Barrier) {
-            true => self.modules.cluster.barrier_with(to).await,
-            false => tokio::time::sleep(ROWS_ARRIVAL_TIME).await,
-        }
+        self.modules.cluster.barrier_with(to).await;
         let send = move || {
             let is_connected = |jid: &BareJid| {
                 let entries = self.modules.sessions.of(jid.as_str());

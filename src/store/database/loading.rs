@@ -9,7 +9,6 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared, join_all};
 use jabiru_cluster::node::NodeId;
-use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Reply, Service};
 use jabiru_util::supervision::spawn;
 use parking_lot::Mutex;
@@ -27,8 +26,7 @@ use super::{Database, items, metrics};
 const COPY: Service<CopyRequest, Option<OwnerCopy>> =
     Service::new(102, "copies of owners", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(Duration::from_secs(1))
-        .repeatable()
-        .since(Protocol::V4);
+        .repeatable();
 
 /// Maximum number of owners in one statement. Measured: with 20, an owner costs a quarter.
 const BATCH_OWNERS_MAX: usize = 32;

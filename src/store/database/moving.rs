@@ -15,7 +15,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
-use jabiru_cluster::protocol::{Capability, Protocol};
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_util::info;
 use serde::{Deserialize, Serialize};
@@ -36,8 +35,7 @@ use crate::row::DurableRow;
 /// A step of the preparation. The answer is the id of the node's database, or what is wrong.
 const STEP: Service<MoveStep, Result<String, String>> =
     Service::new(104, "move into the database", Codec::POSTCARD, Codec::POSTCARD)
-        .deadline(Duration::from_secs(8))
-        .since(Protocol::V4);
+        .deadline(Duration::from_secs(8));
 
 /// How long a node may take to fetch the embedded rows that it lacks.
 const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(7);
@@ -80,7 +78,6 @@ impl Database {
             _ => return Err(refused("another move is being prepared: try again in a moment")),
         }
         let members = self.cluster.members();
-        members.require(Capability::FurtherTables).map_err(refused)?;
         if !NodeRegistry::are_all_members(durable)? {
             return Err(refused("a node is missing: start it, or remove it with `jabiru leave`"));
         }

@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use jabiru_cluster::protocol::Capability;
 use jabiru_util::{debug, info, warn};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
@@ -171,8 +170,6 @@ impl Database {
         if stored == StoredPhase::Unused {
             let mut next = StoredPhase::Embedded;
             if self.phase() == Phase::Undecided && !has_data(&*self.embedded)? {
-                let upgraded = self.cluster.members().require(Capability::FurtherTables);
-                upgraded.map_err(|pending| DatabaseError::Unusable(pending.to_string()))?;
                 next = StoredPhase::Database;
             }
             stored.replace(&self.client, next).await?;

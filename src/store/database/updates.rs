@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use jabiru_cluster::node::NodeId;
-use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{CallError, Codec, Reply, Service};
 use jabiru_util::debug;
 use jabiru_util::supervision::spawn;
@@ -32,8 +31,7 @@ use crate::row::DurableRow;
 const UPDATE: Service<Option<OwnerUpdate>, ()> =
     Service::new(103, "updates of owners", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(Duration::from_secs(1))
-        .repeatable()
-        .since(Protocol::V4);
+        .repeatable();
 
 /// How many comparisons follow a doubt. A statement of a lost node or from before an outage may
 /// be committed a moment after the first.

@@ -204,7 +204,7 @@ pub struct ListedOwners {
 }
 
 /// A hash of the members as one node sees them. Two nodes with the same view agree on all home
-/// nodes. It follows [`ListedOwners`] in an answer; nodes of protocol 3 do not send it.
+/// nodes. It follows [`ListedOwners`] in an answer, unless the node has no log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberView(pub(super) u64);
 

@@ -19,7 +19,6 @@ use std::time::Duration;
 
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
-use jabiru_cluster::protocol::Protocol;
 use jabiru_router::archive::config::Config;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_store::change::ChangeError;
@@ -145,10 +144,7 @@ impl ArchiveStore {
 
     async fn store_new_overlaps(&self, owner: &str) {
         let Some(new) = self.late_messages.unstored.lock().get(owner).cloned() else { return };
-        // older versions move late messages, and have no table for overlaps
-        if self.durable.cluster().members().version() >= Protocol::V4
-            && let Err(error) = self.store_overlaps(owner, &new).await
-        {
+        if let Err(error) = self.store_overlaps(owner, &new).await {
             debug!(%owner, %error, "cannot store the overlaps of an archive");
         }
     }
@@ -172,11 +168,9 @@ impl ArchiveStore {
             new.for_each(|overlap| self.note_overlap(owner, overlap));
         }
         if !duplicates.is_empty() {
-            // all nodes must keep the same copy, and older versions keep the last
-            let keeps_first = self.durable.cluster().members().version() >= Protocol::V4;
-            let superfluous =
-                |[earlier, later]: [ArchiveId; 2]| if keeps_first { later } else { earlier };
-            let duplicates: Vec<_> = duplicates.into_iter().map(superfluous).collect();
+            // all nodes must keep the same copy
+            let duplicates: Vec<_> =
+                duplicates.into_iter().map(|[_, later]: [ArchiveId; 2]| later).collect();
             let removal = self.storage.remove(owner, &duplicates);
             timeout(STORED_TIME_MAX, removal).await.unwrap_or(Ok(()))?;
         }

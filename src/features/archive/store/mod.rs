@@ -36,7 +36,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use dashmap::{DashMap, DashSet};
-use jabiru_cluster::protocol::Protocol;
 use jabiru_router::archive::config::Config;
 use jabiru_router::archive::content::is_archivable;
 use jabiru_router::archive::id::ArchiveId;
@@ -310,15 +309,13 @@ impl ArchiveStore {
         is_queued.then_some(known_id)
     }
 
-    /// The id that any home node gives to a message. `None` if the message's time is implausible,
-    /// or if a member is of an older version, which could not find the message by that id.
+    /// The id that any home node gives to a message. `None` if the message's time is implausible.
     fn sent_id(&self, origin: MessageOrigin, now_millis: u64) -> Option<ArchiveId> {
         let behind_max =
             if origin.is_repeated { RESENT_MICROS_MAX / 2 } else { SENT_BEHIND_MICROS_MAX };
         let now = now_millis.saturating_mul(1_000);
         let plausible = now.saturating_sub(behind_max)..=now.saturating_add(SENT_AHEAD_MICROS_MAX);
-        let is_usable = plausible.contains(&origin.sent_micros)
-            && self.durable.cluster().members().version() >= Protocol::V4;
+        let is_usable = plausible.contains(&origin.sent_micros);
         is_usable.then_some(ArchiveId { micros: origin.sent_micros, dedup_id: origin.dedup_id })
     }
 

@@ -8,7 +8,6 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use jabiru_cluster::protocol::Protocol;
 use jabiru_router::Router;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::extension::RouterHandle;
@@ -83,17 +82,10 @@ impl Retractions {
         (id, retraction): (ArchiveId, Retraction),
         token: DeliveryToken,
     ) -> Result<(), DeliveryToken> {
-        // older versions have no such table, and would keep the message beside its tombstone
-        if router.modules.cluster.members().version() < Protocol::V4 {
-            token.returned();
-            return Ok(());
-        }
         let (this, durable) = (Arc::clone(self), Arc::clone(&router.modules.durable));
         let owner = account.as_str().to_owned();
         let store = |token: DeliveryToken| async move {
-            while durable.cluster().members().version() >= Protocol::V4
-                && let Err(error) =
-                    durable.change([RETRACTIONS.put(&owner, &id, &retraction)]).await
+            while let Err(error) = durable.change([RETRACTIONS.put(&owner, &id, &retraction)]).await
             {
                 warn!(account = %owner, %error, "cannot store a retraction; trying again");
                 sleep(RETRY_PAUSE).await;

@@ -12,7 +12,6 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::future::join_all;
 use jabiru_cluster::node::NodeId;
-use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{CallError, Codec, Service};
 use jabiru_router::extension::HookVerdict;
 use jabiru_store::engine::StoreError;
@@ -40,7 +39,6 @@ use crate::muc::tables::{MEMBERS, REGISTRATIONS};
 /// Asks a node to wake the devices of some of its accounts.
 pub(super) const WAKE: Service<WakeRequest, ()> =
     Service::new(46, "absent members", Codec::POSTCARD, Codec::POSTCARD)
-        .since(Protocol::V4)
         .deadline(Duration::from_secs(10));
 
 // The limits of this file are unmeasured defaults.

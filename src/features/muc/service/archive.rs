@@ -23,7 +23,6 @@ use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::muc::account_rooms::has_tables;
 use crate::muc::affiliation::Role;
 use crate::muc::handler::{self, Origin, RoomContext, RoomInput};
 use crate::muc::retraction;
@@ -95,8 +94,7 @@ impl MucService {
         (origin, is_stored): (Origin, bool),
     ) -> Result<RoomStep, StanzaError> {
         let rows = self.modules.durable.load(name.as_str()).await?;
-        let access =
-            RowAccess { rows: Some(&rows), is_writable: has_tables(&self.modules), is_stored };
+        let access = RowAccess { rows: Some(&rows), is_stored };
         if let Some(listener) = self.modules.accounts.events.listener_for(EventKind::RoomMessage)
             && !is_stored
             && input.stanza.kind == Kind::Message(MessageType::Groupchat)

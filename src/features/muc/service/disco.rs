@@ -6,8 +6,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use jabiru_cluster::protocol::Protocol;
-use jabiru_cluster::services::{CallError, Codec, Service};
+use jabiru_cluster::services::{Codec, Service};
 use jabiru_store::engine::StoreError;
 use jabiru_store::fields::without_field_times;
 use jabiru_util::supervision::spawn;
@@ -34,14 +33,10 @@ use crate::muc::state::RoomState;
 /// rooms with long names.
 const LISTED_BYTES_MAX: usize = 512 << 10;
 
-/// Asks a node for the public rooms of a domain that it runs.
-pub(super) const PUBLIC_ROOMS: Service<String, RoomNames> =
-    Service::new(41, "public rooms", Codec::TEXT, Codec::POSTCARD);
-
 /// Asks a node for its part of a page of public rooms. The answer also has the number of all its
 /// temporary public rooms in that domain, if the page has the limit 1.
 pub(super) const PUBLIC_PAGE: Service<PublicPage, (RoomNames, usize)> =
-    Service::new(47, "page of public rooms", Codec::POSTCARD, Codec::POSTCARD).since(Protocol::V4);
+    Service::new(47, "page of public rooms", Codec::POSTCARD, Codec::POSTCARD);
 
 /// A page of the public rooms of a domain. Part of the protocol between nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -115,13 +110,8 @@ impl MucService {
         let listing = self.public_listing(&page).await.inspect_err(unreadable)?;
         let mut names = self.public_page_on_disk(&page, &listing).await.inspect_err(unreadable)?;
         let mut count = listing.names().len();
-        for (node, answer) in cluster.call_all(PUBLIC_PAGE, &page).await {
-            let (more, temporary) = match answer {
-                Err(CallError::OlderVersion) => {
-                    (cluster.call(PUBLIC_ROOMS, node.id, &page.domain).await.unwrap_or_default(), 0)
-                }
-                answer => answer.unwrap_or_default(),
-            };
+        for (_, answer) in cluster.call_all(PUBLIC_PAGE, &page).await {
+            let (more, temporary) = answer.unwrap_or_default();
             more.into_iter().for_each(|(room, name)| page.add(&mut names, room, name));
             count += temporary;
         }
@@ -145,13 +135,6 @@ impl MucService {
         let set = answer_set(ends, (max == 0).then_some(count));
         let set = (is_paged || listed.len() < found).then_some(set);
         Ok(set.into_iter().fold(disco::room_items(listed), Element::child).to_bytes(CLIENT))
-    }
-
-    /// Answers a node of version 0.1.0, which has no pages.
-    pub(super) fn public_rooms_here(&self, domain: String) -> RoomNames {
-        let PageRequest { place, max: limit } = PageRequest::first(PAGE_MAX);
-        let (names, _) = self.public_page_here(PublicPage { domain, place, limit });
-        limit_room_list(names.into_iter()).collect()
     }
 
     pub(super) fn public_page_here(&self, page: PublicPage) -> (RoomNames, usize) {

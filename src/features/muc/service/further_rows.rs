@@ -16,7 +16,7 @@ use jabiru_xmpp::jid::BareJid;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use crate::muc::account_rooms::{self, has_tables};
+use crate::muc::account_rooms::{self};
 use crate::muc::row_access::RowAccess;
 use crate::muc::row_refresh::apply_rows;
 use crate::muc::service::MucService;
@@ -172,7 +172,7 @@ impl MucService {
         added: Vec<BareJid>,
         mut removed: Vec<BareJid>,
     ) {
-        if added.is_empty() && removed.is_empty() || !has_tables(&self.modules) {
+        if added.is_empty() && removed.is_empty() {
             return;
         }
         let (modules, room) = (Arc::clone(&self.modules), name.clone());
@@ -197,7 +197,7 @@ impl MucService {
     pub(super) async fn clear_some_rows(&self, name: &BareJid) -> Result<bool, ChangeError> {
         let (rows, mut removals) = (self.modules.durable.load(name.as_str()).await?, Vec::new());
         for table in [&INDEXED, &LAST_USE, &CREATOR] {
-            let is_stored = has_tables(&self.modules) && rows.get(table, &())?.is_some();
+            let is_stored = rows.get(table, &())?.is_some();
             removals.extend(is_stored.then(|| table.remove(name.as_str(), &())));
         }
         let is_done = !rows.has_any(&DETAILS, b"")?
@@ -243,7 +243,6 @@ impl MucService {
         let now = now_seconds();
         if now.abs_diff(state.home.use_recorded_at) < USE_SECONDS
             || !state.stored.settings.is_persistent
-            || !has_tables(&self.modules)
         {
             return;
         }

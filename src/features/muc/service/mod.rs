@@ -93,7 +93,7 @@ use crate::muc::vcard::needs_vcard;
 const REPLICA: Service<String, Bytes> =
     Service::new(40, "replica of a room", Codec::TEXT, Codec::BYTES);
 
-/// A node of protocol 3 fetches a large room in parts.
+/// Fetches a part of a large room that a node of protocol 4 has offered.
 const REPLICA_PART: Service<PartRequest, Bytes> =
     Service::new(42, "part of a room", Codec::POSTCARD, Codec::BYTES);
 
@@ -191,7 +191,6 @@ impl MucService {
             .modules
             .durable
             .keep_loaded(&service, |service, room| service.replicas.contains(room));
-        cluster.serve_now(disco::PUBLIC_ROOMS, &service, Self::public_rooms_here);
         cluster.serve_now(disco::PUBLIC_PAGE, &service, Self::public_page_here);
         cluster.serve_async(ROOM_REQUEST, &service, Self::answer_operator);
         cluster.serve_async(WAKE, &service, |service: Arc<Self>, request| async move {

@@ -23,7 +23,6 @@ use jabiru_xmpp::namespaces::{CLIENT, MAM, MUC_ADMIN, MUC_OWNER, MUC_USER};
 use jabiru_xmpp::stanza::{ChildName, Stanza};
 use tokio::sync::oneshot;
 
-use crate::muc::account_rooms::has_tables;
 use crate::muc::actions::RoomError;
 use crate::muc::affiliation::Affiliation;
 use crate::muc::config::AddressViewers;
@@ -31,7 +30,7 @@ use crate::muc::fan_out::STANZAS_MAX;
 use crate::muc::fields::ROOMS;
 use crate::muc::form::{archive_choice, parse_configuration};
 use crate::muc::handler::{Origin, RoomInput};
-use crate::muc::options::{OPTION_FIELDS, RoomOptions};
+use crate::muc::options::RoomOptions;
 use crate::muc::pages::{PAGE_MAX, PagePlace};
 use crate::muc::requests::{
     AccountRoom, FormFields, RoomAnswer, RoomDetails, RoomMember, RoomMemberList, RoomOccupant,
@@ -243,12 +242,8 @@ impl MucService {
     }
 
     fn submitted_form(&self, fields: &FormFields) -> Result<Element, RoomError> {
-        for (name, value) in fields.iter().filter(|(_, value)| !value.is_empty()) {
+        for (_, value) in fields.iter().filter(|(_, value)| !value.is_empty()) {
             check_text(value).map_err(|error| RoomError::Invalid(error.to_string()))?;
-            if OPTION_FIELDS.contains(&name.as_str()) && !has_tables(&self.modules) {
-                let text = format!("{name} can be set when all nodes are upgraded");
-                return Err(RoomError::Unable(text));
-            }
         }
         let fields = fields.iter().map(|(name, value)| Field::untyped(name).value(value));
         Ok(Form::submission().fields(fields).into())
@@ -273,10 +268,8 @@ impl MucService {
             return Err(RoomError::Invalid("a room without occupants must be persistent".into()));
         }
         let mut options = RowChanges::new(room, RowAccess::default());
-        if has_tables(&self.modules) {
-            let chosen = config.defaults.options().with_form(&form, config.history_max)?;
-            options.set_options(&RoomOptions::default(), &chosen);
-        }
+        let chosen = config.defaults.options().with_form(&form, config.history_max)?;
+        options.set_options(&RoomOptions::default(), &chosen);
         let mut rows = options.finish()?;
         let is_archived = archive_choice(&form)?;
         rows.extend(

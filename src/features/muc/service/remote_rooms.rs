@@ -2,7 +2,6 @@
 //! bare address. If the account has bookmarked the room or registered with it, the message causes a
 //! push notification and is not stored.
 
-use jabiru_cluster::protocol::Protocol;
 use jabiru_session_manager::session::DISCONNECTED;
 use jabiru_store::budget::{Payer, Purpose};
 use jabiru_store::change::ChangeError;
@@ -14,7 +13,6 @@ use jabiru_xmpp::kind::{IqType, Kind};
 use jabiru_xmpp::namespaces::{CLIENT, REGISTER};
 use jabiru_xmpp::stanza::Stanza;
 
-use crate::muc::account_rooms::has_tables;
 use crate::muc::messages::is_text;
 use crate::muc::service::MucService;
 use crate::muc::service::absent_members::{AbsentMember, WAKE, WakeRequest};
@@ -36,7 +34,7 @@ impl MucService {
         };
         let is_to_room = to.local().is_some() && to.resource().is_none();
         let is_from_account = from.local().is_some() && self.modules.serves(from.domain());
-        let service = self.this.upgrade().filter(|_| has_tables(&self.modules));
+        let service = self.this.upgrade();
         let (true, Some(service)) = (is_to_room && is_from_account, service) else { return };
         let query = Element::parse(&stanza.payload, CLIENT);
         let is_registered = query.is_ok_and(|query| query.find("remove", REGISTER).is_none());
@@ -94,10 +92,9 @@ impl MucService {
     }
 
     fn send_wake_notice(&self, room: BareJid, member: AbsentMember) {
-        let (cluster, nodes) = (&self.modules.cluster, self.modules.cluster.members());
-        let home = Some(nodes.home_node(member.account.as_str().as_bytes()));
-        let home = home.filter(|home| nodes.protocol_of(*home) >= Some(Protocol::V4));
+        let cluster = &self.modules.cluster;
+        let home = cluster.members().home_node(member.account.as_str().as_bytes());
         let request = WakeRequest { room, members: vec![member] };
-        cluster.send_notice(WAKE, home.unwrap_or(nodes.me()), &request);
+        cluster.send_notice(WAKE, home, &request);
     }
 }

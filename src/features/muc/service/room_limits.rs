@@ -9,7 +9,6 @@ use jabiru_util::warn;
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::BareJid;
 
-use crate::muc::account_rooms::has_tables;
 use crate::muc::fields::ROOMS;
 use crate::muc::room_parts::StoredRoom;
 use crate::muc::service::MucService;
@@ -123,7 +122,6 @@ impl MucService {
     ) -> Result<Option<DurableChange>, StanzaError> {
         let known = self.read_room(name, |state| state.home.creator.clone()).flatten();
         let creator = match (known, sender) {
-            _ if !has_tables(&self.modules) => return Ok(None),
             (None, None) => return Ok(None),
             (Some(creator), _) => creator,
             (None, Some(sender)) => {

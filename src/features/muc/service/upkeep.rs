@@ -9,7 +9,6 @@ use jabiru_util::supervision::spawn;
 use jabiru_xmpp::jid::BareJid;
 use tokio::time::sleep;
 
-use crate::muc::account_rooms::has_tables;
 use crate::muc::departures::announce_departures;
 use crate::muc::handler::finish_step;
 use crate::muc::members::INLINE_MEMBERS_MAX;
@@ -40,7 +39,6 @@ impl MucService {
         state.sizes().members > INLINE_MEMBERS_MAX
             && state.stored.settings.is_persistent
             && state.fork.is_none()
-            && has_tables(&self.modules)
     }
 
     /// Queues the next part, unless one is waiting.

@@ -25,7 +25,7 @@ use crate::muc::room_parts::{
     AffiliationEntry, HistoryMessage, Occupant, OccupantSession, StoredRoom,
 };
 use crate::muc::service::absent_members::{AbsentMember, WakeRequest};
-use crate::muc::service::disco::{PUBLIC_ROOMS, PublicPage, RoomNames};
+use crate::muc::service::disco::{PublicPage, RoomNames};
 use crate::muc::service::occupant_delivery::OccupantStanza;
 use crate::muc::service::{REPLICA, REPLICA_PART};
 use crate::muc::settings::{RoomSettings, Whois};
@@ -142,7 +142,7 @@ fn outputs() -> [(&'static str, RoomOutput); 7] {
 #[test]
 fn wire_format_of_room_messages_is_stable() {
     let mut wire_format = WireFormatTest::load("router", "rooms");
-    wire_format.check_encoding("topics: take, list", &[REPLICA.topic(), PUBLIC_ROOMS.topic()]);
+    wire_format.check_encoding("topic: take", &[REPLICA.topic()]);
     for (name, change) in changes() {
         check_postcard(&mut wire_format, name, &change);
     }

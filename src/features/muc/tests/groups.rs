@@ -78,7 +78,6 @@ fn visitor_can_neither_flood_the_moderators_nor_speak_in_its_status() {
 #[test]
 fn slow_mode_holds_back_texts_only() {
     let mut scenario = RoomScenario::with_occupants("", &["ann", "bob"]);
-    scenario.is_upgraded = true;
     check(scenario.configure("ann", "slow_mode_duration=-1"), &["ann: not not-acceptable"]);
     let changed = ["ann: result", "ann: the room status 104", "bob: the room status 104"];
     check(scenario.configure("ann", "slow_mode_duration=3"), &changed);
@@ -94,7 +93,6 @@ fn slow_mode_holds_back_texts_only() {
 #[test]
 fn owner_decides_who_may_write_privately() {
     let mut scenario = RoomScenario::with_occupants("moderatedroom=1", &["ann", "bob", "cyd"]);
-    scenario.is_upgraded = true;
     scenario.administer("ann", "nick='bob' role='participant'");
     for (setting, expected) in [
         ("none", ""),
@@ -169,7 +167,6 @@ fn administrator_of_the_server_may_do_what_the_owner_may() {
 #[test]
 fn removal_of_many_occupants_is_announced_in_parts() {
     let mut scenario = RoomScenario::with_occupants("", &["ann"]);
-    scenario.is_upgraded = true;
     let name = |number: usize| format!("u{number}");
     for number in 0..240 {
         let entry = format!("<presence to='hall@conference.im/u{number}'>{JOIN}</presence>");

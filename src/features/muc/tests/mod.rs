@@ -51,8 +51,6 @@ struct RoomScenario {
     creation_error: Option<StanzaError>,
     is_admin: bool,
     origin: Origin,
-    /// Whether all nodes are upgraded. The room has no further rows all the same.
-    is_upgraded: bool,
     archive: RoomArchiveState,
     stored_archive_choice: Option<bool>,
     archived_message: Option<Bytes>,
@@ -90,7 +88,6 @@ impl RoomScenario {
             creation_error: None,
             is_admin: false,
             origin: Origin::User,
-            is_upgraded: false,
             archive: RoomArchiveState::Unavailable,
             stored_archive_choice: None,
             archived_message: None,
@@ -141,7 +138,7 @@ impl RoomScenario {
             archived_message,
             vcard,
         };
-        let access = RowAccess { is_writable: self.is_upgraded, ..RowAccess::default() };
+        let access = RowAccess::default();
         let mut step = handle_with_rows(&mut self.state, &input, context, (access, self.origin));
         if !step.row_changes.is_empty() {
             let access = RowAccess { is_stored: true, ..access };

@@ -52,11 +52,10 @@ impl NodeContext<'_> {
         after.extend(entries.iter().cloned());
         after.retain(|_, affiliation| *affiliation != Affiliation::None);
         self.check_affiliates(&before, &after)?;
-        self.require_upgraded_cluster()?;
 
         let (mut changes, mut messages) = (Vec::new(), Vec::new());
         if store.node(node)?.is_none() {
-            self.prepare_new_node(&options).await?;
+            self.prepare_new_node().await?;
             changes.push(store.put_node(node, &options));
         }
         for (jid, is_pending) in self.concerned_subscribers(&entries)? {

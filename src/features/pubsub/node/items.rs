@@ -54,7 +54,7 @@ impl NodeContext<'_> {
             return Err(pubsub_error(StanzaCondition::BadRequest, "payload-required"));
         }
         if existing.is_none() {
-            self.prepare_new_node(&options).await?;
+            self.prepare_new_node().await?;
         }
         let publisher = (!self.is_host()).then(|| Publisher {
             jid: self.actor.clone(),

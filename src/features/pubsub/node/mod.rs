@@ -13,13 +13,12 @@ mod subscriptions;
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use jabiru_cluster::protocol::Capability;
 use jabiru_router::extension::{HookVerdict, Modules};
 use jabiru_session_manager::access_model::AccessModel;
 use jabiru_session_manager::row_cache::AccountRowCache;
 use jabiru_store::engine::StoreError;
 use jabiru_xml::element::Element;
-use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::namespaces::PUBSUB_OWNER;
 use jabiru_xmpp::stanza::Stanza;
@@ -224,16 +223,6 @@ impl NodeContext<'_> {
 
     fn may_read(&self, options: &NodeOptions, reader: &BareJid) -> Result<bool, StoreError> {
         access::may_read(self.modules, &self.store, (self.node, options), reader)
-    }
-
-    /// Refuses what a node of an earlier version could not store, or would not enforce.
-    fn require_upgraded_cluster(&self) -> Result<(), StanzaError> {
-        match self.modules.cluster.members().supports(Capability::FurtherTables) {
-            true => Ok(()),
-            false => Err(StanzaError::from(StanzaCondition::ServiceUnavailable)
-                .with_type(ErrorType::Wait)
-                .with_text("this is possible when the upgrade of the server is complete")),
-        }
     }
 
     /// The outcome of a change that is this event.

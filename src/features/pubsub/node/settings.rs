@@ -13,7 +13,7 @@ use jabiru_xmpp::stanza::Stanza;
 use crate::pubsub::affiliation::Affiliation;
 use crate::pubsub::errors::{pubsub_error, unsupported};
 use crate::pubsub::node::{NodeContext, NodeResult, Outcome};
-use crate::pubsub::options::{Delivery, NODE_CONFIG, NodeOptions, PublishModel, UNSUPPORTED};
+use crate::pubsub::options::{NODE_CONFIG, NodeOptions, UNSUPPORTED};
 use crate::pubsub::xml::{self, NodeEvent};
 
 impl NodeContext<'_> {
@@ -30,7 +30,7 @@ impl NodeContext<'_> {
             Some(_) => return Err(StanzaCondition::Conflict.into()),
             None => {
                 let options = self.apply_form(&defaults, form)?;
-                self.prepare_new_node(&options).await?;
+                self.prepare_new_node().await?;
                 store.apply_changes(Vec::new(), node, &self.stored_ids()?).await?;
                 let mut changes = vec![store.put_node(node, &options)];
                 if !self.is_host() {
@@ -46,23 +46,15 @@ impl NodeContext<'_> {
     }
 
     /// Checks that one more node is allowed, and removes what a deleted node of this name has left.
-    pub(super) async fn prepare_new_node(&self, options: &NodeOptions) -> Result<(), StanzaError> {
+    pub(super) async fn prepare_new_node(&self) -> Result<(), StanzaError> {
         if self.store.nodes()?.len() >= self.limits.nodes {
             return Err(pubsub_error(StanzaCondition::ResourceConstraint, "max-nodes-exceeded"));
         }
-        self.check_known_to_all(options)?;
         // a node that clients see before it is stored can have subscribers already
         if self.rules.options(&self.store, self.node)?.is_none() {
             self.store.commit(self.removal_of_users(true)?).await?;
         }
         Ok(())
-    }
-
-    fn check_known_to_all(&self, options: &NodeOptions) -> Result<(), StanzaError> {
-        let is_plain = !options.needs_approval
-            && options.publish_model == PublishModel::Publishers
-            && options.delivery == Delivery::default();
-        if is_plain { Ok(()) } else { self.require_upgraded_cluster() }
     }
 
     /// The changes that remove the affiliations, the pending subscriptions and perhaps the
@@ -90,7 +82,6 @@ impl NodeContext<'_> {
         if after == before {
             return Ok(Outcome::default());
         }
-        self.check_known_to_all(&after)?;
         // expired items go first: with a longer lifetime they would be served again
         let mut index = self.keeper.indexes.take(store)?;
         index.remove_expired(store, self.modules.durable.deletion_time_micros()).await?;

@@ -79,7 +79,6 @@ impl NodeContext<'_> {
         if store.all_pending(None)?.len() >= PENDING_MAX {
             return Err(too_many());
         }
-        self.require_upgraded_cluster()?;
         store.commit(vec![store.put_pending(node, &jid)]).await?;
         let owners = store.owners(node)?.into_iter();
         let messages = owners.map(|owner| self.approval_form(owner, &jid)).collect();

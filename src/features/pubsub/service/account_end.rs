@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
-use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_router::Router;
 use jabiru_router::account_end::{AccountEndFuture, AccountEndListener, EndedAccounts};
@@ -24,8 +23,7 @@ use crate::pubsub::store::RowOwner;
 /// Has the home node of the node with this [`RowOwner::name`] remove the accounts from it.
 const FORGET: Service<(String, EndedAccounts), Result<(), ChangeError>> =
     Service::new(164, "ended accounts in pubsub nodes", Codec::POSTCARD, Codec::POSTCARD)
-        .deadline(CHANGE_TIME_MAX)
-        .since(Protocol::V4);
+        .deadline(CHANGE_TIME_MAX);
 
 /// Number of nodes that are changed at the same time.
 const PARALLEL_MAX: usize = 32;

@@ -9,7 +9,6 @@ use bytes::Bytes;
 use futures::future::join_all;
 use jabiru_cluster::hash::stable_hash;
 use jabiru_cluster::node::NodeId;
-use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{CallError, Codec, Service};
 use jabiru_router::Router;
 use jabiru_router::extension::{HookVerdict, Modules};
@@ -36,8 +35,7 @@ use crate::pubsub::{blocks, xml};
 const DELIVER: Service<EventDelivery, ()> =
     Service::new(161, "events of pubsub nodes", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(Duration::from_secs(30))
-        .repeatable()
-        .since(Protocol::V4);
+        .repeatable();
 
 /// Maximum total size of the copies that one cluster node makes of an event with a payload: see
 /// [`xml::event_for`]. This is an unmeasured default, enough for 25 KiB to 10,000 recipients.

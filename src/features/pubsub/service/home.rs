@@ -6,7 +6,6 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
-use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Reply, Service};
 use jabiru_router::Router;
 use jabiru_router::extension::Modules;
@@ -42,8 +41,7 @@ use crate::pubsub::store::RowOwner;
 const REQUEST: Service<NodeCall, Option<Bytes>> =
     Service::new(160, "requests to pubsub nodes", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(Duration::from_secs(60))
-        .long_answer()
-        .since(Protocol::V4);
+        .long_answer();
 
 /// The command with which an owner asks for pending subscriptions (XEP-0060 §8.7).
 pub(super) const GET_PENDING: &str = "http://jabber.org/protocol/pubsub#get-pending";

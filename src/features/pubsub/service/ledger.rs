@@ -46,8 +46,7 @@ pub(super) const CHANGE_TIME_MAX: Duration = Duration::from_secs(40);
 /// `None` if the payer may have no further node.
 const RESERVE: Service<Reservation, Result<Option<u64>, ChangeError>> =
     Service::new(162, "storage of pubsub nodes", Codec::POSTCARD, Codec::POSTCARD)
-        .deadline(CHANGE_TIME_MAX)
-        .since(Protocol::V4);
+        .deadline(CHANGE_TIME_MAX);
 
 /// Reservations change in steps of this size, so that few publications need the payer's home node.
 const GRANULE_BYTES: u64 = 32 << 10;

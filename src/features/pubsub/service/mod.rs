@@ -23,7 +23,6 @@ use std::sync::{Arc, OnceLock, Weak};
 use bytes::Bytes;
 use dashmap::{DashMap, DashSet};
 use jabiru_cluster::node::NodeId;
-use jabiru_cluster::protocol::{Capability, Protocol};
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_router::Router;
 use jabiru_router::domain_service::{DomainService, ReturnedEnvelope};
@@ -43,8 +42,7 @@ use crate::pubsub::store::OF_SERVICES;
 
 /// Answers when the node reads the rows that the caller has stored before.
 const SETTLE: Service<(), ()> =
-    Service::new(163, "rows of published nodes", Codec::POSTCARD, Codec::POSTCARD)
-        .since(Protocol::V4);
+    Service::new(163, "rows of published nodes", Codec::POSTCARD, Codec::POSTCARD);
 
 /// Maximum number of entries in each cache. This is an unmeasured default.
 const CACHED_MAX: usize = 250_000;
@@ -145,8 +143,7 @@ impl Pubsub {
 /// Returns when all cluster nodes read the rows that this one has stored. Any of them reads for an
 /// account, and each finds the recipients of an account's events in its own rows.
 pub(crate) async fn settle(modules: &Modules) {
-    let members = modules.cluster.members();
-    if members.count() > 1 && members.supports(Capability::FurtherTables) {
+    if modules.cluster.members().count() > 1 {
         modules.cluster.call_all(SETTLE, &()).await;
     }
 }

@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use dashmap::Entry;
 use futures::future::BoxFuture;
-use jabiru_cluster::protocol::Capability;
 use jabiru_router::Router;
 use jabiru_router::extension::Modules;
 use jabiru_util::supervision::spawn;
@@ -69,9 +68,7 @@ impl Pubsub {
                 && modules.cluster.tables().components.find(name).is_empty()
                 && (!self.is_foreign(name) || ledger::is_claimed(modules, name))
         };
-        (self.is_configured(name) || is_free_default())
-            && Self::config_of(modules, name).enabled
-            && modules.cluster.members().supports(Capability::FurtherTables)
+        (self.is_configured(name) || is_free_default()) && Self::config_of(modules, name).enabled
     }
 
     /// Whether `name` is a default name that another server may still turn out to have.

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use jabiru_cluster::node::NodeId;
-use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_router::Router;
 use jabiru_router::extension::Modules;
@@ -16,8 +15,7 @@ use crate::pubsub::service::Pubsub;
 /// Asks a node whether it still waits for the answer to the request with this seed.
 const IS_OPEN: Service<u128, bool> =
     Service::new(165, "open requests to pubsub nodes", Codec::POSTCARD, Codec::POSTCARD)
-        .deadline(Duration::from_secs(30))
-        .since(Protocol::V4);
+        .deadline(Duration::from_secs(30));
 
 /// The caller is not asked about a younger request: it takes longer to give up on a node.
 const FRESH_MICROS_MAX: u64 = 250_000;

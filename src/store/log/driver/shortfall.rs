@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 
 use jabiru_cluster::hash::stable_hash;
 use jabiru_cluster::node::NodeId;
-use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_util::supervision::spawn;
 use parking_lot::Mutex;
@@ -30,8 +29,7 @@ use crate::log::requests::{ListRequest, ListedOwner, ListedOwners, list_owners};
 const SIZES: Service<ListRequest, Option<(ListedOwners, Vec<u64>)>> =
     Service::new(80, "sizes of archives", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(ANSWER_TIME_MAX)
-        .repeatable()
-        .since(Protocol::V4);
+        .repeatable();
 
 /// How long a comparison may take before the first survey begins.
 const FIRST_SURVEY_AFTER: Duration = Duration::from_millis(400);

@@ -35,9 +35,6 @@ const CONFIG: &str = "[archive]\nenabled = true\n\
     [muc.flood]\nmessages_per_minute_max = 0\npresence_per_minute_max = 0\nrequests_per_minute_max = 0\n\
     [domain.'other.localhost'.archive]\nmessages_max = 10";
 
-/// For version 0.1.0, which has neither limits against floods nor settings of domains.
-const RELEASED_CONFIG: &str = "[archive]\nenabled = true";
-
 /// How long a fault lasts.
 const FAULT_TIME: Duration = Duration::from_secs(4);
 
@@ -228,12 +225,9 @@ impl<'a> Run<'a> {
         let has = |fault| schedule.faults.contains(&fault);
         let network = TestNetwork::build(schedule.nodes + usize::from(has(Fault::ReplaceNodes)));
         let program = std::env::var("JABIRU_PROGRAM").ok();
-        let version = |program: &String| succeed(Command::new(program).arg("--version"), "");
-        let is_released = program.as_ref().is_some_and(|path| version(path).contains(" 0.1.0"));
-        let config = if is_released { RELEASED_CONFIG } else { CONFIG };
         let database = schedule.database.map(Database::start);
         let section = database.as_ref().map(Database::section).unwrap_or_default();
-        let mut nodes = Nodes::prepare_at(network.placements(), &format!("{config}\n{section}"));
+        let mut nodes = Nodes::prepare_at(network.placements(), &format!("{CONFIG}\n{section}"));
         let library = nodes.folder.path().join("failing.so");
         if has(Fault::FailReads) {
             let mut compiler = Command::new("cc");

@@ -35,7 +35,7 @@ const OFFLINE_USERS: usize = 3;
 const CHAT_TIME: Duration = Duration::from_millis(1_500);
 
 const DEFAULT_CONFIG: &str = "cookie_file = \"../cookie\"";
-const OLDEST_PROTOCOL_CONFIG: &str = "cookie_file = \"../cookie\"\nprotocol_max = 3";
+const OLDEST_PROTOCOL_CONFIG: &str = "cookie_file = \"../cookie\"\nprotocol_max = 4";
 
 /// Lets a stopped node use the older build.
 fn use_older_build(node: &mut Node) {
@@ -327,32 +327,33 @@ fn imported_accounts_are_used_on_an_older_node() {
     }
 }
 
-/// A configuration of a build before the first release may name protocol 2.
+/// A configuration of version 0.1.0 may name protocol 3.
 #[test]
 fn protocols_that_are_gone_count_as_the_oldest() {
     let _guard = lock_tests();
     let mut nodes = Nodes::prepare(2, "");
-    nodes.list[0].configure(DEFAULT_CONFIG, &OLDEST_PROTOCOL_CONFIG.replace('3', "2"));
+    nodes.list[0].configure(DEFAULT_CONFIG, &OLDEST_PROTOCOL_CONFIG.replace('4', "3"));
     nodes.list.iter_mut().for_each(Node::start);
     nodes.wait_until_all_agree();
     check_protocol(&nodes, Protocol::OLDEST);
-    assert!(nodes.list[0].log().contains("this node speaks protocol 3"));
+    assert!(nodes.list[0].log().contains("this node speaks protocol 4"));
 }
 
-/// The older build stands in for one before the first release, by speaking protocol 2. Only 0.1
+/// The older build stands in for version 0.1.0, by speaking protocol 3. Only 0.2
 /// can do that, so without such a build `cluster::handshake` has the only test.
 #[test]
-fn node_of_protocol_2_is_refused_with_advice() {
+fn node_of_protocol_3_is_refused_with_advice() {
     let version = |program: String| support::run_program(&program, &["--version"], "").stdout;
-    if !std::env::var("JABIRU_BEFORE").is_ok_and(|it| version(it).starts_with(b"jabiru 0.1.")) {
-        return eprintln!("not tested: JABIRU_BEFORE is not a build of version 0.1");
+    if !std::env::var("JABIRU_BEFORE").is_ok_and(|it| version(it).starts_with(b"jabiru 0.2.")) {
+        return eprintln!("not tested: JABIRU_BEFORE is not a build of version 0.2");
     }
     let _guard = lock_tests();
     let mut nodes = Nodes::prepare(2, "");
     let [new, old] = &mut nodes.list[..] else { panic!("two nodes") };
-    let advice = "upgrade it to 0.1.0 first";
+    let advice =
+        "to 0.2.0 first, without `[cluster] protocol_max`, or stop them and upgrade all at once";
     use_older_build(old);
-    old.configure(DEFAULT_CONFIG, &OLDEST_PROTOCOL_CONFIG.replace('3', "2"));
+    old.configure(DEFAULT_CONFIG, &OLDEST_PROTOCOL_CONFIG.replace('4', "3"));
     new.start();
     old.spawn();
     let is_told = |status: serde_json::Value| status.to_string().contains(advice);
@@ -363,7 +364,7 @@ fn node_of_protocol_2_is_refused_with_advice() {
     new.spawn();
     assert_eq!(new.wait(), Some(1), "it does not start beside older nodes alone");
     let log = new.log();
-    assert!(log.contains("does not admit this node"), "{log}");
+    assert!(log.contains("does not admit this node") && log.contains(advice), "{log}");
 }
 
 /// Checks that all nodes speak this version of the protocol with each other.

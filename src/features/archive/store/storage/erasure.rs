@@ -9,7 +9,6 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use jabiru_cluster::protocol::Protocol;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_store::budget::Need;
 use jabiru_store::change::ChangeError;
@@ -76,9 +75,9 @@ impl ArchiveStorage {
     ) -> Result<(), ChangeError> {
         let changes_of = |ArchiveEntry { id, record }: &ArchiveEntry| {
             let range = record_id(*id)..=record_id(*id);
-            let erasure = self.can_erase().then(|| ERASURES.put(owner, &key_of(&range), &()));
+            let erasure = ERASURES.put(owner, &key_of(&range), &());
             // as a row, because a record cannot be changed: `message_rows` makes a copy
-            erasure.into_iter().chain([message_row(owner, *id, record)])
+            [erasure, message_row(owner, *id, record)]
         };
         for batch in tombstones.chunks(REPLACED_MAX) {
             let changes: Vec<_> = batch.iter().flat_map(changes_of).collect();
@@ -88,19 +87,11 @@ impl ArchiveStorage {
         Ok(self.complete(owner).await.map(drop)?)
     }
 
-    /// Whether all members have the table [`ERASURES`].
-    fn can_erase(&self) -> bool {
-        self.durable.cluster().members().version() >= Protocol::V4
-    }
-
     async fn note_erasure(
         &self,
         owner: &str,
         new: RangeInclusive<RecordId>,
     ) -> Result<(), ChangeError> {
-        if !self.can_erase() {
-            return Ok(());
-        }
         let mut changes = vec![ERASURES.put(owner, &key_of(&new), &())];
         for old in self.erased_ranges(owner).await? {
             if old == new {

@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use jabiru_cluster::protocol::Capability;
 use jabiru_router::archive::OldMessageCounts;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_store::backup::{BackupRow, FurtherBackupRows};
@@ -14,17 +13,13 @@ use jabiru_store::log::requests::{CountRequest, ExportRequest};
 use jabiru_util::supervision::spawn;
 use tokio::sync::mpsc;
 
-use crate::archive::store::paging::ArchiveEntries;
 use crate::archive::store::record::{ArchiveEntry, record_id};
+use crate::archive::store::storage::ArchiveStorage;
 use crate::archive::store::storage::message_rows::{MESSAGE_ROWS, OWNERS_PAGE, message_row};
-use crate::archive::store::storage::{ArchiveStorage, INCOMPLETE, storage_error};
 
 /// Maximum number of pages of messages that wait to be written to a backup. While the queue is
 /// full, no further pages are requested.
 const WAITING_PAGES_MAX: usize = 2;
-
-/// Number of messages on a page that is read from this node's log.
-const READ_MAX: usize = 32;
 
 impl ArchiveStorage {
     /// Returns the messages of `owner` that follow the id `after`, or the first ones. An empty list
@@ -34,23 +29,15 @@ impl ArchiveStorage {
         owner: &str,
         after: Option<ArchiveId>,
     ) -> Result<Vec<ArchiveEntry>, StoreError> {
-        let Some(log) = &self.log else {
+        if self.log.is_none() {
             self.log_error.clone().map_or(Ok(()), Err)?;
             // archives are off, so rows are not moved
             return self
                 .blocking(owner, move |storage, owner| storage.rows_after(owner, after))
                 .await;
-        };
+        }
         self.move_rows(owner).await?;
         let view = self.deletions.view(owner)?;
-        let members = self.durable.cluster().members();
-        if view.has_restored && !members.supports(Capability::RecordsBelowMarks) {
-            // an older home node would leave out the records below the mark
-            if !log.complete(owner).await {
-                return Err(storage_error(INCOMPLETE));
-            }
-            return self.page(owner, move |reader| reader.after(after, READ_MAX)).await;
-        }
         let mut from = after.map_or(Some(RecordId::MIN), |after| record_id(after).next());
         from = from.map(|from| from.max(self.deletions.first_unexpired_of(owner)));
         while let Some(start) = from {

@@ -16,7 +16,6 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use dashmap::DashMap;
 use jabiru_cluster::hash::stable_hash;
-use jabiru_cluster::protocol::Capability;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::preferences::BACKUP;
 use jabiru_store::budget::Need;
@@ -209,9 +208,7 @@ impl ArchiveStorage {
             if is_below_mark && !view.has_restored {
                 batch.restored_mark = Some(RESTORED_MARKS.put(owner, &archive_id(view.mark), &()));
             }
-            // older nodes hide and discard all records below a mark, and go on reading the row
-            let is_row_needed = members.count() == 1 && !is_only_node
-                || is_below_mark && !members.supports(Capability::RecordsBelowMarks);
+            let is_row_needed = members.count() == 1 && !is_only_node;
             let is_present = taken.contains(&record);
             if !is_present {
                 taken.push(record.clone());
