@@ -464,7 +464,7 @@ async fn try_import_part(
     let changes = converter.into_changes();
     barrier.wait().await;
     if !settings.is_dry && !first.is_empty() {
-        let events = &admin.modules.accounts.events;
+        let events = &admin.modules.sessions.events;
         events
             .creation(&jid, write_changes(admin, first))
             .await

@@ -36,7 +36,7 @@ pub(super) async fn check(admin: &Admin) -> Result<(), StopObstacle> {
     // a node that does not see all others cannot know what it lacks
     let views = passing.iter().filter(|alarm| alarm.words.contains(SEES_OTHER_NODES));
     repairs.extend(views.map(|alarm| alarm.words.clone()));
-    let events = admin.modules.accounts.events.late_count();
+    let events = admin.modules.sessions.events.late_count();
     repairs.extend((events > 0).then(|| format!("{events} events of webhooks are not stored yet")));
     repairs.extend(spools(admin).await);
     if !repairs.is_empty() {

@@ -210,7 +210,7 @@ impl PendingClient<'_> {
         };
         let started = ServerEvent::SessionStarted(&session.jid, session.row().bound);
         // a lost event is made up for when the outbox compares its sessions with the live ones
-        let _ = listener.accounts.events.report(started, Transit::default);
+        let _ = listener.sessions.events.report(started, Transit::default);
         let jid = session.jid.clone();
         self.session = Some(session);
         Ok(jid)

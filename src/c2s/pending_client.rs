@@ -439,7 +439,7 @@ impl<'a> PendingClient<'a> {
                 ClientStreamAction::Bind(account, resource) => {
                     self.flush(connection).await?;
                     let bound = self.bind(&account, resource.as_deref());
-                    let events = &self.listener.accounts.events;
+                    let events = &self.listener.sessions.events;
                     events.stored(EventKind::SessionStarted, account.as_str()).await;
                     ClientStreamEvent::Bound(bound)
                 }

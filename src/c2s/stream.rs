@@ -197,7 +197,7 @@ impl C2sStream<'_> {
         client.listener.sessions.release(&client.session);
         client.listener.router.presence.send_unavailable(&client.session);
         let account = client.session.jid.as_jid().bare_str();
-        client.listener.accounts.events.stored(EventKind::SessionEnded, account).await;
+        client.listener.sessions.events.stored(EventKind::SessionEnded, account).await;
         let has_moved = matches!(end, C2sStreamEnd::Written | C2sStreamEnd::Redirected)
             && client.session.is_moving();
         match end {

@@ -110,7 +110,7 @@ impl AccountCommands {
         self.router.removal.free_name(account).await?;
         let accounts = &self.modules.accounts;
         let adding = accounts.add(account, credentials);
-        let confirmation = accounts.events.creation(account, adding).await??;
+        let confirmation = self.modules.sessions.events.creation(account, adding).await??;
         info!(%account, "account added");
         self.router.hooks.welcome_account(account);
         Ok(confirmation)

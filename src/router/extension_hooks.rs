@@ -108,7 +108,7 @@ impl ExtensionHooks {
         token: &DeliveryToken,
     ) -> Result<(), StanzaError> {
         self.check_size(message)?;
-        if let Some(listener) = self.modules.accounts.events.listener_for(EventKind::MessageSent) {
+        if let Some(listener) = self.modules.sessions.events.listener_for(EventKind::MessageSent) {
             let event = ServerEvent::MessageSent(message, token.dedup_id());
             listener.take(event, Transit::delaying_ack(token))?;
         }

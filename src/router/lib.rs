@@ -276,7 +276,7 @@ impl Router {
         let mut work = UnfinishedWork {
             accounts: self.account_queues.count()
                 + self.order.waiting_count()
-                + self.modules.accounts.events.waiting_count()
+                + self.modules.sessions.events.waiting_count()
                 + self.loading.count()
                 + self.offline.postponed_count()
                 + self.archive().waiting_count(),

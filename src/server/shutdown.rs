@@ -91,7 +91,7 @@ pub(super) async fn stop(server: RunningServer, is_well: bool) -> String {
     if is_well && timeout_at(charges_deadline, charges).await.is_err() {
         info!("some of the latest writes will not count towards storage budgets");
     }
-    let events = server.admin.modules.accounts.events.waiting_count();
+    let events = server.admin.modules.sessions.events.waiting_count();
     if events > 0 {
         warn!(events, "events of webhooks could not be stored, and are lost");
     }

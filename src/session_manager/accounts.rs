@@ -38,7 +38,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::accounts::external_accounts::ExternalAccounts;
 use crate::accounts::sha512_keys::sha512_keys_change;
-use crate::server_events::ServerEvents;
 
 /// The row of each account, with its field times. The index has the times of removed and recreated
 /// accounts.
@@ -84,8 +83,6 @@ pub struct AccountStore {
     pub(super) external: ExternalAccounts,
     /// For how long clients cannot register the name of a removed account.
     removed_names_kept: Duration,
-    /// Where all layers report what happens to accounts, their sessions and their messages.
-    pub events: ServerEvents,
 }
 
 /// The ban of a disabled account: its reason, and when it began. New fields may only be appended.
@@ -246,7 +243,6 @@ impl AccountStore {
             has_sha512_keys: false,
             external: ExternalAccounts::default(),
             removed_names_kept: Duration::ZERO,
-            events: ServerEvents::default(),
         }
     }
 

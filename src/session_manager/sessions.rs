@@ -35,6 +35,7 @@ use crate::congestion::Congestion;
 use crate::dedup::DedupId;
 use crate::delivery_token::DeliveryToken;
 use crate::pep_interests::{PepInterests, PepNodeNames};
+use crate::server_events::ServerEvents;
 use crate::session::{
     BoundSession, CONTINUED, DISCONNECTED, RESUMABLE, SessionNumber, SessionRef, SessionWriteError,
     SessionWriteOutcome,
@@ -118,6 +119,8 @@ pub type SessionEntries = SmallVec<[TableEntry<SessionRow>; 2]>;
 pub struct SessionRegistry {
     cluster: Arc<Cluster>,
     accounts: Arc<AccountStore>,
+    /// Where all layers report what happens to accounts, their sessions and their messages.
+    pub events: ServerEvents,
     local: DashMap<SessionNumber, Arc<BoundSession>, DefaultHashBuilder>,
     next: AtomicU64,
     config: Config,
@@ -143,6 +146,7 @@ impl SessionRegistry {
             congestion,
             cluster,
             accounts,
+            events: ServerEvents::default(),
             local: DashMap::default(),
             next: AtomicU64::new(1),
             config,

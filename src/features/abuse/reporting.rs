@@ -122,7 +122,7 @@ pub async fn store_reports(
                 let (id, text) = (&id, &report.text);
                 let event =
                     ServerEvent::ReportMade { id, reporter: account, reported, reason, text };
-                modules.accounts.events.report_and_wait(event).await?;
+                modules.sessions.events.report_and_wait(event).await?;
                 if AbuseFilter::of(modules).reports.should_notify(&report, Instant::now()) {
                     let admins = modules.administrators.of(account.domain()).iter();
                     notifications

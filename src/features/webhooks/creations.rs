@@ -31,7 +31,7 @@ pub(super) async fn end(modules: &Modules, account: &BareJid) -> Result<(), Chan
     let incarnation = modules.durable.load(account.as_str()).await?.incarnation()?;
     if let Some(incarnation) = incarnation {
         let event = ServerEvent::AccountCreated(account, incarnation.created_millis());
-        modules.accounts.events.report_and_wait(event).await?;
+        modules.sessions.events.report_and_wait(event).await?;
     }
     modules.durable.change([CREATIONS.remove(account.as_str(), &())]).await?;
     Ok(())

@@ -158,7 +158,7 @@ impl Webhooks {
         let this = Self::of(modules);
         this.modules.get_or_init(|| Arc::clone(modules));
         modules.cluster.serve(APPEND, this, Self::receive_batch);
-        modules.accounts.events.attach(Arc::<Self>::clone(this));
+        modules.sessions.events.attach(Arc::<Self>::clone(this));
         this.connect_feeds();
         spawn_critical("webhooks", Arc::clone(this).look_after_parts(Arc::clone(router)));
     }
@@ -189,7 +189,7 @@ impl Webhooks {
         let new: Vec<_> = self.receivers.borrow().iter().map(feed).collect();
         *feeds = new;
         let kinds = feeds.iter().flat_map(|(receiver, _)| receiver.reported.iter().copied());
-        modules.accounts.events.set_wanted(kinds);
+        modules.sessions.events.set_wanted(kinds);
     }
 
     fn receive_batch(self: Arc<Self>, Append { part, events }: Append, reply: Reply<Appended>) {

@@ -227,7 +227,7 @@ impl AccountRemoval {
         let created = self.modules.accounts.incarnation(account)?;
         let created = created.map_or(0, AccountIncarnation::created_millis);
         let event = ServerEvent::AccountRemoved(account, created);
-        self.modules.accounts.events.report_and_wait(event).await?;
+        self.modules.sessions.events.report_and_wait(event).await?;
         let confirmation = self.modules.accounts.finish_removal(account).await?;
         info!(%account, "account removed");
         // the time is that of the tombstone, which this node's disk may get later than others

@@ -128,7 +128,7 @@ impl OfflineMessages {
     /// webhook has taken it; otherwise its sender is told (RFC 6121 §8.5.2.2.1).
     fn pass_over(&self, account: &BareJid, mut messages: Messages) {
         let is_wanted = |event: ServerEvent<'_>| {
-            let listener = self.modules.accounts.events.listener_for(event.kind());
+            let listener = self.modules.sessions.events.listener_for(event.kind());
             listener.is_some_and(|listener| listener.wants(event, account.as_str()))
         };
         let is_taken = |message: &Stanza| {
@@ -158,7 +158,7 @@ impl OfflineMessages {
         let guard = || {
             Transit::of((self.router.receipts.delaying(&context.token), context.receipt.clone()))
         };
-        match self.modules.accounts.events.report(event, guard) {
+        match self.modules.sessions.events.report(event, guard) {
             Ok(()) => context.token.stored(),
             Err(full) => self.router.return_to_sender(message, context, full.into()),
         }

@@ -161,7 +161,7 @@ impl Presence {
     /// Reports that a session has ended for good.
     pub fn report_end(&self, session: &BoundSession) {
         self.modules.uses.note(session.jid.bare().as_str());
-        if let Some(listener) = self.modules.accounts.events.listener_for(EventKind::SessionEnded)
+        if let Some(listener) = self.modules.sessions.events.listener_for(EventKind::SessionEnded)
             && self.modules.sessions.successor_of(session).is_none()
         {
             let ended = ServerEvent::SessionEnded(&session.jid, session.row().bound);

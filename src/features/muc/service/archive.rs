@@ -95,7 +95,7 @@ impl MucService {
     ) -> Result<RoomStep, StanzaError> {
         let rows = self.modules.durable.load(name.as_str()).await?;
         let access = RowAccess { rows: Some(&rows), is_stored };
-        if let Some(listener) = self.modules.accounts.events.listener_for(EventKind::RoomMessage)
+        if let Some(listener) = self.modules.sessions.events.listener_for(EventKind::RoomMessage)
             && !is_stored
             && input.stanza.kind == Kind::Message(MessageType::Groupchat)
             && listener.is_full(EventKind::RoomMessage, name.as_str())

@@ -308,7 +308,7 @@ impl MucService {
             input.stanza.kind,
             Kind::Message(MessageType::Groupchat | MessageType::Chat | MessageType::Normal)
         ) && (self.router.archive().is_on()
-            || self.modules.accounts.events.listener_for(EventKind::RoomMessage).is_some())
+            || self.modules.sessions.events.listener_for(EventKind::RoomMessage).is_some())
         {
             // the room acknowledges the message when its archive and its webhooks have stored it
             context.token.expect_disk();

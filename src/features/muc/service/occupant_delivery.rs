@@ -209,7 +209,7 @@ impl MucService {
         if let Some(said) = &effect.said {
             let (sender, message) = (&said.author, &said.message);
             let event = ServerEvent::RoomMessage { room: &room, sender, message, dedup_id };
-            if let Some(listener) = self.modules.accounts.events.listener_for(event.kind()) {
+            if let Some(listener) = self.modules.sessions.events.listener_for(event.kind()) {
                 // the room has checked that there is space
                 let _ = listener.take(event, self.router.receipts.delaying(&token));
                 // until the event is stored, the backup node would replay the step
