@@ -5,6 +5,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "unit tests use the real host"))]
 
+pub use jabiru_accounts as accounts;
 pub use jabiru_admin as admin;
 pub use jabiru_c2s as c2s;
 pub use jabiru_cluster as cluster;

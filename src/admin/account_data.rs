@@ -6,6 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::{Args, Subcommand};
+use jabiru_accounts::account_commands::AccountCommand;
+use jabiru_accounts::contact::{Contact, RosterItem};
+use jabiru_accounts::subscription::SubscriptionState;
+use jabiru_accounts::vcards::VCARDS;
 use jabiru_features::operator::catalog::Catalog;
 use jabiru_features::operator::command::{ActionName, CommandResult, Printed, Terminal};
 use jabiru_features::operator::scope::Scope;
@@ -16,10 +20,6 @@ use jabiru_features::operator::{
 use jabiru_router::extension::Modules;
 use jabiru_router::im::config::Config;
 use jabiru_router::im::roster_admin::mirrored;
-use jabiru_session_manager::account_commands::AccountCommand;
-use jabiru_session_manager::contact::{Contact, RosterItem};
-use jabiru_session_manager::subscription::SubscriptionState;
-use jabiru_session_manager::vcards::VCARDS;
 use jabiru_util::unix_time::system_time;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::date::utc;

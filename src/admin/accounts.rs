@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
+use jabiru_accounts::accounts::AccountBan;
 use jabiru_features::operator::catalog::Catalog;
 use jabiru_features::operator::command::{ActionName, CommandResult, Count, Printed, Terminal};
 use jabiru_features::operator::reach::Reach;
@@ -13,7 +14,6 @@ use jabiru_features::operator::{
     parse_limit, stored,
 };
 use jabiru_router::extension::Modules;
-use jabiru_session_manager::accounts::AccountBan;
 use jabiru_util::units::Span;
 use jabiru_util::unix_time::system_time;
 use jabiru_xmpp::date::utc;

@@ -3,6 +3,8 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use jabiru_accounts::contact::Contact;
+use jabiru_accounts::vcards::VCARDS;
 use jabiru_features::account_tables::{BLOCKED, PRIVATE_XML};
 use jabiru_features::muc::closed_room;
 use jabiru_features::muc::fields::ROOMS as ROOM_ROWS;
@@ -17,9 +19,7 @@ use jabiru_features::pep::store::PepStore;
 use jabiru_features::pubsub::transfer;
 use jabiru_router::archive::preferences::PREFERENCES;
 use jabiru_sasl::hash::HashFunction;
-use jabiru_session_manager::contact::Contact;
 use jabiru_session_manager::offline::OFFLINE;
-use jabiru_session_manager::vcards::VCARDS;
 use jabiru_store::engine::StoreError;
 use jabiru_store::fields::without_field_times;
 use jabiru_store::owner_rows::Page;

@@ -1,12 +1,12 @@
 //! Converts imported data that belongs to a domain and to no account: tombstones, and what
 //! features register. It is imported after all accounts, because it names them.
 
+use jabiru_accounts::accounts::AccountStore;
+use jabiru_accounts::accounts::removed_names::RemovedName;
 use jabiru_features::REGISTERED;
 use jabiru_features::muc::closed_room::{self, ClosedRoom};
 use jabiru_features::muc::fields::ROOMS;
 use jabiru_features::operator::import::{DomainImport, Importer, Remarks};
-use jabiru_session_manager::accounts::AccountStore;
-use jabiru_session_manager::accounts::removed_names::RemovedName;
 use jabiru_store::change::DurableChange;
 use jabiru_store::engine::StoreError;
 use jabiru_store::fields::without_field_times;

@@ -1,12 +1,12 @@
 //! Diagnoses why a user cannot log in. The report combines what the server knows about the account
 //! with its recent failed logins on all nodes.
 
+use jabiru_accounts::failed_logins::{self, FailedLogins};
 use jabiru_cluster::node::NodeState;
 use jabiru_features::REGISTERED;
 use jabiru_features::operator::command::Printed;
 use jabiru_features::operator::text::{format_time, join_lines};
 use jabiru_features::operator::{ActionError, OfAccount, parse_account};
-use jabiru_session_manager::failed_logins::{self, FailedLogins};
 use jabiru_util::shell::shell_operand;
 use jabiru_util::unix_time::since_1970;
 use jabiru_xmpp::jid::BareJid;

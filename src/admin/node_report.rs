@@ -9,12 +9,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
+use jabiru_accounts::auth::ServiceFault;
+use jabiru_accounts::shared_contacts::DirectoryFault;
 use jabiru_cluster::node::{NodeId, NodeState};
 use jabiru_cluster::peer_view::{PeerPath, PeerView};
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_features::webhooks::{WebhookFault, Webhooks};
-use jabiru_session_manager::auth::ServiceFault;
-use jabiru_session_manager::shared_contacts::DirectoryFault;
 use jabiru_store::copies::CopyState;
 use jabiru_store::database::DatabaseStatus;
 use jabiru_util::unix_time::{now_millis, since_1970};

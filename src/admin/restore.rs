@@ -3,9 +3,9 @@
 use std::fs::File;
 use std::path::PathBuf;
 
+use jabiru_accounts::accounts;
 use jabiru_features::operator::text::counted;
 use jabiru_features::upload::backup::FileRestoreSummary;
-use jabiru_session_manager::accounts;
 use jabiru_store::backup::{BackupError, read_uploaded_files};
 use jabiru_store::restore::{RestoreOptions, RestoreSummary};
 use jabiru_util::shell::shell_word;

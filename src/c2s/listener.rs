@@ -5,6 +5,10 @@
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock, Weak};
 
+use jabiru_accounts::accounts::AccountStore;
+use jabiru_accounts::cluster_secret::ClusterSecret;
+use jabiru_accounts::failed_logins::FAILED_LOGINS;
+use jabiru_accounts::sha1_accounts::Sha1Accounts;
 use jabiru_cluster::handle::Cluster;
 use jabiru_features::upload::Uploads;
 use jabiru_net::connections::address_limiter::AddressLimiter;
@@ -14,12 +18,8 @@ use jabiru_net::peer_tls::AnyCertificateVerifier;
 use jabiru_net::tls::Certificates;
 use jabiru_net::traffic_meters::TrafficMeters;
 use jabiru_router::Router;
-use jabiru_session_manager::accounts::AccountStore;
-use jabiru_session_manager::cluster_secret::ClusterSecret;
-use jabiru_session_manager::failed_logins::FAILED_LOGINS;
 use jabiru_session_manager::node_drain::NodeDrain;
 use jabiru_session_manager::sessions::SessionRegistry;
-use jabiru_session_manager::sha1_accounts::Sha1Accounts;
 use jabiru_util::drain::ShutdownWatch;
 use jabiru_util::metrics;
 use jabiru_xml::limits::Limits;

@@ -1,7 +1,7 @@
 //! What a client has authenticated against. A login takes several steps, between which the account
 //! may be removed and created again, or get another password.
 
-use jabiru_session_manager::accounts::AccountStore;
+use jabiru_accounts::accounts::AccountStore;
 use jabiru_store::engine::StoreError;
 use jabiru_store::row_owners::AccountIncarnation;
 use jabiru_xmpp::jid::BareJid;

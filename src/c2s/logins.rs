@@ -5,8 +5,8 @@ use std::fmt::{self, Display};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use jabiru_accounts::failed_logins::FailedByAccount;
 use jabiru_sasl::failure::SaslFailure;
-use jabiru_session_manager::failed_logins::FailedByAccount;
 use jabiru_util::metrics;
 use jabiru_util::{info, warn};
 use parking_lot::Mutex;

@@ -4,14 +4,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_accounts::accounts::login_tokens::IssuedLoginToken;
+use jabiru_accounts::guests::is_guest;
 use jabiru_features::guests::Guests;
 use jabiru_sasl::failure::{SaslFailure, SaslRefusal};
 use jabiru_sasl::plain::PlainPasswordCheck;
 use jabiru_sasl::token::{FastTokenLogin, TokenMechanism};
-use jabiru_session_manager::accounts::login_tokens::IssuedLoginToken;
 use jabiru_session_manager::csi::CsiState;
 use jabiru_session_manager::delivery_token::Transit;
-use jabiru_session_manager::guests::is_guest;
 use jabiru_session_manager::server_events::ServerEvent;
 use jabiru_session_manager::session;
 use jabiru_util::info;

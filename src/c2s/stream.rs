@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
+use jabiru_accounts::guests::is_guest;
 use jabiru_features::guests::Guests;
 use jabiru_net::ack;
 use jabiru_net::connection::{ConnectionEvent, StreamConnection};
@@ -20,7 +21,6 @@ use jabiru_net::outbox::Outbox;
 use jabiru_session_manager::client_tokens::ClientTokens;
 use jabiru_session_manager::csi::CsiState;
 use jabiru_session_manager::delivery_token::DeliveryToken;
-use jabiru_session_manager::guests::is_guest;
 use jabiru_session_manager::server_events::EventKind;
 use jabiru_session_manager::session::{BoundSession, SessionWriteError};
 use jabiru_util::drain::ShutdownWatch;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
+use jabiru_accounts::auth::{AuthAnswer, AuthOperation, AuthServices};
 use jabiru_admin::acme;
 use jabiru_features::shared_groups::definition::MEMBERS_MAX;
 use jabiru_features::shared_groups::directory_reader::read_groups;
@@ -24,7 +25,6 @@ use jabiru_s2s::manager::resolver::S2sResolver;
 use jabiru_s2s::manager::trust::Trust;
 use jabiru_s2s::negotiation::S2sProof;
 use jabiru_s2s::negotiation::outgoing::{S2sPurpose, S2sStreamError};
-use jabiru_session_manager::auth::{AuthAnswer, AuthOperation, AuthServices};
 use jabiru_util::error_chain::error_chain;
 use jabiru_util::supervision::spawn;
 use jabiru_util::terminal::single_line;

@@ -14,11 +14,11 @@ use std::time::SystemTime;
 
 use dashmap::DashMap;
 use dashmap::mapref::entry::Entry;
+use jabiru_accounts::cluster_secret::{ClusterSecret, ClusterSecretBytes};
 use jabiru_cluster::ephemeral_rows::{ComponentRow, EphemeralRow, RowChange};
 use jabiru_cluster::ephemeral_table::{TableEntry, TableVersion};
 use jabiru_cluster::handle::Cluster;
 use jabiru_net::outbox::Outbox;
-use jabiru_session_manager::cluster_secret::{ClusterSecret, ClusterSecretBytes};
 use jabiru_session_manager::session::SessionRef;
 use jabiru_util::metrics;
 use jabiru_util::unix_time::micros;

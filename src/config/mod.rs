@@ -16,6 +16,7 @@ pub mod source;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use jabiru_accounts::auth::config as auth;
 use jabiru_cluster::hash::stable_hash;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::seeds;
@@ -25,7 +26,6 @@ use jabiru_net::pem::CertificateConfig;
 use jabiru_sasl::credentials::Iterations;
 use jabiru_sasl::hash::HashFunction;
 use jabiru_sasl::mechanism::Mechanism;
-use jabiru_session_manager::auth::config as auth;
 use jabiru_util::child_process;
 use jabiru_util::units::Span;
 use jabiru_xmpp::jid::Domain;
@@ -58,7 +58,7 @@ pub struct Config {
     /// Authentication of clients.
     pub sasl: SaslSection,
     /// Services outside this server that manage the accounts of some domains.
-    pub auth: Vec<jabiru_session_manager::auth::config::Config>,
+    pub auth: Vec<jabiru_accounts::auth::config::Config>,
     /// Connections of clients.
     pub c2s: jabiru_c2s::config::Config,
     /// Connections of components.

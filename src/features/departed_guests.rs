@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use jabiru_accounts::guests::{PREFIX, is_guest};
 use jabiru_router::Router;
 use jabiru_router::extension::Modules;
-use jabiru_session_manager::guests::{PREFIX, is_guest};
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_store::table::OwnerTable;

@@ -3,10 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use jabiru_accounts::guests::is_guest;
 use jabiru_router::authority::Act;
 use jabiru_router::domains::DomainOwner;
 use jabiru_router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext, Modules};
-use jabiru_session_manager::guests::is_guest;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::kind::{IqType, Kind};

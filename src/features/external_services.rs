@@ -7,10 +7,10 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use jabiru_accounts::cluster_secret::ClusterSecret;
+use jabiru_accounts::guests::is_guest;
 use jabiru_router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext};
 use jabiru_sasl::hash::HashFunction;
-use jabiru_session_manager::cluster_secret::ClusterSecret;
-use jabiru_session_manager::guests::is_guest;
 use jabiru_util::units::SecretText;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::date::utc;

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
+use jabiru_accounts::account_commands::AccountCommandError;
+use jabiru_accounts::contacts::ROSTER;
+use jabiru_accounts::guests::is_guest;
+use jabiru_accounts::vcards::VCARDS;
 use jabiru_router::account_end::{AccountEndFuture, AccountEndListener, EndedAccounts};
 use jabiru_router::extension::{Modules, RouterHandle};
 use jabiru_router::storage_config::{Config, includes};
-use jabiru_session_manager::account_commands::AccountCommandError;
-use jabiru_session_manager::contacts::ROSTER;
-use jabiru_session_manager::guests::is_guest;
-use jabiru_session_manager::vcards::VCARDS;
 use jabiru_store::budget::{Holding, Purpose, TABLES};
 use jabiru_store::engine::StoreError;
 use jabiru_store::owner_rows::OwnerRows;

@@ -2,10 +2,10 @@
 //! requests it. The module `avatar` keeps the picture in the vCard equal to the account's published
 //! avatar.
 
+use jabiru_accounts::vcards::VCARDS;
 use jabiru_router::extension::{
     Answer, Extension, ExtensionInfo, IqAddressee, IqContext, IqReply, IqResult,
 };
-use jabiru_session_manager::vcards::VCARDS;
 use jabiru_util::units::Size;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::kind::{IqType, Kind};

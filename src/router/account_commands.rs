@@ -3,13 +3,13 @@
 
 use std::sync::Arc;
 
-use jabiru_sasl::credentials::Credentials;
-use jabiru_session_manager::account_commands::{
+use jabiru_accounts::account_commands::{
     AccountCommand, AccountCommandDone, AccountCommandError, AccountCommandResult, COMMAND,
 };
-use jabiru_session_manager::accounts::AccountBan;
-use jabiru_session_manager::guests::is_guest;
-use jabiru_session_manager::vcards::VCARDS;
+use jabiru_accounts::accounts::AccountBan;
+use jabiru_accounts::guests::is_guest;
+use jabiru_accounts::vcards::VCARDS;
+use jabiru_sasl::credentials::Credentials;
 use jabiru_store::change::{ChangeConfirmation, ChangeError};
 use jabiru_util::info;
 use jabiru_xmpp::jid::BareJid;
@@ -108,8 +108,7 @@ impl AccountCommands {
             return Err(ChangeError::Exists.into());
         }
         self.router.removal.free_name(account).await?;
-        let accounts = &self.modules.accounts;
-        let adding = accounts.add(account, credentials);
+        let adding = self.modules.accounts.add(account, credentials);
         let confirmation = self.modules.sessions.events.creation(account, adding).await??;
         info!(%account, "account added");
         self.router.hooks.welcome_account(account);

@@ -68,7 +68,7 @@ impl Router {
                 Ok(()) => router.deliver_to_account(stanza, &to, context),
                 Err(error) => {
                     // only for debugging, because other servers can cause any number of these
-                    // lines; `session_manager::auth` logs the outage
+                    // lines; `accounts::auth` logs the outage
                     debug!(%account, %error, "cannot find out whether an account exists: returned a stanza to its sender");
                     router.return_to_sender(&stanza, context, error.into());
                 }

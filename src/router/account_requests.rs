@@ -7,9 +7,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_accounts::guests::is_guest;
 use jabiru_cluster::events::{ClusterEvent, ClusterJob};
 use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
-use jabiru_session_manager::guests::is_guest;
 use jabiru_session_manager::recovery::ReplyDuty;
 use jabiru_session_manager::session::{BoundSession, INTERESTED};
 use jabiru_store::budget::{Payer, Purpose};

@@ -1,7 +1,7 @@
 //! Requests that a message makes to its sender's account, such as a read marker (XEP-0490).
 
+use jabiru_accounts::guests::is_guest;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
-use jabiru_session_manager::guests::is_guest;
 use jabiru_session_manager::session::BoundSession;
 use jabiru_util::supervision::spawn;
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};

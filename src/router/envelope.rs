@@ -8,9 +8,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_accounts::access_model::AccessModel;
 use jabiru_cluster::envelope_token::{EnvelopeObserver, EnvelopeToken};
 use jabiru_cluster::node::NodeId;
-use jabiru_session_manager::access_model::AccessModel;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
 use jabiru_session_manager::session::{SessionNumber, SessionRef};

@@ -16,14 +16,14 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use jabiru_accounts::access_model::AccessModel;
+use jabiru_accounts::accounts::AccountStore;
+use jabiru_accounts::contacts::ContactStore;
+use jabiru_accounts::last_activity::LastSeen;
 use jabiru_cluster::ephemeral_rows::SessionRow;
 use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::handle::Cluster;
-use jabiru_session_manager::access_model::AccessModel;
 use jabiru_session_manager::account_uses::AccountUses;
-use jabiru_session_manager::accounts::AccountStore;
-use jabiru_session_manager::contacts::ContactStore;
-use jabiru_session_manager::last_activity::LastSeen;
 use jabiru_session_manager::offline::OfflineStore;
 use jabiru_session_manager::per_domain::{DomainSet, PerDomain};
 use jabiru_session_manager::session::{BoundSession, SessionRef};

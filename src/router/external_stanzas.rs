@@ -6,8 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use jabiru_accounts::guests::is_guest;
 use jabiru_session_manager::delivery_token::DeliveryToken;
-use jabiru_session_manager::guests::is_guest;
 use jabiru_session_manager::recovery::QueueDuty;
 use jabiru_session_manager::submission::Submission;
 use jabiru_util::supervision::spawn;

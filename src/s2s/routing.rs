@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_accounts::guests::is_guest;
 use jabiru_cluster::envelope_token::EnvelopeToken;
 use jabiru_cluster::ephemeral_rows::RowChange;
 use jabiru_cluster::node::NodeId;
@@ -16,7 +17,6 @@ use jabiru_router::envelope::{EnvelopeCommand, EnvelopeHeader};
 use jabiru_router::route_context::RouteContext;
 use jabiru_router::{Router, UnfinishedWork};
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
-use jabiru_session_manager::guests::is_guest;
 use jabiru_util::metrics;
 use jabiru_util::{trace, warn};
 use jabiru_xmpp::content::{Depth, translated};

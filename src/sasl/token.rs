@@ -1,6 +1,6 @@
 //! Hashed tokens (draft-schmaus-kitten-sasl-ht-09): a client authenticates with one message, using
 //! a secret that the server has given to it. Creating and storing tokens is in
-//! `session_manager/accounts/login_tokens`.
+//! `accounts/accounts/login_tokens`.
 
 use std::fmt;
 

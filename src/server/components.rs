@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use jabiru_accounts::cluster_secret::ClusterSecret;
 use jabiru_cluster::handle::Cluster;
 use jabiru_component::ComponentListener;
 use jabiru_component::delivery::ComponentService;
 use jabiru_component::negotiation::ComponentSecret;
 use jabiru_component::registry::{ComponentRules, Components, PresencePermission};
 use jabiru_net::tls::Certificates;
-use jabiru_session_manager::cluster_secret::ClusterSecret;
 use jabiru_xmpp::jid::Domain;
 
 use crate::config::Config;

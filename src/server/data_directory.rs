@@ -5,11 +5,11 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::sync::Arc;
 
+use jabiru_accounts::cluster_secret::ClusterSecret;
 use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::node::NodeId;
 use jabiru_features::upload::Uploads;
 use jabiru_features::upload::bucket::Bucket;
-use jabiru_session_manager::cluster_secret::ClusterSecret;
 use jabiru_store::DurableTables;
 use jabiru_store::backup::replace_file;
 use jabiru_util::unix_time::now_millis;

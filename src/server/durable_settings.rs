@@ -22,8 +22,12 @@ pub(super) fn durable_settings(config: &Config) -> Result<DurableSettings, Schem
 }
 
 fn registry() -> Result<TableRegistry, SchemaError> {
-    let layers =
-        [jabiru_session_manager::tables(), jabiru_features::tables(), jabiru_admin::tables()];
+    let layers = [
+        jabiru_accounts::tables(),
+        jabiru_session_manager::tables(),
+        jabiru_features::tables(),
+        jabiru_admin::tables(),
+    ];
     TableRegistry::new(layers.into_iter().flatten().chain([
         NODES.schema(),
         MARK.schema(),

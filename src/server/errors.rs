@@ -97,7 +97,7 @@ pub enum ServerStartError {
     },
     /// An external authentication service cannot be used.
     #[error("[[auth]]: {0}")]
-    AuthService(#[from] jabiru_session_manager::auth::ServiceError),
+    AuthService(#[from] jabiru_accounts::auth::ServiceError),
     /// A running node must stop, for this reason.
     #[error(transparent)]
     End(#[from] cluster_events::ProcessExitReason),

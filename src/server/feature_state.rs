@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use hyper::http::Extensions;
+use jabiru_accounts::accounts::AccountStore;
+use jabiru_accounts::contacts::ContactStore;
 use jabiru_features::abuse::rules::StrangerRules;
 use jabiru_features::abuse::{AbuseFilter, AbuseTables, LocalEntities};
 use jabiru_features::feature::RemoteBlocks;
@@ -18,8 +20,6 @@ use jabiru_features::webhooks::receiver::Receiver;
 use jabiru_net::connections::address_limiter::BlockedAddresses;
 use jabiru_router::domains::Administrators;
 use jabiru_router::extension::{Modules, Preapprovals};
-use jabiru_session_manager::accounts::AccountStore;
-use jabiru_session_manager::contacts::ContactStore;
 use jabiru_session_manager::sessions::SessionRegistry;
 use jabiru_store::DurableTables;
 use tracing::warn;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use jabiru_accounts::auth::AuthServices;
 use jabiru_admin::acme;
 use jabiru_admin::acme_certificates::AcmeCertificateInfo;
 use jabiru_admin::certificates::CertificateWatch;
@@ -19,7 +20,6 @@ use jabiru_net::peer_certificate::Roots;
 use jabiru_net::secret_file::{SecretFile, parse_secrets};
 use jabiru_s2s::manager;
 use jabiru_s2s::manager::resolver::S2sResolver;
-use jabiru_session_manager::auth::AuthServices;
 use jabiru_session_manager::node_drain::ClientEndpoint;
 use jabiru_xmpp::jid::Domain;
 

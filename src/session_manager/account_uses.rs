@@ -8,6 +8,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dashmap::{DashMap, DashSet};
+use jabiru_accounts::accounts::AccountStore;
+use jabiru_accounts::guests::is_guest;
+use jabiru_accounts::last_activity::LAST_ACTIVITY;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_store::DurableTables;
@@ -23,9 +26,6 @@ use jabiru_xmpp::jid::BareJid;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
-use crate::accounts::AccountStore;
-use crate::guests::is_guest;
-use crate::last_activity::LAST_ACTIVITY;
 use crate::sessions::SessionRegistry;
 
 /// A time at which the account was used. All times here are milliseconds since 1970.

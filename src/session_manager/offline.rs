@@ -17,6 +17,7 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use dashmap::{DashMap, DashSet};
+use jabiru_accounts::contacts::ContactStore;
 use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::hash::stable_hash;
 use jabiru_store::budget::Cost;
@@ -35,7 +36,6 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::mpsc;
 
 use crate::config::Config;
-use crate::contacts::ContactStore;
 use crate::dedup::DedupId;
 use crate::delivery_token::DeliveryToken;
 use crate::handed_out::HandedOutMessages;

@@ -12,11 +12,11 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use dashmap::DashMap;
+use jabiru_accounts::guests::is_guest;
 use jabiru_store::engine::StoreError;
 use jabiru_xmpp::jid::{BareJid, Jid};
 
 use crate::config::Config;
-use crate::guests::is_guest;
 
 /// How long the count of an account's stored messages is cached. This is an unmeasured default,
 /// chosen to be longer than most bursts of messages.

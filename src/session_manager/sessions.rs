@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use dashmap::DashMap;
+use jabiru_accounts::accounts::AccountStore;
 use jabiru_cluster::ephemeral_rows::{EphemeralRow, RowChange, SessionRow};
 use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::handle::Cluster;
@@ -28,7 +29,6 @@ use parking_lot::Mutex;
 use rand::Rng;
 use smallvec::SmallVec;
 
-use crate::accounts::AccountStore;
 use crate::config::{Config, ConflictPolicy};
 use crate::conflict;
 use crate::congestion::Congestion;

@@ -9,13 +9,14 @@ use std::path::{Path, PathBuf};
 
 /// Top-level modules, from the lowest layer to the highest. Modules of one layer do not import each
 /// other.
-const LAYERS: [&[&str]; 13] = [
+const LAYERS: [&[&str]; 14] = [
     &["util"],
     &["xml"],
     &["xmpp"],
     &["net", "sasl"],
     &["cluster"],
     &["store"],
+    &["accounts"],
     &["session_manager"],
     &["router"],
     &["features"],

@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
 
-use jabiru::session_manager::auth::config as auth;
+use jabiru::accounts::auth::config as auth;
 
 use crate::support::raw::Raw;
 use crate::support::{self, JABIRU, Nodes, STEP_TIME_MAX, succeed, wait_for};

@@ -3,18 +3,18 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use jabiru_accounts::account_commands::{
+    self, AccountCommand, AccountCommandDone, AccountCommandError,
+};
+use jabiru_accounts::accounts::external_accounts::ForwardError;
+use jabiru_accounts::accounts::{AccountBan, AccountPage, AccountStore};
+use jabiru_accounts::auth::AuthOperation;
+use jabiru_accounts::last_activity::LastActivity;
 use jabiru_features::operator::{ActionError, parse_account};
 use jabiru_router::extension::Modules;
 use jabiru_sasl::credentials::Credentials;
 use jabiru_sasl::failure::{SaslFailure, SaslRefusal};
-use jabiru_session_manager::account_commands::{
-    self, AccountCommand, AccountCommandDone, AccountCommandError,
-};
 use jabiru_session_manager::account_uses::AccountUses;
-use jabiru_session_manager::accounts::external_accounts::ForwardError;
-use jabiru_session_manager::accounts::{AccountBan, AccountPage, AccountStore};
-use jabiru_session_manager::auth::AuthOperation;
-use jabiru_session_manager::last_activity::LastActivity;
 use jabiru_session_manager::sessions::SessionRegistry;
 use jabiru_store::change::{ChangeConfirmation, ChangeError};
 use jabiru_store::engine::StoreError;

@@ -6,11 +6,11 @@
 
 use std::time::{Duration, Instant};
 
+use jabiru_accounts::account_commands::{self, AccountCommand, AccountCommandError};
 use jabiru_features::operator::ActionError;
 use jabiru_router::archive::{MessageArchive, OldMessageCounts};
 use jabiru_router::extension::Modules;
 use jabiru_router::storage_config::Config as StorageConfig;
-use jabiru_session_manager::account_commands::{self, AccountCommand, AccountCommandError};
 use jabiru_session_manager::offline::{OFFLINE, time_of};
 use jabiru_store::DurableTables;
 use jabiru_store::change::ChangeError;

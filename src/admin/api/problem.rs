@@ -3,8 +3,8 @@
 use axum::http::header::{CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
+use jabiru_accounts::account_commands::AccountCommandError;
 use jabiru_features::operator::ActionError;
-use jabiru_session_manager::account_commands::AccountCommandError;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_util::warn;

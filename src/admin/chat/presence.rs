@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use jabiru_accounts::guests::is_guest;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_features::operator::catalog::Catalog;
 use jabiru_features::operator::command::Printed;
@@ -10,7 +11,6 @@ use jabiru_features::operator::scope::Scope;
 use jabiru_features::operator::text::counted_table;
 use jabiru_features::operator::{ActionError, ActionResult, OfAccount, parse_account};
 use jabiru_router::extension::Modules;
-use jabiru_session_manager::guests::is_guest;
 use jabiru_session_manager::session::{BoundSession, DISCONNECTED};
 use jabiru_xml::element::Element;
 use jabiru_xmpp::date::utc;

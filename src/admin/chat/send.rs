@@ -3,6 +3,7 @@
 use bytes::BytesMut;
 use clap::Args;
 use data_encoding::HEXLOWER;
+use jabiru_accounts::guests::is_guest;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_features::operator::catalog::Catalog;
 use jabiru_features::operator::command::Printed;
@@ -11,7 +12,6 @@ use jabiru_features::operator::scope::Scope;
 use jabiru_features::operator::{ActionError, ActionResult, check_text};
 use jabiru_features::pubsub::service::Pubsub;
 use jabiru_sasl::hash::HashFunction;
-use jabiru_session_manager::guests::is_guest;
 use jabiru_xml::element::Element;
 use jabiru_xml::framer::{Frame, Framer};
 use jabiru_xml::limits::Limits;

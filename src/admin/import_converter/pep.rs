@@ -7,6 +7,7 @@ use std::time::SystemTime;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use data_encoding::HEXLOWER;
+use jabiru_accounts::access_model::AccessModel;
 use jabiru_features::operator::import::fields;
 use jabiru_features::pep::bookmarks;
 use jabiru_features::pep::store::PepStore;
@@ -17,7 +18,6 @@ use jabiru_features::pubsub::store::Item;
 use jabiru_features::pubsub::subscriber::Subscriber;
 use jabiru_features::pubsub::transfer::imported_publisher;
 use jabiru_sasl::hash::HashFunction;
-use jabiru_session_manager::access_model::AccessModel;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::namespaces::{

@@ -1,5 +1,6 @@
 //! TLS and SASL: from the first stream features to the authenticated account.
 
+use jabiru_accounts::guests::{is_guest, new_guest};
 use jabiru_features::register::request::PresentedInvitation;
 use jabiru_sasl as sasl;
 use jabiru_sasl::failure::{SaslFailure, SaslRefusal};
@@ -7,7 +8,6 @@ use jabiru_sasl::mechanism::Mechanism;
 use jabiru_sasl::plain::PlainMessage;
 use jabiru_sasl::scram::{ChannelBindings, ClientFirst};
 use jabiru_sasl::token::TokenMechanism;
-use jabiru_session_manager::guests::{is_guest, new_guest};
 use jabiru_xml::head::Raw;
 use jabiru_xmpp::error::{StreamCondition, StreamError};
 use jabiru_xmpp::jid::{BareJid, Domain};

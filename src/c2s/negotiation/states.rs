@@ -1,9 +1,9 @@
 //! The states of a client's stream, each with only the data that is valid in it.
 
 use bytes::Bytes;
+use jabiru_accounts::guests::is_guest;
 use jabiru_features::register::request::PresentedInvitation;
 use jabiru_net::ack;
-use jabiru_session_manager::guests::is_guest;
 use jabiru_xml::element::Element;
 use jabiru_xml::head::{Header, Raw};
 use jabiru_xmpp::error::{StanzaCondition, StanzaError, StreamCondition, StreamError};

@@ -6,12 +6,12 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use jabiru_accounts::guests::is_guest;
 use jabiru_features::guests::Guests;
 use jabiru_net::read_pause::ReadPause;
 use jabiru_net::throttled_domains::THROTTLE_CHECK_INTERVAL;
 use jabiru_net::traffic_meters::SharedTrafficMeter;
 use jabiru_router::cluster_backpressure::ClusterBackpressure;
-use jabiru_session_manager::guests::is_guest;
 use jabiru_xmpp::jid::BareJid;
 use tokio::time::sleep_until;
 

@@ -10,6 +10,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use jabiru_accounts::guests::is_guest;
 use jabiru_net::ack;
 use jabiru_net::ack_tracker::{AckRole, AckSettings};
 use jabiru_net::answer_timer::AnswerTimer;
@@ -17,7 +18,6 @@ use jabiru_net::connection::StreamConnection;
 use jabiru_net::connections::resumption_table::ResumptionEntry;
 use jabiru_session_manager::client_tokens::{ClientToken, ClientTokens, CountedClient};
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
-use jabiru_session_manager::guests::is_guest;
 use jabiru_session_manager::session::{BoundSession, RESUMABLE};
 use jabiru_session_manager::session_copy::{SessionCopy, SessionStep};
 use jabiru_session_manager::session_mirror::SessionMirror;

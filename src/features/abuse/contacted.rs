@@ -9,8 +9,8 @@ use std::hash::BuildHasher;
 use std::sync::Arc;
 
 use dashmap::DashSet;
+use jabiru_accounts::guests::is_guest;
 use jabiru_host::hash::DefaultHashBuilder;
-use jabiru_session_manager::guests::is_guest;
 use jabiru_store::DurableTables;
 use jabiru_store::budget::{Payer, Purpose};
 use jabiru_store::change::ChangeError;

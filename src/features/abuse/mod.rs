@@ -28,13 +28,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use jabiru_accounts::contact::Contact;
+use jabiru_accounts::contacts::ContactStore;
+use jabiru_accounts::guests::is_guest;
 use jabiru_net::connections::address_limiter::BlockedAddresses;
 use jabiru_net::network::Network;
 use jabiru_router::domains::Administrators;
 use jabiru_router::extension::Modules;
-use jabiru_session_manager::contact::Contact;
-use jabiru_session_manager::contacts::ContactStore;
-use jabiru_session_manager::guests::is_guest;
 use jabiru_session_manager::per_domain::{DomainSet, PerDomain};
 use jabiru_session_manager::session::SessionNumber;
 use jabiru_session_manager::sessions::SessionRegistry;
@@ -705,8 +705,8 @@ fn has_contact_agreed(contact: &Contact) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use jabiru_session_manager::contact::RosterItem;
-    use jabiru_session_manager::subscription::SubscriptionState;
+    use jabiru_accounts::contact::RosterItem;
+    use jabiru_accounts::subscription::SubscriptionState;
 
     use super::*;
 

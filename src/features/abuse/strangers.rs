@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use dashmap::DashMap;
+use jabiru_accounts::guests::is_guest;
 use jabiru_host::hash::DefaultHashBuilder;
 use jabiru_net::rate_limit::UseRateLimit;
 use jabiru_router::archive::content::{is_about_call, is_user_content};
-use jabiru_session_manager::guests::is_guest;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::kind::{Kind, MessageType};

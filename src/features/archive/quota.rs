@@ -12,13 +12,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use dashmap::{DashMap, DashSet};
+use jabiru_accounts::guests::is_guest;
 use jabiru_host::hash::DefaultHashBuilder;
 use jabiru_router::account_end::{AccountEndFuture, AccountEndListener, EndedAccounts, search};
 use jabiru_router::archive::DISKS_BEHIND;
 use jabiru_router::archive::config::Config;
 use jabiru_router::archive::content::{is_archivable, is_archivable_in_room, is_conversation};
 use jabiru_router::extension::{HookVerdict, Modules, RouterHandle, StanzaHooks};
-use jabiru_session_manager::guests::is_guest;
 use jabiru_store::change::ChangeError;
 use jabiru_store::schema::Place;
 use jabiru_store::table::{GlobalTable, PostcardValue};

@@ -16,6 +16,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use dashmap::DashMap;
+use jabiru_accounts::guests::is_guest;
 use jabiru_cluster::node::NodeId;
 use jabiru_router::Router;
 use jabiru_router::archive::MessageOrigin;
@@ -28,7 +29,6 @@ use jabiru_router::envelope::{ArchiveParty, EnvelopeCommand, EnvelopeHeader};
 use jabiru_router::extension::HookVerdict;
 use jabiru_router::route_context::RouteContext;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
-use jabiru_session_manager::guests::is_guest;
 use jabiru_util::account_queues::{AccountQueueFull, JobOrder};
 use jabiru_util::flow_order::{FlowGuard, FlowOrder, FlowWaiter};
 use jabiru_util::supervision::spawn;

@@ -7,13 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_accounts::contact::Contact;
 use jabiru_cluster::ephemeral_rows::SessionRow;
 use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_router::extension::{
     Answer, Effect, Extension, ExtensionInfo, HookVerdict, IqContext, IqReply, IqResult, LateCheck,
     Modules, SessionFlagChange, StanzaHooks,
 };
-use jabiru_session_manager::contact::Contact;
 use jabiru_session_manager::session;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;

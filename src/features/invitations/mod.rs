@@ -39,8 +39,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use jabiru_accounts::accounts::AccountStore;
 use jabiru_router::extension::{Modules, Preapprovals};
-use jabiru_session_manager::accounts::AccountStore;
 use jabiru_session_manager::per_domain::{DomainSet, PerDomain};
 use jabiru_store::DurableTables;
 use jabiru_store::budget::Need;

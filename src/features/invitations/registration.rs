@@ -7,12 +7,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use jabiru_accounts::account_commands::{self, AccountCommand, AccountCommandError};
+use jabiru_accounts::accounts::HashError;
+use jabiru_accounts::accounts::external_accounts::ForwardError;
+use jabiru_accounts::auth::AuthOperation;
+use jabiru_accounts::subscription::SubscriptionState;
 use jabiru_sasl::credentials::{Credentials, InvalidPassword};
-use jabiru_session_manager::account_commands::{self, AccountCommand, AccountCommandError};
-use jabiru_session_manager::accounts::HashError;
-use jabiru_session_manager::accounts::external_accounts::ForwardError;
-use jabiru_session_manager::auth::AuthOperation;
-use jabiru_session_manager::subscription::SubscriptionState;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_util::unix_time::now_seconds;

@@ -15,8 +15,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use jabiru_accounts::accounts::ACCOUNTS;
 use jabiru_sasl::credentials::Credentials;
-use jabiru_session_manager::accounts::ACCOUNTS;
 use jabiru_store::change::{ChangeError, Precondition};
 use jabiru_store::engine::StoreError;
 use jabiru_store::schema::{IndexTerms, Place};

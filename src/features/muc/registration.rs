@@ -3,7 +3,7 @@
 //! register without asking their users, so it grants neither voice nor entry.
 
 use bytes::Bytes;
-use jabiru_session_manager::guests::is_guest;
+use jabiru_accounts::guests::is_guest;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::data_form::{FORM_TYPE, Field, FieldType, Form, SubmittedForm, invalid_form};
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};

@@ -25,7 +25,7 @@ pub mod reach;
 pub mod scope;
 pub mod text;
 
-use jabiru_session_manager::account_commands::AccountCommandError;
+use jabiru_accounts::account_commands::AccountCommandError;
 use jabiru_store::change::{ChangeConfirmation, ChangeError};
 use jabiru_store::engine::StoreError;
 use jabiru_xmpp::jid::BareJid;

@@ -3,8 +3,8 @@
 use std::ops::RangeInclusive;
 
 use clap::Args;
+use jabiru_accounts::account_commands::AccountCommandError;
 use jabiru_router::extension::Modules;
-use jabiru_session_manager::account_commands::AccountCommandError;
 use jabiru_util::info;
 use jabiru_util::units::Span;
 use jabiru_util::unix_time::now_seconds;

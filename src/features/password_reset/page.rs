@@ -3,8 +3,8 @@
 
 use axum::body::Body;
 use axum::http::{Method, Request, Response, StatusCode};
+use jabiru_accounts::accounts::HashError;
 use jabiru_router::extension::Modules;
-use jabiru_session_manager::accounts::HashError;
 use jabiru_util::warn;
 use jabiru_xmpp::jid::BareJid;
 use zeroize::Zeroizing;

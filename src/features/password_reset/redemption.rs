@@ -4,10 +4,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_accounts::account_commands;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_router::extension::{Modules, RouterHandle};
 use jabiru_sasl::credentials::Credentials;
-use jabiru_session_manager::account_commands;
 use jabiru_session_manager::all_nodes;
 use jabiru_store::change::ChangeError;
 use jabiru_util::{info, warn};

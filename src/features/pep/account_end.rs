@@ -3,14 +3,14 @@
 
 use std::sync::Arc;
 
+use jabiru_accounts::access_model::AccessModel;
+use jabiru_accounts::contact::RosterItem;
+use jabiru_accounts::contacts::ROSTER;
 use jabiru_router::account_end::{
     AccountEndFuture, AccountEndListener, EndedAccounts, change_holders, find_holders,
 };
 use jabiru_router::extension::{Modules, RouterHandle};
 use jabiru_router::im::roster_admin;
-use jabiru_session_manager::access_model::AccessModel;
-use jabiru_session_manager::contact::RosterItem;
-use jabiru_session_manager::contacts::ROSTER;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_xmpp::jid::BareJid;

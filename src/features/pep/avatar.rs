@@ -6,12 +6,12 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
+use jabiru_accounts::access_model::AccessModel;
+use jabiru_accounts::row_cache::AccountRowCache;
+use jabiru_accounts::vcards::VCARDS;
 use jabiru_router::extension::{
     Effect, Extension, ExtensionInfo, IqContext, Modules, RouterHandle,
 };
-use jabiru_session_manager::access_model::AccessModel;
-use jabiru_session_manager::row_cache::AccountRowCache;
-use jabiru_session_manager::vcards::VCARDS;
 use jabiru_store::engine::StoreError;
 use jabiru_util::unix_time::micros;
 use jabiru_util::warn;

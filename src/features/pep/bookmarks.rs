@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 
+use jabiru_accounts::access_model::AccessModel;
 use jabiru_router::extension::{Effect, Extension, ExtensionInfo, IqContext};
-use jabiru_session_manager::access_model::AccessModel;
 use jabiru_store::change::DurableChange;
 use jabiru_store::engine::StoreError;
 use jabiru_util::unix_time::micros;

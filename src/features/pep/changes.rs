@@ -1,8 +1,8 @@
 //! Carries out requests to an account's nodes with `features/pubsub`, and adds the rules for the
 //! nodes of bookmarks and avatars.
 
+use jabiru_accounts::guests::is_guest;
 use jabiru_router::extension::{Effect, HookVerdict, IqContext, IqReply, IqResult};
-use jabiru_session_manager::guests::is_guest;
 use jabiru_store::budget::{Payer, Purpose};
 use jabiru_store::engine::StoreError;
 use jabiru_xmpp::error::StanzaCondition;

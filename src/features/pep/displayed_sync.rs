@@ -6,8 +6,8 @@
 use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
+use jabiru_accounts::access_model::AccessModel;
 use jabiru_router::extension::{Extension, ExtensionInfo, MessageHooks};
-use jabiru_session_manager::access_model::AccessModel;
 use jabiru_xml::element::Element;
 use jabiru_xml::escape::may_hold;
 use jabiru_xml::pieces::pieces;

@@ -23,11 +23,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_accounts::access_model::AccessModel;
 use jabiru_router::extension::{
     AccountEndListener, Answer, Extension, ExtensionInfo, IqAddressee, IqContext, IqResult,
     MessageHooks, Modules, PresenceHooks, RouterHandle, VisibleAccounts,
 };
-use jabiru_session_manager::access_model::AccessModel;
 use jabiru_session_manager::session::BoundSession;
 use jabiru_util::supervision::spawn_critical;
 use jabiru_xml::element::Element;

@@ -3,7 +3,7 @@
 //! and each of them delivers it to its own interested clients. This way the event also reaches a
 //! client that is just logging in, whose session the home node does not know yet.
 //!
-//! `session_manager/access_model` decides who may read a PEP node. `capabilities` finds out for
+//! `accounts/access_model` decides who may read a PEP node. `capabilities` finds out for
 //! which PEP nodes a client wants events. `remote_clients` sends events to contacts on other
 //! servers.
 
@@ -11,10 +11,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dashmap::DashMap;
+use jabiru_accounts::access_model::AccessModel;
+use jabiru_accounts::row_cache::AccountRowCache;
 use jabiru_router::extension::{Modules, RouterHandle, VisibleAccounts};
-use jabiru_session_manager::access_model::AccessModel;
 use jabiru_session_manager::pep_interests::{PepInterests, PepNodeNames};
-use jabiru_session_manager::row_cache::AccountRowCache;
 use jabiru_session_manager::session::{BoundSession, SessionNumber};
 use jabiru_store::engine::StoreError;
 use jabiru_util::supervision::spawn;

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use dashmap::mapref::one::RefMut;
+use jabiru_accounts::access_model::AccessModel;
 use jabiru_router::extension::{Effect, RouterHandle};
-use jabiru_session_manager::access_model::AccessModel;
 use jabiru_session_manager::pep_interests::{PepInterests, PepNodeNames};
 use jabiru_store::engine::StoreError;
 use jabiru_util::warn;

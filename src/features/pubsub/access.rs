@@ -1,7 +1,7 @@
 //! Who may read a node (XEP-0060 §4.1, §4.5).
 
+use jabiru_accounts::access_model::AccessModel;
 use jabiru_router::extension::Modules;
-use jabiru_session_manager::access_model::AccessModel;
 use jabiru_store::engine::StoreError;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::BareJid;

@@ -1,7 +1,7 @@
 //! Finds the latest item of an account's node, which each contact gets at each login, without
 //! reading the node's other items each time.
 
-use jabiru_session_manager::row_cache::AccountRowCache;
+use jabiru_accounts::row_cache::AccountRowCache;
 use jabiru_store::engine::StoreError;
 
 use crate::pubsub::item_index::ItemIndexes;

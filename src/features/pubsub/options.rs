@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use jabiru_session_manager::access_model::AccessModel;
+use jabiru_accounts::access_model::AccessModel;
 use jabiru_store::fields::{FieldValues, without_field_times};
 use jabiru_xml::element::Element;
 use jabiru_xmpp::data_form::{

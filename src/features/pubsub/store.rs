@@ -676,7 +676,7 @@ fn names_affiliate(key: &[u8], value: &[u8], is_account: AccountTest<'_>) -> boo
 
 #[cfg(test)]
 mod tests {
-    use jabiru_session_manager::access_model::AccessModel;
+    use jabiru_accounts::access_model::AccessModel;
     use jabiru_util::wire_format::WireFormatTest;
 
     use super::*;

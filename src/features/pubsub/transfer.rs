@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 
-use jabiru_session_manager::access_model::AccessModel;
+use jabiru_accounts::access_model::AccessModel;
 use jabiru_store::change::DurableChange;
 use jabiru_store::engine::StoreError;
 use jabiru_util::unix_time::{micros, now_millis};

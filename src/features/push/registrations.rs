@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use jabiru_session_manager::row_cache::AccountRowCache;
+use jabiru_accounts::row_cache::AccountRowCache;
 use jabiru_store::DurableTables;
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;

@@ -6,11 +6,11 @@ pub mod request;
 
 use std::sync::Arc;
 
+use jabiru_accounts::accounts::HashError;
+use jabiru_accounts::auth::AuthOperation;
 use jabiru_router::extension::{
     Answer, Effect, Extension, ExtensionInfo, IqAddressee, IqContext, IqReply, RouterHandle,
 };
-use jabiru_session_manager::accounts::HashError;
-use jabiru_session_manager::auth::AuthOperation;
 use jabiru_util::info;
 use jabiru_util::random_id::random_id;
 use jabiru_xml::element::Element;

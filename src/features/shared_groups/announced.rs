@@ -7,8 +7,8 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use dashmap::DashMap;
+use jabiru_accounts::shared_contacts::{DirectoryFault, SharedContactView, SharedContacts};
 use jabiru_host::hash::DefaultHashBuilder;
-use jabiru_session_manager::shared_contacts::{DirectoryFault, SharedContactView, SharedContacts};
 use jabiru_xmpp::jid::BareJid;
 use parking_lot::{Mutex, RwLock};
 

@@ -10,13 +10,13 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use jabiru_accounts::contact::Contact;
+use jabiru_accounts::roster_summary::RosterSummary;
+use jabiru_accounts::shared_contacts::SharedContactView;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_router::extension::{Modules, RouterHandle};
 use jabiru_router::im::{presence, roster};
-use jabiru_session_manager::contact::Contact;
-use jabiru_session_manager::roster_summary::RosterSummary;
 use jabiru_session_manager::session::{BoundSession, INTERESTED};
-use jabiru_session_manager::shared_contacts::SharedContactView;
 use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::supervision::{for_each_caught, spawn_critical};
 use jabiru_util::{debug, warn};

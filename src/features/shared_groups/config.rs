@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use jabiru_session_manager::auth;
+use jabiru_accounts::auth;
 use jabiru_util::units::Span;
 use jabiru_xmpp::jid::Domain;
 use serde::{Deserialize, Serialize};

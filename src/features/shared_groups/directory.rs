@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use jabiru_accounts::auth::ServiceError;
+use jabiru_accounts::shared_contacts::DirectoryFault;
 use jabiru_cluster::node::NodeState;
-use jabiru_session_manager::auth::ServiceError;
-use jabiru_session_manager::shared_contacts::DirectoryFault;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_util::aligned_sleep::aligned_sleep;

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
-use jabiru_session_manager::auth::{
+use jabiru_accounts::auth::{
     AuthService, AuthServices, DirectoryEntry, DirectorySearch, OBJECT_SID,
     PRIMARY_GROUP_ATTRIBUTES, ServiceError,
 };

@@ -30,9 +30,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use jabiru_accounts::accounts::{ACCOUNTS, AccountStore};
+use jabiru_accounts::shared_contacts::DirectoryFault;
 use jabiru_router::extension::{AccountEndFuture, AccountEndListener, EndedAccounts, Modules};
-use jabiru_session_manager::accounts::{ACCOUNTS, AccountStore};
-use jabiru_session_manager::shared_contacts::DirectoryFault;
 use jabiru_store::DurableTables;
 use jabiru_store::change::{ChangeConfirmation, ChangeError};
 use jabiru_store::engine::StoreError;

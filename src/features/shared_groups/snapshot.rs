@@ -10,13 +10,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
+use jabiru_accounts::contact::{Contact, ContactSubscription, RosterItem};
+use jabiru_accounts::guests::is_guest;
+use jabiru_accounts::roster_summary;
+use jabiru_accounts::shared_contacts::{SharedContactView, WriteRosterItem};
+use jabiru_accounts::subscription::SubscriptionState;
 use jabiru_cluster::hash::stable_hash;
 use jabiru_host::hash::{HashMap, HashSet};
-use jabiru_session_manager::contact::{Contact, ContactSubscription, RosterItem};
-use jabiru_session_manager::guests::is_guest;
-use jabiru_session_manager::roster_summary;
-use jabiru_session_manager::shared_contacts::{SharedContactView, WriteRosterItem};
-use jabiru_session_manager::subscription::SubscriptionState;
 use jabiru_xmpp::jid::BareJid;
 use parking_lot::Mutex;
 

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
+use jabiru_accounts::guests::is_guest;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_router::extension::{Effect, Modules, RouterHandle};
-use jabiru_session_manager::guests::is_guest;
 use jabiru_session_manager::session::BoundSession;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
-use jabiru_session_manager::row_cache::AccountRowCache;
+use jabiru_accounts::row_cache::AccountRowCache;
 use jabiru_store::DurableTables;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;

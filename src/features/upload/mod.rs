@@ -42,8 +42,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use jabiru_accounts::cluster_secret::ClusterSecret;
 use jabiru_cluster::handle::Cluster;
-use jabiru_session_manager::cluster_secret::ClusterSecret;
 use jabiru_session_manager::per_domain::PerDomain;
 use jabiru_store::DurableTables;
 use jabiru_store::budget::{Payer, Purpose};

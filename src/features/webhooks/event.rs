@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use jabiru_accounts::guests::is_guest;
 use jabiru_router::archive::content::{amends_earlier_message, is_user_content};
-use jabiru_session_manager::guests::is_guest;
 use jabiru_session_manager::server_events::{EventKind, ServerEvent};
 use jabiru_util::unix_time::{now_millis, system_time};
 use jabiru_xml::element::Element;

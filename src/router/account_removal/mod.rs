@@ -13,10 +13,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use jabiru_session_manager::account_commands::AccountCommandError;
-use jabiru_session_manager::accounts::removed_names::RemovedName;
-use jabiru_session_manager::accounts::{ACCOUNTS, AccountStore};
-use jabiru_session_manager::guests::is_guest;
+use jabiru_accounts::account_commands::AccountCommandError;
+use jabiru_accounts::accounts::removed_names::RemovedName;
+use jabiru_accounts::accounts::{ACCOUNTS, AccountStore};
+use jabiru_accounts::guests::is_guest;
 use jabiru_session_manager::server_events::ServerEvent;
 use jabiru_session_manager::sessions::bound_at;
 use jabiru_store::change::{

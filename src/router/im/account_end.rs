@@ -6,8 +6,8 @@
 
 use std::sync::Arc;
 
-use jabiru_session_manager::contact::ContactSubscription;
-use jabiru_session_manager::contacts::SUBSCRIPTIONS;
+use jabiru_accounts::contact::ContactSubscription;
+use jabiru_accounts::contacts::SUBSCRIPTIONS;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_xmpp::jid::BareJid;

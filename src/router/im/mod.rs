@@ -1,5 +1,5 @@
 //! Rosters, subscriptions and presence (RFC 6121). This module returns effects, which the router
-//! carries out. `session_manager/subscription` defines how a request changes the state of a
+//! carries out. `accounts/subscription` defines how a request changes the state of a
 //! subscription.
 
 pub mod account_end;

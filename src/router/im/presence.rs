@@ -1,9 +1,9 @@
 //! Creates presence stanzas (RFC 6121 §4), including those that end a subscription.
-//! `session_manager/contacts` decides who receives whose presence, and the router delivers it.
+//! `accounts/contacts` decides who receives whose presence, and the router delivers it.
 
 use bytes::Bytes;
-use jabiru_session_manager::contact::Contact;
-use jabiru_session_manager::subscription::SubscriptionStanza;
+use jabiru_accounts::contact::Contact;
+use jabiru_accounts::subscription::SubscriptionStanza;
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{Kind, PresenceType};
 use jabiru_xmpp::namespaces::CLIENT;

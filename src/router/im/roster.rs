@@ -7,8 +7,8 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use jabiru_session_manager::contact::{Contact, ContactSubscription, RosterItem};
-use jabiru_session_manager::roster_summary::text_bytes;
+use jabiru_accounts::contact::{Contact, ContactSubscription, RosterItem};
+use jabiru_accounts::roster_summary::text_bytes;
 use jabiru_session_manager::session::INTERESTED;
 use jabiru_store::engine::StoreError;
 use jabiru_xml::element::Element;
@@ -330,7 +330,7 @@ pub fn looks_different(before: &Contact, after: &Contact) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use jabiru_session_manager::subscription::SubscriptionState;
+    use jabiru_accounts::subscription::SubscriptionState;
 
     use super::*;
 

@@ -5,9 +5,9 @@
 //! Each function changes the roster of one account only. If the contact is also an account of this
 //! server, the contact's roster needs a separate change (see `mirrored`).
 
-use jabiru_session_manager::account_commands::AccountCommandError;
-use jabiru_session_manager::contact::{Contact, ContactSubscription, RosterItem};
-use jabiru_session_manager::subscription::SubscriptionState;
+use jabiru_accounts::account_commands::AccountCommandError;
+use jabiru_accounts::contact::{Contact, ContactSubscription, RosterItem};
+use jabiru_accounts::subscription::SubscriptionState;
 use jabiru_store::change::ChangeConfirmation;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};

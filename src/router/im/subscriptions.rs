@@ -1,11 +1,11 @@
 //! Subscription stanzas (RFC 6121 §3) that an account sends or receives. They are handled one after
 //! the other at the account's home node, the one node that changes the account. All four types are
-//! called requests here, even `subscribed` and `unsubscribed`. `session_manager/subscription`
+//! called requests here, even `subscribed` and `unsubscribed`. `accounts/subscription`
 //! defines how a request changes the state of a subscription.
 
-use jabiru_session_manager::contact::{Contact, ContactSubscription, RosterItem};
+use jabiru_accounts::contact::{Contact, ContactSubscription, RosterItem};
+use jabiru_accounts::subscription::{SubscriptionStanza, SubscriptionState};
 use jabiru_session_manager::session::SessionRef;
-use jabiru_session_manager::subscription::{SubscriptionStanza, SubscriptionState};
 use jabiru_store::change::ChangeError;
 use jabiru_util::{debug, trace};
 use jabiru_xmpp::error::StanzaError;

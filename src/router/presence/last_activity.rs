@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use jabiru_session_manager::last_activity::LastActivity;
+use jabiru_accounts::last_activity::LastActivity;
 use jabiru_util::debug;
 use jabiru_util::supervision::spawn;
 use jabiru_xml::element::Element;

@@ -1,5 +1,5 @@
 //! Delivers presence (RFC 6121 §4). Recipients on the same node are batched into one envelope,
-//! which is a message between nodes. `session_manager/contacts` decides who the recipients are.
+//! which is a message between nodes. `accounts/contacts` decides who the recipients are.
 
 mod last_activity;
 mod node_changes;
@@ -13,9 +13,9 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use dashmap::DashMap;
+use jabiru_accounts::contacts::PresenceContacts;
 use jabiru_cluster::node::NodeId;
 use jabiru_host::hash::DefaultHashBuilder;
-use jabiru_session_manager::contacts::PresenceContacts;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
 use jabiru_session_manager::server_events::{EventKind, ServerEvent};
 use jabiru_session_manager::session::{BoundSession, CONTINUED, DIRECTED_MAX, SessionNumber};

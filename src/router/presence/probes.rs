@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use jabiru_accounts::contacts::PresenceContacts;
 use jabiru_cluster::node::NodeId;
-use jabiru_session_manager::contacts::PresenceContacts;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::{BoundSession, DIRECTED_MAX, SessionRef};
 use jabiru_session_manager::sessions::bound_at;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use jabiru::session_manager::subscription::{SubscriptionStanza, SubscriptionState};
+use jabiru::accounts::subscription::{SubscriptionStanza, SubscriptionState};
 use rand::Rng;
 use rand::rngs::StdRng;
 

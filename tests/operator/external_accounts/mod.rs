@@ -15,9 +15,7 @@ use std::{fs, thread};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
-use jabiru::session_manager::auth::{
-    AuthAnswer, AuthOperation, AuthServices, DirectorySearch, config,
-};
+use jabiru::accounts::auth::{AuthAnswer, AuthOperation, AuthServices, DirectorySearch, config};
 use jabiru::xmpp::jid::{BareJid, Domain};
 use ring::signature::{Ed25519KeyPair, KeyPair};
 use serde_json::json;

@@ -1,7 +1,7 @@
 //! The stored vCards of rooms. `features::muc::vcard` decides who may change them.
 
 use bytes::Bytes;
-use jabiru_session_manager::vcards::VCARDS;
+use jabiru_accounts::vcards::VCARDS;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_util::warn;

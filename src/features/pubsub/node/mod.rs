@@ -13,9 +13,9 @@ mod subscriptions;
 use std::time::SystemTime;
 
 use bytes::Bytes;
+use jabiru_accounts::access_model::AccessModel;
+use jabiru_accounts::row_cache::AccountRowCache;
 use jabiru_router::extension::{HookVerdict, Modules};
-use jabiru_session_manager::access_model::AccessModel;
-use jabiru_session_manager::row_cache::AccountRowCache;
 use jabiru_store::engine::StoreError;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};

@@ -1,6 +1,6 @@
 //! Creates, configures and deletes nodes (XEP-0060 §8.1 to §8.4).
 
-use jabiru_session_manager::access_model::AccessModel;
+use jabiru_accounts::access_model::AccessModel;
 use jabiru_store::change::DurableChange;
 use jabiru_store::engine::StoreError;
 use jabiru_util::unix_time::micros;

@@ -4,10 +4,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_accounts::access_model::AccessModel;
 use jabiru_router::Router;
 use jabiru_router::extension::Modules;
 use jabiru_router::route_context::RouteContext;
-use jabiru_session_manager::access_model::AccessModel;
 use jabiru_util::debug;
 use jabiru_util::supervision::spawn;
 use jabiru_xml::element::Element;

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
+use jabiru_accounts::access_model::AccessModel;
 use jabiru_cluster::hash::stable_hash;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::services::{CallError, Codec, Service};
 use jabiru_router::Router;
 use jabiru_router::extension::{HookVerdict, Modules};
 use jabiru_router::route_context::RouteContext;
-use jabiru_session_manager::access_model::AccessModel;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::session::{SessionNumber, SessionRef};
 use jabiru_store::engine::StoreError;

@@ -6,12 +6,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use jabiru_accounts::access_model::AccessModel;
+use jabiru_accounts::guests::is_guest;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_router::Router;
 use jabiru_router::extension::Modules;
-use jabiru_session_manager::access_model::AccessModel;
-use jabiru_session_manager::guests::is_guest;
 use jabiru_store::budget::{Cost, Need, Payer, Purpose};
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;

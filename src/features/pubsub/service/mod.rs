@@ -22,6 +22,7 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
 use dashmap::{DashMap, DashSet};
+use jabiru_accounts::row_cache::AccountRowCache;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_router::Router;
@@ -29,7 +30,6 @@ use jabiru_router::domain_service::{DomainService, ReturnedEnvelope};
 use jabiru_router::envelope::EnvelopeCommand;
 use jabiru_router::extension::{Modules, RouterHandle};
 use jabiru_router::route_context::RouteContext;
-use jabiru_session_manager::row_cache::AccountRowCache;
 use jabiru_util::account_queues::AccountQueues;
 use jabiru_util::supervision::spawn_critical;
 use jabiru_xmpp::jid::{Domain, Jid};

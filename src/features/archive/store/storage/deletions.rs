@@ -13,11 +13,11 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_accounts::accounts::ACCOUNTS;
 use jabiru_router::archive::config::Config;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::preferences::BACKUP;
 use jabiru_router::extension::Modules;
-use jabiru_session_manager::accounts::ACCOUNTS;
 use jabiru_session_manager::per_domain::PerDomain;
 use jabiru_store::DurableTables;
 use jabiru_store::budget::Need;

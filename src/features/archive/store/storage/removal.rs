@@ -3,8 +3,8 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
+use jabiru_accounts::accounts::ACCOUNTS;
 use jabiru_router::archive::id::ArchiveId;
-use jabiru_session_manager::accounts::ACCOUNTS;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_store::index::REMOVED;

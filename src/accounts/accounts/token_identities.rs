@@ -97,7 +97,7 @@ mod tests {
 
     #[test]
     fn token_identity_rows_keep_their_wire_format() {
-        let mut wire_format = WireFormatTest::load("session_manager", "identity");
+        let mut wire_format = WireFormatTest::load("accounts", "identity");
         let account = BareJid::parse("romeo@example.org").expect("an address");
         wire_format
             .check_encoding("a key", &IDENTITIES.remove(account.as_str(), "").stored_key()[1..]);

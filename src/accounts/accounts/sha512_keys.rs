@@ -166,7 +166,7 @@ mod tests {
 
     #[test]
     fn scram_sha_512_keys_keep_their_wire_format() {
-        let mut wire_format = WireFormatTest::load("session_manager", "scram-sha-512");
+        let mut wire_format = WireFormatTest::load("accounts", "scram-sha-512");
         let account = BareJid::parse("romeo@example.org").expect("an address");
         let key = |key: &[u8]| SHA512_KEYS.remove(account.as_str(), key).stored_key()[1..].to_vec();
         wire_format.check_encoding("a key", &key(b""));

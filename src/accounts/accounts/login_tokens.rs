@@ -410,7 +410,7 @@ mod tests {
 
     #[test]
     fn login_token_rows_keep_their_wire_format() {
-        let mut wire_format = WireFormatTest::load("session_manager", "tokens");
+        let mut wire_format = WireFormatTest::load("accounts", "tokens");
         let account = BareJid::parse("romeo@example.org").expect("an address");
         wire_format.check_encoding(
             "a key",

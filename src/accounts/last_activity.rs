@@ -12,7 +12,8 @@ use jabiru_util::unix_time::{now_seconds, system_time};
 use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
 
-pub(super) const LAST_ACTIVITY: OwnerTable<(), LastActivity> =
+/// The last activity of each account.
+pub const LAST_ACTIVITY: OwnerTable<(), LastActivity> =
     OwnerTable::of_accounts(8, "last activities")
         .with_backup(BackupPolicy::RestoredAfterLoss("last activities"));
 

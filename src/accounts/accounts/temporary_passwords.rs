@@ -118,7 +118,7 @@ mod tests {
 
     #[test]
     fn key_of_an_administrator_keeps_its_wire_format() {
-        let mut wire_format = WireFormatTest::load("session_manager", "temporary passwords");
+        let mut wire_format = WireFormatTest::load("accounts", "temporary passwords");
         let row = TEMPORARY_PASSWORDS.remove("a@b", &format!("{ADMINISTRATOR_MARK}1"));
         wire_format.check_encoding("the key of an administrator", row.stored_key());
         wire_format.finish();

@@ -2,7 +2,7 @@
 //! an HTTP service, an issuer of signed tokens (JWT), or a program. `AuthBackend` is the common
 //! interface.
 //!
-//! This module sends the requests. `session_manager::accounts::external_accounts` decides when to
+//! This module sends the requests. `accounts::accounts::external_accounts` decides when to
 //! send them, and which answers to cache.
 
 pub mod config;

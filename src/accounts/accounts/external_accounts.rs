@@ -549,7 +549,7 @@ mod tests {
 
     #[test]
     fn external_account_rows_keep_their_wire_format() {
-        let mut wire_format = WireFormatTest::load("session_manager", "outside");
+        let mut wire_format = WireFormatTest::load("accounts", "outside");
         let account = BareJid::parse("romeo@example.org").expect("an address");
         wire_format
             .check_encoding("a key", &ANSWERS.remove(account.as_str(), "").stored_key()[1..]);
