@@ -5,6 +5,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "this crate is the way to the system")]
 
+pub mod fs;
 pub mod hash;
 pub mod process;
 pub mod runtime;
