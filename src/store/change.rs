@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::engine::StoreError;
 use crate::fields::without_field_times;
 use crate::layout::{KeySpace, owner_in, row_key, split_key};
-use crate::merge::encode_edit;
+use crate::merge::{encode_edit, with_stated_fields};
 use crate::schema::TableRegistry;
 
 /// Maximum total size of the rows in one change, in bytes, not counting their field times. A larger
@@ -80,6 +80,9 @@ pub struct DurableChange {
     /// [`Self::based_on`] sets it, and [`Self::record_changed_fields`] consumes it.
     #[serde(skip)]
     pub(super) base_value: Option<Bytes>,
+    /// See [`Self::stating`].
+    #[serde(skip)]
+    pub(super) stated_fields: Vec<Vec<u8>>,
     /// Whether the change fails if another node changes the row at the same time
     /// ([`Self::fail_on_conflict`]).
     #[serde(skip)]
@@ -90,7 +93,14 @@ impl DurableChange {
     /// A change that writes the row with this key in the store or, without a value, removes it.
     pub fn of(stored_key: Vec<u8>, value: Option<Bytes>) -> Self {
         let precondition = Precondition::Any;
-        Self { stored_key, value, precondition, base_value: None, fails_on_conflict: false }
+        Self {
+            stored_key,
+            value,
+            precondition,
+            base_value: None,
+            stated_fields: Vec::new(),
+            fails_on_conflict: false,
+        }
     }
 
     /// A change that writes a row without a declared table, for simulations and benchmarks.
@@ -153,6 +163,13 @@ impl DurableChange {
         Self { base_value: Some(base_value), ..self }
     }
 
+    /// Makes a change that is [based on](Self::based_on) a value write these fields even if they do
+    /// not differ from it. The value may be stale, and a request must win over earlier ones.
+    #[must_use]
+    pub fn stating(self, stated_fields: Vec<Vec<u8>>) -> Self {
+        Self { stated_fields, ..self }
+    }
+
     /// Makes this change fail with [`ChangeError::Conflict`] if another node changes the row at the
     /// same time. Use this if the new value was computed from the old one. After a conflict, the
     /// caller has to read the row and compute the value again.
@@ -173,7 +190,8 @@ impl DurableChange {
         let codec = tables.field_codec(&self.stored_key);
         let (Some(base_value), Some(codec)) = (self.base_value.take(), codec) else { return };
         let edit = self.value.as_ref().and_then(|new| encode_edit(codec, &base_value, new, now));
-        self.value = edit.or(self.value.take());
+        let stated = std::mem::take(&mut self.stated_fields);
+        self.value = edit.map(|edit| with_stated_fields(edit, stated)).or(self.value.take());
     }
 
     /// Sets the precondition of the change; by default there is none.

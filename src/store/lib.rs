@@ -88,6 +88,7 @@ pub mod owner_rows;
 mod queries;
 pub mod restore;
 mod restored_accounts;
+mod stale_rows;
 pub mod table_scan;
 
 use std::collections::{BTreeMap, HashMap};

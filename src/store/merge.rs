@@ -199,6 +199,16 @@ pub(super) fn encode_edit(
     Some(times.append_to((codec.join)(&new)?))
 }
 
+/// Adds `names` to the fields that a result of [`encode_edit`] changes.
+pub(super) fn with_stated_fields(edit: Bytes, names: Vec<Vec<u8>>) -> Bytes {
+    if names.is_empty() {
+        return edit;
+    }
+    let (value, Some(mut times)) = split_field_times(&edit) else { return edit };
+    times.fields.extend(names.into_iter().map(|name| (name, times.edit_time)));
+    times.append_to(value.to_vec())
+}
+
 /// Returns the value to write when a row is restored from a backup. `value` and `time` both come
 /// from the backup: they are the row's value and the time of its last write. If `value` has field
 /// times, they are kept. Otherwise every field gets `time`.

@@ -178,7 +178,7 @@ impl Database {
     }
 
     /// Whether a copy may lack an update.
-    pub(super) fn has_doubts(&self) -> bool {
+    pub(crate) fn has_doubts(&self) -> bool {
         self.doubts.uncovered.load(Ordering::SeqCst) > 0
     }
 
@@ -251,6 +251,19 @@ impl Database {
             }
             sleep(pause_after(begun.elapsed(), count)).await;
         }
+    }
+
+    /// Compares one copy, and loads the owner if it differs or is missing.
+    pub(crate) async fn refresh(&self, owner: &[u8]) -> Result<(), DatabaseError> {
+        let begun = Instant::now();
+        if let Some(version) = self.cache.read(owner, |copy| copy.version) {
+            let versions = || items::versions(&[owner], self.client.has_citus());
+            let rows = self.client.query_patiently(begun, versions).await?;
+            if items::found_versions(&[owner], rows) == [version] {
+                return Ok(());
+            }
+        }
+        self.read_patiently(owner, Extent::Small, begun).await
     }
 
     async fn compare_all(
