@@ -379,7 +379,7 @@ impl AccountStore {
         credentials: Credentials,
     ) -> Result<ChangeConfirmation, ChangeError> {
         let sha512_keys = self.new_sha512_keys_changes(account, &credentials)?;
-        self.edit(account, |row| row.credentials = credentials, sha512_keys).await
+        self.edit(account, PASSWORD, |row| row.credentials = credentials, sha512_keys).await
     }
 
     /// Disables an account, or enables it again if `ban` is `None`.
@@ -391,7 +391,7 @@ impl AccountStore {
         account: &BareJid,
         ban: Option<AccountBan>,
     ) -> Result<ChangeConfirmation, ChangeError> {
-        self.edit(account, |row| row.status.ban = ban, Vec::new()).await
+        self.edit(account, BAN, |row| row.status.ban = ban, Vec::new()).await
     }
 
     /// Marks an account as being removed: it no longer exists for users, and its data may be
@@ -405,7 +405,7 @@ impl AccountStore {
     ) -> Result<ChangeConfirmation, ChangeError> {
         let (stored, mut row) = self.read(account)?.ok_or(ChangeError::Missing)?;
         row.status.is_being_removed = true;
-        self.put(account, stored, row, Vec::new()).await
+        self.put(account, REMOVAL, stored, row, Vec::new()).await
     }
 
     /// Deletes the row of an account whose other data has been removed.
@@ -519,28 +519,31 @@ impl AccountStore {
         Ok(Some((stored, row)))
     }
 
-    /// Applies `change` to an account's row, and makes `other_changes` in the same transaction.
+    /// Applies `change` to a field of an account, and makes `other_changes` in the same transaction.
     async fn edit(
         &self,
         account: &BareJid,
+        field: &[u8],
         change: impl FnOnce(&mut AccountRow),
         other_changes: Vec<DurableChange>,
     ) -> Result<ChangeConfirmation, ChangeError> {
         let found = self.read(account)?.filter(|(_, row)| !row.status.is_being_removed);
         let (stored, mut row) = found.ok_or(ChangeError::Missing)?;
         change(&mut row);
-        self.put(account, stored, row, other_changes).await
+        self.put(account, field, stored, row, other_changes).await
     }
 
     async fn put(
         &self,
         account: &BareJid,
+        field: &[u8],
         stored: Bytes,
         row: AccountRow,
         other_changes: Vec<DurableChange>,
     ) -> Result<ChangeConfirmation, ChangeError> {
         let change = ACCOUNTS.put(account.as_str(), &(), &row.encode().into());
-        let change = change.based_on(stored).with_precondition(Precondition::Present);
+        let change = change.based_on(stored).stating(vec![field.to_vec()]);
+        let change = change.with_precondition(Precondition::Present);
         let changes: Vec<DurableChange> = std::iter::once(change).chain(other_changes).collect();
         self.durable.change(changes).await
     }

@@ -317,7 +317,7 @@ impl ContactStore {
     }
 
     /// Stores a change to one of the account's own contacts. `before` and `after` are the contact's
-    /// old and new state.
+    /// old and new state. The `stated` parts are written even if they are the same in both.
     ///
     /// Call this only on the account's home node, from a job in the account's queue
     /// (`util::account_queues`), because changes to an account must not overlap.
@@ -329,8 +329,24 @@ impl ContactStore {
         account: &BareJid,
         before: &Contact,
         after: &Contact,
+        stated: ContactParts,
     ) -> Result<ChangeConfirmation, ChangeError> {
-        self.write(account, (before, after), Self::rows(account, before, after)).await
+        self.write(account, (before, after), stated, std::convert::identity).await
+    }
+
+    /// Removes a contact, with a subscription that only the other side of a split may know.
+    ///
+    /// # Errors
+    /// As [`Self::save`].
+    pub async fn remove(
+        &self,
+        account: &BareJid,
+        before: &Contact,
+    ) -> Result<ChangeConfirmation, ChangeError> {
+        let after = Contact::stranger(before.jid.clone());
+        // not always, because a tombstone without a row to replace takes from the budget
+        let stated = ContactParts { item: true, subscription: self.durable.may_be_stale() };
+        self.save(account, before, &after, stated).await
     }
 
     /// Like [`Self::save`], but fails if another node changes the contact at the same time. Use
@@ -346,21 +362,22 @@ impl ContactStore {
         account: &BareJid,
         before: &Contact,
         after: &Contact,
+        stated: ContactParts,
     ) -> Result<ChangeConfirmation, ChangeError> {
-        let rows =
-            Self::rows(account, before, after).into_iter().map(DurableChange::fail_on_conflict);
-        self.write(account, (before, after), rows.collect()).await
+        self.write(account, (before, after), stated, DurableChange::fail_on_conflict).await
     }
 
     async fn write(
         &self,
         account: &BareJid,
         (before, after): (&Contact, &Contact),
-        rows: Vec<DurableChange>,
+        stated: ContactParts,
+        prepare: fn(DurableChange) -> DurableChange,
     ) -> Result<ChangeConfirmation, ChangeError> {
         let from = self.change_counters(account)?;
-        let has_changed = (before.item != after.item, before.subscription != after.subscription);
-        let to = (from.0 + u64::from(has_changed.0), from.1 + u64::from(has_changed.1));
+        let parts = stated.with_differences(before, after);
+        let to = (from.0 + u64::from(parts.item), from.1 + u64::from(parts.subscription));
+        let rows = Vec::from_iter(parts.rows(account, after).into_iter().map(prepare));
         let result = self.durable.change(rows).await;
         if matches!(result, Err(ChangeError::Store(_))) {
             self.unanswered.add(
@@ -383,15 +400,40 @@ impl ContactStore {
     /// Returns the row changes that turn the contact `before` into `after`, without applying them.
     /// The caller can then apply them together with other changes.
     pub fn rows(account: &BareJid, before: &Contact, after: &Contact) -> Vec<DurableChange> {
+        ContactParts::NONE.with_differences(before, after).rows(account, after)
+    }
+}
+
+/// A choice among the two rows of a contact.
+#[derive(Debug, Clone, Copy)]
+pub struct ContactParts {
+    /// The name and the groups.
+    pub item: bool,
+    /// The subscriptions in both directions.
+    pub subscription: bool,
+}
+
+impl ContactParts {
+    /// Neither row.
+    pub const NONE: Self = Self { item: false, subscription: false };
+
+    fn with_differences(self, before: &Contact, after: &Contact) -> Self {
+        Self {
+            item: self.item || before.item != after.item,
+            subscription: self.subscription || before.subscription != after.subscription,
+        }
+    }
+
+    fn rows(self, account: &BareJid, after: &Contact) -> Vec<DurableChange> {
         let (account, jid) = (account.as_str(), &after.jid);
         let mut changes = Vec::new();
-        if before.item != after.item {
+        if self.item {
             changes.push(match &after.item {
                 Some(item) => ROSTER.put(account, jid, item),
                 None => ROSTER.remove(account, jid),
             });
         }
-        if before.subscription != after.subscription {
+        if self.subscription {
             changes.push(match after.subscription == ContactSubscription::default() {
                 false => SUBSCRIPTIONS.put(account, jid, &after.subscription),
                 true => SUBSCRIPTIONS.remove(account, jid),

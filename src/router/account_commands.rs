@@ -44,6 +44,7 @@ impl AccountCommands {
         let accounts = &self.modules.accounts;
         // waits for a database that is away
         self.modules.durable.load(account.as_str()).await?;
+        self.modules.durable.refresh(account.as_str()).await?;
         let exists = matches!(command, AccountCommand::Add(_)) || accounts.exists(account)?;
         match command {
             AccountCommand::Add(credentials) => {

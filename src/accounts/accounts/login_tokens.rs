@@ -351,6 +351,7 @@ impl AccountStore {
     /// # Errors
     /// [`ChangeError`] if the change cannot be stored.
     pub async fn revoke_tokens(&self, account: &BareJid) -> Result<(), ChangeError> {
+        self.durable.refresh(account.as_str()).await?;
         let rows = self.devices(account).await?.into_iter();
         let removals: Vec<DurableChange> =
             rows.map(|(key, _)| LOGIN_TOKENS.remove(account.as_str(), &key)).collect();

@@ -191,6 +191,7 @@ impl Blocking {
             return Err(StanzaError::from(StanzaCondition::NotAllowed)
                 .with_text("an account cannot block itself"));
         }
+        modules.durable.refresh(account.as_str()).await?;
         let before = self.block_lists.of(&modules.durable, account.as_str())?;
         let new: Vec<Jid> = items.iter().filter(|item| !before.has(item)).cloned().collect();
         if before.addresses().len() + new.len() > self.blocked_max {
@@ -199,7 +200,9 @@ impl Blocking {
         }
         // first, so that an error leaves no block of which the clients are not told
         let notifications = reporting::store_reports(modules, account, element).await?;
-        self.change(modules, account, &before, &new, BlockListChange::Block).await?;
+        // all of them, because the other side of a split may have unblocked some
+        let written = Vec::from_iter(items.iter().cloned());
+        self.change(modules, account, &before, &written, BlockListChange::Block).await?;
         let after = self.block_lists.of(&modules.durable, account.as_str())?;
         let mut effects_after =
             pushes(modules, account, &item_list("block", items.iter().map(Jid::as_str)));
@@ -210,6 +213,7 @@ impl Blocking {
 
     async fn unblock(&self, modules: &Modules, account: &BareJid, element: &Element) -> IqResult {
         let items = parse_items(element)?;
+        modules.durable.refresh(account.as_str()).await?;
         let before = self.block_lists.of(&modules.durable, account.as_str())?;
         let old: Vec<Jid> = match items.is_empty() {
             true => {
@@ -217,7 +221,13 @@ impl Blocking {
             }
             false => items.iter().filter(|item| before.has(item)).cloned().collect(),
         };
-        self.change(modules, account, &before, &old, BlockListChange::Unblock).await?;
+        // The other side of a split may have blocked the others. Each leaves a tombstone, so more
+        // than a list can hold are written only when there is a sign of that.
+        let mut written = old.clone();
+        if items.len() <= self.blocked_max || modules.durable.may_be_stale() {
+            written.extend(items.iter().filter(|item| !before.has(item)).cloned());
+        }
+        self.change(modules, account, &before, &written, BlockListChange::Unblock).await?;
         let after = self.block_lists.of(&modules.durable, account.as_str())?;
         let mut effects_after =
             pushes(modules, account, &item_list("unblock", items.iter().map(Jid::as_str)));

@@ -92,7 +92,26 @@ macro_rules! with_settings {
     };
 }
 
-fn affiliation_field(account: &str) -> Vec<u8> {
+/// The field that has the setting with this name in the configuration form.
+pub(super) fn setting_field(var: &str) -> Option<Vec<u8>> {
+    let field = match var.strip_prefix("muc#roomconfig_")? {
+        "roomname" => b"n",
+        "roomdesc" => b"d",
+        "persistentroom" => b"p",
+        "publicroom" => b"l",
+        "membersonly" => b"m",
+        "moderatedroom" => b"v",
+        "roomsecret" | "passwordprotectedroom" => b"k",
+        "whois" => b"w",
+        "allowinvites" => b"i",
+        "changesubject" => b"s",
+        "maxusers" => b"o",
+        _ => return None,
+    };
+    Some(field.to_vec())
+}
+
+pub(super) fn affiliation_field(account: &str) -> Vec<u8> {
     stable_hash(account.as_bytes()).to_le_bytes()[..AFFILIATION_FIELD_BYTES].to_vec()
 }
 

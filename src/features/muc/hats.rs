@@ -232,7 +232,9 @@ impl RoomHandler<'_> {
             }
             None
         };
-        changes.set((&HATS, Counted::Hats), uri.as_str(), before.as_ref(), after.as_ref());
+        changes.stating(|changes| {
+            changes.set((&HATS, Counted::Hats), uri.as_str(), before.as_ref(), after.as_ref());
+        });
         if !self.store_rows(changes)? {
             return Ok(false);
         }
@@ -285,7 +287,9 @@ impl RoomHandler<'_> {
         let [old, new] =
             [&before, &after].map(|ids| (!ids.is_empty()).then(|| WornHats(ids.clone())));
         let mut changes = RowChanges::new(&self.state.jid, self.access);
-        changes.set((&WORN_HATS, Counted::Wearers), &account, old.as_ref(), new.as_ref());
+        changes.stating(|changes| {
+            changes.set((&WORN_HATS, Counted::Wearers), &account, old.as_ref(), new.as_ref());
+        });
         if !self.store_rows(changes)? {
             return Ok(false);
         }

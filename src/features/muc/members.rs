@@ -12,6 +12,7 @@ use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::BareJid;
 
 use crate::muc::affiliation::Affiliation;
+use crate::muc::fields::affiliation_field;
 use crate::muc::handler::RoomHandler;
 use crate::muc::limits::ROW_BYTES_MAX;
 use crate::muc::nickname::FoldedNick;
@@ -127,16 +128,21 @@ impl RoomHandler<'_> {
                 && can_be_row(account, entry)
                 && (row.is_some() || is_persistent && members >= INLINE_MEMBERS_MAX)
             {
-                changes.set_member(account, row, Some(entry))?;
+                changes.stating(|changes| changes.set_member(account, row, Some(entry)))?;
                 in_rows.insert(account.clone());
                 continue;
             }
             members += usize::from(!is_inline && entry.affiliation == Affiliation::Member);
             if is_inline || row.is_none() || entry.affiliation != Affiliation::None {
                 inline.push(entry.clone().into_change(account));
+                if self.access.is_first_pass() {
+                    self.step.stated_fields.push(affiliation_field(account.as_str()));
+                }
             }
             if entry.affiliation < Affiliation::Member {
-                changes.set_member(account, row, None)?;
+                if stored.settings.is_persistent || row.is_some() {
+                    changes.stating(|changes| changes.set_member(account, row, None))?;
+                }
                 let is_lowered =
                     is_inline || row.is_some() || entry.affiliation == Affiliation::Outcast;
                 if is_lowered && has_more {

@@ -104,12 +104,45 @@ pub(super) fn row_to_overwrite(
 /// Three-way merge of the settings. If `ours` has changed a setting since `base`, the value from
 /// `ours` is used. Otherwise the value from `theirs` is used.
 fn merge_settings(base: &RoomSettings, ours: &RoomSettings, theirs: &RoomSettings) -> RoomSettings {
-    fn of<T: PartialEq + Clone>(base: &T, ours: &T, theirs: &T) -> T {
-        if ours == base { theirs.clone() } else { ours.clone() }
+    choose_settings((ours, base), theirs, ours)
+}
+
+/// Takes the settings and affiliations from `then` in which `row` equals `base`, the state before a
+/// split, and all else from `otherwise`.
+///
+/// A side that sets the value of `base` again shows no change. Only the row, whose fields have
+/// times, tells that this has come after a change on the other side.
+pub(super) fn where_row_has_base(
+    (row, base): (&StoredRoom, &StoredRoom),
+    then: &StoredRoom,
+    otherwise: &StoredRoom,
+) -> StoredRoom {
+    let mut chosen = otherwise.clone();
+    // rows that the sides have created are not merged by fields
+    if !base.settings.is_persistent {
+        return chosen;
+    }
+    chosen.settings =
+        choose_settings((&row.settings, &base.settings), &then.settings, &otherwise.settings);
+    let is_same = |jid: &BareJid| row.affiliations.get(jid) == base.affiliations.get(jid);
+    chosen.affiliations.retain(|jid, _| !is_same(jid));
+    let entries = then.affiliations.iter().filter(|(jid, _)| is_same(jid));
+    chosen.affiliations.extend(entries.map(|(jid, entry)| (jid.clone(), entry.clone())));
+    chosen
+}
+
+/// Takes the settings from `then` that are equal in `one` and `other`, and the rest from `otherwise`.
+fn choose_settings(
+    (one, other): (&RoomSettings, &RoomSettings),
+    then: &RoomSettings,
+    otherwise: &RoomSettings,
+) -> RoomSettings {
+    fn of<T: Clone>(is_same: bool, then: &T, otherwise: &T) -> T {
+        if is_same { then.clone() } else { otherwise.clone() }
     }
     macro_rules! merged {
         ($($field:ident),*) => {
-            RoomSettings { $($field: of(&base.$field, &ours.$field, &theirs.$field)),* }
+            RoomSettings { $($field: of(one.$field == other.$field, &then.$field, &otherwise.$field)),* }
         };
     }
     merged!(

@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use jabiru_xml::element::Element;
+use jabiru_xmpp::data_form::unchecked_fields;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::kind::{IqType, Kind};
@@ -10,8 +11,9 @@ use jabiru_xmpp::namespaces::{CLIENT, DATA, MUC_OWNER, MUC_USER};
 
 use crate::muc::affiliation::Affiliation;
 use crate::muc::closed_room::ClosedRoom;
+use crate::muc::fields::setting_field;
 use crate::muc::form;
-use crate::muc::handler::RoomHandler;
+use crate::muc::handler::{Origin, RoomHandler};
 use crate::muc::limits::{REASON_LIMIT, SETTING_LIMIT};
 use crate::muc::options::RoomOptions;
 use crate::muc::room_parts::Occupant;
@@ -76,9 +78,22 @@ impl RoomHandler<'_> {
                 let mut changes = RowChanges::new(&self.state.jid, self.access);
                 changes.set_options(old_options, &options);
                 let before = self.context.archive.is_on();
-                let choice = form::archive_choice(form)?
-                    .filter(|choice| before.is_some_and(|before| before != *choice));
-                if settings != self.state.stored.settings {
+                let choice = form::archive_choice(form)?.filter(|_| before.is_some());
+                let is_same = settings == self.state.stored.settings
+                    && options == *old_options
+                    && (choice.is_none() || choice == before);
+                // clients send all fields in order to change one, operators only those that they mean
+                let restates = (is_same || self.origin == Origin::Operator)
+                    && settings.is_persistent
+                    && self.access.must_restate();
+                if restates {
+                    let names =
+                        Vec::from_iter(unchecked_fields(form).map(|it| it.var().to_owned()));
+                    changes.restate_options(&options, &names);
+                    self.step.stated_fields.extend(names.iter().filter_map(|it| setting_field(it)));
+                }
+                let choice = choice.filter(|_| restates || choice != before);
+                if settings != self.state.stored.settings || !self.step.stated_fields.is_empty() {
                     self.store_room(&[RoomChange::Settings(settings.clone())]);
                 }
                 let is_stored = self.store_rows(changes)?;

@@ -153,7 +153,8 @@ impl RoomHandler<'_> {
             self.step.admitted.push(account.clone());
         }
         let mut changes = RowChanges::new(&self.state.jid, self.access);
-        changes.set_registration(account, before.as_ref(), Some(&after))?;
+        changes
+            .stating(|changes| changes.set_registration(account, before.as_ref(), Some(&after)))?;
         let entries = Vec::from_iter(entry.as_ref().map(|entry| (account, entry)));
         if self.prepare_entries(&entries, changes)? {
             entry.into_iter().for_each(|entry| self.set_entry(account, entry));
@@ -172,7 +173,7 @@ impl RoomHandler<'_> {
         let mut changes = RowChanges::new(&self.state.jid, self.access);
         if !is_affiliated {
             let before = self.access.get(&REGISTRATIONS, account)?;
-            changes.set_registration(account, before.as_ref(), None)?;
+            changes.stating(|changes| changes.set_registration(account, before.as_ref(), None))?;
         }
         if self.prepare_entries(&entries, changes)? {
             self.reply_result(Bytes::new());

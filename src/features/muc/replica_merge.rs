@@ -5,7 +5,7 @@ use jabiru_session_manager::dedup::DedupId;
 use crate::muc::affiliation::Role;
 use crate::muc::handler::finish_step;
 use crate::muc::merge;
-use crate::muc::room_parts::Occupant;
+use crate::muc::room_parts::{Occupant, StoredRoom};
 use crate::muc::stanzas::{self, PresenceDetails};
 use crate::muc::state::RoomState;
 use crate::muc::step::{HistoryRequest, RoomChange, RoomOutput, RoomRecipients, RoomStep};
@@ -20,6 +20,17 @@ use crate::muc::step::{HistoryRequest, RoomChange, RoomOutput, RoomRecipients, R
 /// known. If they are not known, for example because each side created the room independently,
 /// `state` keeps its own values. The histories are merged in a step of their own (`history`).
 pub fn merge_replicas(state: &mut RoomState, other: RoomState, dedup_id: DedupId) -> RoomStep {
+    merge_replicas_by_row(state, other, None, dedup_id)
+}
+
+/// As [`merge_replicas`]. `rows` are the room's row as `state` last knew it, and as it is with the
+/// changes of both sides.
+pub(super) fn merge_replicas_by_row(
+    state: &mut RoomState,
+    mut other: RoomState,
+    rows: Option<(&StoredRoom, &StoredRoom)>,
+    dedup_id: DedupId,
+) -> RoomStep {
     let was_persistent = state.stored.settings.is_persistent;
     let mut step = RoomStep { dedup_id, ..RoomStep::default() };
     let base = match (&state.fork, &other.fork) {
@@ -30,7 +41,11 @@ pub fn merge_replicas(state: &mut RoomState, other: RoomState, dedup_id: DedupId
         (None, Some(_)) => other.merge_base().filter(|base| base.has_common_owner(&state.stored)),
         (_, None) => None,
     };
-    if let Some(base) = base {
+    if let Some(mut base) = base {
+        if let Some((known, row)) = rows {
+            other.stored = merge::where_row_has_base((row, &base), &base, &other.stored);
+            base = merge::where_row_has_base((row, &base), known, &base);
+        }
         let ours = state.stored.clone();
         let changes = merge::merge_changes(&base, &ours, &other.stored);
         merge::apply_merged_changes(state, changes, &mut step);

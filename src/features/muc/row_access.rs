@@ -39,6 +39,11 @@ impl<'a> RowAccess<'a> {
         self.rows.is_some() && !self.is_stored
     }
 
+    /// Whether a request has to write what it names even if the rows show no difference.
+    pub(super) fn must_restate(self) -> bool {
+        !self.is_stored && self.rows.is_some_and(OwnerRows::may_be_stale)
+    }
+
     pub(super) fn get<K: RowKey + ?Sized, V: RowValue>(
         self,
         table: &OwnerTable<K, V>,
@@ -62,12 +67,28 @@ pub struct RowChanges<'a> {
     access: RowAccess<'a>,
     by_key: BTreeMap<Vec<u8>, DurableChange>,
     growth: BTreeMap<Counted, i64>,
+    /// Whether rows are written even if they stay the same.
+    restates: bool,
 }
 
 impl<'a> RowChanges<'a> {
     /// No changes yet.
     pub fn new(room: &BareJid, access: RowAccess<'a>) -> Self {
-        Self { room: room.clone(), access, by_key: BTreeMap::new(), growth: BTreeMap::new() }
+        Self {
+            room: room.clone(),
+            access,
+            by_key: BTreeMap::new(),
+            growth: BTreeMap::new(),
+            restates: false,
+        }
+    }
+
+    /// Runs `set` for rows that a request names, which the other side of a split may have changed.
+    pub(super) fn stating<T>(&mut self, set: impl FnOnce(&mut Self) -> T) -> T {
+        self.restates = self.access.must_restate();
+        let result = set(self);
+        self.restates = false;
+        result
     }
 
     /// Changes a row from `before` to `after`. `None` stands for no row.
@@ -82,6 +103,8 @@ impl<'a> RowChanges<'a> {
             self.write(table, key, after);
             *self.growth.entry(counted).or_default() +=
                 i64::from(after.is_some()) - i64::from(before.is_some());
+        } else if self.restates {
+            self.write(table, key, after);
         }
     }
 
@@ -122,7 +145,7 @@ impl<'a> RowChanges<'a> {
     }
 
     fn set_nick(&mut self, account: &BareJid, nicks: [&str; 2]) -> Result<(), StoreError> {
-        if nicks[0] == nicks[1] {
+        if nicks[0] == nicks[1] && !self.restates {
             return Ok(());
         }
         let [before, after] =
@@ -152,6 +175,15 @@ impl<'a> RowChanges<'a> {
         for (name, (before, after)) in OPTION_FIELDS.into_iter().zip(values) {
             if before != after {
                 self.write(&DETAILS, name, (!after.is_empty()).then_some(Detail(after)).as_ref());
+            }
+        }
+    }
+
+    /// Writes the options whose fields are among `names`.
+    pub(super) fn restate_options(&mut self, options: &RoomOptions, names: &[String]) {
+        for (name, value) in OPTION_FIELDS.into_iter().zip(options.values()) {
+            if names.iter().any(|stated| stated == name) {
+                self.write(&DETAILS, name, (!value.is_empty()).then_some(Detail(value)).as_ref());
             }
         }
     }

@@ -210,6 +210,9 @@ pub struct RoomStep {
     /// this is not persistent, the row is removed, or replaced by `closed`.
     #[serde(skip)]
     pub planned_room: Option<Box<StoredRoom>>,
+    /// The fields of `planned_room` that are written even if this node's row has the same.
+    #[serde(skip)]
+    pub stated_fields: Vec<Vec<u8>>,
     /// Whether the store has confirmed `row_action` before the room was changed.
     #[serde(skip)]
     pub is_row_stored: bool,

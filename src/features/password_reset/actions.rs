@@ -158,9 +158,10 @@ async fn revoke(modules: &Modules, OfAccount { account }: OfAccount) -> ActionRe
     if !modules.accounts.exists(&account)? {
         return Err(ActionError::Account { account, reason: AccountCommandError::NoAccount });
     }
+    // the other side of a split may have made one
+    modules.durable.change([LINKS.remove(account.as_str(), &())]).await?;
     if !has_link {
         return done(format!("{account} has no link"));
     }
-    modules.durable.change([LINKS.remove(account.as_str(), &())]).await?;
     done(format!("the link of {account} is revoked"))
 }

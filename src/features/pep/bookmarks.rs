@@ -147,6 +147,7 @@ pub fn old_notification(store: &PepStore<'_>) -> Result<Effect, StoreError> {
 ///
 /// Errors of the database and of other cluster nodes.
 pub async fn merge_old_list(store: &PepStore<'_>) -> Result<(), StanzaError> {
+    store.durable.refresh(store.account.as_str()).await?;
     let old_items = store.items(OLD_BOOKMARKS)?;
     if old_items.is_empty() && store.node(OLD_BOOKMARKS)?.is_none() {
         return Ok(());
@@ -262,6 +263,13 @@ pub fn plan_changes(
         planned.changes.extend(removed.iter().map(|room| store.remove_item(BOOKMARKS, room)));
     }
     planned.items.retracted = removed;
+    // A list without a difference can only mean all its entries. One with a difference must not
+    // undo what the other side of a split has done to other rooms.
+    if planned.changes.is_empty() && store.durable.may_be_stale() {
+        for (room, item) in store.items(BOOKMARKS)? {
+            planned.changes.push(store.put_item(BOOKMARKS, &room, &item));
+        }
+    }
     if planned.notifications.len() > SHARED_EVENTS_MAX {
         for effect in &mut planned.notifications {
             if let Effect::SendPepEvent { access, .. } = effect {

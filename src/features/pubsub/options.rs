@@ -446,6 +446,25 @@ impl NodeOptions {
         Some(parts.into_iter().map(|(name, value)| (name.to_vec(), value)).collect())
     }
 
+    /// The parts of [`Self::split`] that a submitted form sets.
+    pub(super) fn parts_named_in(form: &Element) -> Vec<Vec<u8>> {
+        let part = |var: &str| {
+            Some(match var.strip_prefix("pubsub#")? {
+                "access_model" | "roster_groups_allowed" => b"a",
+                "description" => b"d",
+                "send_last_published_item" | "notification_type" => b"e",
+                name if name.starts_with("notify_") || name.starts_with("deliver_") => b"e",
+                "max_items" | "persist_items" | "item_expire" => b"i",
+                "itemreply" => b"n",
+                "publish_model" => b"p",
+                "title" => b"t",
+                "type" => b"y",
+                _ => return None,
+            })
+        };
+        unchecked_fields(form).filter_map(|field| Some(part(field.var())?.to_vec())).collect()
+    }
+
     /// The reverse of [`Self::split`].
     pub(super) fn join(parts: &FieldValues) -> Option<Vec<u8>> {
         fn part<T: DeserializeOwned>(parts: &FieldValues, name: &[u8]) -> Option<T> {

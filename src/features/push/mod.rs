@@ -114,12 +114,10 @@ impl Extension for Push {
                     self.enable(cx, &account, PushRegistration { key, stored }).await
                 }
                 (Kind::Iq(IqType::Set), "disable") => {
-                    let mut removed = read_registrations(&cx.modules.durable, &account)?;
-                    removed.retain(|registration| {
-                        registration.key.service == service
-                            && node.is_none_or(|node| *registration.key.node == *node)
-                    });
-                    store_changes(&cx.modules.durable, &account, None, &removed).await?;
+                    if node.is_none_or(|node| node.len() <= NODE_BYTES_MAX) {
+                        registrations::disable(&cx.modules.durable, &account, service, node)
+                            .await?;
+                    }
                     Ok(IqReply::default())
                 }
                 _ => Err(StanzaCondition::BadRequest.into()),
@@ -201,7 +199,9 @@ impl Push {
                 .with_text("the node name or the publish options are too long"));
         }
         let mut others = read_registrations(&cx.modules.durable, account)?;
-        if others.iter().any(|registration| is_unchanged(registration, &new)) {
+        if others.iter().any(|registration| is_unchanged(registration, &new))
+            && !cx.modules.durable.may_be_stale()
+        {
             return Ok(IqReply::default());
         }
         others.retain(|registration| registration.key != new.key);

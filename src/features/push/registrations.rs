@@ -8,7 +8,7 @@ use jabiru_store::DurableTables;
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
 use jabiru_util::warn;
-use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::jid::{BareJid, Jid};
 
 use crate::account_tables::PUSH_REGISTRATIONS;
 pub(super) use crate::account_tables::{PushKey, StoredPushRegistration};
@@ -87,11 +87,33 @@ pub(super) async fn store_changes(
     Ok(())
 }
 
+/// Removes the registration with a node of `service`, or without `node` all with that service.
+pub(super) async fn disable(
+    durable: &Arc<DurableTables>,
+    account: &BareJid,
+    service: Jid,
+    node: Option<&str>,
+) -> Result<(), ChangeError> {
+    durable.refresh(account.as_str()).await?;
+    let named = PushKey { service, node: node.unwrap_or_default().into() };
+    let mut keys =
+        Vec::from_iter(read_registrations(durable, account)?.into_iter().map(|it| it.key));
+    keys.retain(|key| key.service == named.service && (node.is_none() || key.node == named.node));
+    if keys.is_empty() && durable.may_be_stale() {
+        keys.push(named);
+    }
+    let remove = |key| PUSH_REGISTRATIONS.remove(account.as_str(), key);
+    let removals = Vec::from_iter(keys.iter().map(remove));
+    if !removals.is_empty() {
+        durable.change(removals).await?;
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use jabiru_store::table::RowValue;
     use jabiru_util::wire_format::WireFormatTest;
-    use jabiru_xmpp::jid::Jid;
 
     use super::*;
 

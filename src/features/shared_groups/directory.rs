@@ -159,7 +159,7 @@ impl SharedGroups {
         }
         *logged_omissions = omissions;
         if before != after {
-            self.directory_groups.save(&before, &after).await?;
+            self.directory_groups.save(&before, &after, None).await?;
             let members: usize = after.values().map(|group| group.accounts.len()).sum();
             info!(groups = after.len(), members, "the groups of the directory have changed");
         }
@@ -176,7 +176,7 @@ impl SharedGroups {
         let removal = async {
             let before = self.directory_groups.read()?;
             if !before.is_empty() {
-                self.directory_groups.save(&before, &GroupDefinitions::new()).await?;
+                self.directory_groups.save(&before, &GroupDefinitions::new(), None).await?;
                 self.durable.change([directory_read_change(None)]).await?;
                 info!("removed the groups of a directory that is no longer read");
             }

@@ -240,12 +240,13 @@ impl SharedGroups {
     ///
     /// # Errors
     /// [`ChangeError`]. Some of the groups may have been changed nevertheless.
-    pub async fn save_command_groups(
+    async fn save_command_groups(
         &self,
         before: &GroupDefinitions,
         after: &GroupDefinitions,
+        stated: Option<stored::StatedRows<'_>>,
     ) -> Result<ChangeConfirmation, ChangeError> {
-        self.command_groups.save(before, after).await
+        self.command_groups.save(before, after, stated).await
     }
 
     /// All groups, with the members from all sources.
@@ -369,7 +370,7 @@ impl SharedGroups {
             group.remove(&member);
         }
         if before != after {
-            self.command_groups.save(&before, &after).await?;
+            self.command_groups.save(&before, &after, None).await?;
         }
         Ok(())
     }

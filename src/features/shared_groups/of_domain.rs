@@ -11,6 +11,7 @@ use crate::operator::{ActionError, ActionResult, check_text};
 use crate::shared_groups::SharedGroups;
 use crate::shared_groups::definition::{GROUPS_MAX, GroupDefinition, GroupDefinitions};
 use crate::shared_groups::operations::{self, change_commanded, check_group_name};
+use crate::shared_groups::stored::StatedRows;
 
 /// The groups, as one domain sees them.
 #[derive(Debug)]
@@ -91,8 +92,8 @@ impl<'a> DomainGroups<'a> {
         if self.get(name).is_none() && self.all.len() >= GROUPS_MAX {
             return Err(ActionError::Refused(format!("there are {GROUPS_MAX} groups already")));
         }
-        let change = change_commanded(self.modules, |groups| {
-            let group = groups.entry(full).or_default();
+        let change = change_commanded(self.modules, Some(StatedRows::Settings(&full)), |groups| {
+            let group = groups.entry(full.clone()).or_default();
             if !self.is_shared(name) {
                 self.domain.clone_into(&mut group.host);
             }

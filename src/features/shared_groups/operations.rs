@@ -10,6 +10,7 @@ use crate::operator::ActionError;
 use crate::shared_groups::definition::{
     GROUPS_MAX, GroupDefinition, GroupDefinitions, GroupMember, MEMBERS_MAX, check_name,
 };
+use crate::shared_groups::stored::StatedRows;
 use crate::shared_groups::{GroupSource, SharedGroups, merge_sources};
 
 /// A shared group without its members.
@@ -157,7 +158,7 @@ pub async fn add(
         return Err(ActionError::Refused(format!("there are {GROUPS_MAX} groups already")));
     }
     let members = parse_members(modules, members)?;
-    change_commanded(modules, |groups| {
+    change_commanded(modules, None, |groups| {
         let group = groups.entry(name.to_owned()).or_default();
         settings.apply(group)?;
         members.into_iter().for_each(|member| group.add(member));
@@ -185,8 +186,11 @@ pub async fn set(
     if !SharedGroups::of(modules).all()?.contains_key(name) {
         return Err(no_such_group(name));
     }
-    change_commanded(modules, |groups| settings.apply(groups.entry(name.to_owned()).or_default()))
-        .await
+    let stated = Some(StatedRows::Settings(name));
+    change_commanded(modules, stated, |groups| {
+        settings.apply(groups.entry(name.to_owned()).or_default())
+    })
+    .await
 }
 
 /// Removes a group that was created by a command. Its members keep the contacts that they added to
@@ -209,7 +213,7 @@ pub async fn remove(modules: &Modules, name: &str) -> Result<ChangeConfirmation,
             }
         });
     }
-    change_commanded(modules, |groups| {
+    change_commanded(modules, None, |groups| {
         groups.remove(name);
         Ok(())
     })
@@ -232,9 +236,9 @@ pub async fn add_members(
         return Err(no_such_group(name));
     }
     let members = parse_members(modules, members)?;
-    change_commanded(modules, |groups| {
+    change_commanded(modules, Some(StatedRows::Members(name, &members)), |groups| {
         let group = groups.entry(name.to_owned()).or_default();
-        members.into_iter().for_each(|member| group.add(member));
+        members.iter().for_each(|member| group.add(member.clone()));
         check_size(name, group)
     })
     .await
@@ -252,7 +256,7 @@ pub async fn remove_members(
 ) -> Result<ChangeConfirmation, ActionError> {
     let mut all =
         SharedGroups::of(modules).all()?.remove(name).ok_or_else(|| no_such_group(name))?;
-    change_commanded(modules, |groups| {
+    change_commanded(modules, None, |groups| {
         let group = groups.entry(name.to_owned()).or_default();
         for text in members {
             let member = text.parse().map_err(|error| ActionError::argument("member", error))?;
@@ -300,12 +304,13 @@ impl GroupSettings {
 /// definition holds what commands have added to the group, such as members.
 pub(super) async fn change_commanded(
     modules: &Modules,
+    stated: Option<StatedRows<'_>>,
     change: impl FnOnce(&mut GroupDefinitions) -> Result<(), ActionError>,
 ) -> Result<ChangeConfirmation, ActionError> {
     let before = SharedGroups::of(modules).read_command_groups()?;
     let mut after = before.clone();
     change(&mut after)?;
-    Ok(SharedGroups::of(modules).save_command_groups(&before, &after).await?)
+    Ok(SharedGroups::of(modules).save_command_groups(&before, &after, stated).await?)
 }
 
 fn parse_members(modules: &Modules, members: &[String]) -> Result<Vec<GroupMember>, ActionError> {

@@ -160,6 +160,13 @@ impl RowsInUse {
     }
 }
 
+/// The rows of a group that a command names. The other side of a split may have changed them.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum StatedRows<'a> {
+    Settings(&'a str),
+    Members(&'a str, &'a [GroupMember]),
+}
+
 /// The stored groups of one source: those that commands define, or those of the directory.
 #[derive(Debug)]
 pub(super) struct StoredGroups {
@@ -192,7 +199,7 @@ impl StoredGroups {
         Ok(groups)
     }
 
-    /// Writes the rows in which the groups `before` and `after` differ.
+    /// Writes the rows in which the groups `before` and `after` differ, and the `stated` ones.
     ///
     /// # Errors
     /// [`ChangeError`]. Some of the rows may have been written nevertheless.
@@ -200,12 +207,27 @@ impl StoredGroups {
         &self,
         before: &GroupDefinitions,
         after: &GroupDefinitions,
+        stated: Option<StatedRows<'_>>,
     ) -> Result<ChangeConfirmation, ChangeError> {
         let names: BTreeSet<&String> = before.keys().chain(after.keys()).collect();
         let changes = names
             .into_iter()
             .flat_map(|name| row_changes(self.table, name, before.get(name), after.get(name)));
-        let changes: Vec<DurableChange> = changes.collect();
+        let mut changes: Vec<DurableChange> = changes.collect();
+        if let Some(stated) = stated.filter(|_| self.durable.may_be_stale()) {
+            let (name, mut keys) = match stated {
+                StatedRows::Settings(name) => (name, BTreeSet::from([name.as_bytes().to_vec()])),
+                StatedRows::Members(name, members) => {
+                    (name, members.iter().map(|one| member_key(name, &address(one))).collect())
+                }
+            };
+            for (_, key) in changes.iter().filter_map(|change| self.table.row_of(change)) {
+                keys.remove(&key);
+            }
+            let mut rows = row_changes(self.table, name, None, after.get(name));
+            rows.retain(|row| self.table.row_of(row).is_some_and(|(_, key)| keys.contains(&key)));
+            changes.extend(rows);
+        }
         let nodes = self.durable.cluster().members().count();
         let mut confirmation =
             ChangeConfirmation { nodes: u32::try_from(nodes).unwrap_or(1), late: 0 };

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use jabiru_accounts::contact::ContactSubscription;
-use jabiru_accounts::contacts::SUBSCRIPTIONS;
+use jabiru_accounts::contacts::{ContactParts, SUBSCRIPTIONS};
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_xmpp::jid::BareJid;
@@ -92,7 +92,7 @@ impl ContactsListener {
         if before.subscription.is_approved {
             let mut after = before.clone();
             after.subscription.is_approved = false;
-            modules.contacts.save_computed(account, &before, &after).await?;
+            modules.contacts.save_computed(account, &before, &after, ContactParts::NONE).await?;
             let pushes = subscriptions::push_if_changed(modules, account, &before, &after);
             router.apply_effects(pushes.map_err(failed)?);
         }

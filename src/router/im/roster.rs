@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use jabiru_accounts::contact::{Contact, ContactSubscription, RosterItem};
+use jabiru_accounts::contacts::ContactParts;
 use jabiru_accounts::roster_summary::text_bytes;
 use jabiru_session_manager::session::INTERESTED;
 use jabiru_store::engine::StoreError;
@@ -107,6 +108,7 @@ fn get(modules: &Modules, account: &BareJid, known: Option<&str>) -> IqResult {
 impl Roster {
     async fn set(&self, modules: &Modules, account: &BareJid, query: &Element) -> IqResult {
         let (jid, item) = only_item(query)?;
+        modules.durable.refresh(account.as_str()).await?;
         if item.attribute("subscription") == Some("remove") {
             return remove(modules, account, &jid).await;
         }
@@ -123,7 +125,8 @@ impl Roster {
         }
         let after = Contact { item: wanted, ..before.clone() };
         check_text_bytes(modules, account, &before, &after)?;
-        modules.contacts.save(account, &before, &after).await?;
+        let stated = ContactParts { item: modules.durable.may_be_stale(), subscription: false };
+        modules.contacts.save(account, &before, &after, stated).await?;
         // a roster set that changes nothing causes a push as well (§2.3.2)
         let effects_before = push(modules, account, &after)?;
         Ok(IqReply { effects_before, ..IqReply::default() })
@@ -234,7 +237,7 @@ async fn remove(modules: &Modules, account: &BareJid, jid: &BareJid) -> IqResult
     }
     let after =
         Contact { item: None, subscription: ContactSubscription::default(), ..before.clone() };
-    modules.contacts.save(account, &before, &after).await?;
+    modules.contacts.remove(account, &before).await?;
     let effects_before = push(modules, account, &after)?;
     let effects_after = presence::end_subscriptions(modules, account, &before);
     Ok(IqReply { effects_before, effects_after, ..IqReply::default() })

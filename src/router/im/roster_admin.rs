@@ -7,6 +7,7 @@
 
 use jabiru_accounts::account_commands::AccountCommandError;
 use jabiru_accounts::contact::{Contact, ContactSubscription, RosterItem};
+use jabiru_accounts::contacts::ContactParts;
 use jabiru_accounts::subscription::SubscriptionState;
 use jabiru_store::change::ChangeConfirmation;
 use jabiru_xml::element::Element;
@@ -42,13 +43,15 @@ pub async fn set_contact(
     if before.item.is_none() && roster::is_full(modules, account)? {
         return Err(AccountCommandError::RosterFull);
     }
+    let may_be_stale = modules.durable.may_be_stale();
+    let stated = ContactParts { item: may_be_stale, subscription: may_be_stale && state.is_some() };
     let item = item.or_else(|| before.item.clone()).unwrap_or_default();
     let subscription = match state {
         Some(state) => ContactSubscription { state, ..ContactSubscription::default() },
         None => before.subscription.clone(),
     };
     let after = Contact { item: Some(item), subscription, ..before.clone() };
-    let confirmation = modules.contacts.save(account, &before, &after).await?;
+    let confirmation = modules.contacts.save(account, &before, &after, stated).await?;
     let mut effects = Vec::new();
     let old = modules.contacts.merge_shared(account, before);
     let new = modules.contacts.merge_shared(account, after.clone());
@@ -96,10 +99,13 @@ pub async fn set_with_subscription(
     };
     let set = async {
         let item = roster::read_item(config, item)?;
-        let before = modules.contacts.own_contact(&account, &contact)?.subscription.state;
+        modules.durable.refresh(account.as_str()).await?;
+        let before = modules.contacts.own_contact(&account, &contact)?.subscription;
         // pending requests stay if the subscription does
-        let is_changed = (before.has_to(), before.has_from()) != (has_to, has_from);
-        let state = is_changed.then(|| SubscriptionState::of(has_to, has_from));
+        let is_changed = (before.state.has_to(), before.state.has_from()) != (has_to, has_from);
+        let state = SubscriptionState::of(has_to, has_from);
+        let is_plain = before == ContactSubscription { state, ..ContactSubscription::default() };
+        let state = (is_changed || is_plain).then_some(state);
         match set_contact(modules, &account, &contact, (Some(item), state)).await {
             Ok((_, effects_before)) => Ok(IqReply { effects_before, ..IqReply::default() }),
             Err(AccountCommandError::Change(error)) => Err(StanzaError::from(error)),
@@ -125,7 +131,7 @@ pub async fn remove_contact(
         return Err(AccountCommandError::NoContact);
     }
     let after = Contact::stranger(contact.clone());
-    let confirmation = modules.contacts.save(account, &before, &after).await?;
+    let confirmation = modules.contacts.remove(account, &before).await?;
     let mut effects = roster::push(modules, account, &after)?;
     effects.extend(presence::end_subscriptions(modules, account, &before));
     Ok((confirmation, effects))

@@ -4,6 +4,7 @@
 //! defines how a request changes the state of a subscription.
 
 use jabiru_accounts::contact::{Contact, ContactSubscription, RosterItem};
+use jabiru_accounts::contacts::ContactParts;
 use jabiru_accounts::subscription::{SubscriptionStanza, SubscriptionState};
 use jabiru_session_manager::session::SessionRef;
 use jabiru_store::change::ChangeError;
@@ -57,6 +58,7 @@ pub async fn send_request(
     attempt: SubscriptionAttempt,
 ) -> Result<Vec<Effect>, StanzaError> {
     let Some((account, contact, request)) = parties(stanza) else { return Ok(Vec::new()) };
+    modules.durable.refresh(account.as_str()).await?;
     let before = modules.contacts.own_contact(&account, &contact)?;
     if let Some(effects) =
         handle_shared_contact_request(modules, &account, &before, (request, stanza))
@@ -92,7 +94,10 @@ pub async fn send_request(
     }
     let (old, new) = (before.subscription.state, after.subscription.state);
     trace!(%account, %contact, ?request, ?attempt, ?old, ?new, "request sent");
-    match modules.contacts.save_computed(&account, &before, &after).await {
+    // Ends a subscription that only the other side of a split knows. To begin one takes the contact.
+    let subscription = !is_wanted && modules.durable.may_be_stale();
+    let stated = ContactParts { item: false, subscription };
+    match modules.contacts.save_computed(&account, &before, &after, stated).await {
         // the other side of a network split has changed the contact as well: handle the request
         // again, with the new state
         Err(ChangeError::Conflict) => {
@@ -131,6 +136,7 @@ pub async fn receive_request(
     stanza: &Stanza,
 ) -> Result<Vec<Effect>, StanzaError> {
     let Some((contact, account, request)) = parties(stanza) else { return Ok(Vec::new()) };
+    modules.durable.refresh(account.as_str()).await?;
     let before = modules.contacts.own_contact(&account, &contact)?;
     let mut after = before.clone();
     let mut received = before.subscription.state.receive(request);
@@ -163,7 +169,7 @@ pub async fn receive_request(
     }
     let (old, new) = (before.subscription.state, after.subscription.state);
     trace!(%account, %contact, ?request, ?old, ?new, "request received");
-    match modules.contacts.save_computed(&account, &before, &after).await {
+    match modules.contacts.save_computed(&account, &before, &after, ContactParts::NONE).await {
         Err(ChangeError::Conflict) => {
             return Box::pin(receive_request(modules, config, stanza)).await;
         }

@@ -151,6 +151,13 @@ fn both_sides_of_a_split_change_one_account() {
         there.add_contact(&format!("there{number}"));
     }
     assert_eq!(schema.sql("SELECT count(*) FROM S.contacts"), "10");
+    // unlike a change of the roster, these do not read the account again before they write
+    let private = |xml: &str| format!("<query xmlns='jabber:iq:private'>{xml}</query>");
+    for number in 0..5 {
+        here.set(&private(&format!("<note xmlns='urn:here'>note {number}</note>")));
+        there.set(&private(&format!("<note xmlns='urn:there'>note {number}</note>")));
+    }
+    assert!(there.ask("type='get'", &private("<note xmlns='urn:here'/>")).contains("note 4"));
     assert!(nodes.list[1].metric("jabiru_database_conflicts_total") > 0.0);
     here.block("tybalt");
     let blocklist = "<blocklist xmlns='urn:xmpp:blocking'/>";

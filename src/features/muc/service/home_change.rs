@@ -18,7 +18,7 @@ use crate::muc::exit::remove_lost_sessions;
 use crate::muc::handler::RoomInput;
 use crate::muc::history::merge_history;
 use crate::muc::missed_messages::missed_messages;
-use crate::muc::replica_merge::merge_replicas;
+use crate::muc::replica_merge::merge_replicas_by_row;
 use crate::muc::service::MucService;
 use crate::muc::service::archive::UnstoredMessages;
 use crate::muc::service::occupant_delivery::RoomEffect;
@@ -82,11 +82,13 @@ impl Replicated for MucService {
 
     async fn merge(&self, room: &str, theirs: RoomState) {
         let history = theirs.history.clone();
+        let row = self.read_merged_row(&theirs).await;
         self.learn_occupants(&theirs).await;
         let merged = self.replicas.update(room, |home| {
             let missed = missed_messages(&home.state, &theirs, self.config_of(&theirs.jid));
             let differ = theirs.stored != home.state.stored;
-            let mut step = merge_replicas(&mut home.state, theirs, rand::random());
+            let rows = home.local.row.content.as_ref().zip(row.as_ref());
+            let mut step = merge_replicas_by_row(&mut home.state, theirs, rows, rand::random());
             // Without a common state, the row says what was confirmed. A node that has waited for
             // its disk may have confirmed a change after another node took the room over.
             if differ && step.row_before.is_none() && home.state.stored.settings.is_persistent {

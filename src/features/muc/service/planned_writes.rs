@@ -55,7 +55,9 @@ impl MucService {
         let content = match planned.planned_room.as_deref() {
             None if rows.is_empty() => return Ok(()),
             None => return self.store_rows(name, rows).await,
-            Some(room) if room.settings.is_persistent => RowContent::Room { room, before: None },
+            Some(room) if room.settings.is_persistent => {
+                RowContent::Room { room, before: None, stated: &planned.stated_fields }
+            }
             Some(_) => RowContent::Ended(planned.closed.as_ref()),
         };
         self.write_room_row(name, content, rows).await

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
+use std::time::Duration;
 
 use bytes::Bytes;
 use jabiru_cluster::replicated::LoadFailed;
@@ -18,7 +19,7 @@ use jabiru_xmpp::jid::BareJid;
 use crate::muc::closed_room::{self, ClosedRoom};
 use crate::muc::fields::ROOMS;
 use crate::muc::history::restore_history;
-use crate::muc::merge::{become_stored_room, close_room, merge_row};
+use crate::muc::merge::{become_stored_room, close_room, merge_row, where_row_has_base};
 use crate::muc::room_parts::StoredRoom;
 use crate::muc::service::MucService;
 use crate::muc::state::RoomState;
@@ -27,12 +28,16 @@ use crate::muc::step::{RoomRowAction, RoomStep};
 /// Number of rows that are read from the disk at a time. One can have more than 500 KiB.
 const READ_ROWS: usize = 32;
 
+/// How long a merge of two copies of a room waits for its row. Unmeasured default.
+const MERGED_ROW_TIME_MAX: Duration = Duration::from_secs(2);
+
 /// What is written to a room's row.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum RowContent<'a> {
     /// A persistent room. Only the fields that differ from `before` are written, so that another
-    /// node's changes to the others are kept. The default is the row as this node knows it.
-    Room { room: &'a StoredRoom, before: Option<&'a StoredRoom> },
+    /// node's changes to the others are kept. The default is the row as this node knows it. The
+    /// `stated` fields are written in any case.
+    Room { room: &'a StoredRoom, before: Option<&'a StoredRoom>, stated: &'a [Vec<u8>] },
     /// The record of a closed room, or no row.
     Ended(Option<&'a ClosedRoom>),
 }
@@ -41,7 +46,7 @@ pub(super) enum RowContent<'a> {
 #[derive(Debug, Default)]
 pub(super) struct KnownRoomRow {
     /// The content of the row, or `None` if this node has neither read nor written it.
-    content: Option<StoredRoom>,
+    pub(super) content: Option<StoredRoom>,
     /// Timestamp of the latest row version that the room in memory already includes, if any.
     stamp: Option<RowTimestamp>,
     /// The value that a write counter (`OwnerRows::write_count`) had when this node
@@ -157,6 +162,25 @@ impl MucService {
         Ok(row.and_then(|(_, row)| closed_room::persistent_room(without_field_times(&row))))
     }
 
+    /// The room's row with the changes of both sides of a split that has just healed, if it is
+    /// needed in order to merge `theirs` and arrives in time.
+    pub(super) async fn read_merged_row(&self, theirs: &RoomState) -> Option<StoredRoom> {
+        let durable = &self.modules.durable;
+        let is_needed = |ours: &RoomState| {
+            [ours, theirs].iter().all(|side| side.stored.settings.is_persistent)
+                && theirs.fork.is_some()
+                && ours.stored != theirs.stored
+        };
+        self.read_room(&theirs.jid, is_needed).filter(|is_needed| *is_needed)?;
+        let read = async {
+            self.modules.offline.wait_for_sync().await;
+            durable.refresh(theirs.jid.as_str()).await.ok()?;
+            self.read_stored_room(&theirs.jid).await.ok()?
+        };
+        let row = tokio::time::timeout(MERGED_ROW_TIME_MAX, read).await.ok()?;
+        row.filter(|_| durable.has_caught_up() && durable.store_error().is_none())
+    }
+
     /// Sets up a room that no node has in memory: as its row says, or as one that does not exist.
     pub(super) async fn load_room(&self, name: BareJid) -> Result<RoomState, LoadFailed> {
         let row = self.read_row(&name).await.map_err(|error| {
@@ -189,7 +213,7 @@ impl MucService {
             },
         };
         let content = match &written {
-            Some(room) => RowContent::Room { room, before: step.row_before.as_ref() },
+            Some(room) => RowContent::Room { room, before: step.row_before.as_ref(), stated: &[] },
             None => RowContent::Ended(step.closed.as_ref()),
         };
         if !step.is_row_stored
@@ -232,11 +256,11 @@ impl MucService {
         let (change, known) = match content {
             RowContent::Ended(Some(closed)) => (put(closed.encode()), None),
             RowContent::Ended(None) => (ROOMS.remove(name.as_str(), &()), None),
-            RowContent::Room { room, before } => {
+            RowContent::Room { room, before, stated } => {
                 let known = self.replicas.read(name.as_str(), |home| {
                     before.or(home.local.row.content.as_ref()).map(StoredRoom::encode)
                 });
-                (put(room.encode()), known.flatten())
+                (put(room.encode()).stating(stated.to_vec()), known.flatten())
             }
         };
         let further = &further;
@@ -334,9 +358,12 @@ impl MucService {
                     if !is_persistent || is_rewound && state.stored != room {
                         return Some(become_stored_room(state, &room, dedup_id));
                     }
+                    let base = state.merge_base().map(|base| {
+                        where_row_has_base((&room, &base), known.as_ref().unwrap_or(&base), &base)
+                    });
                     // the former home node may have passed the room on without noticing a restore
                     let known = known.or_else(|| is_in_database.then(|| state.stored.clone()));
-                    let known = state.merge_base().or(known).filter(|known| *known != room)?;
+                    let known = base.or(known).filter(|known| *known != room)?;
                     Some(merge_row(state, &known, &room, dedup_id))
                 }
                 (None, None) => None,

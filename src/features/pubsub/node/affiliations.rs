@@ -44,7 +44,10 @@ impl NodeContext<'_> {
         let of = |all: &BTreeMap<BareJid, Affiliation>, jid: &BareJid| {
             all.get(jid).copied().unwrap_or(Affiliation::None)
         };
-        entries.retain(|(jid, new)| of(&before, jid) != *new);
+        let may_be_stale = self.modules.durable.may_be_stale();
+        // an account owns its nodes without a row
+        entries
+            .retain(|(jid, new)| of(&before, jid) != *new || may_be_stale && jid != store.address);
         if entries.is_empty() {
             return Ok(Outcome::default());
         }

@@ -124,6 +124,18 @@ impl NodeContext<'_> {
     /// Carries out a request for this node, or for the default configuration.
     pub(crate) async fn run(&self, request: PubsubRequest) -> NodeResult {
         use PubsubRequest as R;
+        // what these write depends on the rows that they find
+        if let R::Purge { .. }
+        | R::Configure { .. }
+        | R::Delete { .. }
+        | R::Subscribe { .. }
+        | R::Unsubscribe { .. }
+        | R::SetSubscribers { .. }
+        | R::Decide { .. }
+        | R::SetAffiliates { .. } = request
+        {
+            self.modules.durable.refresh(self.store.owner).await?;
+        }
         match request {
             R::Publish { id, payload, options, .. } => {
                 self.publish(&id.unwrap_or_default(), payload, options.as_ref()).await

@@ -79,7 +79,14 @@ impl NodeContext<'_> {
         let (store, node) = (&self.store, self.node);
         let before = self.owned_node()?;
         let mut after = self.apply_form(&before, form)?;
+        let may_be_stale = self.modules.durable.may_be_stale();
+        // clients send all fields in order to change one, operators only those that they mean
+        let stated = form.filter(|_| may_be_stale && (after == before || self.is_privileged));
+        let stated = stated.map(NodeOptions::parts_named_in).unwrap_or_default();
         if after == before {
+            if !stated.is_empty() && store.node(node)?.is_some() {
+                store.commit(vec![store.update_node(node, &after)?.stating(stated)]).await?;
+            }
             return Ok(Outcome::default());
         }
         // expired items go first: with a longer lifetime they would be served again
@@ -105,7 +112,7 @@ impl NodeContext<'_> {
                 messages.push(self.subscription_event(&jid, "none"));
             }
         }
-        changes.push(store.update_node(node, &after)?);
+        changes.push(store.update_node(node, &after)?.stating(stated));
         store.apply_changes(changes, node, &removed).await?;
         if after.has_expiry() {
             self.keeper.note(store.owner, 0);

@@ -59,6 +59,8 @@ impl NodeContext<'_> {
             store.commit(changes).await?;
             self.note_subscriber_count(writes, count + added);
             messages.extend(self.news_for_owners(&options, &jid, "subscribed")?);
+        } else if self.modules.durable.may_be_stale() {
+            store.commit(vec![store.put_subscriber(node, &self.actor, addresses)]).await?;
         }
         let payload = xml::answer(xml::subscription(PUBSUB, node, &jid, "subscribed"), None);
         Ok(Outcome { payload, messages, event: None })
@@ -197,6 +199,7 @@ impl NodeContext<'_> {
         let (mut changes, mut messages) = (Vec::new(), Vec::new());
         let (count_before, mut approved) = (self.subscriber_count()?, Vec::new());
         let mut count = count_before;
+        let may_be_stale = self.modules.durable.may_be_stale();
         // a user's subscriptions end before others begin
         entries.sort_by_cached_key(|(jid, is_subscribed)| (jid.bare(), *is_subscribed));
         for entries in entries.chunk_by(|one, next| one.0.bare_str() == next.0.bare_str()) {
@@ -222,7 +225,7 @@ impl NodeContext<'_> {
                     approved.extend(pending.take());
                 }
             }
-            if after != before {
+            if after != before || may_be_stale {
                 count += usize::from(before.is_empty());
                 count = count.saturating_sub(usize::from(after.is_empty()));
                 changes.push(store.put_subscriber(node, &reader, after));
