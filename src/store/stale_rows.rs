@@ -9,6 +9,7 @@ use crate::DurableTables;
 use crate::copies::absent_nodes;
 use crate::engine::StoreError;
 use crate::owner_rows::OwnerRows;
+use crate::table::GlobalTable;
 
 impl DurableTables {
     /// Whether other nodes may have confirmed changes that this node lacks. A write may be skipped
@@ -32,6 +33,18 @@ impl DurableTables {
             Some(database) => Ok(Box::pin(database.refresh(owner.as_bytes())).await?),
             None => Ok(()),
         }
+    }
+
+    /// Reads a table of the cluster from the database again, if there is one.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub async fn refresh_table<K: ?Sized, V>(
+        &self,
+        table: &GlobalTable<K, V>,
+    ) -> Result<(), StoreError> {
+        let Some(database) = self.used_database() else { return Ok(()) };
+        Ok(database.refresh(table.schema.place.owner_prefix.as_bytes()).await?)
     }
 }
 

@@ -52,6 +52,8 @@ pub const TABLES: &[TableSchema] = &[
     store::imported_ids::INDEX.schema(),
     quota::COUNTERS.schema(),
     store::late_messages::OVERLAPS.schema(),
+    store::stored_separations::SEPARATIONS.schema(),
+    store::stored_separations::LOSSES.schema(),
     store::displaced_runs::RUNS.schema(),
     store::storage::ERASURES.schema(),
     store::retractions::RETRACTIONS.schema(),

@@ -36,11 +36,12 @@ use crate::archive::store::displaced_runs::RUNS;
 use crate::archive::store::overlaps::Overlap;
 use crate::archive::store::paging::ArchiveEntries;
 use crate::archive::store::record::archive_id;
-use crate::archive::store::separations::Separations;
+use crate::archive::store::separations::{Separations, is_known};
 use crate::archive::store::sequence::{
     HANDOVER_MICROS_MAX, check_archive, may_be_late, new_overlap,
 };
 use crate::archive::store::storage::ArchiveReader;
+use crate::archive::store::stored_separations::UnstoredLosses;
 use crate::archive::store::{ArchiveStore, STORED_TIME_MAX};
 
 /// The overlaps of each archive. A row has only a key: [`Overlap::key`].
@@ -68,7 +69,8 @@ pub(super) struct LateMessages {
     changed_micros: AtomicU64,
     /// When the first of the nodes that are absent was lost; 0 if that is unknown.
     lost_micros: AtomicU64,
-    separations: Mutex<Separations>,
+    pub(super) separations: Mutex<Separations>,
+    pub(super) losses: UnstoredLosses,
 }
 
 /// The messages of one archive that have arrived since its last check.
@@ -235,6 +237,13 @@ impl ArchiveStore {
         messages: &impl ArchiveEntries,
     ) -> Result<Vec<Overlap>, StoreError> {
         let (mut all, mut found) = (self.late_messages.separations.lock().overlaps(), Vec::new());
+        if self.durable.is_in_database() {
+            let mut stored = self.separations_in_database()?;
+            // a further overlap would make clients that are paging begin again
+            stored.retain(|overlap| !is_known(&all, overlap));
+            all.extend(stored);
+            all.sort_unstable_by_key(|overlap| overlap.last);
+        }
         while let Some(overlap) = all.pop() {
             let Some(previous) = messages.before(Some(overlap.last), 1)?.into_iter().next() else {
                 break;
@@ -277,11 +286,16 @@ impl ArchiveStore {
     pub(super) async fn watch_members(self: Arc<Self>) {
         let (mut members, mut before) = (self.durable.cluster().watch_members(), Vec::new());
         let mut count_before_loss = 0;
+        let mut former = self.durable.cluster().members();
         loop {
             let (present, late) = (Arc::clone(&members.borrow_and_update()), &self.late_messages);
             let is_in_database = self.durable.is_in_database();
             late.separations.lock().update(&present, self.now_micros(), is_in_database);
+            if is_in_database {
+                late.losses.update(&former, &present, self.now_micros());
+            }
             let now = node_ids(&present);
+            former = present;
             if now != before {
                 late.changed_micros.store(self.now_micros() + 999, Ordering::Relaxed);
             }

@@ -26,6 +26,7 @@ mod rooms;
 mod separations;
 pub mod sequence;
 pub(super) mod storage;
+pub(crate) mod stored_separations;
 mod time_spans;
 mod write_queue;
 mod writer;
@@ -225,6 +226,7 @@ impl ArchiveStore {
         spawn_critical("received messages", Arc::clone(self).watch_received());
         spawn_critical("late messages", Arc::clone(self).check_late_messages());
         spawn_critical("members for archives", Arc::clone(self).watch_members());
+        spawn_critical("separations of nodes", Arc::clone(self).keep_separations());
     }
 
     /// Whether messages are archived at all.
