@@ -13,6 +13,7 @@ mod outages;
 mod restores;
 mod roaming;
 mod rooms;
+mod splits;
 mod standbys;
 mod upkeep;
 

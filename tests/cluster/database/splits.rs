@@ -1,0 +1,317 @@
+//! What was confirmed during a split holds afterwards, with a database and without.
+
+use std::time::{Duration, Instant};
+
+use jabiru_simulator::simulated;
+
+use super::*;
+use crate::support::wait_for;
+
+const MUC: &str = "http://jabber.org/protocol/muc";
+const PUBSUB: &str = "http://jabber.org/protocol/pubsub";
+const SERVICE: &str = "pubsub.localhost";
+
+/// An entry that one side changes, and that the other side then sets to what it seems to be.
+struct Entry {
+    to: &'static str,
+    earlier: String,
+    later: String,
+    query: String,
+    /// What the answer to `query` has after one of the requests, and lacks after the other.
+    mark: String,
+    /// Whether it is `later` that sets the mark.
+    is_set: bool,
+}
+
+impl Entry {
+    /// Two entries: one that is set again, and one that is removed although it was never seen.
+    /// `requests` gives those that set and that remove the entry of a name.
+    fn pair(to: &'static str, query: &str, requests: impl Fn(&str) -> [String; 2]) -> [Self; 2] {
+        [("kept", true), ("gone", false)].map(|(name, is_set)| {
+            let [set, remove] = requests(name);
+            let (earlier, later) = if is_set { (remove, set) } else { (set, remove) };
+            Self { to, earlier, later, query: query.into(), mark: name.into(), is_set }
+        })
+    }
+
+    /// An entry with a text, which `request` sets.
+    fn text(to: &'static str, query: &str, mark: &str, request: impl Fn(&str) -> String) -> Self {
+        let (earlier, later) = (request("other"), request(mark));
+        Self { to, earlier, later, query: query.into(), mark: mark.into(), is_set: true }
+    }
+
+    fn shows_later(&self, person: &mut Person) -> bool {
+        let answer = person.ask(&format!("type='get' to='{}'", self.to), &self.query);
+        let answer = answer.split(&format!("id='q{}'", person.requests)).last().expect("an answer");
+        let answer = answer.split("</iq>").next().expect("a beginning");
+        !answer.contains("<error") && answer.contains(&self.mark) == self.is_set
+    }
+
+    fn set_earlier(&self, person: &mut Person) {
+        set_at(person, self.to, &self.earlier);
+        assert!(!self.shows_later(person), "no effect: {}", self.earlier);
+        next_millisecond();
+    }
+}
+
+#[track_caller]
+fn set_at(person: &mut Person, to: &str, payload: &str) {
+    let answer = person.ask(&format!("type='set' to='{to}'"), payload);
+    assert!(!answer.contains("<error"), "{payload}: {answer}");
+}
+
+/// Changes on different sides are ordered by their milliseconds.
+fn next_millisecond() {
+    let begun = Instant::now();
+    wait_for("the clock goes on", || begun.elapsed() > Duration::from_millis(1));
+}
+
+fn form(var: &str, value: &str) -> String {
+    let field = format!("<field var='{var}'><value>{value}</value></field>");
+    format!("<x xmlns='jabber:x:data' type='submit'>{field}</x>")
+}
+
+fn room_entries() -> Vec<Entry> {
+    let admin = |item: &str| format!("<query xmlns='{MUC}#admin'><item {item}/></query>");
+    let owner = |xml: &str| format!("<query xmlns='{MUC}#owner'>{xml}</query>");
+    let mut all = Vec::from(Entry::pair(ROOM, &admin("affiliation='outcast'"), |name| {
+        ["outcast", "none"].map(|it| admin(&format!("jid='{name}@localhost' affiliation='{it}'")))
+    }));
+    for (name, mark) in [("roomdesc", "Verona"), ("lang", "it-VA")] {
+        let request = |text: &str| owner(&form(&format!("muc#roomconfig_{name}"), text));
+        all.push(Entry::text(ROOM, &owner(""), mark, request));
+    }
+    all
+}
+
+fn entries() -> Vec<Entry> {
+    let own = "romeo@localhost";
+    let mut all = room_entries();
+    all.extend(Entry::pair(own, "<blocklist xmlns='urn:xmpp:blocking'/>", |name| {
+        ["block", "unblock"].map(|verb| {
+            format!("<{verb} xmlns='urn:xmpp:blocking'><item jid='{name}@localhost/x'/></{verb}>")
+        })
+    }));
+    let roster = |xml: &str| format!("<query xmlns='jabber:iq:roster'>{xml}</query>");
+    all.push(Entry::text(own, &roster(""), "Sun", |name| {
+        roster(&format!("<item jid='juliet@localhost' name='{name}'/>"))
+    }));
+    let bookmarks = |xml: &str| {
+        let storage = format!("<storage xmlns='storage:bookmarks'>{xml}</storage>");
+        format!("<query xmlns='jabber:iq:private'>{storage}</query>")
+    };
+    all.push(Entry::text(own, &bookmarks(""), "Feast", |name| {
+        bookmarks(&format!("<conference jid='{ROOM}' name='{name}'/>"))
+    }));
+    let owner = |name: &str, xml: &str| {
+        format!("<pubsub xmlns='{PUBSUB}#owner'><{name} node='n'>{xml}</{name}></pubsub>")
+    };
+    for to in [own, SERVICE] {
+        all.push(Entry::text(to, &owner("configure", ""), "News", |title| {
+            owner("configure", &form("pubsub#title", title))
+        }));
+        all.extend(Entry::pair(to, &owner("affiliations", ""), |name| {
+            ["outcast", "none"].map(|it| {
+                let entry = format!("<affiliation jid='{name}@localhost' affiliation='{it}'/>");
+                owner("affiliations", &entry)
+            })
+        }));
+        let [earlier, later] = ["unsubscribe", "subscribe"].map(|verb| {
+            format!("<pubsub xmlns='{PUBSUB}'><{verb} node='n' jid='{own}'/></pubsub>")
+        });
+        let query = owner("subscriptions", "");
+        all.push(Entry { to, earlier, later, query, mark: "'subscribed'".into(), is_set: true });
+    }
+    all
+}
+
+fn set_initial_values(person: &mut Person, entries: &[Entry]) {
+    for entry in entries.iter().filter(|entry| entry.is_set) {
+        set_at(person, entry.to, &entry.later);
+    }
+}
+
+fn push(verb: &str, node: &str) -> String {
+    format!("<{verb} xmlns='urn:xmpp:push:0' jid='romeo@localhost/r' node='{node}'/>")
+}
+
+fn check_later_requests_win(sections: &str) {
+    let mut nodes = start(2, sections, &["romeo", "nurse", "tybalt"]);
+    let entries = entries();
+    let mut romeo = Person::online(&nodes.list[0], "romeo");
+    romeo.create_room();
+    for to in ["romeo@localhost", SERVICE] {
+        set_at(&mut romeo, to, &format!("<pubsub xmlns='{PUBSUB}'><create node='n'/></pubsub>"));
+    }
+    set_initial_values(&mut romeo, &entries);
+    drop(romeo);
+    Person::online(&nodes.list[0], "nurse").set(&push("enable", "kept"));
+    nodes.list[0].jabiru(&["group", "add", "house", "tybalt@localhost"], "");
+
+    split_off(&mut nodes, 1);
+    let on_both_sides = |user| [0, 1].map(|at| Person::online(&nodes.list[at], user));
+    let [mut here, mut there] = on_both_sides("romeo");
+    for entry in &entries {
+        // with a database, this loads the copy that then becomes stale
+        assert!(entry.shows_later(&mut there), "{}", entry.later);
+        entry.set_earlier(&mut here);
+        set_at(&mut there, entry.to, &entry.later);
+    }
+    [here, there] = on_both_sides("nurse");
+    for (earlier, later, node) in [("disable", "enable", "kept"), ("enable", "disable", "gone")] {
+        here.set(&push(earlier, node));
+        next_millisecond();
+        there.set(&push(later, node));
+    }
+    drop((here, there));
+    for (at, command) in
+        [(0, "ban"), (1, "unban"), (0, "group leave house"), (1, "group join house")]
+    {
+        nodes.list[at].jabiru(&Vec::from_iter(command.split(' ').chain(["tybalt@localhost"])), "");
+        next_millisecond();
+    }
+
+    // a node that starts reads all anew, and serves when it has the other one's rows
+    nodes.list[0].kill();
+    nodes.list[0].configure("../cookie", "../other");
+    nodes.list[0].start();
+    nodes.wait_until_all_agree();
+    let node = &nodes.list[0];
+    let mut romeo = Person::online(node, "romeo");
+    let lost = entries.iter().filter(|entry| !entry.shows_later(&mut romeo));
+    let mut lost = Vec::from_iter(lost.map(|entry| entry.later.as_str()));
+    lost.extend(node.jabiru(&["ban"], "").contains("tybalt").then_some("unban"));
+    lost.extend(
+        (!node.jabiru(&["group", "list", "house"], "").contains("tybalt")).then_some("join"),
+    );
+    assert!(lost.is_empty(), "{lost:#?}");
+    // services are notified in the order of their nodes
+    romeo.say("nurse", "wake-up");
+    romeo.hear("node='kept'");
+    assert!(!romeo.received.contains("node='gone'"), "{}", romeo.received);
+}
+
+#[test]
+fn request_that_a_stale_disk_shows_as_done_is_stored() {
+    simulated!();
+    check_later_requests_win("");
+}
+
+#[test]
+fn request_that_a_stale_copy_of_the_database_shows_as_done_is_stored() {
+    check_later_requests_win(&Schema::anywhere().sections);
+}
+
+#[test]
+fn requests_that_logins_repeat_write_nothing_in_a_healthy_cluster() {
+    let schema = Schema::anywhere();
+    let nodes = start(1, &schema.sections, &["romeo"]);
+    let mut romeo = Person::online(&nodes.list[0], "romeo");
+    romeo.set(&format!("<pubsub xmlns='{PUBSUB}'><create node='n'/></pubsub>"));
+    let mut repeated = entries();
+    repeated.retain(|entry| entry.to == "romeo@localhost" && entry.later.contains(PUBSUB));
+    let changes = || schema.sql("SELECT sum(version) FROM S.owners");
+    // the first round writes, and so does a node that has just started
+    wait_for("a round writes nothing", || {
+        let before = changes();
+        romeo.set(&push("enable", "kept"));
+        romeo.set(&push("disable", "gone"));
+        romeo.add_contact("juliet");
+        repeated.iter().for_each(|entry| romeo.set(&entry.later));
+        changes() == before
+    });
+}
+
+#[test]
+fn unblocking_all_covers_the_blocks_of_the_other_side() {
+    let schema = Schema::anywhere();
+    let mut nodes = start(2, &schema.sections, &["romeo"]);
+    split_off(&mut nodes, 1);
+    let [mut here, mut there] = [0, 1].map(|at| Person::online(&nodes.list[at], "romeo"));
+    here.block("tybalt");
+    there.set("<unblock xmlns='urn:xmpp:blocking'/>");
+    // a write brings the copy up to date
+    here.block("paris");
+    let list = here.ask("type='get'", "<blocklist xmlns='urn:xmpp:blocking'/>");
+    assert!(list.contains("paris") && !list.contains("tybalt"), "{list}");
+}
+
+/// Lets only one of two nodes run. In turn, that is a split which both outlive.
+fn run_only(nodes: &Nodes, at: usize) {
+    nodes.list[1 - at].signal("-STOP");
+    nodes.list[at].signal("-CONT");
+    nodes.wait_until_those_agree(&[at]);
+}
+
+#[test]
+fn room_that_is_open_on_both_sides_keeps_a_request_that_looked_done() {
+    simulated!(0..3);
+    let nodes = start(2, "", &["romeo", "juliet"]);
+    let entries = room_entries();
+    let mut romeo = Person::online(&nodes.list[0], "romeo");
+    let mut juliet = Person::online(&nodes.list[1], "juliet");
+    romeo.create_room();
+    nodes.list[0].jabiru(&["room", "affiliate", ROOM, "owner", "juliet@localhost"], "");
+    juliet.enter_room("juliet");
+    set_initial_values(&mut romeo, &entries);
+    run_only(&nodes, 0);
+    entries.iter().for_each(|entry| entry.set_earlier(&mut romeo));
+    run_only(&nodes, 1);
+    entries.iter().for_each(|entry| set_at(&mut juliet, ROOM, &entry.later));
+    nodes.list[0].signal("-CONT");
+    nodes.wait_until_all_agree();
+    let is_merged = |node: &Node| node.log().contains("merging a room");
+    wait_for("the room is merged", || nodes.list.iter().any(is_merged));
+    let mut romeo = Person::online(&nodes.list[0], "romeo");
+    for entry in &entries {
+        wait_for(&entry.later, || entry.shows_later(&mut romeo));
+    }
+}
+
+/// Each side archives a message for Romeo, whose device sees only the second. Then `end` runs, and
+/// both nodes restart.
+fn check_catch_up_after_restart(end: fn(&Nodes, &Schema)) {
+    let schema = Schema::anywhere();
+    let mut nodes = start(2, &schema.sections, &["romeo", "juliet"]);
+    let mut seen = String::new();
+    for (at, text) in [(0, "missed"), (1, "seen")] {
+        run_only(&nodes, at);
+        let [mut romeo, mut juliet] =
+            ["romeo", "juliet"].map(|it| Person::online(&nodes.list[at], it));
+        juliet.say("romeo", text);
+        romeo.hear(&format!("<body>{text}"));
+        wait_for("the database has it", || {
+            schema.sql("SELECT count(*) FROM S.records") == (2 * at + 2).to_string()
+        });
+        assert_eq!(romeo.archive("").last().expect("a message"), text);
+        let result = romeo.received.split("<result ").last().expect("a result");
+        let id = result.split(" id='").nth(1).and_then(|rest| rest.split('\'').next());
+        seen = id.expect("an id").to_owned();
+        wait_for_rows(&schema, 141, at + 1);
+    }
+    end(&nodes, &schema);
+    nodes.list.iter_mut().for_each(Node::kill);
+    start_all(&mut nodes);
+    let page = format!("<set xmlns='http://jabber.org/protocol/rsm'><after>{seen}</after></set>");
+    let query = format!("<query xmlns='urn:xmpp:mam:2'>{page}</query>");
+    let mut romeo = Person::online(&nodes.list[1], "romeo");
+    assert_eq!(bodies(&romeo.ask("type='set'", &query)), ["missed"]);
+}
+
+fn wait_for_rows(schema: &Schema, table: u8, count: usize) {
+    let sql = format!("SELECT count(*) >= {count} FROM S.items WHERE get_byte(key, 0) = {table}");
+    wait_for("the split is stored", || schema.sql(&sql) == "t");
+}
+
+#[test]
+fn device_catches_up_across_a_split_although_the_nodes_have_restarted_since() {
+    check_catch_up_after_restart(|nodes, schema| {
+        nodes.list[0].signal("-CONT");
+        wait_for_rows(schema, 140, 1);
+    });
+}
+
+#[test]
+fn device_catches_up_across_a_split_that_a_restart_has_ended() {
+    check_catch_up_after_restart(|_, _| ());
+}
