@@ -58,6 +58,7 @@ use jabiru_features::guests::Guests;
 use jabiru_features::muc::service::MucService;
 use jabiru_features::webhooks::Webhooks;
 use jabiru_features::webhooks::receiver::Receiver;
+use jabiru_host::fs;
 use jabiru_host::process::{Signal, SignalKind, signal};
 use jabiru_net::connections::address_limiter::AddressLimiter;
 use jabiru_net::tls::Certificates;
@@ -504,7 +505,7 @@ impl RunningServer {
         let message = shutdown::stop(self, is_well).await;
         // a socket file without a server would mislead operators, and the next start creates a new
         // one
-        let _ = std::fs::remove_file(socket);
+        let _ = fs::remove_file(socket);
         admin.process_stop.report(message).await;
         end.map_or(Ok(()), |end| Err(end.into()))
     }

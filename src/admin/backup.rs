@@ -1,11 +1,11 @@
 //! `jabiru backup`: brings rows, archives and uploaded files together, and words the result.
 
-use std::fs::File;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use jabiru_features::operator::text::counted;
 use jabiru_features::upload::backup::FileBackupSummary;
+use jabiru_host::fs::File;
 use jabiru_store::backup::{BackupError, BackupSummary};
 use jabiru_store::copies::absent_nodes;
 use jabiru_util::supervision::spawn;

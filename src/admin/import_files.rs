@@ -1,8 +1,7 @@
 //! Stores the files that `jabiru import-files` passes to the node.
 
-use std::fs::File;
-
 use jabiru_features::upload::imported_files::ImportedFile;
+use jabiru_host::fs::File;
 use jabiru_util::error_chain::error_chain;
 
 use crate::Admin;

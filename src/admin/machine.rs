@@ -1,15 +1,14 @@
 //! Measures disk space, memory and file descriptors: what the machine has, and what this process
 //! uses.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use jabiru_host::fs;
 use jabiru_util::metrics;
 use parking_lot::Mutex;
-use rustix::fs::statvfs;
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -104,10 +103,9 @@ impl MachineMonitor {
             now.descriptors_max = limit;
             metrics::set_bytes(metrics::DESCRIPTORS_MAX, limit);
         }
-        if let Ok(disk) = statvfs(&self.data_dir) {
-            now.disk_free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
-            let used = disk.f_blocks.saturating_sub(disk.f_bfree).saturating_mul(disk.f_frsize);
-            now.disk_bytes = now.disk_free_bytes.saturating_add(used);
+        if let Ok(disk) = fs::space(&self.data_dir) {
+            now.disk_free_bytes = disk.free_bytes;
+            now.disk_bytes = now.disk_free_bytes.saturating_add(disk.used_bytes);
             metrics::set_bytes(metrics::DISK_FREE, now.disk_free_bytes);
             metrics::set_bytes(metrics::DISK_SIZE, now.disk_bytes);
         }
@@ -116,14 +114,15 @@ impl MachineMonitor {
 
     /// Counts the open file descriptors. Returns `None` if they cannot be counted.
     ///
-    /// On older kernels, counting requires a slow listing. There the function also returns `None`
+    /// Except on a recent Linux, counting requires a slow listing. There the function also returns `None`
     /// if the last listing was less than `DESCRIPTOR_LIST_INTERVAL` ago.
     fn descriptors(&self) -> Option<u64> {
-        const OPEN: &str = "/proc/self/fd";
+        let is_portable = jabiru_host::is_portable();
+        let open = if is_portable { "/dev/fd" } else { "/proc/self/fd" };
         // Linux 6.2 and later report the number of descriptors as the size of this directory,
         // earlier versions 0
-        let count = fs::metadata(OPEN).ok()?.len();
-        if count > 0 {
+        let count = fs::metadata(open).ok()?.len();
+        if count > 0 && !is_portable {
             return Some(count);
         }
         let mut listed_at = self.descriptors_listed_at.lock();
@@ -132,7 +131,7 @@ impl MachineMonitor {
         }
         *listed_at = Some(Instant::now());
         // without the descriptor that reads this directory
-        Some((fs::read_dir(OPEN).ok()?.count() as u64).saturating_sub(1))
+        Some((fs::read_dir(open).ok()?.count() as u64).saturating_sub(1))
     }
 }
 

@@ -1,11 +1,11 @@
 //! `jabiru restore`: restores the rows (`store::restore`), then the uploaded files, and words the result.
 
-use std::fs::File;
 use std::path::PathBuf;
 
 use jabiru_accounts::accounts;
 use jabiru_features::operator::text::counted;
 use jabiru_features::upload::backup::FileRestoreSummary;
+use jabiru_host::fs::File;
 use jabiru_store::backup::{BackupError, read_uploaded_files};
 use jabiru_store::restore::{RestoreOptions, RestoreSummary};
 use jabiru_util::shell::shell_word;

@@ -2,10 +2,10 @@
 //! password to an account that is named in its certificate.
 
 use std::cell::RefCell;
-use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use jabiru_host::fs;
 use jabiru_net::peer_certificate::{permits_domain, verify_path, xmpp_addresses};
 use jabiru_util::debug;
 use jabiru_util::units::utf8;

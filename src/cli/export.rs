@@ -1,9 +1,8 @@
 //! Command `export`: accounts with all their data, in the format of XEP-0227.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, BufWriter, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
@@ -15,6 +14,7 @@ use jabiru_admin::export::ROOMS;
 use jabiru_admin::import::{PIE, PIE_JABIRU, PIE_MAM, PIE_SCRAM};
 use jabiru_features::REGISTERED;
 use jabiru_features::operator::FromStart;
+use jabiru_host::fs::{DirBuilder, File, OpenOptions, Permissions};
 use jabiru_host::process;
 use jabiru_xml::element::Element;
 use jabiru_xml::escape::escape_attribute;

@@ -2,14 +2,14 @@
 //! secret that all nodes share). A seed is a host at which new nodes look for the cluster.
 
 use std::fmt::Display;
-use std::fs::{self, Permissions};
 use std::io::Write as _;
-use std::os::unix::fs::{PermissionsExt as _, chown};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
 use jabiru_cluster::node::NodeName;
 use jabiru_cluster::seeds;
+use jabiru_host::fs::{self, Permissions};
 use jabiru_host::process;
 use jabiru_util::shell::shell_word;
 use jabiru_xmpp::jid::Domain;
@@ -60,7 +60,7 @@ fn read_seed(text: &str) -> Result<String, String> {
 /// are.
 pub fn init(mut args: InitArgs) -> Exit {
     let path = args.folder.join("jabiru.toml");
-    if path.exists() {
+    if fs::exists(&path) {
         eprintln!("jabiru: {} already exists; nothing was changed", path.display());
         return Exit::Failed;
     }
@@ -122,19 +122,19 @@ fn write_files(args: &InitArgs, path: &Path) -> Result<(), String> {
     let owner = is_system(args).then(service_user).flatten();
     // sets the mode as well, because the umask of root may deny access to the service's user
     let set_owner_and_mode = |path: &Path, user: Option<u32>, mode: u32| match owner {
-        Some((_, group)) => chown(path, user, Some(group))
+        Some((_, group)) => fs::chown(path, user, Some(group))
             .and_then(|()| fs::set_permissions(path, Permissions::from_mode(mode)))
             .map_err(|error| with_path(path, &error)),
         None => Ok(()),
     };
     let user = owner.map(|(user, _)| user);
-    if !folder.exists() {
+    if !fs::exists(folder) {
         fs::create_dir_all(folder).map_err(|error| with_path(folder, &error))?;
         set_owner_and_mode(folder, None, 0o755)?;
     }
 
     let cookie = folder.join("cookie");
-    match cookie.exists() {
+    match fs::exists(&cookie) {
         true => println!("{}: stays as it is", cookie.display()),
         false => {
             keys::write_cookie(&cookie).map_err(|error| with_path(&cookie, &error))?;
@@ -142,7 +142,7 @@ fn write_files(args: &InitArgs, path: &Path) -> Result<(), String> {
             println!("{}: the secret that all nodes share", cookie.display());
         }
     }
-    match tls.exists() {
+    match fs::exists(&tls) {
         true => println!("{}: stays as it is", tls.display()),
         false => {
             let muc_domains =
@@ -235,7 +235,7 @@ impl NextSteps {
             domain: args.domains.first().map_or("", Domain::as_str).to_owned(),
             host: process::host_name().to_lowercase(),
             is_system: is_system(args),
-            has_systemd: Path::new("/run/systemd/system").exists(),
+            has_systemd: fs::exists("/run/systemd/system"),
             has_seeds: !args.seeds.is_empty(),
             has_name: args.name.is_some(),
         }

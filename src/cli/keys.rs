@@ -1,12 +1,11 @@
 //! Commands `cookie` and `cert`: the secrets of a new cluster.
 
-use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
 use jabiru_cluster::cookie::Cookie;
+use jabiru_host::fs::{self, OpenOptions};
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa,
     KeyPair, KeyUsagePurpose,

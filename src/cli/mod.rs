@@ -43,6 +43,7 @@ use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand}
 use jabiru_admin::http;
 use jabiru_features::operator::command::CommandResult;
 pub use jabiru_features::operator::command::Exit;
+use jabiru_host::fs;
 use jabiru_host::process;
 use jabiru_util::error_chain::error_chain;
 use jabiru_util::supervision::spawn_critical;
@@ -265,8 +266,9 @@ fn parse_and_run() -> Result<Exit, clap::Error> {
             Exit::Done
         }
         CliCommand::Man { folder } => {
-            let result = std::fs::create_dir_all(&folder);
-            match result.and_then(|()| clap_mangen::generate_to(command_line(), &folder)) {
+            let mut command = command_line().disable_help_subcommand(true);
+            command.build();
+            match fs::create_dir_all(&folder).and_then(|()| write_manual(&command, &folder)) {
                 Ok(()) => Exit::Done,
                 Err(error) => {
                     eprintln!("jabiru: {}: {error}", folder.display());
@@ -282,7 +284,7 @@ fn parse_and_run() -> Result<Exit, clap::Error> {
 fn config_origin(cli: &ConfigArgs) -> ConfigOrigin {
     let mut files = cli.config.clone();
     if files.is_empty() {
-        files.extend(CONFIG_FILES.iter().map(PathBuf::from).find(|file| file.exists()));
+        files.extend(CONFIG_FILES.iter().map(PathBuf::from).find(|file| fs::exists(file)));
     }
     ConfigOrigin { files, flags: cli.set.clone() }
 }
@@ -401,4 +403,13 @@ fn serve(config: Config, origin: ConfigOrigin) -> Exit {
 fn report_failure(error: &dyn std::error::Error) -> Exit {
     eprintln!("{}jabiru: {}", level_prefix(Level::ERROR), error_chain(error));
     Exit::Failed
+}
+
+/// Writes the manual pages of a command and of those below it.
+fn write_manual(command: &clap::Command, folder: &std::path::Path) -> std::io::Result<()> {
+    for subcommand in command.get_subcommands().filter(|command| !command.is_hide_set()) {
+        write_manual(subcommand, folder)?;
+    }
+    let page = clap_mangen::Man::new(command.clone());
+    page.render(&mut fs::File::create(folder.join(page.get_filename()))?)
 }

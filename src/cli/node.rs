@@ -1,9 +1,7 @@
 //! The commands `jabiru status`, `backup` and `restore`, and those of `user` that read passwords.
 
-use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -13,6 +11,7 @@ use jabiru_admin::accounts::{
 };
 use jabiru_admin::control_protocol::{ControlRequest, ControlResponse};
 use jabiru_features::operator::command::CommandResult;
+use jabiru_host::fs::{self, File};
 use jabiru_host::process;
 use jabiru_net::secret_file::{parse_secrets, read_secret_text};
 use jabiru_store::backup;
@@ -208,7 +207,7 @@ pub fn user(args: &UserArgs, load: LoadConfig<'_>) -> CommandResult {
 pub fn backup(args: &BackupArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit {
     let is_standard_output = args.file.as_os_str() == "-";
     let file = if is_standard_output { Path::new(STANDARD_OUTPUT) } else { args.file.as_path() };
-    let Ok(path) = std::path::absolute(file) else { return Exit::Usage };
+    let Ok(path) = fs::absolute(file) else { return Exit::Usage };
     let request = ControlRequest::Backup { file: path.clone(), without_files: args.without_files };
     let write = |file: BorrowedFd<'_>| match send_request_with_file(
         &args.socket,
@@ -251,7 +250,7 @@ pub fn backup(args: &BackupArgs, load: impl Fn() -> Result<Config, Exit>) -> Exi
 
 /// Restores a backup.
 pub fn restore(args: &RestoreArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit {
-    let Ok(path) = std::path::absolute(&args.file) else { return Exit::Usage };
+    let Ok(path) = fs::absolute(&args.file) else { return Exit::Usage };
     let opened = match args.file.as_os_str() == "-" {
         true => standard_input(),
         false => File::open(&path),
@@ -276,7 +275,7 @@ fn standard_input() -> io::Result<File> {
     let path = process::temp_dir().join(format!("jabiru-{}", process::id()));
     let mut options = File::options();
     let mut file = options.read(true).write(true).create_new(true).mode(0o600).open(&path)?;
-    std::fs::remove_file(&path)?;
+    fs::remove_file(&path)?;
     io::copy(&mut process::stdin(), &mut file)?;
     Ok(file)
 }
@@ -320,7 +319,7 @@ impl PasswordArgs {
 /// A file is read like those of all secrets, but a user's password can begin or end with a space.
 /// A pipe comes from a program, and is taken as it is.
 fn password_in(path: &Path) -> io::Result<String> {
-    if !path.is_file() {
+    if !fs::is_file(path) {
         return first_line(File::open(path)?);
     }
     let text = read_secret_text(path)?;

@@ -7,6 +7,7 @@ use clap::Args;
 use jabiru_admin::control_protocol::LINE_BYTES_MAX;
 use jabiru_admin::messages::{SEND, SEND_STANZA, TextMessage, TextMessageType, WholeStanza};
 use jabiru_features::operator::command::CommandResult;
+use jabiru_host::fs;
 use jabiru_host::process;
 use jabiru_util::units::utf8;
 
@@ -59,7 +60,7 @@ fn read_stanza(file: &PathBuf) -> io::Result<String> {
     let bytes_max = LINE_BYTES_MAX as u64;
     match file.as_os_str() == "-" {
         true => process::stdin().take(bytes_max).read_to_end(&mut bytes)?,
-        false => std::fs::File::open(file)?.take(bytes_max).read_to_end(&mut bytes)?,
+        false => fs::File::open(file)?.take(bytes_max).read_to_end(&mut bytes)?,
     };
     String::from_utf8(utf8(bytes)).map_err(|_| io::Error::other("it is not valid UTF-8"))
 }

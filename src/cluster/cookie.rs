@@ -2,13 +2,13 @@
 //! completely, as with Erlang's cookie.
 
 use std::fmt;
-use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use hkdf::Hkdf;
+use jabiru_host::fs;
 use jabiru_net::secret_file::read_secret_text;
 use jabiru_util::shell::{shell_operand, shell_word};
 use rand::TryRngCore;

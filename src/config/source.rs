@@ -4,6 +4,7 @@
 use std::fmt;
 use std::path::Path;
 
+use jabiru_host::fs;
 use jabiru_util::units::utf8;
 use jabiru_xmpp::jid::Domain;
 
@@ -56,7 +57,7 @@ impl ConfigSourceText {
 pub(super) fn read_file(file: &Path) -> Result<ConfigSourceText, ConfigError> {
     let name = file.display().to_string();
     let failed = |name, line, message| ConfigError { source_name: name, line, key: None, message };
-    let bytes = match std::fs::read(file) {
+    let bytes = match fs::read(file) {
         Ok(bytes) => utf8(bytes),
         Err(error) => return Err(failed(name, None, format!("cannot be read: {error}"))),
     };

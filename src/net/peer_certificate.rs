@@ -2,11 +2,11 @@
 //! verifies the chain. The certificate may name the domain in three forms: DNS-ID, SRV-ID and
 //! XmppAddr.
 
-use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use jabiru_host::fs;
 use jabiru_util::units::utf8;
 use jabiru_util::warn;
 use jabiru_xmpp::jid::Domain;

@@ -1,11 +1,11 @@
 //! Reads certificates and keys from PEM files. Tolerates a byte-order mark, UTF-16, and a chain in
 //! the wrong order, because operators have such files. Errors say how to repair the file.
 
-use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use jabiru_host::fs;
 use jabiru_util::shell::shell_word;
 use jabiru_util::units::utf8;
 use rustls::pki_types::pem::PemObject;

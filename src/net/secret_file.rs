@@ -3,12 +3,12 @@
 //! Each line that is not blank is a secret, without the white space around it. A file is read at
 //! each use, so a secret that has been replaced needs neither a reload nor a restart.
 
-use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fmt, io};
 
+use jabiru_host::fs::{self, File};
 use jabiru_util::text_lines::{lines, trim};
 use jabiru_util::units::utf8;
 use jabiru_util::{info, warn};
@@ -116,7 +116,7 @@ impl SecretFile {
     /// these are the former ones.
     pub fn all(&self) -> Secrets {
         // a pipe can be read only once
-        if self.path.metadata().is_ok_and(|metadata| !metadata.is_file()) {
+        if fs::metadata(&self.path).is_ok_and(|metadata| !metadata.is_file()) {
             return Arc::clone(&self.last.lock().secrets);
         }
         let read = read_usable(&self.path, self.is_valid);

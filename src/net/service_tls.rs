@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use jabiru_host::fs;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key};
@@ -89,7 +90,8 @@ fn builder(
 
 fn read_revocations(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, TrustError> {
     let unusable = |reason: String| TrustError::File(path.to_owned(), reason);
-    let lists = CertificateRevocationListDer::pem_file_iter(path).and_then(Iterator::collect);
+    let text = fs::read(path).map_err(|error| unusable(error.to_string()))?;
+    let lists: Result<_, _> = CertificateRevocationListDer::pem_slice_iter(&text).collect();
     let lists: Vec<_> = lists.map_err(|error| unusable(error.to_string()))?;
     if lists.is_empty() {
         return Err(unusable("it contains no revocation list in PEM".into()));

@@ -6,11 +6,11 @@
 use std::collections::HashMap;
 use std::error::Error as _;
 use std::fmt;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
+use jabiru_host::fs;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_util::warn;
 use parking_lot::RwLock;

@@ -10,6 +10,7 @@ use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::node::NodeId;
 use jabiru_features::upload::Uploads;
 use jabiru_features::upload::bucket::Bucket;
+use jabiru_host::fs;
 use jabiru_store::DurableTables;
 use jabiru_store::backup::replace_file;
 use jabiru_util::unix_time::now_millis;
@@ -27,8 +28,7 @@ const UPLOADS_FOLDER: &str = "uploads";
 
 /// Creates the data directory, accessible only to its owner.
 pub(super) fn create_data_directory(path: &Path) -> Result<(), ServerStartError> {
-    use std::os::unix::fs::DirBuilderExt;
-    let mut builder = std::fs::DirBuilder::new();
+    let mut builder = fs::DirBuilder::new();
     builder
         .recursive(true)
         .mode(0o700)
@@ -41,10 +41,10 @@ pub(super) fn create_data_directory(path: &Path) -> Result<(), ServerStartError>
 /// user from the server.
 pub(super) fn check_data_directory(path: &Path) -> Result<(), ServerStartError> {
     let to_error = |source| ServerStartError::DataDirectory { path: path.to_owned(), source };
-    let path = std::path::absolute(path).map_err(to_error)?;
+    let path = fs::absolute(path).map_err(to_error)?;
     let mut folder = path.as_path();
     let metadata = loop {
-        match std::fs::metadata(folder) {
+        match fs::metadata(folder) {
             Ok(metadata) => break metadata,
             // the missing folder would be created in its parent folder
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -65,7 +65,7 @@ pub(super) fn check_data_directory(path: &Path) -> Result<(), ServerStartError> 
 /// holds after a power failure.
 pub(super) fn next_node_id(data_dir: &Path) -> Result<NodeId, ServerStartError> {
     let path = data_dir.join(GENERATION_FILE);
-    let last = std::fs::read_to_string(&path).ok().and_then(|text| text.trim().parse().ok());
+    let last = fs::read_to_string(&path).ok().and_then(|text| text.trim().parse().ok());
     let clock = now_millis();
     if let Some(last) = last.filter(|last: &u64| *last > clock) {
         warn!(seconds = (last - clock) / 1_000, "the clock is behind the last start of this node");

@@ -2,7 +2,6 @@
 //! other nodes, so that this node can find them even without the seed addresses in its
 //! configuration. Another holds the history of cluster events.
 
-use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -10,6 +9,7 @@ use std::time::Duration;
 
 use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::history::{ClusterHistory, ClusterHistoryEntry, ENTRIES_MAX};
+use jabiru_host::fs;
 use jabiru_util::aligned_sleep::aligned_sleep;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;

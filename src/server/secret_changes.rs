@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use jabiru_host::fs;
 use jabiru_net::secret_file::{Secrets, read_secrets};
 
 use crate::config::Config;
@@ -28,7 +29,7 @@ fn files(config: &Config) -> impl Iterator<Item = (&'static str, &Path)> {
 
 impl KnownSecrets {
     pub(super) fn read(config: &Config) -> Self {
-        let paths = files(config).map(|(_, path)| path).filter(|path| path.is_file());
+        let paths = files(config).map(|(_, path)| path).filter(|path| fs::is_file(path));
         Self(paths.filter_map(|path| Some((path.to_owned(), read_secrets(path).ok()?))).collect())
     }
 

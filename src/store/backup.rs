@@ -14,13 +14,13 @@
 //! Version 2 has the contents of uploaded files behind the other rows, as rows of a key space that
 //! no table has ([`FilePart`]). A backup without files has version 1, which older nodes can restore.
 
-use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_host::fs::{self, File};
 use jabiru_util::info;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};

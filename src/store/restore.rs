@@ -9,11 +9,11 @@
 //! (`restored_accounts`), unless the operator names that account.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_host::fs::File;
 use jabiru_util::info;
 use tokio::task::JoinSet;
 

@@ -139,7 +139,7 @@ pub fn is_fault_wanted(place: &str, bytes: &[u8]) -> bool {
     };
     let mut matched = MATCHED.lock().unwrap_or_else(PoisonError::into_inner);
     let rule = match rule.strip_prefix('@') {
-        Some(path) => std::fs::read_to_string(path).unwrap_or_default(),
+        Some(path) => jabiru_host::fs::read_to_string(path).unwrap_or_default(),
         None => rule.to_owned(),
     };
     if matched.0 != rule {

@@ -6,6 +6,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use encoding_rs::{Encoding, UTF_8};
+use jabiru_host::fs;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 /// A duration, written in the configuration as a whole number and `ms`, `s`, `m`, `h`, `d`, `w`,
@@ -163,7 +164,7 @@ fn write(value: u64, units: &[(&str, u64)], f: &mut fmt::Formatter<'_>) -> fmt::
 /// # Errors
 /// The error of reading the file, or `InvalidData` if the file is not valid text.
 pub fn read_text(path: &std::path::Path) -> std::io::Result<String> {
-    String::from_utf8(utf8(std::fs::read(path)?))
+    String::from_utf8(utf8(fs::read(path)?))
         .map_err(|error| std::io::Error::new(std::io::ErrorKind::InvalidData, error.utf8_error()))
 }
 

@@ -3,6 +3,8 @@
 //! is divided into sections, and each line of a section holds one named test vector in hex. Every
 //! module that defines an encoding has tests that compare the encoding with these vectors.
 
+#![allow(clippy::disallowed_methods, reason = "the vectors are real files")]
+
 use std::fmt::{Debug, Write as _};
 use std::fs;
 use std::path::Path;

@@ -1,12 +1,12 @@
 //! Keeps the keys of an issuer of signed tokens current, from a file or from a URL. Whatever is not
 //! a usable set of keys leaves the old ones in use.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
+use jabiru_host::fs;
 use jabiru_net::http_client::{HttpClient, HttpLimits, Method, Repeat};
 use jabiru_net::secret_file::read_secret_bytes;
 use jabiru_util::units::utf8;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use jabiru_host::fs;
 use jabiru_util::child_process;
 use jabiru_util::pool::Pool;
 use jabiru_util::supervision::spawn;
@@ -53,7 +54,7 @@ impl ProgramBackend {
     ) -> Result<Self, ServiceError> {
         let program = section.command.first().map_or("", String::as_str);
         // a program name without a directory is looked up in PATH when the program is started
-        if program.contains('/') && !std::path::Path::new(program).is_file() {
+        if program.contains('/') && !fs::is_file(program) {
             return Err(ServiceError(format!("auth.program.command: there is no file {program}")));
         }
         let pool = Pool::new(section.processes_max, Duration::MAX);

@@ -17,15 +17,14 @@ mod rows;
 mod schedule;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use jabiru_cluster::keyring::Keyring;
 use jabiru_cluster::services::{Codec, Service};
+use jabiru_host::fs::{self, DirBuilder, OpenOptions};
 use jabiru_net::acme_challenges::AcmeChallenge;
 use jabiru_net::tls::Certificates;
 use jabiru_store::DurableTables;

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::SystemTime;
 
 use data_encoding::HEXLOWER_PERMISSIVE;
+use jabiru_host::fs;
 use jabiru_store::DurableTables;
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
@@ -200,8 +201,8 @@ impl Spammers {
         if path.as_os_str().is_empty() {
             return self.replace(&self.file, SpammerSet::default());
         }
-        let text = std::fs::metadata(path).and_then(|metadata| match metadata.len() {
-            0..=FILE_BYTES_MAX => std::fs::read(path),
+        let text = fs::metadata(path).and_then(|metadata| match metadata.len() {
+            0..=FILE_BYTES_MAX => fs::read(path),
             _ => Err(std::io::ErrorKind::FileTooLarge.into()),
         });
         let path = path.display();
@@ -264,7 +265,7 @@ impl Spammers {
 /// Returns the modification time and size of a file, which are used to detect changes to it.
 /// Returns `None` if they cannot be read.
 pub(super) fn file_version(path: &Path) -> Option<(SystemTime, u64)> {
-    let metadata = std::fs::metadata(path).ok()?;
+    let metadata = fs::metadata(path).ok()?;
     Some((metadata.modified().ok()?, metadata.len()))
 }
 

@@ -5,11 +5,10 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use jabiru_host::fs;
 use jabiru_util::log_rate_limiter::LogRateLimiter;
 use jabiru_util::warn;
 use parking_lot::Mutex;
-use rustix::fs::{FallocateFlags, fallocate, statvfs};
-use rustix::io::Errno;
 use tokio::task::spawn_blocking;
 
 use crate::upload::files::PartialFile;
@@ -40,8 +39,7 @@ pub enum FileOrigin {
 /// # Errors
 /// The folder cannot be read.
 pub fn free_bytes(folder: &Path) -> io::Result<u64> {
-    let disk = statvfs(folder)?;
-    Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
+    Ok(fs::space(folder)?.free_bytes)
 }
 
 impl DiskSpace {
@@ -74,10 +72,10 @@ impl DiskSpace {
         let disk_space = Arc::clone(self);
         let reserved = spawn_blocking(move || {
             disk_space.check(bytes, kind)?;
-            match fallocate(partial.file(), FallocateFlags::KEEP_SIZE, 0, bytes) {
+            match partial.file().blocking_reserve(bytes) {
                 // other uploads may have allocated space at the same time
                 Ok(()) => disk_space.check(0, kind)?,
-                Err(error @ Errno::NOSPC) => return Err(error.into()),
+                Err(error) if error.kind() == ErrorKind::StorageFull => return Err(error),
                 // not every file system can allocate space in advance; if the disk has failed,
                 // writing the file reports an error
                 Err(_) => {}
@@ -119,8 +117,8 @@ mod tests {
     #[test]
     fn upload_leaves_reserved_space_free_and_a_copy_half_of_it() {
         let folder = tempfile::tempdir().expect("a folder");
-        let disk = statvfs(folder.path()).expect("a disk");
-        let size = disk.f_blocks * disk.f_frsize;
+        let disk = fs::space(folder.path()).expect("a disk");
+        let size = disk.free_bytes + disk.used_bytes;
         let check = |free_bytes_min: u64, bytes: u64| {
             let disk_space = DiskSpace::new(folder.path().into(), free_bytes_min);
             [FileOrigin::Upload, FileOrigin::Copy].map(|kind| disk_space.check(bytes, kind).is_ok())

@@ -7,9 +7,8 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
+use jabiru_host::fs::asynchronous::File;
 use jabiru_store::copies::absent_nodes;
-use tokio::fs::File;
-use tokio::io::{AsyncReadExt, AsyncSeekExt};
 
 use crate::upload::Uploads;
 use crate::upload::disk_space::FileOrigin;

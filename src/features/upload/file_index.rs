@@ -4,12 +4,12 @@
 //! The folder is read at the start, and when its time shows that another program has changed it.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::io;
 use std::ops::Bound;
 use std::path::PathBuf;
 use std::time::SystemTime;
 
+use jabiru_host::fs;
 use jabiru_store::metrics::ROWS_SEARCHED;
 
 use crate::upload::slot::{FileId, FilePurpose};

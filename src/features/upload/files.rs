@@ -1,18 +1,17 @@
 //! The uploaded files on this node's disk. File names begin with the time at which the slot was
 //! granted. Incomplete files have other names, in a folder that is emptied at start.
 
-use std::fs::{self, DirBuilder, Permissions};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use jabiru_host::fs::asynchronous::{File, unblock};
+use jabiru_host::fs::{self, DirBuilder, OpenOptions, Permissions};
 use jabiru_store::metrics::ROWS_SEARCHED;
 use jabiru_util::{info, warn};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
-use tokio::fs::{File, OpenOptions};
-use tokio::io::AsyncWriteExt;
 use tokio::task::spawn_blocking;
 
 use crate::upload::file_index::FileIndex;
@@ -279,7 +278,7 @@ impl UploadFiles {
     /// # Errors
     /// Fails with `AlreadyExists` if this node already has the file. Also fails on disk errors.
     pub(super) async fn begin(&self, file: FileId) -> io::Result<PartialFile> {
-        if tokio::fs::try_exists(self.path(file)).await? {
+        if self.exists(file).await? {
             return Err(ErrorKind::AlreadyExists.into());
         }
         self.create_partial(file, &format!("{:032x}", rand::random::<u128>())).await
@@ -289,7 +288,7 @@ impl UploadFiles {
     /// same slot while the first one hangs. A third one fails with `StorageFull`, to limit the disk
     /// space that one slot can reserve. Other errors are as for [`UploadFiles::begin`].
     pub(super) async fn begin_upload(&self, file: FileId) -> io::Result<PartialFile> {
-        if tokio::fs::try_exists(self.path(file)).await? {
+        if self.exists(file).await? {
             return Err(ErrorKind::AlreadyExists.into());
         }
         for attempt in 0..UPLOADS_PER_SLOT_MAX {
@@ -303,9 +302,16 @@ impl UploadFiles {
         Err(ErrorKind::StorageFull.into())
     }
 
+    async fn exists(&self, file: FileId) -> io::Result<bool> {
+        let path = self.path(file);
+        unblock(|| fs::try_exists(path)).await
+    }
+
     async fn create_partial(&self, id: FileId, name: &str) -> io::Result<PartialFile> {
         let path = self.folder.join(PARTIAL_FOLDER).join(name);
-        let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path).await?;
+        let file =
+            File::open_with(OpenOptions::new().write(true).create_new(true).mode(0o600), &path)
+                .await?;
         let hasher = FileHasher::default();
         Ok(PartialFile { file, path, id, replaces: false, hasher, bytes: 0 })
     }

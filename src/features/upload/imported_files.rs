@@ -5,6 +5,7 @@
 //! part and the file name, so the path before it may be whatever the other server had.
 
 use bytes::Bytes;
+use jabiru_host::fs::asynchronous::File;
 use jabiru_sasl::hash::HashFunction;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
@@ -14,8 +15,6 @@ use jabiru_util::percent::decode_percent;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_util::warn;
 use serde::{Deserialize, Serialize};
-use tokio::fs::File;
-use tokio::io::AsyncReadExt;
 
 use crate::upload::account_files::BATCH_ROWS_MAX;
 use crate::upload::slot::{self, FilePurpose, UploadSlot};

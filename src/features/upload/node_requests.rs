@@ -14,7 +14,6 @@ use jabiru_cluster::services::{Codec, Service};
 use jabiru_util::supervision::spawn;
 use jabiru_util::{debug, warn};
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncReadExt, AsyncSeekExt};
 
 use crate::upload::account_files::AccountFile;
 use crate::upload::disk_space::FileOrigin;
@@ -253,9 +252,7 @@ impl Uploads {
     async fn read_part(&self, file: FileId, offset: u64) -> Option<Bytes> {
         let mut file = self.files.open(file).await?;
         file.seek(SeekFrom::Start(offset)).await.ok()?;
-        let mut part = Vec::new();
-        file.take(PART_BYTES).read_to_end(&mut part).await.ok()?;
-        Some(part.into())
+        Some(file.read_up_to(PART_BYTES).await.ok()?.into())
     }
 
     /// Whether another node has all `bytes` of a file; `None` if it does not answer.

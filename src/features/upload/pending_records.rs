@@ -3,8 +3,9 @@
 
 use std::io::{self, ErrorKind};
 
+use jabiru_host::fs::asynchronous::unblock;
+use jabiru_host::fs::{self, File};
 use jabiru_util::debug;
-use tokio::fs::{self, File};
 
 use crate::upload::Uploads;
 use crate::upload::file_records::FileRecord;
@@ -30,27 +31,31 @@ impl Uploads {
         let Err(error) = self.durable.change([record.put(file)]).await else { return Ok(()) };
         debug!(%error, "the checksum of an uploaded file waits on this node's disk");
         let folder = self.files.folder.join(FOLDER);
-        fs::create_dir_all(&folder).await?;
-        File::create(folder.join(note_name(file, record))).await?.sync_all().await?;
-        File::open(&folder).await?.sync_all().await?;
-        let parent = File::open(&self.files.folder).await?;
-        parent.sync_all().await
+        let parent = self.files.folder.clone();
+        let write = move || {
+            fs::create_dir_all(&folder)?;
+            File::create(folder.join(note_name(file, record)))?.sync_all()?;
+            File::open(&folder)?.sync_all()?;
+            File::open(parent)?.sync_all()
+        };
+        unblock(write).await
     }
 
     /// Writes the rows that [`Self::add_record`] could not.
     pub(super) async fn add_pending_records(&self) -> io::Result<()> {
-        let mut notes = match fs::read_dir(self.files.folder.join(FOLDER)).await {
+        let folder = self.files.folder.join(FOLDER);
+        let notes: Vec<_> = match unblock(|| fs::read_dir(folder)?.collect()).await {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
             notes => notes?,
         };
-        while let Some(note) = notes.next_entry().await? {
+        for note in notes {
             let name = note.file_name();
             let Some((file, record)) = name.to_str().and_then(parse_note) else { continue };
             // with a row, a file that `[upload] bytes_max` has ended would count as lost
             if self.is_wanted(file) && self.files.open(file).await.is_some() {
                 self.durable.change([record.put(file)]).await.map_err(io::Error::other)?;
             }
-            fs::remove_file(note.path()).await?;
+            unblock(move || fs::remove_file(note.path())).await?;
         }
         Ok(())
     }

@@ -8,7 +8,6 @@ use jabiru_store::copies::{SCRUB_BYTES_PER_SECOND, SCRUB_PAUSE, metrics};
 use jabiru_store::engine::StoreError;
 use jabiru_store::readiness::wait_until_joined;
 use jabiru_util::{info, warn};
-use tokio::io::AsyncReadExt;
 use tokio::time::sleep;
 
 use crate::upload::Uploads;

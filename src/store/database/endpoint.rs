@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use jabiru_host::fs;
 use jabiru_net::pem::CertificateConfig;
 use jabiru_net::secret_file::SecretFile;
 use jabiru_net::service_tls::{ServiceTls, TrustError, trusting_none};
@@ -280,7 +281,7 @@ fn wanted_tls(url: &ConnectionString, config: &Config) -> Result<ServiceTls, &'s
 fn change_times(tls: &ServiceTls) -> Vec<Option<SystemTime>> {
     let own = tls.identity.iter().flat_map(|own| [&own.certificate, &own.key]);
     let files = own.chain(&tls.ca_file).chain(&tls.revocations_file);
-    files.map(|path| path.metadata().ok()?.modified().ok()).collect()
+    files.map(|path| fs::metadata(path).ok()?.modified().ok()).collect()
 }
 
 fn new_connector(wanted: &ServiceTls, sends_name: bool) -> Result<MakeRustlsConnect, TrustError> {

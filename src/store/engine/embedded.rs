@@ -4,13 +4,13 @@
 mod erasure;
 
 use std::fmt;
-use std::fs;
 use std::ops::Bound;
 use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use jabiru_host::fs;
 use parking_lot::{Mutex, RwLock};
 use redb::{
     Database, DatabaseError, Durability, ReadOnlyTable, ReadableDatabase, Table, TableDefinition,
@@ -97,7 +97,6 @@ impl EmbeddedStore {
     /// # Errors
     /// [`StoreOpenError`].
     pub fn open(path: &Path) -> Result<Self, StoreOpenError> {
-        use std::os::unix::fs::OpenOptionsExt;
         let inaccessible = |error: &dyn fmt::Display| StoreOpenError::Inaccessible {
             path: path.to_owned(),
             reason: error.to_string(),

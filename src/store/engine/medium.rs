@@ -16,16 +16,18 @@
 
 use std::any::Any;
 use std::collections::BTreeMap;
-use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind, Write};
 use std::ops::{Bound, Range};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use jabiru_host::fs::{self, File, OpenOptions, TryLockError};
 use parking_lot::{Mutex, MutexGuard};
 use redb::backends::FileBackend;
 use redb::{BackendError, StorageBackend};
+
+use super::simulated_backend::SimulatedBackend;
 
 /// Size in bytes of the blocks in which the file is read and written again after a failed sync.
 const BLOCK_BYTES: u64 = 1 << 20;
@@ -76,7 +78,7 @@ pub(super) struct FileMedium {
 impl FileMedium {
     pub(super) fn new(path: &Path) -> Self {
         let unsynced_marker = path.with_added_extension("unsynced");
-        let is_unsynced = AtomicBool::new(unsynced_marker.try_exists().unwrap_or(true));
+        let is_unsynced = AtomicBool::new(fs::try_exists(&unsynced_marker).unwrap_or(true));
         Self { path: path.to_owned(), unsynced_marker, is_unsynced }
     }
 }
@@ -84,8 +86,10 @@ impl FileMedium {
 impl StoreMedium for FileMedium {
     fn open(&self) -> io::Result<Box<dyn StorageBackend>> {
         let file = OpenOptions::new().read(true).write(true).open(&self.path)?;
-        let backend = FileBackend::new(file).map_err(io::Error::other)?;
-        Ok(Box::new(backend))
+        Ok(match file.into_std() {
+            Ok(real) => Box::new(FileBackend::new(real).map_err(io::Error::other)?),
+            Err(file) => Box::new(SimulatedBackend(file)),
+        })
     }
 
     fn try_lock(&self) -> io::Result<Option<Box<dyn Any>>> {

@@ -4,6 +4,7 @@
 pub mod embedded;
 mod medium;
 pub mod memory;
+mod simulated_backend;
 
 use std::ops::Bound;
 use std::sync::Arc;

@@ -8,11 +8,11 @@
 //! seeded with the file's salt, a random number, so that the content of a message cannot imitate a
 //! valid header.
 
-use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
 use bytes::Bytes;
+use jabiru_host::fs::File;
 use jabiru_util::supervision::is_fault_wanted;
 
 /// The size of a frame's header.
@@ -292,7 +292,7 @@ mod tests {
 
     /// Scans a file with these bytes. Returns the payloads, and whether there is damage.
     fn scan(bytes: &[u8]) -> (Vec<Vec<u8>>, bool) {
-        let file = tempfile::tempfile().expect("a file");
+        let file = tempfile::tempfile().map(File::from).expect("a file");
         file.write_all_at(bytes, 0).expect("written");
         let mut found = Vec::new();
         let damage = scan_frames(&file, SALT, |_, _, payload| found.push(payload.to_vec()));

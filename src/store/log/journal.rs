@@ -8,7 +8,6 @@
 //! Without it, the file would grow with each batch, and each sync would also have to write the
 //! file's metadata.
 
-use std::fs::File;
 use std::io;
 use std::ops::RangeInclusive;
 use std::os::unix::fs::FileExt;
@@ -18,6 +17,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 
 use bytes::{Bytes, BytesMut};
+use jabiru_host::fs::{self, File};
 use jabiru_host::hash::HashMap;
 use parking_lot::{Mutex, RwLock};
 
@@ -157,8 +157,7 @@ impl JournalFile {
     /// Creates an empty journal. `salt` is a random number that seeds all checksums in the file
     /// (see [`encode_frame`]).
     pub(super) fn create(path: PathBuf, number: u64, salt: u32) -> io::Result<Self> {
-        use std::os::unix::fs::OpenOptionsExt;
-        let mut options = std::fs::OpenOptions::new();
+        let mut options = fs::OpenOptions::new();
         let file = options.read(true).write(true).create_new(true).mode(0o600).open(&path)?;
         let (bytes, index) = (AtomicU64::new(0), RwLock::default());
         Ok(Self { number, path, salt, file, bytes, index, damage: Mutex::default() })
@@ -490,7 +489,7 @@ mod tests {
         const SALT: u32 = 7;
         // the second batch leaves so many bytes of the padding, with and without room for a header
         for left in 0..2 * HEADER_BYTES as u64 {
-            let file = tempfile::tempfile().expect("a file");
+            let file = tempfile::tempfile().map(File::from).expect("a file");
             let (mut end, mut file_bytes) = (0, 0);
             for number in 1..=4 {
                 let payload_bytes = match number {

@@ -4,10 +4,10 @@
 //! The list may lag behind the files, but never names more than they have: a file enters it after
 //! it was synced, and leaves it before it is deleted.
 
-use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+use jabiru_host::fs;
 use parking_lot::Mutex;
 
 use crate::log::state_file::{read_state_file, replace_state_file};

@@ -6,7 +6,6 @@
 //! while the segment is open. The last 12 bytes of the file are the offset of the last frame (u64,
 //! little endian) and its size (u32).
 
-use std::fs::File;
 use std::io;
 use std::ops::{Range, RangeInclusive};
 use std::os::unix::fs::FileExt;
@@ -14,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_host::fs::{self, File};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -469,10 +469,9 @@ impl SegmentStream {
 impl SegmentWriter {
     /// Begins a new file. It gets its final name when it is complete. `threads` further ones write it.
     pub(super) fn create(folder: &Path, name: SegmentName, threads: usize) -> io::Result<Self> {
-        use std::os::unix::fs::OpenOptionsExt;
         let path = folder.join(name.file_name());
         let new_path = path.with_extension("new");
-        let mut options = std::fs::OpenOptions::new();
+        let mut options = fs::OpenOptions::new();
         let file = options.write(true).create(true).truncate(true).mode(0o600).open(&new_path)?;
         Ok(Self {
             name,
@@ -521,7 +520,7 @@ impl SegmentWriter {
             self.output.push(FrameContent::Encoded(FrameKind::Contents, contents))?;
         self.output.finish(&[&offset.to_le_bytes()[..], &length.to_le_bytes()].concat())?;
         let mut segment = SegmentFile::open(&self.new_path, self.name)?;
-        std::fs::rename(&self.new_path, &self.path)?;
+        fs::rename(&self.new_path, &self.path)?;
         self.is_finished = true;
         segment.path.clone_from(&self.path);
         Ok(segment)
@@ -564,7 +563,7 @@ impl Drop for SegmentWriter {
     fn drop(&mut self) {
         if !self.is_finished {
             // a file that stays is removed at the next start
-            let _ = std::fs::remove_file(&self.new_path);
+            let _ = fs::remove_file(&self.new_path);
         }
     }
 }

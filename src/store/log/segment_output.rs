@@ -5,11 +5,12 @@
 //! thread that merges the records would otherwise limit how many messages that node can archive.
 
 use std::collections::VecDeque;
-use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
+
+use jabiru_host::fs::File;
 
 use crate::log::frame::{FrameKind, HEADER_BYTES, encode_frame};
 use crate::log::record::{LogRecord, encode_group, group_bytes};
@@ -171,7 +172,7 @@ mod tests {
     }
 
     fn check_many_runs(threads_max: usize) {
-        let file = tempfile::tempfile().unwrap();
+        let file = tempfile::tempfile().map(File::from).unwrap();
         let mut output = SegmentOutput::new(file.try_clone().unwrap(), 7, threads_max);
         let push = |number| output.push(FrameContent::Part("a@b".into(), part(number))).unwrap();
         let places: Vec<(u64, u32)> = (0..600).map(push).collect();
@@ -190,7 +191,7 @@ mod tests {
 
     #[test]
     fn few_kept_records_do_not_hold_much_of_what_was_read() {
-        let mut output = SegmentOutput::new(tempfile::tempfile().unwrap(), 7, 3);
+        let mut output = SegmentOutput::new(tempfile::tempfile().map(File::from).unwrap(), 7, 3);
         for _ in 0..100 {
             output.note_read(RUN_BYTES as usize / 4);
             output.push(FrameContent::Part("a@b".into(), part(1))).unwrap();

@@ -2,11 +2,11 @@
 //! was opened. Another holds the results of comparing archives with other nodes. Each file is a
 //! single frame, a block whose checksums reveal damage, and is always replaced as a whole.
 
-use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
 
 use bytes::Bytes;
+use jabiru_host::fs::File;
 
 use crate::backup::replace_file;
 use crate::log::frame::{FrameKind, FramePlace, encode_frame, is_damage, read_frame};

@@ -19,7 +19,6 @@ mod integrity;
 mod erasure;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
-use std::fs::{self, File};
 use std::io;
 use std::ops::{Range, RangeInclusive};
 use std::path::{Path, PathBuf};
@@ -28,6 +27,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::{Bytes, BytesMut};
+use jabiru_host::fs::{self, File};
 use jabiru_util::{info, warn};
 use parking_lot::{Mutex, RwLock};
 
@@ -426,7 +426,7 @@ impl LocalLog {
     }
 
     fn open_files(folder: &Path, place: &Arc<str>, journal_bytes: u64) -> io::Result<Self> {
-        if !folder.exists() {
+        if !fs::exists(folder) {
             fs::create_dir_all(folder)?;
             // otherwise a power failure could take the whole folder
             let parent = folder.parent().filter(|parent| !parent.as_os_str().is_empty());
@@ -454,7 +454,7 @@ impl LocalLog {
         if integrity.has_lost_files() {
             create_loss_file(folder)?;
         }
-        let mut has_loss = folder.join(LOSS_FILE).exists();
+        let mut has_loss = fs::exists(folder.join(LOSS_FILE));
         let mut files = LogFiles::default();
         for name in remove_superseded(folder, &mut journal_names, segment_names)? {
             let path = folder.join(name.file_name());
@@ -807,9 +807,7 @@ impl LocalLog {
     /// Whether the disk has room to write `bytes` of new files while the old files still exist. A
     /// rewrite must not fill the disk, because new records could then not be stored.
     fn has_space_for(&self, bytes: u64) -> io::Result<bool> {
-        let disk = rustix::fs::statvfs(&self.folder)?;
-        let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-        Ok(free >= bytes.saturating_add(FREE_BYTES_MIN))
+        Ok(fs::space(&self.folder)?.free_bytes >= bytes.saturating_add(FREE_BYTES_MIN))
     }
 
     /// Replaces files with new segments. The input is either one journal, or segments of the same
@@ -1265,7 +1263,7 @@ fn create_loss_file(folder: &Path) -> io::Result<()> {
 /// Deletes a file after its readable records have been copied to other files. If the disk could not
 /// read all of the file, the file is renamed instead, so that this node can retry it later.
 fn remove_replaced(path: &Path, damage: Damage) -> io::Result<()> {
-    if !fs::exists(path)? {
+    if !fs::try_exists(path)? {
         return Ok(());
     }
     if damage < Damage::Unreadable {

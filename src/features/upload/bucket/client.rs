@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
+use jabiru_host::fs::asynchronous::File;
 use jabiru_net::service_tls::{client_config, trusting_none};
 use jabiru_util::error_chain::error_chain;
 use jabiru_util::{info, warn};
@@ -21,8 +22,6 @@ use object_store::{
 };
 use parking_lot::Mutex;
 use rustls::ClientConfig;
-use tokio::fs::File;
-use tokio::io::{AsyncReadExt, AsyncSeekExt};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
@@ -337,7 +336,7 @@ impl Bucket {
 
     async fn put_once(&self, path: &Path, content: &File, size: u64) -> Result<(), Error> {
         let mut content = content.try_clone().await.map_err(unreadable)?;
-        content.rewind().await.map_err(unreadable)?;
+        content.seek(std::io::SeekFrom::Start(0)).await.map_err(unreadable)?;
         if size <= PART_BYTES {
             let _permit = self.part_permits.acquire().await;
             let part = read_part(&mut content, size).await?;

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use futures::stream::BoxStream;
-use tokio::fs::File;
+use jabiru_host::fs::asynchronous::File;
 
 use crate::upload::bucket::BucketError;
 use crate::upload::bucket::config::S3Config;

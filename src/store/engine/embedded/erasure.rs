@@ -6,20 +6,20 @@
 //! are copied and the files are exchanged.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File, OpenOptions};
 use std::io;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use jabiru_host::fs::{self, File, OpenOptions};
 use jabiru_util::supervision::{catch_panic, is_fault_wanted, spawn_critical_thread};
 use jabiru_util::warn;
 use redb::backends::FileBackend;
 use redb::{Database, Durability};
 
 use super::{EmbeddedStore, OpenDatabase, ROWS, apply, open, open_writable};
+use crate::engine::simulated_backend::SimulatedBackend;
 use crate::engine::{StoreError, StoreReader, StoreWrite};
 
 /// Time from the beginning of one replacement of the file to the next, if anything was removed. A
@@ -78,17 +78,20 @@ pub(super) fn copy_path(path: &Path) -> PathBuf {
 }
 
 fn create_copy(store: &Path, copy: &Path) -> Result<Database, redb::Error> {
-    let (disk, former) =
-        (rustix::fs::statvfs(store).map_err(io::Error::from)?, fs::metadata(store)?);
-    if disk.f_bavail.saturating_mul(disk.f_frsize) < former.len().saturating_add(FREE_BYTES_MIN) {
+    let disk = fs::space(store)?;
+    let former = fs::metadata(store)?;
+    if disk.free_bytes < former.len().saturating_add(FREE_BYTES_MIN) {
         return Err(io::Error::new(io::ErrorKind::StorageFull, "the disk is nearly full").into());
     }
     let mut options = OpenOptions::new();
     let file = options.read(true).write(true).create(true).truncate(true).mode(0o600).open(copy)?;
     file.set_permissions(former.permissions())?;
-    Ok(Database::builder()
-        .set_cache_size(BATCH_BYTES)
-        .create_with_backend(FileBackend::new(file)?)?)
+    let mut builder = Database::builder();
+    builder.set_cache_size(BATCH_BYTES);
+    Ok(match file.into_std() {
+        Ok(real) => builder.create_with_backend(FileBackend::new(real)?)?,
+        Err(file) => builder.create_with_backend(SimulatedBackend(file))?,
+    })
 }
 
 fn write_copy(copy: &Database, batch: &[StoreWrite]) -> Result<(), redb::Error> {

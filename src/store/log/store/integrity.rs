@@ -1,7 +1,6 @@
 //! Finds damage in the files of the log that no read has met: files that are missing or cut, and,
 //! by a slow scrub, wrong checksums. Also decides when a file that the disk cannot read is given up.
 
-use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -9,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use jabiru_host::fs::{self, File};
 use jabiru_util::backoff::Backoff;
 use jabiru_util::{info, warn};
 use parking_lot::Mutex;

@@ -22,6 +22,7 @@ mod removal;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use jabiru_host::fs;
 use jabiru_router::extension::Modules;
 use jabiru_session_manager::offline::OfflineStore;
 use jabiru_store::DurableTables;
@@ -103,7 +104,7 @@ impl ArchiveStorage {
                 let policy = Arc::<DeletionMarks>::clone(&deletions);
                 Records::new(&modules.durable, (log, policy), details::describe_record)
             }),
-            has_closed_log: log.is_none() && folder.exists(),
+            has_closed_log: log.is_none() && fs::exists(&folder),
             log,
             log_error,
             folder,
