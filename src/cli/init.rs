@@ -11,6 +11,7 @@ use jabiru_cluster::node::NodeName;
 use jabiru_cluster::seeds;
 use jabiru_host::fs::{self, Permissions};
 use jabiru_host::process;
+use jabiru_util::folders::create_synced_folder;
 use jabiru_util::shell::shell_word;
 use jabiru_xmpp::jid::Domain;
 use toml::Value;
@@ -129,7 +130,7 @@ fn write_files(args: &InitArgs, path: &Path) -> Result<(), String> {
     };
     let user = owner.map(|(user, _)| user);
     if !fs::exists(folder) {
-        fs::create_dir_all(folder).map_err(|error| with_path(folder, &error))?;
+        create_synced_folder(folder, 0o777).map_err(|error| with_path(folder, &error))?;
         set_owner_and_mode(folder, None, 0o755)?;
     }
 

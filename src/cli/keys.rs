@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use jabiru_cluster::cookie::Cookie;
-use jabiru_host::fs::{self, OpenOptions};
+use jabiru_host::fs::OpenOptions;
+use jabiru_util::folders::{create_synced_folder, sync_name};
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa,
     KeyPair, KeyUsagePurpose,
@@ -75,7 +76,7 @@ pub(super) fn write_certificate(domains: &[String], folder: &Path) -> Result<(),
     let generated =
         generate_certificate(domains).map_err(|error| format!("no certificate: {error}"))?;
     let with_path = |path: &Path, error| format!("{}: {error}", path.display());
-    fs::create_dir_all(folder).map_err(|error| with_path(folder, error))?;
+    create_synced_folder(folder, 0o777).map_err(|error| with_path(folder, error))?;
     let files = [
         ("ca.pem", &generated.ca, 0o644),
         ("cert.pem", &generated.chain, 0o644),
@@ -130,7 +131,8 @@ pub(super) fn write_new_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result
     let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
     file.write_all(bytes)?;
     file.write_all(if bytes.ends_with(b"\n") { b"" } else { b"\n" })?;
-    file.sync_all()
+    file.sync_all()?;
+    sync_name(path)
 }
 
 fn report_failure(error: String) -> Exit {

@@ -13,6 +13,7 @@ use jabiru_features::upload::bucket::Bucket;
 use jabiru_host::fs;
 use jabiru_store::DurableTables;
 use jabiru_store::backup::replace_file;
+use jabiru_util::folders::create_synced_folder;
 use jabiru_util::unix_time::now_millis;
 use tracing::warn;
 
@@ -28,11 +29,7 @@ const UPLOADS_FOLDER: &str = "uploads";
 
 /// Creates the data directory, accessible only to its owner.
 pub(super) fn create_data_directory(path: &Path) -> Result<(), ServerStartError> {
-    let mut builder = fs::DirBuilder::new();
-    builder
-        .recursive(true)
-        .mode(0o700)
-        .create(path)
+    create_synced_folder(path, 0o700)
         .map_err(|source| ServerStartError::DataDirectory { path: path.to_owned(), source })
 }
 

@@ -10,7 +10,10 @@ use std::time::Duration;
 use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::history::{ClusterHistory, ClusterHistoryEntry, ENTRIES_MAX};
 use jabiru_host::fs;
+use jabiru_host::process::ProcessLocal;
 use jabiru_util::aligned_sleep::aligned_sleep;
+use jabiru_util::folders::sync_name;
+use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::warn;
@@ -87,6 +90,9 @@ pub(super) async fn save_events(cluster: Arc<Cluster>, data_dir: PathBuf) {
 
 /// Writes the history of the cluster's events to its file, and replaces the old content.
 pub(super) fn write_events(history: &ClusterHistory, data_dir: &Path) {
+    // the shutdown may call this while the task of `save_events` waits for the disk
+    static WRITER: ProcessLocal<Mutex<()>> = ProcessLocal::new(Mutex::default);
+    let _writer = WRITER.lock();
     let lines =
         history.entries().into_iter().filter_map(|entry| serde_json::to_string(&entry).ok());
     let text = lines.collect::<Vec<_>>().join("\n");
@@ -95,13 +101,15 @@ pub(super) fn write_events(history: &ClusterHistory, data_dir: &Path) {
     }
 }
 
-/// Replaces a file atomically. Even if this process is killed, the file contains either the old or
+/// Replaces a file atomically. Even after a loss of power, the file contains either the old or
 /// the new text.
 fn replace_file(path: &Path, text: &str) -> io::Result<()> {
     let mut next = path.as_os_str().to_owned();
     next.push(".new");
     fs::write(&next, text)?;
-    fs::rename(&next, path)
+    fs::File::open(&next)?.sync_all()?;
+    fs::rename(&next, path)?;
+    sync_name(path)
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use jabiru_host::fs::{self, File};
+use jabiru_util::folders::sync_name;
 use jabiru_util::info;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -264,9 +265,7 @@ pub fn replace_file<T, E>(
         file.sync_all().map_err(&failed)?;
         if file.metadata().map_err(&failed)?.len() > 0 {
             fs::rename(&new_path, path).map_err(&failed)?;
-            let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
-            let folder = File::open(folder.unwrap_or(Path::new("."))).map_err(&failed)?;
-            folder.sync_all().map_err(&failed)?;
+            sync_name(path).map_err(&failed)?;
         }
         Ok(result)
     });

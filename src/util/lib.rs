@@ -10,6 +10,7 @@ pub mod child_process;
 pub mod drain;
 pub mod error_chain;
 pub mod flow_order;
+pub mod folders;
 pub mod log;
 pub mod log_rate_limiter;
 pub mod metrics;

@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 
 use jabiru_cluster::keyring::Keyring;
 use jabiru_cluster::services::{Codec, Service};
-use jabiru_host::fs::{self, DirBuilder, OpenOptions};
+use jabiru_host::fs::{self, OpenOptions};
 use jabiru_net::acme_challenges::AcmeChallenge;
 use jabiru_net::tls::Certificates;
 use jabiru_store::DurableTables;
@@ -32,6 +32,7 @@ use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_store::schema::TableSchema;
 use jabiru_util::aligned_sleep::aligned_sleep;
+use jabiru_util::folders::{create_synced_folder, sync_name};
 use jabiru_util::metrics;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_util::{error, info, warn};
@@ -416,7 +417,7 @@ impl LeafCertificate {
 /// write is atomic: after a crash, the file contains either the old or the new text.
 fn write_private(path: &Path, text: &[u8]) -> io::Result<()> {
     if let Some(folder) = path.parent() {
-        DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+        create_synced_folder(folder, 0o700)?;
     }
     let temporary = path.with_extension("new");
     // a file left by a crash may have other permissions
@@ -424,7 +425,8 @@ fn write_private(path: &Path, text: &[u8]) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
     file.write_all(text)?;
     file.sync_all()?;
-    fs::rename(&temporary, path)
+    fs::rename(&temporary, path)?;
+    sync_name(path)
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use jabiru_host::fs::asynchronous::{File, unblock};
 use jabiru_host::fs::{self, DirBuilder, OpenOptions, Permissions};
 use jabiru_store::metrics::ROWS_SEARCHED;
+use jabiru_util::folders::{create_synced_folder, sync_folder};
 use jabiru_util::{info, warn};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
@@ -150,7 +151,7 @@ impl UploadFiles {
     pub(super) fn new(folder: PathBuf, retention: Retention, bytes_max: u64) -> io::Result<Self> {
         match fs::remove_dir_all(folder.join(PARTIAL_FOLDER)) {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-            _ => fs::create_dir_all(folder.join(PARTIAL_FOLDER))?,
+            _ => create_synced_folder(&folder, 0o777)?,
         }
         // an earlier version may have created the folder readable for all users
         if let Err(error) = fs::set_permissions(&folder, Permissions::from_mode(0o700)) {
@@ -171,6 +172,9 @@ impl UploadFiles {
     /// The index after [`FileIndex::refresh`]. May block.
     fn current_index(&self, is_forced: bool) -> io::Result<MutexGuard<'_, FileIndex>> {
         // the folder may have been deleted with all files
+        if !fs::exists(&self.folder) {
+            create_synced_folder(&self.folder, 0o700)?;
+        }
         DirBuilder::new().recursive(true).mode(0o700).create(self.folder.join(PARTIAL_FOLDER))?;
         let mut index = self.index.lock();
         index.refresh(is_forced)?;
@@ -348,7 +352,7 @@ impl UploadFiles {
             return Err(ErrorKind::StorageFull.into());
         }
         drop(index);
-        let synced = fs::File::open(&self.folder).and_then(|folder| folder.sync_all());
+        let synced = sync_folder(&self.folder);
         // the file would block another upload to the same slot
         synced.inspect_err(|_| remove_all(&mut self.index.lock(), &[file]))
     }

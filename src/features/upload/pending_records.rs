@@ -6,6 +6,7 @@ use std::io::{self, ErrorKind};
 use jabiru_host::fs::asynchronous::unblock;
 use jabiru_host::fs::{self, File};
 use jabiru_util::debug;
+use jabiru_util::folders::{create_synced_folder, sync_folder};
 
 use crate::upload::Uploads;
 use crate::upload::file_records::FileRecord;
@@ -31,12 +32,10 @@ impl Uploads {
         let Err(error) = self.durable.change([record.put(file)]).await else { return Ok(()) };
         debug!(%error, "the checksum of an uploaded file waits on this node's disk");
         let folder = self.files.folder.join(FOLDER);
-        let parent = self.files.folder.clone();
         let write = move || {
-            fs::create_dir_all(&folder)?;
+            create_synced_folder(&folder, 0o777)?;
             File::create(folder.join(note_name(file, record)))?.sync_all()?;
-            File::open(&folder)?.sync_all()?;
-            File::open(parent)?.sync_all()
+            sync_folder(&folder)
         };
         unblock(write).await
     }

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use jabiru_host::fs;
+use jabiru_util::folders::sync_name;
 use parking_lot::{Mutex, RwLock};
 use redb::{
     Database, DatabaseError, Durability, ReadOnlyTable, ReadableDatabase, Table, TableDefinition,
@@ -106,7 +107,16 @@ impl EmbeddedStore {
         }
         let mut options = fs::OpenOptions::new();
         options.read(true).write(true).create(true).truncate(false).mode(0o600);
-        drop(options.open(path).map_err(|error| inaccessible(&error))?);
+        let file = options.open(path).map_err(|error| inaccessible(&error))?;
+        let is_empty = || fs::metadata(path).is_ok_and(|file| file.len() == 0);
+        if is_empty() && file.try_lock().is_ok() && is_empty() {
+            // if this fails, redb fills the file in place, or reports why it cannot
+            let _ = erasure::replace_by_empty_store(path);
+        }
+        drop(file);
+        fs::canonicalize(path)
+            .and_then(|path| sync_name(&path))
+            .map_err(|error| inaccessible(&error))?;
         let store = Self::open_at(path, Arc::new(FileMedium::new(path)))?;
         // only a crash leaves it behind
         let _ = fs::remove_file(copy_path(path));

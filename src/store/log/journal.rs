@@ -182,7 +182,9 @@ impl JournalFile {
             has_malformed |= for_each_record(payload, on_record).is_none();
             end = offset + payload.len() as u64;
         })?;
-        let damage = if has_malformed { damage.max(Damage::Content) } else { damage };
+        // a killed process may have left its last records unsynced, and here they count as stored
+        let is_synced = file.sync_data().is_ok();
+        let damage = if has_malformed || !is_synced { damage.max(Damage::Content) } else { damage };
         let (bytes, index) = (AtomicU64::new(end), RwLock::new(index));
         Ok(Self { number, path, salt, file, bytes, index, damage: Mutex::new(damage) })
     }

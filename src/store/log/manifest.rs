@@ -8,6 +8,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use jabiru_host::fs;
+use jabiru_util::folders::sync_name;
 use parking_lot::Mutex;
 
 use crate::log::state_file::{read_state_file, replace_state_file};
@@ -60,7 +61,7 @@ impl Manifest {
         }
         match fs::remove_file(&self.path) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
+            _ => sync_name(&self.path),
         }
     }
 

@@ -28,6 +28,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::{Bytes, BytesMut};
 use jabiru_host::fs::{self, File};
+use jabiru_util::folders::{create_synced_folder, sync_folder};
 use jabiru_util::{info, warn};
 use parking_lot::{Mutex, RwLock};
 
@@ -390,10 +391,6 @@ impl LogFiles {
     }
 }
 
-fn sync_folder(folder: &Path) -> io::Result<()> {
-    File::open(folder)?.sync_all()
-}
-
 fn journal_name(number: u64, salt: u32) -> String {
     format!("{number:016x}-{salt:08x}.journal")
 }
@@ -426,16 +423,13 @@ impl LocalLog {
     }
 
     fn open_files(folder: &Path, place: &Arc<str>, journal_bytes: u64) -> io::Result<Self> {
-        if !fs::exists(folder) {
-            fs::create_dir_all(folder)?;
-            // otherwise a power failure could take the whole folder
-            let parent = folder.parent().filter(|parent| !parent.as_os_str().is_empty());
-            sync_folder(parent.unwrap_or(Path::new(".")))?;
-        }
+        create_synced_folder(folder, 0o777)?;
         let lock_file = File::create(folder.join("lock"))?;
         if lock_file.try_lock().is_err() {
             return Err(io::Error::other("it is in use by another process"));
         }
+        // a killed process may have left new files unsynced, for which old ones are removed below
+        sync_folder(folder)?;
         let (mut journal_names, mut segment_names) = (Vec::new(), Vec::new());
         for file in fs::read_dir(folder)? {
             let name = file?.file_name();

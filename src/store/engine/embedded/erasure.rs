@@ -94,6 +94,16 @@ fn create_copy(store: &Path, copy: &Path) -> Result<Database, redb::Error> {
     })
 }
 
+/// Puts a store without rows at `path` in one step. If a crash interrupts redb while it creates a
+/// file, it refuses that file as damaged.
+pub(super) fn replace_by_empty_store(path: &Path) -> Result<(), redb::Error> {
+    let copy = copy_path(path);
+    let target = copy.with_extension("");
+    drop(create_copy(&target, &copy)?);
+    File::open(&copy)?.sync_all()?;
+    Ok(fs::rename(copy, target)?)
+}
+
 fn write_copy(copy: &Database, batch: &[StoreWrite]) -> Result<(), redb::Error> {
     let mut transaction = copy.begin_write()?;
     transaction.set_durability(Durability::Immediate)?;

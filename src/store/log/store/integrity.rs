@@ -8,8 +8,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use jabiru_host::fs::{self, File};
+use jabiru_host::fs::File;
 use jabiru_util::backoff::Backoff;
+use jabiru_util::folders::create_synced_folder;
 use jabiru_util::{info, warn};
 use parking_lot::Mutex;
 use rand::seq::SliceRandom;
@@ -291,7 +292,7 @@ impl LocalLog {
                 continue;
             }
             report_lost(file.path());
-            fs::create_dir_all(&self.folder)?;
+            create_synced_folder(&self.folder, 0o777)?;
             self.integrity.lost_count.fetch_add(usize::from(size.is_some()), Ordering::Relaxed);
             // a deleted file is still open, so rewriting it saves its records
             match (&file, size) {
@@ -401,6 +402,7 @@ impl LocalLog {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::os::unix::fs::FileExt;
 
     use super::*;
