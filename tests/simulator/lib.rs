@@ -8,6 +8,7 @@ mod chance;
 mod clock;
 #[cfg(test)]
 mod contract;
+pub mod disk;
 mod process;
 pub mod program;
 mod runs;
@@ -24,9 +25,11 @@ pub use timers::after;
 /// Puts the simulated parts in the place of those of the real host.
 fn install_host() {
     program::install();
+    disk::install();
 }
 
 /// Frees what a process holds, as the kernel does when it ends.
 fn release(process: Process) {
+    disk::process_ended(process);
     program::process_ended(process);
 }

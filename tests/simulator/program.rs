@@ -179,6 +179,11 @@ fn set_status(process: Process, status: ExitStatus) {
     with_state(process.id(), |state| state.status = state.status.or(Some(status)));
 }
 
+pub(crate) fn write_stdout(process: Process, bytes: &[u8]) -> io::Result<()> {
+    trace(bytes);
+    with_state(process.id(), |state| state.stdout.write_all(bytes))
+}
+
 pub(crate) fn process_ended(process: Process) {
     set_status(process, ExitStatus::from_raw(libc::SIGKILL));
     for waiter in with_state(process.id(), |state| std::mem::take(&mut state.waiters)) {
@@ -237,8 +242,7 @@ impl System for Kernel {
     }
 
     fn write_stdout(&self, bytes: &[u8]) -> io::Result<()> {
-        trace(bytes);
-        with_own(|state| state.stdout.write_all(bytes))
+        write_stdout(Process::current(), bytes)
     }
 
     /// Not part of the trace, which is the same at each level of the log.

@@ -1,4 +1,5 @@
 //! Holds the simulated host to the real one: the same functions run on both.
 
+mod fs;
 mod programs;
 mod threads;
