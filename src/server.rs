@@ -55,13 +55,13 @@ use jabiru_component::delivery::ComponentService;
 use jabiru_features as features;
 use jabiru_features::departed_guests::forget_departed_guests;
 use jabiru_features::guests::Guests;
-use jabiru_features::muc::service::MucService;
 use jabiru_features::webhooks::Webhooks;
 use jabiru_features::webhooks::receiver::Receiver;
 use jabiru_host::fs;
 use jabiru_host::process::{Signal, SignalKind, signal};
 use jabiru_net::connections::address_limiter::AddressLimiter;
 use jabiru_net::tls::Certificates;
+use jabiru_rooms::service::MucService;
 use jabiru_router::Router;
 use jabiru_router::extension::{self, AccountEndListener, Extension, RouterHandle};
 use jabiru_router::im;
@@ -292,7 +292,7 @@ pub async fn serve(
     router.attach_services(vec![
         Arc::<MucService>::clone(&rooms),
         Arc::<ComponentService>::clone(&component_service),
-        features::pubsub::service::Pubsub::attach(&router),
+        jabiru_pubsub::service::Pubsub::attach(&router),
         Arc::<RemoteServers>::clone(&remote_servers),
     ]);
     let mut listeners_for_ends: Vec<Arc<dyn AccountEndListener>> = vec![

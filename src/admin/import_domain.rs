@@ -4,9 +4,9 @@
 use jabiru_accounts::accounts::AccountStore;
 use jabiru_accounts::accounts::removed_names::RemovedName;
 use jabiru_features::REGISTERED;
-use jabiru_features::muc::closed_room::{self, ClosedRoom};
-use jabiru_features::muc::fields::ROOMS;
 use jabiru_features::operator::import::{DomainImport, Importer, Remarks};
+use jabiru_rooms::closed_room::{self, ClosedRoom};
+use jabiru_rooms::fields::ROOMS;
 use jabiru_store::change::DurableChange;
 use jabiru_store::engine::StoreError;
 use jabiru_store::fields::without_field_times;

@@ -1,16 +1,16 @@
 //! Actions that send messages: in the name of an account, or to all online users.
 
 use bytes::Bytes;
-use jabiru_features::muc::actions::RoomError;
-use jabiru_features::muc::operator_message;
 use jabiru_features::operator::catalog::Catalog;
 use jabiru_features::operator::command::ActionName;
 use jabiru_features::operator::text::counted;
 use jabiru_features::operator::{ActionError, ActionResult, Done, check_text, done};
-use jabiru_features::pubsub::service::Pubsub;
 use jabiru_features::stored_announcements::actions::{
     self as stored_announcements, AnnouncementInfo, NewAnnouncement,
 };
+use jabiru_pubsub::service::Pubsub;
+use jabiru_rooms::actions::RoomError;
+use jabiru_rooms::operator_message;
 use jabiru_router::extension::Modules;
 use jabiru_session_manager::all_nodes::AllNodesResult;
 use jabiru_util::units::Span;

@@ -135,12 +135,20 @@ mod tests {
     #[test]
     fn present_modules_exist_and_log() {
         let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+        let source_of = |module: &str| {
+            let module = module
+                .replace("features::muc", "rooms")
+                .replace("features::pep", "pubsub::pep")
+                .replace("session_manager::auth", "accounts::auth")
+                .replace("session_manager::cluster_secret", "accounts::cluster_secret");
+            sources.join(module.replace("::", "/"))
+        };
         for &(former, present) in FORMER_MODULES {
             let module = match present {
                 "jabiru::login" => "c2s::logins",
                 _ => present.trim_start_matches("jabiru::"),
             };
-            let path = sources.join(module.replace("::", "/"));
+            let path = source_of(module);
             let text = fs::read_to_string(path.with_extension("rs"))
                 .or_else(|_| fs::read_to_string(path.join("mod.rs")))
                 .or_else(|_| fs::read_to_string(path.join("lib.rs")))
@@ -152,7 +160,7 @@ mod tests {
             );
         }
         for &(former, present) in MOVED_FOLDERS {
-            let folder = sources.join(present.trim_start_matches("jabiru::").replace("::", "/"));
+            let folder = source_of(present.trim_start_matches("jabiru::"));
             assert!(folder.is_dir(), "{former}: {present} does not exist");
         }
     }

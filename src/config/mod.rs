@@ -82,9 +82,9 @@ pub struct Config {
     /// Protection against spam: limits for senders outside the roster, and lists of spammers.
     pub abuse: jabiru_features::abuse::config::Config,
     /// Chat rooms.
-    pub muc: jabiru_features::muc::config::Config,
+    pub muc: jabiru_rooms::config::Config,
     /// The publish-subscribe service.
-    pub pubsub: jabiru_features::pubsub::config::Config,
+    pub pubsub: jabiru_pubsub::config::Config,
     /// Protocol extensions: vCards, private XML, PEP, push and others.
     pub xep: jabiru_features::Config,
     /// File upload.

@@ -4,8 +4,6 @@
 use jabiru_router::extension::{Extension, ExtensionInfo};
 use jabiru_xmpp::namespaces::{DELAY, FORWARD, HINTS};
 
-use crate::muc;
-
 /// Announces client state indication (XEP-0352): clients report whether their user is active. While
 /// the user is inactive, `session_manager/csi` holds back presence and chat states.
 const CLIENT_STATE: ExtensionInfo = ExtensionInfo {
@@ -60,15 +58,15 @@ const NAMESPACE_DELEGATION: ExtensionInfo =
 const STREAM_LIMITS: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0478: Stream Limits Advertisement", ..EMPTY };
 
-/// Announces chat rooms (XEP-0045). `features/muc` implements the behaviour of a room, and
-/// `features/muc/service` decides which nodes host each room.
+/// Announces chat rooms (XEP-0045). `rooms` implements the behaviour of a room, and
+/// `rooms/service` decides which nodes host each room.
 const MULTI_USER_CHAT: ExtensionInfo = ExtensionInfo {
     specification: "XEP-0045: Multi-User Chat",
-    metrics: muc::metrics::ALL,
+    metrics: jabiru_rooms::metrics::ALL,
     ..EMPTY
 };
 
-/// Announces occupant ids (XEP-0421), which `features/muc/entry` assigns in chat rooms. An
+/// Announces occupant ids (XEP-0421), which `rooms/entry` assigns in chat rooms. An
 /// occupant's id does not change with the nickname, and does not reveal the account.
 const OCCUPANT_IDS: ExtensionInfo = ExtensionInfo {
     specification: "XEP-0421: Occupant identifiers for semi-anonymous MUCs",
@@ -76,28 +74,28 @@ const OCCUPANT_IDS: ExtensionInfo = ExtensionInfo {
 };
 
 /// Announces moderated retraction (XEP-0425): moderators can retract messages of a chat room.
-/// `features/muc/retraction` replaces a retracted message by a placeholder without content.
+/// `rooms/retraction` replaces a retracted message by a placeholder without content.
 const MODERATED_RETRACTION: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0425: Moderated Message Retraction", ..EMPTY };
 
 /// Announces the retraction of one's own messages in chat rooms (XEP-0424), which
-/// `features/muc/retraction` handles too.
+/// `rooms/retraction` handles too.
 const OWN_RETRACTION: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0424: Message Retraction", ..EMPTY };
 
-/// Announces hats (XEP-0317), titles of occupants: `features/muc/hats`.
+/// Announces hats (XEP-0317), titles of occupants: `rooms/hats`.
 const HATS: ExtensionInfo = ExtensionInfo { specification: "XEP-0317: Hats", ..EMPTY };
 
-/// Announces versions of a room's list of members (XEP-0463): `features/muc/member_lists`.
+/// Announces versions of a room's list of members (XEP-0463): `rooms/member_lists`.
 const MEMBER_LIST_VERSIONS: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0463: MUC Affiliations Versioning", ..EMPTY };
 
-/// Announces the slow mode of chat rooms (XEP-0500): `features/muc/flood`.
+/// Announces the slow mode of chat rooms (XEP-0500): `rooms/flood`.
 const SLOW_MODE: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0500: MUC Slow Mode", ..EMPTY };
 
 /// Announces avatars of chat rooms (XEP-0486). An avatar is part of the room's vCard.
-/// `features/muc/vcard` handles requests for the vCard, and `features/muc/service/vcard` stores it.
+/// `rooms/vcard` handles requests for the vCard, and `rooms/service/vcard` stores it.
 const ROOM_AVATARS: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0486: MUC Avatars", ..EMPTY };
 

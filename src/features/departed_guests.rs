@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jabiru_accounts::guests::{PREFIX, is_guest};
+use jabiru_pubsub::service::ledger::LINKS;
+use jabiru_rooms::tables::ACCOUNT_ROOMS;
 use jabiru_router::Router;
 use jabiru_router::extension::Modules;
 use jabiru_store::change::ChangeError;
@@ -16,8 +18,6 @@ use jabiru_xmpp::jid::BareJid;
 use tokio::time::{Instant, sleep};
 
 use crate::guests::Config;
-use crate::muc::tables::ACCOUNT_ROOMS;
-use crate::pubsub::service::ledger::LINKS;
 
 /// The shortest pause between two searches. Unmeasured default.
 const PAUSE_MIN: Duration = Duration::from_secs(3);

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use jabiru_accounts::guests::is_guest;
+use jabiru_pubsub::service::Pubsub;
 use jabiru_router::authority::Act;
 use jabiru_router::domains::DomainOwner;
 use jabiru_router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext, Modules};
@@ -12,8 +13,6 @@ use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::kind::{IqType, Kind};
 use jabiru_xmpp::namespaces::{CLIENT, DISCO_INFO, DISCO_ITEMS};
 use jabiru_xmpp::stanza::{ChildName, Stanza};
-
-use crate::pubsub::service::Pubsub;
 
 /// Answers service discovery queries.
 #[derive(Debug)]

@@ -11,7 +11,6 @@ use jabiru_accounts::cluster_secret::ClusterSecret;
 use jabiru_accounts::guests::is_guest;
 use jabiru_router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext};
 use jabiru_sasl::hash::HashFunction;
-use jabiru_util::units::SecretText;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::date::utc;
 use jabiru_xmpp::error::StanzaCondition;
@@ -19,18 +18,7 @@ use jabiru_xmpp::kind::{IqType, Kind};
 use jabiru_xmpp::namespaces::{CLIENT, EXTERNAL_SERVICES};
 use jabiru_xmpp::stanza::{ChildName, Stanza};
 
-use crate::config::Setting;
 use crate::external_service::ExternalService;
-
-impl Setting for ServiceList {
-    fn secrets(&self) -> Vec<(&str, Option<&SecretText>)> {
-        self.iter().map(|service| (&*service.host, service.secret.as_ref())).collect()
-    }
-
-    fn external_services(&self) -> &[ExternalService] {
-        self
-    }
-}
 
 /// The value of `[[xep.external_services]]`.
 pub type ServiceList = Vec<ExternalService>;

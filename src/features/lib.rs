@@ -4,32 +4,23 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "unit tests use the real host"))]
 
 pub mod abuse;
-pub mod account_tables;
 pub mod announcements;
 pub mod archive;
 pub mod blocking;
 pub mod caps;
 pub mod carbons;
-pub mod config;
 pub mod contact_addresses;
 pub mod departed_guests;
 pub mod disco;
-pub mod external_service;
 pub mod external_services;
-pub mod feature;
 pub mod guests;
 pub mod invitations;
 pub mod last_activity;
-pub mod listings;
-pub mod muc;
 pub mod offline;
-pub mod operator;
 pub mod outage_status;
 pub mod password_reset;
-pub mod pep;
 pub mod ping;
 pub mod private;
-pub mod pubsub;
 pub mod push;
 pub mod register;
 pub mod server_info;
@@ -46,12 +37,12 @@ pub mod version;
 mod web_page;
 pub mod webhooks;
 
+pub use jabiru_feature_base::{
+    account_tables, config, external_service, feature, listings, operator,
+};
+use jabiru_pubsub::pep;
 use jabiru_router::archive::config::Config as ArchiveConfig;
 use jabiru_router::extension::{Extension, Modules};
-use jabiru_xml::head::Raw;
-use jabiru_xml::pieces::pieces;
-use jabiru_xmpp::error::{StanzaCondition, StanzaError};
-use jabiru_xmpp::stanza::Stanza;
 
 use crate::feature::Feature;
 
@@ -63,8 +54,8 @@ pub const REGISTERED: &[Feature] = &[
     stored_announcements::FEATURE,
     shared_groups::FEATURE,
     abuse::FEATURE,
-    muc::operator_actions::FEATURE,
-    pubsub::FEATURE,
+    jabiru_rooms::operator_actions::FEATURE,
+    jabiru_pubsub::FEATURE,
     webhooks::FEATURE,
 ];
 
@@ -109,7 +100,7 @@ pub fn all(config: &Config, archive_config: &ArchiveConfig) -> Vec<Box<dyn Exten
             bytes_max: config.private_bytes_max.0.bytes(),
             elements_max: config.private_elements_max.0,
         }),
-        Box::new(pubsub::PubsubHooks),
+        Box::new(jabiru_pubsub::PubsubHooks),
         Box::new(pep.clone()),
         Box::new(vcard4::Vcard4 { pep }),
         Box::new(pep::displayed_sync::DisplayedSync),
@@ -131,7 +122,7 @@ pub fn tables() -> Vec<jabiru_store::schema::TableSchema> {
         // data of accounts
         account_tables::TABLES,
         // chat rooms
-        &[muc::fields::ROOMS.schema()],
+        &[jabiru_rooms::fields::ROOMS.schema()],
         // uploads
         upload::TABLES,
     ];
@@ -148,16 +139,4 @@ pub fn stream_features(
     let offer = disco::DomainOffer::new(extensions, modules, domain);
     let features = offer.extensions.iter().map(|extension| extension.about().stream_feature);
     features.chain([&*caps::stream_feature(&offer)]).collect()
-}
-
-/// The child element of a request, as XML that can be parsed by itself.
-///
-/// # Errors
-///
-/// `bad-request` if the element uses a namespace prefix that is declared outside of it.
-fn child_of(request: &Stanza) -> Result<Raw, StanzaError> {
-    let outside = "a prefix must be declared where it is used";
-    let foreign = |_| StanzaError::from(StanzaCondition::BadRequest).with_text(outside);
-    let mut pieces = pieces(&request.payload).map_err(foreign)?;
-    pieces.pop().ok_or_else(|| StanzaCondition::BadRequest.into())
 }

@@ -4,6 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use jabiru_pubsub::pep::bookmarks;
+use jabiru_pubsub::pep::late_events::ItemChange;
+use jabiru_pubsub::pep::store::PepStore;
 use jabiru_router::extension::{Answer, Extension, ExtensionInfo, IqContext, IqReply, IqResult};
 use jabiru_store::change::DurableChange;
 use jabiru_util::units::Size;
@@ -18,9 +21,6 @@ use jabiru_xmpp::stanza::{ChildName, Stanza};
 
 use crate::account_tables::PRIVATE_XML;
 use crate::config::limit;
-use crate::pep::bookmarks;
-use crate::pep::late_events::ItemChange;
-use crate::pep::store::PepStore;
 
 limit!(
     /// Maximum total size of an account's private XML. This is an unmeasured default, chosen to be
@@ -75,7 +75,7 @@ impl Extension for PrivateXmlStorage {
             if &*child.name != "query" {
                 return Err(StanzaCondition::BadRequest.into());
             }
-            let query = super::child_of(request)?;
+            let query = jabiru_feature_base::child_of(request)?;
             let elements = children(&query).map_err(|_| StanzaCondition::BadRequest)?;
             match request.kind {
                 Kind::Iq(IqType::Set) => self.set(cx, &account, &elements).await,

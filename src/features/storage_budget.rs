@@ -6,6 +6,8 @@ use jabiru_accounts::account_commands::AccountCommandError;
 use jabiru_accounts::contacts::ROSTER;
 use jabiru_accounts::guests::is_guest;
 use jabiru_accounts::vcards::VCARDS;
+use jabiru_pubsub::service::ledger::USAGE;
+use jabiru_pubsub::store::{PAID_OF_ACCOUNTS, PAID_OF_SERVICES};
 use jabiru_router::account_end::{AccountEndFuture, AccountEndListener, EndedAccounts};
 use jabiru_router::extension::{Modules, RouterHandle};
 use jabiru_router::storage_config::{Config, includes};
@@ -24,8 +26,6 @@ use crate::operator::command::Printed;
 use crate::operator::scope::Scope;
 use crate::operator::text::format_columns;
 use crate::operator::{ActionError, ActionResult, OfAccount, parse_account};
-use crate::pubsub::service::ledger::USAGE;
-use crate::pubsub::store::{OF_ACCOUNTS, OF_SERVICES};
 
 pub(crate) const FEATURE: Feature = Feature {
     tables: TABLES,
@@ -59,22 +59,12 @@ fn budget_of(modules: &Modules, address: &Jid) -> Option<u64> {
 fn holdings_of(rows: &OwnerRows<'_>) -> Result<Vec<Holding>, StoreError> {
     const OWN: &[TableSchema] =
         &[ROSTER.schema(), VCARDS.schema(), PRIVATE_XML.schema(), BLOCKED.schema()];
-    const PEP: &[TableSchema] = &[
-        OF_ACCOUNTS.nodes.schema(),
-        OF_ACCOUNTS.items.schema(),
-        OF_ACCOUNTS.affiliations.schema(),
-    ];
-    const NODE: &[TableSchema] = &[
-        OF_SERVICES.nodes.schema(),
-        OF_SERVICES.items.schema(),
-        OF_SERVICES.affiliations.schema(),
-    ];
     let mut holdings = vec![
         Holding { owner: rows.owner().to_owned(), tables: OWN, purpose: Purpose::Accounts },
-        Holding { owner: rows.owner().to_owned(), tables: PEP, purpose: Purpose::Pep },
+        Holding { owner: rows.owner().to_owned(), tables: PAID_OF_ACCOUNTS, purpose: Purpose::Pep },
     ];
     for (owner, _) in rows.all(&USAGE)? {
-        holdings.push(Holding { owner, tables: NODE, purpose: Purpose::OwnNodes });
+        holdings.push(Holding { owner, tables: PAID_OF_SERVICES, purpose: Purpose::OwnNodes });
     }
     Ok(holdings)
 }

@@ -3,6 +3,7 @@
 //! avatar.
 
 use jabiru_accounts::vcards::VCARDS;
+use jabiru_pubsub::pep::avatar;
 use jabiru_router::extension::{
     Answer, Extension, ExtensionInfo, IqAddressee, IqContext, IqReply, IqResult,
 };
@@ -13,7 +14,6 @@ use jabiru_xmpp::namespaces::VCARD;
 use jabiru_xmpp::stanza::{ChildName, Stanza};
 
 use crate::config::limit;
-use crate::pep::avatar;
 
 limit!(
     /// Maximum size of a vCard, which must fit into one stanza. This is an unmeasured default,
@@ -66,7 +66,7 @@ impl Extension for Vcard {
 impl Vcard {
     async fn set(&self, cx: &IqContext<'_>, request: &Stanza) -> IqResult {
         let account = cx.own_account(request)?;
-        let vcard = super::child_of(request)?;
+        let vcard = jabiru_feature_base::child_of(request)?;
         if vcard.bytes.len() > self.bytes_max {
             return Err(StanzaError::from(StanzaCondition::NotAcceptable)
                 .with_text("this vCard exceeds the server's size limit"));

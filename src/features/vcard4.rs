@@ -2,6 +2,9 @@
 //! PEP node.
 
 use bytes::Bytes;
+use jabiru_pubsub::pep::store::PepStore;
+use jabiru_pubsub::pep::{Pep, may_read};
+use jabiru_pubsub::request::PubsubRequest;
 use jabiru_router::extension::{
     Answer, Extension, ExtensionInfo, IqAddressee, IqContext, IqReply, IqResult,
 };
@@ -11,10 +14,6 @@ use jabiru_xmpp::error::StanzaCondition;
 use jabiru_xmpp::kind::{IqType, Kind};
 use jabiru_xmpp::namespaces::{VCARD4, VCARD4_NODE};
 use jabiru_xmpp::stanza::{ChildName, Stanza};
-
-use crate::pep::store::PepStore;
-use crate::pep::{Pep, may_read};
-use crate::pubsub::request::PubsubRequest;
 
 /// Id of the PEP item in which a vCard is stored when it is set by IQ. XEP-0060 ("Singleton Nodes")
 /// recommends this id for nodes with a single item.
@@ -61,7 +60,7 @@ impl Extension for Vcard4 {
 impl Vcard4 {
     async fn set(&self, cx: &IqContext<'_>, request: &Stanza) -> IqResult {
         let account = cx.own_account(request)?;
-        let payload = super::child_of(request)?.bytes;
+        let payload = jabiru_feature_base::child_of(request)?.bytes;
         let node = PepStore::of(&cx.modules.durable, &account).node(VCARD4_NODE)?;
         let publish = PubsubRequest::Publish {
             node: VCARD4_NODE.into(),

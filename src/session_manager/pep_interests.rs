@@ -1,5 +1,5 @@
 //! The PEP nodes whose events a client gets without a subscription, because its capabilities name
-//! them with `+notify` (XEP-0163 §4.3.2). `features::pep::capabilities` updates these interests
+//! them with `+notify` (XEP-0163 §4.3.2). `pubsub::pep::capabilities` updates these interests
 //! when the client's capabilities change.
 
 use std::collections::BTreeSet;

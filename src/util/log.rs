@@ -9,7 +9,9 @@ pub use tracing::{Id, Instrument, field};
 /// Filters in operators' configurations name the targets, so code that moves keeps its target.
 const PREFIXES: &[(&str, &str)] = &[
     ("jabiru_accounts", "jabiru::session_manager"),
+    ("jabiru_feature_base", "jabiru::features"),
     ("jabiru_import", "jabiru::cli::import"),
+    ("jabiru_pubsub::pep", "jabiru::features::pep"),
     ("jabiru_pubsub", "jabiru::features::pubsub"),
     ("jabiru_rooms", "jabiru::features::muc"),
     ("jabiru_", "jabiru::"),

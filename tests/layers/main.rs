@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 /// Top-level modules, from the lowest layer to the highest. Modules of one layer do not import each
 /// other.
-const LAYERS: [&[&str]; 14] = [
+const LAYERS: [&[&str]; 17] = [
     &["util"],
     &["xml"],
     &["xmpp"],
@@ -19,6 +19,9 @@ const LAYERS: [&[&str]; 14] = [
     &["accounts"],
     &["session_manager"],
     &["router"],
+    &["feature_base"],
+    &["pubsub"],
+    &["rooms"],
     &["features"],
     &["c2s", "component", "s2s"],
     &["admin"],
@@ -133,7 +136,7 @@ fn modules_import_only_lower_layers() {
     assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
-/// The module of a file, as its parts: `features/muc/mod.rs` is `features`, `muc`.
+/// The module of a file, as its parts: `pubsub/pep/mod.rs` is `pubsub`, `pep`.
 fn module_parts(path: &Path) -> Vec<String> {
     let parts = path.with_extension("");
     let mut parts: Vec<String> =

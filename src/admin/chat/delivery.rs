@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use jabiru_cluster::services::{CallError, Codec, Service};
-use jabiru_features::muc::handler::Origin;
-use jabiru_features::muc::operator_message;
 use jabiru_features::operator::ActionError;
+use jabiru_rooms::handler::Origin;
+use jabiru_rooms::operator_message;
 use jabiru_router::submissions::submit;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_xmpp::jid::BareJid;

@@ -10,7 +10,7 @@ use jabiru_features::operator::command::Printed;
 use jabiru_features::operator::reach::Reach;
 use jabiru_features::operator::scope::Scope;
 use jabiru_features::operator::{ActionError, ActionResult, check_text};
-use jabiru_features::pubsub::service::Pubsub;
+use jabiru_pubsub::service::Pubsub;
 use jabiru_sasl::hash::HashFunction;
 use jabiru_xml::element::Element;
 use jabiru_xml::framer::{Frame, Framer};

@@ -2,10 +2,10 @@
 
 use std::fmt::Write as _;
 
-use jabiru_features::muc::actions::{RoomAffiliation, RoomError};
-use jabiru_features::muc::operator_commands::{RoomPurge, form_field, purge};
-use jabiru_features::muc::requests::{self, FormFields, RoomAnswer, RoomOccupant, RoomRequest};
 use jabiru_features::operator::LIST_LIMIT_MAX;
+use jabiru_rooms::actions::{RoomAffiliation, RoomError};
+use jabiru_rooms::operator_commands::{RoomPurge, form_field, purge};
+use jabiru_rooms::requests::{self, FormFields, RoomAnswer, RoomOccupant, RoomRequest};
 use jabiru_util::terminal::single_line;
 use jabiru_util::units::Span;
 use jabiru_xmpp::jid::BareJid;

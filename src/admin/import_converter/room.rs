@@ -1,9 +1,9 @@
 //! Converts a persistent chat room: its options, affiliations and subject.
 
-use jabiru_features::muc::affiliation::Affiliation;
-use jabiru_features::muc::options::{OPTION_FIELDS, RoomOptions};
-use jabiru_features::muc::room_parts::StoredRoom;
-use jabiru_features::muc::row_access::{RowAccess, RowChanges};
+use jabiru_rooms::affiliation::Affiliation;
+use jabiru_rooms::options::{OPTION_FIELDS, RoomOptions};
+use jabiru_rooms::room_parts::StoredRoom;
+use jabiru_rooms::row_access::{RowAccess, RowChanges};
 use jabiru_xml::element::Element;
 use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::namespaces::{DATA, MUC_ADMIN};

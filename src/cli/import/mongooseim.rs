@@ -5,7 +5,7 @@ use std::collections::HashMap;
 
 use jabiru_admin::import::{PIE_MAM, preferences_element};
 use jabiru_admin::import_elements::push_registration;
-use jabiru_features::pubsub::options::PUBLISH_OPTIONS;
+use jabiru_pubsub::options::PUBLISH_OPTIONS;
 use jabiru_router::archive::config::ArchivePolicy;
 use jabiru_xml::element::Element;
 use jabiru_xml::escape::{escape_text, write_attribute};

@@ -3,7 +3,7 @@
 
 use jabiru_admin::import::PIE;
 use jabiru_admin::import_elements::close_room;
-use jabiru_features::muc::options::is_language;
+use jabiru_rooms::options::is_language;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::data_form::{Field, Form};
 use jabiru_xmpp::namespaces::{CLIENT, MUC_ADMIN, PUBSUB_OWNER};

@@ -1,7 +1,7 @@
 //! Turns the records of a node of an account into those of a node of a publish-subscribe service.
 //! Other servers store both kinds in the same way.
 
-use jabiru_features::pubsub::transfer::part_of_node;
+use jabiru_pubsub::transfer::part_of_node;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::namespaces::PUBSUB;
 

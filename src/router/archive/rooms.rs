@@ -1,5 +1,5 @@
 //! What a chat room has to know of its archive (XEP-0313 §6.1.2). The access rules are in
-//! `features::muc::archive_access`.
+//! `rooms::archive_access`.
 
 use bytes::Bytes;
 use jabiru_xmpp::jid::Jid;

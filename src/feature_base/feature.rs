@@ -1,0 +1,103 @@
+//! What a feature registers besides its protocol extensions. The server, the ports of clients and
+//! the interfaces for operators go through `features::REGISTERED`, and name no feature themselves.
+
+use std::fmt;
+use std::net::IpAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::http::{Request, Response};
+use jabiru_net::connections::address_limiter::AddressLimiter;
+use jabiru_router::Router;
+use jabiru_router::extension::{AccountEndListener, Modules, RouterHandle};
+use jabiru_store::engine::StoreError;
+use jabiru_store::schema::TableSchema;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::error::StanzaError;
+use jabiru_xmpp::jid::{BareJid, Jid};
+
+use crate::operator::catalog::Catalog;
+use crate::operator::command::{CommandResult, Terminal};
+use crate::operator::import::NewImporter;
+
+/// The future of a hook.
+pub type HookFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
+/// Writes an element of an export. An error ends the export.
+pub type ExportSink<'a> = &'a mut dyn FnMut(Element) -> CommandResult;
+
+/// The hooks of one feature. They find its state in [`Modules::shared`]. A feature names those that
+/// it has, and takes the others from [`Feature::NONE`].
+#[derive(Debug, Clone, Copy)]
+pub struct Feature {
+    /// Its durable tables.
+    pub tables: &'static [TableSchema],
+    /// Declares the actions of operators, and the ad-hoc commands.
+    pub declare: fn(&mut Catalog),
+    /// Starts the tasks that run as long as the server.
+    pub start: fn(&Arc<dyn RouterHandle>),
+    /// Returns the listener for the end of accounts.
+    pub account_end_listener: fn(&Modules) -> Option<Arc<dyn AccountEndListener>>,
+    /// The pages that the feature serves on the port of web clients.
+    pub web_pages: Option<WebPages>,
+    /// The name of the element of a domain that the feature takes over in `jabiru import`, and the
+    /// function that begins to do so.
+    pub importer: Option<(&'static str, NewImporter)>,
+    /// Fetches the data that belongs to no account, for `jabiru export`.
+    pub export: fn(&Terminal<'_>, ExportSink<'_>) -> CommandResult,
+    /// Says why the feature keeps an account from logging in, for `jabiru user status`.
+    pub login_obstacle: fn(&Modules, &BareJid) -> Result<Option<LoginObstacle>, StoreError>,
+}
+
+impl Feature {
+    /// A feature without any hook.
+    pub const NONE: Self = Self {
+        tables: &[],
+        declare: |_| {},
+        start: |_| {},
+        account_end_listener: |_| None,
+        web_pages: None,
+        importer: None,
+        export: |_, _| Ok(()),
+        login_obstacle: |_, _| Ok(None),
+    };
+}
+
+/// Pages on the port of web clients.
+#[derive(Debug, Clone, Copy)]
+pub struct WebPages {
+    /// How their paths begin.
+    pub prefix: &'static str,
+    /// Answers a request for one of them.
+    pub answer: fn(ClientContext<'_>, Request<Body>) -> HookFuture<'_, Response<Body>>,
+}
+
+/// A client that has not logged in, and what a feature needs to serve it.
+#[derive(Debug, Clone, Copy)]
+pub struct ClientContext<'a> {
+    /// The client's IP address.
+    pub address: IpAddr,
+    /// The limits for each address.
+    pub limiter: &'a AddressLimiter,
+    /// Delivers stanzas.
+    pub router: &'a Router,
+}
+
+/// Why an account cannot log in.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LoginObstacle {
+    /// What is wrong.
+    pub words: String,
+    /// What the operator can do about it.
+    pub cure: String,
+}
+
+/// The hook by which federation learns what operators have blocked while the server runs.
+pub trait RemoteBlocks: fmt::Debug + Send + Sync {
+    /// Whether the server with this domain is blocked.
+    fn has_server(&self, domain: &str) -> bool;
+
+    /// The error for a stanza to `to`, if that account on another server is blocked.
+    fn refusal(&self, to: &Jid) -> Option<StanzaError>;
+}

@@ -1,0 +1,83 @@
+//! Applies block lists (XEP-0191) to what a user causes through a node. The stanzas are from the
+//! service or from the node's account, so routing alone would let them pass.
+
+use bytes::Bytes;
+use jabiru_router::extension::{HookVerdict, Modules};
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::affiliation::Affiliation;
+use crate::errors::not_acceptable;
+use crate::node::NodeContext;
+use crate::request::PubsubRequest;
+
+/// The extensions' verdict on a stanza that arrives for an account.
+pub(crate) type Filter<'a> = &'a (dyn Fn(&Stanza) -> HookVerdict + Sync);
+
+/// Checks that `actor` could send `to` a request itself. The lists of other servers are unknown.
+pub(crate) fn check(
+    modules: &Modules,
+    filter: Filter<'_>,
+    actor: &Jid,
+    to: &Jid,
+) -> Result<(), StanzaError> {
+    if to.local().is_none() || !modules.serves(to.domain()) {
+        return Ok(());
+    }
+    let kind = Kind::Iq(IqType::Set);
+    match filter(&Stanza::new(kind, Some(actor.clone()), Some(to.clone()), Bytes::new())) {
+        HookVerdict::Pass => Ok(()),
+        // the list cannot be read
+        HookVerdict::Reject(error) if error.condition != StanzaCondition::ServiceUnavailable => {
+            Err(error)
+        }
+        _ => Err(not_acceptable("an address is not available")),
+    }
+}
+
+impl NodeContext<'_> {
+    /// Refuses an owner's request that brings a user who has blocked the owner into the node. A user
+    /// who is there already can be managed, and every user can be banned.
+    pub(crate) async fn check_newcomers(&self, request: &PubsubRequest) -> Result<(), StanzaError> {
+        let grants = |it: Affiliation| !matches!(it, Affiliation::None | Affiliation::Outcast);
+        let mut users: Vec<BareJid> = match request {
+            PubsubRequest::SetSubscribers { entries, .. } => {
+                entries.iter().filter(|entry| entry.1).map(|(jid, _)| jid.bare()).collect()
+            }
+            PubsubRequest::SetAffiliates { entries, .. } => {
+                entries.iter().filter(|entry| grants(entry.1)).map(|(jid, _)| jid.clone()).collect()
+            }
+            _ => return Ok(()),
+        };
+        if self.is_privileged || self.affiliation()? != Affiliation::Owner {
+            return Ok(());
+        }
+        users.retain(|user| self.modules.serves(user.domain()));
+        let names: Vec<&str> = users.iter().map(|user| user.as_str()).collect();
+        self.modules.durable.load_all(names).await;
+        let actor = Jid::from(self.actor.clone());
+        for user in users {
+            if let Err(error) = check(self.modules, &self.filter, &actor, &user.clone().into())
+                && self.store.subscriber(self.node, &user)?.is_none()
+                && self.store.pending(self.node, &user)?.is_none()
+                && !(matches!(request, PubsubRequest::SetAffiliates { .. })
+                    && grants(self.store.own_affiliation(self.node, &user)?))
+            {
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the messages for users who have blocked the actor.
+    pub(crate) fn withhold_blocked(&self, messages: &mut Vec<Stanza>) {
+        messages.retain(|it| it.to.as_ref().is_none_or(|to| self.is_welcome(&self.actor, to)));
+    }
+
+    /// Whether `to` takes what `user` has caused.
+    pub(crate) fn is_welcome(&self, user: &BareJid, to: &Jid) -> bool {
+        check(self.modules, &self.filter, &user.clone().into(), to).is_ok()
+    }
+}

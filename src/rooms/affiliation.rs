@@ -1,0 +1,160 @@
+//! Affiliations, which are permanent, and roles, which end when an occupant leaves (XEP-0045 §5).
+
+use serde::{Deserialize, Serialize};
+
+pub use crate::actions::RoomAffiliation as Affiliation;
+
+/// Declares an enum in which each variant has a keyword that represents it in XML. List the
+/// variants from the fewest rights to the most, because the enum derives `Ord`.
+macro_rules! words {
+    ($(#[$about:meta])* $name:ident { $($(#[$doc:meta])* $variant:ident = $word:literal,)* }) => {
+        $(#[$about])*
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+        pub enum $name { $($(#[$doc])* $variant,)* }
+
+        impl $name {
+            /// Returns the variant's keyword in XML.
+            pub fn word(self) -> &'static str {
+                match self { $(Self::$variant => $word,)* }
+            }
+
+            /// Parses an XML keyword, such as `visitor`. Returns `None` for an unknown keyword.
+            pub fn read(word: &str) -> Option<Self> {
+                match word { $($word => Some(Self::$variant),)* _ => None }
+            }
+        }
+    };
+}
+
+words! {
+    /// The present rights of an occupant.
+    Role {
+        /// Not in the room.
+        None = "none",
+        /// May read.
+        Visitor = "visitor",
+        /// May read and write.
+        Participant = "participant",
+        /// May read and write, kick occupants, and grant or revoke their voice.
+        Moderator = "moderator",
+    }
+}
+
+impl Role {
+    /// The role of an occupant on entering (§5.1.2).
+    pub fn initial(affiliation: Affiliation, is_moderated: bool) -> Self {
+        match affiliation {
+            Affiliation::Outcast => Self::None,
+            Affiliation::None if is_moderated => Self::Visitor,
+            Affiliation::None | Affiliation::Member => Self::Participant,
+            Affiliation::Admin | Affiliation::Owner => Self::Moderator,
+        }
+    }
+
+    /// Returns an occupant's new role after a change of its affiliation. `self` is the current
+    /// role, `from` the old affiliation and `to` the new one.
+    ///
+    /// If the affiliation was lowered, the result is the initial role of the new affiliation.
+    /// Otherwise it is the higher of that role and the current role. For example, a moderator
+    /// without an affiliation remains a moderator after becoming a member.
+    pub fn after_affiliation_change(
+        self,
+        from: Affiliation,
+        to: Affiliation,
+        is_moderated: bool,
+    ) -> Self {
+        let initial = Self::initial(to, is_moderated);
+        if to >= from { initial.max(self) } else { initial }
+    }
+}
+
+/// Whether a moderator may kick an occupant, or revoke the occupant's voice or moderator role
+/// (§8.2, §8.4, §9.7). `actor` is the moderator's affiliation, and `other` is the occupant's.
+///
+/// If the occupant is an admin or owner, the moderator must be an owner. Otherwise the moderator's
+/// affiliation must be at least as high as the occupant's.
+pub fn may_demote(actor: Affiliation, other: Affiliation) -> bool {
+    match other {
+        Affiliation::Admin | Affiliation::Owner => actor == Affiliation::Owner,
+        _ => actor >= other,
+    }
+}
+
+/// Whether an account may change another account's affiliation (§5.2.2). `actor` is the affiliation
+/// of the account that makes the change. `from` and `to` are the other account's old and new
+/// affiliation.
+pub fn may_affiliate(actor: Affiliation, from: Affiliation, to: Affiliation) -> bool {
+    match actor {
+        Affiliation::Owner => true,
+        Affiliation::Admin => from < Affiliation::Admin && to < Affiliation::Admin,
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn initial_role_follows_the_affiliation() {
+        for (affiliation, moderated, open) in [
+            ("outcast", "none", "none"),
+            ("none", "visitor", "participant"),
+            ("member", "participant", "participant"),
+            ("admin", "moderator", "moderator"),
+            ("owner", "moderator", "moderator"),
+        ] {
+            let affiliation = Affiliation::read(affiliation).expect("a word");
+            assert_eq!(Role::initial(affiliation, true).word(), moderated, "{affiliation:?}");
+            assert_eq!(Role::initial(affiliation, false).word(), open, "{affiliation:?}");
+        }
+    }
+
+    #[test]
+    fn only_a_lower_affiliation_takes_rights_away() {
+        use Affiliation::{Admin, Member, None};
+        for (role, from, to, expected) in [
+            (Role::Moderator, None, Member, Role::Moderator),
+            (Role::Visitor, None, Member, Role::Participant),
+            (Role::Participant, Member, Admin, Role::Moderator),
+            (Role::Moderator, Admin, Member, Role::Participant),
+            (Role::Participant, Member, None, Role::Visitor),
+        ] {
+            let new = role.after_affiliation_change(from, to, true);
+            assert_eq!(new, expected, "{role:?}: {from:?} to {to:?}");
+        }
+    }
+
+    #[test]
+    fn demotion_needs_a_sufficient_affiliation() {
+        let words = ["none", "member", "admin", "owner"];
+        let table = ["y...", "yy..", "yy..", "yyyy"];
+        for (actor, row) in words.iter().zip(table) {
+            for (other, expected) in words.iter().zip(row.chars()) {
+                let (actor_affiliation, other_affiliation) =
+                    (Affiliation::read(actor), Affiliation::read(other));
+                let may = may_demote(
+                    actor_affiliation.expect("a word"),
+                    other_affiliation.expect("a word"),
+                );
+                assert_eq!(may, expected == 'y', "{actor} {other}");
+            }
+        }
+    }
+
+    #[test]
+    fn admins_change_only_lower_affiliations() {
+        use Affiliation::{Admin, Member, None, Outcast, Owner};
+        for (actor, from, to, may) in [
+            (Owner, Owner, Outcast, true),
+            (Admin, None, Outcast, true),
+            (Admin, Outcast, Member, true),
+            (Admin, Member, Admin, false),
+            (Admin, Admin, None, false),
+            (Admin, Owner, Outcast, false),
+            (Member, None, Member, false),
+        ] {
+            assert_eq!(may_affiliate(actor, from, to), may, "{actor:?} {from:?} {to:?}");
+        }
+    }
+}

@@ -1,0 +1,328 @@
+//! Handles a stanza for a room, by dispatching it according to its kind. The result is a step
+//! ([`RoomStep`]): the changes to the room's state, and the stanzas to send. The caller, the room
+//! service, does the I/O.
+
+use std::collections::HashSet;
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use jabiru_router::archive::rooms::RoomArchiveState;
+use jabiru_session_manager::dedup::DedupId;
+use jabiru_session_manager::session::SessionRef;
+use jabiru_util::unix_time::since_1970;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::kind::{IqType, Kind, MessageType, PresenceType};
+use jabiru_xmpp::namespaces::MUC;
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::affiliation::Affiliation;
+use crate::config::Config;
+use crate::limits::LIST_BYTES_MAX;
+use crate::row_access::RowAccess;
+use crate::stanzas;
+use crate::state::RoomState;
+use crate::step::{RoomChange, RoomOutput, RoomRecipients, RoomRowAction, RoomStep};
+
+/// What a room needs to know to handle a stanza, besides the stanza and its own state. The room
+/// service provides it.
+#[derive(Debug, Clone, Copy)]
+pub struct RoomContext<'a> {
+    /// The configuration of the service.
+    pub config: &'a Config,
+    /// The key for computing occupant ids (XEP-0421); the same on all nodes.
+    pub secret: &'a [u8],
+    /// The current time.
+    pub now: SystemTime,
+    /// The error to return if the sender tries to create a room. `None` if the sender may create
+    /// rooms.
+    pub creation_error: Option<StanzaError>,
+    /// Whether the sender administers the service, and may therefore do what an owner may.
+    pub is_admin: bool,
+    /// Whether the sender is of this server.
+    pub is_local: bool,
+    /// Whether the room is archived.
+    pub archive: RoomArchiveState,
+    /// The archive setting that the room service has just stored: on (`true`) or off (`false`).
+    ///
+    /// An owner's request to turn the archive on or off is handled in two passes:
+    /// 1. The room asks the room service to store the setting ([`RoomStep::archive_choice`]).
+    /// 2. The service passes the same request to the room again, with this field set.
+    ///
+    /// In all other cases, the field is `None`.
+    pub stored_archive_choice: Option<bool>,
+    /// If the stanza is a retraction request, the message to retract, as read from the archive.
+    /// [`requested_id`](crate::retraction::requested_id) gives that message's id.
+    pub archived_message: Option<&'a Bytes>,
+    /// The room's vCard, if the stanza needs it: see
+    /// [`needs_vcard`](crate::vcard::needs_vcard).
+    pub vcard: Option<&'a Bytes>,
+}
+
+/// A stanza for a room or one of its occupants.
+#[derive(Debug, Clone)]
+pub struct RoomInput {
+    /// The stanza. Its `from` is the sender's real address.
+    pub stanza: Stanza,
+    /// The session that sent the stanza. `None` if the session is unknown, or if the sender is
+    /// outside this cluster.
+    pub session_ref: Option<SessionRef>,
+    /// The deduplication id, by which a repeated stanza is recognised; never 0.
+    pub dedup_id: DedupId,
+}
+
+/// Who has sent a stanza.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Origin {
+    /// A client, a component or another server.
+    User,
+    /// An operator, who gets [`RoomStep::refusal`] instead of answers. The stanza is from the room's
+    /// own address, or is a message in the name of an account.
+    Operator,
+    /// An application that does not administer the room, with a message in the name of an account.
+    /// It has that account's rights, and gets [`RoomStep::refusal`] instead of answers.
+    Application,
+}
+
+/// Handles one stanza for a room, and collects the changes and stanzas that result from it.
+pub(super) struct RoomHandler<'a> {
+    pub(super) state: &'a mut RoomState,
+    pub(super) context: RoomContext<'a>,
+    pub(super) input: &'a RoomInput,
+    /// The sender's real address.
+    pub(super) from: Jid,
+    /// The result so far.
+    pub(super) step: RoomStep,
+    /// Stanzas that are sent after those in `step`.
+    last_outputs: Vec<RoomOutput>,
+    pub(super) access: RowAccess<'a>,
+    pub(super) origin: Origin,
+    /// The accounts whose new affiliations are rows of their own.
+    pub(super) in_rows: HashSet<BareJid>,
+    /// Whether the others hear only later of occupants who are removed (`departures`).
+    pub(super) defers_departures: bool,
+}
+
+/// Handles a stanza and updates the room's state. Returns an empty step if the room has handled the
+/// same stanza before.
+pub fn handle_stanza(
+    state: &mut RoomState,
+    input: &RoomInput,
+    context: RoomContext<'_>,
+) -> RoomStep {
+    let mut pass = |is_stored| {
+        let access = RowAccess { rows: None, is_stored };
+        handle_with_rows(state, input, context, (access, Origin::User))
+    };
+    let step = pass(false);
+    if step.row_changes.is_empty() { step } else { pass(true) }
+}
+
+/// As [`handle_stanza`], for a room that has further rows, or for an operator.
+pub fn handle_with_rows(
+    state: &mut RoomState,
+    input: &RoomInput,
+    context: RoomContext<'_>,
+    (access, origin): (RowAccess<'_>, Origin),
+) -> RoomStep {
+    let Some(from) = input.stanza.from.clone() else { return RoomStep::default() };
+    // after the loss of a node, a stanza may arrive again although it was handled completely
+    if state.has_processed(input.dedup_id) {
+        return RoomStep::default();
+    }
+    let was_persistent = state.stored.settings.is_persistent;
+    let step = RoomStep { dedup_id: input.dedup_id, ..RoomStep::default() };
+    if !access.is_stored && !state.home.awaits_store {
+        state.forget_absent_accounts();
+    }
+    let mut handler = RoomHandler {
+        state,
+        context,
+        input,
+        from,
+        step,
+        last_outputs: Vec::new(),
+        access,
+        origin,
+        in_rows: HashSet::new(),
+        defers_departures: false,
+    };
+    if let Err(error) = handler.dispatch() {
+        handler.reply_error(error);
+    }
+    let RoomHandler { mut step, last_outputs, .. } = handler;
+    step.outputs.extend(last_outputs);
+    finish_step(state, step, was_persistent)
+}
+
+/// Does the bookkeeping at the end of a step. The step's changes must already be applied to
+/// `state`.
+///
+/// Remembers the step's deduplication id, so that a repeated stanza is recognised. Also decides
+/// whether the room must be written to disk or removed from disk. `was_persistent` says whether the
+/// room was persistent before the step.
+pub(super) fn finish_step(state: &mut RoomState, step: RoomStep, was_persistent: bool) -> RoomStep {
+    if step.is_replicated() {
+        state.record_step(step.dedup_id);
+    }
+    let is_persistent = state.stored.settings.is_persistent;
+    let row_action = match (was_persistent, is_persistent) {
+        (_, true) if step.changes.iter().any(RoomChange::is_stored) => RoomRowAction::Write,
+        (true, false) => RoomRowAction::Remove,
+        _ => RoomRowAction::Keep,
+    };
+    RoomStep { has_room_ended: !state.exists(), row_action, ..step }
+}
+
+impl RoomHandler<'_> {
+    fn dispatch(&mut self) -> Result<(), StanzaError> {
+        let stanza = &self.input.stanza;
+        let is_to_occupant = stanza.to.as_ref().is_some_and(|to| to.resource().is_some());
+        if self.state.home.rows.may_have_account_rows() {
+            self.learn(&self.account())?;
+        }
+        match stanza.kind {
+            Kind::Presence(PresenceType::Available) => self.handle_available_presence(),
+            Kind::Presence(PresenceType::Unavailable) => {
+                self.handle_unavailable_presence();
+                Ok(())
+            }
+            Kind::Presence(PresenceType::Probe) => self.handle_probe(),
+            Kind::Presence(PresenceType::Error) | Kind::Message(MessageType::Error) => {
+                self.handle_delivery_error()
+            }
+            // a room refuses subscriptions to its presence
+            Kind::Presence(PresenceType::Subscribe) => {
+                let kind = Kind::Presence(PresenceType::Unsubscribed);
+                let answer = Stanza::new(kind, Some(self.room_jid()), None, Bytes::new());
+                self.send(RoomRecipients::Addresses(vec![self.from.bare().into()]), &answer);
+                Ok(())
+            }
+            Kind::Presence(_) => Ok(()),
+            Kind::Iq(_) if is_to_occupant => self.handle_occupant_iq(),
+            Kind::Iq(IqType::Result | IqType::Error) => Ok(()),
+            _ if !self.state.exists() => Err(StanzaCondition::ItemNotFound.into()),
+            Kind::Iq(_) => self.handle_room_iq(),
+            Kind::Message(MessageType::Groupchat) if is_to_occupant => {
+                Err(StanzaCondition::BadRequest.into())
+            }
+            Kind::Message(MessageType::Groupchat)
+                if self.from.as_str() == self.state.jid.as_str() =>
+            {
+                self.handle_operator_message()
+            }
+            Kind::Message(MessageType::Groupchat) => self.handle_groupchat(),
+            Kind::Message(_) if is_to_occupant => self.handle_private_message(),
+            Kind::Message(_) => self.handle_room_message(),
+        }
+    }
+
+    pub(super) fn room_jid(&self) -> Jid {
+        self.state.jid.clone().into()
+    }
+
+    /// The sender's bare address.
+    pub(super) fn account(&self) -> BareJid {
+        self.from.bare()
+    }
+
+    /// The affiliation that decides what the sender may change in the room. Administrators of the
+    /// service and operators count as owners.
+    pub(super) fn authority(&self) -> Affiliation {
+        match self.context.is_admin || self.origin == Origin::Operator {
+            true => Affiliation::Owner,
+            false => self.state.affiliation(&self.account()),
+        }
+    }
+
+    /// Now, in seconds since 1970.
+    pub(super) fn seconds(&self) -> u64 {
+        since_1970(self.context.now).as_secs()
+    }
+
+    pub(super) fn apply_change(&mut self, change: RoomChange) {
+        self.state.apply(&change);
+        self.record_change(change);
+    }
+
+    /// Adds a change to the resulting [`RoomStep`]. The caller has already applied it to the state.
+    pub(super) fn record_change(&mut self, change: RoomChange) {
+        self.step.changes.push(change);
+    }
+
+    /// Applies a change, or returns `resource-constraint` if the room would exceed its size limits.
+    pub(super) fn try_apply_change(&mut self, change: RoomChange) -> Result<(), StanzaError> {
+        self.state.check_size_limits(std::slice::from_ref(&change))?;
+        self.apply_change(change);
+        Ok(())
+    }
+
+    /// Sends a copy of `stanza` to each recipient, with that recipient's address in the `to`
+    /// attribute.
+    pub(super) fn send(&mut self, recipients: RoomRecipients, stanza: &Stanza) {
+        self.step.outputs.push(stanza_output(recipients, stanza));
+    }
+
+    /// Queues a stanza to be sent at the end of the step, after the stanzas queued with `send`.
+    pub(super) fn send_last(&mut self, recipients: RoomRecipients, stanza: &Stanza) {
+        self.last_outputs.push(stanza_output(recipients, stanza));
+    }
+
+    /// Like [`Self::send_last`], for a serialised stanza.
+    pub(super) fn send_serialized_last(&mut self, recipients: RoomRecipients, stanza: Bytes) {
+        self.last_outputs.push(RoomOutput::Stanza(recipients, stanza));
+    }
+
+    /// Sends an output other than a plain stanza, such as [`RoomOutput::Welcome`].
+    pub(super) fn push_output(&mut self, output: RoomOutput) {
+        self.step.outputs.push(output);
+    }
+
+    /// Sends a stanza to the sender of the handled stanza.
+    pub(super) fn reply(&mut self, stanza: &Stanza) {
+        if self.origin == Origin::User {
+            self.send(RoomRecipients::Addresses(vec![self.from.clone()]), stanza);
+        }
+    }
+
+    /// The payload of an IQ result with a list, such as the room's members: a `<query/>` of the
+    /// namespace `ns` around `items`. Fails as soon as the list is too long for one stanza.
+    pub(super) fn list_payload(
+        ns: &str,
+        items: impl Iterator<Item = Element>,
+    ) -> Result<Bytes, StanzaError> {
+        let mut list = Vec::new();
+        for item in items {
+            item.write(ns, &mut list);
+            if list.len() > LIST_BYTES_MAX {
+                return Err(StanzaError::from(StanzaCondition::ResourceConstraint)
+                    .with_type(ErrorType::Cancel)
+                    .with_text("the list is longer than a stanza may be"));
+            }
+        }
+        Ok(stanzas::query_payload(ns, &list))
+    }
+
+    /// Answers a request with a result.
+    pub(super) fn reply_result(&mut self, payload: Bytes) {
+        if let Some(result) = self.input.stanza.result(payload) {
+            self.reply(&result);
+        }
+    }
+
+    fn reply_error(&mut self, error: StanzaError) {
+        self.step.refusal = Some(error).filter(|_| self.origin != Origin::User);
+        let Some(mut answer) = stanzas::error_by(&self.input.stanza, error) else { return };
+        if let Kind::Presence(_) = answer.kind {
+            // by this element clients recognise an error from a room
+            let payload = [format!("<x xmlns='{MUC}'/>").as_bytes(), &answer.payload].concat();
+            answer.payload = payload.into();
+        }
+        self.reply(&answer);
+    }
+}
+
+pub(super) fn stanza_output(recipients: RoomRecipients, stanza: &Stanza) -> RoomOutput {
+    RoomOutput::Stanza(recipients, stanzas::without_recipient(stanza))
+}

@@ -1,0 +1,158 @@
+//! Keeps a room's history in agreement with its archive: when the room is loaded from the disk, and
+//! when the two sides of a network split are merged.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::{Duration, UNIX_EPOCH};
+
+use bytes::Bytes;
+use jabiru_router::archive::id::ArchiveId;
+use jabiru_session_manager::dedup::DedupId;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::date::utc;
+use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::namespaces::{CLIENT, DELAY, STANZA_ID};
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::config::Config;
+use crate::handler::finish_step;
+use crate::limits::ROOM_BYTES_MAX;
+use crate::room_parts::HistoryMessage;
+use crate::state::RoomState;
+use crate::step::{RoomChange, RoomStep};
+
+/// The latest of `messages` that the history of `state` has room for.
+fn fitting(
+    state: &RoomState,
+    config: &Config,
+    mut messages: Vec<HistoryMessage>,
+) -> Vec<HistoryMessage> {
+    let sizes = state.sizes();
+    let left = ROOM_BYTES_MAX.saturating_sub(sizes.total() - sizes.history);
+    let (bytes_max, mut bytes) = (config.history_bytes_max.bytes().min(left), 0);
+    messages.retain(|past| past.message.len() <= bytes_max);
+    let latest = messages.iter().rev().take(config.history_max).take_while(|past| {
+        bytes += past.message.len();
+        bytes <= bytes_max
+    });
+    let first = messages.len() - latest.count();
+    messages.split_off(first)
+}
+
+/// Fills the history of a room that has just been loaded. `archived` has the latest messages of its
+/// archive, each with its time in milliseconds since 1970.
+pub(super) fn restore_history(state: &mut RoomState, config: &Config, archived: Vec<(u64, Bytes)>) {
+    let restore = |(millis, message): (u64, Bytes)| {
+        let stanza = Stanza::parse_bytes(message).ok()?;
+        let elements = stanza.elements().ok()?;
+        let has = |name| elements.iter().any(|element| element.is(name, CLIENT));
+        if has("subject") && !has("body") && !has("thread") {
+            return None;
+        }
+        let time = UNIX_EPOCH.checked_add(Duration::from_millis(millis))?;
+        let delay =
+            Element::new("delay", DELAY).attr("from", state.jid.as_str()).attr("stamp", utc(time));
+        let payload = [&stanza.payload[..], &delay.to_bytes(CLIENT)].concat().into();
+        let message = Stanza { payload, to: None, ..stanza }.write();
+        Some(HistoryMessage { step: 0, at: millis / 1_000, message })
+    };
+    let messages = archived.into_iter().filter_map(restore).collect();
+    for message in fitting(state, config, messages) {
+        state.apply(&RoomChange::HistoryMessage { message, removed: 0 });
+    }
+}
+
+/// The stanza id that `room` has given to a message, and whether the message has no body.
+fn identify(past: &HistoryMessage, room: &BareJid) -> Option<(String, bool)> {
+    let elements = Stanza::parse_bytes(past.message.clone()).ok()?.elements().ok()?;
+    let is_of_room =
+        |id: &&Element| id.is("stanza-id", STANZA_ID) && id.attribute("by") == Some(room.as_str());
+    let id = elements.iter().find(is_of_room)?.attribute("id")?;
+    Some((id.to_owned(), !elements.iter().any(|element| element.is("body", CLIENT))))
+}
+
+/// Adds to the history of `state` the messages that only `theirs` has, the history from the other
+/// side of a network split. Returns `None` if that changes nothing.
+pub(super) fn merge_history(
+    state: &mut RoomState,
+    config: &Config,
+    theirs: impl IntoIterator<Item = HistoryMessage>,
+    dedup_id: DedupId,
+) -> Option<RoomStep> {
+    // their steps are counted separately, and every later entry must get their messages
+    let theirs = theirs.into_iter().map(|past| HistoryMessage { step: state.steps, ..past });
+    let mut by_identity = BTreeMap::new();
+    for (index, past) in state.history.iter().cloned().chain(theirs).enumerate() {
+        let identity = identify(&past, &state.jid);
+        let archived = identity.as_ref().and_then(|(id, _)| id.parse::<ArchiveId>().ok());
+        let is_tombstone = identity.as_ref().is_some_and(|(_, is_tombstone)| *is_tombstone);
+        // a message that both sides have archived has two ids with the same deduplication id
+        let key = match (archived, identity) {
+            (Some(id), _) => id.dedup_id.to_be_bytes().to_vec(),
+            (None, Some((id, _))) => id.into_bytes(),
+            (None, None) => past.message.to_vec(),
+        };
+        let place = (archived.map_or(past.at.saturating_mul(1_000_000), |id| id.micros), index);
+        // the archive keeps the first copy
+        let rank = (is_tombstone, Reverse(place.0));
+        if by_identity.get(&key).is_none_or(|(other, _, _)| rank > *other) {
+            by_identity.insert(key, (rank, place, past));
+        }
+    }
+    let ordered: BTreeMap<_, _> =
+        by_identity.into_values().map(|(_, place, past)| (place, past)).collect();
+    let merged = fitting(state, config, ordered.into_values().collect());
+    if !state.exists() || merged.is_empty() || state.history == merged {
+        return None;
+    }
+    let mut step = RoomStep { dedup_id, ..RoomStep::default() };
+    let mut removed = u32::try_from(state.history.len()).unwrap_or(u32::MAX);
+    for message in merged {
+        let change = RoomChange::HistoryMessage { message, removed: std::mem::take(&mut removed) };
+        state.apply(&change);
+        step.changes.push(change);
+    }
+    let is_persistent = state.stored.settings.is_persistent;
+    Some(finish_step(state, step, is_persistent))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::room_parts::StoredRoom;
+
+    fn room_with(messages: &[(u64, &str)]) -> RoomState {
+        let mut stored = StoredRoom::default();
+        stored.settings.is_persistent = true;
+        let mut state = RoomState::new(BareJid::parse("r@c").expect("an address"), stored);
+        let archived = |(micros, content): &(u64, &str)| {
+            let id = ArchiveId { micros: *micros, dedup_id: micros % 100 };
+            let id = format!("<stanza-id xmlns='{STANZA_ID}' by='r@c' id='{id}'/>");
+            (
+                1_000,
+                format!("<message from='r@c/a' type='groupchat'>{content}{id}</message>").into(),
+            )
+        };
+        restore_history(&mut state, &Config::default(), messages.iter().map(archived).collect());
+        state
+    }
+
+    #[test]
+    fn history_from_the_archive_has_no_subjects_and_lets_the_room_rest() {
+        let state = room_with(&[(1, "<body>a</body>"), (2, "<subject>b</subject>")]);
+        let [past] = &Vec::from(state.history.clone())[..] else { panic!("{:?}", state.history) };
+        assert!(String::from_utf8_lossy(&past.message).contains("stamp='1970-01-01T00:00:01Z'"));
+        assert!(state.is_idle());
+    }
+
+    #[test]
+    fn merged_history_has_the_order_of_the_archive_and_keeps_retractions() {
+        let (text, gone) = ("<body>x</body>", "<retracted xmlns='urn:xmpp:message-retract:1'/>");
+        let mut ours = room_with(&[(1, text), (2, gone), (4, text), (5, text)]);
+        let theirs = room_with(&[(1, gone), (2, text), (3, text), (104, text)]).history;
+        let merged = room_with(&[(1, gone), (2, gone), (3, text), (4, text), (5, text)]).history;
+        assert!(merge_history(&mut ours, &Config::default(), theirs.clone(), 7).is_some());
+        assert_eq!(ours.history, merged);
+        assert!(merge_history(&mut ours, &Config::default(), theirs, 8).is_none());
+    }
+}

@@ -1,0 +1,79 @@
+//! Multi-User Chat (XEP-0045).
+//!
+//! The files in this folder are the logic of a room, without I/O. A room handles one stanza at a
+//! time and returns a [`RoomStep`](step::RoomStep): the changes of its state and the stanzas to
+//! send. Nodes that apply the same steps have the same state. The module `service` runs each room
+//! as a replicated state, and forwards stanzas to its home node. The module `actions` sends
+//! operators' commands to `service`.
+//!
+//! Members of large rooms, registrations, options and hats are not in that state. They are rows of
+//! their own (`tables`), which the home node reads when it needs them (`row_access`).
+
+pub mod actions;
+pub mod config;
+pub mod metrics;
+pub mod service;
+
+pub mod affiliation;
+
+pub mod options;
+pub mod settings;
+
+mod limits;
+pub mod room_parts;
+mod sizes;
+
+pub mod account_rooms;
+mod rates;
+pub mod row_access;
+pub mod row_cache;
+pub mod tables;
+
+pub mod state;
+pub mod step;
+pub mod step_stanzas;
+
+pub mod closed_room;
+mod fan_out;
+pub mod fields;
+pub mod fork;
+pub mod merge;
+mod missed_messages;
+mod nickname;
+pub mod operator_actions;
+pub mod operator_commands;
+pub mod operator_message;
+pub mod requests;
+mod restored_affiliations;
+
+pub mod handler;
+
+mod departures;
+mod entry;
+pub mod exit;
+pub mod replica_merge;
+mod row_refresh;
+
+mod archive_access;
+mod flood;
+mod history;
+mod invitations;
+mod messages;
+pub mod retraction;
+
+mod admin;
+pub mod disco;
+mod form;
+mod hats;
+mod iq;
+mod member_lists;
+mod members;
+mod owner;
+mod pages;
+mod registration;
+pub mod vcard;
+
+pub mod stanzas;
+
+#[cfg(test)]
+mod tests;

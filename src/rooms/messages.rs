@@ -1,0 +1,385 @@
+//! Messages to the room and to single occupants, and the subject (XEP-0045 §7.4, §7.5, §8.1).
+
+use bytes::Bytes;
+use jabiru_router::archive::content::{
+    amends_earlier_message, is_archivable_in_room, is_user_content,
+};
+use jabiru_router::archive::id::ArchiveId;
+use jabiru_router::archive::rooms::{ArchivedRoomMessage, RoomArchiveState};
+use jabiru_xml::element::Element;
+use jabiru_xmpp::date::utc;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::kind::{Kind, MessageType};
+use jabiru_xmpp::namespaces::{CLIENT, DELAY, MUC_USER};
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::affiliation::{Affiliation, Role};
+use crate::entry::occupant_id;
+use crate::fan_out;
+use crate::handler::{Origin, RoomHandler};
+use crate::limits::{ROOM_BYTES_MAX, SUBJECT_LIMIT};
+use crate::rates::Traffic;
+use crate::retraction::check_retractions;
+use crate::room_parts::{HistoryMessage, Occupant};
+use crate::settings::Whois;
+use crate::stanzas;
+use crate::state::RoomState;
+use crate::step::{RoomChange, RoomOutput, RoomRecipients, SaidMessage};
+
+/// What a message changes in the room, besides being delivered.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum MessageEffect {
+    /// The message is added to the history.
+    History,
+    /// The message sets the subject.
+    Subject,
+    /// The message has no body. It is added to the history only if an archive would keep it.
+    None,
+}
+
+impl RoomHandler<'_> {
+    /// Handles a message to all occupants.
+    pub(super) fn handle_groupchat(&mut self) -> Result<(), StanzaError> {
+        let occupant = self.sender().or_else(|error| self.absent_author(error))?;
+        let effect = message_effect(&self.input.stanza);
+        let may_speak = match effect {
+            MessageEffect::Subject => {
+                let has_voice = occupant.role >= Role::Participant;
+                let anyone = self.state.stored.settings.anyone_changes_subject;
+                occupant.role == Role::Moderator || (anyone && has_voice)
+            }
+            MessageEffect::History | MessageEffect::None => occupant.role >= Role::Participant,
+        };
+        if !may_speak {
+            return Err(StanzaCondition::Forbidden.into());
+        }
+        let stanza = &self.input.stanza;
+        fan_out::check_message(self.state, stanza)?;
+        check_retractions(stanza)?;
+        let content = Content::of(stanza);
+        if !self.admit_message(content)? {
+            return Ok(());
+        }
+        let retraction = self.own_retraction(&occupant)?;
+        // the text of a real retraction is for clients that lack retractions; a chain of them is talk
+        let is_exempt = retraction.as_deref().is_some_and(|id| !self.is_retraction(id));
+        if content == Content::Text && !is_exempt && !self.admit_text() {
+            return Ok(());
+        }
+        if retraction.is_some() && effect == MessageEffect::Subject {
+            return Err(StanzaError::from(StanzaCondition::BadRequest)
+                .with_text("a retraction cannot set the subject"));
+        }
+        let retraction = retraction.map(|id| (id, self.retracted_by_author()));
+        if let Some((id, retracted)) = &retraction {
+            // nothing may fail after the tombstone is stored
+            stanzas::without_room_elements(stanza)?;
+            if !self.store_tombstone(id, retracted) {
+                return Ok(());
+            }
+        }
+        self.send_to_all(effect, |state, id| {
+            stanzas::occupant_message(state, &occupant, stanza, id)
+        })?;
+        if let Some((id, retracted)) = &retraction {
+            self.retract_from_history(id, retracted);
+        }
+        // an author who has not entered learns the id of the message in this way
+        if self.origin == Origin::User
+            && self.state.occupant_by_jid(&self.from).is_none()
+            && let Some(said) = &self.step.said
+        {
+            let (author, message) = (vec![self.from.clone()], said.message.clone());
+            self.send_serialized_last(RoomRecipients::Addresses(author), message);
+        }
+        Ok(())
+    }
+
+    /// Counts a message against the flood limits. Returns `false` if it is dropped without an
+    /// error, because no person has sent it.
+    fn admit_message(&mut self, content: Content) -> Result<bool, StanzaError> {
+        match content {
+            Content::Signal if self.origin == Origin::User => Ok(self.admit(Traffic::Signal)),
+            Content::Signal => self.check_rate(Traffic::Signal).map(|()| true),
+            Content::Text | Content::Other => self.check_rate(Traffic::Message).map(|()| true),
+        }
+    }
+
+    /// The occupant as whom the sender writes without having entered. Members of a room that is
+    /// only for members may do that, and operators for any account that could enter. Others get the
+    /// error `not_in_room`.
+    fn absent_author(&self, not_in_room: StanzaError) -> Result<Occupant, StanzaError> {
+        let (account, settings) = (self.account(), &self.state.stored.settings);
+        let affiliation = self.state.affiliation(&account);
+        let is_member = settings.is_members_only && affiliation >= Affiliation::Member;
+        if self.origin == Origin::User && !(is_member && self.may_read_room()) {
+            return Err(not_in_room);
+        }
+        self.may_be_in_room(&account)?;
+        if let Some(occupant) = self.state.occupants().find(|one| one.account == account) {
+            return Ok(occupant.clone());
+        }
+        if self.origin == Origin::Application && !self.may_read_room() {
+            return Err(
+                StanzaError::from(StanzaCondition::Forbidden).with_text("the room has a password")
+            );
+        }
+        let id = occupant_id(self.context.secret, &self.state.jid, &account);
+        // the name of the account would give the address away
+        let name = account.local().filter(|_| settings.whois == Whois::Anyone);
+        let nicks = [&*self.reserved_nick(&account)?, name.unwrap_or_default()].map(|nick| {
+            if nick.is_empty() { None } else { self.state.jid.with_resource(nick).ok() }
+        });
+        let numbered = [8, id.len()].map(|digits| format!("member-{}", &id[..digits]));
+        let numbered = numbered.map(|nick| self.state.jid.with_resource(&nick).ok());
+        let mut addresses = nicks.into_iter().chain(numbered).flatten();
+        let address = addresses.find(|one| self.check_nick(&account, one.resource()).is_ok());
+        let address = address.ok_or(StanzaCondition::Conflict)?;
+        let role = Role::initial(affiliation, settings.is_moderated);
+        Ok(Occupant { address, account, role, id, sessions: Vec::new() })
+    }
+
+    /// Sends the handled message to all occupants, and archives it. `build` gets the room's stanza
+    /// id for the message, and returns the message as the occupants receive it.
+    pub(super) fn send_to_all(
+        &mut self,
+        effect: MessageEffect,
+        build: impl Fn(&RoomState, Option<&str>) -> Result<Stanza, StanzaError>,
+    ) -> Result<(), StanzaError> {
+        let dedup_id = self.input.dedup_id;
+        let is_archivable = is_archivable_in_room(&self.input.stanza);
+        let position = match self.context.archive {
+            RoomArchiveState::On(position) if is_archivable => Some(position),
+            _ => None,
+        };
+        let stanza_id = match (self.context.archive, position) {
+            (_, Some(position)) => {
+                Some(ArchiveId { micros: position.micros, dedup_id }.to_string())
+            }
+            // a message that is not archived gets no id: clients would look for it in the archive
+            (RoomArchiveState::On(_), None) => None,
+            (RoomArchiveState::Off | RoomArchiveState::Unavailable, None) => {
+                Some(format!("{dedup_id:016x}"))
+            }
+        };
+        let message = build(self.state, stanza_id.as_deref())?;
+        match effect {
+            MessageEffect::History => self.add_to_history(&message),
+            MessageEffect::Subject => {
+                SUBJECT_LIMIT.check(message.payload.len())?;
+                let change = RoomChange::Subject(self.with_delay(&message));
+                self.state.check_size_limits(std::slice::from_ref(&change))?;
+                // the place in the archive is final only after the subject is stored, so the row
+                // gets that id with a second write
+                let id = stanza_id.as_deref().filter(|_| position.is_none());
+                let planned = [RoomChange::Subject(self.with_delay(&build(self.state, id)?))];
+                if !self.store_room(&planned) {
+                    return Ok(());
+                }
+                self.apply_change(change);
+            }
+            MessageEffect::None if is_archivable => self.add_to_history(&message),
+            MessageEffect::None => {}
+        }
+        let (sender, message) = (self.from.clone(), stanzas::without_recipient(&message));
+        self.step.said = Some(SaidMessage {
+            author: sender.clone(),
+            message: message.clone(),
+            is_user_content: is_archivable && is_text(&self.input.stanza),
+        });
+        self.push_output(match position {
+            Some(position) => {
+                RoomOutput::ArchivedMessage(ArchivedRoomMessage { position, sender, message })
+            }
+            None => RoomOutput::Stanza(RoomRecipients::All, message),
+        });
+        Ok(())
+    }
+
+    /// The occupant who has sent the stanza; `not-acceptable` if the sender is not in the room.
+    fn sender(&self) -> Result<Occupant, StanzaError> {
+        let occupant = self.state.occupant_by_jid(&self.from).cloned();
+        occupant.ok_or_else(|| {
+            StanzaError::from(StanzaCondition::NotAcceptable).with_text("you are not in the room")
+        })
+    }
+
+    pub(super) fn add_to_history(&mut self, message: &Stanza) {
+        let message = self.with_delay(message);
+        let config = self.context.config;
+        // the history may only use the space that the rest of the room leaves
+        let sizes = self.state.sizes();
+        let left = ROOM_BYTES_MAX.saturating_sub(sizes.total() - sizes.history);
+        let mut bytes_left = config.history_bytes_max.bytes().min(left);
+        if message.len() > bytes_left || config.history_max == 0 {
+            return;
+        }
+        bytes_left -= message.len();
+        // count the messages that stay, the latest first
+        let mut remaining = 0;
+        for past in self.state.history.iter().rev().take(config.history_max - 1) {
+            let Some(rest) = bytes_left.checked_sub(past.message.len()) else { break };
+            bytes_left = rest;
+            remaining += 1;
+        }
+        let removed = self.state.history.len() - remaining;
+        let past = HistoryMessage { step: self.state.steps + 1, at: self.seconds(), message };
+        let removed = u32::try_from(removed).unwrap_or(u32::MAX);
+        self.apply_change(RoomChange::HistoryMessage { message: past, removed });
+    }
+
+    /// Serialises a message, leaving out `to` and adding a `<delay/>` with the current time
+    /// (§7.2.13).
+    fn with_delay(&self, message: &Stanza) -> Bytes {
+        let delay = Element::new("delay", DELAY)
+            .attr("from", self.state.jid.as_str())
+            .attr("stamp", utc(self.context.now))
+            .to_bytes(CLIENT);
+        let payload = [&message.payload[..], &delay].concat().into();
+        Stanza { payload, to: None, ..message.clone() }.write()
+    }
+
+    /// Checks that the room lets a user with this role write to single occupants.
+    pub(super) fn check_private(&self, role: Role) -> Result<(), StanzaError> {
+        if !self.state.home.rows.options.private_messages.allows(role) {
+            return Err(StanzaError::from(StanzaCondition::Forbidden)
+                .with_text("you may not send private messages in this room"));
+        }
+        Ok(())
+    }
+
+    /// Handles a private message to one occupant.
+    pub(super) fn handle_private_message(&mut self) -> Result<(), StanzaError> {
+        let sender = self.sender()?;
+        let stanza = &self.input.stanza;
+        self.check_private(sender.role)?;
+        if !self.admit_message(Content::of(stanza))? {
+            return Ok(());
+        }
+        check_retractions(stanza)?;
+        self.own_retraction(&sender)?;
+        let nick = stanza.to.as_ref().and_then(Jid::resource).unwrap_or_default();
+        let recipient = self.state.occupant_by_nick(nick).ok_or(StanzaCondition::ItemNotFound)?;
+        let mut message = stanzas::occupant_message(self.state, &sender, stanza, None)?;
+        let x = Element::new("x", MUC_USER).to_bytes(CLIENT);
+        message.payload = [&message.payload[..], &x].concat().into();
+        let (jids, to) =
+            (recipient.jids(), recipient.shown_session().map(|session| session.jid.clone()));
+        self.send(RoomRecipients::Addresses(jids), &message);
+        self.step.private_message = to.map(|to| Stanza { to: Some(to), ..message });
+        Ok(())
+    }
+}
+
+/// What a message is to the people who get it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Content {
+    /// A text, encrypted or not, a subject or a file.
+    Text,
+    /// A reaction or a retraction without a text.
+    Other,
+    /// Something that a client sends by itself.
+    Signal,
+}
+
+impl Content {
+    fn of(message: &Stanza) -> Self {
+        // most messages are texts, which need not be parsed
+        if message.payload.starts_with(b"<body>") {
+            return Self::Text;
+        }
+        let elements = message.elements().unwrap_or_default();
+        if elements.iter().any(is_shown) {
+            Self::Text
+        } else if elements.iter().any(amends_earlier_message) {
+            Self::Other
+        } else {
+            Self::Signal
+        }
+    }
+}
+
+/// Whether some clients show an element as a message, even without a body.
+fn is_shown(element: &Element) -> bool {
+    const SHOWN: [(&str, &str); 7] = [
+        ("subject", CLIENT),
+        ("html", "http://jabber.org/protocol/xhtml-im"),
+        ("x", "jabber:x:oob"),
+        ("reference", "urn:xmpp:reference:0"),
+        ("file-sharing", "urn:xmpp:sfs:0"),
+        ("geoloc", "http://jabber.org/protocol/geoloc"),
+        ("content", "urn:xmpp:content"),
+    ];
+    is_user_content(element)
+        || element.is("body", CLIENT) && element.elements().next().is_some()
+        || SHOWN.iter().any(|(name, ns)| element.is(name, ns))
+}
+
+/// Whether a message deserves a notification.
+pub(super) fn is_text(message: &Stanza) -> bool {
+    let payload = &message.payload;
+    payload.starts_with(b"<body>") && !payload.starts_with(b"<body></")
+        || message.elements().unwrap_or_default().iter().any(is_user_content)
+}
+
+/// Whether a message to all occupants sets the subject.
+pub(super) fn sets_subject(message: &Stanza) -> bool {
+    !message.payload.starts_with(b"<body>")
+        && memchr::memmem::find(&message.payload, b"subject").is_some()
+        && message_effect(message) == MessageEffect::Subject
+}
+
+/// Decides whether a message is added to the room's history, sets the subject, or is only
+/// delivered. Only a message that has a subject, but neither a body nor a thread, sets the subject
+/// (§8.1).
+fn message_effect(stanza: &Stanza) -> MessageEffect {
+    // most messages are texts, which need not be parsed
+    if stanza.payload.starts_with(b"<body>") {
+        return MessageEffect::History;
+    }
+    let elements = stanza.elements().unwrap_or_default();
+    let has = |name| elements.iter().any(|element| element.is(name, CLIENT));
+    match has("body") {
+        true => MessageEffect::History,
+        false if has("subject") && !has("thread") => MessageEffect::Subject,
+        false => MessageEffect::None,
+    }
+}
+
+impl RoomState {
+    /// Returns the message that set the room's subject. If no subject is set, returns a message
+    /// with an empty `<subject/>` (§7.2.15).
+    pub(super) fn subject_message(&self) -> Bytes {
+        if !self.stored.subject.is_empty() {
+            return self.stored.subject.clone();
+        }
+        let subject = Element::new("subject", CLIENT).to_bytes(CLIENT);
+        let kind = Kind::Message(MessageType::Groupchat);
+        Stanza::new(kind, Some(self.jid.clone().into()), None, subject).write()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_elements_of_the_message_itself_count() {
+        for (payload, effect) in [
+            ("<body>x</body><subject>x</subject>", MessageEffect::History),
+            ("<subject>x</subject><body xml:lang='en'>x</body>", MessageEffect::History),
+            ("<c:body xmlns:c='jabber:client'>x</c:body>", MessageEffect::History),
+            ("<fallback xmlns='urn:xmpp:fallback:0'><body/></fallback>", MessageEffect::None),
+            ("<body xmlns='http://www.w3.org/1999/xhtml'>x</body>", MessageEffect::None),
+            ("<subject/>", MessageEffect::Subject),
+            ("<subject/><x xmlns='u'><body/></x>", MessageEffect::Subject),
+            ("<subject/><thread>x</thread>", MessageEffect::None),
+        ] {
+            let kind = Kind::Message(MessageType::Groupchat);
+            let payload = Bytes::from_static(payload.as_bytes());
+            let stanza = Stanza::new(kind, None, None, payload);
+            assert_eq!(message_effect(&stanza), effect, "{:?}", stanza.payload);
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! Messages of the server's operator to a room. The operator is no occupant, so the room says them
+//! under its own address. They enter its history and its archive like other messages.
+
+use jabiru_router::extension::Modules;
+use jabiru_session_manager::dedup::DedupId;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::error::StanzaError;
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::kind::{Kind, MessageType};
+use jabiru_xmpp::namespaces::{CLIENT, STANZA_ID};
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::actions::RoomError;
+use crate::handler::{Origin, RoomHandler, RoomInput};
+use crate::messages::{MessageEffect, sets_subject};
+use crate::requests::{self, RoomAnswer, RoomRequest};
+
+/// Lets `room` say the content of `message`, which must have a body.
+///
+/// # Errors
+/// [`RoomError`].
+pub async fn send(modules: &Modules, room: &BareJid, message: &Stanza) -> Result<(), RoomError> {
+    let payload = String::from_utf8_lossy(&message.payload).into_owned();
+    let dedup_id = rand::random::<DedupId>().max(1);
+    post(modules, room, &input(room, payload, dedup_id).stanza, dedup_id, Origin::Operator)
+        .await
+        .map(drop)
+}
+
+/// Posts `message` to `room` in the name of its `from`, which must be allowed to enter and to speak.
+/// If that is the room or a domain, the room says it. Returns the id in the room's archive when the
+/// message is on disk, or `None` if it is not archived.
+///
+/// A repetition with the same `dedup_id` posts nothing and returns the same id, as long as the room
+/// remembers the message: for 1,024 steps.
+///
+/// # Errors
+/// [`RoomError`].
+pub async fn post(
+    modules: &Modules,
+    room: &BareJid,
+    message: &Stanza,
+    dedup_id: DedupId,
+    origin: Origin,
+) -> Result<Option<String>, RoomError> {
+    let message = String::from_utf8_lossy(&message.write()).into_owned();
+    let dedup_id = if dedup_id == 0 { rand::random::<DedupId>().max(1) } else { dedup_id };
+    let request = RoomRequest::Post { message, dedup_id, is_outsider: origin != Origin::Operator };
+    match requests::send(modules, room.as_str(), request).await? {
+        RoomAnswer::Posted(id) => Ok(id),
+        _ => Err(RoomError::Silent),
+    }
+}
+
+/// The input that makes `room` say `payload`: a message from the room's own address, under which no
+/// client, component or other server can send.
+pub(super) fn input(room: &BareJid, payload: String, dedup_id: DedupId) -> RoomInput {
+    let room = Some(Jid::from(room.clone()));
+    let kind = Kind::Message(MessageType::Groupchat);
+    let stanza = Stanza::new(kind, room.clone(), room, payload.into());
+    let id = Some(format!("said-{dedup_id:016x}").into());
+    RoomInput { stanza: Stanza { id, ..stanza }, session_ref: None, dedup_id }
+}
+
+impl RoomHandler<'_> {
+    /// Handles what [`input`] has built.
+    pub(super) fn handle_operator_message(&mut self) -> Result<(), StanzaError> {
+        let stanza = &self.input.stanza;
+        let retraction = self.retraction_by_room()?.map(|id| (id, self.retracted_by_author()));
+        if let Some((id, retracted)) = &retraction
+            && !self.store_tombstone(id, retracted)
+        {
+            return Ok(());
+        }
+        let is_subject = retraction.is_none() && sets_subject(stanza);
+        let effect = if is_subject { MessageEffect::Subject } else { MessageEffect::History };
+        self.send_to_all(effect, |state, id| {
+            let mut payload = stanza.payload.to_vec();
+            if let Some(id) = id {
+                let id = Element::new("stanza-id", STANZA_ID)
+                    .attr("by", state.jid.as_str())
+                    .attr("id", id);
+                id.write(CLIENT, &mut payload);
+            }
+            Ok(Stanza { to: None, payload: payload.into(), ..stanza.clone() })
+        })?;
+        if let Some((id, retracted)) = &retraction {
+            self.retract_from_history(id, retracted);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,129 @@
+//! What a room's home node keeps in memory of the room's rows in `tables`: the options, the hats,
+//! and the rows of the occupants and of the accounts that the current stanza names.
+
+use std::collections::{BTreeMap, HashMap};
+
+use jabiru_store::engine::StoreError;
+use jabiru_xmpp::jid::BareJid;
+
+use crate::options::RoomOptions;
+use crate::rates::Rates;
+use crate::room_parts::AffiliationEntry;
+use crate::row_access::RowAccess;
+use crate::tables::{
+    Counted, DETAILS, Detail, FORMER_OWNERS, FormerOwner, HATS, Hat, MEMBERS, WORN_HATS,
+};
+
+/// The rows of one account in a room.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct AccountRows {
+    pub(super) member: Option<AffiliationEntry>,
+    pub(super) hats: Vec<u64>,
+}
+
+/// The cached rows of a room. The default is a room without rows.
+#[derive(Debug, Clone, Default)]
+pub struct RowCache {
+    /// The room's options.
+    pub options: RoomOptions,
+    details: BTreeMap<String, Detail>,
+    pub(super) hats: BTreeMap<String, Hat>,
+    pub(super) former_owners: Vec<(BareJid, FormerOwner)>,
+    pub(super) accounts: HashMap<BareJid, AccountRows>,
+    /// The sum of the tables' write counters when they were read, or `None` before that.
+    pub(super) write_count: Option<u64>,
+    /// Differs after each change of the room's rows in [`MEMBERS`].
+    pub(super) members_mark: u64,
+}
+
+/// What only the home node knows of a room. Not a part of the room's value.
+#[derive(Debug, Clone, Default)]
+pub(super) struct HomeState {
+    pub(super) rows: RowCache,
+    pub(super) rates: Rates,
+    /// Differs after each change of the affiliations in the room's own row. `None` until needed.
+    pub(super) affiliations_mark: Option<u64>,
+    /// When the room's use was last recorded, in seconds since 1970.
+    pub(super) use_recorded_at: u64,
+    /// Whether a change waits for the store while other stanzas pass it.
+    pub(super) awaits_store: bool,
+    /// The account that has created the room at this node, or is creating it.
+    pub(super) creator: Option<BareJid>,
+}
+
+impl PartialEq for HomeState {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for HomeState {}
+
+impl RowCache {
+    /// Reads the rows that belong to no account.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn read(access: RowAccess<'_>) -> Result<Self, StoreError> {
+        let mut cache =
+            Self { details: access.all(&DETAILS)?.into_iter().collect(), ..Self::default() };
+        for (name, Detail(value)) in &cache.details {
+            // a value that only a newer version knows leaves the default
+            let _ = cache.options.set(name, value);
+        }
+        if cache.may_have(Counted::Hats) {
+            cache.hats = access.all(&HATS)?.into_iter().collect();
+        }
+        if cache.may_have(Counted::FormerOwners) {
+            cache.former_owners = access.all(&FORMER_OWNERS)?;
+        }
+        Ok(cache)
+    }
+
+    /// `false` if the room certainly has no rows of this kind.
+    pub(super) fn may_have(&self, counted: Counted) -> bool {
+        self.details.contains_key(counted.key())
+    }
+
+    pub(super) fn count(&self, counted: Counted) -> usize {
+        self.details.get(counted.key()).and_then(|Detail(number)| number.parse().ok()).unwrap_or(0)
+    }
+
+    pub(super) fn may_have_account_rows(&self) -> bool {
+        self.may_have(Counted::Members) || self.may_have(Counted::Wearers)
+    }
+
+    /// Reads the rows of an account, unless they are in the cache.
+    pub(super) fn learn(
+        &mut self,
+        access: RowAccess<'_>,
+        account: &BareJid,
+    ) -> Result<(), StoreError> {
+        if !self.may_have_account_rows() || self.accounts.contains_key(account) {
+            return Ok(());
+        }
+        let mut rows = AccountRows::default();
+        if self.may_have(Counted::Members) {
+            rows.member = access.get(&MEMBERS, account)?;
+        }
+        if self.may_have(Counted::Wearers) {
+            rows.hats = access.get(&WORN_HATS, account)?.unwrap_or_default().0;
+        }
+        self.accounts.insert(account.clone(), rows);
+        Ok(())
+    }
+
+    /// The row in [`MEMBERS`] of an account that was learnt.
+    pub(super) fn member(&self, account: &BareJid) -> Option<&AffiliationEntry> {
+        self.accounts.get(account)?.member.as_ref()
+    }
+
+    /// The hats of an account that was learnt, with their URIs.
+    pub(super) fn hats_of<'a>(
+        &'a self,
+        account: &BareJid,
+    ) -> impl Iterator<Item = (&'a String, &'a Hat)> + use<'a> {
+        let ids = self.accounts.get(account).map_or(&[][..], |rows| &rows.hats);
+        ids.iter().filter_map(|id| self.hats.iter().find(|(_, hat)| hat.id == *id))
+    }
+}

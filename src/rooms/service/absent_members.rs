@@ -1,0 +1,379 @@
+//! Tells those who are away of a room's messages. A device of this server is woken by a push
+//! notification and then reads the room's archive. An account elsewhere that has asked for it gets
+//! the message at its bare address.
+//!
+//! The room only counts a message. A task then makes a **pass** over the room's members, and sends
+//! each node a list of its accounts. Messages that arrive meanwhile share the next pass.
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures::future::join_all;
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::services::{CallError, Codec, Service};
+use jabiru_router::extension::HookVerdict;
+use jabiru_store::engine::StoreError;
+use jabiru_util::supervision::spawn;
+use jabiru_util::{debug, warn};
+use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::kind::{Kind, MessageType};
+use jabiru_xmpp::stanza::Stanza;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Semaphore, oneshot};
+use tokio::task::yield_now;
+use tokio::time::sleep;
+
+use crate::affiliation::Affiliation;
+use crate::room_parts::StoredRoom;
+use crate::service::MucService;
+use crate::service::bookmark::Bookmark;
+use crate::service::forwarded_texts::{ForwardedTexts, RemoteReader, Text};
+use crate::state::Listener;
+use crate::step::SaidMessage;
+use crate::step_stanzas::StepStanzas;
+use crate::tables::{MEMBERS, REGISTRATIONS};
+
+/// Asks a node to wake the devices of some of its accounts.
+pub(super) const WAKE: Service<WakeRequest, ()> =
+    Service::new(46, "absent members", Codec::POSTCARD, Codec::POSTCARD)
+        .deadline(Duration::from_secs(10));
+
+// The limits of this file are unmeasured defaults.
+
+/// The pause after a pass is ten times as long as the pass, within these bounds.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+pub(super) const PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// The number of passes that a node makes at a time. Further ones wait.
+const PASSES_MAX: usize = 128;
+
+/// The number of members for which a pass sends one request to each node.
+const REQUEST_MEMBERS_MAX: usize = 10_000;
+
+/// The number of authors that are remembered until the next pass. Further ones are woken for their
+/// own messages.
+const AUTHORS_MAX: usize = 1_000;
+
+/// The number of accounts elsewhere that get a room's messages: as many as it can have occupants.
+const FORWARDED_TO_MAX: usize = 5_000;
+
+/// The number of accounts that a task handles before it lets others run.
+const SLICE: usize = 128;
+
+/// Accounts that may have missed messages of a room. Part of the protocol between nodes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct WakeRequest {
+    pub(super) room: BareJid,
+    pub(super) members: Vec<AbsentMember>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct AbsentMember {
+    pub(super) account: BareJid,
+    /// The number of messages by others.
+    pub(super) messages: u32,
+    /// The resources of the devices that have got the messages.
+    pub(super) present: Vec<Box<str>>,
+    /// The account has asked for notifications, so it needs no bookmark with `autojoin`.
+    pub(super) has_asked: bool,
+}
+
+/// What a room has said since its last pass.
+#[derive(Debug, Default)]
+struct Said {
+    count: u32,
+    by_author: HashMap<BareJid, u32>,
+    /// The sessions that have got the last message.
+    audience: Option<Arc<[Listener]>>,
+}
+
+/// A room that has a task for its passes.
+#[derive(Debug, Default)]
+struct WakingRoom {
+    said: Said,
+    texts: ForwardedTexts,
+    is_in_pass: bool,
+}
+
+/// What an account has asked of a room, if it wants to hear of messages while it is away.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Subscription {
+    is_member: bool,
+    password_hash: u64,
+}
+
+/// The rooms that have a task for their passes.
+#[derive(Debug)]
+pub(super) struct Wakes {
+    rooms: Mutex<HashMap<BareJid, WakingRoom>>,
+    passes: Semaphore,
+}
+
+impl Default for Wakes {
+    fn default() -> Self {
+        Self { rooms: Mutex::default(), passes: Semaphore::new(PASSES_MAX) }
+    }
+}
+
+impl Wakes {
+    /// The number of rooms whose absent members have yet to be told of a message.
+    pub(super) fn unfinished_count(&self) -> usize {
+        self.rooms.lock().values().filter(|room| room.said.count > 0 || room.is_in_pass).count()
+    }
+
+    /// Returns `None` if no texts of the room wait for a pass or are in one.
+    pub(super) fn with_texts<T>(
+        &self,
+        room: &BareJid,
+        update: impl FnOnce(&mut ForwardedTexts) -> T,
+    ) -> Option<T> {
+        self.rooms.lock().get_mut(room).map(|room| update(&mut room.texts))
+    }
+
+    /// Takes the messages for a pass. If there are none, the room's task has to end.
+    fn begin_pass(&self, name: &BareJid) -> Option<(Said, VecDeque<Text>)> {
+        let mut rooms = self.rooms.lock();
+        let room = rooms.get_mut(name)?;
+        if room.said.count == 0 {
+            rooms.remove(name);
+            return None;
+        }
+        room.is_in_pass = true;
+        Some((std::mem::take(&mut room.said), room.texts.take()))
+    }
+}
+
+impl Said {
+    fn add(&mut self, message: &SaidMessage, stanzas: &StepStanzas) {
+        self.count = self.count.saturating_add(1);
+        self.audience = Some(Arc::clone(&stanzas.audience));
+        let author = message.author.bare();
+        if self.by_author.len() < AUTHORS_MAX || self.by_author.contains_key(&author) {
+            *self.by_author.entry(author).or_default() += 1;
+        }
+    }
+}
+
+impl MucService {
+    /// Counts a message that the occupants are being sent.
+    pub(super) fn tell_absent_members(
+        &self,
+        room: &BareJid,
+        message: &SaidMessage,
+        stanzas: &StepStanzas,
+    ) {
+        let StepStanzas { admission, may_have_registrations, .. } = *stanzas;
+        if !message.is_user_content || !admission.is_group && !may_have_registrations {
+            return;
+        }
+        {
+            let mut rooms = self.wakes.rooms.lock();
+            let has_task = rooms.contains_key(room);
+            let waking = rooms.entry(room.clone()).or_default();
+            waking.said.add(message, stanzas);
+            if may_have_registrations {
+                waking.texts.add(message.clone(), admission);
+            }
+            if has_task {
+                return;
+            }
+        }
+        let (Some(service), room) = (self.this.upgrade(), room.clone()) else { return };
+        spawn(async move {
+            while let Some((said, texts)) = service.wakes.begin_pass(&room) {
+                let permit = service.wakes.passes.acquire().await;
+                let began = Instant::now();
+                if let Err(error) = service.make_pass(&room, said, texts).await {
+                    warn!(%error, %room, "cannot tell the absent members of a room of its messages");
+                }
+                drop(permit);
+                if let Some(room) = service.wakes.rooms.lock().get_mut(&room) {
+                    room.is_in_pass = false;
+                }
+                sleep((began.elapsed() * 10).clamp(PAUSE_MIN, PAUSE_MAX)).await;
+            }
+        });
+    }
+
+    async fn make_pass(
+        &self,
+        room: &BareJid,
+        said: Said,
+        texts: VecDeque<Text>,
+    ) -> Result<(), StoreError> {
+        let (stored, now) = match self.read_room(room, |one| (one.stored.clone(), one.audience())) {
+            Some((stored, audience)) => (Some(stored), Some(audience)),
+            None => (self.read_stored_room(room).await?, None),
+        };
+        let Some(stored) = stored else { return Ok(()) };
+        let mut present: HashMap<&str, Vec<Box<str>>> = HashMap::new();
+        for listener in said.audience.iter().chain(&now).flat_map(|audience| audience.iter()) {
+            let resources = present.entry(listener.jid.bare_str()).or_default();
+            let resource = listener.jid.resource().unwrap_or_default().into();
+            if !resources.contains(&resource) {
+                resources.push(resource);
+            }
+        }
+        let (mut members, mut elsewhere) = (Vec::new(), Vec::new());
+        for (account, subscription) in self.absent_readers(room, &stored).await? {
+            let messages = said.count - said.by_author.get(&account).copied().unwrap_or(0);
+            if !self.modules.serves(account.domain()) {
+                elsewhere.extend(subscription.map(|Subscription { is_member, password_hash }| {
+                    RemoteReader { account, is_member, password_hash }
+                }));
+            } else if messages > 0 {
+                let present = present.remove(account.as_str()).unwrap_or_default();
+                let has_asked = subscription.is_some();
+                members.push(AbsentMember { account, messages, present, has_asked });
+            }
+            if members.len() >= REQUEST_MEMBERS_MAX {
+                self.wake_at_home_nodes(room, std::mem::take(&mut members)).await;
+            }
+        }
+        self.wake_at_home_nodes(room, members).await;
+        elsewhere.truncate(FORWARDED_TO_MAX);
+        self.forward(room, texts, &elsewhere).await;
+        Ok(())
+    }
+
+    /// The accounts that may hear of the room's messages.
+    pub(super) async fn absent_readers(
+        &self,
+        room: &BareJid,
+        stored: &StoredRoom,
+    ) -> Result<BTreeMap<BareJid, Option<Subscription>>, StoreError> {
+        let (durable, is_group) = (&self.modules.durable, stored.settings.is_members_only);
+        let mut readers = BTreeMap::new();
+        if is_group {
+            let accounts = stored.affiliated().filter(|account| account.local().is_some());
+            readers.extend(accounts.map(|account| (account.clone(), None)));
+        }
+        let mut next = is_group.then(Vec::new);
+        while let Some(from) = next {
+            let page = durable.load(room.as_str()).await?.page(&MEMBERS, &from, 4 * SLICE)?;
+            let accounts = page.rows.into_iter().map(|(account, _)| (account, None));
+            readers
+                .extend(accounts.filter(|(account, _)| !stored.affiliations.contains_key(account)));
+            next = page.next;
+            yield_now().await;
+        }
+        let mut next = Some(Vec::new());
+        while let Some(from) = next {
+            let rows = durable.load(room.as_str()).await?;
+            let page = rows.page(&REGISTRATIONS, &from, 4 * SLICE)?;
+            for (account, registration) in page.rows {
+                if registration.wants_messages == Some(false) {
+                    readers.remove(&account);
+                } else if registration.is_subscribed(&stored.settings) {
+                    let entry = match stored.affiliations.get(&account) {
+                        None => rows.get(&MEMBERS, &account)?,
+                        inline => inline.cloned(),
+                    };
+                    let own =
+                        entry.map_or_else(|| stored.of_domain(&account), |one| one.affiliation);
+                    if own >= if is_group { Affiliation::Member } else { Affiliation::None } {
+                        let (is_member, password_hash) =
+                            (own >= Affiliation::Member, registration.password_hash);
+                        readers.insert(account, Some(Subscription { is_member, password_hash }));
+                    }
+                }
+            }
+            next = page.next;
+            yield_now().await;
+        }
+        Ok(readers)
+    }
+
+    /// Sends each home node its accounts, because it knows when their devices were last online.
+    pub(super) async fn wake_at_home_nodes(&self, room: &BareJid, members: Vec<AbsentMember>) {
+        let (cluster, mut by_node) = (&self.modules.cluster, BTreeMap::<NodeId, Vec<_>>::new());
+        let nodes = cluster.members();
+        for member in members {
+            let home = nodes.home_node(member.account.as_str().as_bytes());
+            by_node.entry(home).or_default().push(member);
+        }
+        let call = |(node, members)| async move {
+            let request = WakeRequest { room: room.clone(), members };
+            match cluster.call(WAKE, node, &request).await {
+                // a node that is only slow still carries out the request
+                Ok(()) | Err(CallError::TimedOut) => {}
+                Err(error) => {
+                    debug!(%error, %room, "waking members in place of their home node");
+                    self.wake_here(request).await;
+                }
+            }
+        };
+        join_all(by_node.into_iter().map(call)).await;
+    }
+
+    /// Wakes the devices of those accounts that want to hear of the room.
+    pub(super) async fn wake_here(&self, WakeRequest { room, members }: WakeRequest) {
+        let (durable, hooks) = (&self.modules.durable, &self.router.hooks);
+        let kind = Kind::Message(MessageType::Groupchat);
+        let mut message = Stanza::new(kind, Some(room.clone().into()), None, Bytes::new());
+        for (index, member) in members.iter().enumerate() {
+            let AbsentMember { account, messages, present, has_asked } = member;
+            if index % SLICE == SLICE - 1 {
+                yield_now().await;
+            }
+            if durable.load(account.as_str()).await.is_err()
+                || !hooks.wants_archived_messages(account)
+            {
+                continue;
+            }
+            let is_wanted = match Bookmark::read(durable, account, &room) {
+                Ok(Some(bookmark)) => !bookmark.is_silent && (bookmark.is_autojoin || *has_asked),
+                Ok(None) => *has_asked,
+                Err(error) => {
+                    warn!(%error, %account, "cannot read a bookmark");
+                    false
+                }
+            };
+            message.to = Some(account.clone().into());
+            if is_wanted && self.router.local_router.filter_arriving(&message) == HookVerdict::Pass
+            {
+                hooks.report_room_messages(account, present, *messages as usize);
+            }
+        }
+    }
+
+    /// Returns when the effects of all that the room has done so far are released.
+    pub(super) async fn wait_for_effects(&self, room: &BareJid) {
+        loop {
+            let (Some(service), name) = (self.this.upgrade(), room.clone()) else { return };
+            let (done, is_done) = oneshot::channel::<()>();
+            let job = async move {
+                service.replicas.drain(name.as_str()).await;
+                drop(done);
+            };
+            if self.router.account_queues.push(room.as_str(), job).is_ok() {
+                return drop(is_done.await);
+            }
+            sleep(PAUSE_MIN).await;
+        }
+    }
+
+    async fn forward(&self, room: &BareJid, texts: VecDeque<Text>, readers: &[RemoteReader]) {
+        if texts.is_empty() || readers.is_empty() {
+            return;
+        }
+        // a reader may be of a step that has not yet named it as a newcomer
+        self.wait_for_effects(room).await;
+        let Some(newcomers) = self.wakes.with_texts(room, |texts| texts.newcomers()) else {
+            return;
+        };
+        for text in texts {
+            let Ok(message) = Stanza::parse_bytes(text.said.message.clone()) else { continue };
+            for readers in readers.chunks(SLICE) {
+                for reader in readers.iter().filter(|reader| text.is_for(reader, &newcomers)) {
+                    let to = Some(reader.account.clone().into());
+                    self.router.route(Stanza { to, ..message.clone() });
+                }
+                yield_now().await;
+            }
+        }
+    }
+}

@@ -1,0 +1,273 @@
+//! Message archives of chat rooms. Each room has a home node, which makes all changes to the room.
+//! The home node archives messages while it delivers them, and answers archive requests from
+//! clients that may see the messages. Delivery waits for disk writes only if too many messages are
+//! not stored yet.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use jabiru_router::archive::content::is_archivable_in_room;
+use jabiru_router::archive::id::ArchiveId;
+use jabiru_router::archive::rooms::{RoomArchiveState, SenderVisibility};
+use jabiru_session_manager::server_events::{EventKind, EventQueueFull};
+use jabiru_store::change::ChangeError;
+use jabiru_util::supervision::spawn;
+use jabiru_util::{debug, warn};
+use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::kind::{IqType, Kind, MessageType};
+use jabiru_xmpp::stanza::Stanza;
+use tokio::sync::oneshot::error::TryRecvError;
+use tokio::sync::{Semaphore, oneshot};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::affiliation::Role;
+use crate::handler::{self, Origin, RoomContext, RoomInput};
+use crate::retraction;
+use crate::row_access::RowAccess;
+use crate::service::{MucService, unavailable};
+use crate::state::RoomState;
+use crate::step::RoomStep;
+
+/// Maximum number of clients' archive queries that may be pending on this node, for all rooms
+/// together. Further queries are refused, and their clients may retry. This is an unmeasured
+/// default, chosen so that all occupants of a large room can reconnect and query at once.
+const WAITING_MAX: usize = 1_000;
+
+/// Maximum number of archive requests that are answered at a time. The limit saves memory: each
+/// page may have about 256 KiB.
+const READING_MAX: usize = 32;
+
+/// The longest time that a room waits for the writes of its archive to catch up.
+///
+/// If writes take longer, the room continues. Its backup node keeps only a limited number of
+/// unwritten messages, so the oldest can then be lost if this node fails.
+const DISK_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// How long a retraction or the creation of a room waits for the archive before it gets an error.
+/// This is an unmeasured default, longer than the cluster takes to give up a node.
+const REQUEST_TIME_MAX: Duration = Duration::from_secs(20);
+
+/// How many steps a room may be ahead of its oldest message that is not on disk. A message takes two
+/// round trips, to the backup node and then to the disks, so this allows 1,300 a second at 170 ms
+/// each.
+///
+/// A new home node replays at most 512 steps, and a session recognises only its last 512 stanzas.
+const UNSTORED_STEPS_MAX: u64 = 448;
+
+/// Number of a room's latest messages among which the corrections of a retracted one are looked
+/// for. This is an unmeasured default.
+const CORRECTIONS_AMONG: usize = 200;
+
+/// Pause between attempts to delete an archive if the disks fail.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// The messages of a room that may not be on disk yet, oldest first: the number of the step, and a
+/// channel that closes when the archive is done with the message.
+pub(super) type UnstoredMessages = VecDeque<(u64, oneshot::Receiver<()>)>;
+
+/// Semaphores that enforce [`WAITING_MAX`] and [`READING_MAX`] for archive requests on this node.
+#[derive(Debug)]
+pub(super) struct ArchiveReadLimits {
+    waiting: Arc<Semaphore>,
+    reading: Semaphore,
+}
+
+impl Default for ArchiveReadLimits {
+    fn default() -> Self {
+        let waiting = Arc::new(Semaphore::new(WAITING_MAX));
+        Self { waiting, reading: Semaphore::new(READING_MAX) }
+    }
+}
+
+impl MucService {
+    /// Passes a stanza to the room's handler, and returns the resulting state changes and the
+    /// stanzas to send. A message that will be archived is assigned its position in the room's
+    /// archive. `is_stored`: the rows that an earlier pass has asked for are stored.
+    pub(super) async fn compute_room_step(
+        &self,
+        name: &BareJid,
+        input: &RoomInput,
+        room_context: RoomContext<'_>,
+        (origin, is_stored): (Origin, bool),
+    ) -> Result<RoomStep, StanzaError> {
+        let rows = self.modules.durable.load(name.as_str()).await?;
+        let access = RowAccess { rows: Some(&rows), is_stored };
+        if let Some(listener) = self.modules.sessions.events.listener_for(EventKind::RoomMessage)
+            && !is_stored
+            && input.stanza.kind == Kind::Message(MessageType::Groupchat)
+            && listener.is_full(EventKind::RoomMessage, name.as_str())
+        {
+            return Err(EventQueueFull.into());
+        }
+        let mut space = Ok(());
+        let mut step = None;
+        self.router.archive().with_room_archive(name, &mut |archive| {
+            if !is_stored
+                && matches!(archive, RoomArchiveState::On(_))
+                && input.stanza.kind == Kind::Message(MessageType::Groupchat)
+                && let Err(error) = self.router.archive().check_space(false)
+                && is_archivable_in_room(&input.stanza)
+            {
+                space = Err(error);
+                return None;
+            }
+            let context = RoomContext { archive, ..room_context };
+            step = self.update_room(name, |state| {
+                handler::handle_with_rows(state, input, context, (access, origin))
+            });
+            step.as_ref()?.archived_message().map(|message| message.position)
+        });
+        space?;
+        step.ok_or_else(|| {
+            warn!(room = %name, "stanza for a room refused: the room was removed in the meantime");
+            unavailable()
+        })
+    }
+
+    /// Looks up the archived message `id`, which a moderator or its author asks to retract. The
+    /// request of a user who can be neither causes no disk read.
+    pub(super) async fn find_retracted_message(
+        &self,
+        name: &BareJid,
+        (stanza, origin): (&Stanza, Origin),
+        id: &str,
+    ) -> Result<Option<Bytes>, StanzaError> {
+        if origin == Origin::User && !self.may_retract(name, stanza) {
+            return Ok(None);
+        }
+        // the message may be of a step that is still under way
+        self.replicas.drain(name.as_str()).await;
+        let find = async {
+            self.check_age_of_retracted(stanza).await?;
+            let found =
+                timeout(REQUEST_TIME_MAX, self.router.archive().find_room_message(name, id));
+            found.await.map_err(|_| unavailable())?.map_err(|error| {
+                warn!(%error, room = %name, "cannot read the archive of a room");
+                StanzaError::from(error)
+            })
+        };
+        self.wait_for_store(name, find).await
+    }
+
+    /// Refuses an account's retraction of a message that is older than the account. A former
+    /// account of that name had the same occupant id.
+    async fn check_age_of_retracted(&self, stanza: &Stanza) -> Result<(), StanzaError> {
+        let id = matches!(stanza.kind, Kind::Message(_)).then(|| retraction::requested_id(stanza));
+        let id = id.flatten().and_then(|id| id.parse::<ArchiveId>().ok());
+        let from = stanza.from.as_ref().filter(|from| self.modules.serves(from.domain()));
+        let (Some(id), Some(from)) = (id, from) else { return Ok(()) };
+        match self.modules.durable.load(from.bare_str()).await?.incarnation()? {
+            Some(account) if account.created_millis() > id.micros / 1_000 => {
+                Err(retraction::not_the_author())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether the sender of a retraction may be allowed to make it. Always false if this node is
+    /// not the room's home node.
+    fn may_retract(&self, name: &BareJid, stanza: &Stanza) -> bool {
+        let may = |state: &RoomState| {
+            let occupant = stanza.from.as_ref().and_then(|from| state.occupant_by_jid(from));
+            match (stanza.kind, occupant.map(|occupant| occupant.role)) {
+                (Kind::Message(_), Some(role)) => role >= Role::Participant,
+                (Kind::Message(_), None) => state.stored.settings.is_members_only,
+                (_, role) => role == Some(Role::Moderator),
+            }
+        };
+        self.read_room(name, may) == Some(true)
+    }
+
+    /// Replaces the retracted message `id` in the room's archive with a placeholder. XEP-0425 calls
+    /// this placeholder a tombstone: it is the message without its content. Its corrections get one too.
+    /// They come first, because a repeated request leaves a retracted message alone.
+    pub(super) async fn store_tombstone(
+        &self,
+        name: &BareJid,
+        id: &str,
+        tombstone: &Bytes,
+    ) -> Result<(), ChangeError> {
+        let archive = self.router.archive();
+        for (_, message) in archive.latest_room_messages(name, CORRECTIONS_AMONG).await? {
+            let correction = retraction::tombstone_of_correction(&message, name, tombstone);
+            if let Some((id, tombstone)) = correction {
+                archive.replace_room_message(name, &id, tombstone).await?;
+            }
+        }
+        archive.replace_room_message(name, id, tombstone.clone()).await
+    }
+
+    /// Deletes a room's archive, and retries for [`REQUEST_TIME_MAX`].
+    ///
+    /// Called when a room is removed, and also before a room is created. The occupants of a new
+    /// room must not see the messages of an earlier room with the same name.
+    pub(super) async fn clear_archive(&self, name: &BareJid) -> Result<(), ChangeError> {
+        let begun = Instant::now();
+        while let Err(error) = self.router.archive().clear_room(name).await {
+            warn!(%error, room = %name, "cannot delete the archive of a room");
+            if begun.elapsed() >= REQUEST_TIME_MAX {
+                return Err(error);
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+        Ok(())
+    }
+
+    /// Pauses a room if too many of its messages are still waiting to be written to the archive.
+    ///
+    /// Until a message is on disk, the room's backup node keeps it in case this node fails. The
+    /// backup node can keep only a limited number of such messages. `latest` stands for the
+    /// message of the latest step, if it has one.
+    pub(super) async fn wait_for_disks(
+        &self,
+        name: &BareJid,
+        latest: Option<oneshot::Receiver<()>>,
+    ) {
+        let oldest = self.replicas.update(name.as_str(), |home| {
+            let (unstored, steps) = (&mut home.local.unstored, home.state.steps);
+            let is_stored = |(_, done): &mut (u64, oneshot::Receiver<()>)| {
+                done.try_recv() != Err(TryRecvError::Empty)
+            };
+            while unstored.pop_front_if(is_stored).is_some() {}
+            unstored.extend(latest.map(|done| (steps, done)));
+            unstored.pop_front_if(|(step, _)| *step + UNSTORED_STEPS_MAX <= steps)
+        });
+        if let Some((_, done)) = oldest.flatten()
+            && self.modules.durable.store_error().is_none()
+            && timeout(DISK_TIME_MAX, done).await.is_err()
+        {
+            warn!(room = %name, "the disks are too slow for the messages of a room");
+        }
+    }
+
+    /// Answers a request for a room's archive in a separate task, so that the room is not blocked.
+    pub(super) fn answer_archive_request(
+        &self,
+        name: BareJid,
+        request: Stanza,
+        visibility: SenderVisibility,
+    ) {
+        let Some(service) = self.this.upgrade() else { return };
+        let Ok(waiting_permit) = Arc::clone(&self.archive_read_limits.waiting).try_acquire_owned()
+        else {
+            debug!(room = %name, "refused an archive request: too many are waiting");
+            let busy = StanzaError::from(StanzaCondition::ResourceConstraint);
+            return self.refuse(&request, busy.with_type(ErrorType::Wait));
+        };
+        spawn(async move {
+            let reading_permit = service.archive_read_limits.reading.acquire().await;
+            if request.kind == Kind::Iq(IqType::Set) {
+                service.router.wait_for_lost_node_changes().await;
+            }
+            let archive = Arc::clone(service.router.archive());
+            match archive.answer_room_request(&name, &request, visibility).await {
+                Ok(stanzas) => service.answer_occupant(&request, stanzas),
+                Err(error) => service.refuse(&request, error),
+            }
+            drop((waiting_permit, reading_permit));
+        });
+    }
+}

@@ -1,0 +1,139 @@
+//! The texts that wait to be sent to absent accounts on other servers. Who is absent is found out
+//! later than a text is said, so each text remembers what decides who could read it.
+
+use std::collections::{HashMap, VecDeque};
+
+use jabiru_xmpp::jid::BareJid;
+
+use crate::retraction::has_stanza_id;
+use crate::step::SaidMessage;
+use crate::step_stanzas::Admission;
+
+/// The size of the texts that wait. The oldest are dropped. This is an unmeasured default.
+const BYTES_MAX: usize = 512 << 10;
+
+/// An account elsewhere that has asked for a room's texts, and may read them now.
+#[derive(Debug)]
+pub(super) struct RemoteReader {
+    pub(super) account: BareJid,
+    pub(super) is_member: bool,
+    /// The hash of the password that the room had when the account registered.
+    pub(super) password_hash: u64,
+}
+
+#[derive(Debug)]
+pub(super) struct Text {
+    pub(super) said: SaidMessage,
+    number: u64,
+    admission: Admission,
+}
+
+/// For accounts and domains that were admitted lately, the number of the last text before that.
+#[derive(Debug, Default)]
+pub(super) struct Newcomers(HashMap<Box<str>, u64>);
+
+/// The waiting texts of one room.
+#[derive(Debug, Default)]
+pub(super) struct ForwardedTexts {
+    texts: VecDeque<Text>,
+    bytes: usize,
+    last_number: u64,
+    newcomers: Newcomers,
+}
+
+impl Text {
+    /// Whether `reader` could read the room when the text was said, and has not written it.
+    pub(super) fn is_for(&self, reader: &RemoteReader, newcomers: &Newcomers) -> bool {
+        let (account, Admission { is_group, password_hash }) = (&reader.account, self.admission);
+        let came_later = |name: &str| newcomers.0.get(name).is_some_and(|at| *at >= self.number);
+        account.as_str() != self.said.author.bare_str()
+            && (reader.is_member || !is_group)
+            && password_hash.is_none_or(|hash| hash == reader.password_hash)
+            && !came_later(account.as_str())
+            && !came_later(account.domain())
+    }
+}
+
+impl ForwardedTexts {
+    pub(super) fn add(&mut self, said: SaidMessage, admission: Admission) {
+        self.bytes += said.message.len();
+        while self.bytes > BYTES_MAX
+            && let Some(oldest) = self.texts.pop_front()
+        {
+            self.bytes -= oldest.said.message.len();
+        }
+        self.last_number += 1;
+        self.texts.push_back(Text { said, number: self.last_number, admission });
+    }
+
+    /// Keeps all texts so far, also those that were taken, from these accounts and domains.
+    pub(super) fn admit(&mut self, accounts: &[BareJid]) {
+        self.newcomers.0.extend(accounts.iter().map(|one| (one.as_str().into(), self.last_number)));
+    }
+
+    pub(super) fn retract(&mut self, room: &BareJid, id: &str) {
+        self.texts.retain(|text| !has_stanza_id(&text.said.message, room, id));
+        self.bytes = self.texts.iter().map(|text| text.said.message.len()).sum();
+    }
+
+    /// Takes the texts, and forgets those who were admitted before all of them.
+    pub(super) fn take(&mut self) -> VecDeque<Text> {
+        let first = self.texts.front().map_or(u64::MAX, |text| text.number);
+        self.newcomers.0.retain(|_, at| *at >= first);
+        self.bytes = 0;
+        std::mem::take(&mut self.texts)
+    }
+
+    /// Those who were admitted since the first of the texts that were taken last.
+    pub(super) fn newcomers(&self) -> Newcomers {
+        Newcomers(self.newcomers.0.clone())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OPEN: Admission = Admission { is_group: false, password_hash: None };
+
+    fn address(text: &str) -> BareJid {
+        BareJid::parse(text).expect("an address")
+    }
+
+    fn said(id: &str) -> SaidMessage {
+        let id = format!("<stanza-id xmlns='urn:xmpp:sid:0' by='hall@rooms' id='{id}'/>");
+        let message = format!("<message type='groupchat'>{id}</message>").into();
+        SaidMessage { author: address("ann@a").into(), message, is_user_content: true }
+    }
+
+    #[test]
+    fn retracted_text_is_not_forwarded() {
+        let mut waiting = ForwardedTexts::default();
+        ["01", "02"].iter().for_each(|id| waiting.add(said(id), OPEN));
+        waiting.retract(&address("hall@rooms"), "01");
+        assert_eq!(Vec::from_iter(waiting.take().into_iter().map(|it| it.said)), [said("02")]);
+    }
+
+    #[test]
+    fn text_is_for_those_who_could_read_it_when_it_was_said() {
+        let mut waiting = ForwardedTexts::default();
+        waiting.add(said("01"), OPEN);
+        waiting.admit(&[address("late@b"), address("c")]);
+        waiting.add(said("02"), Admission { is_group: true, ..OPEN });
+        waiting.add(said("03"), Admission { password_hash: Some(7), ..OPEN });
+        let texts = waiting.take();
+        waiting.admit(&[address("last@b")]);
+        for (account, is_member, password_hash, expected) in [
+            ("bob@b", true, 7, &[1, 2, 3][..]),
+            ("bob@b", false, 8, &[1]),
+            ("late@b", true, 7, &[2, 3]),
+            ("cyd@c", true, 7, &[2, 3]),
+            ("last@b", true, 7, &[]),
+            ("ann@a", true, 7, &[]),
+        ] {
+            let reader = RemoteReader { account: address(account), is_member, password_hash };
+            let own = texts.iter().filter(|text| text.is_for(&reader, &waiting.newcomers()));
+            assert_eq!(Vec::from_iter(own.map(|text| text.number)), expected, "{reader:?}");
+        }
+    }
+}

@@ -1,0 +1,267 @@
+//! Reads, writes and deletes a room's rows in `muc::tables`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use jabiru_store::budget::Payer;
+use jabiru_store::change::{CHANGE_BYTES_MAX, ChangeError, DurableChange};
+use jabiru_store::engine::StoreError;
+use jabiru_store::owner_rows::OwnerRows;
+use jabiru_store::row::millis_from_hlc;
+use jabiru_store::table::{OwnerTable, RowKey, RowValue};
+use jabiru_util::supervision::spawn;
+use jabiru_util::unix_time::now_seconds;
+use jabiru_util::{debug, warn};
+use jabiru_xmpp::jid::BareJid;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use crate::account_rooms;
+use crate::row_access::RowAccess;
+use crate::row_refresh::apply_rows;
+use crate::service::MucService;
+use crate::state::RoomState;
+use crate::step::{RoomOutput, RoomStep};
+use crate::step_stanzas::StepStanzas;
+use crate::tables::{
+    CREATOR, Counted, DETAILS, FORMER_OWNERS, HATS, INDEXED, LAST_USE, MEMBERS, NICKS,
+    REGISTRATIONS, WORN_HATS,
+};
+
+/// The maximum number of rows that are written, or deleted, in one change.
+const BATCH_ROWS_MAX: usize = 2_000;
+
+/// How long a room waits for the index of its accounts, whose home nodes may be lost. The index is
+/// then completed in the background. This is an unmeasured default.
+const INDEX_TIME_MAX: Duration = Duration::from_millis(500);
+
+/// The time between two records of a room's use.
+const USE_SECONDS: u64 = 3_600;
+
+/// Adds the removals of the first rows of a table. Returns whether that leaves none.
+fn remove_page<K: RowKey + ?Sized, V: RowValue>(
+    rows: &OwnerRows<'_>,
+    table: &OwnerTable<K, V>,
+    as_key: fn(&K::Parsed) -> &K,
+    removals: &mut Vec<DurableChange>,
+) -> Result<bool, StoreError> {
+    let mut next = Some(Vec::new());
+    while let Some(from) = next.take_if(|_| removals.len() < BATCH_ROWS_MAX) {
+        let page = rows.page(table, &from, BATCH_ROWS_MAX)?;
+        removals.extend(page.rows.iter().map(|(key, _)| table.remove(rows.owner(), as_key(key))));
+        next = page.next;
+    }
+    Ok(next.is_none())
+}
+
+impl MucService {
+    /// Reads the room's rows again if they may have changed, and tells the occupants what has. Must
+    /// run in the room's queue.
+    ///
+    /// # Errors
+    /// If they have never been read since this node runs the room. Otherwise the room goes on with
+    /// what it has read before.
+    pub(super) async fn refresh_rows(&self, name: &BareJid) -> Result<(), StoreError> {
+        let (durable, me) = (&self.modules.durable, self.router.me());
+        let rows = durable.load(name.as_str()).await;
+        let step = self.update_room(name, |state| {
+            let known = state.home.rows.write_count;
+            let read = rows.and_then(|rows| {
+                let members = rows.write_count(&MEMBERS);
+                let count = members
+                    + rows.write_count(&DETAILS)
+                    + rows.write_count(&HATS)
+                    + rows.write_count(&WORN_HATS)
+                    + rows.write_count(&FORMER_OWNERS);
+                if known == Some(count) {
+                    return Ok(None);
+                }
+                let mut cache = state.read_rows(RowAccess::of(&rows))?;
+                cache.write_count = Some(count);
+                if cache.may_have(Counted::Members) {
+                    cache.members_mark = me.random.wrapping_add(members);
+                }
+                Ok(Some(apply_rows(state, cache, durable.has_caught_up(), rand::random())))
+            });
+            read.or_else(|error| if known.is_some() { Ok(None) } else { Err(error) })
+        });
+        let step = step.transpose();
+        let step =
+            step.inspect_err(|error| warn!(%error, room = %name, "cannot read a room's rows"))?;
+        if let Some(step) = step.flatten().filter(RoomStep::is_replicated) {
+            self.carry_out_step(name, step).await;
+        }
+        Ok(())
+    }
+
+    /// Reads the rows of the occupants of `other`, a copy of the room that is about to be merged.
+    /// Members whose rows this node lacks are told to enter again.
+    pub(super) async fn learn_occupants(&self, other: &RoomState) {
+        let name = &other.jid;
+        if self.refresh_rows(name).await.is_ok()
+            && let Ok(rows) = self.modules.durable.load(name.as_str()).await
+        {
+            self.update_room(name, |state| {
+                let mut learn = |account| state.home.rows.learn(RowAccess::of(&rows), account);
+                let _ = other.occupants().try_for_each(|occupant| learn(&occupant.account));
+            });
+        }
+    }
+
+    /// The stanzas of a step that a new home node sends again, before it has read the room's rows.
+    pub(super) fn stanzas_to_replay(
+        &self,
+        state: &RoomState,
+        number: u64,
+        step: &RoomStep,
+    ) -> StepStanzas {
+        let with_rows = || {
+            step.outputs.iter().find(|output| matches!(output, RoomOutput::Welcome { .. }))?;
+            let rows = self.modules.durable.loaded(state.jid.as_str()).ok()?;
+            let rows = state.read_rows(RowAccess::of(&rows)).ok();
+            let rows = rows.filter(|rows| rows.may_have_account_rows())?;
+            let mut state = state.clone();
+            state.home.rows = rows;
+            Some(state)
+        };
+        StepStanzas::new(with_rows().as_ref().unwrap_or(state), number, step)
+    }
+
+    /// Stores changes of a room's rows, with what follows from them for the index of accounts. A
+    /// long list is written in parts.
+    pub(super) async fn store_rows(
+        &self,
+        name: &BareJid,
+        changes: Vec<DurableChange>,
+    ) -> Result<(), ChangeError> {
+        let members = |is_added: bool| {
+            let changes = changes.iter().filter(|change| change.value().is_some() == is_added);
+            changes.filter_map(|change| Some(MEMBERS.row_of(change)?.1)).collect::<Vec<_>>()
+        };
+        let (added, removed) = (members(true), members(false));
+        let stored = async {
+            // first, because the index may name too many rooms but not too few
+            account_rooms::index(&self.modules, name, added, true).await?;
+            let mut changes = changes.into_iter().peekable();
+            while changes.peek().is_some() {
+                let (mut batch, mut bytes) = (Vec::new(), 0);
+                while batch.len() < BATCH_ROWS_MAX
+                    && bytes < CHANGE_BYTES_MAX / 2
+                    && let Some(change) = changes
+                        .next_if(|next| bytes == 0 || bytes + next.size_bytes() <= CHANGE_BYTES_MAX)
+                {
+                    bytes += change.size_bytes();
+                    batch.push(change);
+                }
+                self.modules.durable.change(batch).await?;
+            }
+            Ok::<(), ChangeError>(())
+        };
+        let stored = stored.await;
+        self.modules.durable.flush().await;
+        stored.inspect_err(|error| warn!(%error, room = %name, "cannot store a room's rows"))?;
+        self.update_index(name, Vec::new(), removed).await;
+        Ok(())
+    }
+
+    /// Updates the index for accounts that have got or lost an affiliation, but waits only briefly.
+    /// An account of `removed` that has a row as a member stays in it.
+    pub(super) async fn update_index(
+        &self,
+        name: &BareJid,
+        added: Vec<BareJid>,
+        mut removed: Vec<BareJid>,
+    ) {
+        if added.is_empty() && removed.is_empty() {
+            return;
+        }
+        let (modules, room) = (Arc::clone(&self.modules), name.clone());
+        let (done, is_done) = oneshot::channel::<()>();
+        let payer = Payer::current();
+        spawn(async move {
+            let indexed = async {
+                account_rooms::index(&modules, &room, added, true).await?;
+                let rows = modules.durable.load(room.as_str()).await?;
+                removed.retain(|account| matches!(rows.get(&MEMBERS, account), Ok(None)));
+                account_rooms::index(&modules, &room, removed, false).await
+            };
+            if let Err(error) = Payer::follow_up(payer, indexed).await {
+                debug!(%error, %room, "cannot index the accounts of a room");
+            }
+            drop(done);
+        });
+        let _ = timeout(INDEX_TIME_MAX, is_done).await;
+    }
+
+    /// Deletes some rows of a room that has ended. Returns whether none are left.
+    pub(super) async fn clear_some_rows(&self, name: &BareJid) -> Result<bool, ChangeError> {
+        let (rows, mut removals) = (self.modules.durable.load(name.as_str()).await?, Vec::new());
+        for table in [&INDEXED, &LAST_USE, &CREATOR] {
+            let is_stored = rows.get(table, &())?.is_some();
+            removals.extend(is_stored.then(|| table.remove(name.as_str(), &())));
+        }
+        let is_done = !rows.has_any(&DETAILS, b"")?
+            || remove_page(&rows, &MEMBERS, |key| key, &mut removals)?
+                && remove_page(&rows, &REGISTRATIONS, |key| key, &mut removals)?
+                && remove_page(&rows, &NICKS, |key| key, &mut removals)?
+                && remove_page(&rows, &WORN_HATS, |key| key, &mut removals)?
+                && remove_page(&rows, &HATS, |key| key, &mut removals)?
+                && remove_page(&rows, &FORMER_OWNERS, |key| key, &mut removals)?
+                && remove_page(&rows, &DETAILS, |key| key, &mut removals)?;
+        if !removals.is_empty() {
+            self.store_rows(name, removals).await?;
+        }
+        Ok(is_done)
+    }
+
+    /// Deletes all that an earlier room of this name has left, before a room is created.
+    pub(super) async fn clear_for_creation(&self, name: &BareJid) -> Result<(), ChangeError> {
+        while !self.clear_some_rows(name).await? {
+            // a failing disk would show the same rows again and again
+            self.modules.durable.store_error().map_or(Ok(()), Err)?;
+        }
+        self.clear_archive_and_vcard(name).await?;
+        Ok(self.refresh_rows(name).await?)
+    }
+
+    /// Deletes the archive, the vCard and the further rows of a room that has ended. The rows of a
+    /// large room are deleted by and by, and so is all that the store fails to delete.
+    pub(super) async fn clear_room_data(&self, name: &BareJid) {
+        let cleared = async {
+            self.clear_archive_and_vcard(name).await?;
+            self.clear_some_rows(name).await
+        };
+        match cleared.await {
+            Ok(true) => {}
+            Ok(false) => self.plan_upkeep(name),
+            Err(_) => self.plan_clearing(name),
+        }
+    }
+
+    /// Records that a persistent room is in use, unless that was done in the last hour.
+    pub(super) fn record_use(&self, state: &mut RoomState) {
+        let now = now_seconds();
+        if now.abs_diff(state.home.use_recorded_at) < USE_SECONDS
+            || !state.stored.settings.is_persistent
+        {
+            return;
+        }
+        state.home.use_recorded_at = now;
+        let (Some(service), room) = (self.this.upgrade(), state.jid.clone()) else { return };
+        spawn(async move {
+            if service.recorded_use(&room).await.is_ok_and(|used| used + USE_SECONDS <= now) {
+                let change = LAST_USE.put(room.as_str(), &(), &now);
+                if let Err(error) = service.modules.durable.change([change]).await {
+                    debug!(%error, %room, "cannot record the use of a room");
+                }
+            }
+        });
+    }
+
+    /// When a persistent room was last changed or recorded as used, in seconds since 1970.
+    pub(crate) async fn recorded_use(&self, name: &BareJid) -> Result<u64, StoreError> {
+        let changed = self.read_row(name).await?.map(|(stamp, _)| millis_from_hlc(stamp.time));
+        let used = self.modules.durable.load(name.as_str()).await?.get(&LAST_USE, &())?;
+        Ok(used.unwrap_or(0).max(changed.unwrap_or(0) / 1_000))
+    }
+}

@@ -1,0 +1,213 @@
+//! Rooms as replicated state: what a room does when its nodes or those of its occupants change.
+
+use std::cell::Cell;
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use jabiru_cluster::members::ClusterMembers;
+use jabiru_cluster::replicated::{Job, LoadFailed, Replicas, Replicated, Unfinished};
+use jabiru_router::im::presence;
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_session_manager::session::{BoundSession, CONTINUED, SessionRef};
+use jabiru_util::supervision::for_each_caught;
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::kind::{Kind, PresenceType};
+
+use crate::exit::remove_lost_sessions;
+use crate::handler::RoomInput;
+use crate::history::merge_history;
+use crate::missed_messages::missed_messages;
+use crate::replica_merge::merge_replicas_by_row;
+use crate::service::MucService;
+use crate::service::archive::UnstoredMessages;
+use crate::service::occupant_delivery::RoomEffect;
+use crate::service::room_rows::KnownRoomRow;
+use crate::state::RoomState;
+use crate::step::RoomStep;
+
+/// Pause before this node checks again whether an occupant's node is lost. Unmeasured default.
+///
+/// A node that has just joined the cluster is not a member yet, so it looks lost. If other nodes
+/// report a link with the new node, the occupants on the new node stay in the room until the next
+/// check.
+const AWAITED_NODE_PAUSE: Duration = Duration::from_secs(1);
+
+/// What only the home node of a room knows: how far the disks are.
+#[derive(Debug, Default)]
+pub struct RoomAtHome {
+    pub(super) row: KnownRoomRow,
+    pub(super) unstored: UnstoredMessages,
+}
+
+impl Replicated for MucService {
+    const NAME: &'static str = "room";
+    type State = RoomState;
+    type Effect = RoomEffect;
+    type Local = RoomAtHome;
+
+    fn replicas(&self) -> &Replicas<Self> {
+        &self.replicas
+    }
+
+    fn enqueue(&self, room: &str, job: Job) -> bool {
+        let router = Arc::clone(&self.router);
+        let job = async move {
+            router.wait_for_lost_node_changes().await;
+            job.await;
+        };
+        self.router.account_queues.push(room, job).is_ok()
+    }
+
+    fn release(&self, effect: RoomEffect, unfinished: Unfinished) {
+        self.deliver_effect(effect, unfinished);
+    }
+
+    /// Deduplication ensures that no session gets a stanza twice, and no message is archived twice.
+    fn replay(&self, state: &RoomState, (number, step): (u64, &RoomStep), unfinished: Unfinished) {
+        let stanzas = self.stanzas_to_replay(state, number, step);
+        let effect = RoomEffect::new(&state.jid, step, stanzas, DeliveryToken::default());
+        self.deliver_effect(effect, unfinished);
+    }
+
+    fn take_over(&self, room: &str) {
+        let Ok(room) = BareJid::parse(room) else { return };
+        self.router.archive().take_over_room(&room);
+        self.inherit_wakes(&room);
+    }
+
+    async fn load(&self, room: &str) -> Result<RoomState, LoadFailed> {
+        self.load_room(BareJid::parse(room).map_err(|_| LoadFailed)?).await
+    }
+
+    async fn merge(&self, room: &str, theirs: RoomState) {
+        let history = theirs.history.clone();
+        let row = self.read_merged_row(&theirs).await;
+        self.learn_occupants(&theirs).await;
+        let merged = self.replicas.update(room, |home| {
+            let missed = missed_messages(&home.state, &theirs, self.config_of(&theirs.jid));
+            let differ = theirs.stored != home.state.stored;
+            let rows = home.local.row.content.as_ref().zip(row.as_ref());
+            let mut step = merge_replicas_by_row(&mut home.state, theirs, rows, rand::random());
+            // Without a common state, the row says what was confirmed. A node that has waited for
+            // its disk may have confirmed a change after another node took the room over.
+            if differ && step.row_before.is_none() && home.state.stored.settings.is_persistent {
+                home.local.row.compare_with(&home.state.stored);
+            }
+            step.outputs.extend(missed(&home.state));
+            (home.state.jid.clone(), step)
+        });
+        if let Some((name, step)) = merged {
+            self.carry_out_step(&name, step).await;
+            let step = self.replicas.update(room, |home| {
+                merge_history(&mut home.state, self.config_of(&name), history, rand::random())
+            });
+            if let Some(step) = step.flatten() {
+                self.carry_out_step(&name, step).await;
+            }
+        }
+    }
+
+    /// Removes the sessions of lost nodes that do not go on elsewhere.
+    async fn check(&self, room: &str) {
+        let Ok(name) = BareJid::parse(room) else { return };
+        self.apply_stored_row(&name).await;
+        let lost = self.replicas.update(room, |home| {
+            let (cluster, has_awaited) = (&self.modules.cluster, Cell::new(false));
+            let members = cluster.members();
+            let sessions = home.state.occupants().flat_map(|occupant| &occupant.sessions);
+            let continued: HashSet<SessionRef> = sessions
+                .filter_map(|session| Some((session.session_ref?, &session.jid)))
+                .filter(|(known, jid)| !members.contains(known.owner) && self.goes_on(jid, *known))
+                .map(|(known, _)| known)
+                .collect();
+            let is_lost = |known @ SessionRef { owner, .. }| {
+                if continued.contains(&known) {
+                    return false;
+                }
+                // a node that has just joined does not see all others at once
+                let is_awaited = !members.contains(owner) && cluster.is_pending_member(owner);
+                has_awaited.set(has_awaited.get() || is_awaited);
+                !members.contains(owner) && !is_awaited
+            };
+            (remove_lost_sessions(&mut home.state, is_lost, rand::random()), has_awaited.get())
+        });
+        let Some((step, has_awaited)) = lost else { return };
+        if has_awaited {
+            self.replicas.check_later(room, AWAITED_NODE_PAUSE);
+        }
+        if step.is_replicated() || step.has_room_ended {
+            self.carry_out_step(&name, step).await;
+        }
+    }
+}
+
+impl MucService {
+    /// Whether the session `known` of a lost node was resumed or adopted, or may yet be adopted.
+    fn goes_on(&self, jid: &Jid, known: SessionRef) -> bool {
+        self.modules.sessions.of(jid.bare_str()).iter().any(|entry| {
+            *entry.row.jid == *jid.as_str()
+                && (entry.row.flags & CONTINUED != 0 || entry.owner == known.owner)
+        })
+    }
+
+    /// Lets unavailable presence remove whichever session the room has recorded for its sender, if
+    /// that address has no session. After a split, the room may know one that was merged into another.
+    pub(super) fn without_ended_session(&self, mut input: RoomInput) -> RoomInput {
+        if input.stanza.kind == Kind::Presence(PresenceType::Unavailable)
+            && let Some(from) = input.stanza.from.as_ref().filter(|_| input.session_ref.is_some())
+            && self
+                .modules
+                .sessions
+                .of(from.bare_str())
+                .iter()
+                .all(|entry| *entry.row.jid != *from.as_str())
+        {
+            input.session_ref = None;
+        }
+        input
+    }
+
+    /// Sends presence probes to the rooms whose home node was lost, one for each occupant session
+    /// on this node. A probe checks that the session is still in the room. `now` are the cluster
+    /// members after a change.
+    ///
+    /// Normally the new home node knows the session, and sends no answer. But if the room's backup
+    /// node was lost too, the list of occupants is gone. The new home node then tells the client
+    /// that it is no longer in the room.
+    pub(super) fn probe_new_home_nodes(&self, now: Arc<ClusterMembers>) {
+        let before = self.members.lock().replace(Arc::clone(&now));
+        let before = before.filter(|before| before.iter().any(|one| !now.contains(one.node.id)));
+        let (Some(before), Some(service)) = (before, self.this.upgrade()) else { return };
+        tokio::task::spawn_blocking(move || {
+            for_each_caught(service.modules.sessions.all_local(), |session| {
+                service.probe_rooms(&session, &DeliveryToken::default(), |room| {
+                    !now.contains(before.home_node(room.as_bytes()))
+                });
+            });
+        });
+    }
+
+    /// Sends a presence probe on behalf of `session` to the rooms that it has entered. Skips rooms
+    /// for whose address `is_selected` returns `false`. Each probe has a share of `token`.
+    pub(super) fn probe_rooms(
+        &self,
+        session: &BoundSession,
+        token: &DeliveryToken,
+        is_selected: impl Fn(&str) -> bool,
+    ) {
+        let directed: Vec<Jid> = {
+            let sent_presence = session.sent_presence();
+            let rooms = sent_presence.directed_to.iter().filter(|to| self.serves(to.domain()));
+            rooms.filter(|to| is_selected(to.bare_str())).cloned().collect()
+        };
+        for to in directed {
+            let from = session.jid.as_jid().clone();
+            self.route_session_presence(
+                session,
+                presence::empty_presence(PresenceType::Probe, from, Some(to)),
+                token.share(),
+            );
+        }
+    }
+}

@@ -1,0 +1,139 @@
+//! The hooks by which the router calls the chat room service.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use jabiru_cluster::members::ClusterMembers;
+use jabiru_cluster::node::NodeId;
+use jabiru_router::UnfinishedWork;
+use jabiru_router::adoption::AdoptedSessions;
+use jabiru_router::domain_service::{DomainService, ReturnedEnvelope};
+use jabiru_router::envelope::EnvelopeCommand;
+use jabiru_router::route_context::RouteContext;
+use jabiru_session_manager::dedup::DedupId;
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_session_manager::session::BoundSession;
+use jabiru_util::warn;
+use jabiru_xmpp::kind::{Kind, MessageType, PresenceType};
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::exit::SESSION_ENDED_ID;
+use crate::service::MucService;
+
+impl MucService {
+    fn is_addressee_of(&self, stanza: &Stanza) -> bool {
+        stanza.to.as_ref().is_some_and(|to| self.serves(to.domain()))
+    }
+}
+
+impl DomainService for MucService {
+    fn route(&self, stanza: Stanza, context: RouteContext) -> Option<(Stanza, RouteContext)> {
+        if !self.is_addressee_of(&stanza) {
+            self.observe_registration(&stanza);
+            return Some((stanza, context));
+        }
+        self.route_to_muc(stanza, None, context);
+        None
+    }
+
+    fn route_directed_presence(
+        &self,
+        session: &BoundSession,
+        mut presence: Stanza,
+    ) -> Option<Stanza> {
+        if !self.is_addressee_of(&presence) {
+            return Some(presence);
+        }
+        if presence.kind == Kind::Presence(PresenceType::Unavailable)
+            && self.modules.sessions.local(session.number).is_none()
+        {
+            presence.id = Some(SESSION_ENDED_ID.into());
+        }
+        self.route_session_presence(session, presence, DeliveryToken::default());
+        None
+    }
+
+    fn take_undeliverable(&self, stanza: &Stanza) -> bool {
+        stanza.kind == Kind::Message(MessageType::Groupchat)
+            && stanza.to.as_ref().is_some_and(|to| to.resource().is_none())
+            && self.take_remote_message(stanza).unwrap_or_else(|error| {
+                // no error is sent, because the room would stop telling the account
+                warn!(%error, "cannot read whether an account knows a room");
+                true
+            })
+    }
+
+    fn has_command(&self, command: &EnvelopeCommand) -> bool {
+        matches!(
+            command,
+            EnvelopeCommand::Room(_) | EnvelopeCommand::RoomReplica | EnvelopeCommand::Occupants
+        )
+    }
+
+    fn receive_envelope(
+        &self,
+        from: NodeId,
+        command: EnvelopeCommand,
+        content: Bytes,
+        context: RouteContext,
+    ) {
+        match command {
+            EnvelopeCommand::Room(session_ref) => {
+                return self.router.parse_for_routing(content, context, |stanza, context| {
+                    self.route_to_muc(stanza, session_ref, context)
+                });
+            }
+            EnvelopeCommand::RoomReplica => self.replicas.receive(from, &content),
+            _ => {
+                self.receive_occupant_envelope(&content, context.dedup_id, None);
+                return self.router.adoption.backups.forward_when_mirrored(context.token);
+            }
+        }
+        context.token.delivered();
+    }
+
+    fn handle_returned_envelope(&self, returned: ReturnedEnvelope) {
+        let ReturnedEnvelope { by, reason, envelope, header, content, token } = returned;
+        match header.command {
+            EnvelopeCommand::Room(_) => self.router.parse_from_node(content, |stanza| {
+                self.handle_returned_room_stanza(&header, stanza, token)
+            }),
+            EnvelopeCommand::RoomReplica => self.replicas.handle_returned(by, &content),
+            _ => self.handle_returned_occupant_envelope((by, reason), envelope, token),
+        }
+    }
+
+    fn members_changed(&self, members: &Arc<ClusterMembers>) {
+        self.note_lost_nodes(members);
+        self.replicas.members_changed();
+        self.probe_new_home_nodes(Arc::clone(members));
+    }
+
+    /// Tells each of the client's rooms about the new session after a stream resumption. Until
+    /// then, the rooms know only the previous session.
+    fn session_resumed(&self, session: &BoundSession, token: &DeliveryToken) {
+        self.probe_rooms(session, token, |_| true);
+    }
+
+    fn receive_for_adopted(&self, content: &Bytes, dedup_id: DedupId, adopted: &AdoptedSessions) {
+        self.receive_occupant_envelope(content, dedup_id, Some(adopted));
+    }
+
+    fn sessions_not_adopted(&self) {
+        self.replicas.members_changed();
+    }
+
+    /// The rooms of the other node have removed the sessions, and say so when they are asked.
+    fn sessions_were_given_up(&self, by: NodeId, sessions: &[Arc<BoundSession>]) {
+        let members = self.modules.cluster.members();
+        let is_there =
+            |room: &str| members.home_node(room.as_bytes()) == by && !self.replicas.is_home(room);
+        for session in sessions {
+            self.probe_rooms(session, &DeliveryToken::default(), is_there);
+        }
+    }
+
+    fn add_unfinished_work(&self, work: &mut UnfinishedWork) {
+        work.chat_rooms += self.replicas.unfinished_count() + self.wakes.unfinished_count();
+    }
+}

@@ -1,0 +1,92 @@
+//! Tells absent members of the messages that a room's lost home node may not have told them of.
+//! Only that node knew how far it was, so the new one repeats the latest part of the history.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use jabiru_cluster::members::ClusterMembers;
+use jabiru_store::engine::StoreError;
+use jabiru_util::supervision::spawn;
+use jabiru_util::unix_time::now_seconds;
+use jabiru_util::warn;
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::namespaces::OCCUPANT_ID;
+use jabiru_xmpp::stanza::Stanza;
+use parking_lot::Mutex;
+use tokio::task::consume_budget;
+
+use crate::entry::occupant_id;
+use crate::messages::is_text;
+use crate::service::MucService;
+use crate::service::absent_members::PAUSE_MAX;
+use crate::state::RoomState;
+use crate::step::{RoomStep, SaidMessage};
+use crate::step_stanzas::StepStanzas;
+
+/// The age up to which a message is repeated: the longest pause between two passes, and as much
+/// again for a pass and for noticing the loss.
+const AGE_MAX: Duration = PAUSE_MAX.saturating_mul(2);
+
+/// The members of the cluster before each of its recent losses.
+#[derive(Debug, Default)]
+pub(super) struct RecentLosses(Mutex<Vec<(Instant, Arc<ClusterMembers>)>>);
+
+impl MucService {
+    /// Must be called before the rooms learn that the members of the cluster are `now`.
+    pub(super) fn note_lost_nodes(&self, now: &ClusterMembers) {
+        let before = self.members.lock().clone();
+        let before = before.filter(|before| before.iter().any(|one| !now.contains(one.node.id)));
+        let mut losses = self.recent_losses.0.lock();
+        losses.retain(|(at, _)| at.elapsed() < AGE_MAX);
+        losses.extend(before.map(|before| (Instant::now(), before)));
+    }
+
+    /// Must be called in the queue of `room`, while this node becomes its home node.
+    pub(super) fn inherit_wakes(&self, room: &BareJid) {
+        let (now, key) = (self.modules.cluster.members(), room.as_str());
+        let has_lost_home = |(_, before): &(Instant, Arc<ClusterMembers>)| {
+            !now.contains(before.home_node(key.as_bytes()))
+        };
+        if !self.recent_losses.0.lock().iter().any(has_lost_home) || !self.replicas.contains(key) {
+            return;
+        }
+        let (Some(service), room) = (self.this.upgrade(), room.clone()) else { return };
+        spawn(async move {
+            service.wait_for_effects(&room).await;
+            if let Err(error) = service.repeat_wakes(&room).await {
+                warn!(%error, %room, "cannot tell the absent members of a room of its messages");
+            }
+        });
+    }
+
+    async fn repeat_wakes(&self, room: &BareJid) -> Result<(), StoreError> {
+        let since = now_seconds().saturating_sub(AGE_MAX.as_secs());
+        let latest = |state: &RoomState| {
+            let recent = state.history.iter().filter(|past| past.at >= since);
+            let recent = Vec::from_iter(recent.map(|past| past.message.clone()));
+            (!recent.is_empty()).then(|| {
+                (recent, state.stored.clone(), StepStanzas::of_latest(state, &RoomStep::default()))
+            })
+        };
+        let Some(Some((recent, stored, stanzas))) = self.read_room(room, latest) else {
+            return Ok(());
+        };
+        // the history names authors only by their occupant ids
+        let (secret, mut authors) = (self.occupant_id_key(), HashMap::new());
+        for account in self.absent_readers(room, &stored).await?.into_keys() {
+            authors.insert(occupant_id(&secret, room, &account), account);
+            consume_budget().await;
+        }
+        for message in recent.into_iter().filter(|_| !authors.is_empty()) {
+            let Ok(stanza) = Stanza::parse_bytes(message.clone()) else { continue };
+            let elements = stanza.elements().unwrap_or_default();
+            let id = elements.iter().find(|element| element.is("occupant-id", OCCUPANT_ID));
+            let author = id.and_then(|id| authors.get(id.attribute("id")?));
+            let author = Jid::from(author.unwrap_or(room).clone());
+            let said = SaidMessage { author, message, is_user_content: is_text(&stanza) };
+            self.tell_absent_members(room, &said, &stanzas);
+        }
+        Ok(())
+    }
+}

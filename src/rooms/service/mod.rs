@@ -1,0 +1,679 @@
+//! Chat rooms in a cluster (XEP-0045). Each room is a replicated state
+//! ([`jabiru_cluster::replicated`]), whose home node handles the room's stanzas one at a time in the
+//! room's queue. The result of each stanza is on a backup node before any occupant receives it. If
+//! the home node fails, the backup node therefore has the room with all its occupants.
+//! `rooms` decides what happens inside a room.
+//!
+//! The holder of a stanza's delivery token is responsible for the stanza, until a client, another
+//! node or a store has taken it over.
+
+mod absent_members;
+mod account_end;
+pub mod admin;
+mod archive;
+mod bookmark;
+mod disco;
+mod forwarded_texts;
+mod further_rows;
+mod home_change;
+mod hooks;
+mod inherited_wakes;
+mod occupant_delivery;
+mod operator_requests;
+mod passing;
+mod planned_writes;
+mod remote_rooms;
+mod room_limits;
+mod room_rows;
+mod upkeep;
+mod vcard;
+
+#[cfg(test)]
+mod wire_format;
+
+use std::collections::HashSet;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use jabiru_accounts::cluster_secret::ClusterSecret;
+use jabiru_accounts::guests::is_guest;
+use jabiru_cluster::envelope_token::{EnvelopeObserver, EnvelopeToken};
+use jabiru_cluster::members::ClusterMembers;
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::replicated::message::PartRequest;
+use jabiru_cluster::replicated::network::ClusterNetwork;
+use jabiru_cluster::replicated::{LoadFailed, Replicas};
+use jabiru_cluster::services::{Codec, Service};
+use jabiru_feature_base::listings::Listings;
+use jabiru_router::Router;
+use jabiru_router::archive::rooms::{RoomArchiveState, SenderVisibility};
+use jabiru_router::envelope::{EnvelopeCommand, EnvelopeHeader};
+use jabiru_router::extension::Modules;
+use jabiru_router::route_context::RouteContext;
+use jabiru_sasl::hash::HashFunction;
+use jabiru_session_manager::dedup::DedupId;
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_session_manager::server_events::EventKind;
+use jabiru_session_manager::session::{BoundSession, SessionRef};
+use jabiru_store::budget::{Cost, Need, Payer, Purpose};
+use jabiru_util::account_queues::AccountQueueFull;
+use jabiru_util::flow_order::{FlowGuard, FlowOrder};
+use jabiru_util::log_rate_limiter::LogRateLimiter;
+use jabiru_util::supervision::spawn;
+use jabiru_util::{debug, info};
+use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::kind::{Kind, MessageType, PresenceType};
+use jabiru_xmpp::stanza::Stanza;
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use crate::actions;
+use crate::config::Config;
+use crate::fields::ROOMS;
+use crate::handler::{Origin, RoomContext, RoomInput};
+use crate::metrics;
+use crate::pages::PagePlace;
+use crate::requests::ROOM_REQUEST;
+use crate::retraction;
+use crate::row_refresh::restore_owner;
+use crate::service::absent_members::{WAKE, Wakes};
+use crate::service::archive::ArchiveReadLimits;
+use crate::service::inherited_wakes::RecentLosses;
+use crate::service::occupant_delivery::RoomEffect;
+use crate::service::room_limits::limit_error;
+use crate::stanzas::error_by;
+use crate::state::RoomState;
+use crate::step::{RoomRowAction, RoomStep};
+use crate::step_stanzas::StepStanzas;
+use crate::vcard::needs_vcard;
+
+/// A room's new home node asks another node for its replica of the room.
+const REPLICA: Service<String, Bytes> =
+    Service::new(40, "replica of a room", Codec::TEXT, Codec::BYTES);
+
+/// Fetches a part of a large room that a node of protocol 4 has offered.
+const REPLICA_PART: Service<PartRequest, Bytes> =
+    Service::new(42, "part of a room", Codec::POSTCARD, Codec::BYTES);
+
+/// Maximum number of times that a stanza is forwarded between nodes to reach the room's home node.
+/// The node at which the limit is reached handles the stanza itself. Several hops can be needed
+/// because nodes may disagree about the home node while the membership changes. This is an
+/// unmeasured default.
+const HOPS_MAX: u8 = 6;
+
+/// Pause before this node retries an occupant's leave (unavailable presence) after finding the
+/// room's queue full. This is an unmeasured default.
+const LEAVE_RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// The chat room service: the room replicas of this node, and the routes to rooms on other nodes.
+#[derive(Debug)]
+pub struct MucService {
+    this: Weak<Self>,
+    router: Arc<Router>,
+    modules: Arc<Modules>,
+    secret: Arc<ClusterSecret>,
+    replicas: Replicas<Self>,
+    /// The stored public rooms of a domain, while a client reads them in pages.
+    public_listings: Listings<(String, PagePlace)>,
+    /// For each room with stanzas in transit, the node to which they were sent. Later stanzas go to
+    /// the same node even if the room's home node has changed, so that they arrive in order.
+    routes: Arc<FlowOrder<BareJid, NodeId>>,
+    /// The same for stanzas that have come back from a lost node, and were sent again.
+    resent_routes: Arc<FlowOrder<BareJid, NodeId>>,
+    /// The cluster members after their last change, or `None` before the first.
+    members: Mutex<Option<Arc<ClusterMembers>>>,
+    archive_read_limits: ArchiveReadLimits,
+    /// Rate-limits the warning that no more rooms can be created. Held while rooms are counted.
+    rooms_max_warning: Mutex<LogRateLimiter>,
+    wakes: Wakes,
+    recent_losses: RecentLosses,
+    /// The rooms for which a job of `upkeep` is waiting.
+    planned_upkeep: Mutex<HashSet<(BareJid, upkeep::Leftovers)>>,
+}
+
+/// The state that the sending node keeps until a room's home node has processed a stanza.
+///
+/// The first field is the stanza's delivery token. The second is an optional guard that keeps the
+/// room's stanzas in order: while it exists, later stanzas follow this stanza's route
+/// ([`MucService::routes`]).
+#[derive(Debug)]
+struct RoomEnvelopeToken(DeliveryToken, Option<FlowGuard<BareJid, NodeId>>);
+
+impl EnvelopeObserver for RoomEnvelopeToken {
+    fn subject(&self) -> Option<&dyn std::any::Any> {
+        Some(&self.0)
+    }
+
+    fn on_copied(&self) {
+        self.0.note_replicated();
+    }
+
+    fn on_processed(self: Arc<Self>) {
+        if let Some(inner) = Arc::into_inner(self) {
+            inner.0.forwarded();
+        }
+    }
+}
+
+impl MucService {
+    /// Updates the metric that counts the rooms for which this node is the home node.
+    pub fn update_metrics(&self) {
+        let mut rooms = 0_usize;
+        self.replicas.for_each(|_| rooms += 1);
+        metrics::MUC_ROOMS.set(rooms);
+    }
+
+    /// Creates the chat room service, and registers its services.
+    pub fn new(router: &Arc<Router>, secret: Arc<ClusterSecret>) -> Arc<Self> {
+        let cluster = &router.modules.cluster;
+        let header = EnvelopeHeader::new(EnvelopeCommand::RoomReplica, 1).pack(&Bytes::new());
+        let network = ClusterNetwork::new(Arc::clone(cluster), header, REPLICA, REPLICA_PART);
+        let service = Arc::new_cyclic(|this| Self {
+            this: Weak::clone(this),
+            router: Arc::clone(router),
+            modules: Arc::clone(&router.modules),
+            secret,
+            public_listings: Listings::default(),
+            replicas: Replicas::new(Weak::clone(this), network.clone()),
+            routes: Arc::default(),
+            resent_routes: Arc::default(),
+            members: Mutex::default(),
+            archive_read_limits: ArchiveReadLimits::default(),
+            rooms_max_warning: Mutex::default(),
+            wakes: Wakes::default(),
+            recent_losses: RecentLosses::default(),
+            planned_upkeep: Mutex::default(),
+        });
+        network.serve(&service);
+        service
+            .modules
+            .durable
+            .keep_loaded(&service, |service, room| service.replicas.contains(room));
+        cluster.serve_now(disco::PUBLIC_PAGE, &service, Self::public_page_here);
+        cluster.serve_async(ROOM_REQUEST, &service, Self::answer_operator);
+        cluster.serve_async(WAKE, &service, |service: Arc<Self>, request| async move {
+            service.wake_here(request).await;
+        });
+        cluster.serve_now(admin::ROOM_PAGE, &service, Self::rooms_in_memory);
+        cluster.serve_in_queue(
+            actions::ROOM_COMMAND,
+            (&service, &router.account_queues),
+            |command| command.room.as_str(),
+            Self::execute_room_command,
+        );
+        service
+    }
+
+    /// Whether a domain has chat rooms.
+    fn serves(&self, domain: &str) -> bool {
+        self.modules.muc_domains.contains(domain)
+    }
+
+    /// The section `[muc]` as it holds for a room.
+    fn config_of(&self, room: &BareJid) -> &Config {
+        self.modules.settings(room.domain())
+    }
+
+    /// Whether an account administers the server, or the domain of a room. It may do what the
+    /// room's owner may, and recreate a persistent room soon after it was destroyed.
+    fn is_admin(&self, room: &BareJid, account: &BareJid) -> bool {
+        self.modules.is_administrator_of(account, room.domain())
+    }
+
+    pub(super) fn modules(&self) -> &Modules {
+        &self.modules
+    }
+
+    /// Sends directed presence to a room, and tells the room which session of this node has sent
+    /// it.
+    fn route_session_presence(
+        &self,
+        session: &BoundSession,
+        presence: Stanza,
+        token: DeliveryToken,
+    ) {
+        let session_ref = SessionRef { owner: self.router.me(), number: session.number };
+        self.route_to_muc(
+            presence,
+            Some(session_ref),
+            RouteContext { token, ..RouteContext::default() },
+        );
+    }
+
+    /// Routes a stanza that is addressed to a room, an occupant or the service itself. If the
+    /// stanza is directed presence from a client of this server, `session_ref` identifies that
+    /// client's session.
+    pub(super) fn route_to_muc(
+        &self,
+        stanza: Stanza,
+        session_ref: Option<SessionRef>,
+        mut context: RouteContext,
+    ) {
+        let Some(room) = stanza.to.as_ref().map(Jid::bare) else { return context.token.returned() };
+        if room.local().is_none() {
+            self.handle_service_stanza(stanza);
+            return context.token.delivered();
+        }
+        if context.dedup_id == 0 {
+            context.dedup_id = match context.token.dedup_id() {
+                0 => rand::random::<u64>().max(1),
+                known => known,
+            };
+        }
+        let home = self.node_of(&room);
+        // a returned stanza is sent directly to the current home node, before later stanzas
+        let (to, route_guard) = match context.is_repeated {
+            true => (home, self.resent_routes.begin(&room, home).ok()),
+            false => {
+                // the lost home node may be back before the returned stanzas are handled
+                let home = match self.resent_routes.is_idle(&room) {
+                    true => home,
+                    false => self.resent_routes.follow(&room, home).0,
+                };
+                let (to, route_guard) = self.routes.follow(&room, home);
+                (to, Some(route_guard))
+            }
+        };
+        let input = RoomInput { stanza, session_ref, dedup_id: context.dedup_id };
+        match to == self.router.me() || context.hops >= HOPS_MAX {
+            true => self.queue_in_room(&room, input, context, route_guard),
+            false => self.send_to_room_node(to, input, context, route_guard),
+        }
+    }
+
+    /// The node that handles the stanzas of a room: its home node, or a former one until the room
+    /// is handed over.
+    fn node_of(&self, room: &BareJid) -> NodeId {
+        match self.replicas.is_home(room.as_str()) {
+            true => self.router.me(),
+            false => self.modules.cluster.members().home_node(room.as_str().as_bytes()),
+        }
+    }
+
+    fn send_to_room_node(
+        &self,
+        to: NodeId,
+        input: RoomInput,
+        context: RouteContext,
+        route_guard: Option<FlowGuard<BareJid, NodeId>>,
+    ) {
+        let header = EnvelopeHeader {
+            command: EnvelopeCommand::Room(input.session_ref),
+            hops: context.hops + 1,
+            dedup_id: context.dedup_id,
+        };
+        if matches!(
+            input.stanza.kind,
+            Kind::Message(MessageType::Groupchat | MessageType::Chat | MessageType::Normal)
+        ) && (self.router.archive().is_on()
+            || self.modules.sessions.events.listener_for(EventKind::RoomMessage).is_some())
+        {
+            // the room acknowledges the message when its archive and its webhooks have stored it
+            context.token.expect_disk();
+        }
+        let envelope_token = EnvelopeToken::of(RoomEnvelopeToken(context.token, route_guard));
+        self.modules.cluster.deliver_with_token(
+            to,
+            header.pack(&input.stanza.write()),
+            envelope_token,
+        );
+    }
+
+    /// Resends a stanza that another node did not accept, this time to the room's current home
+    /// node.
+    pub(super) fn handle_returned_room_stanza(
+        &self,
+        header: &EnvelopeHeader,
+        stanza: Stanza,
+        envelope_token: EnvelopeToken,
+    ) {
+        let EnvelopeCommand::Room(session_ref) = header.command else { return };
+        // later stanzas may take another route only when this one is on its way again
+        let (token, _route_guard) = envelope_token
+            .into_inner::<RoomEnvelopeToken>()
+            .map(|RoomEnvelopeToken(token, route_guard)| (token, route_guard))
+            .unwrap_or_default();
+        let context = RouteContext {
+            hops: header.hops.saturating_sub(1),
+            dedup_id: header.dedup_id,
+            token,
+            is_repeated: true,
+            ..RouteContext::default()
+        };
+        self.route_to_muc(stanza, session_ref, context);
+    }
+
+    /// Appends a stanza to the room's queue. If the queue is full, the stanza is returned to its
+    /// sender with an error. The exception is unavailable presence, which is retried later because
+    /// the client would not send it again.
+    fn queue_in_room(
+        &self,
+        room: &BareJid,
+        input: RoomInput,
+        context: RouteContext,
+        route_guard: Option<FlowGuard<BareJid, NodeId>>,
+    ) {
+        let Some(service) = self.this.upgrade() else { return };
+        let name = room.clone();
+        let context = match input.stanza.kind {
+            Kind::Message(_) => RouteContext {
+                token: context.token.with_queue_duty(self.router.recovery(), &input.stanza),
+                ..context
+            },
+            _ => context,
+        };
+        let queued = self.router.account_queues.push_ordered(
+            room.as_str(),
+            passing::order_of(&input.stanza),
+            (input, context),
+            |(input, context)| async move {
+                service.handle_in_room(&name, input, context).await;
+                drop(route_guard);
+            },
+        );
+        if let Err(AccountQueueFull((RoomInput { stanza, session_ref, dedup_id }, context))) =
+            queued
+        {
+            debug!(%room, "a room's queue is full");
+            match stanza.kind {
+                Kind::Presence(PresenceType::Unavailable) => {
+                    self.retry_leave(stanza, session_ref, dedup_id);
+                    context.token.forwarded();
+                }
+                _ => self.router.return_to_sender(
+                    &stanza,
+                    context,
+                    StanzaCondition::ResourceConstraint.into(),
+                ),
+            }
+        }
+    }
+
+    /// Sends a leaving occupant's unavailable presence to the room again, after a pause. Used when
+    /// the room's queue was full. The occupant's client will not repeat the presence, so the server
+    /// must. The number of pending retries is bounded by the number of occupants.
+    fn retry_leave(&self, stanza: Stanza, session_ref: Option<SessionRef>, dedup_id: DedupId) {
+        let Some(service) = self.this.upgrade() else { return };
+        spawn(async move {
+            tokio::time::sleep(LEAVE_RETRY_PAUSE).await;
+            service.route_to_muc(
+                stanza,
+                session_ref,
+                RouteContext { dedup_id, ..RouteContext::default() },
+            );
+        });
+    }
+
+    /// Handles a stanza for a room if this node runs the room or has to take it over. Otherwise
+    /// forwards the stanza to the room's home node.
+    async fn handle_in_room(&self, name: &BareJid, input: RoomInput, context: RouteContext) {
+        let home = self.node_of(name);
+        if home != self.router.me() && context.hops < HOPS_MAX {
+            return self.send_to_room_node(home, input, context, None);
+        }
+        let opened = self.open_room(name).await;
+        let input = self.without_ended_session(input);
+        let payer = input.stanza.from.as_ref().map(|from| Payer::new(from, Purpose::Rooms));
+        let step = match opened {
+            Ok(()) => {
+                Payer::scope(payer.clone(), self.compute_step(name, &input, Origin::User)).await
+            }
+            Err(LoadFailed) => Err(unavailable()),
+        };
+        match step {
+            Ok(step) => {
+                let query = step.archive_access.map(|visibility| (input.stanza, visibility));
+                Payer::follow_up(payer, self.conclude_step(name, step, context.token, query)).await;
+            }
+            Err(error) => {
+                if let Kind::Message(_) = input.stanza.kind {
+                    self.router.receipts.refuse(error_by(&input.stanza, error), context, error);
+                } else {
+                    self.refuse(&input.stanza, error);
+                    context.token.returned();
+                }
+                self.finish_changes(name).await;
+            }
+        }
+    }
+
+    /// Lets an open room handle a stanza. Stores what the room needs to have on disk before it
+    /// changes, and gives it the stanza again then.
+    ///
+    /// # Errors
+    /// The error for the sender, if rows cannot be read or written. The room is unchanged.
+    async fn compute_step(
+        &self,
+        name: &BareJid,
+        input: &RoomInput,
+        origin: Origin,
+    ) -> Result<RoomStep, StanzaError> {
+        let is_entering = input.stanza.kind == Kind::Presence(PresenceType::Available);
+        let from = input.stanza.from.as_ref().map(Jid::bare);
+        let is_admin = from.is_some_and(|from| self.is_admin(name, &from));
+        let mut creation_error = None;
+        if is_entering && !self.room_exists_here(name) {
+            if self.awaits_store(name) {
+                return Err(unavailable());
+            }
+            creation_error = self.room_creation_error(name, &input.stanza).await;
+            let is_closed = self.read_room(name, |state| state.closed.is_some()) == Some(true);
+            // the rows of a room that is only out of reach must stay
+            if creation_error.is_none() && (is_admin || !is_closed) {
+                // even a temporary room leaves rows when it ends
+                if let Some(payer) = Payer::current() {
+                    let cost = Cost::new(Need::Optional).with_row(&ROOMS, name.as_str(), (0, 0));
+                    Box::pin(self.modules.durable.check_budget(&payer, &cost)).await?;
+                }
+                self.clear_for_creation(name).await?;
+            }
+        }
+        let archived_message = match retraction::requested_id(&input.stanza) {
+            Some(id) => {
+                Box::pin(self.find_retracted_message(name, (&input.stanza, origin), &id)).await?
+            }
+            None => None,
+        };
+        let vcard = if needs_vcard(&input.stanza) { self.read_vcard(name).await? } else { None };
+        let secret = self.occupant_id_key();
+        let context = RoomContext {
+            config: self.config_of(name),
+            secret: &secret,
+            now: SystemTime::now(),
+            creation_error,
+            is_admin,
+            is_local: input.stanza.from.iter().all(|from| self.modules.serves(from.domain())),
+            archive: RoomArchiveState::Unavailable,
+            stored_archive_choice: None,
+            archived_message: archived_message.as_ref(),
+            vcard: vcard.as_ref(),
+        };
+        let step = self.compute_room_step(name, input, context, (origin, false)).await?;
+        if let Some(vcard) = &step.vcard_change {
+            Box::pin(self.change_vcard(name, input, vcard)).await
+        } else if step.has_planned_writes() {
+            Box::pin(self.store_and_repeat(name, (input, origin), context, step)).await
+        } else {
+            Ok(step)
+        }
+    }
+
+    /// As [`Self::commit_step`], and deletes the data of a room that has ended.
+    async fn conclude_step(
+        &self,
+        name: &BareJid,
+        step: RoomStep,
+        token: DeliveryToken,
+        archive_query: Option<(Stanza, SenderVisibility)>,
+    ) -> bool {
+        let has_ended = step.has_room_ended && step.is_replicated();
+        let is_stored = self.commit_step(name, step, token, archive_query).await;
+        // A room that is empty only because nodes were lost may still exist on the other side of a
+        // network split. The archive on that side is deleted when another room gets the same name,
+        // or when it expires.
+        if has_ended && self.awaits_store(name) {
+            // the change that waits may make the room persistent
+            self.plan_clearing(name);
+        } else if has_ended {
+            self.clear_room_data(name).await;
+        }
+        is_stored
+    }
+
+    /// Answers a stanza with an error of the room or of the service.
+    fn refuse(&self, stanza: &Stanza, error: StanzaError) {
+        if let Some(answer) = error_by(stanza, error) {
+            self.router.route_with(answer, RouteContext::default());
+        }
+    }
+
+    /// Makes this node run a room, with all changes that other nodes have made to its rows. Must
+    /// run in the room's queue.
+    async fn open_room(&self, name: &BareJid) -> Result<(), LoadFailed> {
+        // the rows may show a change that is not confirmed
+        if self.awaits_store(name) {
+            return Ok(());
+        }
+        // the rows may say that the other side of a network split has closed the room or removed
+        // its last occupant; then this node sets the room up again
+        for round in 0..3 {
+            // the home node need not wait: it has the latest state of the room
+            if !self.replicas.is_home(name.as_str()) {
+                self.router.wait_for_lost_node_changes().await;
+                self.replicas.become_home(name.as_str()).await?;
+            }
+            self.apply_stored_row(name).await;
+            let repair = |state: &mut RoomState| match state.home.rows.write_count {
+                Some(_) if round > 0 => Ok(None),
+                Some(_) => Ok(restore_owner(state, rand::random())),
+                None => Err(LoadFailed),
+            };
+            if let Some(step) = self.update_room(name, repair).transpose()?.flatten() {
+                info!(room = %name, "a network split has left a room without an owner: one is back");
+                self.carry_out_step(name, step).await;
+            }
+            if self.replicas.is_home(name.as_str()) {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// As [`Self::commit_step`], for a step that no stanza has caused.
+    async fn carry_out_step(&self, name: &BareJid, step: RoomStep) {
+        self.commit_step(name, step, DeliveryToken::default(), None).await;
+    }
+
+    /// Stores the changes of `step`, the room's latest, and sends it to the backup node. Its stanzas
+    /// follow when that node has it. Returns `false` if the room's row could not be written. The row
+    /// of a request is stored before its step (`planned_writes`).
+    async fn commit_step(
+        &self,
+        name: &BareJid,
+        step: RoomStep,
+        token: DeliveryToken,
+        archive_query: Option<(Stanza, SenderVisibility)>,
+    ) -> bool {
+        let is_stored = self.store_room_row(name, &step).await;
+        let latest = |state: &mut RoomState| {
+            if step.is_replicated() {
+                self.record_use(state);
+            }
+            if !state.exists() {
+                state.home.creator = None;
+            }
+            let is_written = step.row_action == RoomRowAction::Write;
+            if state.sizes().departed > 0 || is_written && self.has_surplus_members(state) {
+                self.plan_upkeep(name);
+            }
+            (StepStanzas::of_latest(state, &step), is_unused(state))
+        };
+        let Some((stanzas, is_unused)) = self.update_room(name, latest) else {
+            token.returned();
+            return is_stored;
+        };
+        let mut effect = RoomEffect::new(name, &step, stanzas, token);
+        let (on_stored, stored) = step.archived_message().map(|_| oneshot::channel()).unzip();
+        (effect.archive_query, effect.on_stored) = (archive_query, on_stored);
+        let bytes = effect.stanzas.bytes;
+        let step = step.is_replicated().then_some(step);
+        self.replicas.commit(name.as_str(), step, effect, bytes).await;
+        self.wait_for_disks(name, stored).await;
+        if is_unused {
+            self.replicas.unload(name.as_str()).await;
+        }
+        is_stored
+    }
+
+    /// Waits until the occupants were sent all changes of a room, and unloads it if it is unused.
+    async fn finish_changes(&self, name: &BareJid) {
+        match self.read_room(name, is_unused) {
+            Some(true) => self.replicas.unload(name.as_str()).await,
+            _ => self.replicas.drain(name.as_str()).await,
+        }
+    }
+
+    /// Returns the error to send if the sender of `stanza` may not create the room `name`, or
+    /// `None` if creation is allowed.
+    async fn room_creation_error(&self, name: &BareJid, stanza: &Stanza) -> Option<StanzaError> {
+        let from = stanza.from.as_ref()?;
+        let (config, account) = (self.config_of(name), from.bare());
+        let is_local = self.modules.serves(from.domain()) && self.config_of(&account).enabled;
+        if !config.allows_creation(&account, is_local, self.modules.owner_of(name.domain()))
+            && !self.is_admin(name, &account)
+        {
+            return Some(StanzaCondition::NotAllowed.into());
+        }
+        if is_guest(from.as_str()) {
+            return Some(StanzaCondition::NotAllowed.into());
+        }
+        if self.may_room_exist_elsewhere(name) {
+            return Some(limit_error(
+                "the room cannot be created now: a cluster node does not answer; try again in a minute",
+            ));
+        }
+        Box::pin(self.count_for(name, &account)).await.err()
+    }
+
+    /// The key for computing occupant ids (XEP-0421). It is derived from the cluster's secret, so
+    /// it is the same on all nodes.
+    fn occupant_id_key(&self) -> Vec<u8> {
+        HashFunction::Sha256.hmac(&*self.secret.secret(), b"urn:xmpp:occupant-id:0")
+    }
+
+    /// Reads the state of a room. Returns `None` if this node does not run the room.
+    fn read_room<T>(&self, name: &BareJid, read: impl FnOnce(&RoomState) -> T) -> Option<T> {
+        self.replicas.read(name.as_str(), |home| read(&home.state))
+    }
+
+    /// Changes the state of a room. Returns `None` if this node does not run the room.
+    fn update_room<T>(
+        &self,
+        name: &BareJid,
+        update: impl FnOnce(&mut RoomState) -> T,
+    ) -> Option<T> {
+        self.replicas.update(name.as_str(), |home| update(&mut home.state))
+    }
+
+    /// Whether another node may have the room too. This is the case if a node did not answer when
+    /// this node became the room's home node and asked the others for their replicas.
+    fn may_room_exist_elsewhere(&self, name: &BareJid) -> bool {
+        self.replicas.read(name.as_str(), |home| home.may_exist_elsewhere) == Some(true)
+    }
+
+    fn room_exists_here(&self, name: &BareJid) -> bool {
+        self.read_room(name, RoomState::exists) == Some(true)
+    }
+}
+
+/// The error for a stanza whose room cannot be opened.
+fn unavailable() -> StanzaError {
+    StanzaError::from(StanzaCondition::InternalServerError).with_type(ErrorType::Wait)
+}
+
+/// Whether a room need not be in memory: it does not exist, or all of it is on disk.
+fn is_unused(state: &RoomState) -> bool {
+    (!state.exists() || state.is_idle()) && !state.home.awaits_store
+}

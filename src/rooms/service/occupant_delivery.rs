@@ -1,0 +1,531 @@
+//! Delivery of the stanzas that a room sends. The stanzas that one event in a room causes (a step)
+//! are grouped by the node on which each recipient has its session. Each node receives them in as
+//! few envelopes (messages between nodes) as possible. Recipients without a session in this cluster
+//! are reached by normal routing.
+//!
+//! The holder of a stanza's delivery token is responsible for the stanza, until a client, another
+//! node or a store has taken it over.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::{Arc, LazyLock};
+
+use bytes::Bytes;
+use jabiru_cluster::core_events::ReturnReason;
+use jabiru_cluster::envelope_token::{EnvelopeObserver, EnvelopeToken};
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::replicated::Unfinished;
+use jabiru_net::outbox::OutboxItem;
+use jabiru_router::adoption::AdoptedSessions;
+use jabiru_router::archive::rooms::{ArchivedRoomMessage, SenderVisibility};
+use jabiru_router::envelope::{EnvelopeCommand, EnvelopeHeader};
+use jabiru_router::extension::HookVerdict;
+use jabiru_router::session_ref;
+use jabiru_session_manager::dedup::DedupId;
+use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
+use jabiru_session_manager::server_events::ServerEvent;
+use jabiru_session_manager::session::{
+    BoundSession, DIRECTED_MAX, SessionNumber, SessionRef, SessionWriteError, SessionWriteOutcome,
+};
+use jabiru_util::{trace, warn};
+use jabiru_xmpp::circular::Circular;
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::kind::{Kind, PresenceType};
+use jabiru_xmpp::stanza::Stanza;
+use memchr::memmem::Finder;
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
+
+use crate::messages::is_text;
+use crate::service::MucService;
+use crate::stanzas::without_recipient;
+use crate::step::{RoomRecipients, RoomStep, SaidMessage};
+use crate::step_stanzas::StepStanzas;
+
+/// Target size of an envelope in bytes. A stanza that does not fit starts the next envelope. An
+/// envelope is larger only if it holds a single oversized stanza, which can have up to 1 MiB. That
+/// is within the limit of 2 MiB for messages between nodes.
+const ENVELOPE_BYTES: usize = 256 << 10;
+
+/// Maximum length of one list of recipients in an envelope. A stanza with more recipients is
+/// repeated with further lists, in the same envelope or a later one. Each recipient takes up to ten
+/// bytes, so a list takes at most 40 KiB.
+const RECIPIENTS_MAX: usize = 4_096;
+const RECIPIENT_BYTES: usize = 10;
+
+/// Limits the memory used while collecting the stanzas of one event in a large room. Once this many
+/// bytes are collected, the full envelopes are sent before collection continues. This is an
+/// unmeasured default, equal to the size of eight envelopes.
+const COLLECTED_BYTES_MAX: usize = 2 << 20;
+
+/// Finds the status code by which a presence is the recipient's own.
+static OWN_PRESENCE: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new("code='110'"));
+
+/// What a step makes others see. It waits until the backup node has the step.
+#[derive(Debug)]
+pub struct RoomEffect {
+    room: BareJid,
+    dedup_id: DedupId,
+    pub(super) stanzas: StepStanzas,
+    archived_message: Option<ArchivedRoomMessage>,
+    /// Dropped when the archive is done with `archived_message`.
+    pub(super) on_stored: Option<oneshot::Sender<()>>,
+    private_message: Option<Stanza>,
+    /// The message to all occupants. After a failover it is known only if it is archived.
+    said: Option<SaidMessage>,
+    retracted: Option<Box<str>>,
+    admitted: Vec<BareJid>,
+    /// A query of the archive, whose answer must include the messages of all earlier steps.
+    pub(super) archive_query: Option<(Stanza, SenderVisibility)>,
+    /// The token of the stanza that has caused the step.
+    token: DeliveryToken,
+    /// Whether `token` ends only with the delivery. If this node dies, a request without an answer
+    /// is then sent again, and so is a message that is not on disk yet.
+    is_token_kept: bool,
+}
+
+impl RoomEffect {
+    pub(super) fn new(
+        room: &BareJid,
+        step: &RoomStep,
+        stanzas: StepStanzas,
+        token: DeliveryToken,
+    ) -> Self {
+        let archived_message = step.archived_message().cloned();
+        let said = step.said.clone().or_else(|| {
+            let ArchivedRoomMessage { sender, message, .. } = archived_message.clone()?;
+            let is_user_content =
+                Stanza::parse_bytes(message.clone()).is_ok_and(|one| is_text(&one));
+            Some(SaidMessage { author: sender, message, is_user_content })
+        });
+        Self {
+            room: room.clone(),
+            dedup_id: step.dedup_id,
+            stanzas,
+            is_token_kept: !step.is_replicated() || archived_message.is_some(),
+            archived_message,
+            on_stored: None,
+            private_message: step.private_message.clone(),
+            said,
+            retracted: step.retracted.clone(),
+            admitted: step.admitted.clone(),
+            archive_query: None,
+            token,
+        }
+    }
+}
+
+/// A serialised stanza without a `to` attribute, and its recipient sessions on one node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct OccupantStanza {
+    pub(super) recipients: Vec<SessionNumber>,
+    pub(super) stanza: Bytes,
+}
+
+/// The delivery token of an envelope with stanzas from a room.
+#[derive(Debug)]
+struct OccupantEnvelopeToken(DeliveryToken);
+
+impl EnvelopeObserver for OccupantEnvelopeToken {
+    fn on_processed(self: Arc<Self>) {
+        if let Some(inner) = Arc::into_inner(self) {
+            inner.0.forwarded();
+        }
+    }
+}
+
+/// A buffer for a room's outgoing stanzas. It keeps the order in which the room produced them.
+#[derive(Default)]
+struct OccupantDeliveries {
+    /// Stanzas for sessions in this cluster, by the session's node.
+    by_node: BTreeMap<NodeId, NodeEnvelopes>,
+    /// Stanzas for recipients without a session in this cluster.
+    elsewhere: Vec<(Jid, Bytes)>,
+    /// Total size of the stanzas that were collected since envelopes were last sent.
+    bytes: usize,
+}
+
+/// The stanzas that one event sends to one node, split into envelopes.
+///
+/// The split must be deterministic, because the envelopes' deduplication ids depend on it. After a
+/// failover, the room's new home node splits and sends recent stanzas again, and must get the same
+/// ids.
+#[derive(Default)]
+struct NodeEnvelopes {
+    full: Vec<Vec<OccupantStanza>>,
+    filling: Vec<OccupantStanza>,
+    filling_bytes: usize,
+    /// Number of envelopes of this step that were already sent to the node. Each envelope's
+    /// deduplication id is the step's deduplication id plus the number of envelopes before it.
+    sent_count: u64,
+}
+
+impl OccupantStanza {
+    /// Upper bound of the encoded size.
+    fn bytes(&self) -> usize {
+        self.stanza.len() + (self.recipients.len() + 1) * RECIPIENT_BYTES
+    }
+}
+
+impl NodeEnvelopes {
+    fn push(&mut self, stanza: OccupantStanza) {
+        let bytes = stanza.bytes();
+        if !self.filling.is_empty() && self.filling_bytes + bytes > ENVELOPE_BYTES {
+            self.full.push(std::mem::take(&mut self.filling));
+            self.filling_bytes = 0;
+        }
+        self.filling_bytes += bytes;
+        self.filling.push(stanza);
+    }
+
+    /// Removes and returns the full envelopes. Set `is_last` in the last call for a step, to get
+    /// the partly filled envelope too. The envelopes' deduplication ids count up from `dedup_id`,
+    /// across all calls for the step.
+    fn take_envelopes(
+        &mut self,
+        is_last: bool,
+        dedup_id: DedupId,
+    ) -> Vec<(DedupId, Vec<OccupantStanza>)> {
+        let mut envelopes = std::mem::take(&mut self.full);
+        if is_last && !self.filling.is_empty() {
+            envelopes.push(std::mem::take(&mut self.filling));
+        }
+        let first = dedup_id.wrapping_add(self.sent_count);
+        self.sent_count += envelopes.len() as u64;
+        (0..).map(|offset| first.wrapping_add(offset)).zip(envelopes).collect()
+    }
+}
+
+impl MucService {
+    /// Archives and sends the stanzas of a step. `unfinished` is kept until the archive and the
+    /// nodes of all recipients have them.
+    pub(super) fn deliver_effect(&self, effect: RoomEffect, unfinished: Unfinished) {
+        let RoomEffect { room, dedup_id, stanzas, token, .. } = effect;
+        let kept = if effect.is_token_kept { token.share() } else { DeliveryToken::default() };
+        let delivery_token = kept.with_transit(Transit::of(unfinished));
+        if let Some(message) = &effect.archived_message {
+            let token = delivery_token.share().with_transit(Transit::of(effect.on_stored));
+            self.router.archive().archive_room_message(&room, dedup_id, message, token);
+        }
+        if let Some(said) = &effect.said {
+            let (sender, message) = (&said.author, &said.message);
+            let event = ServerEvent::RoomMessage { room: &room, sender, message, dedup_id };
+            if let Some(listener) = self.modules.sessions.events.listener_for(event.kind()) {
+                // the room has checked that there is space
+                let _ = listener.take(event, self.router.receipts.delaying(&token));
+                // until the event is stored, the backup node would replay the step
+                listener.follow(room.as_str(), Transit::delaying(&delivery_token));
+            }
+        }
+        let mut deliveries = OccupantDeliveries::default();
+        for (recipients, stanza) in &stanzas.stanzas {
+            self.collect_deliveries(&stanzas, recipients, stanza, &mut deliveries);
+            if deliveries.bytes > COLLECTED_BYTES_MAX {
+                self.send_to_occupants(&mut deliveries, false, dedup_id, &delivery_token);
+            }
+        }
+        self.send_to_occupants(&mut deliveries, true, dedup_id, &delivery_token);
+        if let Some(message) = &effect.private_message
+            && let Some(archive) = self.router.archive_routing()
+        {
+            archive.archive_room_message(&self.router, message, Transit::delaying(&token));
+        }
+        if let Some(id) = &effect.retracted {
+            self.wakes.with_texts(&room, |texts| texts.retract(&room, id));
+        }
+        if !effect.admitted.is_empty() {
+            self.wakes.with_texts(&room, |texts| texts.admit(&effect.admitted));
+        }
+        if let Some(said) = &effect.said {
+            self.tell_absent_members(&room, said, &stanzas);
+        }
+        token.delivered();
+        delivery_token.forwarded();
+        if let Some((query, visibility)) = effect.archive_query {
+            self.answer_archive_request(room, query, visibility);
+        }
+    }
+
+    /// Sends an occupant the answer to a request. If the requester is an account of this server and
+    /// its session has ended, the answer is dropped.
+    pub(super) fn answer_occupant(&self, request: &Stanza, stanzas: Vec<Stanza>) {
+        let Some(recipient) = &request.from else { return };
+        let mut deliveries = OccupantDeliveries::default();
+        for stanza in stanzas {
+            self.add_recipients(
+                [(recipient, None)].into_iter(),
+                &without_recipient(&stanza),
+                &mut deliveries,
+            );
+        }
+        if self.modules.serves(recipient.domain()) {
+            deliveries.elsewhere.clear();
+        }
+        self.send_to_occupants(&mut deliveries, true, rand::random(), &DeliveryToken::default());
+    }
+
+    /// Sends the collected envelopes that are full. If `is_last` is set, also sends the partly
+    /// filled ones.
+    fn send_to_occupants(
+        &self,
+        deliveries: &mut OccupantDeliveries,
+        is_last: bool,
+        dedup_id: DedupId,
+        delivery_token: &DeliveryToken,
+    ) {
+        deliveries.bytes = 0;
+        for (node, envelopes) in &mut deliveries.by_node {
+            for (dedup_id, stanzas) in envelopes.take_envelopes(is_last, dedup_id) {
+                self.send_occupant_envelope(*node, &stanzas, dedup_id, delivery_token);
+            }
+        }
+        // the recipients of one stanza follow each other, and share its payload
+        let elsewhere = std::mem::take(&mut deliveries.elsewhere);
+        for copies in elsewhere.chunk_by(|(_, one), (_, next)| std::ptr::eq(&**one, &**next)) {
+            let Some((_, stanza)) = copies.first() else { continue };
+            match Stanza::parse_bytes(stanza.clone()) {
+                Ok(stanza) => copies.iter().for_each(|(to, _)| {
+                    self.router.route(Stanza { to: Some(to.clone()), ..stanza.clone() });
+                }),
+                Err(error) => warn!(%error, "cannot parse a stanza that this node has written"),
+            }
+        }
+    }
+
+    fn collect_deliveries(
+        &self,
+        step: &StepStanzas,
+        recipients: &RoomRecipients,
+        stanza: &Bytes,
+        deliveries: &mut OccupantDeliveries,
+    ) {
+        if let RoomRecipients::Addresses(jids) = recipients {
+            return self.add_recipients(jids.iter().map(|jid| (jid, None)), stanza, deliveries);
+        }
+        let before = deliveries.elsewhere.len();
+        let listeners = step.listeners(recipients).map(|one| (&one.jid, one.session_ref));
+        self.add_recipients(listeners, stanza, deliveries);
+        // nothing is routed to addresses of this server that have no session: their sessions have
+        // ended, and leave the room separately
+        let others = deliveries.elsewhere.split_off(before).into_iter();
+        deliveries.elsewhere.extend(others.filter(|(to, _)| !self.modules.serves(to.domain())));
+    }
+
+    /// Adds a stanza to the envelope of each node on which a recipient has a session. Recipients
+    /// without a session in this cluster are added to `deliveries.elsewhere`.
+    ///
+    /// Each item of `recipients` is an address and, optionally, the session that the room has
+    /// recorded for it. The recorded session is a fallback for a client that is resuming its stream
+    /// on another node: this node may learn that the old session has ended before it learns of the
+    /// new one. The stanza then goes to the old session's node, which forwards it.
+    fn add_recipients<'a>(
+        &self,
+        recipients: impl Iterator<Item = (&'a Jid, Option<SessionRef>)>,
+        stanza: &Bytes,
+        deliveries: &mut OccupantDeliveries,
+    ) {
+        let mut nodes: BTreeMap<NodeId, Vec<SessionNumber>> = BTreeMap::new();
+        for (recipient, known_session) in recipients {
+            let entries =
+                match recipient.resource().is_some() && self.modules.serves(recipient.domain()) {
+                    true => self.modules.sessions.of(recipient.bare_str()),
+                    false => Default::default(),
+                };
+            let entry = entries.iter().find(|entry| *entry.row.jid == *recipient.as_str());
+            match entry.map(session_ref).or(known_session) {
+                Some(SessionRef { owner, number }) => nodes.entry(owner).or_default().push(number),
+                None => {
+                    deliveries.bytes += RECIPIENT_BYTES;
+                    deliveries.elsewhere.push((recipient.clone(), stanza.clone()));
+                }
+            }
+        }
+        for (node, recipients) in nodes {
+            let envelopes = deliveries.by_node.entry(node).or_default();
+            for recipients in recipients.chunks(RECIPIENTS_MAX) {
+                let occupant_stanza =
+                    OccupantStanza { recipients: recipients.to_vec(), stanza: stanza.clone() };
+                deliveries.bytes += occupant_stanza.bytes();
+                envelopes.push(occupant_stanza);
+            }
+        }
+    }
+
+    fn send_occupant_envelope(
+        &self,
+        node: NodeId,
+        stanzas: &[OccupantStanza],
+        dedup_id: DedupId,
+        delivery_token: &DeliveryToken,
+    ) {
+        if node == self.router.me() {
+            self.write_to_occupants(stanzas, dedup_id, None);
+            return self.router.adoption.backups.forward_when_mirrored(delivery_token.share());
+        }
+        let body = postcard::to_stdvec(stanzas).expect("it has only fields that postcard knows");
+        let header = EnvelopeHeader { command: EnvelopeCommand::Occupants, hops: 1, dedup_id };
+        let envelope_token = EnvelopeToken::of(OccupantEnvelopeToken(delivery_token.share()));
+        self.modules.cluster.deliver_with_token(node, header.pack(&body.into()), envelope_token);
+    }
+
+    /// Resends or drops an envelope that could not be delivered to the node `by`.
+    ///
+    /// The envelope is resent only if the delivery failed because that node was lost, and the node
+    /// has come back since. In all other cases, such as a full queue or an oversized envelope, the
+    /// recipients miss the stanzas.
+    pub(super) fn handle_returned_occupant_envelope(
+        &self,
+        (by, reason): (NodeId, ReturnReason),
+        envelope: Bytes,
+        envelope_token: EnvelopeToken,
+    ) {
+        let is_refused = matches!(reason, ReturnReason::Full | ReturnReason::TooLarge);
+        if !is_refused && self.modules.cluster.members().contains(by) {
+            return self.modules.cluster.deliver_with_token(by, envelope, envelope_token);
+        }
+        if is_refused {
+            warn!(node = %by, ?reason, "a node has refused stanzas from a room; its sessions miss them");
+        }
+        // no session is left to get the stanzas, or the node has refused them
+        envelope_token.complete();
+    }
+
+    /// Delivers an envelope from a room on another node to sessions of this node.
+    /// With `adopted`, the envelope was meant for a lost node, whose sessions these are now.
+    pub(super) fn receive_occupant_envelope(
+        &self,
+        body: &Bytes,
+        dedup_id: DedupId,
+        adopted: Option<&AdoptedSessions>,
+    ) {
+        match postcard::from_bytes::<Vec<OccupantStanza>>(body) {
+            Ok(stanzas) => self.write_to_occupants(&stanzas, dedup_id, adopted),
+            Err(error) => warn!(%error, "cannot decode stanzas from a room"),
+        }
+    }
+
+    /// Writes stanzas from a room to sessions of this node. If a session was replaced through
+    /// stream resumption, its stanzas are forwarded to the new session. Skips sessions that have
+    /// already received the envelope with this `dedup_id`.
+    fn write_to_occupants(
+        &self,
+        stanzas: &[OccupantStanza],
+        dedup_id: DedupId,
+        adopted: Option<&AdoptedSessions>,
+    ) {
+        // with each session, the number of messages that it has got from this envelope
+        let mut sessions: HashMap<SessionNumber, Option<(Arc<BoundSession>, u64)>> =
+            HashMap::with_capacity(
+                stanzas.iter().map(|one| one.recipients.len()).max().unwrap_or(0),
+            );
+        for OccupantStanza { recipients, stanza } in stanzas {
+            let Some(mut stanza) = parse_own(stanza) else {
+                warn!("cannot parse a stanza from a room");
+                continue;
+            };
+            let circular = (recipients.len() > 1).then(|| Circular::new(&stanza));
+            let is_own = matches!(stanza.kind, Kind::Presence(_))
+                && OWN_PRESENCE.find(&stanza.payload).is_some();
+            for number in recipients {
+                let session = sessions.entry(*number).or_insert_with(|| {
+                    let session = match adopted {
+                        Some(adopted) => adopted.get(number).cloned(),
+                        None => (self.modules.sessions.local(*number))
+                            .or_else(|| self.router.resumption.former_session(*number)),
+                    };
+                    session
+                        .filter(|session| !session.dedup_window().contains(dedup_id))
+                        .zip(Some(0))
+                });
+                // a session that has ended and was not resumed leaves the room separately
+                let Some((session, count)) = session else { continue };
+                stanza.to = Some(session.jid.as_jid().clone());
+                if self.router.local_router.filter_arriving(&stanza) != HookVerdict::Pass {
+                    trace!("stanza from a room dropped: the recipient blocks it");
+                    continue;
+                }
+                update_joined_rooms(session, &stanza, is_own);
+                let copy = circular.as_ref().map(|circular| circular.to(session.jid.as_jid()));
+                let (bytes, mut own_id) = (copy.unwrap_or_else(|| stanza.write()), 0);
+                if matches!(stanza.kind, Kind::Message(_)) {
+                    // the id goes with the message if the session moves
+                    own_id = dedup_id ^ count.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+                    *count += 1;
+                }
+                match adopted {
+                    Some(_) => {
+                        let item = OutboxItem { bytes, token: DeliveryToken::default() };
+                        drop(session.write_missed(item, own_id));
+                    }
+                    None => self.write_to_occupant(session, bytes, own_id),
+                }
+            }
+        }
+        // The deduplication id is recorded only after all stanzas were written. If writing fails,
+        // the envelope is delivered again, and must not be taken for a duplicate.
+        sessions.into_values().flatten().for_each(|(session, _)| session.note_seen(dedup_id));
+    }
+
+    /// Writes a stanza from a room to a session of this node. If the client has meanwhile resumed
+    /// its stream in a new session, on any node, the stanza is forwarded to the new session. This
+    /// covers the time until the room learns of the new session.
+    fn write_to_occupant(&self, session: &BoundSession, bytes: Bytes, dedup_id: DedupId) {
+        let number = session.number;
+        match self.modules.sessions.write(number, bytes, DeliveryToken::default(), dedup_id) {
+            Ok(SessionWriteOutcome::Written | SessionWriteOutcome::Duplicate) => {}
+            Ok(SessionWriteOutcome::AwaitsResumption(message)) => {
+                self.router.hooks.report_messages_of_session(session, &[message]);
+            }
+            Err(SessionWriteError::SessionEnded(OutboxItem { bytes, token })) => {
+                // the id lets the new session detect a duplicate if a new home node of the room
+                // sends the stanza again
+                let item = OutboxItem { bytes, token: token.with_dedup_id(dedup_id) };
+                match self.router.resumption.forward_to_successor(number, item) {
+                    Ok(()) => {}
+                    // too many stanzas wait for the new session
+                    Err(item) if self.router.resumption.former_session(number).is_some() => {
+                        self.router.reroute_in_task(vec![item]);
+                    }
+                    Err(item) => item.token.returned(),
+                }
+            }
+            Err(SessionWriteError::Overflow(items)) => self.router.reroute_in_task(items),
+        }
+    }
+}
+
+/// Parses a stanza that a room has written. Of a presence only the start tag is read, because a user
+/// who enters gets one for each occupant.
+fn parse_own(written: &Bytes) -> Option<Stanza> {
+    let presence = || {
+        let open = written.strip_suffix(b"</presence>")?;
+        let end = memchr::memchr(b'>', open)?;
+        // this fails if that character is inside an attribute
+        let empty = Stanza::parse_bytes([&open[..end], b"/>"].concat().into()).ok()?;
+        Some(Stanza { payload: written.slice(end + 1..open.len()), ..empty })
+    };
+    presence().or_else(|| Stanza::parse_bytes(written.clone()).ok())
+}
+
+/// Updates the session's record of the rooms that it is in, if `stanza` is presence that confirms
+/// entering or leaving a room. The record is needed to leave those rooms when the session ends.
+fn update_joined_rooms(session: &BoundSession, stanza: &Stanza, is_own: bool) {
+    let (Kind::Presence(kind), Some(from)) = (stanza.kind, &stanza.from) else { return };
+    match kind {
+        PresenceType::Available if is_own => {
+            let mut sent_presence = session.sent_presence();
+            if sent_presence.directed_to.len() < DIRECTED_MAX
+                && !sent_presence.directed_to.contains(from)
+            {
+                sent_presence.directed_to.insert(from.clone());
+            }
+        }
+        PresenceType::Unavailable if is_own => {
+            session.sent_presence().directed_to.remove(from);
+        }
+        // the room has refused the session
+        PresenceType::Error => {
+            session.sent_presence().directed_to.remove(from);
+        }
+        _ => {}
+    }
+}

@@ -1,0 +1,90 @@
+//! Lets a room go on while one of its changes waits for the store. Stanzas that store nothing pass
+//! the change, and see the room without it. Other changes, and later stanzas of their senders, wait.
+
+use std::time::Duration;
+
+use jabiru_cluster::hash::stable_hash;
+use jabiru_util::account_queues::JobOrder;
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::kind::{IqType, Kind, MessageType};
+use jabiru_xmpp::namespaces::MAM;
+use jabiru_xmpp::stanza::Stanza;
+use tokio::time::timeout;
+
+use crate::messages::sets_subject;
+use crate::requests::RoomRequest;
+use crate::retraction::requested_id;
+use crate::service::MucService;
+
+/// How long a whole room waits for the store before stanzas pass. This is an unmeasured default,
+/// longer than a write takes under load.
+const STANDSTILL_MAX: Duration = Duration::from_secs(1);
+
+/// Whether a message to all occupants needs no answer of the store.
+fn is_talk(message: &Stanza) -> bool {
+    !sets_subject(message) && requested_id(message).is_none()
+}
+
+/// The order of a stanza in the queue of its room.
+pub(super) fn order_of(stanza: &Stanza) -> JobOrder {
+    let is_full = |jid: &Option<Jid>| jid.as_ref().is_some_and(|jid| jid.resource().is_some());
+    let may_pass = match stanza.kind {
+        Kind::Message(MessageType::Groupchat) => is_talk(stanza),
+        // an error from an account changes its registration
+        Kind::Message(MessageType::Error) => is_full(&stanza.from),
+        Kind::Message(_) => is_full(&stanza.to),
+        Kind::Iq(IqType::Set) => {
+            is_full(&stanza.to) || stanza.child.as_ref().is_some_and(|child| *child.ns == *MAM)
+        }
+        Kind::Iq(_) | Kind::Presence(_) => true,
+    };
+    let sender = stanza.from.as_ref().map_or("", Jid::bare_str);
+    JobOrder { flow: stable_hash(sender.as_bytes()), may_pass }
+}
+
+/// The order of an operator's request. Each is a flow of its own: its caller waits for the answer.
+pub(super) fn order_of_request(request: &RoomRequest) -> JobOrder {
+    let kind = Kind::Message(MessageType::Groupchat);
+    let may_pass = match request {
+        RoomRequest::Post { message, .. } => Stanza::parse_bytes(message.clone().into())
+            .is_ok_and(|message| is_talk(&Stanza { kind, ..message })),
+        RoomRequest::Occupants => true,
+        _ => false,
+    };
+    JobOrder { flow: rand::random(), may_pass }
+}
+
+/// Ends a room's wait when it is dropped, also by a panic.
+struct StoreWait<'a>(&'a MucService, &'a BareJid);
+
+impl Drop for StoreWait<'_> {
+    fn drop(&mut self) {
+        self.0.update_room(self.1, |state| state.home.awaits_store = false);
+    }
+}
+
+impl MucService {
+    /// Whether the running job passes a change.
+    pub(super) fn awaits_store(&self, name: &BareJid) -> bool {
+        self.read_room(name, |state| state.home.awaits_store) == Some(true)
+    }
+
+    /// Waits for `work`. Occupants and history may change meanwhile, but not what is stored of the
+    /// room. Must run in the room's queue, with all steps committed.
+    pub(super) async fn wait_for_store<T>(
+        &self,
+        name: &BareJid,
+        work: impl Future<Output = T>,
+    ) -> T {
+        let mut work = Box::pin(work);
+        if let Ok(result) = timeout(STANDSTILL_MAX, &mut work).await {
+            return result;
+        }
+        if !self.room_exists_here(name) || self.awaits_store(name) {
+            return work.await;
+        }
+        self.update_room(name, |state| state.home.awaits_store = true);
+        let _wait = StoreWait(self, name);
+        self.router.account_queues.let_pass(name.as_str(), work).await
+    }
+}

@@ -1,0 +1,100 @@
+//! Rooms on other servers that tell their absent members of messages. Such a message comes to the
+//! bare address. If the account has bookmarked the room or registered with it, the message causes a
+//! push notification and is not stored.
+
+use jabiru_session_manager::session::DISCONNECTED;
+use jabiru_store::budget::{Payer, Purpose};
+use jabiru_store::change::ChangeError;
+use jabiru_store::engine::StoreError;
+use jabiru_util::debug;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::namespaces::{CLIENT, REGISTER};
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::messages::is_text;
+use crate::service::MucService;
+use crate::service::absent_members::{AbsentMember, WAKE, WakeRequest};
+use crate::service::bookmark::Bookmark;
+use crate::tables::REMOTE_ROOMS;
+
+/// The maximum number of rooms whose registration is remembered for an account. For further ones it
+/// needs a bookmark. This is an unmeasured default, about as many as it can have of those.
+const REMOTE_ROOMS_MAX: usize = 1_000;
+
+impl MucService {
+    /// Remembers or forgets the room if `stanza`, which leaves this server, is an account's
+    /// registration with one.
+    pub(super) fn observe_registration(&self, stanza: &Stanza) {
+        let is_registration = stanza.kind == Kind::Iq(IqType::Set)
+            && stanza.child.as_ref().is_some_and(|child| *child.ns == *REGISTER);
+        let (true, Some(from), Some(to)) = (is_registration, &stanza.from, &stanza.to) else {
+            return;
+        };
+        let is_to_room = to.local().is_some() && to.resource().is_none();
+        let is_from_account = from.local().is_some() && self.modules.serves(from.domain());
+        let service = self.this.upgrade();
+        let (true, Some(service)) = (is_to_room && is_from_account, service) else { return };
+        let query = Element::parse(&stanza.payload, CLIENT);
+        let is_registered = query.is_ok_and(|query| query.find("remove", REGISTER).is_none());
+        let (account, room) = (from.bare(), to.bare());
+        // with a full queue it is not remembered; clients register whenever they enter
+        let _ = self.router.account_queues.push(from.bare_str(), async move {
+            if let Err(error) = service.store_registration(&account, &room, is_registered).await {
+                debug!(%error, %account, "cannot store a registration with a remote room");
+            }
+        });
+    }
+
+    async fn store_registration(
+        &self,
+        account: &BareJid,
+        room: &BareJid,
+        is_registered: bool,
+    ) -> Result<(), ChangeError> {
+        let rows = self.modules.durable.load(account.as_str()).await?;
+        let change = match (rows.get(&REMOTE_ROOMS, room)?.is_some(), is_registered) {
+            (true, false) => REMOTE_ROOMS.remove(account.as_str(), room),
+            (false, true) if rows.all(&REMOTE_ROOMS)?.len() < REMOTE_ROOMS_MAX => {
+                REMOTE_ROOMS.put(account.as_str(), room, &())
+            }
+            _ => return Ok(()),
+        };
+        let payer = Payer::new(account.as_jid(), Purpose::Rooms);
+        Payer::scope(Some(payer), self.modules.durable.change([change])).await.map(drop)
+    }
+
+    /// Handles a message of the type `groupchat` to a bare address. Returns `false` if the account
+    /// does not know the room.
+    pub(super) fn take_remote_message(&self, message: &Stanza) -> Result<bool, StoreError> {
+        let (Some(from), Some(to)) = (&message.from, &message.to) else { return Ok(false) };
+        let (room, account, durable) = (from.bare(), to.bare(), &self.modules.durable);
+        if self.modules.serves(room.domain())
+            || durable.loaded(account.as_str())?.get(&REMOTE_ROOMS, &room)?.is_none()
+                && Bookmark::read(durable, &account, &room)?.is_none()
+        {
+            return Ok(false);
+        }
+        if is_text(message) && self.router.hooks.wants_archived_messages(&account) {
+            // only the room knows who is in it, so devices with a connection are taken to be
+            let sessions = self.modules.sessions.of(account.as_str());
+            let connected = sessions.iter().filter(|entry| entry.row.flags & DISCONNECTED == 0);
+            let present =
+                connected.filter_map(|entry| Some(entry.row.jid.split_once('/')?.1.into()));
+            let present = present.collect();
+            self.send_wake_notice(
+                room,
+                AbsentMember { account, messages: 1, present, has_asked: true },
+            );
+        }
+        Ok(true)
+    }
+
+    fn send_wake_notice(&self, room: BareJid, member: AbsentMember) {
+        let cluster = &self.modules.cluster;
+        let home = cluster.members().home_node(member.account.as_str().as_bytes());
+        let request = WakeRequest { room, members: vec![member] };
+        cluster.send_notice(WAKE, home, &request);
+    }
+}

@@ -1,0 +1,424 @@
+//! Rows of persistent rooms in the durable table [`ROOMS`]. They are written with each
+//! change, and read again if the other side of a network split has written them too.
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+use bytes::Bytes;
+use jabiru_cluster::replicated::LoadFailed;
+use jabiru_store::DurableTables;
+use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_store::engine::StoreError;
+use jabiru_store::fields::{with_field_times_of, without_field_times};
+use jabiru_store::row::RowTimestamp;
+use jabiru_util::unix_time::now_seconds;
+use jabiru_util::warn;
+use jabiru_xmpp::jid::BareJid;
+
+use crate::closed_room::{self, ClosedRoom};
+use crate::fields::ROOMS;
+use crate::history::restore_history;
+use crate::merge::{become_stored_room, close_room, merge_row, where_row_has_base};
+use crate::room_parts::StoredRoom;
+use crate::service::MucService;
+use crate::state::RoomState;
+use crate::step::{RoomRowAction, RoomStep};
+
+/// Number of rows that are read from the disk at a time. One can have more than 500 KiB.
+const READ_ROWS: usize = 32;
+
+/// How long a merge of two copies of a room waits for its row. Unmeasured default.
+const MERGED_ROW_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// What is written to a room's row.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum RowContent<'a> {
+    /// A persistent room. Only the fields that differ from `before` are written, so that another
+    /// node's changes to the others are kept. The default is the row as this node knows it. The
+    /// `stated` fields are written in any case.
+    Room { room: &'a StoredRoom, before: Option<&'a StoredRoom>, stated: &'a [Vec<u8>] },
+    /// The record of a closed room, or no row.
+    Ended(Option<&'a ClosedRoom>),
+}
+
+/// The content of a room's row when this node last read or wrote it.
+#[derive(Debug, Default)]
+pub(super) struct KnownRoomRow {
+    /// The content of the row, or `None` if this node has neither read nor written it.
+    pub(super) content: Option<StoredRoom>,
+    /// Timestamp of the latest row version that the room in memory already includes, if any.
+    stamp: Option<RowTimestamp>,
+    /// The value that a write counter (`OwnerRows::write_count`) had when this node
+    /// last read the row. If the counter has increased since, the row must be read again.
+    write_count: Option<u64>,
+}
+
+impl KnownRoomRow {
+    /// Whether the room in memory already includes the version of the row with this timestamp, or a
+    /// later one.
+    fn is_applied(&self, stamp: RowTimestamp) -> bool {
+        self.stamp.is_some_and(|known| known >= stamp)
+    }
+
+    /// Makes the next read of the row apply all in which it differs from `room`.
+    pub(super) fn compare_with(&mut self, room: &StoredRoom) {
+        if self.content.as_ref() != Some(room) {
+            *self = Self { content: Some(room.clone()), ..Self::default() };
+        }
+    }
+
+    /// Records a version of the row that this node has just read from disk. `room` and `stamp` are
+    /// the row's content and timestamp.
+    ///
+    /// Returns:
+    /// - `Some(previous)` if the version is new. `previous` is the content recorded before, if any.
+    /// - `None` if this version or a later one was already recorded. Nothing changes then. An old
+    ///   version can reappear after a disk fault.
+    fn update_from_disk(
+        &mut self,
+        stamp: RowTimestamp,
+        room: &StoredRoom,
+    ) -> Option<Option<StoredRoom>> {
+        if self.is_applied(stamp) {
+            return None;
+        }
+        self.stamp = Some(stamp);
+        Some(self.content.replace(room.clone()))
+    }
+
+    /// Records that this node has written `room` to the row. `stamp` is the row's timestamp, as
+    /// read back from disk afterwards.
+    ///
+    /// The timestamp is recorded so that this write is not mistaken for another node's change. Pass
+    /// `None` if the content on disk differs from `room`. That happens after a disk failure, or if
+    /// another node has also written the row.
+    fn record_written(&mut self, room: StoredRoom, stamp: Option<RowTimestamp>) {
+        self.stamp = stamp.or(self.stamp);
+        self.content = Some(room);
+    }
+}
+
+/// Decodes a room's row. The row holds either a persistent room or a `ClosedRoom`, a temporary
+/// record that the room was closed. Returns `(None, None)` if that record has expired, or if the
+/// row cannot be decoded.
+fn decode_row(row: &[u8]) -> (Option<ClosedRoom>, Option<StoredRoom>) {
+    let row = without_field_times(row);
+    let closed = ClosedRoom::decode(row, now_seconds());
+    // an older version may have stored the merge of two full rooms, which cannot be written again
+    let room = closed_room::persistent_room(row).map(StoredRoom::without_excess_affiliations);
+    (closed, room)
+}
+
+/// The accounts that are at least members only in `after`, and those that are only in `before`.
+fn affiliation_changes(
+    before: Option<&StoredRoom>,
+    after: Option<&StoredRoom>,
+) -> (Vec<BareJid>, Vec<BareJid>) {
+    let [before, after]: [BTreeSet<&BareJid>; 2] =
+        [before, after].map(|room| room.into_iter().flat_map(StoredRoom::affiliated).collect());
+    let added = after.difference(&before).copied().cloned().collect();
+    (added, before.difference(&after).copied().cloned().collect())
+}
+
+/// Passes the rows of rooms to `visit` in the order of their addresses, beginning at `from`, until
+/// it breaks. The rows are without the times of their fields. Blocks the thread.
+pub(super) fn scan_rooms(
+    durable: &DurableTables,
+    from: &str,
+    mut visit: impl FnMut(BareJid, &[u8]) -> ControlFlow<()>,
+) -> Result<(), StoreError> {
+    let mut next = Some(from.as_bytes().to_vec());
+    while let Some(from) = next {
+        let page = durable.scan_table_blocking(&ROOMS, &from, READ_ROWS)?;
+        for (room, (), row) in page.rows {
+            if BareJid::parse(&room)
+                .is_ok_and(|room| visit(room, without_field_times(&row)).is_break())
+            {
+                return Ok(());
+            }
+        }
+        next = page.next;
+    }
+    Ok(())
+}
+
+impl MucService {
+    /// Reads a room's row and its timestamp from this node's disk.
+    pub(super) async fn read_row(
+        &self,
+        name: &BareJid,
+    ) -> Result<Option<(RowTimestamp, Bytes)>, StoreError> {
+        let row = self.modules.durable.load(name.as_str()).await?.stored_row(&ROOMS, &())?;
+        Ok(row.and_then(|row| Some((row.stamp, row.value?))))
+    }
+
+    /// Reads a persistent room from this node's disk.
+    pub(super) async fn read_stored_room(
+        &self,
+        name: &BareJid,
+    ) -> Result<Option<StoredRoom>, StoreError> {
+        let row = self.read_row(name).await?;
+        Ok(row.and_then(|(_, row)| closed_room::persistent_room(without_field_times(&row))))
+    }
+
+    /// The room's row with the changes of both sides of a split that has just healed, if it is
+    /// needed in order to merge `theirs` and arrives in time.
+    pub(super) async fn read_merged_row(&self, theirs: &RoomState) -> Option<StoredRoom> {
+        let durable = &self.modules.durable;
+        let is_needed = |ours: &RoomState| {
+            [ours, theirs].iter().all(|side| side.stored.settings.is_persistent)
+                && theirs.fork.is_some()
+                && ours.stored != theirs.stored
+        };
+        self.read_room(&theirs.jid, is_needed).filter(|is_needed| *is_needed)?;
+        let read = async {
+            self.modules.offline.wait_for_sync().await;
+            durable.refresh(theirs.jid.as_str()).await.ok()?;
+            self.read_stored_room(&theirs.jid).await.ok()?
+        };
+        let row = tokio::time::timeout(MERGED_ROW_TIME_MAX, read).await.ok()?;
+        row.filter(|_| durable.has_caught_up() && durable.store_error().is_none())
+    }
+
+    /// Sets up a room that no node has in memory: as its row says, or as one that does not exist.
+    pub(super) async fn load_room(&self, name: BareJid) -> Result<RoomState, LoadFailed> {
+        let row = self.read_row(&name).await.map_err(|error| {
+            warn!(%error, room = %name, "cannot read a room's row");
+            LoadFailed
+        })?;
+        let (closed, stored) = row.map(|(_, row)| decode_row(&row)).unwrap_or_default();
+        let mut state = RoomState::new(name, stored.unwrap_or_default());
+        state.closed = closed;
+        if state.stored.settings.is_persistent {
+            let config = self.config_of(&state.jid);
+            match self.router.archive().latest_room_messages(&state.jid, config.history_max).await {
+                Ok(archived) => restore_history(&mut state, config, archived),
+                Err(error) => warn!(%error, room = %state.jid, "cannot read a room's history"),
+            }
+        }
+        Ok(state)
+    }
+
+    /// Writes or removes the row of a persistent room after an event in the room. `step` is the
+    /// result of the event. Does nothing if `step` does not affect the row. Returns `false` if
+    /// the write has failed.
+    pub(super) async fn store_room_row(&self, name: &BareJid, step: &RoomStep) -> bool {
+        let written = match step.row_action {
+            RoomRowAction::Keep => return true,
+            RoomRowAction::Remove => None,
+            RoomRowAction::Write => match self.read_room(name, |state| state.stored.clone()) {
+                None => return false,
+                room => room,
+            },
+        };
+        let content = match &written {
+            Some(room) => RowContent::Room { room, before: step.row_before.as_ref(), stated: &[] },
+            None => RowContent::Ended(step.closed.as_ref()),
+        };
+        if !step.is_row_stored
+            && let Err(error) = self.write_room_row(name, content, Vec::new()).await
+        {
+            // Such a step, a merge for example, confirms no request. Two nodes have the room in
+            // memory, and its row is written with the next change.
+            warn!(%error, room = %name, "cannot store a room's row");
+            return false;
+        }
+        let encoded = written.as_ref().map(StoredRoom::encode).unwrap_or_default();
+        let stored = self.read_row(name).await;
+        // a newer version may have appended fields
+        let is_as_written = |row: &Bytes| without_field_times(row).starts_with(&encoded);
+        // without a timestamp, the row is read and compared again
+        let stamp = stored.ok().flatten().filter(|(_, row)| is_as_written(row));
+        let stamp = stamp.map(|(stamp, _)| stamp);
+        let changed = self.replicas.update(name.as_str(), |home| {
+            let changed = affiliation_changes(home.local.row.content.as_ref(), written.as_ref());
+            home.state.home.affiliations_mark = stamp.map(|stamp| stamp.time);
+            match written {
+                Some(room) => home.local.row.record_written(room, stamp),
+                None => home.local.row = KnownRoomRow::default(),
+            }
+            changed
+        });
+        let (added, removed) = changed.unwrap_or_default();
+        self.update_index(name, added, removed).await;
+        true
+    }
+
+    /// Writes or removes a room's row, in one change with the last of its `further` rows.
+    pub(super) async fn write_room_row(
+        &self,
+        name: &BareJid,
+        content: RowContent<'_>,
+        further: Vec<DurableChange>,
+    ) -> Result<(), ChangeError> {
+        let put = |row: Vec<u8>| ROOMS.put(name.as_str(), &(), &row.into());
+        let (change, known) = match content {
+            RowContent::Ended(Some(closed)) => (put(closed.encode()), None),
+            RowContent::Ended(None) => (ROOMS.remove(name.as_str(), &()), None),
+            RowContent::Room { room, before, stated } => {
+                let known = self.replicas.read(name.as_str(), |home| {
+                    before.or(home.local.row.content.as_ref()).map(StoredRoom::encode)
+                });
+                (put(room.encode()).stating(stated.to_vec()), known.flatten())
+            }
+        };
+        let further = &further;
+        let store = |change: DurableChange| async move {
+            if further.is_empty() {
+                return self.modules.durable.change([change]).await.map(drop);
+            }
+            let mut changes = further.clone();
+            changes.push(change);
+            self.store_rows(name, changes).await
+        };
+        // if this node's disk fails, the other nodes still get the whole row
+        if let (Some(known), Ok(Some((_, stored)))) = (known, self.read_row(name).await) {
+            let read: Bytes = with_field_times_of(&stored, &known);
+            match store(change.clone().based_on(read)).await {
+                // the row was removed in the meantime, but the room still exists: write all of it
+                Err(ChangeError::Missing) => {}
+                result => return result,
+            }
+        }
+        store(change).await
+    }
+
+    /// Stores an open, persistent room that a restore of the database has left without a row.
+    /// Otherwise the room would go on, and vanish with its new messages when it is empty.
+    async fn store_again_if_lost(&self, name: &BareJid) {
+        let durable = &self.modules.durable;
+        let is_kept =
+            |state: &RoomState| state.stored.settings.is_persistent && state.locked_since.is_none();
+        if !durable.is_in_database() || self.read_room(name, is_kept) != Some(true) {
+            return;
+        }
+        let row = durable.load(name.as_str()).await.and_then(|rows| rows.stored_row(&ROOMS, &()));
+        let Ok(removed) = row.map(|row| row.map(|row| row.stamp)) else { return };
+        let is_lost = self.replicas.update(name.as_str(), |home| {
+            let is_lost = removed.is_none_or(|stamp| home.local.row.is_applied(stamp));
+            if is_lost {
+                // so all its members are indexed again
+                home.local.row.content = None;
+            }
+            is_lost
+        });
+        if is_lost == Some(true) {
+            let step = RoomStep { row_action: RoomRowAction::Write, ..RoomStep::default() };
+            self.store_room_row(name, &step).await;
+        }
+    }
+
+    /// Applies changes that another node has made to the room's row, and informs the occupants.
+    ///
+    /// A data import can store a persistent room and its archive under the name of a running
+    /// temporary room. This function then turns the temporary room into the imported room. If the
+    /// room stayed temporary, the imported archive would be deleted when the room ends.
+    pub(super) async fn apply_stored_row(&self, name: &BareJid) {
+        // first, because a member may have moved from the room's row into one of its own
+        if self.refresh_rows(name).await.is_err() {
+            return;
+        }
+        let count = self.modules.durable.load(name.as_str()).await;
+        let count = count.map(|rows| rows.write_count(&ROOMS)).ok();
+        let before = self.replicas.update(name.as_str(), |home| {
+            std::mem::replace(&mut home.local.row.write_count, count)
+        });
+        if before.is_none_or(|before| before == count && count.is_some()) {
+            return;
+        }
+        let stored = self.read_row(name).await;
+        let (stamp, row) = match stored {
+            Ok(Some(stored)) => stored,
+            Ok(None) => return self.store_again_if_lost(name).await,
+            Err(error) => return warn!(%error, room = %name, "cannot read a room's row"),
+        };
+        // a database that was restored is right, unlike a disk with an older row
+        let is_in_database = self.modules.durable.is_in_database();
+        let is_rewound = is_in_database
+            && self.replicas.update(name.as_str(), |home| {
+                home.local.row.stamp.take_if(|known| *known > stamp).is_some()
+            }) == Some(true);
+        // after each of this node's own writes; decoding a large room takes milliseconds
+        if self.replicas.read(name.as_str(), |home| home.local.row.is_applied(stamp)) != Some(false)
+        {
+            return;
+        }
+        let decoded = decode_row(&row);
+        let step = self.replicas.update(name.as_str(), |home| {
+            let (state, dedup_id) = (&mut home.state, rand::random());
+            let is_persistent = state.stored.settings.is_persistent;
+            match decoded {
+                (Some(closed), _) => is_persistent.then(|| close_room(state, &closed, dedup_id)),
+                (None, Some(room)) => {
+                    let known = home.local.row.update_from_disk(stamp, &room)?;
+                    if state.stored == room {
+                        state.home.affiliations_mark = Some(stamp.time);
+                    }
+                    if !is_persistent || is_rewound && state.stored != room {
+                        return Some(become_stored_room(state, &room, dedup_id));
+                    }
+                    let base = state.merge_base().map(|base| {
+                        where_row_has_base((&room, &base), known.as_ref().unwrap_or(&base), &base)
+                    });
+                    // the former home node may have passed the room on without noticing a restore
+                    let known = known.or_else(|| is_in_database.then(|| state.stored.clone()));
+                    let known = base.or(known).filter(|known| *known != room)?;
+                    Some(merge_row(state, &known, &room, dedup_id))
+                }
+                (None, None) => None,
+            }
+        });
+        let Some(step) = step.flatten() else { return };
+        if step.is_replicated() || step.has_room_ended {
+            if step.closed.is_some() {
+                // a write that was reported as failed may have closed the room
+                self.plan_clearing(name);
+            }
+            self.carry_out_step(name, step).await;
+        } else {
+            self.store_room_row(name, &step).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use jabiru_cluster::node::NodeId;
+
+    use super::*;
+
+    fn stored_room(subject: &'static str) -> StoredRoom {
+        StoredRoom { subject: Bytes::from_static(subject.as_bytes()), ..StoredRoom::default() }
+    }
+
+    fn stamp(time: u64) -> RowTimestamp {
+        RowTimestamp { time, node: NodeId::new(1, 1) }
+    }
+
+    #[test]
+    fn rows_written_by_other_nodes_are_recognised() {
+        let mut known = KnownRoomRow::default();
+        assert_eq!(known.update_from_disk(stamp(1), &stored_room("a")), Some(None));
+        assert_eq!(known.update_from_disk(stamp(1), &stored_room("a")), None);
+        known.record_written(stored_room("b"), Some(stamp(2)));
+        assert_eq!(known.update_from_disk(stamp(2), &stored_room("b")), None);
+        assert_eq!(
+            known.update_from_disk(stamp(3), &stored_room("c")),
+            Some(Some(stored_room("b")))
+        );
+        // the other nodes have `d`, but this node's disk has failed and has an older row
+        known.record_written(stored_room("d"), None);
+        assert_eq!(known.update_from_disk(stamp(3), &stored_room("c")), None);
+        assert_eq!(
+            known.update_from_disk(stamp(4), &stored_room("d")),
+            Some(Some(stored_room("d")))
+        );
+        // another node has written the row too, and this node has not read that change yet
+        known.record_written(stored_room("e"), None);
+        assert_eq!(
+            known.update_from_disk(stamp(6), &stored_room("ef")),
+            Some(Some(stored_room("e")))
+        );
+    }
+}

@@ -1,0 +1,122 @@
+//! Work of a room that is too much for the request that causes it: announcing many departed
+//! occupants, moving members into rows of their own, and deleting the rows of a closed room. It
+//! runs in the room's queue, a part at a time.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use jabiru_util::supervision::spawn;
+use jabiru_xmpp::jid::BareJid;
+use tokio::time::sleep;
+
+use crate::departures::announce_departures;
+use crate::handler::finish_step;
+use crate::members::INLINE_MEMBERS_MAX;
+use crate::row_access::RowAccess;
+use crate::service::MucService;
+use crate::state::RoomState;
+use crate::step::{RoomChange, RoomStep};
+
+/// The pause before each part, in which the room handles stanzas. This is an unmeasured default.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// The pause after the store has failed. This is an unmeasured default.
+const RETRY_PAUSE: Duration = Duration::from_secs(5);
+
+/// What is deleted of a room that does not exist.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) enum Leftovers {
+    /// Not the archive: the room may have ended only on this side of a network split.
+    Rows,
+    /// Also the archive and the vCard.
+    All,
+}
+
+impl MucService {
+    /// Whether a room has more members in its own row than it should. They are not moved while the
+    /// other side of a network split may be removing them.
+    pub(super) fn has_surplus_members(&self, state: &RoomState) -> bool {
+        state.sizes().members > INLINE_MEMBERS_MAX
+            && state.stored.settings.is_persistent
+            && state.fork.is_none()
+    }
+
+    /// Queues the next part, unless one is waiting.
+    pub(super) fn plan_upkeep(&self, name: &BareJid) {
+        self.queue_upkeep(name, PAUSE, Leftovers::Rows);
+    }
+
+    /// Deletes the data of a room that has ended, later and unless it exists again by then.
+    pub(super) fn plan_clearing(&self, name: &BareJid) {
+        self.queue_upkeep(name, RETRY_PAUSE, Leftovers::All);
+    }
+
+    fn queue_upkeep(&self, name: &BareJid, pause: Duration, leftovers: Leftovers) {
+        let Some(service) = self.this.upgrade() else { return };
+        if !self.planned_upkeep.lock().insert((name.clone(), leftovers)) {
+            return;
+        }
+        let name = name.clone();
+        spawn(async move {
+            loop {
+                sleep(pause).await;
+                let (worker, room) = (Arc::clone(&service), name.clone());
+                let job = async move { worker.keep_up(&room, leftovers).await };
+                if service.router.account_queues.push(name.as_str(), job).is_ok() {
+                    return;
+                }
+            }
+        });
+    }
+
+    async fn keep_up(&self, name: &BareJid, leftovers: Leftovers) {
+        self.planned_upkeep.lock().remove(&(name.clone(), leftovers));
+        if self.node_of(name) != self.router.me() {
+            return;
+        }
+        if self.open_room(name).await.is_err() {
+            return self.queue_upkeep(name, RETRY_PAUSE, leftovers);
+        }
+        if self.room_exists_here(name) {
+            let has_departed = self.read_room(name, |state| state.sizes().departed > 0);
+            let step = match has_departed == Some(true) {
+                true => self.update_room(name, |state| announce_departures(state, rand::random())),
+                false => self.move_members(name).await,
+            };
+            if let Some(step) = step {
+                self.carry_out_step(name, step).await;
+            }
+        } else if !self.may_room_exist_elsewhere(name) {
+            if leftovers == Leftovers::All {
+                self.clear_room_data(name).await;
+            } else if let Ok(false) = self.clear_some_rows(name).await {
+                self.plan_upkeep(name);
+            }
+        }
+        self.finish_changes(name).await;
+    }
+
+    /// Writes the rows of a room's surplus members. Returns the step that takes them out of the
+    /// room's own row.
+    async fn move_members(&self, name: &BareJid) -> Option<RoomStep> {
+        let surplus =
+            |state: &RoomState| self.has_surplus_members(state).then(|| state.stored.clone());
+        let stored = self.read_room(name, surplus)??;
+        let rows = self.modules.durable.load(name.as_str()).await.ok()?;
+        let (accounts, changes) = stored.surplus_members(name, RowAccess::of(&rows)).ok()?;
+        if accounts.is_empty() {
+            return None;
+        }
+        self.wait_for_store(name, self.store_rows(name, changes)).await.ok()?;
+        let rows = self.modules.durable.load(name.as_str()).await.ok()?;
+        self.update_room(name, |state| {
+            // the occupants keep their affiliations, so they are told nothing
+            state.home.rows = state.read_rows(RowAccess::of(&rows)).ok()?;
+            let removals = accounts.iter().map(|one| RoomChange::Affiliation(one.clone(), None));
+            let changes: Vec<RoomChange> = removals.collect();
+            changes.iter().for_each(|change| state.apply(change));
+            let step = RoomStep { dedup_id: rand::random(), changes, ..RoomStep::default() };
+            Some(finish_step(state, step, true))
+        })?
+    }
+}

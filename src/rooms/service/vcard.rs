@@ -1,0 +1,62 @@
+//! The stored vCards of rooms. `rooms::vcard` decides who may change them.
+
+use bytes::Bytes;
+use jabiru_accounts::vcards::VCARDS;
+use jabiru_store::change::ChangeError;
+use jabiru_store::engine::StoreError;
+use jabiru_util::warn;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::BareJid;
+
+use crate::handler::RoomInput;
+use crate::service::MucService;
+use crate::step::RoomStep;
+use crate::vcard::announce_vcard;
+
+impl MucService {
+    pub(super) async fn read_vcard(&self, name: &BareJid) -> Result<Option<Bytes>, StoreError> {
+        let rows = self.modules.durable.load(name.as_str()).await;
+        let vcard = rows.and_then(|rows| rows.get(&VCARDS, &()));
+        vcard.inspect_err(|error| warn!(%error, room = %name, "cannot read the vCard of a room"))
+    }
+
+    /// Stores the vCard that a room's owner has sent in `request`, or removes the old one if
+    /// `vcard` is empty. Returns the stanzas to send: the reply to the owner, and the notifications
+    /// for the occupants.
+    ///
+    /// # Errors
+    /// Returns the error for the owner if the vCard could not be stored.
+    pub(super) async fn change_vcard(
+        &self,
+        name: &BareJid,
+        request: &RoomInput,
+        vcard: &Bytes,
+    ) -> Result<RoomStep, StanzaError> {
+        self.wait_for_store(name, self.store_vcard(name, vcard)).await?;
+        let step = self.update_room(name, |state| announce_vcard(state, request, vcard));
+        step.ok_or_else(|| StanzaCondition::ItemNotFound.into())
+    }
+
+    async fn store_vcard(&self, name: &BareJid, vcard: &Bytes) -> Result<(), ChangeError> {
+        let change = match vcard.is_empty() {
+            true => VCARDS.remove(name.as_str(), &()),
+            false => VCARDS.put(name.as_str(), &(), vcard),
+        };
+        let result = self.modules.durable.change([change]).await;
+        result
+            .map(drop)
+            .inspect_err(|error| warn!(%error, room = %name, "cannot store the vCard of a room"))
+    }
+
+    /// Deletes a room's archive and vCard, but not its row in the table of rooms.
+    ///
+    /// Called when a room is removed. Also called before a room is created, because an earlier room
+    /// with the same name may have left data behind.
+    pub(super) async fn clear_archive_and_vcard(&self, name: &BareJid) -> Result<(), ChangeError> {
+        self.clear_archive(name).await?;
+        if !matches!(self.read_vcard(name).await, Ok(None)) {
+            self.store_vcard(name, &Bytes::new()).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,240 @@
+//! Wire-format tests for the messages by which nodes replicate rooms, and for the rows of rooms on
+//! disk. The expected bytes are in `tests/wire/router`.
+
+use std::borrow::Cow;
+use std::fmt::Debug;
+
+use bytes::Bytes;
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::replicated::ReplicatedState;
+use jabiru_cluster::replicated::message::{HandedOver, PartRequest, ReplicaMessage, Snapshot};
+use jabiru_router::archive::ArchivePosition;
+use jabiru_router::archive::rooms::ArchivedRoomMessage;
+use jabiru_session_manager::session::SessionRef;
+use jabiru_util::wire_format::WireFormatTest;
+use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
+use serde::{Deserialize, Serialize};
+
+use crate::affiliation::{Affiliation, Role};
+use crate::fields::ROOMS;
+use crate::fork::Fork;
+use crate::nickname::FoldedNick;
+use crate::pages::PagePlace;
+use crate::requests::RoomRequest;
+use crate::room_parts::{AffiliationEntry, HistoryMessage, Occupant, OccupantSession, StoredRoom};
+use crate::service::absent_members::{AbsentMember, WakeRequest};
+use crate::service::disco::{PublicPage, RoomNames};
+use crate::service::occupant_delivery::OccupantStanza;
+use crate::service::{REPLICA, REPLICA_PART};
+use crate::settings::{RoomSettings, Whois};
+use crate::state::RoomState;
+use crate::step::{
+    HistoryRequest, RemovedOccupant, RoomChange, RoomOutput, RoomRecipients, RoomStep,
+};
+use crate::tables::{CREATED_ROOMS, Detail, FormerOwner, Hat, NickHolder, Registration, WornHats};
+
+const NODE: NodeId = NodeId { generation: 300, random: 2 };
+const MESSAGE: Bytes = Bytes::from_static(b"<message/>");
+
+fn check_postcard<T: Serialize + for<'a> Deserialize<'a> + Debug>(
+    wire_format: &mut WireFormatTest,
+    name: &str,
+    value: &T,
+) {
+    let encode = |value: &T| postcard::to_stdvec(value).expect("plain");
+    wire_format.check_codec(name, value, encode, |bytes| postcard::from_bytes(bytes).ok());
+}
+
+fn room() -> BareJid {
+    BareJid::parse("hall@conference.example.org").expect("an address")
+}
+
+fn romeo() -> Jid {
+    Jid::parse("romeo@example.org/garden").expect("an address")
+}
+
+fn affiliation_entry() -> AffiliationEntry {
+    AffiliationEntry {
+        affiliation: Affiliation::Member,
+        nick: "romeo".into(),
+        reason: "love".into(),
+    }
+}
+
+fn settings() -> RoomSettings {
+    RoomSettings {
+        name: "Hall".into(),
+        whois: Whois::Anyone,
+        occupants_max: 300,
+        ..RoomSettings::default()
+    }
+}
+
+fn occupant() -> Occupant {
+    let session_ref = Some(SessionRef { owner: NODE, number: 7 });
+    let presence = Bytes::from_static(b"<show>away</show>");
+    Occupant {
+        address: FullJid::parse("hall@conference.example.org/romeo").expect("an address"),
+        account: romeo().bare(),
+        role: Role::Participant,
+        id: "id".into(),
+        sessions: vec![OccupantSession { jid: romeo(), session_ref, entry_step: 300, presence }],
+    }
+}
+
+fn stored_room() -> StoredRoom {
+    let affiliations = [(romeo().bare(), affiliation_entry())].into();
+    StoredRoom { settings: settings(), affiliations, subject: MESSAGE }
+}
+
+fn changes() -> [(&'static str, RoomChange); 7] {
+    let message = HistoryMessage { step: 300, at: 1_790_000_000, message: MESSAGE };
+    [
+        ("occupant", RoomChange::Occupant(occupant())),
+        ("left", RoomChange::Left("romeo".into())),
+        ("standing", RoomChange::Affiliation(romeo().bare(), Some(affiliation_entry()))),
+        ("settings", RoomChange::Settings(settings())),
+        ("locked", RoomChange::Locked(Some(1_790_000_000))),
+        ("subject", RoomChange::Subject(MESSAGE)),
+        ("said", RoomChange::HistoryMessage { message, removed: 300 }),
+    ]
+}
+
+fn outputs() -> [(&'static str, RoomOutput); 7] {
+    let except = || "romeo".into();
+    let history = HistoryRequest {
+        messages_max: Some(300),
+        characters_max: None,
+        since: Some(1_790_000_000),
+    };
+    let id = Some("id".into());
+    let Occupant { address, .. } = occupant();
+    let removed = RemovedOccupant { address, id: "id".into(), jids: vec![romeo()] };
+    let position = ArchivePosition { micros: 1_790_000_000_000_000, number: 300 };
+    [
+        ("to all", RoomOutput::Stanza(RoomRecipients::All, MESSAGE)),
+        (
+            "to who knows",
+            RoomOutput::Stanza(RoomRecipients::SeeingAddresses { except: except() }, MESSAGE),
+        ),
+        (
+            "to who does not",
+            RoomOutput::Stanza(RoomRecipients::NotSeeingAddresses { except: except() }, MESSAGE),
+        ),
+        ("to these", RoomOutput::Stanza(RoomRecipients::Addresses(vec![romeo()]), MESSAGE)),
+        ("welcome", RoomOutput::Welcome { jid: romeo(), codes: vec![201], id, history }),
+        (
+            "said, and kept",
+            RoomOutput::ArchivedMessage(ArchivedRoomMessage {
+                position,
+                sender: romeo(),
+                message: MESSAGE,
+            }),
+        ),
+        ("closed", RoomOutput::Closed { occupants: vec![removed], payload: MESSAGE }),
+    ]
+}
+
+#[test]
+fn wire_format_of_room_messages_is_stable() {
+    let mut wire_format = WireFormatTest::load("router", "rooms");
+    wire_format.check_encoding("topic: take", &[REPLICA.topic()]);
+    for (name, change) in changes() {
+        check_postcard(&mut wire_format, name, &change);
+    }
+    for (name, output) in outputs() {
+        check_postcard(&mut wire_format, name, &output);
+    }
+    let changes = vec![RoomChange::Left("romeo".into())];
+    let outputs = vec![RoomOutput::Stanza(RoomRecipients::All, MESSAGE)];
+    let step = RoomStep { dedup_id: 300, changes, outputs, ..RoomStep::default() };
+    let mut state = RoomState::new(room(), stored_room());
+    apply_all_changes(&mut state);
+    let snapshot = Snapshot { epoch: 300, state, recent_steps: vec![(300, step.clone())] };
+    for (name, message) in [
+        ("whole", ReplicaMessage::Snapshot(snapshot.clone())),
+        (
+            "step",
+            ReplicaMessage::Step {
+                epoch: 300,
+                number: 7,
+                finished_up_to: 5,
+                step: Cow::Owned(step),
+            },
+        ),
+        ("forget", ReplicaMessage::DeleteCopy),
+        ("look", ReplicaMessage::HasReplica),
+        ("part", ReplicaMessage::Part { offset: 300, length: 400, bytes: MESSAGE }),
+    ] {
+        wire_format.check_encoding(name, &message.encode(room().as_str()));
+    }
+    let handed_over = Some(HandedOver { snapshot, copy_of: Some(NODE) });
+    wire_format.check_encoding("given", &postcard::to_stdvec(&handed_over).expect("plain"));
+    check_postcard(
+        &mut wire_format,
+        "pieces",
+        &vec![OccupantStanza { recipients: vec![300, 7], stanza: MESSAGE }],
+    );
+    let request = PartRequest { key: room().as_str().into(), id: 300, offset: 7 };
+    check_postcard(&mut wire_format, "part that is wanted", &request);
+    wire_format.check_encoding("topic: part", &[REPLICA_PART.topic()]);
+    check_postcard(&mut wire_format, "names", &RoomNames::from([(room(), "Hall".into())]));
+    let mut forked = RoomState::new(room(), stored_room());
+    forked.begin_fork("n1");
+    apply_all_changes(&mut forked);
+    let fork = forked.fork.expect("a node was lost");
+    wire_format.check_codec("fork", &fork, Fork::encode, Fork::decode);
+    wire_format.finish();
+}
+
+/// Applies all kinds of changes to a room.
+fn apply_all_changes(state: &mut RoomState) {
+    for (_, change) in changes().into_iter().filter(|(name, _)| *name != "left") {
+        state.apply_step(&RoomStep { dedup_id: 300, changes: vec![change], ..RoomStep::default() });
+    }
+}
+
+#[test]
+fn format_of_room_rows_is_stable() {
+    let mut wire_format = WireFormatTest::load("router", "rooms on disk");
+    wire_format.check_codec("a room", &stored_room(), StoredRoom::encode, StoredRoom::decode);
+    let parts = (ROOMS.schema().fields.expect("merged by fields").split)(&stored_room().encode())
+        .expect("it can be read");
+    wire_format.check_encoding("its parts", &postcard::to_stdvec(&parts).expect("plain"));
+    wire_format.finish();
+    let more = [stored_room().encode(), vec![1, 2, 3]].concat();
+    assert_eq!(
+        StoredRoom::decode(&more),
+        Some(stored_room()),
+        "fields of later versions are ignored"
+    );
+}
+
+#[test]
+fn formats_of_groups_are_stable() {
+    let mut wire_format = WireFormatTest::load("router", "groups");
+    let account = romeo().bare();
+    let registration =
+        Registration { nick: "romeo".into(), wants_messages: Some(true), password_hash: 300 };
+    let former = FormerOwner { removed_micros: 1_790_000_000_000_000, remaining: account.clone() };
+    let hat = Hat { id: 300, title: "Host".into(), hue: "7".into() };
+    check_postcard(&mut wire_format, "a member", &affiliation_entry());
+    check_postcard(&mut wire_format, "a registration", &registration);
+    check_postcard(&mut wire_format, "a holder", &NickHolder(account.clone()));
+    wire_format.check_encoding("the key of a nickname", &FoldedNick::of("Romeo").key());
+    check_postcard(&mut wire_format, "a detail", &Detail("300".into()));
+    let created = CREATED_ROOMS.put(account.as_str(), &room(), &());
+    wire_format.check_encoding("the key of a created room", created.stored_key());
+    check_postcard(&mut wire_format, "a hat", &hat);
+    check_postcard(&mut wire_format, "worn hats", &WornHats(vec![300, 7]));
+    check_postcard(&mut wire_format, "a former owner", &former);
+    let member =
+        AbsentMember { account, messages: 300, present: vec!["pc".into()], has_asked: true };
+    check_postcard(&mut wire_format, "wake", &WakeRequest { room: room(), members: vec![member] });
+    let place = PagePlace::Before(Some("hall".into()));
+    let page = PublicPage { domain: "example.org".into(), place, limit: 300 };
+    check_postcard(&mut wire_format, "page of public rooms", &page);
+    let request = (room(), RoomRequest::Kick { nick: "romeo".into(), reason: "love".into() });
+    wire_format.check_encoding("request", &serde_json::to_vec(&request).expect("plain"));
+    wire_format.finish();
+}

@@ -1,0 +1,103 @@
+//! The stanzas of a step with their recipients, taken from the room as it is after that step. They
+//! are sent when the backup node has the step, and the room may have changed again by then.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::stanzas;
+use crate::state::{Listener, RoomState};
+use crate::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
+use crate::tables::Counted;
+
+/// What a room asks of those who read it.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Admission {
+    /// Whether the room is only for members.
+    pub(super) is_group: bool,
+    pub(super) password_hash: Option<u64>,
+}
+
+/// The stanzas that one step sends, in order.
+#[derive(Debug)]
+pub struct StepStanzas {
+    /// Serialised stanzas without a `to` attribute.
+    pub stanzas: Vec<(RoomRecipients, Bytes)>,
+    pub(super) audience: Arc<[Listener]>,
+    pub(super) admission: Admission,
+    /// `false` if it is certain that no account has registered with the room.
+    pub(super) may_have_registrations: bool,
+    number: u64,
+    /// The approximate memory that this value holds, in bytes.
+    pub bytes: usize,
+}
+
+impl StepStanzas {
+    /// Takes the stanzas of the latest step of `state`.
+    pub fn of_latest(state: &RoomState, step: &RoomStep) -> Self {
+        Self::new(state, state.steps + u64::from(!step.is_replicated()), step)
+    }
+
+    /// Takes the stanzas of the step `number`. Sessions that have entered with it or later get none
+    /// of its broadcasts.
+    pub fn new(state: &RoomState, number: u64, step: &RoomStep) -> Self {
+        let mut all = Vec::with_capacity(step.outputs.len());
+        for output in &step.outputs {
+            match output {
+                RoomOutput::Stanza(recipients, stanza) => {
+                    all.push((recipients.clone(), stanza.clone()));
+                }
+                RoomOutput::ArchivedMessage(archived) => {
+                    all.push((RoomRecipients::All, archived.message.clone()));
+                }
+                RoomOutput::Welcome { jid, codes, id, history } => {
+                    let to_session =
+                        |stanza| (RoomRecipients::Addresses(vec![jid.clone()]), stanza);
+                    let own = (&codes[..], id.as_deref(), step.list_version.as_deref());
+                    let welcome = state.welcome_stanzas((jid, number), own, *history);
+                    all.extend(welcome.into_iter().map(to_session));
+                }
+                RoomOutput::Closed { occupants, payload } => {
+                    all.extend(occupants.iter().map(|occupant| {
+                        let presence = stanzas::closing_presence(occupant, payload);
+                        (RoomRecipients::Addresses(occupant.jids.clone()), presence)
+                    }));
+                }
+            }
+        }
+        let audience = state.audience();
+        let mut bytes = all.iter().map(|(_, stanza)| stanza.len()).sum();
+        // messages share the audience of the step before them
+        if step.changes.iter().any(|change| !matches!(change, RoomChange::HistoryMessage { .. })) {
+            bytes += size_of_val(&*audience);
+        }
+        let (settings, rows) = (&state.stored.settings, &state.home.rows);
+        let password_hash = (!settings.password.is_empty()).then(|| settings.password_hash());
+        let admission = Admission { is_group: settings.is_members_only, password_hash };
+        let may_have_registrations =
+            rows.write_count.is_none() || rows.may_have(Counted::Registrations);
+        Self { stanzas: all, audience, admission, may_have_registrations, number, bytes }
+    }
+
+    /// The sessions of occupants that `recipients` stands for. For [`RoomRecipients::Addresses`]
+    /// there are none, because the caller sends to those addresses directly.
+    pub fn listeners<'a>(
+        &'a self,
+        recipients: &'a RoomRecipients,
+    ) -> impl Iterator<Item = &'a Listener> {
+        let is_selected = move |listener: &&Listener| match recipients {
+            RoomRecipients::All => true,
+            RoomRecipients::SeeingAddresses { except } => {
+                listener.sees_addresses && listener.address.resource() != &**except
+            }
+            RoomRecipients::NotSeeingAddresses { except } => {
+                !listener.sees_addresses && listener.address.resource() != &**except
+            }
+            RoomRecipients::Addresses(_) => false,
+        };
+        self.audience
+            .iter()
+            .filter(|listener| listener.entry_step < self.number)
+            .filter(is_selected)
+    }
+}

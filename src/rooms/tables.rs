@@ -1,0 +1,160 @@
+//! The tables of rooms besides [`ROOMS`](crate::fields::ROOMS).
+//!
+//! A room has no rows in the other tables of `ROOM_TABLES` unless it has one in [`DETAILS`].
+
+use jabiru_store::budget::Need;
+use jabiru_store::schema::{BackupPolicy, TableSchema, key_names_account};
+use jabiru_store::table::{OwnerTable, PostcardValue};
+use jabiru_xmpp::jid::BareJid;
+use serde::{Deserialize, Serialize};
+
+use crate::room_parts::AffiliationEntry;
+
+/// Members of a large room, by account. An entry in the room's own row takes precedence.
+pub const MEMBERS: OwnerTable<BareJid, AffiliationEntry> =
+    OwnerTable::of_names(150, "members of rooms")
+        .with_need(Need::Optional)
+        .granting(key_names_account);
+
+/// The accounts that have registered with a room (XEP-0045 §7.10).
+pub const REGISTRATIONS: OwnerTable<BareJid, Registration> =
+    OwnerTable::of_names(151, "registrations with rooms")
+        .with_need(Need::Optional)
+        .granting(key_names_account);
+
+/// Finds the nicknames of [`MEMBERS`] and [`REGISTRATIONS`] by a hash. An entry may be outdated.
+pub const NICKS: OwnerTable<[u8], NickHolder> =
+    OwnerTable::of_names(152, "nicknames in rooms").with_need(Need::Optional);
+
+/// The options of a room, and the numbers of its rows ([`Counted`]), by name.
+pub const DETAILS: OwnerTable<str, Detail> = OwnerTable::of_names(153, "details of rooms");
+
+/// The hats of a room (XEP-0317), by URI.
+pub const HATS: OwnerTable<str, Hat> =
+    OwnerTable::of_names(154, "hats of rooms").with_need(Need::Optional);
+
+/// For each account of this server, the persistent rooms with which it may have an affiliation.
+pub const ACCOUNT_ROOMS: OwnerTable<BareJid, ()> =
+    OwnerTable::of_names(155, "rooms of accounts").with_need(Need::Optional);
+
+/// The hats that an account wears in a room.
+pub const WORN_HATS: OwnerTable<BareJid, WornHats> =
+    OwnerTable::of_names(156, "worn hats").with_need(Need::Optional).granting(key_names_account);
+
+/// The accounts that were last removed as owners of a room.
+pub const FORMER_OWNERS: OwnerTable<BareJid, FormerOwner> =
+    OwnerTable::of_names(157, "former owners of rooms").with_backup(BackupPolicy::Excluded);
+
+/// The rooms on other servers with which an account has registered.
+pub const REMOTE_ROOMS: OwnerTable<BareJid, ()> =
+    OwnerTable::of_accounts(81, "registrations with remote rooms").with_need(Need::Optional);
+
+/// The hash of a room's row when its affiliations were last entered in [`ACCOUNT_ROOMS`].
+pub const INDEXED: OwnerTable<(), u64> =
+    OwnerTable::of_accounts(82, "indexed rooms").with_backup(BackupPolicy::Excluded);
+
+/// When a persistent room was last used, in seconds since 1970. It may be an hour behind.
+pub const LAST_USE: OwnerTable<(), u64> =
+    OwnerTable::of_accounts(83, "last use of rooms").with_backup(BackupPolicy::Excluded);
+
+/// For each account, the persistent rooms that it has created. It may name too many.
+pub const CREATED_ROOMS: OwnerTable<BareJid, ()> = OwnerTable::of_accounts(84, "created rooms");
+
+/// The hash of the account that has created a persistent room, which so keeps no name of it.
+pub const CREATOR: OwnerTable<(), u64> = OwnerTable::of_accounts(85, "creators of rooms");
+
+pub(crate) const ROOM_TABLES: &[TableSchema] = &[
+    MEMBERS.schema(),
+    REGISTRATIONS.schema(),
+    NICKS.schema(),
+    DETAILS.schema(),
+    HATS.schema(),
+    ACCOUNT_ROOMS.schema(),
+    WORN_HATS.schema(),
+    FORMER_OWNERS.schema(),
+    REMOTE_ROOMS.schema(),
+    INDEXED.schema(),
+    LAST_USE.schema(),
+    CREATED_ROOMS.schema(),
+    CREATOR.schema(),
+];
+
+/// A kind of row whose number is in [`DETAILS`]. The entry exists from the first such row on. The
+/// number is approximate after a restore, or a network split in which both sides have changed it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Counted {
+    /// [`MEMBERS`].
+    Members,
+    /// [`REGISTRATIONS`].
+    Registrations,
+    /// [`HATS`].
+    Hats,
+    /// [`WORN_HATS`].
+    Wearers,
+    /// [`FORMER_OWNERS`].
+    FormerOwners,
+}
+
+impl Counted {
+    /// The key in [`DETAILS`].
+    pub fn key(self) -> &'static str {
+        match self {
+            Self::Members => "members",
+            Self::Registrations => "registrations",
+            Self::Hats => "hats",
+            Self::Wearers => "wearers",
+            Self::FormerOwners => "former owners",
+        }
+    }
+}
+
+/// An account's registration with a room. It grants no rights.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Registration {
+    /// The reserved nickname. It is empty if the account's affiliation has it.
+    pub nick: Box<str>,
+    /// Whether the account wants to hear of messages while it is away, if it has said so.
+    pub wants_messages: Option<bool>,
+    /// The hash of the room's password at the time. Another password suspends `wants_messages`.
+    pub password_hash: u64,
+}
+
+/// The account that has reserved a nickname.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NickHolder(pub BareJid);
+
+/// The value of an option, or a number, as text.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Detail(pub String);
+
+/// A hat.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hat {
+    /// Tells the hat from a destroyed one with the same URI, which [`WornHats`] may still name.
+    pub id: u64,
+    /// What clients show.
+    pub title: Box<str>,
+    /// The angle of the colour (XEP-0392); empty if clients choose it.
+    pub hue: Box<str>,
+}
+
+/// The ids of an account's hats.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WornHats(pub Vec<u64>);
+
+/// The record that an account has stopped being an owner.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FormerOwner {
+    /// When that was, in microseconds since 1970.
+    pub removed_micros: u64,
+    /// An owner that the room had afterwards.
+    pub remaining: BareJid,
+}
+
+impl PostcardValue for AffiliationEntry {}
+impl PostcardValue for Registration {}
+impl PostcardValue for NickHolder {}
+impl PostcardValue for Detail {}
+impl PostcardValue for Hat {}
+impl PostcardValue for WornHats {}
+impl PostcardValue for FormerOwner {}

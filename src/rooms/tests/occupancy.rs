@@ -1,0 +1,110 @@
+//! Who is in a room after pings, lost nodes and splits.
+
+use bytes::Bytes;
+use jabiru_router::archive::rooms::RoomArchiveState;
+use jabiru_xmpp::stanza::Stanza;
+
+use super::{JOIN, RoomScenario, check, jid, session_ref};
+use crate::exit::{SESSION_ENDED_ID, remove_lost_sessions};
+use crate::handler::{RoomContext, RoomInput, handle_stanza};
+use crate::replica_merge::merge_replicas;
+
+#[test]
+fn self_ping_and_probe_show_whether_it_is_in_the_room() {
+    let mut scenario = RoomScenario::with_occupants("", &["ann", "bob"]);
+    let ping = |nick: &str| {
+        let ping = "<ping xmlns='urn:xmpp:ping'/>";
+        format!("<iq to='hall@conference.im/{nick}' type='get' id='i'>{ping}</iq>")
+    };
+    check(scenario.send("bob", &ping("bob")), &["bob: result"]);
+    check(scenario.send("bob", &ping("dan")), &["bob: not item-not-found"]);
+    check(scenario.send("cyd", &ping("bob")), &["cyd: not not-acceptable"]);
+    // the room forwards the request to the other occupant, without the sender's real address
+    check(scenario.send("bob", &ping("ann")), &["ann: result"]);
+    let probe = "<presence to='hall@conference.im/bob' type='probe'/>";
+    check(scenario.send("bob", probe), &[]);
+    check(scenario.send("cyd", probe), &["cyd: -bob 110 332 333"]);
+}
+
+#[test]
+fn exit_is_confirmed_unless_the_session_has_ended() {
+    let mut scenario = RoomScenario::with_occupants("", &["ann", "bob", "cyd"]);
+    let leave = |nick: &str, id: &str| {
+        format!("<presence to='hall@conference.im/{nick}' type='unavailable' id='{id}'/>")
+    };
+    check(scenario.send("cyd", &leave("cyd", SESSION_ENDED_ID)), &["ann: -cyd", "bob: -cyd"]);
+    check(scenario.send("bob", &leave("bob", "own")), &["bob: -bob 110", "ann: -bob"]);
+}
+
+#[test]
+fn sessions_of_a_lost_node_leave_once_and_others_stay() {
+    let mut scenario = RoomScenario::with_occupants("", &["ann", "bob", "cyd/a", "cyd/b"]);
+    let lost = [session_ref("bob"), session_ref("cyd/b")];
+    let step =
+        remove_lost_sessions(&mut scenario.state, |session_ref| lost.contains(&session_ref), 1_000);
+    check(
+        scenario.deliver(&step),
+        &["ann: -bob 333", "cyd/a: -bob 333", "ann: +cyd participant cyd@im/a"],
+    );
+    let step =
+        remove_lost_sessions(&mut scenario.state, |session_ref| lost.contains(&session_ref), 1_001);
+    assert!(!step.is_replicated());
+    // a late presence of an ended session does not remove a new one with the same address
+    let stanza = "<presence to='hall@conference.im/ann' type='unavailable'/>";
+    let stanza = Stanza::parse_bytes(Bytes::from_static(stanza.as_bytes())).expect("a presence");
+    let stanza = Stanza { from: Some(jid("ann")), ..stanza };
+    let input = RoomInput { stanza, session_ref: Some(session_ref("other")), dedup_id: 1_002 };
+    let (config, now) = (&scenario.config, scenario.now);
+    let archive = RoomArchiveState::Unavailable;
+    let (creation_error, is_admin) = (None, false);
+    let context = RoomContext {
+        config,
+        secret: b"",
+        now,
+        creation_error,
+        is_admin,
+        is_local: true,
+        archive,
+        stored_archive_choice: None,
+        archived_message: None,
+        vcard: None,
+    };
+    assert!(!handle_stanza(&mut scenario.state, &input, context).is_replicated());
+    assert_eq!(scenario.state.occupants().len(), 2);
+}
+
+#[test]
+fn repeated_stanza_has_no_effect() {
+    let mut scenario = RoomScenario::with_occupants("", &["ann"]);
+    assert_eq!(scenario.speak("ann", "<body>x</body>").len(), 1);
+    scenario.dedup_id -= 1;
+    check(scenario.speak("ann", "<body>x</body>"), &[]);
+    assert_eq!(scenario.state.history.len(), 1);
+}
+
+#[test]
+fn merge_keeps_occupants_of_both_replicas() {
+    let mut local = RoomScenario::with_occupants("", &["ann", "bob"]);
+    let mut remote = RoomScenario::with_occupants("", &["cyd", "dan"]);
+    remote.enter_as("eve", "bob", JOIN);
+    remote.speak("cyd", "<body>x</body>");
+    let step = merge_replicas(&mut local.state, remote.state, 1_000);
+    check(
+        local.deliver(&step),
+        &[
+            "eve: -bob 110 332 333",
+            "ann: +cyd participant cyd@im/x",
+            "bob: +cyd participant",
+            "cyd: +ann moderator",
+            "cyd: +bob participant",
+            "cyd: +cyd participant cyd@im/x 110",
+            "cyd: the room subject ''",
+            "ann: +dan participant dan@im/x",
+            "bob: +dan participant",
+            "dan: +ann moderator",
+            "dan: +bob participant",
+            "dan: +dan participant dan@im/x 110",
+            "dan: the room subject ''",
+        ],
+    );
+}
