@@ -390,7 +390,10 @@ fn serve(config: Config, origin: ConfigOrigin) -> Exit {
     };
     let result = runtime.block_on(async {
         spawn_critical("log", log_limiter.run());
-        server::serve(config, metrics, (origin, set_log_level)).await
+        match server::Node::start(config, origin, metrics, set_log_level).await? {
+            Some(node) => node.run().await,
+            None => Ok(()),
+        }
     });
     // a thread that waits for a disk must not keep the process alive
     runtime.shutdown_timeout(THREADS_TIME_MAX);

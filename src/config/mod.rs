@@ -8,6 +8,7 @@ mod bounds;
 mod components;
 pub mod difference;
 pub mod domains;
+mod features;
 mod listeners;
 mod muc_domains;
 mod pubsub_domains;

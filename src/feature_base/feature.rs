@@ -10,9 +10,10 @@ use axum::body::Body;
 use axum::http::{Request, Response};
 use jabiru_net::connections::address_limiter::AddressLimiter;
 use jabiru_router::Router;
-use jabiru_router::extension::{AccountEndListener, Modules, RouterHandle};
+use jabiru_router::extension::Modules;
 use jabiru_store::engine::StoreError;
 use jabiru_store::schema::TableSchema;
+use jabiru_util::metrics::Metric;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::StanzaError;
 use jabiru_xmpp::jid::{BareJid, Jid};
@@ -20,12 +21,16 @@ use jabiru_xmpp::jid::{BareJid, Jid};
 use crate::operator::catalog::Catalog;
 use crate::operator::command::{CommandResult, Terminal};
 use crate::operator::import::NewImporter;
+use crate::setup::{Attachments, Configuration, Setup, SetupError};
 
 /// The future of a hook.
 pub type HookFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Writes an element of an export. An error ends the export.
 pub type ExportSink<'a> = &'a mut dyn FnMut(Element) -> CommandResult;
+
+/// Applies a section of `new`, and copies it into `effective` if that has succeeded.
+pub type Reload = fn(&Modules, effective: &mut dyn Configuration, new: &dyn Configuration);
 
 /// The hooks of one feature. They find its state in [`Modules::shared`]. A feature names those that
 /// it has, and takes the others from [`Feature::NONE`].
@@ -35,10 +40,22 @@ pub struct Feature {
     pub tables: &'static [TableSchema],
     /// Declares the actions of operators, and the ad-hoc commands.
     pub declare: fn(&mut Catalog),
-    /// Starts the tasks that run as long as the server.
-    pub start: fn(&Arc<dyn RouterHandle>),
-    /// Returns the listener for the end of accounts.
-    pub account_end_listener: fn(&Modules) -> Option<Arc<dyn AccountEndListener>>,
+    /// Its metrics, besides those of its extensions.
+    pub metrics: &'static [Metric],
+    /// Tries the files and secrets that its configuration names: before a start or a reload, and
+    /// for `jabiru check`.
+    pub check: fn(&dyn Configuration) -> Result<(), SetupError>,
+    /// Creates its state, and puts it into [`Setup::shared`].
+    pub create: fn(&mut Setup<'_>) -> Result<(), SetupError>,
+    /// Adds its domain service and its listeners to a router that does not route yet.
+    pub attach: fn(&Arc<Router>, &mut Attachments),
+    /// Starts the tasks that run as long as the server. Requests of other nodes and of clients are
+    /// handled only afterwards.
+    pub start: fn(&Arc<Router>),
+    /// The name of its section, if a change needs no restart, and the function that applies it.
+    pub reload: Option<(&'static str, Reload)>,
+    /// Called when a reload has published the domains and their settings.
+    pub domains_changed: fn(&Modules),
     /// The pages that the feature serves on the port of web clients.
     pub web_pages: Option<WebPages>,
     /// The name of the element of a domain that the feature takes over in `jabiru import`, and the
@@ -55,8 +72,13 @@ impl Feature {
     pub const NONE: Self = Self {
         tables: &[],
         declare: |_| {},
+        metrics: &[],
+        check: |_| Ok(()),
+        create: |_| Ok(()),
+        attach: |_, _| {},
         start: |_| {},
-        account_end_listener: |_| None,
+        reload: None,
+        domains_changed: |_| {},
         web_pages: None,
         importer: None,
         export: |_, _| Ok(()),

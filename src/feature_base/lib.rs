@@ -8,6 +8,7 @@ pub mod external_service;
 pub mod feature;
 pub mod listings;
 pub mod operator;
+pub mod setup;
 
 use jabiru_xml::head::Raw;
 use jabiru_xml::pieces::pieces;

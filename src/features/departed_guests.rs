@@ -13,11 +13,20 @@ use jabiru_router::extension::Modules;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_store::table::OwnerTable;
+use jabiru_util::supervision::spawn_critical;
 use jabiru_util::warn;
 use jabiru_xmpp::jid::BareJid;
 use tokio::time::{Instant, sleep};
 
+use crate::feature::Feature;
 use crate::guests::Config;
+
+pub(crate) const FEATURE: Feature = Feature {
+    start: |router| {
+        spawn_critical("departed guests", forget_departed_guests(Arc::clone(router)));
+    },
+    ..Feature::NONE
+};
 
 /// The shortest pause between two searches. Unmeasured default.
 const PAUSE_MIN: Duration = Duration::from_secs(3);
@@ -29,7 +38,7 @@ const PAUSE_FACTOR: u32 = 20;
 const PAGE_OWNERS: usize = 64;
 
 /// Runs forever.
-pub async fn forget_departed_guests(router: Arc<Router>) {
+async fn forget_departed_guests(router: Arc<Router>) {
     let (mut pause, mut ended) = (PAUSE_MIN, BTreeSet::new());
     loop {
         sleep(pause).await;

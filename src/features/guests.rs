@@ -24,6 +24,17 @@ use jabiru_xmpp::stanza::Stanza;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use crate::feature::Feature;
+
+pub(crate) const FEATURE: Feature = Feature {
+    create: |setup| {
+        let config = setup.config.section::<Config>().clone();
+        setup.shared.insert(Guests::new(config, setup.config.component_domains()));
+        Ok(())
+    },
+    ..Feature::NONE
+};
+
 /// What a guest may ask of the server, an account, a room or a service with an IQ `get`.
 const QUERIES: [&str; 14] = [
     DISCO_INFO,

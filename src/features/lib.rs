@@ -10,7 +10,7 @@ pub mod blocking;
 pub mod caps;
 pub mod carbons;
 pub mod contact_addresses;
-pub mod departed_guests;
+mod departed_guests;
 pub mod disco;
 pub mod external_services;
 pub mod guests;
@@ -46,8 +46,14 @@ use jabiru_router::extension::{Extension, Modules};
 
 use crate::feature::Feature;
 
-/// The features that have more than protocol extensions.
+/// The features that have more than protocol extensions. Each hook is called in this order, which is
+/// also that of their commands. The rooms and files of a removed account go before its budget, and
+/// `abuse` needs the contacts that `shared_groups` creates.
 pub const REGISTERED: &[Feature] = &[
+    jabiru_rooms::SERVICE,
+    upload::registration::STORAGE,
+    guests::FEATURE,
+    departed_guests::FEATURE,
     invitations::FEATURE,
     password_reset::FEATURE,
     storage_budget::FEATURE,
@@ -57,6 +63,7 @@ pub const REGISTERED: &[Feature] = &[
     jabiru_rooms::operator_actions::FEATURE,
     jabiru_pubsub::FEATURE,
     webhooks::FEATURE,
+    upload::registration::UPKEEP,
 ];
 
 // Nodes compare a hash of this section, which depends on the order of its keys.
@@ -121,10 +128,6 @@ pub fn tables() -> Vec<jabiru_store::schema::TableSchema> {
         archive::TABLES,
         // data of accounts
         account_tables::TABLES,
-        // chat rooms
-        &[jabiru_rooms::fields::ROOMS.schema()],
-        // uploads
-        upload::TABLES,
     ];
     let registered = REGISTERED.iter().map(|feature| feature.tables);
     tables.iter().copied().chain(registered).collect::<Vec<_>>().concat()

@@ -30,12 +30,12 @@ use crate::operator::{ActionError, ActionResult, OfAccount, parse_account};
 pub(crate) const FEATURE: Feature = Feature {
     tables: TABLES,
     declare,
+    attach: |_, attachments| attachments.account_end_listeners.push(Arc::new(BudgetEnd)),
     start: |router| {
-        let modules = Arc::downgrade(router.modules());
-        let durable = &router.modules().durable;
+        let modules = Arc::downgrade(&router.modules);
+        let durable = &router.modules.durable;
         durable.start_budgets(move |address| budget_of(&*modules.upgrade()?, address), holdings_of);
     },
-    account_end_listener: |_| Some(Arc::new(BudgetEnd)),
     ..Feature::NONE
 };
 

@@ -53,8 +53,17 @@ pub const FEATURE: Feature = Feature {
         ledger::USAGE.schema(),
     ],
     declare: actions::declare,
-    start: |router| Pubsub::of(router.modules()).start_expiry(router),
-    account_end_listener: |modules| Some(Arc::<Pubsub>::clone(Pubsub::of(modules))),
+    create: |setup| {
+        let names = setup.config.section::<config::Config>().domains.clone();
+        setup.shared.insert(Pubsub::new(names, setup.config.federates()));
+        Ok(())
+    },
+    attach: |router, attachments| {
+        attachments.yielding_services.push(Pubsub::attach(router));
+        let listener = Arc::clone(Pubsub::of(&router.modules));
+        attachments.account_end_listeners.push(listener);
+    },
+    start: |router| Pubsub::of(&router.modules).start_expiry(&router.handle()),
     importer: Some((transfer::ELEMENT, transfer::importer)),
     export: actions::export,
     ..Feature::NONE

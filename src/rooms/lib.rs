@@ -77,3 +77,22 @@ pub mod stanzas;
 
 #[cfg(test)]
 mod tests;
+
+use std::sync::Arc;
+
+use jabiru_feature_base::feature::Feature;
+use jabiru_feature_base::setup::provided;
+
+use crate::service::MucService;
+
+/// Registers the service that runs the rooms.
+pub const SERVICE: Feature = Feature {
+    tables: &[fields::ROOMS.schema()],
+    attach: |router, attachments| {
+        let rooms = MucService::new(router, provided(&router.modules.shared));
+        attachments.services.push(Arc::<MucService>::clone(&rooms));
+        attachments.account_end_listeners.push(Arc::<MucService>::clone(&rooms));
+        attachments.parts.insert(rooms);
+    },
+    ..Feature::NONE
+};

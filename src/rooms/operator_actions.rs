@@ -26,8 +26,12 @@ use crate::service::admin::RoomSummary;
 use crate::{account_rooms, tables};
 
 /// Registers the actions, with the tables and the index that they read.
-pub const FEATURE: Feature =
-    Feature { tables: tables::ROOM_TABLES, declare, start: account_rooms::start, ..Feature::NONE };
+pub const FEATURE: Feature = Feature {
+    tables: tables::ROOM_TABLES,
+    declare,
+    start: |router| account_rooms::start(&router.handle()),
+    ..Feature::NONE
+};
 
 const ROOM: FormField = FormField::required("roomjid", FormFieldType::Jid, "The chat room");
 const AFFILIATION: FormField = FormField::required(

@@ -135,13 +135,6 @@ pub struct Router {
 #[derive(Debug, Clone)]
 struct RouterRef(Arc<OnceLock<Arc<Router>>>);
 
-impl RouterRef {
-    /// The router, as extensions see it.
-    fn handle(&self) -> Arc<dyn RouterHandle> {
-        Arc::<Router>::clone(self)
-    }
-}
-
 impl Deref for RouterRef {
     type Target = Arc<Router>;
 
@@ -231,6 +224,11 @@ impl Router {
 
     fn privileged_hooks(&self) -> impl Iterator<Item = &dyn PrivilegedHooks> {
         self.services().filter_map(DomainService::privileged_hooks)
+    }
+
+    /// This router as extensions see it.
+    pub fn handle(&self) -> Arc<dyn RouterHandle> {
+        self.shared()
     }
 
     /// Another reference to this router, for a task.

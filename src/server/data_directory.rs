@@ -3,29 +3,19 @@
 
 use std::io::{self, Write};
 use std::path::Path;
-use std::sync::Arc;
 
-use jabiru_accounts::cluster_secret::ClusterSecret;
-use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::node::NodeId;
-use jabiru_features::upload::Uploads;
-use jabiru_features::upload::bucket::Bucket;
 use jabiru_host::fs;
-use jabiru_store::DurableTables;
 use jabiru_store::backup::replace_file;
 use jabiru_util::folders::create_synced_folder;
 use jabiru_util::unix_time::now_millis;
 use tracing::warn;
 
-use crate::config::Config;
 use crate::server::errors::ServerStartError;
 
 /// Name of the file in the data directory that stores the generation from the node's most recent
 /// start.
 const GENERATION_FILE: &str = "generation";
-
-/// The folder of uploaded files, in the data directory.
-const UPLOADS_FOLDER: &str = "uploads";
 
 /// Creates the data directory, accessible only to its owner.
 pub(super) fn create_data_directory(path: &Path) -> Result<(), ServerStartError> {
@@ -75,24 +65,6 @@ pub(super) fn next_node_id(data_dir: &Path) -> Result<NodeId, ServerStartError> 
     )
     .map_err(|source| ServerStartError::DataDirectory { path, source })?;
     Ok(NodeId::new(generation, rand::random()))
-}
-
-/// Opens the storage of uploaded files, which has a quota for each account.
-pub(super) fn open_uploads(
-    config: &Config,
-    (cluster, durable): (&Arc<Cluster>, &Arc<DurableTables>),
-    cluster_secret: &Arc<ClusterSecret>,
-) -> Result<Arc<Uploads>, ServerStartError> {
-    let folder = config.server.data_dir.join(UPLOADS_FOLDER);
-    let account_bytes_max = config.c2s.per_account.files_bytes_max.bytes() as u64;
-    let tables = (Arc::clone(cluster), Arc::clone(durable));
-    Uploads::new(
-        (&config.upload, account_bytes_max),
-        (folder.clone(), config.upload.s3.as_ref().map(Bucket::open).transpose()?),
-        tables,
-        Arc::clone(cluster_secret),
-    )
-    .map_err(|source| ServerStartError::DataDirectory { path: folder, source })
 }
 
 #[cfg(test)]

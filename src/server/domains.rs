@@ -168,11 +168,6 @@ fn closest_domain<'a>(name: &'a str, domains: &BTreeSet<&str>) -> Option<&'a str
 }
 
 impl ServedDomains {
-    /// The table of the settings of the type `T`.
-    pub(super) fn table<T: Send + Sync + 'static>(&self) -> PerDomain<T> {
-        self.settings.get().cloned().expect("the settings are published before they are used")
-    }
-
     /// Publishes the settings that modules find through `Modules`. They come before the domains,
     /// so that a new domain is never served with the general ones.
     pub(super) fn publish_settings(&mut self, layout: &DomainLayout<'_>) {

@@ -22,9 +22,9 @@ pub enum ServerStartError {
     /// A file named in the `[acme]` section cannot be used.
     #[error("{0}")]
     Acme(String),
-    /// The URL or a file of a section `[[webhooks]]` cannot be used.
-    #[error("{0}")]
-    Webhook(String),
+    /// A feature cannot start, or cannot use a file that its configuration names.
+    #[error(transparent)]
+    Feature(jabiru_feature_base::setup::SetupError),
     /// TLS cannot be set up.
     #[error("TLS cannot be set up")]
     Rustls(#[from] rustls::Error),
@@ -58,9 +58,6 @@ pub enum ServerStartError {
     /// The durable tables, the replicated data on this node's disk, cannot be read.
     #[error(transparent)]
     Durable(#[from] jabiru_store::DurableError),
-    /// A file that `[upload.s3]` names cannot be used.
-    #[error(transparent)]
-    Bucket(#[from] jabiru_features::upload::bucket::BucketError),
     /// The database of `[database]` cannot be used.
     #[error("cannot use the database")]
     Database(#[from] jabiru_store::database::DatabaseError),

@@ -7,6 +7,8 @@ use jabiru_admin::control_protocol::{ControlResponse, NEEDS_RESTART, done, faile
 use jabiru_admin::servers::{close_refused, close_where};
 use jabiru_cluster::cookie::COOKIE_VARIABLE;
 use jabiru_cluster::history::ClusterHistoryEvent;
+use jabiru_features::REGISTERED;
+use jabiru_features::feature::Reload;
 use jabiru_host::process;
 use jabiru_util::error_chain::error_chain;
 use jabiru_xmpp::jid::Domain;
@@ -16,10 +18,10 @@ use crate::config::difference::differing_keys;
 use crate::config::{Config, domains};
 use crate::server::domains::DomainLayout;
 use crate::server::startup_checks::check;
-use crate::server::{RunningServer, feature_state};
+use crate::server::{Node, feature_settings};
 
 /// The configuration keys that a reload applies without a restart, besides those of
-/// `feature_state` and those that may differ by domain. All other keys need a restart.
+/// features and those that may differ by domain. All other keys need a restart.
 const RELOADABLE_KEYS: [&str; 4] = ["log.level", "server.domains", "server.stop_time_max", "tls"];
 
 /// Maximum number of keys that one list in a message names.
@@ -44,7 +46,7 @@ impl ReloadSummary {
             RELOADABLE_KEYS.contains(&key.as_str())
                 || key.starts_with("domain.")
                 || domains::is_reloadable(key)
-                || feature_state::is_reloadable(key)
+                || feature_reloads().any(|(section, _)| key.split('.').next() == Some(section))
         };
         let (changed, needs_restart) =
             differing_keys(old, new).into_iter().partition(is_reloadable);
@@ -74,7 +76,11 @@ fn join_keys(keys: &[String]) -> String {
     }
 }
 
-impl RunningServer {
+fn feature_reloads() -> impl Iterator<Item = (&'static str, Reload)> {
+    REGISTERED.iter().filter_map(|feature| feature.reload)
+}
+
+impl Node {
     /// Reloads the configuration and all files that it names. If any of them is invalid, the
     /// running configuration stays unchanged.
     pub(super) async fn reload(&mut self) -> ControlResponse {
@@ -126,7 +132,9 @@ impl RunningServer {
             warn!("{warning}");
         }
         self.config.server.stop_time_max = new.server.stop_time_max;
-        feature_state::reload(&self.admin.modules, &mut self.configured, &new);
+        for (_, reload) in feature_reloads() {
+            reload(&self.admin.modules, &mut self.configured, &new);
+        }
         self.configured.take_domains_from(&new);
         self.apply_domains().await;
         // copy only the keys that took effect, so that the next reload reports the others again
@@ -180,10 +188,10 @@ impl RunningServer {
             self.domains.accounts.iter().map(|name| (name.clone(), rules.get(name))),
         );
         self.domains.publish_settings(&layout);
-        feature_state::publish_settings(&layout, &mut self.domains);
+        feature_settings::publish_settings(&layout, &mut self.domains);
         self.domains.publish_to_services(&layout, &self.admin);
         self.domains.publish_domains(&layout);
-        feature_state::settings_changed(&self.admin.modules);
+        REGISTERED.iter().for_each(|feature| (feature.domains_changed)(&self.admin.modules));
         close_refused(&self.admin);
         // a server that only some domains refuse connects again, for the others
         let changed = former.iter().map(|(name, former)| (*former, rules.get(name)));

@@ -12,7 +12,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::{info, warn};
 
-use crate::server::{RunningServer, saved_state, service_manager};
+use crate::server::{Node, saved_state, service_manager};
 
 /// Time limit for the part of the shutdown that follows the disconnection of clients. In this time,
 /// the remaining stanzas are stored or handed to another node or server. Stanzas that are left
@@ -53,7 +53,7 @@ const IDLE_INTERVAL: Duration = Duration::from_millis(5);
 ///
 /// `is_well` is false if this node is no longer part of the cluster. The node then cannot deliver
 /// stanzas, and skips that step.
-pub(super) async fn stop(server: RunningServer, is_well: bool) -> String {
+pub(super) async fn stop(server: Node, is_well: bool) -> String {
     info!(sessions = server.sessions.count(), "stopping");
     server.admin.draining.leave();
     let limit = match is_well {

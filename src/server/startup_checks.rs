@@ -13,8 +13,7 @@ use jabiru_cluster::cookie::{COOKIE_VARIABLE, CookieError};
 use jabiru_cluster::keyring::Keyring;
 use jabiru_cluster::node::NodeName;
 use jabiru_component::negotiation::ComponentSecret;
-use jabiru_features::upload::bucket::Bucket;
-use jabiru_features::webhooks::receiver::Receiver;
+use jabiru_features::REGISTERED;
 use jabiru_host::process;
 use jabiru_net::peer_certificate::Roots;
 use jabiru_net::secret_file::{SecretFile, parse_secrets};
@@ -37,7 +36,7 @@ pub fn check(config: &Config) -> Result<(), Vec<ServerStartError>> {
     errors.extend(read_keyring(config).err().map(ServerStartError::from));
     errors.extend(node_name(config).err());
     errors.extend(read_component_secrets(config).err());
-    errors.extend(Receiver::read_all(&config.webhooks).err().map(ServerStartError::Webhook));
+    errors.extend(feature_errors(config));
     errors.extend(check_data_directory(&config.server.data_dir).err());
     errors.extend(acme_certificates::read_certificates(config).err().map(ServerStartError::from));
     #[cfg(feature = "acme")]
@@ -46,7 +45,6 @@ pub fn check(config: &Config) -> Result<(), Vec<ServerStartError>> {
     errors.extend(services.err().map(ServerStartError::from));
     let authorities = ClientAuthorities::read(&config.c2s.client_certificate_authorities);
     errors.extend(authorities.err().map(ServerStartError::from));
-    errors.extend(config.upload.s3.iter().filter_map(|s3| Some(Bucket::open(s3).err()?.into())));
     if config.has_federation() {
         errors.extend(Roots::read(&config.s2s_manager.roots).err().map(ServerStartError::from));
     }
@@ -59,6 +57,14 @@ pub fn check(config: &Config) -> Result<(), Vec<ServerStartError>> {
         errors.extend(resolver.err().map(ServerStartError::Resolver));
     }
     if errors.is_empty() { Ok(()) } else { Err(errors) }
+}
+
+/// What would keep features from starting.
+pub(super) fn feature_errors(config: &Config) -> impl Iterator<Item = ServerStartError> {
+    REGISTERED
+        .iter()
+        .filter_map(move |feature| (feature.check)(config).err())
+        .map(ServerStartError::Feature)
 }
 
 /// Returns a warning for each certificate problem that does not prevent the server from starting.

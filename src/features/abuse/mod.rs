@@ -31,6 +31,7 @@ use bytes::Bytes;
 use jabiru_accounts::contact::Contact;
 use jabiru_accounts::contacts::ContactStore;
 use jabiru_accounts::guests::is_guest;
+use jabiru_feature_base::setup::{Setup, SetupError, provided};
 use jabiru_net::connections::address_limiter::BlockedAddresses;
 use jabiru_net::network::Network;
 use jabiru_router::domains::Administrators;
@@ -61,8 +62,37 @@ use crate::abuse::spammers::{ProtectedAddresses, Spammers};
 use crate::abuse::strangers::{CheckedStanza, StrangerLimits, is_answer};
 use crate::feature::{Feature, RemoteBlocks};
 
-pub(crate) const FEATURE: Feature =
-    Feature { tables: TABLES, declare: actions::declare, ..Feature::NONE };
+pub(crate) const FEATURE: Feature = Feature {
+    tables: TABLES,
+    declare: actions::declare,
+    create,
+    reload: Some(("abuse", |_, effective, new| {
+        effective.set_section(new.section::<Config>().clone())
+    })),
+    domains_changed: |modules| AbuseFilter::of(modules).apply_settings(),
+    ..Feature::NONE
+};
+
+fn create(setup: &mut Setup<'_>) -> Result<(), SetupError> {
+    let components = setup.config.component_domains();
+    let local = LocalEntities {
+        domains: setup.domains.clone(),
+        conferences: setup.muc_domains.clone(),
+        components: components.iter().map(|domain| domain.as_str().into()).collect(),
+        admins: setup.administrators.clone(),
+        proxies: setup.config.trusted_proxies().to_vec(),
+    };
+    let tables = AbuseTables {
+        durable: Arc::clone(setup.durable),
+        contacts: provided(&setup.shared),
+        sessions: Arc::clone(setup.sessions),
+    };
+    let filter = AbuseFilter::new(provided(&setup.shared), local, tables);
+    setup.shared.insert::<Arc<dyn BlockedAddresses>>(Arc::<AbuseFilter>::clone(&filter));
+    setup.shared.insert::<Arc<dyn RemoteBlocks>>(Arc::<AbuseFilter>::clone(&filter));
+    setup.shared.insert(filter);
+    Ok(())
+}
 
 /// How often a node checks for changes to the operators' blocks and to the lists of spammers. This
 /// is an unmeasured default.

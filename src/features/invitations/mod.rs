@@ -40,6 +40,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use jabiru_accounts::accounts::AccountStore;
+use jabiru_feature_base::setup::{Setup, SetupError, provided};
 use jabiru_router::extension::{Modules, Preapprovals};
 use jabiru_session_manager::per_domain::{DomainSet, PerDomain};
 use jabiru_store::DurableTables;
@@ -66,10 +67,14 @@ pub(crate) const FEATURE: Feature = Feature {
         actions::declare(catalog);
         ad_hoc::declare(catalog);
     },
-    start: |router| {
-        spawn_critical("invitations", Arc::clone(Invites::of(router.modules())).run_maintenance());
+    create,
+    attach: |router, attachments| {
+        let listener = Arc::clone(Invites::of(&router.modules));
+        attachments.account_end_listeners.push(listener);
     },
-    account_end_listener: |modules| Some(Arc::<Invites>::clone(Invites::of(modules))),
+    start: |router| {
+        spawn_critical("invitations", Arc::clone(Invites::of(&router.modules)).run_maintenance());
+    },
     web_pages: Some(WebPages {
         prefix: page::PATH,
         answer: |client, request| Box::pin(web::answer(client, request)),
@@ -78,6 +83,15 @@ pub(crate) const FEATURE: Feature = Feature {
     login_obstacle,
     ..Feature::NONE
 };
+
+fn create(setup: &mut Setup<'_>) -> Result<(), SetupError> {
+    let policies = (setup.domains.clone(), provided(&setup.shared));
+    let invites = Invites::new(policies, Arc::clone(setup.durable), Arc::clone(setup.accounts));
+    let invites = Arc::new(invites);
+    setup.shared.insert(Arc::clone(&invites));
+    setup.shared.insert::<Arc<dyn Preapprovals>>(invites);
+    Ok(())
+}
 
 /// The invitations by their ids. Each grants something to the accounts that it names.
 const INVITATIONS: GlobalTable<str, Bytes> = GlobalTable::global(32, "invitations")

@@ -19,7 +19,7 @@ use crate::upload::config::DomainBaseUrl;
 pub(crate) const FEATURE: Feature = Feature {
     tables: &[link::LINKS.schema()],
     declare: actions::declare,
-    start: redemption::serve,
+    start: |router| redemption::serve(&router.handle()),
     web_pages: Some(WebPages {
         prefix: link::PATH,
         answer: |client, request| Box::pin(page::answer(client, request)),

@@ -31,7 +31,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use jabiru_accounts::accounts::{ACCOUNTS, AccountStore};
+use jabiru_accounts::contacts::ContactStore;
 use jabiru_accounts::shared_contacts::DirectoryFault;
+use jabiru_feature_base::setup::{Configuration, Setup, SetupError};
 use jabiru_router::extension::{AccountEndFuture, AccountEndListener, EndedAccounts, Modules};
 use jabiru_store::DurableTables;
 use jabiru_store::change::{ChangeConfirmation, ChangeError};
@@ -44,7 +46,7 @@ use tokio::sync::watch;
 
 use crate::feature::Feature;
 use crate::shared_groups::announced::AnnouncedGroups;
-use crate::shared_groups::config::DirectoryGroupsConfig;
+use crate::shared_groups::config::{DirectoryGroupsConfig, GroupConfig};
 use crate::shared_groups::definition::{GroupDefinitions, GroupMember, MEMBERS_MAX};
 use crate::shared_groups::snapshot::{DomainAccounts, GroupSnapshot, GroupView};
 pub use crate::shared_groups::stored::TABLES;
@@ -55,16 +57,39 @@ use crate::shared_groups::stored::{
 pub(crate) const FEATURE: Feature = Feature {
     tables: TABLES,
     declare: actions::declare,
+    create,
+    attach: |router, attachments| {
+        let listener = Arc::clone(SharedGroups::of(&router.modules));
+        attachments.account_end_listeners.push(listener);
+    },
     start: |router| {
-        let groups = Arc::clone(SharedGroups::of(router.modules()));
-        announcer::start(router);
+        let groups = Arc::clone(SharedGroups::of(&router.modules));
+        announcer::start(&router.handle());
         spawn_critical("groups of the directory", groups.follow_directory());
     },
-    account_end_listener: |modules| Some(Arc::<SharedGroups>::clone(SharedGroups::of(modules))),
+    reload: Some(("group", reload)),
     importer: Some(("group", import::importer)),
     export: actions::export,
     ..Feature::NONE
 };
+
+/// Creates the groups, and the contacts of accounts, which include their members.
+fn create(setup: &mut Setup<'_>) -> Result<(), SetupError> {
+    let configured = config::definitions(setup.config.section::<Vec<GroupConfig>>());
+    let directory = setup.config.section::<DirectoryGroupsConfig>().clone();
+    let groups =
+        SharedGroups::new(Arc::clone(setup.durable), Arc::clone(setup.accounts), configured);
+    let groups = Arc::new(groups.with_directory(directory));
+    setup.shared.insert(Arc::clone(&groups));
+    setup.shared.insert(Arc::new(ContactStore::new(Arc::clone(setup.durable), groups)));
+    Ok(())
+}
+
+fn reload(modules: &Modules, effective: &mut dyn Configuration, new: &dyn Configuration) {
+    let groups = new.section::<Vec<GroupConfig>>();
+    SharedGroups::of(modules).configure(config::definitions(groups));
+    effective.set_section(groups.clone());
+}
 
 /// The pause after an account search is this many times as long as the search itself. So searches
 /// take only 2 % of the time, even while an import keeps creating accounts.

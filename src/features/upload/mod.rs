@@ -28,6 +28,7 @@ pub mod files;
 pub mod imported_files;
 pub mod node_requests;
 mod pending_records;
+pub(crate) mod registration;
 pub mod repair;
 mod retention;
 mod scrub;
@@ -75,7 +76,7 @@ use crate::upload::repair::FileRepair;
 use crate::upload::retention::Retention;
 use crate::upload::slot::{FileId, FilePurpose, UPLOAD_START_SECONDS_MAX, UploadSlot};
 
-pub(crate) const TABLES: &[TableSchema] = &[
+const TABLES: &[TableSchema] = &[
     UPLOADS.schema(),
     account_end::DELETED.schema(),
     imported_files::LINKS.schema(),

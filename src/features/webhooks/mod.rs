@@ -29,6 +29,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use jabiru_cluster::services::Reply;
+use jabiru_feature_base::setup::{Configuration, SetupError};
 use jabiru_router::extension::{Modules, RouterHandle};
 use jabiru_session_manager::delivery_token::Transit;
 use jabiru_session_manager::server_events::{
@@ -37,7 +38,6 @@ use jabiru_session_manager::server_events::{
 use jabiru_store::engine::StoreError;
 use jabiru_store::table::OwnerTable;
 use jabiru_util::backoff::Backoff;
-use jabiru_util::metrics::Metric;
 use jabiru_util::supervision::{spawn, spawn_critical};
 use jabiru_util::unix_time::now_millis;
 use jabiru_util::warn;
@@ -48,6 +48,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::feature::Feature;
+use crate::webhooks::config::WebhookConfig;
 use crate::webhooks::event::Report;
 use crate::webhooks::feeder::Feeder;
 use crate::webhooks::open_sessions::OPEN_SESSIONS;
@@ -58,9 +59,31 @@ use crate::webhooks::window::Window;
 
 pub(crate) const FEATURE: Feature = Feature {
     tables: &[OUTBOXES.schema(), OPEN_SESSIONS.schema(), creations::CREATIONS.schema()],
-    start: Webhooks::start,
+    metrics: metrics::ALL,
+    check: |config| read_receivers(config).map(drop),
+    create: |setup| {
+        setup.shared.insert(Webhooks::new(read_receivers(setup.config)?));
+        Ok(())
+    },
+    start: |router| Webhooks::start(&router.handle()),
+    reload: Some(("webhooks", reload)),
     ..Feature::NONE
 };
+
+fn read_receivers(config: &dyn Configuration) -> Result<Vec<Receiver>, SetupError> {
+    Ok(Receiver::read_all(config.section::<Vec<WebhookConfig>>())?)
+}
+
+fn reload(modules: &Modules, effective: &mut dyn Configuration, new: &dyn Configuration) {
+    match read_receivers(new) {
+        Ok(receivers) => {
+            Webhooks::of(modules).configure(receivers);
+            effective.set_section(new.section::<Vec<WebhookConfig>>().clone());
+        }
+        // a file has changed since the reload has checked it
+        Err(error) => warn!(%error, "the webhooks stay as they are"),
+    }
+}
 
 /// Maximum number of batches that wait for one part. Each node sends one at a time, and tries again
 /// if it is refused.
@@ -108,7 +131,6 @@ struct PartHandle {
 impl Webhooks {
     /// Creates the state. Nothing is reported before the features start.
     pub fn new(receivers: Vec<Receiver>) -> Arc<Self> {
-        metrics::ALL.iter().for_each(Metric::describe);
         Arc::new(Self {
             modules: OnceLock::new(),
             receivers: watch::Sender::new(receivers.into_iter().map(Arc::new).collect()),
