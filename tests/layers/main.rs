@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 
 /// Top-level modules, from the lowest layer to the highest. Modules of one layer do not import each
 /// other.
-const LAYERS: [&[&str]; 17] = [
+const LAYERS: &[&[&str]] = &[
+    &["host"],
     &["util"],
     &["xml"],
     &["xmpp"],
