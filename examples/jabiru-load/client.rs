@@ -15,11 +15,12 @@ use bytes::BytesMut;
 use jabiru::net::peer_tls::AnyCertificateVerifier;
 use jabiru::net::socket::Socket;
 use jabiru::sasl::hash::HashFunction;
+use jabiru_host::net::TcpStream;
 use rustls::ClientConfig;
 use rustls::client::Resumption;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpSocket, TcpStream};
+use tokio::net::TcpSocket;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
@@ -234,7 +235,7 @@ async fn connect(server: SocketAddr, sources: u8, number: usize) -> io::Result<T
         socket.set_reuseaddr(true)?;
         let bound = socket.bind((address, port).into());
         let connected = match bound {
-            Ok(()) => socket.connect(server).await,
+            Ok(()) => socket.connect(server).await.map(TcpStream::from),
             Err(error) => Err(error),
         };
         attempts += 1;

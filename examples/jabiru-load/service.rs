@@ -5,8 +5,8 @@ use std::rc::Rc;
 
 use clap::Args;
 use jabiru::net::socket::Socket;
+use jabiru_host::net::TcpStream;
 use sha1::{Digest, Sha1};
-use tokio::net::TcpStream;
 
 use crate::Target;
 use crate::chat::{Chat, ChatClient, Shared, measure};

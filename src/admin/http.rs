@@ -20,13 +20,13 @@ use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use jabiru_cluster::node::NodeState;
+use jabiru_host::net::TcpListener;
 use jabiru_util::metrics;
 use jabiru_util::supervision::spawn;
 use jabiru_util::{debug, warn};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use rustls::ServerConfig;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpListener;
 use tokio::task::AbortHandle;
 use tokio::time::{Sleep, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
@@ -432,8 +432,8 @@ mod tests {
     use std::net::SocketAddr;
 
     use axum::routing::get as get_route;
+    use jabiru_host::net::TcpStream;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    use tokio::net::TcpStream;
 
     use super::*;
 

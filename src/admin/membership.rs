@@ -15,11 +15,11 @@ use jabiru_cluster::node::{NodeName, NodeState};
 use jabiru_cluster::peer::DepartureCause;
 use jabiru_cluster::seeds;
 use jabiru_cluster::services::{Codec, MESSAGE_BYTES_MAX, Service};
+use jabiru_host::net::TcpStream;
 use jabiru_session_manager::node_drain::MovedSessions;
 use jabiru_util::supervision::spawn;
 use jabiru_util::{info, warn};
 use serde::Serialize;
-use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use crate::control_protocol::{ControlResponse, NodeEvent, NodeInfo, done, failed};

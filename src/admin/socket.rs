@@ -1,24 +1,18 @@
 //! The control socket: a Unix socket on which the node receives the operator's commands.
 
-use std::fs::{self, File};
-use std::io::{self, IoSliceMut};
-use std::mem::MaybeUninit;
-use std::os::unix::fs::PermissionsExt;
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use jabiru_features::operator::ActionError;
+use jabiru_host::fs::{self, File};
+use jabiru_host::net::{UnixListener, UnixStream};
 use jabiru_store::restore::RestoreOptions;
 use jabiru_util::supervision::spawn;
 use jabiru_util::{debug, warn};
-use rustix::cmsg_space;
-use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
 use serde_json::{Map, Value};
-use socket2::{Domain, SockAddr, Socket, Type};
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, Interest};
-use tokio::net::unix::OwnedWriteHalf;
-use tokio::net::{UnixListener, UnixStream};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::time::timeout;
 
 use crate::control_protocol::{
@@ -61,12 +55,7 @@ pub fn bind(path: &Path) -> io::Result<UnixListener> {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
-    socket.bind(&SockAddr::unix(&temporary)?)?;
-    fs::set_permissions(&temporary, fs::Permissions::from_mode(0o600))?;
-    socket.listen(BACKLOG_MAX)?;
-    socket.set_nonblocking(true)?;
-    let listener = UnixListener::from_std(socket.into())?;
+    let listener = UnixListener::listen(temporary.as_ref(), 0o600, BACKLOG_MAX)?;
     fs::rename(&temporary, path)?;
     Ok(listener)
 }
@@ -77,7 +66,7 @@ pub async fn serve(admin: Arc<Admin>, listener: UnixListener) {
     loop {
         let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
         match listener.accept().await {
-            Ok((stream, _)) => {
+            Ok(stream) => {
                 let admin = Arc::clone(&admin);
                 spawn(async move {
                     if let Err(error) = handle_connection(&admin, stream).await {
@@ -120,21 +109,21 @@ async fn handle_connection(admin: &Arc<Admin>, stream: UnixStream) -> io::Result
 ///
 /// - the command, or the error response if the command is invalid;
 /// - the open file that the client has passed, if any;
-/// - the half of the connection to which the response is written.
-pub type ReceivedCommand = (Result<ControlRequest, ControlResponse>, Option<File>, OwnedWriteHalf);
+/// - the connection, to which the response is written.
+pub type ReceivedCommand = (Result<ControlRequest, ControlResponse>, Option<File>, UnixStream);
 
 /// Reads one command.
 ///
 /// # Errors
 ///
 /// The error of the operating system, or a timeout.
-pub async fn receive(stream: UnixStream) -> io::Result<ReceivedCommand> {
+pub async fn receive(mut stream: UnixStream) -> io::Result<ReceivedCommand> {
     let (mut line, file) = timeout(COMMAND_TIME_MAX, receive_first_bytes(&stream)).await??;
-    let (reading, writing) = stream.into_split();
     match line.iter().position(|byte| *byte == b'\n') {
         Some(end) => line.truncate(end),
         None => {
-            let mut reading = BufReader::new(reading.take((LINE_BYTES_MAX - line.len()) as u64));
+            let mut reading =
+                BufReader::new((&mut stream).take((LINE_BYTES_MAX - line.len()) as u64));
             timeout(COMMAND_TIME_MAX, reading.read_until(b'\n', &mut line)).await??;
         }
     }
@@ -142,7 +131,7 @@ pub async fn receive(stream: UnixStream) -> io::Result<ReceivedCommand> {
         LINE_BYTES_MAX.. if !line.ends_with(b"\n") => Err(failed(LINE_TOO_LONG)),
         _ => parse_request(&line).map_err(|error| failed(format!("{NO_SUCH_COMMAND}: {error}"))),
     };
-    Ok((request, file, writing))
+    Ok((request, file, stream))
 }
 
 fn parse_request(line: &[u8]) -> serde_json::Result<ControlRequest> {
@@ -161,28 +150,9 @@ fn parse_request(line: &[u8]) -> serde_json::Result<ControlRequest> {
 /// and sends its descriptor over the socket.
 async fn receive_first_bytes(stream: &UnixStream) -> io::Result<(Vec<u8>, Option<File>)> {
     let mut bytes = vec![0; FIRST_BYTES];
-    loop {
-        stream.readable().await?;
-        let received = stream.try_io(Interest::READABLE, || {
-            let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(1))];
-            let mut ancillary = RecvAncillaryBuffer::new(&mut space);
-            let buffers = &mut [IoSliceMut::new(&mut bytes)];
-            let count = recvmsg(stream, buffers, &mut ancillary, RecvFlags::CMSG_CLOEXEC)?.bytes;
-            let file = ancillary.drain().find_map(|message| match message {
-                RecvAncillaryMessage::ScmRights(mut files) => files.next().map(File::from),
-                _ => None,
-            });
-            Ok((count, file))
-        });
-        match received {
-            Ok((count, file)) => {
-                bytes.truncate(count);
-                return Ok((bytes, file));
-            }
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-            Err(error) => return Err(error),
-        }
-    }
+    let (count, file) = stream.receive_with_file(&mut bytes).await?;
+    bytes.truncate(count);
+    Ok((bytes, file))
 }
 
 /// Writes the response to a command, and closes the connection for writing.
@@ -190,11 +160,11 @@ async fn receive_first_bytes(stream: &UnixStream) -> io::Result<(Vec<u8>, Option
 /// # Errors
 ///
 /// The error of the operating system, or a timeout.
-pub async fn respond(writing: &mut OwnedWriteHalf, response: &ControlResponse) -> io::Result<()> {
+pub async fn respond(writing: &mut UnixStream, response: &ControlResponse) -> io::Result<()> {
     write_line(writing, serde_json::to_vec(response)?).await
 }
 
-async fn write_line(writing: &mut OwnedWriteHalf, mut text: Vec<u8>) -> io::Result<()> {
+async fn write_line(writing: &mut UnixStream, mut text: Vec<u8>) -> io::Result<()> {
     text.push(b'\n');
     timeout(COMMAND_TIME_MAX, writing.write_all(&text)).await??;
     writing.shutdown().await

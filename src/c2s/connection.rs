@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
+use jabiru_host::net::TcpStream;
 use jabiru_net::connections::ListenerTlsMode;
 use jabiru_net::connections::address_limiter::AddressRefusal;
 use jabiru_net::connections::client_address::ClientAddressSource;
@@ -14,7 +15,6 @@ use jabiru_util::drain::ShutdownWatch;
 use jabiru_util::log::Instrument;
 use jabiru_util::{debug, debug_span};
 use jabiru_xmpp::error::{StreamCondition, StreamError};
-use tokio::net::TcpStream;
 
 use crate::listener::C2sListener;
 use crate::pending_client::{C2sTransport, PendingClient};

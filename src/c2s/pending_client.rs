@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use jabiru_host::net::TcpStream;
 use jabiru_net::client_hello::offers_extended_secret;
 use jabiru_net::connection::{ConnectionEvent, StreamConnection};
 use jabiru_net::connections::address_limiter::AddressPermit;
@@ -34,7 +35,6 @@ use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{SeedableRng, TryRngCore};
 use rustls::ServerConfig;
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 

@@ -1,9 +1,6 @@
 //! Sends requests to a running node through its control socket, and prints the answers.
 
-use std::io::{self, BufRead, BufReader, IoSlice, Read, Write};
-use std::mem::MaybeUninit;
-use std::os::fd::BorrowedFd;
-use std::os::unix::net::UnixStream;
+use std::io::{self, BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -13,9 +10,9 @@ use jabiru_admin::control_protocol::{
 };
 use jabiru_features::operator::command::Terminal;
 use jabiru_features::operator::text::escape_json;
+use jabiru_host::fs::{self, File};
+use jabiru_host::net::blocking::UnixStream;
 use jabiru_host::process;
-use rustix::cmsg_space;
-use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -127,7 +124,7 @@ pub(super) fn send_request_with_file(
     load: LoadConfig<'_>,
     request: &ControlRequest,
     time_max: Duration,
-    file: Option<BorrowedFd<'_>>,
+    file: Option<&File>,
 ) -> Result<ControlResponse, Exit> {
     let path = socket.path(load)?;
     exchange(&path, request, time_max, file)
@@ -149,7 +146,7 @@ fn report_no_answer(path: &Path, time_max: Duration, error: &io::Error) -> Exit 
 /// Returns a hint for the operator, to be appended to the error message when the control socket
 /// cannot be opened. Returns an empty string if there is no hint for this error.
 fn advice(error: io::ErrorKind) -> &'static str {
-    let is_service = || UNIT_FILES.iter().any(|path| Path::new(path).exists());
+    let is_service = || UNIT_FILES.iter().any(fs::exists);
     match error {
         io::ErrorKind::PermissionDenied => "; only root and the user of the node may use it",
         io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused if is_service() => {
@@ -157,16 +154,6 @@ fn advice(error: io::ErrorKind) -> &'static str {
         }
         _ => "",
     }
-}
-
-/// Sends as much of `line` as the socket accepts in one call, and passes the descriptor `file`
-/// along with it. Returns the number of bytes sent; the caller must send the rest.
-fn send_with_file(stream: &UnixStream, line: &[u8], file: BorrowedFd<'_>) -> io::Result<usize> {
-    let files = [file];
-    let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(1))];
-    let mut ancillary = SendAncillaryBuffer::new(&mut space);
-    ancillary.push(SendAncillaryMessage::ScmRights(&files));
-    Ok(sendmsg(stream, &[IoSlice::new(line)], &mut ancillary, SendFlags::empty())?)
 }
 
 /// Sends a request to the control socket at `path`, and waits up to `time_max` for the answer. If
@@ -178,7 +165,7 @@ pub(super) fn exchange<T: DeserializeOwned>(
     path: &Path,
     request: &impl Serialize,
     time_max: Duration,
-    file: Option<BorrowedFd<'_>>,
+    file: Option<&File>,
 ) -> io::Result<T> {
     let mut line = serde_json::to_vec(request)?;
     line.push(b'\n');
@@ -189,7 +176,7 @@ pub(super) fn exchange<T: DeserializeOwned>(
     let mut stream = UnixStream::connect(path)?;
     stream.set_read_timeout(Some(time_max))?;
     stream.set_write_timeout(Some(ANSWER_TIME_MAX))?;
-    let sent = file.map_or(Ok(0), |file| send_with_file(&stream, &line, file))?;
+    let sent = file.map_or(Ok(0), |file| stream.send_with_file(&line, file))?;
     stream.write_all(line.get(sent..).unwrap_or_default())?;
     let mut answer = String::new();
     BufReader::new(stream.take(ANSWER_BYTES_MAX)).read_line(&mut answer)?;

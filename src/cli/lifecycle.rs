@@ -1,13 +1,13 @@
 //! Commands `ready`, `drain`, `undrain`, `reload` and `stop`.
 
 use std::io::{self, Read, Write};
-use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use clap::Args;
 use jabiru_admin::cluster_reload::RELOAD_ALL;
 use jabiru_admin::control_protocol::{ControlRequest, ControlResponse, NO_SUCH_COMMAND};
 use jabiru_features::operator::NoInput;
+use jabiru_host::net::blocking::TcpStream;
 use jabiru_util::units::Span;
 
 use crate::cli::Exit;
@@ -161,8 +161,8 @@ impl NodeProcess {
     pub(super) fn find(args: &SocketArgs, load: LoadConfig<'_>) -> Option<Self> {
         let path = args.path(load).ok()?;
         let runtime = jabiru_host::runtime::current_thread().build().ok()?;
-        let stream = runtime.block_on(tokio::net::UnixStream::connect(path)).ok()?;
-        stream.peer_cred().ok()?.pid().filter(|process| *process > 0).map(Self)
+        let stream = runtime.block_on(jabiru_host::net::UnixStream::connect(path)).ok()?;
+        stream.peer_process().filter(|process| *process > 0).map(Self)
     }
 
     fn has_ended(self) -> bool {

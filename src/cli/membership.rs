@@ -1,12 +1,12 @@
 //! Commands that add, remove and show the nodes of the cluster.
 
-use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use clap::Args;
 use jabiru_admin::control_protocol::{ControlRequest, ControlResponse};
+use jabiru_host::net::blocking::UnixStream;
 
 use crate::cli::control_socket::{
     SocketArgs, exchange, print_json, print_response, send_request, send_request_within,

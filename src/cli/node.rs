@@ -1,7 +1,6 @@
 //! The commands `jabiru status`, `backup` and `restore`, and those of `user` that read passwords.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
-use std::os::fd::{AsFd, BorrowedFd};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -209,7 +208,7 @@ pub fn backup(args: &BackupArgs, load: impl Fn() -> Result<Config, Exit>) -> Exi
     let file = if is_standard_output { Path::new(STANDARD_OUTPUT) } else { args.file.as_path() };
     let Ok(path) = fs::absolute(file) else { return Exit::Usage };
     let request = ControlRequest::Backup { file: path.clone(), without_files: args.without_files };
-    let write = |file: BorrowedFd<'_>| match send_request_with_file(
+    let write = |file: &File| match send_request_with_file(
         &args.socket,
         &load,
         &request,
@@ -228,7 +227,8 @@ pub fn backup(args: &BackupArgs, load: impl Fn() -> Result<Config, Exit>) -> Exi
         other => Err(print_response(other)),
     };
     if is_standard_output {
-        return write(io::stdout().as_fd()).map_or_else(
+        let output = File::stdout().map_err(|error| report_file_error(&args.file, &error));
+        return output.and_then(|output| write(&output)).map_or_else(
             |exit| exit,
             |message| {
                 eprintln!("{message}");
@@ -238,11 +238,7 @@ pub fn backup(args: &BackupArgs, load: impl Fn() -> Result<Config, Exit>) -> Exi
     }
     // a node of an older version creates a file at the path itself, and writes nothing into the
     // open file that comes with the request
-    match backup::replace_file(
-        &path,
-        |error| report_file_error(&path, &error),
-        |file| write(file.as_fd()),
-    ) {
+    match backup::replace_file(&path, |error| report_file_error(&path, &error), write) {
         Ok(message) => print_response(ControlResponse::Done { message }),
         Err(exit) => exit,
     }
@@ -265,7 +261,7 @@ pub fn restore(args: &RestoreArgs, load: impl Fn() -> Result<Config, Exit>) -> E
         everything: args.all,
         accounts: args.accounts.clone(),
     };
-    send_request_with_file(&args.socket, &load, &request, LONG_REQUEST_TIME_MAX, Some(file.as_fd()))
+    send_request_with_file(&args.socket, &load, &request, LONG_REQUEST_TIME_MAX, Some(&file))
         .map_or_else(|exit| exit, print_response)
 }
 

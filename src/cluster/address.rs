@@ -6,10 +6,11 @@
 //! Seeds are the configured addresses or host names at which other nodes may run. If all nodes
 //! change their addresses at once, they can find each other only through seeds that are host names.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use jabiru_host::net::blocking::{UdpSocket, lookup_host};
 use jabiru_util::info;
 use tokio::time::{sleep, timeout};
 
@@ -48,7 +49,7 @@ pub(super) fn default_address(bound: SocketAddr, seeds: &[String]) -> SocketAddr
     if !bound.ip().is_unspecified() {
         return bound;
     }
-    let targets = seeds.iter().filter_map(|seed| seed.to_socket_addrs().ok()).flatten();
+    let targets = seeds.iter().filter_map(|seed| lookup_host(seed).ok()).flatten();
     let ip = local_ip_towards(bound.ip(), targets.chain([ANYWHERE]));
     SocketAddr::new(ip.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)), bound.port())
 }

@@ -3,15 +3,16 @@
 //! heartbeats and make this node look dead. Upper modules are the modules that use the cluster,
 //! such as `router`.
 
-use std::net::{SocketAddr, TcpListener as StdListener, UdpSocket};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use jabiru_host::net::blocking::{TcpListener as StdListener, UdpSocket};
 use jabiru_host::time::Alarm;
 use jabiru_util::{error, warn};
 
+use jabiru_host::net::TcpListener;
 use jabiru_util::supervision::{critical, spawn_critical_thread};
-use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;

@@ -4,10 +4,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use jabiru_host::net::TcpStream;
 use jabiru_util::log_rate_limiter::LogRateLimiter;
 use jabiru_util::metrics;
 use jabiru_util::{debug, warn};
-use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::timeout;

@@ -11,11 +11,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use jabiru_host::net::TcpListener;
 use jabiru_host::time::Alarm;
 use jabiru_util::beat::is_on_beat;
 use jabiru_util::supervision::spawn;
 use jabiru_util::warn;
-use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::yield_now;
 use tokio::time::{MissedTickBehavior, sleep};

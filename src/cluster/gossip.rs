@@ -6,7 +6,7 @@
 //! configured gossip interval, to contact that node directly.
 
 use std::collections::BTreeSet;
-use std::net::{SocketAddr, UdpSocket};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use chitchat::{
     ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, NodeState as ChitchatState,
     ProtocolVersion, spawn_chitchat,
 };
+use jabiru_host::net::blocking::UdpSocket;
 use jabiru_xmpp::jid::NORMALISER;
 use parking_lot::{Mutex, MutexGuard};
 use rand::seq::{IndexedRandom, SliceRandom};

@@ -1,31 +1,25 @@
 //! Transport for the gossip library chitchat that encrypts all datagrams with the cookie, the
 //! secret that all nodes share. chitchat receives only what was decrypted, and sends nothing
 //! unencrypted to the network.
-//!
-//! chitchat's message encoding is private, and is available only through its own socket type. So
-//! this module opens such a socket on loopback, and uses it only to encode and decode messages.
-//! That socket is called the codec. A second loopback socket exchanges unencrypted messages with
-//! the codec, and only a third socket touches the network. Other processes on this host could send
-//! datagrams to the codec, so only datagrams from the second loopback socket are accepted.
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
-use std::io::ErrorKind;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::collections::{BTreeSet, HashMap};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use async_trait::async_trait;
-use chitchat::transport::{RecvOutcome, SendOutcome, Socket, Transport, UdpSocket as Codec};
+use chitchat::transport::{RecvOutcome, SendOutcome, Socket, Transport};
 use chitchat::{ChitchatEnvelope, ChitchatMessage, ProtocolVersion};
+use jabiru_host::net::{UdpSocket, blocking};
 use jabiru_util::log_rate_limiter::LogRateLimiter;
 use jabiru_util::metrics;
 use jabiru_util::warn;
 use parking_lot::Mutex;
-use tokio::net::UdpSocket;
 use tokio::sync::Notify;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
+use crate::gossip_codec::{self, GossipCodec};
 use crate::keyring::Keyring;
 use crate::node::NodeId;
 use crate::seal::{DatagramError, DatagramOpener, DatagramSealer};
@@ -40,19 +34,14 @@ const DATAGRAM_BYTES_MAX: usize = 65_507;
 /// CPU time in measurements.
 const PLAIN_NODES_MAX: usize = 20;
 
-/// How long this node waits for the codec to encode or decode a message. A limit is needed because
-/// the codec returns nothing if it cannot decode a message. This is an unmeasured default, chosen
-/// to be far longer than a message takes on loopback.
-const CODEC_TIME_MAX: Duration = Duration::from_millis(50);
-
-/// Pause between two attempts to read a message from the codec.
-const CODEC_PAUSE: Duration = Duration::from_millis(1);
+/// Pause after a failed read, which avoids a busy loop. This is an unmeasured default.
+const READ_ERROR_PAUSE: Duration = Duration::from_millis(50);
 
 /// Encrypted transport for gossip. chitchat can open it only once, because opening takes over the
 /// only network socket.
 pub struct SealedTransport {
     /// The network socket and its encryption; `None` after chitchat has opened the transport.
-    parts: Mutex<Option<(std::net::UdpSocket, DatagramSealer, DatagramOpener)>>,
+    parts: Mutex<Option<(blocking::UdpSocket, DatagramSealer, DatagramOpener)>>,
     addresses: Arc<GossipAddresses>,
 }
 
@@ -125,21 +114,7 @@ struct SealedSocket {
     addresses: Arc<GossipAddresses>,
     sealer: DatagramSealer,
     opener: DatagramOpener,
-    codec: Codec,
-    /// The socket that exchanges unencrypted messages with `codec`.
-    ///
-    /// It is not registered with the async runtime, because the runtime would then wake up for each
-    /// datagram. `read_encoded` tries to read it in a loop instead. The first try usually succeeds,
-    /// because on loopback the kernel delivers a datagram before the sending call returns.
-    loopback: std::net::UdpSocket,
-    loopback_address: SocketAddr,
-    /// The sender and source address of each message that the codec is still decoding, oldest
-    /// first. The codec does not know the real senders: it gets every message from the socket
-    /// `loopback`.
-    ///
-    /// This is a field and not a local variable of `recv`, because `recv` may be cancelled while it
-    /// waits for the codec.
-    pending_senders: VecDeque<(NodeId, SocketAddr)>,
+    codec: Box<dyn GossipCodec>,
     buffer: Box<[u8]>,
     refusals: LogRateLimiter,
 }
@@ -147,7 +122,7 @@ struct SealedSocket {
 impl SealedTransport {
     /// Creates a transport for the node `me`. `socket` must be bound and non-blocking.
     pub fn new(
-        socket: std::net::UdpSocket,
+        socket: blocking::UdpSocket,
         ring: &Arc<Keyring>,
         me: NodeId,
         addresses: Arc<GossipAddresses>,
@@ -166,32 +141,17 @@ impl Transport for SealedTransport {
     async fn open(&self, _: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
         let parts = self.parts.lock().take();
         let (socket, sealer, opener) = parts.ok_or_else(|| anyhow::anyhow!("opened twice"))?;
-        let any_port = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-        let codec = Codec::open(any_port).await?;
-        let (loopback, loopback_address) = connect_to(&codec)?;
+        let codec = gossip_codec::open().await?;
         Ok(Box::new(SealedSocket {
             network: UdpSocket::from_std(socket)?,
             addresses: Arc::clone(&self.addresses),
             sealer,
             opener,
             codec,
-            loopback,
-            loopback_address,
-            pending_senders: VecDeque::new(),
             buffer: vec![0; DATAGRAM_BYTES_MAX].into(),
             refusals: LogRateLimiter::default(),
         }))
     }
-}
-
-/// Opens a loopback socket that exchanges messages with `codec`, which is chitchat's own socket.
-/// Returns the new socket and its address.
-fn connect_to(codec: &Codec) -> anyhow::Result<(std::net::UdpSocket, SocketAddr)> {
-    let loopback = std::net::UdpSocket::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)))?;
-    loopback.set_nonblocking(true)?;
-    loopback.connect(codec.local_addr()?)?;
-    let address = loopback.local_addr()?;
-    Ok((loopback, address))
 }
 
 #[async_trait]
@@ -212,10 +172,8 @@ impl Socket for SealedSocket {
             return Ok(SendOutcome { num_bytes_sent: 0 });
         }
         let envelope = ChitchatEnvelope { version: self.addresses.format(), ..envelope };
-        self.codec.send(self.loopback_address, envelope).await?;
-        let Some(length) = self.read_encoded().await else {
+        let Some(length) = self.codec.encode(envelope, &mut self.buffer).await? else {
             // a datagram lost on loopback is like one lost in the network: gossip repeats
-            self.replace_loopback();
             return Ok(SendOutcome { num_bytes_sent: 0 });
         };
         let plain = self.buffer.get(..length).unwrap_or_default();
@@ -229,64 +187,17 @@ impl Socket for SealedSocket {
 
     async fn recv(&mut self) -> anyhow::Result<RecvOutcome> {
         loop {
-            if self.pending_senders.is_empty() {
-                self.receive_datagram().await;
-                continue;
+            if let Some((sender, outcome)) = self.codec.pop().await? {
+                // chitchat processes the message before the notified task runs
+                self.addresses.note_sender(sender);
+                return Ok(outcome);
             }
-            let decoded = timeout(CODEC_TIME_MAX, self.codec.recv()).await;
-            match decoded {
-                // the codec cannot decode the message and will never return it, or this process was
-                // stalled
-                Err(_) => {
-                    self.pending_senders.clear();
-                    self.replace_loopback();
-                }
-                Ok(outcome) => {
-                    let outcome = outcome?;
-                    if outcome.from_addr != self.loopback_address {
-                        continue;
-                    }
-                    if let Some((sender, from_addr)) = self.pending_senders.pop_front() {
-                        // chitchat processes the message before the notified task runs
-                        self.addresses.note_sender(sender);
-                        return Ok(RecvOutcome { from_addr, ..outcome });
-                    }
-                }
-            }
+            self.receive_datagram().await;
         }
     }
 }
 
 impl SealedSocket {
-    /// Replaces the second loopback socket. Called when the codec has not returned a message in
-    /// time.
-    ///
-    /// The late message may still arrive, and could be mistaken for the next message. A new socket
-    /// prevents that, because the late message carries the old socket's address.
-    ///
-    /// If no new socket can be opened, the old one stays in use. The failure is ignored, because an
-    /// error would end gossip, and thereby this process.
-    fn replace_loopback(&mut self) {
-        if let Ok(connected) = connect_to(&self.codec) {
-            (self.loopback, self.loopback_address) = connected;
-        }
-    }
-
-    /// Reads the message that `codec` has just encoded, stores it in `buffer`, and returns its
-    /// length. Returns `None` if no message arrives in time.
-    async fn read_encoded(&mut self) -> Option<usize> {
-        let give_up = Instant::now() + CODEC_TIME_MAX;
-        loop {
-            match self.loopback.recv(&mut self.buffer) {
-                Ok(length) => return Some(length),
-                Err(error) if error.kind() == ErrorKind::WouldBlock && Instant::now() < give_up => {
-                    sleep(CODEC_PAUSE).await;
-                }
-                Err(_) => return None,
-            }
-        }
-    }
-
     /// Receives and decrypts one datagram, and passes it to the codec.
     async fn receive_datagram(&mut self) {
         let (length, from) = match self.network.recv_from(&mut self.buffer).await {
@@ -295,16 +206,12 @@ impl SealedSocket {
                 // the kernel reports errors of single datagrams here; if the socket itself has
                 // failed, sending fails too
                 warn!(%error, "cannot read a gossip datagram");
-                sleep(CODEC_TIME_MAX).await;
+                sleep(READ_ERROR_PAUSE).await;
                 return;
             }
         };
         match self.opener.open(self.buffer.get(..length).unwrap_or_default()) {
-            Ok((sender, plain)) => {
-                if self.loopback.send(&plain).is_ok() {
-                    self.pending_senders.push_back((sender, from));
-                }
-            }
+            Ok((sender, plain)) => self.codec.push(&plain, sender, from),
             Err(reason) => self.log_refusal(reason, from),
         }
     }
@@ -349,7 +256,7 @@ mod tests {
 
     #[tokio::test]
     async fn empty_gossip_acknowledgement_is_not_sent() {
-        let network = std::net::UdpSocket::bind("127.0.0.1:0").expect("a port");
+        let network = blocking::UdpSocket::bind("127.0.0.1:0").expect("a port");
         network.set_nonblocking(true).expect("a socket");
         let address = network.local_addr().expect("bound");
         let ring = Keyring::new("0123456789abcdef").expect("long enough");

@@ -8,9 +8,9 @@
 
 use std::time::Duration;
 
+use jabiru_host::net::TcpStream;
 use jabiru_xmpp::jid::NORMALISER;
 use tokio::io::AsyncWriteExt;
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsStream;
 
@@ -151,7 +151,7 @@ fn check_supported(negotiated: Option<Protocol>) -> Result<Protocol, HandshakeEr
 
 #[cfg(test)]
 mod tests {
-    use tokio::net::TcpListener;
+    use jabiru_host::net::TcpListener;
 
     use super::*;
     use crate::node::NodeId;

@@ -55,6 +55,7 @@ pub mod seal;
 pub mod protocol;
 
 mod gossip;
+mod gossip_codec;
 mod handshake;
 mod link_socket;
 mod mesh_tls;

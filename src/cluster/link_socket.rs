@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 
+use jabiru_host::net::{TcpStream, blocking};
 use tokio::io::{AsyncRead, AsyncWrite, BufReader, ReadBuf};
-use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 
 /// Most bytes that one system call reads. rustls by itself would read 4 KiB at a time.
@@ -22,7 +22,7 @@ pub(super) type BufferedSocket = BufReader<LinkSocket>;
 pub(super) struct LinkSocket {
     tcp: TcpStream,
     /// The same socket, for calls that do not depend on what the runtime has noticed.
-    direct: std::net::TcpStream,
+    direct: blocking::TcpStream,
     /// While this is set, reads are direct, and register no waker.
     pub(super) is_eager: Arc<AtomicBool>,
 }
@@ -105,8 +105,8 @@ impl AsyncWrite for LinkSocket {
 mod tests {
     use std::task::Waker;
 
+    use jabiru_host::net::TcpListener;
     use tokio::io::AsyncWriteExt;
-    use tokio::net::TcpListener;
 
     use super::*;
 
@@ -117,7 +117,7 @@ mod tests {
         let mut peer = TcpStream::connect(address).await.expect("it listens");
         let (tcp, _) = listener.accept().await.expect("it comes");
         peer.write_all(b"frame").await.expect("it is open");
-        tcp.readable().await.expect("it is open");
+        tcp.peek(&mut [0]).await.expect("it is open");
 
         // nothing runs this runtime, as if all its threads were busy
         let busy = tokio::runtime::Builder::new_current_thread().enable_io().build().expect("new");

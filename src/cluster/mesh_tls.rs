@@ -4,11 +4,11 @@
 use std::io;
 use std::sync::Arc;
 
+use jabiru_host::net::TcpStream;
 use jabiru_net::peer_tls::AnyCertificateVerifier;
 use rustls::crypto::ring;
 use rustls::pki_types::{PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ConnectionCommon, ServerConfig};
-use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
 use crate::link_socket::{BufferedSocket, LinkSocket};

@@ -9,9 +9,9 @@ use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use jabiru_host::net::{TcpStream, lookup_host};
 use jabiru_util::log_rate_limiter::LogRateLimiter;
 use jabiru_util::{error, warn};
-use tokio::net::{TcpStream, lookup_host};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 

@@ -12,7 +12,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::net::TcpStream;
+use jabiru_host::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -196,7 +196,7 @@ fn is_no_such_name(error: &io::Error) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use tokio::net::TcpListener;
+    use jabiru_host::net::TcpListener;
 
     use super::*;
     use crate::node::NodeId;

@@ -31,6 +31,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use jabiru_host::net::TcpStream;
 use jabiru_net::connections::ListenerTlsMode;
 use jabiru_net::connections::address_limiter::{AddressLimiter, AddressRefusal};
 use jabiru_net::connections::client_address::ClientAddressSource;
@@ -46,7 +47,6 @@ use jabiru_xml::limits::Limits;
 use jabiru_xmpp::error::{StreamCondition, StreamError};
 use jabiru_xmpp::jid::Domain;
 use rustls::ServerConfig;
-use tokio::net::TcpStream;
 
 use crate::config::Config;
 use crate::delivery::ComponentService;

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use jabiru_host::net::TcpStream;
 use jabiru_net::connection::{ConnectionEvent, StreamConnection};
 use jabiru_net::connections::ListenerTlsMode;
 use jabiru_net::connections::STREAM_CLOSE_TIME_MAX;
@@ -21,7 +22,6 @@ use jabiru_xmpp::error::{StreamCondition, StreamError};
 use jabiru_xmpp::jid::Domain;
 use rand::rngs::StdRng;
 use rand::{SeedableRng, TryRngCore};
-use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_rustls::TlsAcceptor;
 

@@ -4,7 +4,7 @@
 
 use std::io;
 
-use tokio::net::TcpStream;
+use jabiru_host::net::TcpStream;
 
 /// Maximum number of bytes of the ClientHello that are examined. The extension matters only for
 /// clients without TLS 1.3, and their ClientHello has only a few hundred bytes.

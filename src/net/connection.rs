@@ -467,12 +467,12 @@ pub(super) mod tests {
     use std::sync::Arc;
     use std::task::Waker;
 
+    use jabiru_host::net::{TcpListener, TcpStream};
     use rcgen::{CertificateParams, KeyPair};
     use rustls::crypto::ring::default_provider;
     use rustls::pki_types::{PrivateKeyDer, ServerName};
     use rustls::{ClientConfig, ServerConfig};
     use tokio::io::AsyncReadExt;
-    use tokio::net::{TcpListener, TcpStream};
     use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
     use super::*;

@@ -5,9 +5,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use jabiru_host::net::{Keepalive, TcpStream};
 use jabiru_util::debug;
-use socket2::{SockRef, TcpKeepalive};
-use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
@@ -61,12 +60,11 @@ pub async fn connect(
 }
 
 fn set_socket_options(tcp: &TcpStream, write_timeout: Duration) {
-    let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_TIME).with_interval(KEEPALIVE_INTERVAL);
-    let socket = SockRef::from(tcp);
+    let keepalive = Keepalive { time: KEEPALIVE_TIME, interval: KEEPALIVE_INTERVAL, retries: None };
     let result = tcp
         .set_nodelay(true)
-        .and(socket.set_tcp_keepalive(&keepalive))
-        .and(socket.set_tcp_user_timeout(Some(write_timeout)));
+        .and(tcp.set_keepalive(keepalive))
+        .and(tcp.set_user_timeout(write_timeout));
     if let Err(error) = result {
         debug!(%error, "cannot set the options of a socket");
     }
@@ -74,7 +72,7 @@ fn set_socket_options(tcp: &TcpStream, write_timeout: Duration) {
 
 #[cfg(test)]
 mod tests {
-    use tokio::net::TcpListener;
+    use jabiru_host::net::TcpListener;
 
     use super::*;
 

@@ -14,6 +14,7 @@ use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper::header::{HOST, HeaderValue, USER_AGENT};
 pub use hyper::{Method, Request, Response, StatusCode, Uri, header};
 use hyper_util::rt::TokioIo;
+use jabiru_host::net::lookup_host;
 use jabiru_util::debug;
 use jabiru_util::error_chain::error_chain;
 use jabiru_util::pool::{IDLE_TIME_MAX, Pool, PoolSlot};
@@ -21,7 +22,6 @@ use jabiru_util::supervision::spawn;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::lookup_host;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
@@ -277,9 +277,9 @@ fn broken(error: &dyn std::error::Error) -> HttpError {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_host::net::TcpListener;
     use parking_lot::Mutex;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    use tokio::net::TcpListener;
 
     use super::*;
 

@@ -6,16 +6,15 @@
 use std::error::Error;
 use std::future::{Future, poll_fn};
 use std::io;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use jabiru_host::net::{Keepalive, TcpListener, TcpStream};
 use jabiru_util::drain::ShutdownWatch;
 use jabiru_util::{debug, warn};
-use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
-use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -36,9 +35,11 @@ const LISTEN_AGAIN_PAUSE: Duration = Duration::from_secs(1);
 /// After this time without data, the kernel probes whether the peer still exists (TCP keepalive).
 /// RFC 6120 §4.6.4 advises against more frequent checks. If the peer does not answer, the
 /// connection ends two minutes later, after four probes 30 seconds apart.
-const KEEPALIVE_TIME: Duration = Duration::from_secs(300);
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
-const KEEPALIVE_RETRIES: u32 = 4;
+const KEEPALIVE: Keepalive = Keepalive {
+    time: Duration::from_secs(300),
+    interval: Duration::from_secs(30),
+    retries: Some(4),
+};
 
 /// Why the node cannot listen on an address.
 #[derive(Debug, thiserror::Error)]
@@ -242,48 +243,16 @@ async fn wait_for_value(receiver: &mut watch::Receiver<bool>, value: bool) {
 }
 
 fn bind_listener(address: SocketAddr) -> Result<TcpListener, ListenError> {
-    listen(address).map_err(|source| match source.kind() {
+    TcpListener::listen(address, BACKLOG).map_err(|source| match source.kind() {
         io::ErrorKind::AddrInUse => ListenError::InUse { address },
         _ => ListenError::Failed { address, source },
     })
 }
 
-/// The error of a kernel without IPv6 (Linux, `EAFNOSUPPORT`).
-const NO_SUCH_FAMILY: i32 = 97;
-
-fn listen(address: SocketAddr) -> io::Result<TcpListener> {
-    match listen_on(address) {
-        // without IPv6, the wildcard stands for all IPv4 addresses
-        Err(error)
-            if error.raw_os_error() == Some(NO_SUCH_FAMILY)
-                && address.ip() == IpAddr::V6(Ipv6Addr::UNSPECIFIED) =>
-        {
-            listen_on(SocketAddr::from(([0, 0, 0, 0], address.port())))
-        }
-        result => result,
-    }
-}
-
-fn listen_on(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
-    if address.ip() == IpAddr::V6(Ipv6Addr::UNSPECIFIED) {
-        socket.set_only_v6(false)?;
-    }
-    socket.set_reuse_address(true)?;
-    socket.set_nonblocking(true)?;
-    socket.bind(&address.into())?;
-    socket.listen(BACKLOG)?;
-    TcpListener::from_std(socket.into())
-}
-
 /// Disables Nagle's algorithm, so that small stanzas are sent at once, and enables keepalive. A
 /// failure is only logged, because the socket works without these options.
 fn set_socket_options(tcp: &TcpStream) {
-    let keepalive = TcpKeepalive::new()
-        .with_time(KEEPALIVE_TIME)
-        .with_interval(KEEPALIVE_INTERVAL)
-        .with_retries(KEEPALIVE_RETRIES);
-    let prepared = tcp.set_nodelay(true).and(SockRef::from(tcp).set_tcp_keepalive(&keepalive));
+    let prepared = tcp.set_nodelay(true).and(tcp.set_keepalive(KEEPALIVE));
     if let Err(error) = prepared {
         debug!(%error, "cannot set the options of a socket");
     }

@@ -72,8 +72,8 @@ mod tests {
     use std::time::Duration;
 
     use bytes::Bytes;
+    use jabiru_host::net::{TcpListener, TcpStream};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    use tokio::net::{TcpListener, TcpStream};
     use tokio::time::sleep;
 
     use super::*;

@@ -6,6 +6,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use jabiru_host::net::TcpStream;
 use jabiru_net::ack_window::AckTooHigh;
 use jabiru_net::connection::{ConnectionEvent, StreamConnection};
 use jabiru_net::connections::ListenerTlsMode;
@@ -22,7 +23,6 @@ use jabiru_xml::framer::{Frame, Framer};
 use jabiru_xmpp::domain_pair::DomainPair;
 use jabiru_xmpp::error::{StreamCondition, StreamError};
 use jabiru_xmpp::stanza::Stanza;
-use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use tokio_rustls::TlsAcceptor;

@@ -22,6 +22,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use jabiru_host::net::TcpStream;
 use jabiru_net::connections::ListenerTlsMode;
 use jabiru_net::connections::address_limiter::AddressLimiter;
 use jabiru_net::connections::client_address::ClientAddressSource;
@@ -41,7 +42,6 @@ use jabiru_xmpp::domain_pair::DomainPair;
 use jabiru_xmpp::jid::Domain;
 use parking_lot::Mutex;
 use rustls::ServerConfig;
-use tokio::net::TcpStream;
 
 use crate::config::Config;
 use crate::connection::S2sConnection;

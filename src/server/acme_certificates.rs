@@ -8,11 +8,11 @@ use axum::Router;
 use axum::http::{StatusCode, Uri};
 use jabiru_admin::acme::{self, Acme};
 use jabiru_admin::http;
+use jabiru_host::net::TcpListener;
 use jabiru_net::pem::TlsError;
 use jabiru_net::tls::Certificates;
 use jabiru_util::supervision::spawn_critical;
 use jabiru_xmpp::jid::Domain;
-use tokio::net::TcpListener;
 
 use crate::config::Config;
 use crate::server::errors::ServerStartError;

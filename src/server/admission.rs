@@ -16,9 +16,9 @@ use jabiru_cluster::node::ClusterNode;
 use jabiru_cluster::proof::AdmissionVerdict;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::survey::Surveyor;
+use jabiru_host::net::UnixListener;
 use jabiru_store::engine::embedded::EmbeddedStore;
 use jabiru_store::node_registry::{NodeRegistry, Removal};
-use tokio::net::UnixListener;
 use tokio::time::{Instant, timeout_at};
 use tracing::{error, info};
 
@@ -179,7 +179,7 @@ impl SeedAdmission<'_> {
     async fn serve_commands(&self, control: &UnixListener) -> AdmissionWait {
         let retry_at = Instant::now() + REQUEST_INTERVAL;
         while let Ok(accepted) = timeout_at(retry_at, control.accept()).await {
-            let Ok((stream, _)) = accepted else { continue };
+            let Ok(stream) = accepted else { continue };
             let Ok((request, _, mut writer)) = socket::receive(stream).await else { continue };
             let (response, wait) = match request {
                 Ok(ControlRequest::Join { seed }) => self.join(seed).await,

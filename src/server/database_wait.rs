@@ -5,8 +5,8 @@ use std::time::Duration;
 use jabiru_admin::control_protocol::{ControlRequest, ControlResponse};
 use jabiru_admin::socket;
 use jabiru_admin::store_actions::{ACCEPT, acceptance};
+use jabiru_host::net::UnixListener;
 use jabiru_store::database::OpeningDatabase;
-use tokio::net::UnixListener;
 use tokio::time::{Instant, sleep, timeout};
 
 /// For how long commands wait for a start that has met no error, such as one with a long migration.
@@ -28,7 +28,7 @@ pub(super) async fn answering<T>(
             let is_late = begun.elapsed() > SILENCE_MAX;
             let slow = || is_late.then(|| "its schema is being prepared".to_owned());
             if let Some(obstacle) = database.obstacle().or_else(slow)
-                && let Ok(Ok((stream, _))) = timeout(INTERVAL, control.accept()).await
+                && let Ok(Ok(stream)) = timeout(INTERVAL, control.accept()).await
             {
                 return Some((stream, obstacle));
             }

@@ -9,11 +9,11 @@ use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::history::ClusterHistoryEvent;
 use jabiru_cluster::keyring::Keyring;
 use jabiru_cluster::node::ClusterNode;
+use jabiru_host::net::UnixListener;
 use jabiru_store::DurableTables;
 use jabiru_store::database::OpeningDatabase;
 use jabiru_store::engine::embedded::EmbeddedStore;
 use jabiru_store::node_registry::NodeRegistry;
-use tokio::net::UnixListener;
 
 use crate::config::Config;
 use crate::server::errors::ServerStartError;

@@ -12,11 +12,11 @@ use jabiru_features::server_info::ServerInfo;
 use jabiru_features::upload::config::{DomainBaseUrl, HttpsBaseUrl};
 use jabiru_features::upload::disk_space::DiskSpace;
 use jabiru_features::upload::slot_requests::{Upload, UploadOffer};
+use jabiru_host::net::{TcpListener, blocking};
 use jabiru_net::tls::Certificates;
 use jabiru_router::extension::Extension;
 use jabiru_util::supervision::spawn_critical;
 use jabiru_xmpp::jid::{BareJid, Domain};
-use tokio::net::TcpListener;
 
 use crate::config::Config;
 use crate::server::domain_names;
@@ -111,7 +111,7 @@ pub(super) fn bind_api(config: &Config) -> Result<Vec<(TcpListener, bool)>, Serv
 /// # Errors
 /// If the address cannot be bound.
 pub(super) fn bind_http(address: SocketAddr) -> Result<TcpListener, ServerStartError> {
-    let listener = std::net::TcpListener::bind(address).and_then(|listener| {
+    let listener = blocking::TcpListener::bind(address).and_then(|listener| {
         listener.set_nonblocking(true)?;
         TcpListener::from_std(listener)
     });

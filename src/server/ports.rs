@@ -7,12 +7,12 @@ use jabiru_admin::machine::MachineMonitor;
 use jabiru_admin::{Admin, socket};
 use jabiru_c2s::listener::C2sListener;
 use jabiru_component::ComponentListener;
+use jabiru_host::net::{TcpListener, UnixListener};
 use jabiru_net::tls::Certificates;
 use jabiru_s2s::S2sListener;
 use jabiru_util::drain::{self, ShutdownTrigger};
 use jabiru_util::supervision::spawn_critical;
 use metrics_exporter_prometheus::PrometheusHandle;
-use tokio::net::{TcpListener, UnixListener};
 
 use crate::config::Config;
 use crate::server::errors::ServerStartError;

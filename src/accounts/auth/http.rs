@@ -116,8 +116,8 @@ impl AuthBackend for HttpBackend {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_host::net::TcpListener;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    use tokio::net::TcpListener;
 
     use super::*;
 

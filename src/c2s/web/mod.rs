@@ -29,7 +29,6 @@ use jabiru_sasl::scram::ChannelBindings;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_util::debug;
 use parking_lot::Mutex;
-use socket2::SockRef;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
@@ -111,7 +110,7 @@ impl PendingClient<'_> {
         };
         let socket = connection.take().ok_or(ClientNegotiationFailure::PeerClosed)?.into_socket();
         // if this fails, the progress of downloads is only measured less exactly
-        let _ = socket.tcp().map(|tcp| SockRef::from(tcp).set_tcp_notsent_lowat(UNSENT_BYTES_MAX));
+        let _ = socket.tcp().map(|tcp| tcp.set_unsent_bytes_max(UNSENT_BYTES_MAX));
         let (listener, peer, usage) =
             (self.listener, self.address, Arc::new(HttpConnectionUse::default()));
         let service_usage = Arc::clone(&usage);

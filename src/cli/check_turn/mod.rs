@@ -4,7 +4,7 @@
 mod connection;
 mod stun;
 
-use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -12,6 +12,7 @@ use anyhow::{Context, anyhow, bail};
 use clap::Args;
 use jabiru_features::config::Setting;
 use jabiru_features::external_service::ExternalService;
+use jabiru_host::net::blocking::lookup_host;
 use jabiru_net::service_tls;
 use jabiru_s2s::manager::public_address::is_public;
 use jabiru_util::terminal::single_line;
@@ -66,8 +67,7 @@ fn check_service(service: &ExternalService, args: &TurnArgs) -> bool {
             .is_ok()
     };
     let prepared = || -> anyhow::Result<(Vec<SocketAddr>, Transport)> {
-        let addresses =
-            (&*service.host, port).to_socket_addrs().context("the host has no address")?;
+        let addresses = lookup_host((&*service.host, port)).context("the host has no address")?;
         let transport = match (transport, service.kind.ends_with('s')) {
             ("udp", false) => Transport::Udp,
             ("tcp", false) => Transport::Tcp,

@@ -12,7 +12,6 @@
 use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -234,7 +233,7 @@ impl FileImport<'_> {
         let (socket, is_dry) = (&self.args.socket, self.args.dry_run);
         let pending_bytes = if is_dry { self.stored_bytes } else { 0 };
         let request = ControlRequest::ImportFile { file, is_dry, pending_bytes };
-        let content = Some(content.as_fd());
+        let content = Some(&content);
         match send_request_with_file(socket, self.load, &request, LONG_REQUEST_TIME_MAX, content)? {
             ControlResponse::FileImported { outcome: FileImportOutcome::Stored } => {
                 self.stored += 1;

@@ -5,8 +5,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use jabiru_host::net::TcpStream;
 use tokio::io::AsyncReadExt;
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::network::Network;
@@ -97,8 +97,8 @@ async fn read_header(tcp: &mut TcpStream) -> Result<Option<SocketAddr>, ClientAd
 
 #[cfg(test)]
 mod tests {
+    use jabiru_host::net::TcpListener;
     use tokio::io::AsyncWriteExt;
-    use tokio::net::TcpListener;
 
     use super::*;
 

@@ -4,8 +4,8 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use jabiru_host::net::TcpStream;
 use jabiru_util::drain::ShutdownWatch;
-use tokio::net::TcpStream;
 
 use crate::connections::client_address::ClientAddressSource;
 

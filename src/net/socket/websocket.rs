@@ -405,8 +405,8 @@ fn close_code_and_error(error: &Error) -> (CloseCode, XmlError) {
 mod tests {
     use std::task::Waker;
 
+    use jabiru_host::net::{TcpListener, TcpStream};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
     use crate::connection::StreamConnection;

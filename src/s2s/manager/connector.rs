@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use jabiru_host::net::TcpStream;
 use jabiru_net::ack::{AckSupport, S2sResumeParams};
 use jabiru_net::ack_tracker::OutboxToken;
 use jabiru_net::connection::{ConnectionEvent, StreamConnection};
@@ -23,7 +24,6 @@ use jabiru_xml::framer::{Frame, Framer};
 use jabiru_xml::limits::Limits;
 use jabiru_xmpp::domain_pair::DomainPair;
 use jabiru_xmpp::error::StreamCondition;
-use tokio::net::TcpStream;
 use tokio::sync::mpsc::Sender;
 use tokio::time::sleep;
 use tokio_rustls::TlsConnector;
@@ -484,11 +484,11 @@ fn connection_lost(error: io::Error) -> S2sLinkError {
 #[cfg(test)]
 mod tests {
     use jabiru_cluster::keyring::Keyring;
+    use jabiru_host::net::TcpListener;
     use jabiru_net::peer_certificate::Roots;
     use jabiru_net::tls::Certificates;
     use jabiru_xmpp::jid::Domain;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    use tokio::net::TcpListener;
     use tokio::sync::{mpsc, oneshot};
     use tokio::time::timeout;
 

@@ -102,7 +102,8 @@ impl S2sResolver {
     /// # Errors
     /// When the system's DNS configuration or the trust anchors for DNSSEC cannot be read.
     pub fn new(config: &Config) -> Result<Self, NetError> {
-        let dns = match config.enabled {
+        // the DNS of a simulation has no records
+        let dns = match config.enabled && !jabiru_host::is_simulated() {
             true => Some(dns_resolver(config)?),
             false => None,
         };
