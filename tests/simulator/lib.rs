@@ -9,6 +9,7 @@ mod clock;
 #[cfg(test)]
 mod contract;
 pub mod disk;
+pub mod network;
 mod process;
 pub mod program;
 mod runs;
@@ -26,10 +27,12 @@ pub use timers::after;
 fn install_host() {
     program::install();
     disk::install();
+    network::install();
 }
 
 /// Frees what a process holds, as the kernel does when it ends.
 fn release(process: Process) {
     disk::process_ended(process);
+    network::process_ended(process);
     program::process_ended(process);
 }

@@ -1,0 +1,462 @@
+//! A TCP or Unix connection: a bounded pipe in each direction, with the errors that Linux gives.
+//!
+//! A segment stays with its sender until it arrives. Acknowledgements are not modelled, so a cut of
+//! one direction leaves the other open.
+
+use std::collections::VecDeque;
+use std::io::{self, IoSlice};
+use std::net::{IpAddr, Shutdown, SocketAddr};
+use std::time::Duration;
+
+use jabiru_host::fs::File;
+
+use super::kernel::{Id, fail, kernel, trace_packet};
+use super::ports::{Port, Ports, Protocol};
+use super::routes::{LOOPBACK_LATENCY, RETRANSMISSION_TIME, Route, Routes};
+use super::waiters::{Waiters, Wakes};
+use crate::{Process, after, now, random};
+
+/// The default in Linux's `tcp_rmem`.
+const RECEIVE_BYTES: usize = 128 << 10;
+/// Size of a send buffer. Linux adapts it, up to 4 MiB. This is an unmeasured default.
+const SEND_BYTES: usize = 1 << 20;
+/// A longer write may arrive in parts.
+const SEGMENT_BYTES_MAX: usize = 64 << 10;
+/// What Linux's `tcp_syn_retries` comes to.
+const CONNECT_TIME_MAX: Duration = Duration::from_secs(127);
+/// What Linux's `tcp_retries2` comes to.
+const UNACKNOWLEDGED_TIME_MAX: Duration = Duration::from_secs(924);
+
+/// The index of one end of a connection.
+pub(super) type Side = usize;
+pub(super) const CLIENT: Side = 0;
+pub(super) const SERVER: Side = 1;
+
+enum Segment {
+    /// Stands for the whole handshake, and takes a round trip.
+    Syn,
+    Data(Vec<u8>),
+    /// Of keepalive.
+    Probe {
+        time_max: Duration,
+    },
+    Fin,
+    Reset,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Connecting,
+    Established,
+    /// The kernel has no such connection, and answers with a reset.
+    Unknown,
+}
+
+/// What the first outgoing segment waits for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Flow {
+    Idle,
+    Timer,
+    Window,
+    Route { since: Duration },
+}
+
+pub(super) struct End {
+    /// `None` if no process has it open.
+    pub(super) owner: Option<Process>,
+    pub(super) address: SocketAddr,
+    /// A Unix socket has none.
+    route: Option<Route>,
+    phase: Phase,
+    /// It is reported once.
+    error: Option<i32>,
+
+    received: VecDeque<u8>,
+    pub(super) received_bytes_max: usize,
+    pub(super) received_file: Option<File>,
+    is_read_closed: bool,
+    pub(super) readers: Waiters,
+
+    /// With the earliest time of arrival.
+    outgoing: VecDeque<(Duration, Segment)>,
+    outgoing_bytes: usize,
+    pub(super) outgoing_bytes_max: usize,
+    pub(super) unacknowledged_time_max: Duration,
+    flow: Flow,
+    is_write_closed: bool,
+    pub(super) writers: Waiters,
+}
+
+impl End {
+    fn new(address: SocketAddr, route: Option<Route>) -> End {
+        End {
+            owner: None,
+            address,
+            route,
+            phase: Phase::Unknown,
+            error: None,
+            received: VecDeque::new(),
+            received_bytes_max: RECEIVE_BYTES,
+            received_file: None,
+            is_read_closed: false,
+            readers: Waiters::default(),
+            outgoing: VecDeque::new(),
+            outgoing_bytes: 0,
+            outgoing_bytes_max: SEND_BYTES,
+            unacknowledged_time_max: UNACKNOWLEDGED_TIME_MAX,
+            flow: Flow::Idle,
+            is_write_closed: false,
+            writers: Waiters::default(),
+        }
+    }
+
+    pub(super) fn finish_connect(&mut self) -> io::Result<()> {
+        match self.phase {
+            Phase::Connecting => fail(libc::EAGAIN),
+            _ => self.error.take().map_or(Ok(()), fail),
+        }
+    }
+
+    pub(super) fn peek(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.received.is_empty() && !self.is_read_closed && !buffer.is_empty() {
+            return match self.phase {
+                Phase::Unknown => self.error.take().map_or(Ok(0), fail),
+                _ => fail(libc::EAGAIN),
+            };
+        }
+        let count = buffer.len().min(self.received.len());
+        let (front, back) = self.received.as_slices();
+        let (first, second) = buffer[..count].split_at_mut(count.min(front.len()));
+        first.copy_from_slice(&front[..first.len()]);
+        second.copy_from_slice(&back[..second.len()]);
+        Ok(count)
+    }
+
+    fn can_send(&self, routes: &Routes) -> bool {
+        let Some(route) = self.route else { return true };
+        // a handshake needs both directions
+        routes.is_open(route)
+            && (self.phase != Phase::Connecting || routes.is_open(route.reversed()))
+    }
+
+    fn forget(&mut self) {
+        self.phase = Phase::Unknown;
+        self.outgoing.clear();
+        self.outgoing_bytes = 0;
+        if self.flow != Flow::Timer {
+            self.flow = Flow::Idle;
+        }
+    }
+
+    fn abort(&mut self, error: i32, wakes: &mut Wakes) {
+        if self.phase != Phase::Unknown {
+            self.error = Some(error);
+        }
+        self.forget();
+        wakes.take_from(&mut self.readers);
+        wakes.take_from(&mut self.writers);
+    }
+
+    fn reset(&mut self, wakes: &mut Wakes) {
+        let error = match self.phase {
+            Phase::Connecting => libc::ECONNREFUSED,
+            _ if self.is_read_closed => libc::EPIPE,
+            _ => libc::ECONNRESET,
+        };
+        self.abort(error, wakes);
+    }
+}
+
+pub(super) struct Connection {
+    id: Id,
+    pub(super) ends: [End; 2],
+}
+
+impl Connection {
+    /// Begins a handshake for the calling process.
+    pub(super) fn tcp(
+        id: Id,
+        from: SocketAddr,
+        to: SocketAddr,
+        route: Route,
+        routes: &Routes,
+    ) -> Connection {
+        let client = End {
+            owner: Some(Process::current()),
+            phase: Phase::Connecting,
+            ..End::new(from, Some(route))
+        };
+        let mut connection =
+            Connection { id, ends: [client, End::new(to, Some(route.reversed()))] };
+        connection.send(CLIENT, Segment::Syn, routes);
+        connection
+    }
+
+    /// Connects the calling process at once.
+    pub(super) fn unix(id: Id, listener: &mut Port, wakes: &mut Wakes) -> Connection {
+        let end = || End::new(listener.address, None);
+        let client = End { owner: Some(Process::current()), phase: Phase::Established, ..end() };
+        let mut connection = Connection { id, ends: [client, end()] };
+        connection.enter_backlog(listener, wakes);
+        connection
+    }
+
+    fn enter_backlog(&mut self, listener: &mut Port, wakes: &mut Wakes) {
+        self.ends[SERVER].owner = Some(listener.owner);
+        self.ends[SERVER].phase = Phase::Established;
+        listener.backlog.push_back(self.id);
+        wakes.take_from(&mut listener.readers);
+    }
+
+    pub(super) fn is_finished(&self) -> bool {
+        self.ends.iter().all(|end| end.owner.is_none() && end.outgoing.is_empty())
+    }
+
+    pub(super) fn read(&mut self, side: Side, buffer: &mut [u8]) -> io::Result<usize> {
+        let end = &mut self.ends[side];
+        let count = end.peek(buffer)?;
+        end.received.drain(..count);
+        if end.received.len() <= end.received_bytes_max / 2 {
+            self.open_window(side);
+        }
+        Ok(count)
+    }
+
+    pub(super) fn write(
+        &mut self,
+        side: Side,
+        slices: &[IoSlice<'_>],
+        routes: &Routes,
+    ) -> io::Result<usize> {
+        let end = &mut self.ends[side];
+        if end.phase == Phase::Unknown || end.is_write_closed {
+            return fail(end.error.take().unwrap_or(libc::EPIPE));
+        }
+        let room = end.outgoing_bytes_max.saturating_sub(end.outgoing_bytes);
+        if room == 0 {
+            return fail(libc::EAGAIN);
+        }
+        let mut bytes = Vec::new();
+        for slice in slices {
+            bytes.extend_from_slice(&slice[..slice.len().min(room - bytes.len())]);
+        }
+        end.outgoing_bytes += bytes.len();
+        for part in bytes.chunks(SEGMENT_BYTES_MAX) {
+            self.send(side, Segment::Data(part.to_vec()), routes);
+        }
+        Ok(bytes.len())
+    }
+
+    pub(super) fn shutdown(
+        &mut self,
+        side: Side,
+        how: Shutdown,
+        routes: &Routes,
+        wakes: &mut Wakes,
+    ) -> io::Result<()> {
+        let end = &mut self.ends[side];
+        if end.phase != Phase::Established {
+            return fail(libc::ENOTCONN);
+        }
+        if how != Shutdown::Write {
+            end.is_read_closed = true;
+            wakes.take_from(&mut end.readers);
+        }
+        if how != Shutdown::Read && !end.is_write_closed {
+            end.is_write_closed = true;
+            wakes.take_from(&mut end.writers);
+            self.send(side, Segment::Fin, routes);
+        }
+        Ok(())
+    }
+
+    /// Closes an end. The kernel still sends what was written, unless received bytes are unread.
+    pub(super) fn close(
+        &mut self,
+        side: Side,
+        is_abortive: bool,
+        routes: &Routes,
+        wakes: &mut Wakes,
+    ) {
+        let end = &mut self.ends[side];
+        if end.owner.take().is_none() {
+            return;
+        }
+        wakes.take_from(&mut end.readers);
+        wakes.take_from(&mut end.writers);
+        let has_unread = !std::mem::take(&mut end.received).is_empty();
+        let is_off = end.route.is_some_and(|route| routes.powered_off.contains(&route.from));
+        if is_off || end.phase == Phase::Connecting {
+            end.forget();
+        } else if end.phase == Phase::Established && (has_unread || is_abortive) {
+            self.send_reset(side, routes);
+        } else {
+            let _ = self.shutdown(side, Shutdown::Both, routes, wakes);
+        }
+        self.open_window(side);
+    }
+
+    /// Sends a probe of keepalive, unless other segments serve as one.
+    pub(super) fn probe(&mut self, side: Side, time_max: Duration, routes: &Routes) {
+        if self.ends[side].phase == Phase::Established && self.ends[side].outgoing.is_empty() {
+            self.send(side, Segment::Probe { time_max }, routes);
+        }
+    }
+
+    pub(super) fn reset_if_on(&mut self, route: Route, wakes: &mut Wakes) {
+        if self.ends.iter().any(|end| end.route == Some(route))
+            && self.ends[CLIENT].phase != Phase::Connecting
+        {
+            self.ends.iter_mut().for_each(|end| end.reset(wakes));
+        }
+    }
+
+    pub(super) fn forget_closed_ends(&mut self, host: IpAddr) {
+        for end in &mut self.ends {
+            if end.owner.is_none() && end.route.is_some_and(|route| route.from == host) {
+                end.forget();
+            }
+        }
+    }
+
+    /// Lets the segments go on whose route has opened.
+    pub(super) fn retransmit(&mut self, routes: &Routes) {
+        for side in [CLIENT, SERVER] {
+            let end = &self.ends[side];
+            if matches!(end.flow, Flow::Route { .. }) && end.can_send(routes) {
+                let pause = random(0..RETRANSMISSION_TIME.as_micros() as u64);
+                self.deliver_after(side, Duration::from_micros(pause));
+            }
+        }
+    }
+
+    fn open_window(&mut self, receiver: Side) {
+        if self.ends[1 - receiver].flow == Flow::Window {
+            self.deliver_after(1 - receiver, LOOPBACK_LATENCY);
+        }
+    }
+
+    fn send(&mut self, side: Side, segment: Segment, routes: &Routes) {
+        let end = &mut self.ends[side];
+        let mut latency =
+            end.route.map_or(LOOPBACK_LATENCY, |route| routes.latency_with_retransmissions(route));
+        if let (Segment::Syn, Some(route)) = (&segment, end.route) {
+            latency += routes.latency_with_retransmissions(route.reversed());
+        }
+        end.outgoing.push_back((now() + latency, segment));
+        if end.flow == Flow::Idle {
+            self.deliver_after(side, latency);
+        }
+    }
+
+    /// Segments that are under way still arrive before the reset; those that wait do not.
+    fn send_reset(&mut self, side: Side, routes: &Routes) {
+        let end = &mut self.ends[side];
+        end.phase = Phase::Unknown;
+        if end.flow != Flow::Timer {
+            end.forget();
+        }
+        self.send(side, Segment::Reset, routes);
+    }
+
+    fn deliver_after(&mut self, side: Side, delay: Duration) {
+        self.ends[side].flow = Flow::Timer;
+        let id = self.id;
+        after(delay, move || kernel(|kernel| kernel.deliver(id, side)));
+    }
+
+    /// Hands the segments that are due from `side` to the other end.
+    pub(super) fn deliver(
+        &mut self,
+        side: Side,
+        ports: &mut Ports,
+        routes: &Routes,
+        wakes: &mut Wakes,
+    ) {
+        self.ends[side].flow = Flow::Idle;
+        while self.ends[side].flow == Flow::Idle
+            && let Some(&(due, _)) = self.ends[side].outgoing.front()
+        {
+            if due > now() {
+                self.deliver_after(side, due - now());
+            } else if !self.ends[side].can_send(routes) {
+                self.wait_for_route(side);
+            } else {
+                self.deliver_first(side, ports, routes, wakes);
+            }
+        }
+        let sender = &mut self.ends[side];
+        // Linux wakes a writer when a third of the buffer is free
+        if sender.outgoing_bytes <= sender.outgoing_bytes_max / 3 * 2 {
+            wakes.take_from(&mut sender.writers);
+        }
+    }
+
+    fn wait_for_route(&mut self, side: Side) {
+        let end = &mut self.ends[side];
+        let time_max = match end.outgoing.front() {
+            // a reset is not repeated
+            _ if end.phase == Phase::Unknown => return end.forget(),
+            Some((_, Segment::Syn)) => CONNECT_TIME_MAX,
+            Some((_, Segment::Probe { time_max })) => *time_max,
+            _ => end.unacknowledged_time_max,
+        };
+        let flow = Flow::Route { since: now() };
+        end.flow = flow;
+        let id = self.id;
+        after(time_max, move || {
+            kernel(|kernel| {
+                if let Some(connection) = kernel.connections.get_mut(&id)
+                    && connection.ends[side].flow == flow
+                {
+                    connection.ends[side].abort(libc::ETIMEDOUT, &mut kernel.wakes);
+                }
+            });
+        });
+    }
+
+    fn deliver_first(&mut self, side: Side, ports: &mut Ports, routes: &Routes, wakes: &mut Wakes) {
+        let other = 1 - side;
+        let [sender, receiver] = self.ends.get_disjoint_mut([side, other]).expect("two ends");
+        let (due, segment) = sender.outgoing.pop_front().expect("one is due");
+        let length = if let Segment::Data(bytes) = &segment { bytes.len() } else { 0 };
+        sender.outgoing_bytes -= length;
+        trace_packet(sender.address, receiver.address, length);
+        match segment {
+            Segment::Syn => {
+                let host = sender.route.expect("only TCP has a handshake").to;
+                let Some(listener) = ports.find(Protocol::Tcp, host, receiver.address) else {
+                    return sender.reset(wakes);
+                };
+                sender.phase = Phase::Established;
+                wakes.take_from(&mut sender.writers);
+                self.enter_backlog(listener, wakes);
+            }
+            Segment::Reset => receiver.reset(wakes),
+            _ if receiver.phase == Phase::Unknown => self.send_reset(other, routes),
+            Segment::Probe { .. } => {}
+            Segment::Fin => {
+                receiver.is_read_closed = true;
+                wakes.take_from(&mut receiver.readers);
+            }
+            Segment::Data(_) if receiver.is_read_closed && receiver.is_write_closed => {
+                self.send_reset(other, routes);
+            }
+            Segment::Data(mut bytes) => {
+                let room = receiver.received_bytes_max.saturating_sub(receiver.received.len());
+                let rest = bytes.split_off(room.min(length));
+                receiver.received.extend(&bytes);
+                wakes.take_from(&mut receiver.readers);
+                if rest.is_empty() {
+                    return;
+                }
+                if sender.phase == Phase::Unknown {
+                    return self.send_reset(side, routes);
+                }
+                sender.outgoing_bytes += rest.len();
+                sender.outgoing.push_front((due, Segment::Data(rest)));
+                sender.flow = Flow::Window;
+            }
+        }
+    }
+}
