@@ -5,8 +5,11 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "unit tests use the real host"))]
 
+// replace the macros of the standard library
+#[macro_use]
+pub extern crate jabiru_admin as admin;
+
 pub use jabiru_accounts as accounts;
-pub use jabiru_admin as admin;
 pub use jabiru_c2s as c2s;
 pub use jabiru_cluster as cluster;
 pub use jabiru_component as component;

@@ -4,14 +4,14 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use jabiru_admin::account_data::{NewVcard, OFFLINE, OFFLINE_CLEAR, VCARD_GET, VCARD_SET};
+use jabiru_admin::control_client::SocketArgs;
 use jabiru_features::operator::OfAccount;
 use jabiru_features::operator::command::CommandResult;
 use jabiru_features::operator::confirmation::{ConfirmationArgs, confirm_deletion};
 use jabiru_features::operator::text::counted;
 use jabiru_util::units::read_text;
 
-use crate::cli::Exit;
-use crate::cli::control_socket::{LoadConfig, SocketArgs};
+use crate::cli::{Exit, LoadConfig};
 
 /// Arguments of `jabiru offline`.
 #[derive(Debug, Args)]

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use jabiru_admin::control_client::exchange;
 use jabiru_store::database::{self, CheckedDatabase, DatabaseError};
 use serde_json::{Value, json};
 
 use crate::cli::Exit;
-use crate::cli::control_socket::exchange;
 use crate::config::Config;
 
 /// How long the check waits for a running node. Unmeasured default.

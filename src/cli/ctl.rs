@@ -2,14 +2,14 @@
 //! ejabberd.
 
 use clap::Args;
+use jabiru_admin::control_client::{
+    LONG_REQUEST_TIME_MAX, SocketArgs, print_response, send_request_within,
+};
 use jabiru_admin::control_protocol::{ControlRequest, ControlResponse};
 use jabiru_admin::ctl::{has_password, purge_request};
 use jabiru_features::operator::confirmation::ConfirmationArgs;
 
 use crate::cli::Exit;
-use crate::cli::control_socket::{
-    LONG_REQUEST_TIME_MAX, SocketArgs, print_response, send_request_within,
-};
 use crate::cli::purge::confirm_purge;
 use crate::config::Config;
 

@@ -2,9 +2,10 @@
 
 use clap::{Arg, ArgAction, ArgMatches, Args, FromArgMatches};
 use jabiru_admin::catalog;
+use jabiru_admin::control_client::SocketArgs;
 use jabiru_features::operator::command::{Command, CommandResult};
 
-use crate::cli::control_socket::{LoadConfig, SocketArgs};
+use crate::cli::LoadConfig;
 
 /// The id and the name of the flag that prints the output as JSON.
 const JSON: &str = "json";

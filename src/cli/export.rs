@@ -9,6 +9,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use jabiru_admin::accounts::{AccountPageRequest, LIST};
+use jabiru_admin::control_client::{SocketArgs, print_response, send_request};
 use jabiru_admin::control_protocol::{ControlRequest, ControlResponse};
 use jabiru_admin::export::ROOMS;
 use jabiru_admin::import::{PIE, PIE_JABIRU, PIE_MAM, PIE_SCRAM};
@@ -21,7 +22,6 @@ use jabiru_xml::escape::escape_attribute;
 use jabiru_xmpp::namespaces::PUBSUB;
 
 use crate::cli::Exit;
-use crate::cli::control_socket::{SocketArgs, print_response, send_request};
 use crate::cli::import::entries::with_xml_characters;
 use crate::config::Config;
 

@@ -5,17 +5,16 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use jabiru_admin::cluster_reload::RELOAD_ALL;
+use jabiru_admin::control_client::{
+    LONG_REQUEST_TIME_MAX, SocketArgs, print_response, send_request, send_request_within,
+};
 use jabiru_admin::control_protocol::{ControlRequest, ControlResponse, NO_SUCH_COMMAND};
 use jabiru_features::operator::NoInput;
 use jabiru_host::net::blocking::TcpStream;
 use jabiru_util::units::Span;
 
-use crate::cli::Exit;
-use crate::cli::control_socket::{
-    LONG_REQUEST_TIME_MAX, LoadConfig, SocketArgs, print_response, send_request,
-    send_request_within,
-};
 use crate::cli::safe_to_stop::{wait_for_copies, wait_for_spools};
+use crate::cli::{Exit, LoadConfig};
 use crate::config::Config;
 
 /// How long `jabiru stop` and `jabiru leave` wait for the process of the stopped node to end.

@@ -5,12 +5,12 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use jabiru_admin::control_client::{
+    SocketArgs, exchange, print_json, print_response, send_request, send_request_within,
+};
 use jabiru_admin::control_protocol::{ControlRequest, ControlResponse};
 use jabiru_host::net::blocking::UnixStream;
 
-use crate::cli::control_socket::{
-    SocketArgs, exchange, print_json, print_response, send_request, send_request_within,
-};
 use crate::cli::lifecycle::{NodeProcess, print_response_at_end};
 use crate::cli::{Exit, table};
 use crate::config::Config;

@@ -2,10 +2,6 @@
 //!
 //! Exit codes: 0 done, 1 failed, 2 wrong usage or configuration, 3 no node answers.
 
-// must come first, because the modules below use the macros of this one
-#[macro_use]
-mod output;
-
 pub mod account_data;
 pub mod check;
 mod check_bucket;
@@ -13,7 +9,6 @@ mod check_database;
 pub mod check_turn;
 #[cfg(test)]
 mod compatibility;
-pub mod control_socket;
 pub mod ctl;
 mod declared;
 #[cfg(test)]
@@ -40,6 +35,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
+use jabiru_admin::control_client::{LoadSocket, NamesSocket, SocketArgs};
 use jabiru_admin::http;
 use jabiru_features::operator::command::CommandResult;
 pub use jabiru_features::operator::command::Exit;
@@ -60,6 +56,15 @@ use crate::cli::log_output::{LogOutput, SingleLineFields, level_prefix};
 use crate::config::{Config, ConfigOrigin, LogFormat};
 use crate::server;
 use crate::server::reload::SetLogLevel;
+
+/// Function that loads the configuration. Commands call it only if they need the configuration.
+pub type LoadConfig<'a> = LoadSocket<'a, Config>;
+
+impl NamesSocket for Config {
+    fn into_socket(self) -> PathBuf {
+        self.admin.socket
+    }
+}
 
 /// If `--config` names no configuration file, the first of these that exists is used.
 const CONFIG_FILES: [&str; 2] = ["jabiru.toml", "/etc/jabiru/jabiru.toml"];
@@ -146,7 +151,7 @@ enum CliCommand {
     Join(membership::JoinArgs),
     /// Make this node the first member of a new cluster, without waiting for its seed nodes. Needed
     /// only if `jabiru status` says so.
-    Bootstrap(control_socket::SocketArgs),
+    Bootstrap(SocketArgs),
     /// Remove a node from the cluster permanently. If the node is running, it hands over its data
     /// and stops, however long that takes. If it is gone, the other nodes forget it.
     Leave(membership::LeaveArgs),
@@ -157,9 +162,9 @@ enum CliCommand {
     /// deadline. A restart ends the drain.
     Drain(lifecycle::DrainArgs),
     /// Cancel the drain: accept new clients again.
-    Undrain(control_socket::SocketArgs),
+    Undrain(SocketArgs),
     /// Stop the node without losing messages, and wait until its process has ended.
-    Stop(control_socket::SocketArgs),
+    Stop(SocketArgs),
     /// Reload the configuration of the running node, and show what has changed and what needs a
     /// restart. If the configuration has a mistake, nothing changes.
     Reload(lifecycle::ReloadArgs),
@@ -241,8 +246,10 @@ fn parse_and_run() -> Result<Exit, clap::Error> {
         CliCommand::Backup(args) => node::backup(&args, load),
         CliCommand::Restore(args) => node::restore(&args, load),
         CliCommand::Export(args) => export::export(&args, load),
-        CliCommand::Import(args) => import::import(&args, load),
-        CliCommand::ImportFiles(args) => import::files::import_files(&args, load),
+        CliCommand::Import(args) => import::import(&args, || Ok(load()?.admin.socket)),
+        CliCommand::ImportFiles(args) => {
+            import::files::import_files(&args, || Ok(load()?.admin.socket))
+        }
         CliCommand::Purge(args) => purge::purge(&args, load),
         CliCommand::Offline(args) => exit(account_data::offline(args, &load)),
         CliCommand::Vcard(args) => exit(account_data::vcard(args, &load)),

@@ -8,7 +8,12 @@ use clap::{Args, Subcommand};
 use jabiru_admin::accounts::{
     ADD, CHECK_PASSWORD, NewAccount, NewPassword, PasswordCheck, SET_PASSWORD,
 };
+use jabiru_admin::control_client::{
+    LONG_REQUEST_TIME_MAX, SocketArgs, print_json, print_response, send_request,
+    send_request_with_file,
+};
 use jabiru_admin::control_protocol::{ControlRequest, ControlResponse};
+use jabiru_admin::output::clear_screen;
 use jabiru_features::operator::command::CommandResult;
 use jabiru_host::fs::{self, File};
 use jabiru_host::process;
@@ -16,12 +21,7 @@ use jabiru_net::secret_file::{parse_secrets, read_secret_text};
 use jabiru_store::backup;
 use jabiru_xmpp::jid::Domain;
 
-use crate::cli::control_socket::{
-    LONG_REQUEST_TIME_MAX, LoadConfig, SocketArgs, print_json, print_response, send_request,
-    send_request_with_file,
-};
-use crate::cli::output::clear_screen;
-use crate::cli::{Exit, import, table};
+use crate::cli::{Exit, LoadConfig, import, table};
 use crate::config::Config;
 
 /// The path that `jabiru backup` sends to the node when the backup goes to standard output. The
@@ -180,6 +180,7 @@ pub fn user(args: &UserArgs, load: LoadConfig<'_>) -> CommandResult {
     match &args.command {
         UserCommand::Add(UserAddArgs { list: Some(list), domain, dry_run, .. }) => {
             let socket = SocketArgs::from_path(args.socket.path(load)?);
+            let load = || Ok(load()?.admin.socket);
             match import::import_list(socket, list.clone(), (domain.as_ref(), *dry_run), load) {
                 Exit::Done => Ok(()),
                 exit => Err(exit),

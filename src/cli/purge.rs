@@ -4,13 +4,13 @@ use std::time::Instant;
 
 use clap::Args;
 use jabiru_admin::actions::purge::{PurgeResult, StoredMessageKind};
+use jabiru_admin::control_client::{SocketArgs, print_json};
 use jabiru_admin::purge::{PURGE, PurgeRequest};
 use jabiru_features::operator::confirmation::{ConfirmationArgs, confirm_deletion};
 use jabiru_features::operator::text::counted;
 use jabiru_util::units::Span;
 
-use crate::cli::Exit;
-use crate::cli::control_socket::{LoadConfig, SocketArgs, print_json};
+use crate::cli::{Exit, LoadConfig};
 use crate::config::Config;
 
 /// Arguments of `jabiru purge`.

@@ -3,12 +3,12 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use jabiru_admin::control_client::{SocketArgs, print_response, send_request};
 use jabiru_admin::control_protocol::{ControlRequest, ControlResponse};
 use jabiru_admin::safe_to_stop::SPOOL_IN_USE;
 use jabiru_util::units::Span;
 
-use crate::cli::Exit;
-use crate::cli::control_socket::{LoadConfig, SocketArgs, print_response, send_request};
+use crate::cli::{Exit, LoadConfig};
 
 /// Time between two questions to the node.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -4,6 +4,7 @@ use std::io::{self, Read};
 use std::path::PathBuf;
 
 use clap::Args;
+use jabiru_admin::control_client::SocketArgs;
 use jabiru_admin::control_protocol::LINE_BYTES_MAX;
 use jabiru_admin::messages::{SEND, SEND_STANZA, TextMessage, TextMessageType, WholeStanza};
 use jabiru_features::operator::command::CommandResult;
@@ -11,8 +12,7 @@ use jabiru_host::fs;
 use jabiru_host::process;
 use jabiru_util::units::utf8;
 
-use crate::cli::Exit;
-use crate::cli::control_socket::{LoadConfig, SocketArgs};
+use crate::cli::{Exit, LoadConfig};
 
 /// Arguments of `jabiru send`.
 #[derive(Debug, Args)]

@@ -7,12 +7,12 @@ use std::collections::HashMap;
 use std::io::{self, BufRead};
 use std::path::Path;
 
+use jabiru_admin::control_client::{LoadSocket, SocketArgs, print_response, send_request};
 use jabiru_admin::control_protocol::{ControlRequest, ControlResponse};
 use jabiru_cluster::hash::stable_hash;
 use jabiru_xmpp::jid::{BareJid, Domain};
 
 use crate::cli::Exit;
-use crate::cli::control_socket::{LoadConfig, SocketArgs, print_response, send_request};
 use crate::cli::import::list_layout::{
     ListDomains, ListLayout, address, column_names, filled, has_column_name, text_at,
 };
@@ -38,7 +38,7 @@ struct AccountList<'a> {
 /// Fails if `domain` is not among them.
 pub(super) fn served_domains(
     socket: &SocketArgs,
-    load: LoadConfig<'_>,
+    load: LoadSocket<'_>,
     domain: Option<&Domain>,
 ) -> Result<Vec<String>, Exit> {
     let request = ControlRequest::Ctl { words: vec!["registered_vhosts".into()] };

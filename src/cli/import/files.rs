@@ -17,6 +17,9 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use data_encoding::HEXLOWER;
 use jabiru_admin::accounts::{AccountPageRequest, LIST};
+use jabiru_admin::control_client::{
+    LONG_REQUEST_TIME_MAX, LoadSocket, SocketArgs, print_response, send_request_with_file,
+};
 use jabiru_admin::control_protocol::{ControlRequest, ControlResponse};
 use jabiru_features::upload::imported_files::{
     FileImportOutcome, ImportedFile, RANDOM_PART_BYTES_MIN,
@@ -26,11 +29,7 @@ use jabiru_util::percent::decode_percent;
 use sha1::{Digest, Sha1};
 
 use crate::cli::Exit;
-use crate::cli::control_socket::{
-    LONG_REQUEST_TIME_MAX, LoadConfig, SocketArgs, print_response, send_request_with_file,
-};
 use crate::cli::import::lua::{LuaEntry, LuaList, LuaTable, LuaValue};
-use crate::config::Config;
 
 /// How deep files are searched: ejabberd's layout, below a folder for each domain.
 const DEPTH_MAX: usize = 4;
@@ -74,7 +73,7 @@ pub struct ImportFilesArgs {
 /// The state of one run of the command.
 struct FileImport<'a> {
     args: &'a ImportFilesArgs,
-    load: LoadConfig<'a>,
+    load: LoadSocket<'a>,
     /// The accounts of this cluster, by the names that the other servers have for an uploader.
     /// `None` if a name fits several accounts.
     accounts: HashMap<String, Option<String>>,
@@ -92,11 +91,11 @@ struct ProsodyUpload {
 }
 
 /// Runs `jabiru import-files`. Ends with 1 if a file is left out, or if there is none.
-pub fn import_files(args: &ImportFilesArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit {
+pub fn import_files(args: &ImportFilesArgs, load: impl Fn() -> Result<PathBuf, Exit>) -> Exit {
     try_import_files(args, &load).unwrap_or_else(|exit| exit)
 }
 
-fn try_import_files(args: &ImportFilesArgs, load: LoadConfig<'_>) -> Result<Exit, Exit> {
+fn try_import_files(args: &ImportFilesArgs, load: LoadSocket<'_>) -> Result<Exit, Exit> {
     let accounts = accounts_by_uploader(&args.socket, load)?;
     let mut import =
         FileImport { args, load, accounts, stored: 0, stored_bytes: 0, known: 0, left_out: 0 };
@@ -117,7 +116,7 @@ fn try_import_files(args: &ImportFilesArgs, load: LoadConfig<'_>) -> Result<Exit
 /// and its SHA-1 or its local part (ejabberd's `jid_in_url`).
 fn accounts_by_uploader(
     socket: &SocketArgs,
-    load: LoadConfig<'_>,
+    load: LoadSocket<'_>,
 ) -> Result<HashMap<String, Option<String>>, Exit> {
     let all = socket.terminal(load).call_for_all(LIST, &AccountPageRequest::default())?.accounts;
     let mut accounts = HashMap::new();

@@ -46,18 +46,17 @@ use std::sync::mpsc::sync_channel;
 use std::thread;
 
 use clap::Args;
+use jabiru_admin::control_client::SocketArgs;
 use jabiru_admin::import_elements as elements;
 use parking_lot::Mutex;
 
 use crate::cli::Exit;
-use crate::cli::control_socket::SocketArgs;
 use crate::cli::import::dispatcher::ImportDispatcher;
 use crate::cli::import::report::{ImportReport, lock_report};
 use crate::cli::import::source::{
     ImportFileError, ImportRecord, ImportSink, ReadOptions, SqlDialect,
 };
 use crate::cli::import::worker::send_batches;
-use crate::config::Config;
 
 /// Number of requests that are sent to the node in parallel. Parallel requests speed up the import,
 /// because the node combines their changes into one write to disk.
@@ -97,7 +96,7 @@ type ImportReader<'a> =
     &'a dyn Fn(&Path, ReadOptions<'_>, &mut ImportSink<'_>) -> Result<(), ImportFileError>;
 
 /// Imports accounts of another server.
-pub fn import(args: &ImportArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit {
+pub fn import(args: &ImportArgs, load: impl Fn() -> Result<PathBuf, Exit>) -> Exit {
     run_import(args, &format::read_source, load)
 }
 
@@ -107,7 +106,7 @@ pub fn import_list(
     socket: SocketArgs,
     list: PathBuf,
     (domain, dry_run): (Option<&jabiru_xmpp::jid::Domain>, bool),
-    load: impl Fn() -> Result<Config, Exit>,
+    load: impl Fn() -> Result<PathBuf, Exit>,
 ) -> Exit {
     let served = match account_list::served_domains(&socket, &load, domain) {
         Ok(served) => served,
@@ -121,7 +120,7 @@ pub fn import_list(
 fn run_import(
     args: &ImportArgs,
     read: ImportReader<'_>,
-    load: impl Fn() -> Result<Config, Exit>,
+    load: impl Fn() -> Result<PathBuf, Exit>,
 ) -> Exit {
     let path = match args.socket.path(&load) {
         Ok(path) => path,

@@ -1,14 +1,15 @@
 //! Sends the parts of an import to the node, and records its answers in the report.
 
 use std::collections::HashMap;
+use std::path::PathBuf;
 use std::time::Duration;
 
+use jabiru_admin::control_client::{SocketArgs, print_response, send_request_within};
 use jabiru_admin::control_protocol::{ControlRequest, ControlResponse};
 use jabiru_admin::import::{ImportPart, LastTimes};
 use parking_lot::Mutex;
 
 use crate::cli::Exit;
-use crate::cli::control_socket::{SocketArgs, print_response, send_request_within};
 use crate::cli::import::report::{EntryLabel, ImportReport, lock_report};
 use crate::cli::import::source::ImportOrigin;
 
@@ -56,7 +57,7 @@ pub(super) fn send_batches(
             continue;
         }
         let request = ControlRequest::Import { parts, is_dry };
-        let load = || Err(Exit::Usage);
+        let load = || Err::<PathBuf, _>(Exit::Usage);
         let results = match send_request_within(socket, &load, &request, ANSWER_TIME_MAX) {
             Ok(ControlResponse::Imported { taken }) => taken,
             Ok(other) => return print_response(other),

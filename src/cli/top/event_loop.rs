@@ -7,6 +7,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::thread;
 use std::time::Duration;
 
+use jabiru_admin::control_client::exchange;
 use jabiru_admin::control_protocol::{ControlRequest, ControlResponse};
 use jabiru_admin::membership::merge_events;
 use jabiru_host::process::{self, Signal, SignalKind, signal};
@@ -15,7 +16,6 @@ use ratatui::crossterm::event::{self, Event};
 use tokio::runtime::Runtime;
 
 use crate::cli::Exit;
-use crate::cli::control_socket::exchange;
 use crate::cli::top::screen::{KeyAction, Screen, TopSnapshot};
 
 /// Pause between an answer of the node and the next request. The clock on the screen is also

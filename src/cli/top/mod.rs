@@ -6,9 +6,9 @@ mod event_loop;
 mod screen;
 
 use clap::Args;
+use jabiru_admin::control_client::SocketArgs;
 
 use crate::cli::Exit;
-use crate::cli::control_socket::SocketArgs;
 use crate::config::Config;
 
 /// Part of the help text of `jabiru top`: the meaning of its keys and columns.

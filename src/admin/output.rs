@@ -15,12 +15,12 @@ use jabiru_host::process;
 use jabiru_util::terminal::{multi_line, single_line};
 
 /// Writes to standard output, or ends the process if that is not possible.
-pub(super) fn write_stdout(text: fmt::Arguments<'_>) {
+pub fn write_stdout(text: fmt::Arguments<'_>) {
     write_unchanged(&multi_line(&text.to_string()));
 }
 
 /// Clears the terminal, and moves the cursor to its top.
-pub(super) fn clear_screen() {
+pub fn clear_screen() {
     write_unchanged("\x1b[2J\x1b[H");
 }
 
@@ -35,36 +35,40 @@ fn write_unchanged(text: &str) {
 
 /// Writes to standard error. A carriage return at the end stays: it lets the next line of progress
 /// replace this one. Errors are ignored: there is no place to report them.
-pub(super) fn write_stderr(text: fmt::Arguments<'_>) {
+pub fn write_stderr(text: fmt::Arguments<'_>) {
     let text = text.to_string();
     let (text, end) = text.strip_suffix('\r').map_or((&*text, ""), |text| (text, "\r"));
     let _ = process::stderr().write_all(format!("{}{end}", multi_line(text)).as_bytes());
 }
 
 /// Writes one line to standard error.
-pub(super) fn write_stderr_line(text: fmt::Arguments<'_>) {
+pub fn write_stderr_line(text: fmt::Arguments<'_>) {
     write_stderr(format_args!("{}\n", single_line(&text.to_string())));
 }
 
 /// Prints text to standard output.
+#[macro_export]
 macro_rules! print {
-    ($($text:tt)*) => { $crate::cli::output::write_stdout(format_args!($($text)*)) };
+    ($($text:tt)*) => { $crate::output::write_stdout(format_args!($($text)*)) };
 }
 
 /// Prints one or more lines to standard output.
+#[macro_export]
 macro_rules! println {
-    () => { $crate::cli::output::write_stdout(format_args!("\n")) };
+    () => { $crate::output::write_stdout(format_args!("\n")) };
     ($($text:tt)*) => {{
-        $crate::cli::output::write_stdout(format_args!("{}\n", format_args!($($text)*)))
+        $crate::output::write_stdout(format_args!("{}\n", format_args!($($text)*)))
     }};
 }
 
 /// Prints exactly one line to standard error.
+#[macro_export]
 macro_rules! eprintln {
-    ($($text:tt)*) => {{ $crate::cli::output::write_stderr_line(format_args!($($text)*)) }};
+    ($($text:tt)*) => {{ $crate::output::write_stderr_line(format_args!($($text)*)) }};
 }
 
 /// Prints text to standard error, which may have several lines.
+#[macro_export]
 macro_rules! eprint {
-    ($($text:tt)*) => { $crate::cli::output::write_stderr(format_args!($($text)*)) };
+    ($($text:tt)*) => { $crate::output::write_stderr(format_args!($($text)*)) };
 }

@@ -5,10 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use jabiru_admin::control_protocol::{
-    ControlRequest, ControlResponse, LINE_BYTES_MAX, LINE_TOO_LONG, failed,
-};
-use jabiru_features::operator::command::Terminal;
+use jabiru_features::operator::command::{Exit, Terminal};
 use jabiru_features::operator::text::escape_json;
 use jabiru_host::fs::{self, File};
 use jabiru_host::net::blocking::UnixStream;
@@ -17,8 +14,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::cli::Exit;
-use crate::config::Config;
+use crate::control_protocol::{
+    ControlRequest, ControlResponse, LINE_BYTES_MAX, LINE_TOO_LONG, failed,
+};
+use crate::{eprint, eprintln, println};
 
 /// Time limit for a node's answer. It is long because a node that changes data waits for other
 /// nodes before it answers.
@@ -54,7 +53,7 @@ impl SocketArgs {
     }
 
     /// Whether `--socket` or `JABIRU_SOCKET` names the node.
-    pub(super) fn is_given(&self) -> bool {
+    pub fn is_given(&self) -> bool {
         self.given().is_some()
     }
 
@@ -68,15 +67,15 @@ impl SocketArgs {
     ///
     /// # Errors
     /// When the configuration cannot be read.
-    pub fn path(&self, load: LoadConfig<'_>) -> Result<PathBuf, Exit> {
+    pub fn path(&self, load: LoadSocket<'_, impl NamesSocket>) -> Result<PathBuf, Exit> {
         match self.given() {
             Some(path) => Ok(path),
-            None => Ok(load()?.admin.socket),
+            None => Ok(load()?.into_socket()),
         }
     }
 
     /// The terminal with which commands call declared actions at this node.
-    pub fn terminal<'a>(&'a self, load: LoadConfig<'a>) -> Terminal<'a> {
+    pub fn terminal<'a>(&'a self, load: LoadSocket<'a, impl NamesSocket>) -> Terminal<'a> {
         let send = move |request: &Value| {
             let path = self.path(load)?;
             let response: Value = exchange(&path, request, ANSWER_TIME_MAX, None)
@@ -97,12 +96,24 @@ impl SocketArgs {
 }
 
 /// Function that loads the configuration. Commands call it only if they need the configuration.
-pub type LoadConfig<'a> = &'a dyn Fn() -> Result<Config, Exit>;
+pub type LoadSocket<'a, C = PathBuf> = &'a dyn Fn() -> Result<C, Exit>;
+
+/// A configuration, or its part, that has the path of the control socket.
+pub trait NamesSocket: 'static {
+    /// That path.
+    fn into_socket(self) -> PathBuf;
+}
+
+impl NamesSocket for PathBuf {
+    fn into_socket(self) -> PathBuf {
+        self
+    }
+}
 
 /// Sends a request to the node and waits up to `ANSWER_TIME_MAX` for the answer.
 pub fn send_request(
     socket: &SocketArgs,
-    load: LoadConfig<'_>,
+    load: LoadSocket<'_, impl NamesSocket>,
     request: &ControlRequest,
 ) -> Result<ControlResponse, Exit> {
     send_request_within(socket, load, request, ANSWER_TIME_MAX)
@@ -111,7 +122,7 @@ pub fn send_request(
 /// Sends a request to the node and waits up to `time_max` for the answer.
 pub fn send_request_within(
     socket: &SocketArgs,
-    load: LoadConfig<'_>,
+    load: LoadSocket<'_, impl NamesSocket>,
     request: &ControlRequest,
     time_max: Duration,
 ) -> Result<ControlResponse, Exit> {
@@ -119,9 +130,9 @@ pub fn send_request_within(
 }
 
 /// Like [`send_request_within`], but also passes an open file to the node.
-pub(super) fn send_request_with_file(
+pub fn send_request_with_file(
     socket: &SocketArgs,
-    load: LoadConfig<'_>,
+    load: LoadSocket<'_, impl NamesSocket>,
     request: &ControlRequest,
     time_max: Duration,
     file: Option<&File>,
@@ -161,7 +172,7 @@ fn advice(error: io::ErrorKind) -> &'static str {
 ///
 /// # Errors
 /// Fails on an I/O error, or if the answer cannot be parsed.
-pub(super) fn exchange<T: DeserializeOwned>(
+pub fn exchange<T: DeserializeOwned>(
     path: &Path,
     request: &impl Serialize,
     time_max: Duration,
