@@ -1,6 +1,6 @@
 //! Jabiru: a masterless XMPP cluster server. `docs/architecture.md` shows how it is built.
 //!
-//! Each layer up to `admin` is a crate in a folder of `src`, and a module of this one. Only `xml`,
+//! Each layer up to `import` is a crate in a folder of `src`, and a module of this one. Only `xml`,
 //! `xmpp` and `units` are meant for use by other programs.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "unit tests use the real host"))]

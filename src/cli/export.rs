@@ -17,12 +17,12 @@ use jabiru_features::REGISTERED;
 use jabiru_features::operator::FromStart;
 use jabiru_host::fs::{DirBuilder, File, OpenOptions, Permissions};
 use jabiru_host::process;
+use jabiru_import::with_xml_characters;
 use jabiru_xml::element::Element;
 use jabiru_xml::escape::escape_attribute;
 use jabiru_xmpp::namespaces::PUBSUB;
 
 use crate::cli::Exit;
-use crate::cli::import::entries::with_xml_characters;
 use crate::config::Config;
 
 /// The local parts of accounts or chat rooms, by domain.

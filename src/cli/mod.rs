@@ -14,7 +14,6 @@ mod declared;
 #[cfg(test)]
 mod documentation;
 pub mod export;
-pub mod import;
 pub mod init;
 pub mod keys;
 pub mod lifecycle;
@@ -41,6 +40,7 @@ use jabiru_features::operator::command::CommandResult;
 pub use jabiru_features::operator::command::Exit;
 use jabiru_host::fs;
 use jabiru_host::process;
+pub use jabiru_import as import;
 use jabiru_util::error_chain::error_chain;
 use jabiru_util::supervision::spawn_critical;
 use parking_lot::Mutex;

@@ -26,6 +26,7 @@ const LAYERS: &[&[&str]] = &[
     &["features"],
     &["c2s", "component", "s2s"],
     &["admin"],
+    &["import"],
     &["config"],
     &["server"],
 ];
