@@ -10,7 +10,6 @@
 //! | Prosody, `http_file_share` | `RANDOM.bin` | `RANDOM/` and any name |
 
 use std::collections::HashMap;
-use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -26,6 +25,7 @@ use jabiru_features::upload::imported_files::{
     FileImportOutcome, ImportedFile, RANDOM_PART_BYTES_MIN,
 };
 use jabiru_features::upload::slot::UNKNOWN_MEDIA_TYPE;
+use jabiru_host::fs::{self, File};
 use jabiru_util::percent::decode_percent;
 use sha1::{Digest, Sha1};
 
@@ -167,7 +167,7 @@ impl FileImport<'_> {
         for entry in entries.unwrap_or_default() {
             let path = entry.path();
             // a symbolic link could publish any file of this machine
-            let file = match (entry.file_type(), &uploads) {
+            let file = match (entry.metadata(), &uploads) {
                 (Ok(kind), _) if kind.is_dir() && depth < DEPTH_MAX => {
                     self.read_folder(&path, depth + 1)?;
                     continue;

@@ -5,8 +5,9 @@ mod ejabberd_tests;
 
 use std::collections::HashSet;
 use std::io::{self, BufRead};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+
+use jabiru_host::fs;
 
 use crate::ejabberd::{self, EjabberdRows};
 use crate::prosody_sql::{self, ProsodyRows};
@@ -24,12 +25,12 @@ pub(super) fn distinct_inputs(paths: &[PathBuf]) -> Vec<PathBuf> {
 
 /// The device and inode of a file; `None` for standard input.
 pub(super) fn file_identity(path: &Path) -> Option<(u64, u64)> {
-    path.metadata().ok().map(|metadata| (metadata.dev(), metadata.ino()))
+    fs::metadata(path).ok().map(|metadata| (metadata.dev(), metadata.ino()))
 }
 
 /// The SQLite database in a folder of Prosody. Some stores may be in files, and others in it.
 pub(super) fn database_in(folder: &Path) -> Option<PathBuf> {
-    Some(folder.join(prosody_sql::DATABASE_FILE)).filter(|database| database.is_file())
+    Some(folder.join(prosody_sql::DATABASE_FILE)).filter(|database| fs::is_file(database))
 }
 
 /// Detects the format of one of the [`distinct_inputs`], and reads it.
@@ -38,7 +39,7 @@ pub(super) fn read_source(
     options: ReadOptions<'_>,
     sink: &mut ImportSink<'_>,
 ) -> Result<(), ImportFileError> {
-    if path.is_dir() {
+    if fs::is_dir(path) {
         if !prosody_files::is_data_folder(path) && database_in(path).is_none() {
             let why = io::Error::other("this folder has no data of Prosody");
             return Err(ImportFileError::file(path)(why));

@@ -1,12 +1,12 @@
 //! Opens the input of an import: files, pipes and standard input, plain or compressed.
 
 use std::collections::BTreeMap;
-use std::fs::{File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Read};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use jabiru_host::fs::{self, File, OpenOptions};
 use jabiru_host::process::{self, ProcessLocal};
 use miniz_oxide::inflate::stream::{InflateState, inflate};
 use miniz_oxide::{DataFormat, MZFlush, MZStatus};
@@ -58,7 +58,7 @@ struct GzipMember {
 
 /// Opens an input, and unpacks it if it is compressed. Each call reads from its start.
 pub(super) fn open_bytes(path: &Path) -> io::Result<Box<dyn BufRead>> {
-    let file = match path != Path::new(STANDARD_INPUT) && path.metadata()?.is_file() {
+    let file = match path != Path::new(STANDARD_INPUT) && fs::metadata(path)?.is_file() {
         true => Arc::new(File::open(path)?),
         false => copy_of(path)?,
     };
@@ -79,7 +79,7 @@ pub(super) fn open_bytes(path: &Path) -> io::Result<Box<dyn BufRead>> {
 
 /// Whether another program finds at `path` the bytes that [`open_bytes`] returns.
 pub(super) fn is_plain_file(path: &Path) -> io::Result<bool> {
-    if path == Path::new(STANDARD_INPUT) || !path.metadata()?.is_file() {
+    if path == Path::new(STANDARD_INPUT) || !fs::metadata(path)?.is_file() {
         return Ok(false);
     }
     let (start, _) = with_start(File::open(path)?)?;
@@ -103,7 +103,7 @@ pub(super) fn temporary_file() -> io::Result<File> {
     let name = temporary_folder().join(format!("jabiru-import-{:016x}", rand::random::<u64>()));
     let file =
         OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&name)?;
-    std::fs::remove_file(&name)?;
+    fs::remove_file(&name)?;
     Ok(file)
 }
 

@@ -45,7 +45,6 @@ mod stored_xml;
 mod tally;
 mod worker;
 
-use std::fs::File;
 use std::io::BufWriter;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::sync_channel;
@@ -55,6 +54,7 @@ use clap::Args;
 use jabiru_admin::control_client::SocketArgs;
 use jabiru_admin::import_elements as elements;
 use jabiru_features::operator::command::Exit;
+use jabiru_host::fs::{self, File};
 use parking_lot::Mutex;
 
 use crate::dispatcher::ImportDispatcher;
@@ -132,13 +132,13 @@ fn run_import(
         Err(exit) => return exit,
     };
     for path in args.files.iter().filter(|path| *path != Path::new(input::STANDARD_INPUT)) {
-        if let Err(error) = std::fs::metadata(path) {
+        if let Err(error) = fs::metadata(path) {
             eprintln!("jabiru: {}: {error}", path.display());
             return Exit::Failed;
         }
     }
     let inputs = format::distinct_inputs(&args.files);
-    if let Some(report) = args.report.as_deref().filter(|report| report.is_file()) {
+    if let Some(report) = args.report.as_deref().filter(|report| fs::is_file(report)) {
         let identity = format::file_identity(report);
         if inputs.iter().any(|input| format::file_identity(input) == identity) {
             eprintln!("jabiru: --report would overwrite {}: name another file", report.display());

@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use jabiru_admin::import::{PIE, PIE_JABIRU, PIE_MAM};
 use jabiru_cluster::hash::stable_hash;
+use jabiru_host::fs;
 use jabiru_xml::element::Element;
 use jabiru_xml::escape::{attribute_value, unescape};
 use jabiru_xmpp::namespaces::{BLOCKING, CLIENT, PRIVATE, PUBSUB, PUBSUB_OWNER, ROSTER};
@@ -484,7 +485,7 @@ impl PieReader {
         }
         let folders = [self.file.parent().unwrap_or(Path::new("")), &import.top_folder];
         let mut paths = folders.iter().flat_map(|folder| names.map(|name| folder.join(name)));
-        let Some(path) = paths.find(|path| path.is_file()) else {
+        let Some(path) = paths.find(|path| fs::is_file(path)) else {
             return Err(self.content_error(format!("the included file {href} is missing")));
         };
         if !import.included.insert(stable_hash(path.as_os_str().as_encoded_bytes())) {

@@ -7,10 +7,10 @@
 mod tests;
 
 use std::ffi::{OsStr, OsString};
-use std::fs::File;
 use std::io::BufReader;
 use std::path::{Path, PathBuf};
 
+use jabiru_host::fs::{self, File};
 use jabiru_xmpp::date;
 
 use crate::lua::{self, LuaEntry, LuaList, LuaValue};
@@ -36,7 +36,7 @@ struct FoundFiles {
 
 /// Whether this is a data folder of Prosody, or the folder of one host in it.
 pub(super) fn is_data_folder(path: &Path) -> bool {
-    let mut entries = std::fs::read_dir(path).into_iter().flatten().flatten().map(|it| it.path());
+    let mut entries = fs::read_dir(path).into_iter().flatten().flatten().map(|it| it.path());
     is_host_folder(path) || entries.any(|entry| is_host_folder(&entry) || is_xml(&entry))
 }
 
@@ -44,7 +44,7 @@ fn is_host_folder(path: &Path) -> bool {
     // if another service checks the passwords, there may be no folder `accounts`
     ["accounts", "roster", "offline", "config", "pubsub_nodes"]
         .iter()
-        .any(|store| path.join(store).is_dir())
+        .any(|store| fs::is_dir(path.join(store)))
 }
 
 fn is_xml(file: &Path) -> bool {
@@ -64,7 +64,7 @@ fn for_each_entry(
     folder: &Path,
     mut each: impl FnMut(&Path) -> Result<(), ImportFileError>,
 ) -> Result<(), ImportFileError> {
-    let mut entries = std::fs::read_dir(folder).map_err(ImportFileError::file(folder))?;
+    let mut entries = fs::read_dir(folder).map_err(ImportFileError::file(folder))?;
     entries.try_for_each(|entry| each(&entry.map_err(ImportFileError::file(folder))?.path()))
 }
 
@@ -102,7 +102,7 @@ impl FoundFiles {
             return self.files.add(key, &(None, entry.into()));
         }
         // the other files are certificates, sockets and the SQLite database
-        if !entry.is_dir() || name.starts_with('.') || IGNORED_FOLDERS.contains(&&*name) {
+        if !fs::is_dir(entry) || name.starts_with('.') || IGNORED_FOLDERS.contains(&&*name) {
             return Ok(());
         }
         match &*name {
@@ -115,13 +115,13 @@ impl FoundFiles {
         // paths like `.` do not have the name of the folder in them
         let named = match folder.file_name() {
             Some(_) => folder.to_owned(),
-            None => folder.canonicalize().map_err(ImportFileError::file(folder))?,
+            None => fs::canonicalize(folder).map_err(ImportFileError::file(folder))?,
         };
         let Some(host) = decoded(named.file_name()) else {
             self.tally.add(&start_of(folder), "folder of a host", "its name is not a valid domain");
             return Ok(());
         };
-        for_each_entry(folder, |entry| match entry.is_dir() {
+        for_each_entry(folder, |entry| match fs::is_dir(entry) {
             true => self.add_store(&host, entry),
             false => self.add_file(&host, decoded(entry.file_stem()), Some(String::new()), entry),
         })
@@ -152,7 +152,7 @@ impl FoundFiles {
         };
         let key = StoreKey { host: host.to_owned(), user, store };
         match key.sort_key(is_list(file), &origin, &mut self.tally) {
-            Some(position) if (is_list(file) || ending == "dat") && file.is_file() => {
+            Some(position) if (is_list(file) || ending == "dat") && fs::is_file(file) => {
                 return self.files.add(position, &(Some(key), file.into()));
             }
             Some(_) => self.tally.add(&origin, "other files", "Prosody does not read it"),

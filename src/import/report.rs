@@ -2,13 +2,13 @@
 //! read.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::fs::File;
 use std::io::{self, BufWriter, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use jabiru_admin::import::{ImportOutcome, ImportResult};
 use jabiru_features::operator::text::format_columns;
+use jabiru_host::fs::File;
 use jabiru_host::process;
 use jabiru_util::terminal::single_line;
 use parking_lot::{Mutex, MutexGuard};
