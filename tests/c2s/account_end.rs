@@ -1,5 +1,7 @@
 //! The end of an account: a later account of the same name inherits nothing, by whichever way.
 
+use jabiru_host::fs;
+
 use crate::http_upload::slot;
 use crate::invitations::{browse, register, token};
 use crate::registration::{log_in, open_stream, registration, send_iq};
@@ -240,8 +242,8 @@ fn files_slots_and_invitations_end_with_their_account() {
     let [file, unused] = ["a", "b"].map(|name| slot(&mut romeo, 2, name, "text/plain"));
     assert_eq!((put(n0, &file, b"hi"), get(n1, &file).status()), (201, 200));
     let file_count = |node: &Node| {
-        let files = std::fs::read_dir(node.folder.join("data/uploads")).expect("a folder");
-        files.flatten().filter(|file| file.path().is_file()).count()
+        let files = fs::read_dir(node.folder.join("data/uploads")).expect("a folder");
+        files.flatten().filter(|file| fs::is_file(file.path())).count()
     };
     assert_eq!([n0, n1].map(file_count), [1, 1]);
 

@@ -1,5 +1,7 @@
 //! Limits for what a sender puts into archives: `[archive] sender_bytes_max` and `free_bytes_min`.
 
+use jabiru_host::fs;
+
 use crate::account_end::create_room;
 use crate::registration::log_in;
 use crate::support::raw::Raw;
@@ -40,7 +42,7 @@ fn sender_has_one_quota_for_rooms_and_accounts_on_all_nodes_and_over_restarts() 
     let file = nodes.folder.path().join("backup");
     wait_for("the counter is stored", || {
         nodes.list[1].jabiru(&["backup", &file.display().to_string()], "");
-        let backup = std::fs::read(&file).expect("a backup");
+        let backup = fs::read(&file).expect("a backup");
         memchr::memmem::find(&backup, b"archive quota\0juliet@localhost").is_some()
     });
     for at in [1, 0] {

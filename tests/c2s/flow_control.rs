@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use socket2::{Domain, SockRef, Socket, Type};
+use socket2::{Domain, Socket, Type};
 
 use crate::servers::authority::{Authority, CertificateKind};
 use crate::servers::initiator::Initiator;
@@ -74,7 +74,7 @@ fn online(nodes: &Nodes, at: usize, user: &str) -> Raw {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None).expect("a socket");
     socket.set_recv_buffer_size(16 << 10).expect("a buffer");
     socket.connect(&address.into()).expect("a connection");
-    let mut raw = Raw::Plain(socket.into());
+    let mut raw = Raw::Plain(std::net::TcpStream::from(socket).into());
     raw.set_timeout(STEP_TIME_MAX);
     raw.scram(user, "secret", "r");
     raw.send(b"<presence/>");
@@ -330,7 +330,7 @@ fn long_messages_reach_a_slow_reader() {
     // The buffer shrinks after the connection is established. On the loopback interface, whose
     // segments are larger than the buffer, the phone then gets about 150 kB a second: Linux cuts a
     // segment only when its timer for closed windows fires.
-    SockRef::from(phone.tcp()).set_recv_buffer_size(16 << 10).expect("a buffer");
+    phone.tcp().set_recv_buffer_size(16 << 10).expect("a buffer");
     phone.bind("juliet", "secret", "phone");
     phone.send(format!("<enable xmlns='{SM}' resume='true'/>").as_bytes());
     let enabled = phone.read_until("/>");

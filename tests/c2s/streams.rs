@@ -1,6 +1,8 @@
 //! Client streams that violate the protocol or a limit, on real sockets. `stream_protocol` tests
 //! the framer and the negotiation without sockets.
 
+use jabiru_host::fs;
+
 use crate::support::raw::{HEADER, Raw, open_and_close};
 use crate::support::{Node, Nodes, wait_for};
 
@@ -219,10 +221,10 @@ fn each_domain_has_its_own_stream() {
 fn negotiation_timeout_ends_the_stream() {
     let mut nodes = Nodes::prepare(1, "");
     let path = nodes.list[0].folder.join("jabiru.toml");
-    let config = std::fs::read_to_string(&path).expect("a config");
+    let config = fs::read_to_string(&path).expect("a config");
     // the minimum, so that the test is short
     let config = config.replace("[c2s]", "[c2s]\nnegotiation_timeout = '1s'");
-    std::fs::write(&path, config).expect("writable");
+    fs::write(&path, config).expect("writable");
     nodes.list[0].start();
     let mut raw = Raw::plain(&nodes.list[0]);
     raw.send(HEADER.as_bytes());

@@ -2,6 +2,7 @@
 
 use std::process::Command;
 
+use jabiru_host::fs;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, OtherNameValue, SanType};
 
 use crate::streams::start;
@@ -51,7 +52,7 @@ fn tls_without_extended_master_secret_offers_no_tls_exporter() {
     let config = nodes.folder.path().join("openssl.cnf");
     let sections = "openssl_conf = a\n[a]\nssl_conf = b\n[b]\nsystem_default = c\n[c]\n\
         Options = -ExtendedMasterSecret\n";
-    std::fs::write(&config, sections).expect("writable");
+    fs::write(&config, sections).expect("writable");
     let starttls = ["-starttls", "xmpp", "-xmpphost", "localhost"];
     let ports = &nodes.list[0].ports;
     for (port, extra_args) in [(ports.direct, &[][..]), (ports.plain, &starttls)] {
@@ -84,7 +85,7 @@ fn client_with_a_certificate_needs_no_password() {
     let mut nodes = Nodes::prepare(1, "");
     let file = |name: &str| nodes.folder.path().join(name);
     let (authorities, cert_file) = (file("clients.pem"), file("romeo.pem"));
-    std::fs::write(authorities, trusted).expect("writable");
+    fs::write(authorities, trusted).expect("writable");
     let key = "client_certificate_authorities = '../clients.pem'";
     nodes.list[0].configure("[c2s]", &format!("[c2s]\n{key}"));
     nodes.list[0].start();
@@ -96,7 +97,7 @@ fn client_with_a_certificate_needs_no_password() {
         params.subject_alt_names =
             vec![SanType::OtherName((vec![1, 3, 6, 1, 5, 5, 7, 8, 5], name))];
         let certificate = params.signed_by(&key, issuer).expect("signed").pem();
-        std::fs::write(&cert_file, certificate + &key.serialize_pem()).expect("writable");
+        fs::write(&cert_file, certificate + &key.serialize_pem()).expect("writable");
         let mut client = Command::new("openssl");
         client
             .args(["s_client", "-quiet", "-servername", "localhost", "-connect"])

@@ -1,11 +1,11 @@
 //! TLS session tickets: a client resumes its TLS session at any node, also after the node that gave
 //! the ticket was killed.
 
-use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
 use jabiru::net::peer_tls::AnyCertificateVerifier;
+use jabiru_host::fs;
 use rustls::{ClientConfig, SupportedProtocolVersion};
 
 use crate::support::raw::{Raw, config};

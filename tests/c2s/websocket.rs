@@ -3,9 +3,9 @@
 //! WebSocket.
 
 use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::path::Path;
 
+use jabiru_host::net::blocking::TcpStream;
 use tungstenite::Message;
 use tungstenite::protocol::frame::Frame;
 use tungstenite::protocol::frame::coding::{Data, OpCode};

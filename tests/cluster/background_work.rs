@@ -1,9 +1,9 @@
 //! Regular jobs, and those that follow a change of members, read what is due and no more.
 
-use std::fs;
 use std::path::PathBuf;
 
 use jabiru::util::unix_time::now_seconds;
+use jabiru_host::fs;
 
 use crate::copies::{log_in, slot, stored, upload};
 use crate::support::files::put;
@@ -57,7 +57,7 @@ fn uploads_and_regular_counts_do_not_read_the_old_files() {
         node.metric(SEARCHED) - before < FILES as f64 / 5.0
     });
     assert!(node.metric(SEARCHED) >= FILES as f64, "reading the folder is counted");
-    assert!(!old[displaced - 1].exists() && old[displaced].exists());
+    assert!(!fs::exists(&old[displaced - 1]) && fs::exists(&old[displaced]));
     assert_eq!(stored(node, "uploads").len(), old.len());
 }
 
@@ -80,7 +80,7 @@ fn restart_of_another_node_lists_only_the_files_near_a_missing_one() {
         nodes.list[1].kill();
         fs::remove_file(&missing).expect("a file");
         nodes.list[1].start();
-        wait_for("the file is back", || missing.exists());
+        wait_for("the file is back", || fs::exists(&missing));
         nodes.wait_until_all_agree();
         nodes.list[0].metric(SEARCHED) - before < FILES as f64
     });
@@ -94,7 +94,7 @@ fn upload_that_vanishes_from_a_running_node_is_fetched_again() {
     start_all(&mut nodes, "files:soon:1000000");
     for path in paths {
         fs::remove_file(&path).expect("a file");
-        wait_for("the file is back", || path.exists());
+        wait_for("the file is back", || fs::exists(&path));
     }
 }
 

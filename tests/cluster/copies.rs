@@ -1,8 +1,9 @@
 //! Rows, archives and files keep their copies when nodes are replaced and disks fail, and the
 //! operator learns when they do not.
 
-use std::fs;
 use std::path::PathBuf;
+
+use jabiru_host::fs;
 
 use crate::drain::run_command;
 use crate::support::files::{get, put};
@@ -57,7 +58,7 @@ pub(crate) fn expect_files(node: &Node, uploads: &[Upload]) {
 pub(crate) fn stored(node: &Node, folder: &str) -> Vec<PathBuf> {
     let entries = fs::read_dir(node.folder.join("data").join(folder)).expect("a folder");
     let paths = entries.map(|entry| entry.expect("a file").path());
-    paths.filter(|path| path.is_file()).collect()
+    paths.filter(|path| fs::is_file(path)).collect()
 }
 
 /// Gives a node an empty disk.

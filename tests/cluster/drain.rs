@@ -1,9 +1,9 @@
 //! Nodes that stop or drain: their clients go to other nodes and lose nothing.
 
 use std::io::{BufRead, BufReader, Write};
-use std::net::TcpStream;
-use std::os::unix::net::UnixStream;
 use std::thread;
+
+use jabiru_host::net::blocking::{TcpStream, UnixStream};
 
 use crate::crowd::name;
 use crate::support::raw::{HEADER, Raw, open_and_close};

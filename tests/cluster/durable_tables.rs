@@ -4,6 +4,8 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use jabiru_host::fs;
+
 use crate::support::deadline::{wait_for_exit, wait_for_output};
 use crate::support::disk::SmallDisk;
 use crate::support::raw::Raw;
@@ -41,7 +43,7 @@ fn concurrent_changes_of_one_row_converge() {
         nodes.account(&format!("u{user}"), "first");
     }
     let password = nodes.folder.path().join("password");
-    std::fs::write(&password, "another").expect("writable");
+    fs::write(&password, "another").expect("writable");
     let file = format!("--password-file={}", password.display());
     // all of them at the same time, each at another node
     let changes: Vec<_> = (0..60)
@@ -146,20 +148,20 @@ fn backup_restores_missing_rows_and_optionally_older_values() {
         "4 rows backed up\n",
         "with the secret"
     );
-    let mode = std::fs::metadata(&file).expect("a file").permissions();
+    let mode = fs::metadata(&file).expect("a file").permissions();
     assert_eq!(std::os::unix::fs::PermissionsExt::mode(&mode) & 0o777, 0o600);
     // the command opens the file, so it may be one that the node cannot open
     let socket = format!("--socket={}", nodes.list[0].socket());
     let output = run(&["backup", &socket, "-"], "");
     assert_eq!(output.stderr, b"4 rows backed up\n");
-    assert!(output.stdout == std::fs::read(&file).expect("readable"));
+    assert!(output.stdout == fs::read(&file).expect("readable"));
     let jid = |user: &str| format!("{user}@{DOMAIN}");
     nodes.list[1].jabiru(&["user", "remove", &jid("removed")], "");
     nodes.list[1].jabiru(&["user", "password", &jid("changed")], "second");
     nodes.account("new", "first");
 
     // damaged and foreign files change nothing
-    let backup = std::fs::read(&file).expect("readable");
+    let backup = fs::read(&file).expect("readable");
     let other = nodes.folder.path().join("other");
     let restore = |node: &support::Node, args: &[&str]| {
         let socket = format!("--socket={}", node.socket());
@@ -172,7 +174,7 @@ fn backup_restores_missing_rows_and_optionally_older_values() {
         (&b"a,b,c\n"[..], "not a Jabiru backup"),
         (&b"jabiru backup 7\nxxxx"[..], "another version"),
     ] {
-        std::fs::write(&other, bytes).expect("writable");
+        fs::write(&other, bytes).expect("writable");
         let (is_done, printed) = restore(&nodes.list[0], &[other.to_str().expect("a UTF-8 path")]);
         assert!(
             !is_done && printed.contains(error) && printed.contains("nothing was changed"),
@@ -203,7 +205,7 @@ fn backup_restores_missing_rows_and_optionally_older_values() {
     // the cluster loses all its data
     for node in &mut nodes.list {
         node.stop();
-        std::fs::remove_dir_all(node.folder.join("data")).expect("removable");
+        fs::remove_dir_all(node.folder.join("data")).expect("removable");
     }
     nodes.list.iter_mut().for_each(support::Node::start);
     nodes.wait_until_all_agree();
@@ -246,7 +248,7 @@ fn backup_does_not_restore_lifted_blocks_or_revoked_tokens() {
     drop(romeo);
 
     nodes.list[0].stop();
-    std::fs::remove_dir_all(nodes.list[0].folder.join("data")).expect("removable");
+    fs::remove_dir_all(nodes.list[0].folder.join("data")).expect("removable");
     nodes.list[0].start();
     nodes.wait_until_all_agree();
     let output = nodes.list[0].jabiru(&["restore", &path], "");
@@ -300,12 +302,12 @@ fn node_away_for_too_long_drops_deleted_rows() {
         let log = nodes.list[2].log();
         assert!(log.matches("discarded rows of its own").count() >= round, "{log}");
         nodes.list[2].stop();
-        let generation = std::fs::read(data.join("generation")).expect("a generation file");
-        std::fs::remove_dir_all(&data).expect("removable");
+        let generation = fs::read(data.join("generation")).expect("a generation file");
+        fs::remove_dir_all(&data).expect("removable");
         copy(&old, &data);
         if round == 2 {
             // this will be its third incarnation, and the other nodes know the second
-            std::fs::write(data.join("generation"), generation).expect("writable");
+            fs::write(data.join("generation"), generation).expect("writable");
         }
     }
     // by its wrong clock it was not away, but the other nodes know that it was
@@ -323,11 +325,10 @@ fn node_away_for_too_long_drops_deleted_rows() {
 
 /// Copies the files of a folder, without its subfolders, which have uploaded files.
 fn copy(from: &Path, to: &Path) {
-    std::fs::create_dir_all(to).expect("writable");
-    let paths =
-        std::fs::read_dir(from).expect("readable").map(|entry| entry.expect("an entry").path());
-    for path in paths.filter(|path| path.is_file()) {
-        std::fs::copy(&path, to.join(path.file_name().expect("a file"))).expect("copied");
+    fs::create_dir_all(to).expect("writable");
+    let paths = fs::read_dir(from).expect("readable").map(|entry| entry.expect("an entry").path());
+    for path in paths.filter(|path| fs::is_file(path)) {
+        fs::copy(&path, to.join(path.file_name().expect("a file"))).expect("copied");
     }
 }
 
@@ -340,7 +341,7 @@ fn corrupted_rows_are_fetched_from_another_node() {
     let name = format!("romeo@{DOMAIN}");
     let backup = nodes.folder.path().join("backup");
     nodes.list[0].jabiru(&["backup", backup.to_str().expect("a UTF-8 path")], "");
-    let backup = std::fs::read(&backup).expect("readable");
+    let backup = fs::read(&backup).expect("readable");
     let find = |text: &[u8], what: &[u8]| -> Vec<usize> {
         let offsets = text.windows(what.len()).enumerate();
         offsets.filter(|(_, window)| *window == what).map(|(at, _)| at).collect()
@@ -348,11 +349,11 @@ fn corrupted_rows_are_fetched_from_another_node() {
     let begin = find(&backup, name.as_bytes())[0] + name.len() + 10;
     nodes.list[0].stop();
     let path = nodes.list[0].folder.join("data/store.redb");
-    let mut file = std::fs::read(&path).expect("readable");
+    let mut file = fs::read(&path).expect("readable");
     let offsets = find(&file, &backup[begin..begin + 32]);
     assert!(!offsets.is_empty(), "the row is not in the store file");
     offsets.into_iter().for_each(|at| file[at] ^= 0x01);
-    std::fs::write(&path, file).expect("writable");
+    fs::write(&path, file).expect("writable");
     nodes.list[0].start();
     nodes.wait_until_all_agree();
     wait_for("the row is restored", || {

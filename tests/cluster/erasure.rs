@@ -1,7 +1,8 @@
 //! What is deleted leaves the disks of all nodes.
 
-use std::fs;
 use std::path::{Path, PathBuf};
+
+use jabiru_host::fs;
 
 use crate::support::raw::Raw;
 use crate::support::wire::attribute;
@@ -29,7 +30,7 @@ fn log_in(nodes: &Nodes) -> Raw {
 
 pub fn files_in(folder: &Path) -> Vec<PathBuf> {
     let paths = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
-    paths.flat_map(|path| if path.is_dir() { files_in(&path) } else { vec![path] }).collect()
+    paths.flat_map(|path| if fs::is_dir(&path) { files_in(&path) } else { vec![path] }).collect()
 }
 
 /// The files in the data directory of a node that contain `text`.

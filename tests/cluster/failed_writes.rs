@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use jabiru_host::fs;
+
 use crate::support::postgres::{self, Postgres};
 use crate::support::raw::Raw;
 use crate::support::resumption::attribute;
@@ -139,7 +141,7 @@ fn hanging_disk_stops_a_flood_in_a_room_and_its_archive_misses_nothing() {
 /// One of the two senders is at the recipient's home node.
 fn check_offline_messages(config: &str) {
     let (nodes, rule) = start_fallible(2, config, &["romeo", "juliet"]);
-    std::fs::write(&rule, format!("{OFFLINE}romeo@:1000000")).expect("writable");
+    fs::write(&rule, format!("{OFFLINE}romeo@:1000000")).expect("writable");
     std::thread::scope(|scope| {
         for node in &nodes.list {
             scope.spawn(move || {
@@ -152,7 +154,7 @@ fn check_offline_messages(config: &str) {
             });
         }
     });
-    std::fs::remove_file(&rule).expect("it was written");
+    fs::remove_file(&rule).expect("it was written");
     let mut juliet = Raw::web(&nodes.list[0]);
     juliet.bind("juliet", "secret", "web");
     let mut juliet = with_acks(juliet);
@@ -225,7 +227,7 @@ fn request_whose_row_is_not_stored_gets_an_error() {
     let report = "<iq type='set' id='b'><block xmlns='urn:xmpp:blocking'><item jid='spam@example.org'><report xmlns='urn:xmpp:reporting:1' reason='urn:xmpp:reporting:spam'/></item></block></iq>";
     let approval = "<presence type='subscribed' to='juliet@localhost'/>";
     for (request, stored_count) in [(slot, 0), (approval, 0), (report, 1)] {
-        std::fs::write(&rule, format!("romeo@:1000000:{stored_count}")).expect("writable");
+        fs::write(&rule, format!("romeo@:1000000:{stored_count}")).expect("writable");
         romeo.send(request.as_bytes());
         let answer = romeo.read_more_until_any(String::new(), &["</error>", "type='result'"]);
         assert!(answer.contains("type='wait'"), "{request}: {answer}");

@@ -1,8 +1,9 @@
 //! HAProxy and nginx in front of the nodes, and the PROXY protocol.
 
 use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::thread;
+
+use jabiru_host::net::blocking::TcpStream;
 
 use crate::crowd::{ChatClients, name};
 use crate::drain::{make_accounts, run_command};

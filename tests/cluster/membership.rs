@@ -1,9 +1,10 @@
 //! Nodes join, leave, are removed and come back. A second node with the same name is refused.
 //! Cookies and addresses change while the cluster runs.
 
-use std::fs;
-use std::net::TcpStream;
 use std::time::Instant;
+
+use jabiru_host::fs;
+use jabiru_host::net::blocking::{TcpListener, TcpStream};
 
 use crate::drain::run_command;
 use crate::support::raw::Raw;
@@ -208,7 +209,7 @@ fn stopped_node_can_be_started_at_once() {
     for command in ["stop", "stop", "stop", "leave"] {
         let process = nodes.list[1].id();
         nodes.list[1].jabiru(&[command], "");
-        let state = fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
+        let state = std::fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
         // a zombie: its parent, this test, has not read its exit code yet
         assert!(state.contains(") Z "), "{program} {command} returned while the node ran: {state}");
         assert_eq!(nodes.list[1].wait(), Some(0));
@@ -463,7 +464,7 @@ fn copy_all(from: &std::path::Path, to: &std::path::Path) {
     for entry in fs::read_dir(from).expect("readable") {
         let entry = entry.expect("readable");
         let (path, target) = (entry.path(), to.join(entry.file_name()));
-        match entry.file_type().expect("a type") {
+        match entry.metadata().expect("a type") {
             kind if kind.is_dir() => copy_all(&path, &target),
             kind if kind.is_file() => drop(fs::copy(path, target).expect("copied")),
             // the control socket is not copied
@@ -492,7 +493,7 @@ fn silent_seed_is_reported() {
     wait_for("a warning is logged", || {
         nodes.list[0].log().lines().any(|line| line.contains("WARN") && line.contains(&seed))
     });
-    let listener = std::net::TcpListener::bind(&seed).expect("a free port");
+    let listener = TcpListener::bind(&seed).expect("a free port");
     wait_for("the seed no longer counts as silent", || metric_is(&nodes, 0));
     drop(listener);
 }

@@ -1,12 +1,12 @@
 //! What the sender of a message is told when another node, or another store, does not take it.
 
-use std::fs;
-use std::net::TcpListener;
+use jabiru_host::fs;
+use jabiru_host::net::blocking::TcpListener;
 
 use crate::drain::run_command;
 use crate::failed_writes::{OFFLINE, acknowledged, log_in, say, start_fallible, with_acks};
 use crate::support::resumption::attribute;
-use crate::support::{Nodes, wait_for};
+use crate::support::{Nodes, temp_file, wait_for};
 
 /// One of the two senders is at the recipient's home node.
 #[test]
@@ -68,8 +68,8 @@ fn read_marker_that_is_not_stored_is_an_error_before_the_acknowledgement() {
 fn messages_wait_for_their_webhook_events_and_are_refused_at_a_full_queue() {
     const ROOM: &str = "hall@conference.localhost";
     let receiver = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let secret = tempfile::NamedTempFile::new().expect("a file");
-    fs::write(&secret, format!("whsec_{}", "A".repeat(32))).expect("writable");
+    let secret = temp_file();
+    fs::write(secret.path(), format!("whsec_{}", "A".repeat(32))).expect("writable");
     let config = format!(
         "[c2s.per_account]\nexempt = ['romeo@localhost']\n[[webhooks]]\nname = 'hooked'\n\
          url = 'http://{}/'\nsecret_file = {:?}\nevents = ['message.sent', 'room.message']\n",

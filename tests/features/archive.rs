@@ -1,9 +1,8 @@
 //! Message Archive Management (XEP-0313), also after the home node of an account was killed.
 
-use std::fs;
-
 use jabiru::cluster::home_node::home_node;
 use jabiru::cluster::node::NodeName;
+use jabiru_host::fs;
 
 use crate::client::online;
 use crate::offline::{log_in, numbers, send_numbered};
@@ -322,7 +321,8 @@ fn damage(node: &Node, removes_all: bool) {
     }
     let files = fs::read_dir(folder).expect("a folder of archives");
     let files = files.map(|file| file.expect("a file").path());
-    let is_large = |path: &std::path::PathBuf| path.metadata().is_ok_and(|file| file.len() > 1_000);
+    let is_large =
+        |path: &std::path::PathBuf| fs::metadata(path).is_ok_and(|file| file.len() > 1_000);
     for path in files.filter(is_large) {
         let mut bytes = fs::read(&path).expect("readable");
         let last = bytes.iter().rposition(|byte| *byte != 0).expect("not only zeros");

@@ -1,6 +1,8 @@
 //! Old clients kept bookmarks in a PEP node of their own. These appear in the list that new clients
 //! use.
 
+use jabiru_host::fs;
+
 use crate::client::{log_in, online};
 use crate::support::Nodes;
 
@@ -21,7 +23,7 @@ fn legacy_and_native_bookmarks_are_one_list() {
          <pubsub xmlns='http://jabber.org/protocol/pubsub'>{items}</pubsub></user></host></server-data>"
     );
     let file = nodes.folder.path().join("moved.xml");
-    std::fs::write(&file, export).expect("writable");
+    fs::write(&file, export).expect("writable");
     nodes.list[0].jabiru(&["import", file.to_str().expect("UTF-8")], "");
     let assert_has_all = |received: &str, rooms: &[&str]| {
         assert!(received.contains("url='http://example.org'"), "{received}");

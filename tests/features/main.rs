@@ -29,5 +29,6 @@ mod room_rules;
 mod rooms;
 mod roster;
 mod service_discovery;
+mod simulated_nodes;
 mod slixmpp;
 mod vcard;

@@ -1,5 +1,7 @@
 //! Personal Eventing Protocol (XEP-0163).
 
+use jabiru_host::fs;
+
 use crate::client::{Client, log_in, online, wait_for_sessions};
 use crate::support::{Nodes, wait_for};
 
@@ -37,7 +39,7 @@ fn items(client: &mut Client, node: &str) -> String {
 fn is_stored(nodes: &Nodes, index: usize, text: &str) -> bool {
     let path = nodes.folder.path().join("backup");
     nodes.list[index].jabiru(&["backup", &path.display().to_string()], "");
-    String::from_utf8_lossy(&std::fs::read(path).expect("a backup")).contains(text)
+    String::from_utf8_lossy(&fs::read(path).expect("a backup")).contains(text)
 }
 
 #[test]

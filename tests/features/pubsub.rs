@@ -5,15 +5,15 @@ mod pages;
 mod removed_creators;
 mod subscriptions;
 
-use std::fs;
 use std::time::Instant;
 
+use jabiru_host::fs;
 use sha1::{Digest, Sha1};
 
 use crate::client::{Client, online, wait_for_sessions};
 use crate::rooms::between;
 use crate::support::component::Component;
-use crate::support::{self, DOMAIN, Node, Nodes, wait_for};
+use crate::support::{self, DOMAIN, Node, Nodes, tempdir, wait_for};
 
 const PUBSUB: &str = "http://jabber.org/protocol/pubsub";
 const GATEWAY: &str = "gateway.localhost";
@@ -290,7 +290,7 @@ fn export_and_import_keep_nodes() {
     for device in ["paris@example.net/desk", "paris@example.net/laptop"] {
         old.jabiru(&["pubsub", "subscribe", "romeo@localhost", "diary", device], "");
     }
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempdir();
     let file = folder.path().join("all.xml").display().to_string();
     old.jabiru(&["export", "--output", &file], "");
     new.jabiru(&["import", &file], "");
@@ -379,7 +379,7 @@ fn client_libraries_use_the_service() {
 /// Imports `files`, which have the node `news` of the service in the form of another server.
 #[track_caller]
 fn check_import(files: &[(&str, String)], source: &str) {
-    let (nodes, folder) = (start(1, ""), tempfile::tempdir().expect("a folder"));
+    let (nodes, folder) = (start(1, ""), tempdir());
     for (name, text) in files {
         let path = folder.path().join(name);
         fs::create_dir_all(path.parent().expect("a folder")).expect("writable");

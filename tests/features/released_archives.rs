@@ -1,7 +1,6 @@
 //! The archives in the data directories and backups of released versions (`tests/released`). Their
 //! nodes `n1` to `n3` served `sut.lab`.
 
-use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -9,6 +8,7 @@ use jabiru::store::engine::embedded::EmbeddedStore;
 use jabiru::store::engine::{Store, StoreReader, StoreWrite};
 use jabiru::store::node_registry::NodeRow;
 use jabiru::store::row::DurableRow;
+use jabiru_host::fs;
 
 use crate::support::raw::Raw;
 use crate::support::{Node, Nodes, deadline, wait_for};
@@ -44,7 +44,7 @@ fn prepare(count: usize) -> Nodes {
 fn unpack(release: &str) -> Nodes {
     let mut nodes = prepare(4);
     nodes.list.remove(0);
-    let packed = fs::File::open(sample_file(release, "data.tar.zst")).expect("a sample");
+    let packed = std::fs::File::open(sample_file(release, "data.tar.zst")).expect("a sample");
     let tar = nodes.folder.path().join("data.tar");
     fs::write(&tar, zstd::decode_all(packed).expect("zstd")).expect("writable");
     let mut unpack = Command::new("tar");

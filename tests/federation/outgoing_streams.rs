@@ -1,8 +1,9 @@
 //! Streams that the service opens to a server of the test, which sends each byte: acknowledgements,
 //! resumption, errors and timeouts.
 
-use std::net::TcpListener;
 use std::path::PathBuf;
+
+use jabiru_host::net::blocking::TcpListener;
 
 use crate::servers::acceptor::{Accepted, accept, secured};
 use crate::servers::authority::{Authority, CertificateKind};

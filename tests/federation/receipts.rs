@@ -1,7 +1,7 @@
 //! Another server gets the acknowledgement of a message when that is stored.
 
-use std::fs;
-use std::net::TcpListener;
+use jabiru_host::fs;
+use jabiru_host::net::blocking::TcpListener;
 
 use crate::servers::acceptor::accept;
 use crate::servers::authority::{Authority, CertificateKind};

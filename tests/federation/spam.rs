@@ -1,6 +1,6 @@
 //! Spam from other servers: limits for non-contacts, blocked accounts and lists of spammers.
 
-use std::fs;
+use jabiru_host::fs;
 
 use crate::servers::person::Person;
 use crate::servers::service::{Plan, start};

@@ -1,5 +1,7 @@
 //! `jabiru user add --list`. The forms of lists are tested beside their reader.
 
+use jabiru_host::fs;
+
 use crate::run_command;
 use crate::support::Nodes;
 use crate::support::raw::Raw;
@@ -11,7 +13,7 @@ fn list_is_read_by_its_header_with_a_domain_and_as_a_dry_run() {
     let path = node.folder.join("people.csv");
     let lines =
         "Staff\rPassword;Name;Account\rr0m30 ;Romeo;romeo\r\"hunter2;Nurse;nurse\rj0l13t;;juliet\r";
-    std::fs::write(&path, lines).expect("writable");
+    fs::write(&path, lines).expect("writable");
     let (socket, path) = (node.socket(), path.to_str().expect("text"));
     let add = |flags: &[&str]| {
         let words = [&["user", "--socket", &socket, "add", "--list", path], flags].concat();

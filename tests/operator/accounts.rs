@@ -1,9 +1,8 @@
 //! Commands that change accounts, rosters and stored messages, and what clients on any node see of
 //! them.
 
-use std::fs;
-
 use jabiru::sasl::hash::HashFunction;
+use jabiru_host::fs;
 
 use crate::support::raw::{HEADER, Raw};
 use crate::support::{DOMAIN, Node, Nodes, run, wait_for};

@@ -2,8 +2,8 @@
 
 use std::net::SocketAddr;
 
+use jabiru_host::net::blocking::TcpStream;
 use serde_json::Value;
-use socket2::{Domain, Socket, Type};
 
 use crate::run_command;
 use crate::support::raw::Raw;
@@ -11,12 +11,9 @@ use crate::support::{Node, Nodes, wait_for};
 
 /// A client that connects from this address.
 fn connect_from(node: &Node, address: &str) -> Raw {
-    let socket = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
-    let source: SocketAddr = format!("{address}:0").parse().expect("an address");
-    socket.bind(&source.into()).expect("loopback");
+    let source = address.parse().expect("an address");
     let target = SocketAddr::new(node.placement.host, node.ports.web);
-    socket.connect(&target.into()).expect("the node listens");
-    Raw::web_over(socket.into())
+    Raw::web_over(TcpStream::connect_from(source, target).expect("the node listens"))
 }
 
 #[test]

@@ -1,8 +1,7 @@
 //! Unusable certificates are reported by `jabiru check` and `jabiru status`, in metrics and in the
 //! log.
 
-use std::fs;
-
+use jabiru_host::fs;
 use rcgen::{CertificateParams, KeyPair};
 use time::{Duration, OffsetDateTime};
 

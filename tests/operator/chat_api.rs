@@ -2,8 +2,8 @@
 //! limited to domains.
 
 use std::io::{Read, Write};
-use std::net::TcpStream;
 
+use jabiru_host::net::blocking::TcpStream;
 use serde_json::{Value, json};
 
 use crate::http_api::{ALL_SCOPES, check, nodes, token};

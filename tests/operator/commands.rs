@@ -1,14 +1,15 @@
 //! Commands of `jabiru` as an operator types them: output, exit codes and files.
 
-use std::fs;
 use std::io::{Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
 
 use jabiru::accounts::auth::config as auth;
+use jabiru_host::fs;
+use jabiru_host::net::blocking::{TcpStream, UnixStream};
 
 use crate::support::raw::Raw;
-use crate::support::{self, JABIRU, Nodes, STEP_TIME_MAX, succeed, wait_for};
+use crate::support::{self, JABIRU, Nodes, STEP_TIME_MAX, succeed, tempdir, wait_for};
 use crate::{check, run_command};
 
 #[test]
@@ -32,14 +33,14 @@ fn check_reads_the_configuration_and_its_files() {
     check(&["check", "-c", path, "--set", "c2s.depth_max=1"], 2, "c2s.depth_max: 1 is not between");
     check(&["check", "-c", path, "--set", "cluster.cookie_file=none"], 2, "jabiru cookie --write");
     let cookie = folder.join("../cookie");
-    fs::set_permissions(&cookie, fs::Permissions::from_mode(0o644)).expect("writable");
+    fs::set_permissions(&cookie, std::fs::Permissions::from_mode(0o644)).expect("writable");
     check(&["check", "-c", path], 2, "can be read by others (mode 644)");
     check(&["serve", "-c", path], 1, "chmod 600");
 }
 
 #[test]
 fn cookie_file_is_private_and_never_overwritten() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempdir();
     let path = folder.path().join("cookie");
     let path = path.to_str().expect("text");
     check(&["cookie", "--write", path], 0, "give every node");
@@ -190,8 +191,7 @@ fn foreign_cluster_traffic_is_counted_and_ignored() {
     for datagram in datagrams {
         udp.send_to(datagram, ("127.0.0.1", node.ports.mesh)).expect("sent");
     }
-    let mut tcp =
-        std::net::TcpStream::connect(("127.0.0.1", node.ports.mesh)).expect("the node listens");
+    let mut tcp = TcpStream::connect(("127.0.0.1", node.ports.mesh)).expect("the node listens");
     tcp.write_all(b"GET / HTTP/1.1\r\n\r\n").expect("sent");
     wait_for("the refusals are counted", || {
         node.metric("jabiru_cluster_gossip_refused_total{reason=\"foreign\"}") > 0.0
@@ -244,8 +244,7 @@ fn control_socket_is_private() {
     for (request, expected) in
         [("{\"do\":\"dance\"}\n", "no such command"), (&" ".repeat(1 << 20), "at most 1 MiB")]
     {
-        let mut stream = std::os::unix::net::UnixStream::connect(nodes.list[0].socket())
-            .expect("the node listens");
+        let mut stream = UnixStream::connect(nodes.list[0].socket()).expect("the node listens");
         stream.set_read_timeout(Some(STEP_TIME_MAX)).expect("a timeout");
         stream.write_all(request.as_bytes()).expect("sent");
         let mut answer = String::new();

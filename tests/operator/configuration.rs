@@ -1,16 +1,17 @@
 //! Input as operators type it: it is accepted if its meaning is clear; otherwise `jabiru check`
 //! names the cause.
 
-use std::fs;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
+use jabiru_host::fs;
+
 use crate::run_command;
-use crate::support::{JABIRU, Nodes, deadline, succeed};
+use crate::support::{JABIRU, Nodes, TempDir, deadline, succeed, tempdir};
 
 /// A folder with all files that a configuration needs.
-fn folder() -> tempfile::TempDir {
-    let folder = tempfile::tempdir().expect("a folder");
+fn folder() -> TempDir {
+    let folder = tempdir();
     let path = |name: &str| folder.path().join(name).to_str().expect("text").to_owned();
     succeed(&["cookie", "--write", &path("cookie")], "");
     succeed(&["cert", "--domain", "im", "--domain", "conference.im", "--out", &path("tls")], "");
@@ -68,7 +69,7 @@ fn unusable_data_directory_is_reported() {
         run_check(folder.path(), text.as_bytes())
     };
     assert_eq!(directory("new/data"), (0, "all is well\n".into()));
-    assert!(!folder.path().join("new").exists(), "`check` does not create the directory");
+    assert!(!fs::exists(folder.path().join("new")), "`check` does not create the directory");
     let (exit, text) = directory("cookie/data");
     assert!(exit == 2 && text.contains("cannot use the data directory cookie/data"), "{text}");
     let (exit, text) = directory("cookie");
@@ -113,7 +114,7 @@ fn socket_option_in_any_position_and_closed_pipes() {
         let text = String::from_utf8_lossy(&output.stderr).into_owned();
         assert_eq!((output.status.code(), &*text), (Some(0), ""), "{args:?}");
     }
-    let full = fs::File::options().write(true).open("/dev/full").expect("/dev/full exists");
+    let full = std::fs::File::options().write(true).open("/dev/full").expect("/dev/full exists");
     let output = run_with_stdout(full, &["completions", "bash"]);
     assert_eq!(output.status.code(), Some(1), "unlike a closed pipe, a full disk is an error");
 }

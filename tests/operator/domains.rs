@@ -1,8 +1,8 @@
 //! Settings for each domain, their administrators, and domains that a reload adds or removes.
 
 use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
 
+use jabiru_host::net::blocking::{TcpListener, TcpStream};
 use serde_json::{Value, json};
 
 use crate::run_command;

@@ -1,10 +1,10 @@
 //! The help desk: its page, links that reset passwords, welcome messages and announcements.
 
 use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
 
+use jabiru_host::net::blocking::TcpStream;
 use serde_json::json;
 
 use crate::domains::{add_account, command, enter, exchange, has, iq, log_in};

@@ -2,10 +2,10 @@
 //! the OpenAPI description.
 
 use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
 
+use jabiru_host::net::blocking::TcpStream;
 use serde_json::{Value, json};
 
 use crate::run_command;
@@ -455,10 +455,7 @@ fn tls_is_supported_and_the_api_is_off_by_default() {
     assert_eq!(request_over(stream, "GET /cluster", &all, None).status, 200);
     let port = free_port();
     let off = Nodes::start_with(1, &format!("[api]\nlisten = [\"127.0.0.1:{port}\"]\n"));
-    assert!(
-        std::net::TcpStream::connect(("127.0.0.1", port)).is_err(),
-        "the API is off by default"
-    );
+    assert!(TcpStream::connect(("127.0.0.1", port)).is_err(), "the API is off by default");
     assert!(off.list[0].http("/api/v1/openapi.json").starts_with("HTTP/1.1 404"));
 }
 

@@ -3,18 +3,17 @@
 //! subscription request, a vCard, private XML, a blocked address, a bookmark, an avatar, three
 //! offline messages and a chat room. The domain `old.example` is replaced by that of the tests.
 
-use std::fs;
 use std::io::{Read, Write};
 use std::os::unix::fs::PermissionsExt;
-use std::os::unix::net::UnixStream;
 use std::path::Path;
 
-use tempfile::TempDir;
+use jabiru_host::fs;
+use jabiru_host::net::blocking::UnixStream;
 
 use crate::support::disk::SmallDisk;
 use crate::support::raw::{HEADER, Raw};
 use crate::support::slix::Slix;
-use crate::support::{DOMAIN, Node, Nodes, STEP_TIME_MAX, wait_for};
+use crate::support::{DOMAIN, Node, Nodes, STEP_TIME_MAX, TempDir, tempdir, wait_for};
 use crate::{check, run_command};
 
 /// Archives that keep messages of any age: those in the files have a fixed date.
@@ -26,7 +25,7 @@ pub(crate) fn copy_fixture(what: &str) -> TempDir {
         for entry in fs::read_dir(from).expect("readable").flatten() {
             let name = entry.file_name().into_string().expect("text");
             let to = to.join(name.replace("old%2eexample", DOMAIN));
-            if entry.path().is_dir() {
+            if fs::is_dir(entry.path()) {
                 fs::create_dir(&to).expect("writable");
                 copy(&entry.path(), &to);
             } else {
@@ -37,11 +36,11 @@ pub(crate) fn copy_fixture(what: &str) -> TempDir {
         }
     }
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/operator/moved").join(what);
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempdir();
     copy(&root, folder.path());
     // the rooms of Prosody have a folder of their own
     let rooms = folder.path().join(format!("rooms%2e{DOMAIN}"));
-    if rooms.exists() {
+    if fs::exists(&rooms) {
         let renamed = folder.path().join(format!("conference%2e{DOMAIN}"));
         fs::rename(rooms, renamed).expect("writable");
     }
@@ -236,7 +235,7 @@ fn archive_is_imported_for_a_room_that_is_in_use() {
 
 #[test]
 fn archive_of_a_missing_room_and_data_of_other_domains_are_reported() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempdir();
     let write = |name: &str, text: &str| {
         let path = folder.path().join("prosody").join(name);
         fs::create_dir_all(path.parent().expect("a folder")).expect("writable");
@@ -262,7 +261,7 @@ fn archive_of_a_missing_room_and_data_of_other_domains_are_reported() {
 fn skipped_data_is_reported_with_its_place() {
     let nodes = Nodes::start(1);
     nodes.account("romeo", "another");
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempdir();
     let write = |name: &str, text: &str| {
         let path = folder.path().join(name);
         fs::write(&path, text).expect("writable");
@@ -318,7 +317,7 @@ fn skipped_data_is_reported_with_its_place() {
 #[test]
 fn list_with_accounts_that_are_left_out_fails() {
     let nodes = Nodes::start(1);
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempdir();
     let path = folder.path().join("people.csv");
     let add = |lines: &str| {
         fs::write(&path, lines.replace("DOMAIN", DOMAIN)).expect("writable");
@@ -337,7 +336,7 @@ fn list_with_accounts_that_are_left_out_fails() {
 #[test]
 fn messages_of_one_second_keep_their_order() {
     let nodes = Nodes::start_with(1, ARCHIVE);
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempdir();
     let (count, filler) = (6, "x".repeat(100_000));
     let delay = "<delay xmlns='urn:xmpp:delay' stamp='2026-12-18T18:12:58Z'/>";
     let message = |text: &str, number: usize, delay: &str| {
@@ -387,7 +386,7 @@ fn export_can_be_imported() {
         |args: &[&str]| run_command(&[&["export", "--socket", &socket][..], args].concat(), "");
     // an existing file loses its read permissions, as the export contains password keys
     fs::write(file, "old").expect("writable");
-    fs::set_permissions(file, fs::Permissions::from_mode(0o644)).expect("writable");
+    fs::set_permissions(file, std::fs::Permissions::from_mode(0o644)).expect("writable");
     assert_eq!(export(&["--output", file]), (0, String::new()));
     let mode = fs::metadata(file).expect("a file").permissions().mode();
     assert_eq!(mode & 0o777, 0o600, "the export contains password keys");
@@ -408,7 +407,7 @@ fn export_can_be_imported() {
 /// If users had turned their archive off, their messages are not archived here either.
 #[test]
 fn archive_preferences_are_imported() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempdir();
     let path = |name: &str| folder.path().join(name).display().to_string();
     let write = |name: &str, text: &str| {
         let path = folder.path().join(name);
@@ -468,7 +467,7 @@ fn dump(folder: &TempDir, name: &str, password: &str) -> String {
 fn refused_account_changes_nothing_of_an_existing_one() {
     let nodes = Nodes::start_with(1, ARCHIVE);
     nodes.account("nurse", "another");
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempdir();
     let mut files = ["nurse", "juliet"].map(|name| dump(&folder, name, "secret"));
     let (exit, text) = import(&nodes, &[&files[0], &files[1], "--domain", DOMAIN]);
     assert!(exit == 1 && text.contains("1 account taken over, 1 left out"), "{text}");
@@ -489,7 +488,7 @@ fn refused_account_changes_nothing_of_an_existing_one() {
 #[test]
 fn archive_is_imported_again_after_its_account_was_removed() {
     let nodes = Nodes::start_with(1, ARCHIVE);
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempdir();
     let (file, nurse) = (dump(&folder, "nurse", "secret"), format!("nurse@{DOMAIN}"));
     let socket = nodes.list[0].socket();
     for _ in 0..2 {
@@ -547,7 +546,7 @@ fn parts_of_an_account_need_its_ticket() {
 #[test]
 fn only_active_privacy_lists_are_imported() {
     let nodes = Nodes::start(1);
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempdir();
     let list = |name: &str, address: &str| {
         let item = format!("<item type='jid' value='{address}@{DOMAIN}' action='deny' order='1'/>");
         format!("<list name='{name}'>{item}</list>")
@@ -580,7 +579,7 @@ fn only_active_privacy_lists_are_imported() {
 #[test]
 fn rooms_are_imported_whole_or_reported() {
     let nodes = Nodes::start(1);
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempdir();
     let room = |name: &str, owner: &str, description: &str| {
         let field =
             format!("<field var='muc#roomconfig_roomdesc'><value>{description}</value></field>");
@@ -664,7 +663,7 @@ fn import_can_be_repeated_after_a_full_disk() {
     let data = nodes.list[0].folder.join("data");
     let Some(disk) = SmallDisk::mount(&data, "128m") else { return };
     nodes.list[0].start();
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempdir();
     let file = accounts_with_vcards(&folder, 100, 100_000);
     disk.fill();
     let (exit, text) = import(&nodes, &[&file]);
@@ -682,7 +681,7 @@ fn import_can_be_repeated_after_a_full_disk() {
 #[test]
 fn import_goes_on_when_a_node_is_killed() {
     let mut nodes = Nodes::start(3);
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempdir();
     let file = accounts_with_vcards(&folder, 200, 1_000);
     let socket = nodes.list[0].socket();
     let (exit, text) = std::thread::scope(|scope| {
@@ -700,7 +699,7 @@ fn import_goes_on_when_a_node_is_killed() {
 /// An external service checks the passwords, here as on the old server.
 #[test]
 fn accounts_without_passwords_keep_their_data() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempdir();
     let write = |name: &str, text: &str| {
         let path = folder.path().join(name);
         fs::create_dir_all(path.parent().expect("a folder")).expect("writable");

@@ -2,16 +2,15 @@
 //! silently, and what protects someone stays closed. The files follow the sources of ejabberd,
 //! Prosody, Openfire and Tigase.
 
-use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use tempfile::TempDir;
+use jabiru_host::fs;
 
 use crate::import::import;
 use crate::run_command;
 use crate::support::raw::Raw;
-use crate::support::{DOMAIN, Node, Nodes};
+use crate::support::{DOMAIN, Node, Nodes, TempDir, tempdir};
 
 const PUBSUB: &str = "http://jabber.org/protocol/pubsub";
 
@@ -30,7 +29,7 @@ fn document(users: &str) -> String {
 /// Imports a document, first as a dry run, which must end with the same table. Returns the report.
 #[track_caller]
 fn import_document(nodes: &Nodes, text: &str) -> String {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempdir();
     let file = write(&folder, "a.xml", text);
     let (dry, real) = (import(nodes, &[&file, "--dry-run"]), import(nodes, &[&file]));
     assert_eq!((dry.0, real.0), (0, 0), "{}\n{}", dry.1, real.1);
@@ -168,7 +167,7 @@ fn access_models_hold_in_any_order() {
 #[test]
 fn files_of_tigase_and_stanzas_without_namespace_are_read() {
     let nodes = Nodes::start(1);
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempdir();
     let ns = "xmlns='urn:xmpp:pie:0' xmlns:xi='http://www.w3.org/2001/XInclude'";
     let main = format!("<server-data {ns}><xi:include href='d.xml'/></server-data>");
     let main = write(&folder, "server-data.xml", &main);
@@ -272,7 +271,7 @@ fn old_messages_get_a_warning_and_can_follow() {
 #[test]
 fn compressed_files_and_standard_input_are_read() {
     let nodes = Nodes::start(1);
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempdir();
     let dump = |name: &str| {
         format!("INSERT INTO users(username, password, salt) VALUES ('{name}', 'x', '');\n")
     };
@@ -375,7 +374,7 @@ fn keys_in_place_of_a_password_are_no_password() {
 fn data_of_an_account_that_is_here_does_not_fail_the_import() {
     let nodes = Nodes::start(1);
     nodes.account("ann", "x");
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempdir();
     write(&folder, "other%2elocalhost/accounts/bob.dat", "return { [\"password\"] = \"x\"; };");
     write(&folder, "localhost/roster/ann.dat", "return { [\"j@x\"] = {}; };");
     let (exit, report) = import(&nodes, &[&folder.path().display().to_string()]);

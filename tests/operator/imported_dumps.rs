@@ -1,13 +1,15 @@
 //! Dumps as the versions of ejabberd and MongooseIM and the tools of their databases write them.
 
+use jabiru_host::fs;
+
 use crate::import::{ARCHIVE, import};
 use crate::support::raw::Raw;
-use crate::support::{DOMAIN, Nodes};
+use crate::support::{DOMAIN, Nodes, tempdir};
 
 fn import_dump(nodes: &Nodes, dump: &str, flags: &[&str]) -> (i32, String) {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempdir();
     let path = folder.path().join("move.sql");
-    std::fs::write(&path, dump.replace("DOMAIN", DOMAIN)).expect("writable");
+    fs::write(&path, dump.replace("DOMAIN", DOMAIN)).expect("writable");
     import(nodes, &[&[path.to_str().expect("text"), "--domain", DOMAIN][..], flags].concat())
 }
 
@@ -102,10 +104,10 @@ fn input_is_read_once_and_not_overwritten() {
          COPY prosodyarchive (host, \"user\", store, key, \"when\", type, value) FROM stdin;\n\
          {DOMAIN}\tann\toffline\tk\t1797617602\txml\t<message><body>hi</body></message>\n\\.\n"
     );
-    let (nodes, folder) = (Nodes::start(1), tempfile::tempdir().expect("a folder"));
+    let (nodes, folder) = (Nodes::start(1), tempdir());
     // the content of a file decides how it is read, so a dump can stand for the database
     let database = folder.path().join("prosody.sqlite");
-    std::fs::write(&database, &dump).expect("writable");
+    fs::write(&database, &dump).expect("writable");
     let [database, folder] = [&*database, folder.path()].map(|path| path.to_str().expect("text"));
     let (exit, text) = import(&nodes, &[folder, "--dry-run", "--report", database]);
     assert!(exit != 0 && text.contains("would overwrite"), "{text}");

@@ -1,11 +1,12 @@
 //! Files that were uploaded to another server (`jabiru import-files`).
 
-use std::fs;
 use std::path::Path;
+
+use jabiru_host::fs;
 
 use crate::run_command;
 use crate::support::files::{get, put};
-use crate::support::{DOMAIN, Nodes};
+use crate::support::{DOMAIN, Nodes, tempdir};
 
 /// ejabberd's folder of `romeo@localhost`, and two random parts as it makes them.
 const USER: &str = "681e712f6c8536009a88f2e971a6c239c4aaba87";
@@ -27,7 +28,7 @@ fn import(nodes: &Nodes, folder: &Path, flags: &[&str]) -> (i32, String) {
 fn links_of_imported_files_work_at_every_node() {
     let mut nodes = Nodes::start(3);
     nodes.account("romeo", "pw");
-    let old = tempfile::tempdir().expect("a folder");
+    let old = tempdir();
     let picture: Vec<u8> = (0..600_000_u32).map(|number| (number % 251) as u8).collect();
     write(old.path(), &format!("upload/{USER}/{}/Bälkon.JPG", RANDOM[0]), &picture);
     write(old.path(), &format!("upload/{USER}/{}/page.html", RANDOM[1]), b"<script/>");
@@ -69,7 +70,7 @@ fn links_of_imported_files_work_at_every_node() {
 #[test]
 fn files_that_are_not_imported_are_named() {
     let nodes = Nodes::start_with(1, "[upload]\nfile_bytes_max = \"1KiB\"\nbytes_max = \"1KiB\"");
-    let old = tempfile::tempdir().expect("a folder");
+    let old = tempdir();
     assert_eq!(import(&nodes, old.path(), &[]).0, 1, "there is no file");
     for random in RANDOM {
         write(old.path(), &format!("{USER}/{random}/large"), &[0; 600]);

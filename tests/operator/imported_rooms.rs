@@ -1,8 +1,10 @@
 //! Chat rooms keep the settings that they had on the server from which they come.
 
+use jabiru_host::fs;
+
 use crate::import::{ARCHIVE, import};
 use crate::support::raw::Raw;
-use crate::support::{DOMAIN, Nodes};
+use crate::support::{DOMAIN, Nodes, tempdir};
 
 /// `ejabberdctl create_room` stores only the options that the command or the configuration names.
 #[test]
@@ -17,9 +19,9 @@ fn options_that_ejabberd_has_not_stored_have_its_defaults() {
              VALUES ('{name}', 'conference.{DOMAIN}', '{options}');\n"
         )
     });
-    let (nodes, folder) = (Nodes::start_with(1, ARCHIVE), tempfile::tempdir().expect("a folder"));
+    let (nodes, folder) = (Nodes::start_with(1, ARCHIVE), tempdir());
     let path = folder.path().join("move.sql");
-    std::fs::write(&path, rows.concat()).expect("writable");
+    fs::write(&path, rows.concat()).expect("writable");
     let (exit, text) = import(&nodes, &[path.to_str().expect("text"), "--domain", DOMAIN]);
     assert_eq!(exit, 0, "{text}");
 

@@ -2,12 +2,13 @@
 //! new accounts. Afterwards each account logs in. `JABIRU_ACCOUNTS` sets the number of accounts.
 //! The test prints the duration of each step.
 
-use std::fs;
 use std::time::Instant;
+
+use jabiru_host::fs;
 
 use crate::old_servers::{ACCOUNTS_PER_ROOM, OldServer, for_each, password};
 use crate::support::raw::Raw;
-use crate::support::{DOMAIN, Nodes};
+use crate::support::{DOMAIN, Nodes, tempdir};
 use crate::{import, run_command};
 
 /// Default number of accounts.
@@ -134,7 +135,7 @@ fn large_prosody_server_with_xep0227_is_imported() {
 
 #[test]
 fn large_list_of_accounts_is_imported() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempdir();
     let path = folder.path().join("people.csv");
     let line = |number| format!("user{number}@{DOMAIN},{}\n", password(number));
     fs::write(&path, (0..accounts()).map(line).collect::<String>()).expect("writable");
@@ -143,7 +144,7 @@ fn large_list_of_accounts_is_imported() {
     let path = path.to_str().expect("text");
     let add = || run_command(&["user", "--socket", &socket, "add", "--list", path], "");
     let threads = || {
-        let status = fs::read_to_string(format!("/proc/{}/status", nodes.list[0].id()));
+        let status = std::fs::read_to_string(format!("/proc/{}/status", nodes.list[0].id()));
         let status = status.expect("the node is running");
         let count = status.lines().find_map(|line| line.strip_prefix("Threads:"));
         count.and_then(|count| count.trim().parse::<usize>().ok()).expect("a number")

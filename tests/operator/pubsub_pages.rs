@@ -2,6 +2,8 @@
 
 use std::time::Instant;
 
+use jabiru_host::fs;
+
 use crate::http_api::{check, nodes, token};
 
 #[test]
@@ -27,7 +29,7 @@ fn page_of_items_costs_no_more_in_a_large_node() {
     let all = format!(
         "<server-data xmlns='urn:xmpp:pie:0'><host jid='localhost'>{parts}</host></server-data>"
     );
-    std::fs::write(&file, all).expect("writable");
+    fs::write(&file, all).expect("writable");
     nodes.list[0].jabiru(&["import", file.to_str().expect("text")], "");
     nodes.wait_until_all_agree();
 

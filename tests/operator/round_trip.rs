@@ -1,11 +1,11 @@
 //! Clients and commands fill a cluster with one of everything. Its export must give the same to
 //! them in a new cluster, and in Debian's Prosody and ejabberd as far as these import it.
 
-use std::fs;
 use std::process::Command;
 
 use jabiru::sasl::hash::HashFunction;
 use jabiru::xml::element::Element;
+use jabiru_host::fs;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};

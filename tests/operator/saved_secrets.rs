@@ -1,12 +1,11 @@
 //! Cookies, passwords and other files, as editors save them.
 
-use std::fs;
-
 use jabiru::cluster::cookie::Cookie;
 use jabiru::cluster::keyring::Keyring;
+use jabiru_host::fs;
 
 use crate::support::raw::Raw;
-use crate::support::{Nodes, tls, wait_for};
+use crate::support::{Nodes, temp_file, tls, wait_for};
 
 fn utf_16(text: &str) -> Vec<u8> {
     format!("\u{feff}{text}\r\n").encode_utf16().flat_map(u16::to_le_bytes).collect()
@@ -36,7 +35,7 @@ fn password_file_gives_the_password_of_the_clean_file() {
 
 #[test]
 fn cookie_file_gives_the_cookie_of_released_versions_or_else_of_the_clean_file() {
-    let file = tempfile::NamedTempFile::new().expect("a file");
+    let file = temp_file();
     let cookie = "0123456789abcdef";
     let marked = format!("\u{feff}{cookie}");
     for (bytes, expected) in [

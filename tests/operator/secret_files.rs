@@ -1,8 +1,9 @@
 //! A secret that is replaced in its file is used without a restart.
 
-use std::fs;
 use std::io::{BufRead, BufReader};
-use std::net::TcpListener;
+
+use jabiru_host::fs;
+use jabiru_host::net::blocking::TcpListener;
 
 use crate::support::component::Component;
 use crate::support::raw::Raw;

@@ -3,6 +3,7 @@
 
 use std::time::Instant;
 
+use jabiru_host::fs;
 use serde_json::{Value, json};
 
 use crate::http_api::{ALL_SCOPES, check as check_api, nodes, token};
@@ -98,7 +99,7 @@ fn large_group_needs_no_row_for_each_pair() {
     let people: Vec<String> = (0..accounts()).map(|at| format!("u{at}@{DOMAIN}")).collect();
     let list = nodes.folder.path().join("people.csv");
     let lines: String = people.iter().map(|one| format!("{one},secret\n")).collect();
-    std::fs::write(&list, lines).expect("writable");
+    fs::write(&list, lines).expect("writable");
     nodes.list[0].jabiru(&["user", "add", "--list", list.to_str().expect("text")], "");
     let rows = || nodes.list[0].status().expect("a status")["nodes"][0]["durable_rows"].as_u64();
     let before = rows().expect("a number");

@@ -4,8 +4,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::process::Command;
 
+use jabiru_host::net::blocking::TcpStream;
 use serde_json::{Value, json};
-use socket2::{Domain, Socket, Type};
 
 use crate::check as check_command;
 use crate::support::raw::Raw;
@@ -20,12 +20,9 @@ const PAGE_HEADER: &str = "x-jabiru-page: 1\r\n";
 /// Sends a request from an address of this machine. Returns the status, the head and the body.
 fn request(node: &Node, from: Ipv4Addr, line: &str, headers: &str) -> (u16, String, Value) {
     use std::io::{Read, Write};
-    let socket = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
-    socket.bind(&SocketAddr::from((from, 0)).into()).expect("an address of this machine");
     let to = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), node.ports.http);
-    socket.connect(&to.into()).expect("the node listens");
     let host = if headers.contains("host:") { "" } else { "host: localhost\r\n" };
-    let mut tcp = std::net::TcpStream::from(socket);
+    let mut tcp = TcpStream::connect_from(from.into(), to).expect("the node listens");
     tcp.set_read_timeout(Some(STEP_TIME_MAX)).expect("a timeout");
     let head = format!("{line} HTTP/1.1\r\nconnection: close\r\n{host}{headers}");
     tcp.write_all(format!("{head}\r\n").as_bytes()).expect("sent");

@@ -2,22 +2,23 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
+use std::thread;
 use std::time::Duration;
-use std::{fs, thread};
 
 use jabiru::cluster::hash::stable_hash;
+use jabiru_host::fs;
+use jabiru_host::net::blocking::{TcpListener, TcpStream};
 use serde_json::{Value, json};
 
 use crate::chat_api::{online, text};
 use crate::http_api::{ALL_SCOPES, check, nodes, token};
 use crate::support::raw::Raw;
 use crate::support::wire::attribute;
-use crate::support::{Node, Nodes, deadline, wait_for, wait_within};
+use crate::support::{Node, Nodes, TempDir, deadline, tempdir, wait_for, wait_within};
 
 const SECRET: &str = "whsec_AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 
@@ -41,7 +42,7 @@ struct Receiver {
 
 impl Receiver {
     /// Starts nodes with a webhook that has these further keys.
-    fn start(count: usize, keys: &str) -> (Arc<Self>, Nodes, Vec<u16>, tempfile::TempDir) {
+    fn start(count: usize, keys: &str) -> (Arc<Self>, Nodes, Vec<u16>, TempDir) {
         let (this, listener) =
             (Arc::<Self>::default(), TcpListener::bind("127.0.0.1:0").expect("a port"));
         let (address, receiver) = (listener.local_addr().expect("an address"), Arc::clone(&this));
@@ -51,7 +52,7 @@ impl Receiver {
                 thread::spawn(move || receiver.serve(tcp));
             }
         });
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempdir();
         let file = folder.path().join("secret");
         fs::write(&file, format!("whsec_{}\n{SECRET}\n", "A".repeat(32))).expect("writable");
         let extra = format!(

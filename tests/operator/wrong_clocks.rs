@@ -3,6 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use jabiru::xmpp::date::utc;
+use jabiru_host::fs;
 use serde_json::{Value, json};
 
 use crate::chat_api::text;
@@ -143,7 +144,7 @@ fn empty_node_takes_the_time_from_the_database() {
     let node = &mut nodes.list[0];
     for shift in ["+366d", "+0d"] {
         node.kill();
-        std::fs::remove_dir_all(node.folder.join("data")).expect("removable");
+        fs::remove_dir_all(node.folder.join("data")).expect("removable");
         node.placement.shift_clock(shift);
         node.start();
         node.jabiru(&["purge", "offline", "--older-than", "30d"], "");

@@ -1,18 +1,17 @@
 //! A server that accepts a connection of the tested server, and sends what the test wants.
 
 use std::io::Write;
-use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::sync::Arc;
 
-use rustls::pki_types::pem::PemObject;
+use jabiru_host::net::blocking::{TcpListener, TcpStream};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
 use crate::servers::initiator::{SASL, TLS};
-use crate::support::STEP_TIME_MAX;
 use crate::support::deadline::{self, Deadline};
 use crate::support::web::Wire;
+use crate::support::{STEP_TIME_MAX, read_pem, read_pem_chain};
 
 /// An accepted stream, after TLS.
 pub struct Accepted(StreamOwned<ServerConnection, TcpStream>);
@@ -57,9 +56,8 @@ pub fn secured(
     tcp.write_all(stream_start(ours, theirs, &tls).as_bytes()).expect("written");
     read_until(&mut tcp, "<starttls");
     tcp.write_all(format!("<proceed xmlns='{TLS}'/>").as_bytes()).expect("written");
-    let chain = CertificateDer::pem_file_iter(folder.join("cert.pem")).expect("PEM");
-    let chain = chain.collect::<Result<Vec<_>, _>>().expect("certificates");
-    let key = PrivateKeyDer::from_pem_file(folder.join("key.pem")).expect("a key");
+    let chain = read_pem_chain::<CertificateDer>(folder.join("cert.pem"));
+    let key = read_pem::<PrivateKeyDer>(folder.join("key.pem"));
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()

@@ -1,9 +1,9 @@
 //! The certificate authority that all services of a test trust, and the certificates of these
 //! services.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
+use jabiru_host::fs;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     SanType, date_time_ymd,

@@ -62,6 +62,7 @@ pub fn cname(target: &str) -> RData {
 
 impl Dns {
     pub fn start() -> Dns {
+        crate::support::require_real_host("DNS");
         let (udp, tcp) = loop {
             let udp = UdpSocket::bind("127.0.0.1:0").expect("a port");
             let port = udp.local_addr().expect("bound").port();

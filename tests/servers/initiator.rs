@@ -1,18 +1,17 @@
 //! Another server, which connects and sends any bytes that a test wants.
 
 use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::path::Path;
 use std::sync::Arc;
 
 use jabiru::net::peer_tls::AnyCertificateVerifier;
-use rustls::pki_types::pem::PemObject;
+use jabiru_host::net::blocking::TcpStream;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
 
-use crate::support::STEP_TIME_MAX;
 use crate::support::deadline::Deadline;
 use crate::support::raw::{is_closed, read_tls};
+use crate::support::{STEP_TIME_MAX, read_pem, read_pem_chain};
 
 pub const TLS: &str = "urn:ietf:params:xml:ns:xmpp-tls";
 pub const SASL: &str = "urn:ietf:params:xml:ns:xmpp-sasl";
@@ -84,9 +83,8 @@ impl Initiator {
         let mut config = match folder {
             None => config.with_no_client_auth(),
             Some(folder) => {
-                let chain = CertificateDer::pem_file_iter(folder.join("cert.pem")).expect("PEM");
-                let chain = chain.collect::<Result<Vec<_>, _>>().expect("certificates");
-                let key = PrivateKeyDer::from_pem_file(folder.join("key.pem")).expect("a key");
+                let chain = read_pem_chain::<CertificateDer>(folder.join("cert.pem"));
+                let key = read_pem::<PrivateKeyDer>(folder.join("key.pem"));
                 config.with_client_auth_cert(chain, key).expect("the key matches")
             }
         };

@@ -1,10 +1,12 @@
 //! A TCP proxy between two servers whose connections a test can break.
 
 use std::io::{Read, Write};
-use std::net::{Shutdown, TcpListener, TcpStream};
+use std::net::Shutdown;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
+
+use jabiru_host::net::blocking::{TcpListener, TcpStream};
 
 /// The proxy. Its threads end with their connections, or with the process.
 pub struct Proxy {

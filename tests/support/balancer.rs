@@ -60,6 +60,7 @@ impl BalancedNodes {
     /// Writes the configuration in `config` for these nodes. Returns its file and the ports for
     /// clients.
     fn config(&self, name: &str, bind: &str) -> (PathBuf, u16, u16) {
+        super::require_real_host("a load balancer");
         let shipped = Path::new(env!("CARGO_MANIFEST_DIR")).join("config").join(name);
         let shipped = fs::read_to_string(shipped).expect("readable");
         let (plain, direct) = (free_port(), free_port());
@@ -115,6 +116,7 @@ impl Balancer {
         args: &[&str],
         (plain, direct): (u16, u16),
     ) -> Balancer {
+        super::require_real_host(program);
         let log = folder.join(format!("{program}.log"));
         let file = fs::File::create(&log).expect("writable");
         // Debian installs both in folders that may be missing in the PATH of users

@@ -46,6 +46,7 @@ fn connect(
     resource: &str,
     password: &str,
 ) -> StanzaStream {
+    super::require_real_host("tokio-xmpp");
     let (jid, password) = (address(user, resource), password.to_owned());
     match tls_mode {
         TlsMode::StartTls => {

@@ -1,9 +1,9 @@
 //! An external component (XEP-0114) that sends what a test wants.
 
 use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::time::Duration;
 
+use jabiru_host::net::blocking::TcpStream;
 use sha1::{Digest, Sha1};
 
 use super::deadline::Deadline;

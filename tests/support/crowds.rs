@@ -1,6 +1,6 @@
 //! What tests with many accounts need.
 
-use std::fs;
+use jabiru_host::fs;
 
 use super::{DOMAIN, Nodes, wait_for};
 

@@ -1,16 +1,22 @@
-//! A deadline for a whole operation that waits several times.
+//! Waits with a deadline: for a state, a connection or a process.
 
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
-use std::net::{TcpListener, TcpStream};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
-use super::{STEP_TIME_MAX, wait_for};
+use jabiru_host::net::blocking::{TcpListener, TcpStream};
+
+use super::{STEP_TIME_MAX, require_real_host};
 
 /// Maximum time that a process takes to end by itself, also on a busy machine.
-const END_TIME_MAX: Duration = Duration::from_secs(300);
+pub(super) const END_TIME_MAX: Duration = Duration::from_secs(300);
 
+/// Bounds of the pause between two checks of a state.
+const PAUSE_MIN: Duration = Duration::from_millis(5);
+const PAUSE_MAX: Duration = Duration::from_millis(100);
+
+/// A deadline for a whole operation that waits several times.
 #[derive(Clone, Copy, Debug)]
 pub struct Deadline(Instant);
 
@@ -31,6 +37,27 @@ impl Deadline {
             left => tcp.set_read_timeout(Some(left)),
         }
     }
+}
+
+/// Waits for a state.
+#[track_caller]
+pub fn wait_for(what: &str, condition: impl FnMut() -> bool) {
+    wait_within(STEP_TIME_MAX, what, condition);
+}
+
+/// As [`wait_for`], for a state that may take this long.
+#[track_caller]
+pub fn wait_within(time: Duration, what: &str, mut condition: impl FnMut() -> bool) {
+    let begin = Instant::now();
+    while !condition() {
+        assert!(begin.elapsed() < time, "timed out waiting for: {what}");
+        pause(begin);
+    }
+}
+
+/// Sleeps between two checks of a state. A long wait makes few checks, and ends at most a tenth late.
+pub fn pause(waiting_since: Instant) {
+    std::thread::sleep((waiting_since.elapsed() / 10).clamp(PAUSE_MIN, PAUSE_MAX));
 }
 
 /// Waits for the next incoming connection.
@@ -56,6 +83,7 @@ pub fn wait_for_exit(child: &mut Child) -> ExitStatus {
 /// As [`wait_for_exit`], for a process that may take this long.
 #[track_caller]
 pub fn wait_for_exit_within(child: &mut Child, time: Duration) -> ExitStatus {
+    require_real_host("a child process");
     let deadline = Deadline::after(time);
     loop {
         if let Some(status) = child.try_wait().expect("a child process") {
@@ -84,6 +112,7 @@ pub fn terminate(child: &mut Child) {
 /// it is killed and the test fails.
 #[track_caller]
 pub fn output(command: &mut Command, input: &str) -> Output {
+    require_real_host(&command.get_program().to_string_lossy());
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().unwrap_or_else(|error| {
         panic!("{command:?}: {error}; `scripts/test --setup` installs what the tests need")
@@ -108,6 +137,7 @@ pub fn succeed(command: &mut Command, input: &str) -> String {
 /// As [`wait_for_exit`], with all that the process has printed.
 #[track_caller]
 pub fn wait_for_output(child: Child) -> Output {
+    require_real_host("a child process");
     let (id, (sender, receiver)) = (child.id().to_string(), channel());
     std::thread::spawn(move || sender.send(child.wait_with_output()));
     if let Ok(output) = receiver.recv_timeout(END_TIME_MAX) {
@@ -122,6 +152,7 @@ pub fn wait_for_output(child: Child) -> Output {
 
 /// The lines that a process prints, for tests that wait for one of them.
 pub fn lines(output: impl Read + Send + 'static) -> Receiver<String> {
+    require_real_host("a child process");
     let (sender, lines) = channel();
     std::thread::spawn(move || {
         BufReader::new(output).lines().map_while(Result::ok).all(|line| sender.send(line).is_ok())

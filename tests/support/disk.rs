@@ -1,7 +1,9 @@
-//! A small file system in memory, for tests with a full disk. Needs root.
+//! A small file system in memory, for tests with a full disk. The real one needs root.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
+
+use jabiru_host::fs;
 
 use super::deadline::output;
 
@@ -9,11 +11,16 @@ use super::deadline::output;
 pub struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    /// Mounts it at a folder, which is created if necessary. `size` has the format of `mount`.
+    /// Mounts it at a folder, which is created if necessary. `size` is in MiB, as in `8m`.
     /// `None`: the test is skipped.
     #[track_caller]
     pub fn mount(at: &Path, size: &str) -> Option<Self> {
-        std::fs::create_dir_all(at).expect("writable");
+        fs::create_dir_all(at).expect("writable");
+        if jabiru_simulator::is_active() {
+            let mebibytes = size.strip_suffix('m').and_then(|number| number.parse::<u64>().ok());
+            jabiru_simulator::disk::set_capacity(at, Some(mebibytes.expect("a size") << 20));
+            return Some(Self(at.to_owned()));
+        }
         let size = format!("size={size},mode=700");
         let mut mount = Command::new("mount");
         let mount = mount.args(["-t", "tmpfs", "-o", &size, "tmpfs"]).arg(at);
@@ -31,18 +38,22 @@ impl SmallDisk {
     /// Fills it completely.
     pub fn fill(&self) {
         use std::io::Write;
-        let mut filler = std::fs::File::create(self.filler()).expect("writable");
+        let mut filler = fs::File::create(self.filler()).expect("writable");
         while filler.write_all(&[0; 4096]).is_ok() {}
     }
 
     /// Frees the space again.
     pub fn free_space(&self) {
-        std::fs::remove_file(self.filler()).expect("`fill` was called");
+        fs::remove_file(self.filler()).expect("`fill` was called");
     }
 }
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
+        if jabiru_simulator::is_active() {
+            jabiru_simulator::disk::set_capacity(&self.0, None);
+            return;
+        }
         // lazily: a node of a test that failed may still have files there
         output(Command::new("umount").arg("-l").arg(&self.0), "");
     }

@@ -6,6 +6,7 @@ use std::time::SystemTime;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use jabiru::sasl::hash::HashFunction;
+use jabiru_host::fs;
 
 use super::{Node, postgres};
 
@@ -73,7 +74,7 @@ pub fn import(node: &Node, numbers: Range<usize>) {
             |at: &usize| format!("<user name='{}'>{credentials}{}</user>", user(*at), data(*at));
         let users: String = numbers.iter().map(account).collect();
         let host = format!("<host jid='localhost'>{users}</host>");
-        std::fs::write(&path, format!("<server-data xmlns='urn:xmpp:pie:0'>{host}</server-data>"))
+        fs::write(&path, format!("<server-data xmlns='urn:xmpp:pie:0'>{host}</server-data>"))
             .expect("writable");
         node.jabiru(&["import", path.to_str().expect("text")], "");
     }

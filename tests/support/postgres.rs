@@ -101,6 +101,7 @@ pub fn url_of_environment() -> Option<&'static str> {
 /// The section `[database]` that the environment asks for, or nothing.
 pub(super) fn section_of_environment() -> String {
     let Some(url) = url_of_environment() else { return String::new() };
+    super::require_real_host("JABIRU_DATABASE");
     let cache = std::env::var("JABIRU_DATABASE_CACHE");
     section(url).0
         + &cache.map(|size| format!("cache_bytes_max = \"{size}\"\n")).unwrap_or_default()
@@ -112,6 +113,7 @@ pub fn url(port: u16) -> String {
 
 impl Supervised {
     fn new() -> Self {
+        super::require_real_host("PostgreSQL");
         let folder = tempfile::tempdir().expect("a folder").keep();
         let this = Self { folder, supervisor: None };
         this.give(&this.folder);

@@ -1,19 +1,18 @@
 //! A client that sends any bytes that a test wants.
 
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::Duration;
 
 use jabiru::net::peer_tls::AnyCertificateVerifier;
 use jabiru::sasl::hash::HashFunction;
-use rustls::pki_types::pem::PemObject;
+use jabiru_host::net::blocking::TcpStream;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, HandshakeKind, RootCertStore, StreamOwned};
 
 use super::deadline::Deadline;
 use super::web::Web;
-use super::{DOMAIN, Node, STEP_TIME_MAX};
+use super::{DOMAIN, Node, STEP_TIME_MAX, read_pem};
 
 /// Default time to wait for input: see [`Raw::read_until`].
 const READ_TIMEOUT: Duration = STEP_TIME_MAX;
@@ -34,7 +33,7 @@ pub fn config(
 ) -> ClientConfig {
     let mut roots = RootCertStore::empty();
     let ca = super::tls().join("ca.pem");
-    roots.add(CertificateDer::from_pem_file(ca).expect("PEM")).expect("an authority");
+    roots.add(read_pem::<CertificateDer>(ca)).expect("an authority");
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(versions)
@@ -449,7 +448,7 @@ pub fn open_and_close(mut raw: Raw) -> String {
 
 /// The first certificate in a file.
 pub fn certificate(file: &std::path::Path) -> Vec<u8> {
-    CertificateDer::from_pem_file(file).expect("PEM").to_vec()
+    read_pem::<CertificateDer>(file).to_vec()
 }
 
 /// The certificate that a client gets if it sends this name in TLS (SNI).

@@ -49,6 +49,7 @@ impl S3Server {
             eprintln!("not tested: this machine has no S3 server");
             return None;
         };
+        super::require_real_host("an S3 server");
         let folder = tempfile::tempdir().expect("a folder");
         fs::write(folder.path().join("secret"), SECRET_KEY).expect("writable");
         let grpc = ["s3", "master", "volume", "filer"].map(|part| format!("{part}.port.grpc"));

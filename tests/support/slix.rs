@@ -50,6 +50,7 @@ impl Slix {
     }
 
     fn run(mut command: Command) -> Slix {
+        super::require_real_host("a client of another project");
         let mut child = command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())

@@ -2,11 +2,11 @@
 //! on a TCP stream.
 
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::TcpStream;
 
 use bytes::Bytes;
 use jabiru::xml::head::Ns;
 use jabiru::xml::pieces::pieces;
+use jabiru_host::net::blocking::TcpStream;
 use tungstenite::{ClientRequestBuilder, Error, Message, WebSocket};
 
 pub const FRAMING: &str = "urn:ietf:params:xml:ns:xmpp-framing";

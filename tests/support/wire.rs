@@ -9,17 +9,16 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use jabiru::net::peer_tls::AnyCertificateVerifier;
-use rustls::pki_types::pem::PemObject;
+use jabiru_host::net::TcpStream;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use super::DOMAIN;
 use super::raw::HEADER;
+use super::{DOMAIN, read_pem};
 
 /// Time after which a client gives up a login, to try it at another node.
 const LOGIN_TIME_MAX: Duration = Duration::from_secs(10);
@@ -38,7 +37,7 @@ pub fn trust() -> TlsConnector {
 /// Trusts only this authority.
 pub fn trust_in(authority: &Path) -> TlsConnector {
     let mut roots = RootCertStore::empty();
-    let authority = CertificateDer::from_pem_file(authority).expect("PEM");
+    let authority = read_pem::<CertificateDer>(authority);
     roots.add(authority).expect("an authority");
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ClientConfig::builder_with_provider(provider)

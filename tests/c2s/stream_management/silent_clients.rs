@@ -3,8 +3,6 @@
 
 use std::time::{Duration, Instant};
 
-use socket2::SockRef;
-
 use super::{
     ResumableClient, SM, juliet, message_numbers, send_numbered, stanzas, start,
     start_with_home_first, wait_for_ack,
@@ -182,7 +180,7 @@ fn delivered_message_is_not_returned_when_offline_storage_is_full() {
 /// A phone that does not read for now, and whose receive buffer is small.
 fn slow_phone(nodes: &Nodes) -> ResumableClient {
     let phone = ResumableClient::online(nodes, 0, "phone");
-    SockRef::from(phone.raw.tcp()).set_recv_buffer_size(16 << 10).expect("a buffer");
+    phone.raw.tcp().set_recv_buffer_size(16 << 10).expect("a buffer");
     phone
 }
 

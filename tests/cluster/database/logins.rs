@@ -1,9 +1,10 @@
 //! The forms of the URL, certificates of both sides, and secrets that are replaced.
 
 use std::fs;
-use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
+
+use jabiru_host::net::blocking::TcpListener;
 
 use super::checks::{PASSWORD, check};
 use super::*;

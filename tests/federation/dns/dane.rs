@@ -1,9 +1,8 @@
 //! Certificates that a domain names in DNS (DANE), protected by DNSSEC.
 
-use std::fs;
-
 use hickory_resolver::proto::rr::rdata::TLSA;
 use hickory_resolver::proto::rr::{RData, RecordType};
+use jabiru_host::fs;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use sha2::{Digest as _, Sha256};
@@ -14,18 +13,19 @@ use crate::servers::dns::{Dns, DnsAnswer, srv};
 use crate::servers::person::Person;
 use crate::servers::service::{Plan, Service, prepare};
 use crate::support;
+use crate::support::{TempDir, read_pem, tempdir};
 
 /// Two services. The second is found by signed records.
 struct Fixture {
     dns: Dns,
     one: Service,
     other: Service,
-    _folder: tempfile::TempDir,
+    _folder: TempDir,
 }
 
 /// `trusted_domain`: the domain whose key is trusted.
 fn fixture(kind: CertificateKind, rules: &str, trusted_domain: &str) -> Fixture {
-    let (dns, folder) = (Dns::start(), tempfile::tempdir().expect("a folder"));
+    let (dns, folder) = (Dns::start(), tempdir());
     let anchor = dns.sign_zone(B);
     // the key of another zone, if this one is not to be trusted
     let anchor = if trusted_domain == B { anchor } else { anchor_with_other_key(trusted_domain) };
@@ -51,7 +51,7 @@ impl Fixture {
     /// Publishes a TLSA record with the key of the certificate in this file of the second service.
     fn publish_tlsa(&self, file: &str) {
         let path = self.other.nodes.folder.path().join("tls").join(file);
-        let certificate = CertificateDer::from_pem_file(path).expect("a certificate");
+        let certificate = read_pem::<CertificateDer>(path);
         let (_, parsed) = x509_parser::parse_x509_certificate(&certificate).expect("a certificate");
         let hash = Sha256::digest(parsed.public_key().raw).to_vec();
         let record = TLSA::new(3.into(), 1.into(), 1.into(), hash);

@@ -3,12 +3,12 @@
 mod authority;
 
 use std::collections::BTreeSet;
-use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 use std::{fs, thread};
 
+use jabiru_host::net::blocking::{TcpListener, TcpStream};
 use serde_json::json;
 
 use self::authority::{ACCOUNT_KEY, Authority, names};

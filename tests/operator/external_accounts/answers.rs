@@ -1,15 +1,16 @@
 //! What each answer of a directory, an HTTP service and a program leads to: the table of
 //! docs/services.md.
 
-use std::fs;
 use std::path::Path;
+
+use jabiru_host::fs;
 
 use super::scripted_directory::{Script, ScriptedDirectory};
 use super::service::{Behavior, HttpService};
 use super::slapd::Slapd;
 use super::{NOT_AUTHORIZED, SUCCESS, TEMPORARY_FAILURE, check, log_in, notes};
 use crate::support::raw::Raw;
-use crate::support::{Node, Nodes, wait_for};
+use crate::support::{Node, Nodes, temp_file, tempdir, wait_for};
 
 const EXPIRED: &str = "credentials-expired";
 
@@ -94,7 +95,7 @@ fn login_tokens_end_with_a_new_password_or_a_lock_in_the_directory() {
 fn each_answer_of_a_directory() {
     let directory = ScriptedDirectory::start();
     let (port, good) = (directory.port, Script::default());
-    let secret = tempfile::NamedTempFile::new().expect("a file");
+    let secret = temp_file();
     fs::write(secret.path(), "searches").expect("writable");
     let ldap = format!(
         "ldap.servers = ['ldap://127.0.0.1:{port}']\nldap.start_tls = false\n\
@@ -135,7 +136,7 @@ fn each_answer_of_a_directory() {
 #[test]
 fn each_answer_of_an_http_service() {
     let service = HttpService::start(&[("romeo@localhost", "r0m30")]);
-    let secret = tempfile::NamedTempFile::new().expect("a file");
+    let secret = temp_file();
     fs::write(secret.path(), "\r\ns3cret \rsince May\r").expect("writable");
     let (port, secret) = (service.port, secret.path());
     let http = format!("http.url = 'http://127.0.0.1:{port}/'\nhttp.secret_file = {secret:?}");
@@ -180,7 +181,7 @@ fn each_answer_of_an_http_service() {
 
 #[test]
 fn program_whose_database_is_away_ends_nothing_before_outage_time() {
-    let accounts = tempfile::tempdir().expect("a folder");
+    let accounts = tempdir();
     let romeo = accounts.path().join("romeo");
     fs::write(&romeo, "r0m30").expect("writable");
     let script =
@@ -220,7 +221,7 @@ fn second_answer_of_a_program_accepts_no_password() {
 
 #[test]
 fn program_gets_no_secret_of_the_node() {
-    let file = tempfile::NamedTempFile::new().expect("a file");
+    let file = temp_file();
     let script = format!(r"env > {}; printf '\0\2\0\1'; cat > /dev/null", file.path().display());
     let extra = format!(
         "[component.domains.'one.localhost']\nsecret_env = 'GATEWAY'\n\

@@ -3,6 +3,8 @@
 use std::process::Command;
 use std::time::Instant;
 
+use jabiru_host::fs;
+
 use super::slapd::Slapd;
 use crate::large_imports::accounts;
 use crate::support::raw::Raw;
@@ -123,7 +125,7 @@ fn groups_of_the_directory_reach_clients_and_outlive_it() {
 
     // slapd sends at most 500 entries to a login without limits of its own
     let other = &nodes.list[1];
-    std::fs::write(other.folder.join("searches"), "searches").expect("writable");
+    fs::write(other.folder.join("searches"), "searches").expect("writable");
     other.configure("cn=root,dc=company", "cn=jabiru,dc=company");
     other.configure(&format!("{:?}", slapd.file("root.password")), "'searches'");
     let config_file = other.folder.join("jabiru.toml");

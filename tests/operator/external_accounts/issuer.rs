@@ -1,16 +1,15 @@
 //! Issuers of signed tokens: whom their tokens let in, and what becomes of their keys.
 
-use std::fs;
-
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use jabiru_host::fs;
 use ring::hmac;
 use ring::signature::{Ed25519KeyPair, KeyPair};
 use serde_json::{Value, json};
 
 use super::service::{Behavior, HttpService};
 use super::{NOT_AUTHORIZED, SUCCESS, TEMPORARY_FAILURE, check, log_in, notes};
-use crate::support::{Nodes, wait_for};
+use crate::support::{Nodes, temp_file, tempdir, wait_for};
 
 const ERROR_PAGE: &str = "<html><head><title>502 Bad Gateway</title></head></html>";
 
@@ -45,7 +44,7 @@ impl Key {
 
 #[test]
 fn jwt_account_belongs_to_the_subject_of_its_first_login() {
-    let (key, file) = (Key::new("a"), tempfile::NamedTempFile::new().expect("a file"));
+    let (key, file) = (Key::new("a"), temp_file());
     fs::write(file.path(), key.jwk().to_string()).expect("writable");
     let extra = format!(
         "[[auth]]\n[auth.jwt]\nkey_file = {:?}\nalgorithms = ['EdDSA']\naccount_claim = 'email'",
@@ -91,7 +90,7 @@ fn jwt_account_belongs_to_the_subject_of_its_first_login() {
 #[test]
 fn jwt_keys_stay_when_their_file_is_damaged() {
     let (old, new) = (Key::new("a"), Key::new("b"));
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempdir();
     let (file, next) = (folder.path().join("keys"), folder.path().join("next"));
     let replace = |text: &str| {
         fs::write(&next, text).and_then(|()| fs::rename(&next, &file)).expect("writable");

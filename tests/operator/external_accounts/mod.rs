@@ -9,14 +9,15 @@ mod service;
 mod slapd;
 
 use std::io::{Read, Write};
-use std::net::TcpListener;
 use std::path::Path;
-use std::{fs, thread};
+use std::thread;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use jabiru::accounts::auth::{AuthAnswer, AuthOperation, AuthServices, DirectorySearch, config};
 use jabiru::xmpp::jid::{BareJid, Domain};
+use jabiru_host::fs;
+use jabiru_host::net::blocking::TcpListener;
 use ring::signature::{Ed25519KeyPair, KeyPair};
 use serde_json::json;
 
@@ -24,7 +25,7 @@ use self::service::{Behavior, HttpService};
 use self::slapd::Slapd;
 use crate::support::raw::{HEADER, Raw};
 use crate::support::slix::Slix;
-use crate::support::{self, Node, Nodes, run, wait_for};
+use crate::support::{self, Node, Nodes, run, temp_file, tempdir, wait_for};
 
 /// Tries to log in. Returns the name of the last element that the client receives.
 fn log_in(node: &Node, name: &str, password: &str) -> String {
@@ -71,7 +72,7 @@ fn send_chat(from: &mut Raw, to: &str) {
 fn ldap_accounts_log_in_on_all_nodes() {
     let people = [("romeo", "r0m30"), ("juliet", "j0l13t"), ("nurse", "n0rs3"), ("paris", "p4r1s")];
     let mut slapd = Slapd::start(&people, &["romeo", "juliet", "nurse"]);
-    let secret = tempfile::NamedTempFile::new().expect("a file");
+    let secret = temp_file();
     fs::write(secret.path(), "searches\n").expect("writable");
     // nothing listens at the first server
     let extra = format!(
@@ -258,7 +259,7 @@ fn ldap_certificate_without_names_can_be_pinned() {
 fn http_service_outage_spares_known_accounts() {
     let known = [("romeo@localhost", "r0m30"), ("juliet@localhost", "j0l13t")];
     let service = HttpService::start(&known);
-    let secret = tempfile::NamedTempFile::new().expect("a file");
+    let secret = temp_file();
     fs::write(secret.path(), "s3cret").expect("writable");
     let extra = format!(
         "[[auth]]\ncache_time = '0s'\noutage_time = '1h'\n\
@@ -312,7 +313,7 @@ fn http_service_outage_spares_known_accounts() {
 
 #[test]
 fn external_program_of_ejabberd() {
-    let accounts = tempfile::tempdir().expect("a folder");
+    let accounts = tempdir();
     fs::write(accounts.path().join("romeo"), "r0:m3:0").expect("writable");
     let script =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/operator/external_accounts/accounts.py");
@@ -360,7 +361,7 @@ fn jwt_is_accepted_as_password() {
     let key = Ed25519KeyPair::from_pkcs8(key.as_ref()).expect("a key");
     let x = URL_SAFE_NO_PAD.encode(key.public_key());
     let keys = json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "kid": "1", "x": x}]});
-    let file = tempfile::NamedTempFile::new().expect("a file");
+    let file = temp_file();
     fs::write(file.path(), keys.to_string()).expect("writable");
     let token = |account: &str, lifetime_seconds: i64| {
         let now = std::time::UNIX_EPOCH.elapsed().expect("after 1970").as_secs() as i64;
@@ -389,9 +390,9 @@ fn jwt_is_accepted_as_password() {
 #[test]
 fn services_are_asked_by_any_node_while_one_is_killed() {
     let service = HttpService::start(&[("romeo@localhost", "r0m30")]);
-    let secret = tempfile::NamedTempFile::new().expect("a file");
+    let secret = temp_file();
     fs::write(secret.path(), "s3cret").expect("writable");
-    let accounts = tempfile::tempdir().expect("a folder");
+    let accounts = tempdir();
     fs::write(accounts.path().join("romeo"), "r0m30").expect("writable");
     let script =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/operator/external_accounts/accounts.py");

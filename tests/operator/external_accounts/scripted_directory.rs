@@ -1,8 +1,9 @@
 //! A directory that gives the result codes that a test asks for. It knows Romeo and Juliet.
 
 use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
+
+use jabiru_host::net::blocking::{TcpListener, TcpStream};
 
 /// How the directory answers the next requests.
 #[derive(Clone, Copy, Debug)]

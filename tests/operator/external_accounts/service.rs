@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 
+use jabiru_host::net::blocking::{TcpListener, TcpStream};
 use serde_json::{Value, json};
 
 /// How the service answers the next requests.

@@ -2,8 +2,8 @@
 //! of the other ports.
 
 use std::collections::BTreeSet;
-use std::net::TcpStream;
 
+use jabiru_host::net::blocking::TcpStream;
 use serde_json::{Value, json};
 
 use super::world::{HALL, World};

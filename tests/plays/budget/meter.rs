@@ -7,6 +7,9 @@ use std::time::Duration;
 
 use crate::support::wait_for;
 
+/// The time between two looks. The pauses of [`wait_for`] grow beyond those of an idle node's timers.
+const LOOK_INTERVAL: Duration = Duration::from_millis(5);
+
 /// What a request has cost.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Cost {
@@ -49,7 +52,9 @@ impl Meter {
 pub fn wait_until_idle(process: u32) -> HashMap<String, u64> {
     let mut last = None;
     wait_for("the node is idle", || {
-        let before = std::mem::replace(&mut last, sleeping_threads(process));
+        let before = sleeping_threads(process);
+        std::thread::sleep(LOOK_INTERVAL);
+        last = sleeping_threads(process);
         last.is_some() && last == before
     });
     last.expect("the node is idle")

@@ -2,10 +2,11 @@
 //! usual size. What a request changes is restored before it matters to another one.
 
 use std::io::Write;
-use std::net::TcpStream;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+
+use jabiru_host::net::blocking::TcpStream;
 
 use super::meter::wait_until_idle;
 use super::peer::Peer;

@@ -2,13 +2,13 @@
 //! until the scenario waits for it. It answers the requests that every client answers.
 
 use std::io::ErrorKind;
-use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use jabiru::xml::pieces::pieces;
+use jabiru_host::net::blocking::TcpStream;
 use sha1::{Digest, Sha1};
 use sha2::Sha256;
 use tungstenite::Message;
