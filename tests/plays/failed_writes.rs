@@ -1,30 +1,33 @@
-//! Plays scenarios with a store that fails from a seeded write on, kills and restarts the nodes, and
-//! finds all that was confirmed.
+//! Plays scenarios with a store that fails from a seeded write on, kills the nodes or takes their
+//! power, restarts them, and finds all that was confirmed.
 //!
 //! A first run without a fault shows what each step changes in `jabiru export`. In the second, the
 //! store fails during one of these steps. If the step is confirmed all the same, the export must
 //! have changed in the same way. In any case it must have all that earlier steps have stored.
 
 use std::collections::BTreeSet;
-use std::sync::Mutex;
 use std::time::Duration;
 
-use jabiru::cluster::hash::stable_hash;
+use jabiru_host::fs;
 
+use crate::cases::{self, Case, Choices};
 use crate::client::StepError;
 use crate::parser::{Scenario, Step};
 use crate::runner::{ScenarioRun, mapped};
-use crate::service::{Rounds, Service};
-use crate::support::STEP_TIME_MAX;
+use crate::service::{Fault, Rounds, Service};
 use crate::support::deadline::Deadline;
+use crate::support::{Node, STEP_TIME_MAX, temp_file};
 use crate::tree::Tree;
 use crate::{NODES, scenarios};
 
-/// Number of scenarios at the same time, each with nodes of its own.
-const PARALLEL_RUNS: usize = 3;
-
 /// A step that has no answer after this time counts as not confirmed. The server may try for ever.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(3);
+
+struct FailedWrite {
+    scenario: Scenario,
+    /// What ends all nodes: a kill or a loss of power.
+    end: Fault,
+}
 
 /// An element of an export: the names, attributes and texts on the way to it.
 type Fact = Vec<String>;
@@ -124,11 +127,11 @@ fn writing_steps(scenario: &Scenario) -> Result<Vec<(usize, Change)>, StepError>
 /// Plays up to the step `at`, in which each node makes only `stored_count` writes. Returns whether
 /// the step was confirmed.
 fn play_with_failure(
-    scenario: &Scenario,
+    FailedWrite { scenario, end }: &FailedWrite,
     (at, expected): &(usize, Change),
     stored_count: u64,
 ) -> Result<bool, StepError> {
-    let rule = tempfile::NamedTempFile::new().expect("a file");
+    let rule = temp_file();
     let fault = format!("change:@{}", rule.path().display());
     let service = Service::start_with_fault(NODES, &mapped(&scenario.config, 0), &fault);
     let mut rounds = Rounds::start(&service, "rounds")?;
@@ -136,10 +139,10 @@ fn play_with_failure(
     scenario.lines[..*at].iter().try_for_each(|line| run.run_line(line))?;
     run.wait_for_effects()?;
     let before = export(&service)?;
-    std::fs::write(&rule, format!(":1000000:{stored_count}")).expect("writable");
+    fs::write(rule.path(), format!(":1000000:{stored_count}")).expect("writable");
     let is_confirmed = run.is_confirmed(&scenario.lines[*at], ANSWER_TIME_MAX)?;
-    service.kill_all();
-    std::fs::write(&rule, "").expect("writable");
+    service.end_all(if *end == Fault::PowerLoss { Node::lose_power } else { Node::kill });
+    fs::write(rule.path(), "").expect("writable");
     service.restart();
     // some work is stored as a task, which the nodes finish after their start
     let deadline = Deadline::after(STEP_TIME_MAX);
@@ -158,60 +161,60 @@ fn play_with_failure(
             Some((what, fact)) if deadline.left().is_zero() => {
                 return Err(format!("{what}: {} ({} in all)", fact.join(" "), wrong.len()));
             }
-            Some(_) => std::thread::sleep(Duration::from_millis(200)),
+            Some(_) => std::thread::sleep(Duration::from_secs(1)),
         }
     }
 }
 
-/// Returns whether the seeded step was confirmed, or `None` if the scenario stores nothing.
-fn check_scenario(scenario: &Scenario, seed: &str) -> Result<Option<bool>, StepError> {
-    let steps = writing_steps(scenario).map_err(|why| format!("without a fault, {why}"))?;
-    let random = stable_hash(format!("{seed} {}", scenario.title).as_bytes());
-    let Some(step) = steps.get(random as usize % steps.len().max(1)) else { return Ok(None) };
-    let stored_count = [0, 0, 1, 2][(random >> 32) as usize % 4];
-    let place = format!("line {}, after {stored_count} writes", scenario.lines[step.0].number);
-    let outcome = play_with_failure(scenario, step, stored_count);
-    println!("{}.play, {place}, confirmed: {outcome:?}", scenario.file);
-    outcome.map(Some).map_err(|why| format!("{place}: {why}"))
+impl Case for FailedWrite {
+    fn name(&self) -> String {
+        format!("{}: {} ({:?})", self.scenario.file, self.scenario.title, self.end)
+    }
+
+    fn play(&self, choices: &mut Choices) -> Result<String, String> {
+        let steps =
+            writing_steps(&self.scenario).map_err(|why| format!("without a fault, {why}"))?;
+        let Some(step) = choices.pick(&steps) else { return Ok("stores nothing".into()) };
+        // a loss of power is a fault also if all writes succeed
+        let counts = if self.end == Fault::PowerLoss { [1, 2, 1_000, 1_000] } else { [0, 0, 1, 2] };
+        let stored_count = *choices.pick(&counts).expect("a number");
+        let line = self.scenario.lines[step.0].number;
+        let place = format!("line {line}, after {stored_count} writes");
+        let outcome = play_with_failure(self, step, stored_count);
+        let is_confirmed = outcome.map_err(|why| format!("{place}: {why}"))?;
+        Ok(format!("{place}: {}", if is_confirmed { "confirmed" } else { "refused" }))
+    }
 }
 
-fn check(mut scenarios: Vec<Scenario>) {
-    let seed = std::env::var("JABIRU_SEED").unwrap_or_default();
-    scenarios.retain(|one| {
-        !one.needs_several_nodes && (0..one.lines.len()).any(|at| is_request(one, at))
-    });
-    let waiting = Mutex::new(scenarios.iter());
-    let outcomes = Mutex::new(Vec::new());
-    let next = || waiting.lock().expect("no panic").next();
-    std::thread::scope(|scope| {
-        for _ in 0..PARALLEL_RUNS {
-            scope.spawn(|| {
-                while let Some(scenario) = next() {
-                    let Scenario { file, title, .. } = scenario;
-                    let outcome = check_scenario(scenario, &seed)
-                        .map_err(|why| format!("{file}.play: {title}, {why}"));
-                    outcomes.lock().expect("no panic").push(outcome);
-                }
-            });
+fn check(scenarios: fn() -> Vec<Scenario>) {
+    let results = cases::check(1, || {
+        let mut all = Vec::new();
+        for one in scenarios() {
+            if !one.needs_several_nodes && (0..one.lines.len()).any(|at| is_request(&one, at)) {
+                let case = |end| FailedWrite { scenario: one.clone(), end };
+                all.extend([Fault::Kill, Fault::PowerLoss].map(case));
+            }
         }
+        all.retain(|case| !(case.end.needs_simulation() && cases::is_on_real_host()));
+        all
     });
-    let outcomes = outcomes.into_inner().expect("no panic");
-    let failures: Vec<_> = outcomes.iter().filter_map(|one| one.clone().err()).collect();
-    assert!(failures.is_empty(), "{}", failures.join("\n\n"));
-    assert!(outcomes.contains(&Ok(Some(false))), "no step was refused: has any write failed?");
+    let has_refusal = results.iter().any(|result| result.contains("refused"));
+    assert!(has_refusal || cases::has_selection(), "no step was refused: has any write failed?");
 }
 
 #[test]
 fn sample_keeps_what_was_confirmed() {
     const FILES: [&str; 6] = ["groups", "offline", "pep", "pubsub", "roster", "subscription"];
-    let mut scenarios = scenarios();
-    scenarios.retain(|scenario| FILES.contains(&scenario.file.as_str()));
-    scenarios.dedup_by(|later, first| later.file == first.file);
-    check(scenarios);
+    check(|| {
+        let mut scenarios = scenarios();
+        scenarios.retain(|scenario| FILES.contains(&scenario.file.as_str()));
+        scenarios.dedup_by(|later, first| later.file == first.file);
+        scenarios
+    });
 }
 
 #[test]
 #[ignore = "starts and restarts a cluster for each scenario"]
 fn all_keep_what_was_confirmed() {
-    check(scenarios());
+    check(scenarios);
 }

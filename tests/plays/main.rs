@@ -1,10 +1,10 @@
-//! Runs scenarios: conversations of XMPP clients with real nodes. `README.md` has their
+//! Runs scenarios: conversations of XMPP clients with simulated nodes. `README.md` has their
 //! format. Each runs once with all clients on one node, and once with each client on another of
 //! three nodes, one of them by WebSocket. Users must not notice the difference.
 //!
 //! `JABIRU_PLAY=words` runs only scenarios whose file or title contains the words, and
-//! `JABIRU_PLAYS=folder` those of another folder. `JABIRU_PLAY_STEP=n` runs each nth, and
-//! `JABIRU_DATABASE` runs them on PostgreSQL (`tests/support/postgres.rs`).
+//! `JABIRU_PLAYS=folder` those of another folder. `JABIRU_PLAY_STEP=n` runs about each nth, and
+//! `JABIRU_DATABASE` runs them on real nodes with PostgreSQL (`tests/support/postgres.rs`).
 //!
 //! The module `clients` has the scenarios of real clients, which have a format of their own.
 //! The module `budget` sends the requests of all scenarios at their largest size.
@@ -18,6 +18,7 @@ mod servers;
 mod support;
 
 mod budget;
+mod cases;
 mod client;
 mod clients;
 mod failed_writes;
@@ -31,14 +32,16 @@ mod tree;
 use std::fs;
 use std::path::Path;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
+use cases::{Case, Choices};
+use jabiru::cluster::hash::stable_hash;
+use jabiru_simulator::simulated;
 use parser::Scenario;
 use runner::{Placement, run_scenario};
 use service::{Rounds, Service};
 
-/// Number of scenarios that run at the same time. They mostly wait.
-const PARALLEL_SCENARIOS: usize = 8;
+/// Number of scenarios that run at the same time on the same nodes.
+const PARALLEL_SCENARIOS: usize = 3;
 
 /// Number of nodes if the clients are on different ones.
 const NODES: usize = 3;
@@ -57,6 +60,9 @@ fn scenarios() -> Vec<Scenario> {
     let mut scenarios = Vec::new();
     for file in files {
         let name = file.file_stem().expect("a name").to_string_lossy().into_owned();
+        if !cases::is_file_needed(&name) {
+            continue;
+        }
         let text = fs::read_to_string(&file).expect("text");
         let parsed = parser::parse(&name, &text);
         let parsed =
@@ -64,98 +70,74 @@ fn scenarios() -> Vec<Scenario> {
         scenarios.extend(parsed);
     }
     scenarios.retain(|scenario| format!("{}: {}", scenario.file, scenario.title).contains(&wanted));
+    scenarios
+}
+
+/// Scenarios of one file that share nodes, or one that needs its own.
+struct Batch {
+    scenarios: Vec<Scenario>,
+    placement: Placement,
+}
+
+fn batches() -> Vec<Batch> {
     let step = std::env::var("JABIRU_PLAY_STEP").map_or(1, |step| step.parse().expect("a number"));
-    scenarios.into_iter().step_by(step).collect()
+    let mut scenarios = scenarios();
+    // a simulation reads only its own file, so the choice cannot depend on the position
+    scenarios.retain(|scenario| stable_hash(scenario.title.as_bytes()).is_multiple_of(step));
+    scenarios.sort_by_key(Scenario::needs_own_nodes);
+    // real nodes take long to start
+    let is_one_batch = |one: &Scenario, next: &Scenario| {
+        !next.needs_own_nodes() && (one.file == next.file || cases::is_on_real_host())
+    };
+    let mut batches = Vec::new();
+    for placement in [Placement::SeparateNodes, Placement::OneNode] {
+        scenarios.retain(|one| placement == Placement::SeparateNodes || !one.needs_several_nodes);
+        let chunks = scenarios.chunk_by(is_one_batch);
+        batches.extend(chunks.map(|chunk| Batch { scenarios: chunk.to_vec(), placement }));
+    }
+    batches
 }
 
-/// The runs: each scenario with one placement of its clients.
-fn runs(scenarios: &[Scenario]) -> Vec<(&Scenario, Placement)> {
-    let mut all: Vec<_> = [Placement::OneNode, Placement::SeparateNodes]
-        .into_iter()
-        .flat_map(|placement| scenarios.iter().map(move |scenario| (scenario, placement)))
-        .filter(|(scenario, placement)| {
-            !scenario.needs_several_nodes || *placement == Placement::SeparateNodes
-        })
-        .collect();
-    // scenarios that start nodes take longest
-    all.sort_by_key(|(scenario, _)| !scenario.needs_own_nodes());
-    all
-}
+impl Case for Batch {
+    fn name(&self) -> String {
+        let first = &self.scenarios[0];
+        let which = if first.needs_own_nodes() { &first.title } else { "shared nodes" };
+        format!("{}: {which} ({})", first.file, self.placement)
+    }
 
-fn start(placement: Placement, config: &[(String, String)]) -> Service {
-    let count = if placement == Placement::OneNode { 1 } else { NODES };
-    Service::start(count, config)
-}
-
-/// Runs one scenario after the other, until none is left.
-fn run_worker(
-    all: &[(&Scenario, Placement)],
-    next: &AtomicUsize,
-    services: &[(Placement, Service)],
-    worker: usize,
-    failures: &Mutex<Vec<String>>,
-) {
-    let mut shared: Vec<Rounds> = services
-        .iter()
-        .map(|(_, service)| Rounds::start(service, &format!("rounds{worker}")).expect("sessions"))
-        .collect();
-    loop {
-        let number = next.fetch_add(1, Ordering::Relaxed);
-        let Some((scenario, placement)) = all.get(number) else { return };
-        let outcome = if scenario.needs_own_nodes() {
-            let config = runner::mapped(&scenario.config, number);
-            let service = start(*placement, &config);
-            let rounds = Rounds::start(&service, "rounds");
-            rounds.and_then(|mut rounds| run_scenario(scenario, number, &service, &mut rounds))
-        } else {
-            let mut both = services.iter().zip(&mut shared);
-            let ((_, service), rounds) = both
-                .find(|((other, _), _)| other == placement)
-                .expect("a service for each placement");
-            run_scenario(scenario, number, service, rounds)
+    fn play(&self, _: &mut Choices) -> Result<String, String> {
+        let count = if self.placement == Placement::OneNode { 1 } else { NODES };
+        let service = Service::start(count, &runner::mapped(&self.scenarios[0].config, 0));
+        let waiting = Mutex::new(self.scenarios.iter().enumerate());
+        let next = || waiting.lock().expect("no panic").next();
+        let failures = Mutex::new(Vec::new());
+        let work = |worker: usize| {
+            let mut rounds = Rounds::start(&service, &format!("rounds{worker}")).expect("sessions");
+            while let Some((number, scenario)) = next() {
+                if let Err(why) = run_scenario(scenario, number, &service, &mut rounds) {
+                    let failure = format!("{}.play: {}, {why}", scenario.file, scenario.title);
+                    failures.lock().expect("no panic").push(failure);
+                }
+            }
         };
-        if let Err(why) = outcome {
-            let failure =
-                format!("{}.play: {} ({placement}), {why}", scenario.file, scenario.title);
-            eprintln!("{failure}\n");
-            failures.lock().expect("no panic").push(failure);
+        std::thread::scope(|scope| {
+            for worker in 0..PARALLEL_SCENARIOS.min(self.scenarios.len()) {
+                scope.spawn(move || work(worker));
+            }
+        });
+        let failures = failures.into_inner().expect("no panic");
+        if !failures.is_empty() {
+            return Err(failures.join("\n\n"));
         }
+        Ok(format!("{} scenarios", self.scenarios.len()))
     }
 }
 
 #[test]
 fn all_scenarios_on_one_node_and_on_three() {
-    let scenarios = scenarios();
-    assert!(!scenarios.is_empty(), "no scenario has this name");
-    let all = runs(&scenarios);
-    let services = [Placement::OneNode, Placement::SeparateNodes].map(|one| (one, start(one, &[])));
-    let (next, failures) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
-    std::thread::scope(|scope| {
-        let threads: Vec<_> = (0..PARALLEL_SCENARIOS)
-            .map(|worker| {
-                let (all, next, services, failures) = (&all, &next, &services, &failures);
-                scope.spawn(move || run_worker(all, next, services, worker, failures))
-            })
-            .collect();
-        // a panic in one thread is a failure, but the others finish their work
-        for thread in threads {
-            if thread.join().is_err() {
-                failures.lock().expect("no panic").push("a thread panicked".into());
-            }
-        }
-    });
-    let failures = failures.into_inner().expect("no panic");
-    let count = all.len();
-    println!("{count} runs of {} scenarios", scenarios.len());
-    assert!(
-        failures.is_empty(),
-        "{} of {count} runs failed:\n\n{}",
-        failures.len(),
-        failures.join("\n\n")
-    );
+    cases::check(1, batches);
 }
 
-/// Scenarios that must fail, and the reported reason.
 /// `scripts/test --long` plays all of them, also without pgbouncer and with the default cache.
 #[test]
 fn sample_on_postgresql_through_pgbouncer_with_a_tiny_cache() {
@@ -172,7 +154,8 @@ fn failing_scenario_names_its_line_and_the_reason() {
     const PING: &str =
         "Romeo says: <iq type='get' id='a' to='localhost'><ping xmlns='urn:xmpp:ping'/></iq>";
     const PONG: &str = "Romeo hears: <iq type='result' id='a' from='localhost'/>";
-    let service = start(Placement::OneNode, &[]);
+    simulated!();
+    let service = Service::start(1, &[]);
     let mut rounds = Rounds::start(&service, "rounds").expect("sessions");
     let mut assert_fails = |number: usize, lines: &[&str], why: &str| {
         let text =

@@ -57,45 +57,11 @@ pub fn run_scenario(
     service: &Service,
     rounds: &mut Rounds,
 ) -> Result<(), String> {
-    run_with_fault(scenario, number, service, rounds, None)
-}
-
-/// Runs a scenario. `fault` lasts for about the middle third of what its clients send.
-pub fn run_with_fault(
-    scenario: &Scenario,
-    number: usize,
-    service: &Service,
-    rounds: &mut Rounds,
-    fault: Option<Fault>,
-) -> Result<(), String> {
     let mut run = ScenarioRun::begin(scenario, number, service, rounds)?;
-    let changes = fault.map(|fault| fault_lines(scenario, fault)).unwrap_or_default();
     for line in &scenario.lines {
-        let change = changes.iter().find(|(number, _)| *number == line.number);
-        if let (Some(fault), Some(&(_, is_on))) = (fault, change) {
-            run.set_fault(fault, is_on)
-                .map_err(|why| format!("before line {}: {why}", line.number))?;
-        }
         run.run_line(line).map_err(|why| format!("line {}: {why}", line.number))?;
     }
     run.finish().map_err(|why| format!("at the end: {why}"))
-}
-
-/// The numbers of the lines before which a fault begins (`true`) and ends.
-fn fault_lines(scenario: &Scenario, fault: Fault) -> Vec<(usize, bool)> {
-    let sending = scenario.lines.iter().filter_map(|line| match &line.step {
-        Step::Send { xml, .. } => Some((line.number, xml.starts_with("<presence"))),
-        _ => None,
-    });
-    let sending: Vec<(usize, bool)> = sending.collect();
-    // a client that is refused entry at the moment of the loss is also told that it is not in the room
-    let third = sending.len().div_ceil(3);
-    let begin = (third..sending.len()).find(|at| !sending[*at].1).unwrap_or(third);
-    let end = (2 * sending.len()).div_ceil(3).max(begin + 1);
-    // a merge would announce again those who have entered a room meanwhile
-    let is_lasting = fault == Fault::Freeze && sending.iter().take(end).skip(begin).any(|it| it.1);
-    let changes = [(begin, true), (if is_lasting { usize::MAX } else { end }, false)];
-    changes.iter().filter_map(|(at, is_on)| Some((sending.get(*at)?.0, *is_on))).collect()
 }
 
 impl<'a> ScenarioRun<'a> {
@@ -435,8 +401,9 @@ impl<'a> ScenarioRun<'a> {
         Ok(())
     }
 
-    fn set_fault(&mut self, fault: Fault, is_on: bool) -> Result<(), StepError> {
-        self.wait_until_idle()?;
+    /// Begins or ends a fault, when all earlier lines have had their effect.
+    pub fn set_fault(&mut self, fault: Fault, is_on: bool) -> Result<(), StepError> {
+        self.wait_for_effects()?;
         self.service.set_fault(fault, is_on);
         match is_on {
             true => self.rounds.forget(self.service.count()),
@@ -533,7 +500,7 @@ impl<'a> ScenarioRun<'a> {
     }
 
     /// Checks that no client has received anything unexpected.
-    fn finish(&mut self) -> Result<(), StepError> {
+    pub fn finish(&mut self) -> Result<(), StepError> {
         self.wait_until_idle()?;
         for (who, client) in &mut self.clients {
             let name = &self.scenario.participants[*who].name;

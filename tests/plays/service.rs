@@ -1,18 +1,18 @@
 //! The nodes on which scenarios run, and how the test knows that all stanzas have had their effect:
 //! see [`Rounds`].
 
-use std::io::{BufRead, BufReader, Write};
-use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{RwLock, RwLockReadGuard};
 use std::time::Instant;
 
 use jabiru::cluster::home_node::home_node;
 use jabiru::cluster::node::NodeName;
+use jabiru_simulator::network;
 use serde_json::{Value, json};
 
 use super::client::{CATCH_UP, Client, StepError, Transport, Unmap};
-use crate::support::{Node, Nodes, STEP_TIME_MAX, run, wait_for};
+use crate::support::deadline::pause;
+use crate::support::{Node, Nodes, Placement, STEP_TIME_MAX, wait_for};
 
 /// The password of all accounts.
 pub const PASSWORD: &str = "secret";
@@ -22,7 +22,7 @@ pub struct Service {
     nodes: RwLock<Nodes>,
     /// Whether the last node has no clients, because it is the one that gets a [`Fault`].
     has_victim: bool,
-    is_victim_frozen: AtomicBool,
+    is_victim_away: AtomicBool,
 }
 
 /// What happens to the home node of a scenario's subject.
@@ -32,6 +32,20 @@ pub enum Fault {
     Kill,
     /// It stands still. Then it is the other side of a split, with an outdated state.
     Freeze,
+    /// An operator stops it, and starts it again.
+    Stop,
+    /// Its peers hear nothing, and it starts again without what its disk had not synced.
+    PowerLoss,
+    /// It runs, but the network separates it from the other nodes.
+    Split,
+}
+
+impl Fault {
+    pub const ALL: [Self; 5] = [Self::Kill, Self::Freeze, Self::Stop, Self::PowerLoss, Self::Split];
+
+    pub fn needs_simulation(self) -> bool {
+        matches!(self, Self::PowerLoss | Self::Split)
+    }
 }
 
 impl Service {
@@ -41,21 +55,21 @@ impl Service {
 
     /// As [`Self::start`], with this value of `JABIRU_FAULT`.
     pub fn start_with_fault(count: usize, config: &[(String, String)], fault: &str) -> Service {
-        let mut nodes = Nodes::prepare(count, "");
+        let mut nodes = Nodes::prepare_at(Placement::separate(count), "");
         for node in &mut nodes.list {
             for (section, line) in config {
                 let section = format!("[{section}]\n");
-                let text = std::fs::read_to_string(node.folder.join("jabiru.toml"));
-                match text.expect("a configuration").contains(&section) {
-                    true => node.configure(&section, &format!("{section}{line}\n")),
-                    false => node.configure("[server]\n", &format!("{section}{line}\n[server]\n")),
+                if node.config_contains(&section) {
+                    node.configure(&section, &format!("{section}{line}\n"));
+                } else {
+                    node.configure("[server]\n", &format!("{section}{line}\n[server]\n"));
                 }
             }
             node.placement.set("JABIRU_FAULT", fault);
             node.start();
         }
         nodes.wait_until_all_agree();
-        Service { nodes: RwLock::new(nodes), has_victim: false, is_victim_frozen: false.into() }
+        Service { nodes: RwLock::new(nodes), has_victim: false, is_victim_away: false.into() }
     }
 
     /// Keeps the clients away from the home node of `key`.
@@ -64,19 +78,29 @@ impl Service {
         let names: Vec<NodeName> = list.iter().map(|it| it.name.parse().expect("a name")).collect();
         let home = home_node(key.as_bytes(), &names);
         list.swap(names.iter().position(|it| Some(it) == home).expect("a home"), names.len() - 1);
-        Service { has_victim: true, ..self }
+        self.has_victim = true;
+        self
     }
 
     /// Begins or ends a fault of the node that [`Self::with_victim`] has chosen.
     pub fn set_fault(&self, fault: Fault, is_on: bool) {
         let mut nodes = self.nodes.write().expect("no panic");
-        let victim = nodes.list.last_mut().expect("a node");
+        let (victim, others) = nodes.list.split_last_mut().expect("a node");
         match fault {
             Fault::Kill if is_on => victim.kill(),
-            Fault::Kill => victim.start(),
+            Fault::Stop if is_on => victim.stop(),
+            Fault::PowerLoss if is_on => victim.lose_power(),
+            Fault::Kill | Fault::Stop | Fault::PowerLoss => victim.start(),
+            Fault::Split if is_on => {
+                for other in others {
+                    network::cut(victim.placement.host, other.placement.host);
+                    network::cut(other.placement.host, victim.placement.host);
+                }
+            }
+            Fault::Split => network::heal_all(),
             Fault::Freeze => victim.signal(if is_on { "-STOP" } else { "-CONT" }),
         }
-        self.is_victim_frozen.store(is_on && fault == Fault::Freeze, Ordering::Relaxed);
+        self.is_victim_away.store(is_on, Ordering::Relaxed);
         if !is_on {
             nodes.wait_until_all_agree();
         }
@@ -94,7 +118,7 @@ impl Service {
     /// The indexes of the running nodes.
     fn running(&self) -> Vec<usize> {
         let nodes = self.nodes();
-        let awake = nodes.list.len() - usize::from(self.is_victim_frozen.load(Ordering::Relaxed));
+        let awake = nodes.list.len() - usize::from(self.is_victim_away.load(Ordering::Relaxed));
         (0..awake).filter(|at| nodes.list[*at].is_running()).collect()
     }
 
@@ -113,14 +137,12 @@ impl Service {
         self.nodes.write().expect("no panic").list[node].kill();
     }
 
-    /// Kills all nodes. None sees another die, or it would record new last activities for the
-    /// accounts that were online there.
-    pub fn kill_all(&self) {
+    /// Ends all nodes by `end`. None sees another die, or it would record new last activities for
+    /// the accounts that were online there.
+    pub fn end_all(&self, end: fn(&mut Node)) {
         let mut nodes = self.nodes.write().expect("no panic");
-        let ids = nodes.list.iter().map(|node| node.id().to_string());
-        let mut stop = std::process::Command::new("kill");
-        crate::support::deadline::succeed(stop.arg("-STOP").args(ids), "");
-        nodes.list.iter_mut().for_each(Node::kill);
+        nodes.list.iter().for_each(|node| node.signal("-STOP"));
+        nodes.list.iter_mut().for_each(end);
     }
 
     /// Starts all nodes again after they were killed.
@@ -148,16 +170,8 @@ impl Service {
 
     /// Sends a request to the control socket of a node.
     fn control(&self, node: usize, request: &Value) -> Result<Value, StepError> {
-        let socket = self.nodes().list[node].socket();
-        let ask = || -> std::io::Result<Value> {
-            let mut stream = UnixStream::connect(&socket)?;
-            stream.set_read_timeout(Some(STEP_TIME_MAX))?;
-            stream.write_all(format!("{request}\n").as_bytes())?;
-            let mut answer = String::new();
-            BufReader::new(stream).read_line(&mut answer)?;
-            Ok(serde_json::from_str(&answer)?)
-        };
-        ask().map_err(|error| format!("the control socket of n{node}: {error}"))
+        let answer = self.nodes().list[node].control(request);
+        answer.map_err(|error| format!("the control socket of n{node}: {error}"))
     }
 
     /// Creates an account.
@@ -185,11 +199,8 @@ impl Service {
     /// Runs a command on the first running node.
     pub fn run_command(&self, command_line: &[String]) -> Result<std::process::Output, StepError> {
         let node = *self.running().first().ok_or("no node runs")?;
-        let socket = format!("--socket={}", self.nodes().list[node].socket());
-        let (command, rest) = command_line.split_first().ok_or("no command")?;
-        let args: Vec<&str> =
-            [command, &socket].into_iter().chain(rest).map(String::as_str).collect();
-        Ok(run(&args, &format!("{PASSWORD}\n")))
+        let args: Vec<&str> = command_line.iter().map(String::as_str).collect();
+        Ok(self.nodes().list[node].run(&args, &format!("{PASSWORD}\n")))
     }
 
     /// Waits until every node sees a session, or until none does.
@@ -208,7 +219,7 @@ impl Service {
                     let sees = if is_present { "does not see" } else { "still sees" };
                     return Err(format!("n{node} {sees} {jid}"));
                 }
-                std::thread::sleep(std::time::Duration::from_millis(1));
+                pause(begin);
             }
         }
         Ok(())

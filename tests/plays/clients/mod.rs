@@ -19,6 +19,7 @@ use std::path::Path;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use jabiru_simulator::simulated;
 use programs::NameServer;
 use runner::{SectionOutcome, run_scenario};
 use scenario::{Scenario, ScenarioStep};
@@ -104,6 +105,7 @@ fn run_all(
 
 #[test]
 fn every_client_works_on_one_node_and_on_three() {
+    simulated!();
     let scenarios = read_scenarios(SCENARIOS);
     assert!(!scenarios.is_empty(), "no scenario has this name");
     let servers = [TestServer::jabiru(1), TestServer::jabiru(NODES)];
