@@ -32,11 +32,23 @@ pub struct Delay {
 }
 
 impl Delay {
-    /// Delays all packets between nodes by `delay`, and by a random time up to `jitter`.
+    /// Delays all packets between nodes by `delay`, and by a random time up to `jitter`. In the
+    /// simulation, that time is drawn once for each direction.
     pub fn begin(network: &TestNetwork, count: usize, delay: Duration, jitter: Duration) -> Delay {
         let is_over = Arc::<AtomicBool>::default();
         let (mut threads, number) = (Vec::new(), NEXT_QUEUE.fetch_add(1, Ordering::Relaxed));
         for to in 0..count {
+            if jabiru_simulator::is_active() {
+                for from in (0..count).filter(|from| *from != to) {
+                    let [from, to] = [from, to].map(|at| network.host(at).into());
+                    jabiru_simulator::network::set_delay(
+                        from,
+                        to,
+                        delay + jitter.mul_f32(rand::random()),
+                    );
+                }
+                continue;
+            }
             let (namespace, is_over) = (network.namespace(to), Arc::clone(&is_over));
             let (ready_sender, ready) = std::sync::mpsc::channel();
             threads.push(thread::spawn(move || {

@@ -44,10 +44,10 @@ fn lock_tests() -> MutexGuard<'static, ()> {
 
 fn run_alone(scenario: impl Future<Output = ()>) {
     let _guard = lock_tests();
-    if !net::is_allowed() {
+    if !jabiru_simulator::is_active() && !net::is_allowed() {
         return;
     }
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let runtime = jabiru_host::runtime::multi_thread().build().expect("a runtime");
     runtime.block_on(scenario);
 }
 

@@ -1,6 +1,5 @@
-//! The simulated network: a network namespace for each node, all on one bridge, and the faults
-//! between them. Clients connect from the host, by the address of the bridge, so faults between
-//! nodes do not affect them.
+//! A host for each node, and the faults between them. Real hosts are network namespaces on one
+//! bridge. Clients connect from another address, so faults between nodes do not affect them.
 //!
 //! Packets are dropped where they arrive. If they were dropped where they leave, the sender would
 //! get an error.
@@ -9,6 +8,9 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use jabiru_simulator::{is_active as is_simulated, network as simulated};
 
 use crate::support::Placement;
 use crate::support::deadline::{output, succeed, wait_for_exit};
@@ -44,6 +46,9 @@ impl TestNetwork {
     /// Creates a namespace for each of `count` nodes.
     pub fn build(count: usize) -> TestNetwork {
         static NEXT: AtomicU32 = AtomicU32::new(0);
+        if is_simulated() {
+            return TestNetwork { name: String::new(), subnet: [10, 64, 0], count };
+        }
         remove_leftovers();
         let (process, network) = (std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
         let number = process.wrapping_mul(7).wrapping_add(network).to_le_bytes();
@@ -72,7 +77,8 @@ impl TestNetwork {
     /// The environments in which the nodes run.
     pub fn placements(&self) -> Vec<Placement> {
         let placement = |at| {
-            let wrapper = ["ip", "netns", "exec", &self.namespace(at)].map(str::to_owned).to_vec();
+            let wrapper = ["ip", "netns", "exec", &self.namespace(at)].map(str::to_owned);
+            let wrapper = if is_simulated() { Vec::new() } else { wrapper.to_vec() };
             Placement { host: self.host(at).into(), wrapper, ..Placement::default() }
         };
         (0..self.count).map(placement).collect()
@@ -116,6 +122,9 @@ impl TestNetwork {
 
     /// Drops all packets from `from` to `to`.
     pub fn cut(&self, from: usize, to: usize) {
+        if is_simulated() {
+            return simulated::cut(self.host(from).into(), self.host(to).into());
+        }
         self.add_rule(to, &["-s", &self.host(from).to_string(), "-j", "DROP"]);
     }
 
@@ -126,6 +135,10 @@ impl TestNetwork {
 
     /// Drops a random share of the packets from `from` to `to`.
     pub fn drop_share(&self, from: usize, to: usize, share: f32) {
+        if is_simulated() {
+            let percent = (share * 100.0).round() as u8;
+            return simulated::set_loss(self.host(from).into(), self.host(to).into(), percent);
+        }
         let share = share.to_string();
         let random_match = ["-m", "statistic", "--mode", "random", "--probability", &share];
         let from = self.host(from).to_string();
@@ -140,7 +153,15 @@ impl TestNetwork {
 
     /// Ends all faults for packets that arrive at `to`.
     pub fn heal(&self, to: usize) {
-        self.iptables(to, &["-F", CHAIN]);
+        if !is_simulated() {
+            return self.iptables(to, &["-F", CHAIN]);
+        }
+        let to = self.host(to).into();
+        for from in (0..self.count).map(|at| self.host(at).into()) {
+            simulated::heal(from, to);
+            simulated::set_loss(from, to, 0);
+            simulated::set_delay(from, to, Duration::ZERO);
+        }
     }
 
     fn add_rule(&self, to: usize, args: &[&str]) {
@@ -155,6 +176,9 @@ impl TestNetwork {
 
 impl Drop for TestNetwork {
     fn drop(&mut self) {
+        if is_simulated() {
+            return;
+        }
         for at in 0..self.count {
             // this also removes its network interfaces
             try_run("ip", &["netns", "del", &self.namespace(at)]);
