@@ -29,7 +29,7 @@ pub fn import_accounts(nodes: &Nodes, users: &[String], contacts: impl Fn(usize)
         nodes.list[0].jabiru(&["import", path.to_str().expect("text")], "");
     }
     let last = format!("{}@{DOMAIN}", users.last().expect("an account"));
-    for node in &nodes.list {
+    for node in nodes.list.iter().filter(|node| node.is_running()) {
         wait_for("all nodes have the accounts", || node.subscription_state(&last, "").is_some());
     }
 }

@@ -48,5 +48,5 @@ fn each_long_fault_alone() {
 #[test]
 #[ignore = "takes an hour: scripts/test --long"]
 fn seeded_sequences() {
-    check_all(wanted_schedules("0..40", Schedule::on_database_from_seed), &PROMISED);
+    check_all(wanted_schedules(0..40, Schedule::on_database_from_seed), &PROMISED);
 }

@@ -14,13 +14,20 @@ use std::time::Duration;
 use jabiru::xml::element::Element;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::history::{DeviceHistory, DeviceKind, ROOM, Seen, Sent};
+use super::history::{DeviceHistory, DeviceKind, Publication, ROOM, Seen, Sent};
+use super::timeline;
 use crate::support::wire::{Wire, attribute, trust};
 
 pub const USERS: [&str; 3] = ["ann", "bob", "cyd"];
 
+/// The nickname of visitors in the room.
+pub const GUEST: &str = "guest";
+
+pub const PUBSUB: &str = "http://jabber.org/protocol/pubsub";
+const EVENT: &str = "http://jabber.org/protocol/pubsub#event";
 const CLIENT: &str = "jabber:client";
 const MAM: &str = "urn:xmpp:mam:2";
 const RSM: &str = "http://jabber.org/protocol/rsm";
@@ -37,6 +44,15 @@ const LOGIN_TIME_MAX: Duration = Duration::from_secs(3);
 /// sits that out.
 const PATIENCE: Duration = Duration::from_secs(8);
 
+/// What a run asks of all devices, so that a fault finds work under way.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub enum Cue {
+    #[default]
+    Write,
+    /// Phones change their node.
+    Roam,
+}
+
 /// What all devices of a run share.
 #[derive(Default)]
 pub struct World {
@@ -49,6 +65,12 @@ pub struct World {
     pub users: Vec<String>,
     /// The time between two actions of a device, instead of [`TICK`].
     pub tick: Option<Duration>,
+    /// Whether devices also publish items, stamp what they send again as Gajim does, and whether
+    /// roaming phones stay away for seconds or lose a connection that they have just resumed.
+    pub is_demanding: bool,
+    pub cues: watch::Sender<Cue>,
+    /// The former and the new node of the latest request to resume a stream.
+    pub resumptions: watch::Sender<Vec<SocketAddr>>,
 }
 
 /// How far a device has read an archive.
@@ -67,6 +89,8 @@ pub struct Device {
     random: StdRng,
     /// The node for the next connection, as an index into the addresses.
     node: usize,
+    /// The node that has its session.
+    session_address: Option<SocketAddr>,
     resumption_id: Option<String>,
     sessions: usize,
     received: u32,
@@ -93,6 +117,21 @@ pub fn archive_query(id: &str, archive: &str, after: Option<&str>) -> String {
     let after = after.map(|after| format!("<after>{after}</after>")).unwrap_or_default();
     let set = format!("<set xmlns='{RSM}'><max>40</max>{after}</set>");
     format!("<iq type='set' id='{id}'{to}><query xmlns='{MAM}'>{set}</query></iq>")
+}
+
+/// A request to the publish-subscribe service.
+pub fn pubsub_request(kind: &str, id: &str, content: &str) -> String {
+    let pubsub = format!("<pubsub xmlns='{PUBSUB}'>{content}</pubsub>");
+    format!("<iq type='{kind}' id='{id}' to='pubsub.localhost'>{pubsub}</iq>")
+}
+
+/// The ids of the items in a notification or a result.
+pub fn items_in(stanza: &Element) -> Vec<String> {
+    let lists = stanza
+        .elements()
+        .filter_map(|child| child.find("items", EVENT).or(child.find("items", PUBSUB)));
+    let ids = lists.flat_map(Element::elements).filter_map(|item| item.attribute("id"));
+    ids.map(str::to_owned).collect()
 }
 
 /// The `<last/>` of the answer to an archive query, and whether that is the last page.
@@ -135,6 +174,7 @@ impl Device {
             history,
             random: StdRng::seed_from_u64(seed),
             node,
+            session_address: None,
             resumption_id: None,
             sessions: 0,
             received: 0,
@@ -154,34 +194,73 @@ impl Device {
         self.history.lock().expect("no panic")
     }
 
+    fn note(&self, what: &str) {
+        timeline::note(&self.history().nickname(), what);
+    }
+
+    fn note_stanza(&self, verb: &str, name: &str) {
+        timeline::note_stanza(&self.history().nickname(), verb, name);
+    }
+
+    fn interrupt(&self, what: String) {
+        self.note(&format!("notices: {what}"));
+        self.history().interruptions.push(what);
+    }
+
+    fn is_roaming(&self) -> bool {
+        self.world.do_phones_roam
+            && self.world.is_busy.load(Ordering::Relaxed)
+            && self.history().kind == DeviceKind::Phone
+    }
+
+    fn has_bad_reception(&mut self) -> bool {
+        self.world.is_demanding && self.is_roaming() && self.random.random_ratio(1, 4)
+    }
+
     /// Runs until its task is aborted.
     pub async fn run(mut self) {
+        let user = self.history().user.clone();
         loop {
-            if let Ok(Ok(mut wire)) = timeout(LOGIN_TIME_MAX, self.connect()).await {
-                // any error means that the connection is lost
-                let _ = self.converse(&mut wire).await;
+            let addresses = self.world.addresses.lock().expect("no panic").clone();
+            let address = addresses[self.node % addresses.len()];
+            if let Ok(Ok(mut wire)) =
+                timeout(LOGIN_TIME_MAX, Wire::authenticate(&trust(), address, &user)).await
+            {
+                match self.converse(&mut wire, address).await {
+                    Ok(()) => self.note("drops its connection"),
+                    Err(error) => self.note(&format!("loses its connection: {}", error.kind())),
+                }
             }
             self.node = self.random.random_range(0..60);
-            sleep(TICK).await;
+            let ticks = if self.has_bad_reception() { self.random.random_range(2..14) } else { 1 };
+            sleep(ticks * TICK).await;
         }
     }
 
-    async fn connect(&mut self) -> io::Result<Wire> {
-        let addresses = self.world.addresses.lock().expect("no panic").clone();
-        let user = self.history().user.clone();
-        Wire::authenticate(&trust(), addresses[self.node % addresses.len()], &user).await
-    }
-
     /// Resumes the session, or begins a new one.
-    async fn begin(&mut self, wire: &mut Wire) -> io::Result<()> {
+    async fn begin(&mut self, wire: &mut Wire, address: SocketAddr) -> io::Result<()> {
+        let node = timeline::node_at(address);
         self.output.clear();
         if let Some(id) = &self.resumption_id {
             wire.send(&format!("<resume xmlns='{SM}' previd='{id}' h='{}'/>", self.received))
                 .await?;
+            self.note(&format!("asks {node} to resume"));
+            self.world
+                .resumptions
+                .send_replace(self.session_address.into_iter().chain([address]).collect());
             let answer = wire.next().await?.ok_or(io::ErrorKind::UnexpectedEof)?;
             self.note_acknowledgement(&answer);
             if answer.starts_with("<resumed") {
                 self.output = self.unacknowledged.iter().map(|(xml, _)| xml.as_str()).collect();
+                self.note(&format!(
+                    "has resumed, and sends {} stanzas again",
+                    self.unacknowledged.len()
+                ));
+                if self.world.is_demanding && self.history().kind == DeviceKind::Laptop {
+                    let stamped =
+                        "</body><delay xmlns='urn:xmpp:delay' stamp='2027-01-01T00:00:00Z'/>";
+                    self.output = self.output.replace("</body>", stamped);
+                }
                 for index in self.unacknowledged.iter().filter_map(|(_, index)| *index) {
                     self.history().sent[index].is_resent = true;
                 }
@@ -205,8 +284,11 @@ impl Device {
         (self.is_in_room, self.entry_request) = (false, None);
         self.fall_behind(&user);
         self.fall_behind(ROOM);
+        self.history().available_since = None;
+        self.history().occupants.clear();
+        self.note(&format!("has logged in at {node}"));
         if self.sessions > 1 {
-            self.history().interruptions.push("a new session".to_owned());
+            self.interrupt("a new session".to_owned());
         }
         if kind != DeviceKind::Reader {
             self.history().statuses.clear();
@@ -219,21 +301,40 @@ impl Device {
         Ok(())
     }
 
-    async fn converse(&mut self, wire: &mut Wire) -> io::Result<()> {
-        timeout(PATIENCE, self.begin(wire)).await??;
+    async fn converse(&mut self, wire: &mut Wire, address: SocketAddr) -> io::Result<()> {
+        timeout(PATIENCE, self.begin(wire, address)).await??;
+        self.session_address = Some(address);
+        if self.has_bad_reception() {
+            return Ok(());
+        }
+        let kind = self.history().kind;
+        let mut cues = self.world.cues.subscribe();
         let (mut next_tick, mut heard) = (Instant::now(), Instant::now());
         while heard.elapsed() < PATIENCE {
-            wire.send(&std::mem::take(&mut self.output)).await?;
-            if let Ok(element) = timeout_at(next_tick, wire.next()).await {
-                heard = Instant::now();
-                self.receive(&element?.ok_or(io::ErrorKind::UnexpectedEof)?);
-                continue;
+            if !self.output.is_empty() {
+                wire.send(&std::mem::take(&mut self.output)).await?;
             }
-            next_tick = Instant::now() + self.world.tick.unwrap_or(TICK);
+            tokio::select! {
+                biased;
+                element = wire.next() => {
+                    heard = Instant::now();
+                    self.receive(&element?.ok_or(io::ErrorKind::UnexpectedEof)?);
+                    continue;
+                }
+                _ = cues.changed() => {
+                    if *cues.borrow() == Cue::Roam && kind == DeviceKind::Phone {
+                        break;
+                    }
+                }
+                () = sleep_until(next_tick) => {}
+            }
+            let tick = self.world.tick.unwrap_or(TICK);
+            let spread =
+                if self.world.is_demanding { self.random.random_range(0.5..1.5) } else { 1.0 };
+            next_tick = Instant::now() + tick.mul_f64(spread);
             let is_busy = self.world.is_busy.load(Ordering::Relaxed);
-            let kind = self.history().kind;
-            let roams = kind == DeviceKind::Phone && self.world.do_phones_roam;
-            if is_busy && roams && self.random.random_ratio(1, 25) {
+            let ticks_per_connection = if self.world.is_demanding { 8 } else { 25 };
+            if self.is_roaming() && self.random.random_ratio(1, ticks_per_connection) {
                 break;
             }
             self.repeat_requests(kind);
@@ -270,6 +371,7 @@ impl Device {
     fn send_status(&mut self) {
         let status = self.new_name("status");
         self.send(format!("<presence><status>{status}</status></presence>"));
+        self.note_stanza("shows", &status);
         self.history().status = status;
     }
 
@@ -301,8 +403,16 @@ impl Device {
     }
 
     fn occupant(&self) -> String {
-        let history = self.history();
-        format!("{ROOM}/{}-{}", history.user, history.resource())
+        format!("{ROOM}/{}", self.history().nickname())
+    }
+
+    fn publish(&mut self, user: &str) {
+        let id = self.new_name(&format!("item-{user}"));
+        let item = format!("<item id='{id}'><entry xmlns='urn:example'/></item>");
+        self.send(pubsub_request("set", &id, &format!("<publish node='news'>{item}</publish>")));
+        self.note_stanza("publishes", &id);
+        let sent_at = Instant::now().into_std();
+        self.history().published.push(Publication { id, sent_at, is_confirmed: false });
     }
 
     /// Does what a user does.
@@ -315,16 +425,19 @@ impl Device {
             0 => return self.send_status(),
             1 => {
                 let contact = format!("{}@other.localhost", self.new_name("contact"));
+                self.note_stanza("adds", &contact);
                 let query = format!("<query xmlns='{ROSTER}'><item jid='{contact}'/></query>");
                 return self.send(format!("<iq type='set' id='{contact}'>{query}</iq>"));
             }
             2..6 if self.is_in_room => (ROOM, ROOM.to_owned(), "groupchat"),
+            6..8 if world.is_demanding => return self.publish(&user),
             choice => (others[choice % 2], format!("{}@localhost", others[choice % 2]), "chat"),
         };
         let text = self.new_name(&user);
         let xml = format!(
             "<message to='{address}' type='{kind}' id='{text}'><body>{text}</body></message>"
         );
+        self.note_stanza(&format!("writes to {to}:"), &text);
         let index = self.history().sent.len();
         let sent = Sent { text, to: to.to_owned(), session: self.sessions, ..Sent::default() };
         self.history().sent.push(sent);
@@ -340,11 +453,14 @@ impl Device {
             self.acknowledged += 1;
             if let Some((_, Some(index))) = self.unacknowledged.pop_front() {
                 self.history().sent[index].is_acknowledged = true;
+                let text = self.history().sent[index].text.clone();
+                self.note_stanza("has the acknowledgement of", &text);
             }
         }
     }
 
     fn receive(&mut self, xml: &str) {
+        timeline::note_input(&self.history(), xml);
         let Some(element) = parse(xml) else { return };
         let name = ["message", "presence", "iq"].into_iter().find(|name| element.is(name, CLIENT));
         self.received += u32::from(name.is_some());
@@ -364,12 +480,14 @@ impl Device {
         if std::mem::take(&mut self.is_in_room) {
             self.entry_request = None;
             self.fall_behind(ROOM);
-            self.history().interruptions.push("a new entry into the room".to_owned());
+            self.history().occupants.clear();
+            self.interrupt("a new entry into the room".to_owned());
         }
     }
 
     fn receive_message(&mut self, message: &Element) {
         if message.attribute("type") == Some("error") {
+            self.note_stanza("gets an error for", message.attribute("id").unwrap_or_default());
             let is_meant = |sent: &&mut Sent| Some(sent.text.as_str()) == message.attribute("id");
             self.history().sent.iter_mut().filter(is_meant).for_each(|sent| sent.is_refused = true);
             if message.attribute("from") == Some(ROOM) {
@@ -377,10 +495,18 @@ impl Device {
             }
             return;
         }
+        for id in items_in(message) {
+            self.note_stanza("is notified of", &id);
+            self.history().events.insert(id);
+        }
         let Some((seen, is_archived)) = seen_in(message, &self.history().user) else { return };
         let bookmark = self.bookmarks.entry(seen.archive.clone()).or_default();
         if !is_archived && !bookmark.is_behind && seen.id.is_some() {
             bookmark.last.clone_from(&seen.id);
+        }
+        self.note_stanza(if is_archived { "fetches" } else { "gets" }, &seen.text);
+        if !is_archived {
+            self.history().delivered.push((self.sessions, seen.text.clone()));
         }
         self.history().seen.push(seen);
     }
@@ -388,6 +514,17 @@ impl Device {
     fn receive_presence(&mut self, presence: &Element) {
         let (from, kind) =
             (presence.attribute("from").unwrap_or_default(), presence.attribute("type"));
+        if let Some((ROOM, nickname)) = from.split_once('/')
+            && nickname != GUEST
+        {
+            self.note_stanza(if kind.is_none() { "lists" } else { "no longer lists" }, nickname);
+            let occupants = &mut self.history().occupants;
+            if kind.is_none() {
+                occupants.insert(nickname.to_owned());
+            } else {
+                occupants.remove(nickname);
+            }
+        }
         if from == self.occupant() {
             match kind {
                 None => self.is_in_room = true,
@@ -397,9 +534,13 @@ impl Device {
             let mut history = self.history();
             let status = presence.find("status", CLIENT).map(Element::own_text).unwrap_or_default();
             if kind.is_none() {
+                if from == history.jid() {
+                    history.available_since.get_or_insert_with(std::time::Instant::now);
+                }
                 history.statuses.insert(from.to_owned(), status);
             } else if kind == Some("unavailable") && history.statuses.remove(from).is_some() {
-                history.interruptions.push(format!("{from} is unavailable"));
+                drop(history);
+                self.interrupt(format!("{from} is unavailable"));
             }
         }
     }
@@ -421,6 +562,10 @@ impl Device {
             self.roster_request = None;
         } else if is_result && id.starts_with("contact-") {
             self.history().added.insert(id.to_owned());
+        } else if is_result
+            && let Some(item) = self.history().published.iter_mut().find(|item| item.id == id)
+        {
+            item.is_confirmed = true;
         }
         let is_asked = |bookmark: &&mut Bookmark| {
             bookmark.query.as_ref().is_some_and(|(asked, _)| asked == id)

@@ -7,17 +7,18 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use jabiru_host::net::UnixStream;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
-use tokio::net::UnixStream;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::device::{USERS, World, parse, seen_in};
 use super::history::{Change, ErrandHistory, ROOM, Sent, State, Subject, SubjectKind};
+use super::timeline;
 use crate::support::STEP_TIME_MAX;
 use crate::support::wire::{Wire, attribute, trust};
 
@@ -35,7 +36,7 @@ const PAUSE: Duration = Duration::from_millis(800);
 pub struct Errands {
     pub world: Arc<World>,
     /// The control sockets of the nodes.
-    pub sockets: Vec<String>,
+    pub sockets: Mutex<Vec<String>>,
     pub history: Mutex<ErrandHistory>,
 }
 
@@ -97,7 +98,9 @@ impl Errands {
     }
 
     async fn wait_for_turn(&self, random: &mut StdRng) {
-        sleep(PAUSE.mul_f64(random.random_range(0.5..1.5))).await;
+        // logins would take most of the CPU time of a simulation
+        let pause = if jabiru_simulator::is_active() { 2 * PAUSE } else { PAUSE };
+        sleep(pause.mul_f64(random.random_range(0.5..1.5))).await;
         while !self.world.is_busy.load(std::sync::atomic::Ordering::Relaxed) {
             sleep(PAUSE).await;
         }
@@ -111,7 +114,8 @@ impl Errands {
 
     /// Whether a command of `jabiru ctl` succeeds.
     async fn ctl(&self, words: &[&str], random: &mut StdRng) -> io::Result<bool> {
-        let mut socket = UnixStream::connect(self.sockets.choose(random).expect("a node")).await?;
+        let path = self.sockets.lock().expect("no panic").choose(random).expect("a node").clone();
+        let mut socket = UnixStream::connect(path).await?;
         let request = json!({ "do": "ctl", "words": words });
         socket.write_all(format!("{request}\n").as_bytes()).await?;
         let mut line = String::new();
@@ -128,6 +132,7 @@ impl Errands {
             let mut sent = Sent { text, to, ..Sent::default() };
             // what has happened up to an error counts
             let _ = self.send_and_leave(&mut sent, &mut random).await;
+            timeline::note_stanza("errand", "has left after", &sent.text);
             self.history().sent.push(sent);
         }
     }
@@ -178,6 +183,7 @@ impl Errands {
             };
             if self.change(subject, state, &mut random).await.unwrap_or(false) {
                 self.history().changes[at].is_confirmed = true;
+                timeline::note("errand", &format!("has made {} {state:?}", subject.name()));
                 created.extend((state == State::First).then_some(subject));
             }
         }

@@ -1,6 +1,7 @@
 //! What the clients of a run have recorded, and what the cluster has at its end.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
 
 /// The room in which all devices are. Its archive has this name, those of accounts their user name.
 pub const ROOM: &str = "hall@conference.localhost";
@@ -41,6 +42,14 @@ pub struct Seen {
     pub text: String,
 }
 
+/// An item that a device has published at the node to which all accounts subscribe.
+#[derive(Debug, Clone)]
+pub struct Publication {
+    pub id: String,
+    pub sent_at: Instant,
+    pub is_confirmed: bool,
+}
+
 /// The record of one device.
 #[derive(Debug, Clone, Default)]
 pub struct DeviceHistory {
@@ -48,6 +57,15 @@ pub struct DeviceHistory {
     pub kind: DeviceKind,
     pub sent: Vec<Sent>,
     pub seen: Vec<Seen>,
+    /// The texts that it has not fetched from an archive, each with the number of its session.
+    pub delivered: Vec<(usize, String)>,
+    pub published: Vec<Publication>,
+    /// The ids of the items of which it was notified.
+    pub events: BTreeSet<String>,
+    /// When the server confirmed the first presence of its current session.
+    pub available_since: Option<Instant>,
+    /// The nicknames in its list of the room's occupants.
+    pub occupants: BTreeSet<String>,
     /// Whether it has yet to read an archive to its end.
     pub is_catching_up: bool,
     /// The ids after which it could not catch up, because they were not found.
@@ -140,6 +158,10 @@ pub struct History {
     pub uploads: Vec<Upload>,
     /// The files that have text that was deleted.
     pub remains: Vec<String>,
+    /// The ids of the published items.
+    pub items: BTreeSet<String>,
+    /// For each node, the addresses of the sessions that it knows in the cluster.
+    pub sessions: BTreeMap<String, Vec<String>>,
 }
 
 impl SubjectKind {
@@ -156,6 +178,10 @@ impl ErrandHistory {
 impl DeviceHistory {
     pub fn resource(&self) -> String {
         format!("{:?}", self.kind).to_lowercase()
+    }
+
+    pub fn nickname(&self) -> String {
+        format!("{}-{}", self.user, self.resource())
     }
 
     pub fn jid(&self) -> String {

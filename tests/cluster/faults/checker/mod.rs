@@ -1,8 +1,9 @@
 //! A fault checker after the pattern of Jepsen. Clients record all that they send and receive
-//! (`device`, `history`) while a schedule of faults (`schedule`) is applied to a real cluster
+//! (`device`, `history`) while a schedule of faults (`schedule`) is applied to a cluster
 //! (`run`). Then one verdict is given over all histories (`verdict`). On PostgreSQL (`database`),
 //! there are also senders who leave, and changes of accounts and rooms (`errands`).
 //!
+//! The tests here use real processes; `simulated` has those on the simulation.
 //! `JABIRU_SEEDS=0..300` chooses the schedules of `random_schedules`, `JABIRU_FAULTS=Freeze,Split`
 //! the faults of these and of `each_fault_alone`, and `JABIRU_PROGRAM` another build of the server.
 //! Only a debug build can be made to erase deleted texts within seconds.
@@ -14,11 +15,15 @@ mod database;
 mod device;
 mod errands;
 mod history;
+mod known_failures;
 mod run;
 mod schedule;
+mod simulated;
+mod timeline;
 mod verdict;
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::panic::catch_unwind;
 
 use self::schedule::{Fault, Schedule};
@@ -88,15 +93,6 @@ fn archives_survive_the_kill_of_all_nodes_and_forget_a_removed_account() {
     check_all([Schedule::of(3, &[Fault::RemoveAccount, Fault::KillAll])], &PROMISED);
 }
 
-/// No cluster survives this, so the checker must say that acknowledged messages are lost.
-#[test]
-fn checker_notices_the_loss_of_all_archives() {
-    let found = violations(&Schedule::of(1, &[Fault::LoseArchives]), &[]);
-    assert!(
-        found.iter().any(|one| one.invariant == Invariant::Stored) || !super::net::is_allowed()
-    );
-}
-
 fn is_wanted(fault: &Fault) -> bool {
     let wanted = std::env::var("JABIRU_FAULTS").ok();
     wanted.is_none_or(|all| all.split(',').any(|name| name == format!("{fault:?}")))
@@ -124,16 +120,13 @@ fn devices_do_not_notice_a_stop_or_a_kill() {
 #[test]
 #[ignore = "takes hours: scripts/test --long"]
 fn random_schedules() {
-    check_all(wanted_schedules("0..200", Schedule::from_seed), &PROMISED);
+    check_all(wanted_schedules(0..200, Schedule::from_seed), &PROMISED);
 }
 
-fn wanted_schedules(seeds: &str, from_seed: fn(u64) -> Schedule) -> Vec<Schedule> {
-    let seeds = std::env::var("JABIRU_SEEDS").unwrap_or_else(|_| seeds.to_owned());
-    let (first, end) = seeds.split_once("..").expect("JABIRU_SEEDS=FIRST..END");
-    let [first, end] = [first, end].map(|seed| seed.parse::<u64>().expect("a number"));
-    let schedules = (first..end).map(from_seed).filter_map(|mut schedule| {
-        schedule.faults.retain(is_wanted);
-        (!schedule.faults.is_empty()).then_some(schedule)
+fn wanted_schedules(seeds: Range<u64>, from_seed: fn(u64) -> Schedule) -> Vec<Schedule> {
+    let schedules = jabiru_simulator::seeds(seeds).map(from_seed).filter_map(|mut schedule| {
+        schedule.steps.retain(|step| is_wanted(&step.fault));
+        (!schedule.steps.is_empty()).then_some(schedule)
     });
     schedules.collect()
 }

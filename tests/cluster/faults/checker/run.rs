@@ -1,10 +1,10 @@
-//! Applies a schedule to a real cluster while devices use it, and collects the history.
+//! Applies a schedule to a cluster, real or simulated, while devices use it, and collects the history.
 
 mod database;
 mod deletions;
+mod steps;
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,37 +12,47 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use jabiru_host::fs;
+use jabiru_simulator::is_active as is_simulated;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use self::database::Database;
-use super::device::{Device, USERS, World, archive_query, page_end, parse, roster_in, seen_in};
+use self::steps::{ActiveFault, wait_for_agreement, wait_until_started};
+use super::device::{
+    Device, GUEST, PUBSUB, USERS, World, archive_query, items_in, page_end, parse, pubsub_request,
+    roster_in, seen_in,
+};
 use super::errands::{ABSENT, Errands};
 use super::history::{DeviceHistory, DeviceKind, History, Probe, ROOM, Seen, Upload};
-use super::schedule::{Fault, Schedule};
+use super::schedule::{CALM_TIME, Fault, Schedule};
+use super::timeline;
 use super::verdict::{Invariant, judge};
 use crate::erasure::files_in;
 use crate::faults::delay::Delay;
 use crate::faults::net::TestNetwork;
+use crate::support::crowds::import_accounts;
 use crate::support::deadline::succeed;
 use crate::support::raw::Raw;
 use crate::support::wire::{Wire, attribute, trust};
 use crate::support::{Node, Nodes, STEP_TIME_MAX, files};
 
-const CONFIG: &str = "[archive]\nenabled = true\n\
-    [muc.flood]\nmessages_per_minute_max = 0\npresence_per_minute_max = 0\nrequests_per_minute_max = 0\n\
-    [domain.'other.localhost'.archive]\nmessages_max = 10";
+/// Devices of real runs write faster than a room allows.
+const NO_FLOOD_LIMITS: &str = "[muc.flood]\nmessages_per_minute_max = 0\n\
+    presence_per_minute_max = 0\nrequests_per_minute_max = 0";
 
-/// How long a fault lasts.
-const FAULT_TIME: Duration = Duration::from_secs(4);
+const SMALL_ARCHIVES: &str = "[domain.'other.localhost'.archive]\nmessages_max = 10";
 
-/// How long devices work between two faults.
-const CALM_TIME: Duration = Duration::from_millis(1_500);
+/// The mean time between two actions of a simulated device. It also writes just before each fault.
+const SIMULATED_TICK: Duration = Duration::from_millis(600);
 
 /// How long violations may stay as many as they are after the devices have stopped.
 const SETTLING_TIME_MAX: Duration = Duration::from_secs(12);
+
+/// No wait ends a violation of these.
+const FINAL: [Invariant; 3] = [Invariant::Seamless, Invariant::Arrival, Invariant::Once];
 
 /// Number of ids after which each archive is read at the end, besides those that it lacks.
 const PROBES: usize = 4;
@@ -77,7 +87,9 @@ struct Run<'a> {
     delay: Option<Delay>,
     random: StdRng,
     world: Arc<World>,
-    /// They run only with a database.
+    active: Vec<ActiveFault>,
+    /// The node that the latest fault has struck.
+    struck: Option<usize>,
     errands: Arc<Errands>,
     devices: Vec<Arc<Mutex<DeviceHistory>>>,
     uploads: Vec<Upload>,
@@ -95,31 +107,38 @@ pub struct Visitor {
 pub async fn run(schedule: &Schedule, invariants: &[Invariant]) -> History {
     let mut run = Run::start(schedule).await;
     let mut tasks = run.start_devices().await;
-    for fault in &schedule.faults {
-        if !(schedule.is_hurried && fault.is_transient()) {
-            run.nodes.wait_until_all_agree();
-            // without a bucket, files would be lost with the nodes' disks
-            if run.database.is_some() {
-                run.wait_for_service();
-            } else {
-                run.upload(true).await;
-            }
-        }
-        sleep(CALM_TIME).await;
-        run.apply(*fault).await;
+    for step in &schedule.steps {
+        run.take(step).await;
     }
-    run.nodes.wait_until_all_agree();
+    run.end_faults();
+    if is_simulated() {
+        // the nodes merge under traffic; much more of it would only cost time
+        sleep(CALM_TIME).await;
+        run.world.is_busy.store(false, Ordering::Relaxed);
+    }
+    wait_for_agreement(&run.nodes);
     if run.database.is_some() {
         run.wait_for_service();
+    } else if is_simulated() {
+        run.world.is_busy.store(true, Ordering::Relaxed);
+        sleep(SIMULATED_TICK).await;
     } else {
         sleep(CALM_TIME).await;
     }
     run.world.is_busy.store(false, Ordering::Relaxed);
     let (mut fewest, mut since) = (usize::MAX, Instant::now());
+    timeline::note("devices", "stop writing");
+    let mut pause = CALM_TIME;
     let mut history = loop {
-        sleep(CALM_TIME).await;
+        sleep(pause).await;
+        // there, waiting is cheaper than reading all archives
+        if is_simulated() {
+            pause = (3 * pause).min(SETTLING_TIME_MAX * 2 / 3);
+        }
+        timeline::note("checker", "reads the results");
         let history = run.collect().await;
-        let count = judge(&history, invariants).len();
+        let violations = judge(&history, invariants);
+        let count = violations.iter().filter(|one| !FINAL.contains(&one.invariant)).count();
         if count < fewest {
             (fewest, since) = (count, Instant::now());
         }
@@ -136,12 +155,17 @@ pub async fn run(schedule: &Schedule, invariants: &[Invariant]) -> History {
         } else {
             history.errands.delivered = stored.errands.delivered;
         }
+    } else if schedule.has_errands {
+        history.errands.delivered = Some(run.fetch_offline().await);
+    }
+    for node in &run.nodes.list {
+        assert!(!node.log().contains("panicked"), "{} has panicked", node.name);
     }
     assert!(history.sent().any(|(_, sent)| sent.is_acknowledged), "the devices have done nothing");
     if let Some(folder) = std::env::var_os("JABIRU_KEEP").map(PathBuf::from) {
         save(&history, &run.nodes, &folder);
         if !judge(&history, invariants).is_empty() {
-            let faults = schedule.faults.iter().map(|fault| format!("-{fault:?}"));
+            let faults = schedule.faults().map(|fault| format!("-{fault:?}"));
             save(
                 &history,
                 &run.nodes,
@@ -155,10 +179,17 @@ pub async fn run(schedule: &Schedule, invariants: &[Invariant]) -> History {
 
 /// Writes a history and the logs of the nodes to `folder`.
 pub fn save(history: &History, nodes: &Nodes, folder: &Path) {
-    fs::create_dir_all(folder).expect("writable");
-    fs::write(folder.join("history"), format!("{history:#?}")).expect("writable");
+    std::fs::create_dir_all(folder).expect("writable");
+    std::fs::write(folder.join("history"), format!("{history:#?}")).expect("writable");
     for node in &nodes.list {
-        fs::write(folder.join(&node.name), node.log()).expect("writable");
+        std::fs::write(folder.join(&node.name), node.log()).expect("writable");
+    }
+}
+
+/// Keeps what the test has done to the files of a node from being undone by a loss of power.
+fn sync(node: &Node) {
+    if is_simulated() {
+        jabiru_simulator::disk::sync_all(&node.folder);
     }
 }
 
@@ -203,16 +234,36 @@ impl Visitor {
         panic!("the pages of {archive} never end");
     }
 
+    /// Creates the node at which all accounts publish, and subscribes them.
+    async fn create_news(&mut self) {
+        self.ask(&pubsub_request("set", "news", "<create node='news'/>"), "type='result'").await;
+        for (name, value, users) in
+            [("affiliation", "publisher", &USERS[1..]), ("subscription", "subscribed", &USERS[..])]
+        {
+            let entry = |user| format!("<{name} jid='{user}@localhost' {name}='{value}'/>");
+            let entries: String = users.iter().map(entry).collect();
+            let request =
+                pubsub_request("set", name, &format!("<{name}s node='news'>{entries}</{name}s>"));
+            self.ask(&request.replace(PUBSUB, &format!("{PUBSUB}#owner")), "type='result'").await;
+        }
+    }
+
+    async fn read_news(&mut self) -> BTreeSet<String> {
+        let answer =
+            self.ask(&pubsub_request("get", "news", "<items node='news'/>"), "id='news'").await;
+        answer.last().and_then(|iq| parse(iq)).iter().flat_map(items_in).collect()
+    }
+
     /// Enters the room, sends `request`, and leaves. Returns the room's history.
     pub async fn visit_room(&mut self, request: Option<&str>) -> Vec<Seen> {
         let x = "<x xmlns='http://jabber.org/protocol/muc'/>";
         let welcome =
-            self.ask(&format!("<presence to='{ROOM}/guest'>{x}</presence>"), "<subject").await;
+            self.ask(&format!("<presence to='{ROOM}/{GUEST}'>{x}</presence>"), "<subject").await;
         if let Some(request) = request {
             self.ask(request, "type='result'").await;
         }
         self.ask(
-            &format!("<presence to='{ROOM}/guest' type='unavailable'/>"),
+            &format!("<presence to='{ROOM}/{GUEST}' type='unavailable'/>"),
             "type='unavailable'",
         )
         .await;
@@ -222,14 +273,18 @@ impl Visitor {
 
 impl<'a> Run<'a> {
     async fn start(schedule: &'a Schedule) -> Self {
-        let has = |fault| schedule.faults.contains(&fault);
+        let has = |fault| schedule.has(fault);
         let network = TestNetwork::build(schedule.nodes + usize::from(has(Fault::ReplaceNodes)));
         let program = std::env::var("JABIRU_PROGRAM").ok();
         let database = schedule.database.map(Database::start);
         let section = database.as_ref().map(Database::section).unwrap_or_default();
-        let mut nodes = Nodes::prepare_at(network.placements(), &format!("{CONFIG}\n{section}"));
+        let floods = if is_simulated() { "" } else { NO_FLOOD_LIMITS };
+        let archives = if has(Fault::OverfillArchive) { SMALL_ARCHIVES } else { "" };
+        let mut nodes =
+            Nodes::prepare_at(network.placements(), &[floods, archives, &section].join("\n"));
+        let needs_library = has(Fault::FailReads) && !is_simulated();
         let library = nodes.folder.path().join("failing.so");
-        if has(Fault::FailReads) {
+        if needs_library {
             let mut compiler = Command::new("cc");
             succeed(
                 compiler.args(["-shared", "-fPIC", "-xc", "-", "-ldl", "-o"]).arg(&library),
@@ -240,30 +295,35 @@ impl<'a> Run<'a> {
             if let Some(program) = &program {
                 placement.program.clone_from(program);
             }
-            if schedule.faults.iter().any(|fault| fault.is_deletion()) {
+            if schedule.faults().any(Fault::is_deletion) {
                 placement.set("JABIRU_FAULT", "erase:soon:9");
             }
-            if has(Fault::FailReads) {
+            if needs_library {
                 placement.set("LD_PRELOAD", &library.display().to_string());
                 placement.set("FAILING", &folder.join("failing").display().to_string());
             }
         }
-        nodes.list.iter_mut().take(schedule.nodes).for_each(Node::start);
-        nodes.wait_until_all_agree();
-        let absent = ABSENT.into_iter().filter(|_| database.is_some());
-        USERS.into_iter().chain(absent).for_each(|user| nodes.account(user, user));
-        for (one, other) in USERS.into_iter().flat_map(|one| USERS.map(|other| (one, other))) {
-            let [one, other] = [one, other].map(|user| format!("{user}@localhost"));
-            if one != other {
-                nodes.list[0]
-                    .jabiru(&["roster", &one, "add", &other, "--subscription", "both"], "");
-            }
-        }
-        let tick = database.as_ref().map(|_| database::TICK);
-        let world =
-            Arc::new(World { do_phones_roam: schedule.do_phones_roam, tick, ..World::default() });
-        let sockets = nodes.list.iter().map(Node::socket).collect();
-        let errands = Errands { world: Arc::clone(&world), sockets, history: Mutex::default() };
+        nodes.list.iter_mut().take(schedule.nodes).for_each(Node::spawn);
+        nodes.list.iter_mut().take(schedule.nodes).for_each(wait_until_started);
+        wait_for_agreement(&nodes);
+        let absent = ABSENT.into_iter().filter(|_| schedule.has_errands);
+        let users = Vec::from_iter(USERS.into_iter().chain(absent).map(str::to_owned));
+        import_accounts(&nodes, &users, |at| {
+            (0..USERS.len()).filter(|other| at < USERS.len() && *other != at).collect()
+        });
+        let tick =
+            database.as_ref().map(|_| database::TICK).or(is_simulated().then_some(SIMULATED_TICK));
+        let world = Arc::new(World {
+            do_phones_roam: schedule.do_phones_roam,
+            tick,
+            is_demanding: is_simulated(),
+            ..World::default()
+        });
+        let errands = Errands {
+            world: Arc::clone(&world),
+            sockets: Mutex::default(),
+            history: Mutex::default(),
+        };
         let mut run = Self {
             schedule,
             nodes,
@@ -272,6 +332,8 @@ impl<'a> Run<'a> {
             delay: None,
             random: StdRng::seed_from_u64(schedule.seed),
             world,
+            active: Vec::new(),
+            struck: None,
             errands: Arc::new(errands),
             devices: Vec::new(),
             uploads: Vec::new(),
@@ -281,7 +343,11 @@ impl<'a> Run<'a> {
         let form = format!("<x xmlns='jabber:x:data' type='submit'>{field}</x>");
         let query = format!("<query xmlns='http://jabber.org/protocol/muc#owner'>{form}</query>");
         let request = format!("<iq type='set' id='c' to='{ROOM}'>{query}</iq>");
-        run.visitor(USERS[0]).await.visit_room(Some(&request)).await;
+        let mut owner = run.visitor(USERS[0]).await;
+        owner.visit_room(Some(&request)).await;
+        if run.world.is_demanding {
+            owner.create_news().await;
+        }
         run.publish_addresses();
         run.heal(true);
         run
@@ -301,7 +367,7 @@ impl<'a> Run<'a> {
                 );
             }
         }
-        if self.database.is_some() {
+        if self.schedule.has_errands {
             self.errands.start(&mut tasks, &mut self.random);
         }
         sleep(CALM_TIME / 2).await;
@@ -320,6 +386,9 @@ impl<'a> Run<'a> {
 
     fn publish_addresses(&self) {
         let running = self.nodes.list.iter().filter(|node| node.is_running());
+        *self.errands.sockets.lock().expect("no panic") =
+            running.clone().map(Node::socket).collect();
+        let running = running.skip(self.schedule.has_node_without_clients().into());
         *self.world.addresses.lock().expect("no panic") = running.map(address).collect();
     }
 
@@ -339,29 +408,25 @@ impl<'a> Run<'a> {
         }
     }
 
-    async fn separate(&mut self, side: &[usize]) {
-        // a packet that is delayed passes no later rule
-        self.heal(false);
-        for other in self.running().into_iter().filter(|at| !side.contains(at)) {
-            for one in side {
-                self.network.cut(*one, other);
-                self.network.cut(other, *one);
-            }
+    /// Kills nodes at the same moment.
+    fn kill(&mut self, those: &[usize]) {
+        if !is_simulated() {
+            let ids = those.iter().map(|at| self.nodes.list[*at].id().to_string());
+            succeed(Command::new("kill").arg("-KILL").args(ids), "");
         }
-        sleep(FAULT_TIME).await;
-        self.heal(true);
+        those.iter().for_each(|at| self.nodes.list[*at].kill());
     }
 
     /// Kills nodes, lets `change` work on the data directory of each, and starts them again.
     fn restart(&mut self, those: &[usize], change: impl Fn(&Path)) {
-        let ids = those.iter().map(|at| self.nodes.list[*at].id().to_string());
-        succeed(Command::new("kill").arg("-KILL").args(ids), "");
-        for at in those {
-            self.nodes.list[*at].kill();
-            change(&self.nodes.list[*at].folder.join("data"));
+        self.kill(those);
+        for node in those.iter().map(|at| &self.nodes.list[*at]) {
+            timeline::note(&node.name, "is killed, and starts with a changed disk");
+            change(&node.folder.join("data"));
+            sync(node);
         }
         those.iter().for_each(|at| self.nodes.list[*at].spawn());
-        those.iter().for_each(|at| self.nodes.list[*at].wait_until_serving());
+        those.iter().for_each(|at| wait_until_started(&mut self.nodes.list[*at]));
     }
 
     /// Restarts one node after the other with a changed data directory, as soon as all agree. The
@@ -369,12 +434,13 @@ impl<'a> Run<'a> {
     fn damage_each(&mut self, change: impl Fn(&Path)) {
         for at in self.running() {
             self.restart(&[at], &change);
-            self.nodes.wait_until_all_agree();
+            wait_for_agreement(&self.nodes);
         }
     }
 
-    async fn apply(&mut self, fault: Fault) {
-        let (at, all) = (self.any_node(), self.running());
+    /// Carries out a fault that overlaps with no other.
+    async fn apply(&mut self, fault: Fault, at: usize) {
+        let all = self.running();
         let largest = |data: &Path, ends: &[&str]| {
             let mut files = files_in(&data.join("archives"));
             files.retain(|path| {
@@ -386,23 +452,6 @@ impl<'a> Run<'a> {
                 .expect("a file")
         };
         match fault {
-            Fault::Freeze => {
-                self.nodes.list[at].signal("-STOP");
-                sleep(FAULT_TIME).await;
-                self.nodes.list[at].signal("-CONT");
-            }
-            Fault::Isolate => self.separate(&[at]).await,
-            Fault::Split => {
-                let side = all.iter().cycle().skip(at).take(all.len() / 2);
-                self.separate(&side.copied().collect::<Vec<_>>()).await;
-            }
-            Fault::KillRestart | Fault::StopRestart => {
-                let end = if fault == Fault::KillRestart { Node::kill } else { Node::stop };
-                end(&mut self.nodes.list[at]);
-                sleep(FAULT_TIME / 2).await;
-                self.nodes.list[at].start();
-            }
-            Fault::KillAll => self.restart(&all, |_| {}),
             Fault::ReplaceDisks => {
                 self.damage_each(|data| fs::remove_dir_all(data).expect("removed"));
             }
@@ -413,12 +462,6 @@ impl<'a> Run<'a> {
             Fault::EmptyJournal => self.damage_each(|data| {
                 fs::write(largest(data, &["journal"]), "").expect("written");
             }),
-            Fault::FailReads => {
-                let marker = self.nodes.list[at].folder.join("failing");
-                fs::write(&marker, "").expect("writable");
-                sleep(FAULT_TIME).await;
-                fs::remove_file(marker).expect("removed");
-            }
             Fault::RemoveAccount => self.remove_account(at).await,
             Fault::Retract => self.retract().await,
             Fault::Purge => self.purge(at).await,
@@ -430,22 +473,25 @@ impl<'a> Run<'a> {
                     fs::remove_dir_all(data.join("archives")).expect("removed")
                 });
             }
+            _ => unreachable!("{fault:?} has a beginning and an end"),
         }
     }
 
     /// Adds the node that is not running, and lets the node `old` leave. That is the next new one.
     fn replace_node(&mut self, old: usize) {
         self.nodes.list.iter_mut().find(|node| !node.is_running()).expect("a spare node").start();
-        self.nodes.wait_until_all_agree();
+        wait_for_agreement(&self.nodes);
         self.publish_addresses();
         let node = &mut self.nodes.list[old];
+        timeline::note(&node.name, "leaves");
         node.jabiru(&["leave"], "");
         node.wait();
         fs::remove_dir_all(node.folder.join("data")).expect("removed");
         node.configure(&format!("name = \"{}\"", node.name), &format!("name = \"{}x\"", node.name));
         node.name.push('x');
+        sync(node);
         self.publish_addresses();
-        self.nodes.wait_until_all_agree();
+        wait_for_agreement(&self.nodes);
     }
 
     async fn upload(&mut self, waits_for_answer: bool) {
@@ -469,6 +515,16 @@ impl<'a> Run<'a> {
         self.uploads.push(Upload { url: url("<get").to_owned(), is_confirmed, served: Vec::new() });
     }
 
+    /// Logs in to the absent accounts, and returns the texts that have waited for them.
+    async fn fetch_offline(&mut self) -> Vec<String> {
+        let mut delivered = Vec::new();
+        for user in ABSENT {
+            let texts = self.errands.fetch_offline(user, &mut self.random).await;
+            delivered.extend(texts.expect("the offline messages"));
+        }
+        delivered
+    }
+
     async fn collect(&mut self) -> History {
         let devices = self.devices.iter().map(|device| device.lock().expect("no panic").clone());
         let mut history = History { devices: devices.collect(), ..History::default() };
@@ -488,6 +544,9 @@ impl<'a> Run<'a> {
             history.archives.insert(archive.to_owned(), all);
             if archive == ROOM {
                 history.room_history = visitor.visit_room(None).await;
+                if self.world.is_demanding {
+                    history.items = visitor.read_news().await;
+                }
                 continue;
             }
             let request = "<iq type='get' id='roster'><query xmlns='jabber:iq:roster'/></iq>";
@@ -502,7 +561,11 @@ impl<'a> Run<'a> {
                 ..upload.clone()
             });
         }
-        if self.database.is_some() {
+        if self.world.is_demanding {
+            let running = self.nodes.list.iter().filter(|node| node.is_running());
+            history.sessions = running.map(|node| (node.name.clone(), node.sessions())).collect();
+        }
+        if self.schedule.has_errands {
             history.errands = self.errands.history().clone();
             history.errands.states =
                 self.errands.read_states(&history.errands.changes, &mut self.random).await;

@@ -1,11 +1,19 @@
 //! Which faults happen in a run.
 
+mod overlapping;
+
 use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-/// A fault. The seed of the schedule chooses the node.
+/// How long a fault lasts, unless its schedule says otherwise.
+pub const FAULT_TIME: Duration = Duration::from_secs(4);
+
+/// How long devices work between two faults.
+pub const CALM_TIME: Duration = Duration::from_millis(1_500);
+
+/// A kind of fault. Those from `PowerLoss` on exist only in the simulation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
     /// A node stands still.
@@ -16,6 +24,12 @@ pub enum Fault {
     Split,
     KillRestart,
     StopRestart,
+    /// A node sends its clients away, and is then restarted.
+    Drain,
+    /// The packets from one node to one other are dropped.
+    CutLink,
+    /// A fifth of the packets between a node and the others is lost.
+    LosePackets,
     /// All nodes are killed at once, and started again.
     KillAll,
     /// One node after the other gets an empty disk, as soon as all agree.
@@ -40,6 +54,59 @@ pub enum Fault {
     /// The archives of all nodes are deleted. It shows that the checker can fail.
     LoseArchives,
     Database(DatabaseFault),
+    /// A host falls silent, and starts again without what its disk had not synced.
+    PowerLoss,
+    PowerLossAll,
+    /// The connections between a node and the others are reset.
+    ResetLinks,
+    /// The threads of a node get their CPU late.
+    Starve,
+    SlowDisk,
+    HangDisk,
+    FullDisk,
+    /// The time of day of a node is up to ten minutes off.
+    ShiftClock,
+}
+
+/// What a step waits for. Only with the first two have the earlier faults ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Start {
+    /// The nodes agree.
+    Calm,
+    /// The nodes run, and may not agree yet.
+    Hurried,
+    /// The previous fault has begun. If that is a stop or a drain, sessions are being handed over.
+    Overlap,
+    /// A device has asked to resume its stream. The fault strikes its former node or its new one.
+    Resumption,
+    /// A node has given up another one, and adopts its sessions.
+    Adoption,
+}
+
+/// The node that a fault strikes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Target {
+    Any,
+    /// That of the previous step, if it runs.
+    Previous,
+    /// The first node, to which no device of such a schedule connects.
+    WithoutClients,
+}
+
+/// One fault of a schedule.
+#[derive(Debug, Clone, Copy)]
+pub struct Step {
+    pub fault: Fault,
+    pub start: Start,
+    /// The time from `start` to the fault.
+    pub pause: Duration,
+    /// How long before the fault all devices write at once, within `pause`.
+    pub burst: Option<Duration>,
+    pub target: Target,
+    /// How long the fault lasts, if it is of a kind that does.
+    pub time: Duration,
+    /// Decides on the rest, so that the step stays the same if others are left out.
+    pub choice: usize,
 }
 
 /// A fault of a cluster on PostgreSQL. Afterwards there is a primary with a synchronous standby.
@@ -83,22 +150,22 @@ pub enum Outages {
 /// The cluster and the faults of one run.
 #[derive(Debug, Clone)]
 pub struct Schedule {
-    /// Decides on the nodes that faults strike, and on what the devices do.
+    /// Decides on what the devices do.
     pub seed: u64,
     pub nodes: usize,
     /// The delay of each packet between nodes.
     pub delay: Duration,
-    /// Whether a fault that loses no data may begin before the nodes agree again.
-    pub is_hurried: bool,
     /// Whether phones lose their connections without a fault.
     pub do_phones_roam: bool,
-    pub faults: Vec<Fault>,
+    /// Whether short sessions write to absent accounts, and change accounts and rooms.
+    pub has_errands: bool,
+    pub steps: Vec<Step>,
     /// `None`: the data is in the embedded store.
     pub database: Option<Outages>,
 }
 
 impl Fault {
-    /// The faults that a cluster must survive.
+    /// The faults that real processes are put through.
     pub const SURVIVED: [Self; 16] = [
         Self::Freeze,
         Self::Isolate,
@@ -154,18 +221,49 @@ impl DatabaseFault {
 impl Schedule {
     /// These faults, one after the other, without delays.
     pub fn of(nodes: usize, faults: &[Fault]) -> Self {
+        Self::sequence(0, nodes, faults, false)
+    }
+
+    /// If `is_hurried`, a fault that loses no data may begin before the nodes agree again.
+    fn sequence(seed: u64, nodes: usize, faults: &[Fault], is_hurried: bool) -> Self {
+        let mut random = StdRng::seed_from_u64(seed);
+        let step = |&fault: &Fault| Step {
+            fault,
+            start: if is_hurried && fault.is_transient() { Start::Hurried } else { Start::Calm },
+            pause: CALM_TIME,
+            burst: None,
+            target: Target::Any,
+            time: match fault {
+                Fault::KillAll => Duration::ZERO,
+                Fault::KillRestart | Fault::StopRestart => FAULT_TIME / 2,
+                _ => FAULT_TIME,
+            },
+            choice: random.random::<u16>().into(),
+        };
         Self {
-            seed: 0,
+            seed,
             nodes,
             delay: Duration::ZERO,
-            is_hurried: false,
             do_phones_roam: true,
-            faults: faults.to_vec(),
+            has_errands: false,
+            steps: faults.iter().map(step).collect(),
             database: None,
         }
     }
 
-    /// A schedule that depends only on the seed. The timing of a run does not.
+    pub fn faults(&self) -> impl Iterator<Item = Fault> {
+        self.steps.iter().map(|step| step.fault)
+    }
+
+    pub fn has(&self, fault: Fault) -> bool {
+        self.faults().any(|other| other == fault)
+    }
+
+    pub fn has_node_without_clients(&self) -> bool {
+        self.steps.iter().any(|step| step.target == Target::WithoutClients)
+    }
+
+    /// Faults for real processes, one after the other.
     pub fn from_seed(seed: u64) -> Self {
         let mut random = StdRng::seed_from_u64(seed);
         let nodes = [3, 5][random.random_range(0..2)];
@@ -173,21 +271,13 @@ impl Schedule {
         let (is_hurried, count) = (random.random(), random.random_range(2..=4));
         let faults =
             (0..count).map(|_| Fault::SURVIVED[random.random_range(0..Fault::SURVIVED.len())]);
-        Self {
-            seed,
-            nodes,
-            delay,
-            is_hurried,
-            do_phones_roam: true,
-            faults: faults.collect(),
-            database: None,
-        }
+        Self { delay, ..Self::sequence(seed, nodes, &Vec::from_iter(faults), is_hurried) }
     }
 
     /// These faults, for three nodes on PostgreSQL.
     pub fn on_database(outages: Outages, faults: &[DatabaseFault]) -> Self {
         let faults = Vec::from_iter(faults.iter().copied().map(Fault::Database));
-        Self { database: Some(outages), ..Self::of(3, &faults) }
+        Self { database: Some(outages), has_errands: true, ..Self::of(3, &faults) }
     }
 
     /// Faults of the database, and some of the nodes among them.
@@ -202,20 +292,25 @@ impl Schedule {
         let all = [&DatabaseFault::SURVIVED.map(Fault::Database)[..], &of_nodes].concat();
         let count = random.random_range(2..=4);
         let faults = Vec::from_iter((0..count).map(|_| all[random.random_range(0..all.len())]));
-        Self { seed, is_hurried: random.random(), database: Some(outages), ..Self::of(3, &faults) }
+        let sequence = Self::sequence(seed, 3, &faults, random.random());
+        Self { database: Some(outages), has_errands: true, ..sequence }
     }
 }
 
 #[test]
 fn first_forty_schedules_on_a_database_have_each_of_its_faults() {
-    let all = Vec::from_iter((0..40).flat_map(|seed| Schedule::on_database_from_seed(seed).faults));
-    assert!(DatabaseFault::SURVIVED.iter().all(|fault| all.contains(&Fault::Database(*fault))));
+    let all = Vec::from_iter((0..40).map(Schedule::on_database_from_seed));
+    assert!(
+        DatabaseFault::SURVIVED
+            .iter()
+            .all(|fault| all.iter().any(|one| one.has(Fault::Database(*fault))))
+    );
 }
 
 #[test]
 fn first_hundred_schedules_have_every_fault_on_three_and_five_nodes() {
     let schedules: Vec<Schedule> = (0..100).map(Schedule::from_seed).collect();
     for (fault, nodes) in Fault::SURVIVED.into_iter().flat_map(|fault| [(fault, 3), (fault, 5)]) {
-        assert!(schedules.iter().any(|one| one.nodes == nodes && one.faults.contains(&fault)));
+        assert!(schedules.iter().any(|one| one.nodes == nodes && one.has(fault)));
     }
 }

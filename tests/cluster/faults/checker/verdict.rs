@@ -1,11 +1,15 @@
 //! The invariants, as functions of a history.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use super::history::{DeviceHistory, DeviceKind, ErrandHistory, History, ROOM, Seen};
+use super::history::{DeviceHistory, DeviceKind, ErrandHistory, History, Publication, ROOM, Seen};
 
 /// Number of messages that a room sends to a newcomer.
 const HISTORY_MAX: usize = 50;
+
+/// Time after which all nodes must know that a session is available.
+const SPREAD_TIME: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Invariant {
@@ -40,6 +44,18 @@ pub enum Invariant {
     Presence,
     /// Every stream resumes, no contact becomes unavailable, and nobody enters the room again.
     Seamless,
+    /// Every device lists all devices as the occupants of the room.
+    Occupants,
+    /// A confirmed item is in its node.
+    Items,
+    /// A session is notified of every confirmed item that was published while it was available.
+    Events,
+    /// A session gets the messages from one session to one address in their order.
+    Arrival,
+    /// A session gets no message twice.
+    Once,
+    /// Every node knows exactly one session of each device.
+    Sessions,
 }
 
 #[derive(Debug, Clone)]
@@ -72,6 +88,12 @@ pub fn judge(history: &History, invariants: &[Invariant]) -> Vec<Violation> {
             Invariant::Roster => wrong_rosters(history),
             Invariant::Presence => wrong_statuses(history),
             Invariant::Seamless => interruptions(history),
+            Invariant::Occupants => wrong_occupants(history),
+            Invariant::Items => lost_items(history),
+            Invariant::Events => missed_events(history),
+            Invariant::Arrival => overtaken(history),
+            Invariant::Once => repeated(history),
+            Invariant::Sessions => wrong_sessions(history),
         };
         texts.into_iter().map(move |text| Violation { invariant, text })
     };
@@ -243,8 +265,9 @@ fn wrong_rosters(history: &History) -> Vec<String> {
     let mut found = Vec::new();
     for device in history.devices.iter().filter(|device| is_online(device)) {
         let roster = history.rosters.get(&device.user).cloned().unwrap_or_default();
-        let wrong =
-            roster.symmetric_difference(&device.roster).chain(device.added.difference(&roster));
+        let wrong = roster.symmetric_difference(&device.roster);
+        let lost = device.added.difference(&roster);
+        found.extend(lost.map(|contact| format!("the roster of {} lacks {contact}", device.user)));
         found.extend(
             wrong.map(|contact| format!("{} and the server differ in {contact}", device.jid())),
         );
@@ -270,8 +293,93 @@ fn interruptions(history: &History) -> Vec<String> {
     history.devices.iter().filter(|device| is_online(device)).flat_map(of).collect()
 }
 
+fn wrong_occupants(history: &History) -> Vec<String> {
+    let online = || history.devices.iter().filter(|device| is_online(device));
+    let all: BTreeSet<String> = online().map(DeviceHistory::nickname).collect();
+    let mut found = Vec::new();
+    for device in online() {
+        let jid = device.jid();
+        found.extend(
+            all.difference(&device.occupants).map(|nick| format!("{jid} does not list {nick}")),
+        );
+        found.extend(
+            device.occupants.difference(&all).map(|nick| format!("{jid} still lists {nick}")),
+        );
+    }
+    found
+}
+
+fn confirmed_items(history: &History) -> impl Iterator<Item = &Publication> {
+    history.devices.iter().flat_map(|device| &device.published).filter(|item| item.is_confirmed)
+}
+
+fn lost_items(history: &History) -> Vec<String> {
+    let lost = confirmed_items(history).filter(|item| !history.items.contains(&item.id));
+    lost.map(|item| format!("the node lacks {}", item.id)).collect()
+}
+
+fn missed_events(history: &History) -> Vec<String> {
+    let mut found = Vec::new();
+    for device in &history.devices {
+        let Some(since) = device.available_since else { continue };
+        let due = confirmed_items(history).filter(|item| item.sent_at >= since + SPREAD_TIME);
+        let missed = due.filter(|item| !device.events.contains(&item.id));
+        found
+            .extend(missed.map(|item| format!("{} was not notified of {}", device.jid(), item.id)));
+    }
+    found
+}
+
+fn overtaken(history: &History) -> Vec<String> {
+    let places: BTreeMap<&String, _> = history
+        .sent()
+        .enumerate()
+        .map(|(place, (device, sent))| {
+            (&sent.text, ((device.jid(), sent.session, &sent.to), place))
+        })
+        .collect();
+    let mut found = Vec::new();
+    for device in &history.devices {
+        let mut latest = BTreeMap::new();
+        let mut known = BTreeSet::new();
+        for (session, text) in device.delivered.iter().filter(|(_, text)| known.insert(text)) {
+            let Some((flow, place)) = places.get(text) else { continue };
+            let before = latest.insert((session, flow), (place, text));
+            if let Some((_, later)) = before.filter(|(before, _)| *before > place) {
+                found.push(format!("{} got {text} after {later}", device.jid()));
+            }
+        }
+    }
+    found
+}
+
+fn repeated(history: &History) -> Vec<String> {
+    let mut found = Vec::new();
+    for device in &history.devices {
+        let mut known = BTreeSet::new();
+        let again = device.delivered.iter().filter(|delivery| !known.insert(*delivery));
+        found.extend(again.map(|(_, text)| format!("{} got {text} twice", device.jid())));
+    }
+    found
+}
+
+fn wrong_sessions(history: &History) -> Vec<String> {
+    let mut found = Vec::new();
+    for (node, sessions) in &history.sessions {
+        for jid in history.devices.iter().map(DeviceHistory::jid) {
+            let count = sessions.iter().filter(|other| **other == jid).count();
+            if count != 1 {
+                found.push(format!("{node} knows {count} sessions of {jid}"));
+            }
+        }
+    }
+    found
+}
+
 #[cfg(test)]
 mod tests {
+    use std::time::Instant;
+
     use super::super::history::{Change, Probe, Sent, State, Subject, SubjectKind, Upload};
     use super::*;
 
@@ -282,12 +390,17 @@ mod tests {
             id: Some(format!("id of {text}")),
             text: text.into(),
         };
+        let begin = Instant::now();
         let chat = |archive: &str| vec![seen(archive, "1"), seen(archive, "2")];
         let device = |user: &str, kind, other: &str| DeviceHistory {
             user: user.into(),
             kind,
             seen: [chat(user), vec![seen(ROOM, "3")]].concat(),
             statuses: [(format!("{other}@localhost/laptop"), String::new())].into(),
+            delivered: vec![(1, "1".into()), (1, "2".into())],
+            occupants: ["a-laptop".into(), "b-laptop".into()].into(),
+            events: ["item".into()].into(),
+            available_since: Some(begin),
             ..DeviceHistory::default()
         };
         let sent = |(to, text): (&str, &str)| Sent {
@@ -305,7 +418,10 @@ mod tests {
             states: [(subject, State::First)].into(),
         };
         let sent = [("b", "1"), ("b", "2"), (ROOM, "3")].map(sent).into();
-        let sender = DeviceHistory { sent, ..device("a", DeviceKind::Laptop, "b") };
+        let item =
+            Publication { id: "item".into(), sent_at: begin + SPREAD_TIME, is_confirmed: true };
+        let sender =
+            DeviceHistory { sent, published: vec![item], ..device("a", DeviceKind::Laptop, "b") };
         let archives =
             [("a", chat("a")), ("b", chat("b")), ("c", chat("c")), (ROOM, vec![seen(ROOM, "3")])];
         History {
@@ -319,6 +435,7 @@ mod tests {
             probes: vec![Probe { after: seen("a", "1"), texts: Some(["2".into()].into()) }],
             room_history: vec![seen(ROOM, "3")],
             uploads: vec![Upload { url: String::new(), is_confirmed: true, served: vec![true; 2] }],
+            items: ["item".into()].into(),
             ..History::default()
         }
     }
@@ -326,7 +443,14 @@ mod tests {
     #[test]
     fn each_invariant_notices_its_own_defect_and_no_other() {
         type Defect = fn(&mut History);
-        let defects: [(Invariant, Defect); 20] = [
+        let defects: [(Invariant, Defect); 27] = [
+            (Invariant::Occupants, |all| all.devices[0].occupants.clear()),
+            (Invariant::Occupants, |all| all.devices[0].occupants.extend(["c".to_owned()])),
+            (Invariant::Items, |all| all.items.clear()),
+            (Invariant::Events, |all| all.devices[1].events.clear()),
+            (Invariant::Arrival, |all| all.devices[1].delivered.reverse()),
+            (Invariant::Once, |all| all.devices[1].delivered.push((1, "1".into()))),
+            (Invariant::Sessions, |all| all.sessions.extend([("n0".into(), Vec::new())])),
             (Invariant::Stored, |all| drop(all.archives.remove("c"))),
             (Invariant::Offline, |all| all.errands.delivered = Some(Vec::new())),
             (Invariant::Offline, |all| all.errands.delivered = Some(vec!["1".into(); 2])),

@@ -1,16 +1,15 @@
 //! Faults of a PostgreSQL primary and its synchronous standby, and of the nodes that use them.
 
-use std::fs;
 use std::sync::atomic::Ordering;
 use std::thread::sleep;
 use std::time::Duration;
 
+use jabiru_host::fs;
 use rand::seq::IndexedRandom;
 
-use super::super::errands::ABSENT;
 use super::super::history::{History, SubjectKind};
-use super::super::schedule::{DatabaseFault, Outages};
-use super::{CALM_TIME, FAULT_TIME, Run};
+use super::super::schedule::{CALM_TIME, DatabaseFault, FAULT_TIME, Outages};
+use super::Run;
 use crate::support::postgres::{Dump, Pair};
 use crate::support::{Node, wait_for};
 
@@ -203,12 +202,7 @@ impl Run<'_> {
     pub(super) async fn collect_from_database(&mut self) -> History {
         self.empty_nodes();
         let mut history = self.collect().await;
-        let mut delivered = Vec::new();
-        for user in ABSENT {
-            let texts = self.errands.fetch_offline(user, &mut self.random).await;
-            delivered.extend(texts.expect("the offline messages"));
-        }
-        history.errands.delivered = Some(delivered);
+        history.errands.delivered = Some(self.fetch_offline().await);
         history
     }
 }

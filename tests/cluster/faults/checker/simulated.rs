@@ -1,0 +1,289 @@
+//! The checker on the simulation. Each schedule runs in a child process, which prints its timeline
+//! and its violations. One that is not a known failure is shrunk and reported.
+//!
+//! `JABIRU_SEED` or `JABIRU_SEEDS` choose the schedules, and `JABIRU_WITHOUT` leaves parts out. A
+//! single seed prints its timeline in any case; with `JABIRU_SHOW_LOG=info`, all of it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::{env, thread};
+
+use jabiru_simulator::{Outcome, Run, finish_all, seeds};
+use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
+
+use super::known_failures::KNOWN;
+use super::schedule::{Fault, Schedule};
+use super::verdict::{Invariant, judge};
+use super::{PROMISED, run, run_alone, timeline};
+
+const SEEDS: Range<u64> = 0..200;
+
+/// What must hold besides [`PROMISED`]. Real runs leave these out: they would meet the known
+/// failures by chance.
+const DEMANDED: [Invariant; 6] = [
+    Invariant::Occupants,
+    Invariant::Items,
+    Invariant::Events,
+    Invariant::Arrival,
+    Invariant::Once,
+    Invariant::Sessions,
+];
+
+const WITHOUT: &str = "JABIRU_WITHOUT";
+
+/// Begins a line with a violation in the output of a child.
+const VIOLATION: &str = "violated ";
+
+/// Number of timings with which a smaller schedule is tried.
+const SHRINK_TIMINGS: u64 = 2;
+
+/// Number of timings of its schedules after which a known failure counts as mended.
+const SEARCH_TIMINGS: u64 = 40;
+
+type Generator = fn(u64) -> Schedule;
+
+/// A finished run of a schedule.
+struct Trial {
+    schedule: Schedule,
+    /// The parts that were left out.
+    without: String,
+    outcome: Outcome,
+    /// Each as `KIND: TEXT`. The kind is an invariant, or `Panic` if the run did not get to its verdict.
+    violations: Vec<String>,
+}
+
+/// In a child, runs its schedule and ends the process.
+fn run_if_child(generate: Generator) {
+    let Some(_simulation) = jabiru_simulator::enter() else { return };
+    let schedule =
+        generate(jabiru_simulator::seed()).without(&env::var(WITHOUT).unwrap_or_default());
+    let mut invariants = [&PROMISED[..], &DEMANDED].concat();
+    invariants.extend(schedule.is_seamless().then_some(Invariant::Seamless));
+    println!("{} nodes, {:?} apart: {:?}", schedule.nodes, schedule.delay, schedule.conditions());
+    run_alone(async {
+        for violation in judge(&run::run(&schedule, &invariants).await, &invariants) {
+            println!("{VIOLATION}{:?}: {}", violation.invariant, violation.text);
+        }
+    });
+}
+
+fn try_all(generate: Generator, seeds: impl IntoIterator<Item = u64>, without: &str) -> Vec<Trial> {
+    let runs = seeds.into_iter().map(|seed| Run::new(seed).env(WITHOUT, without));
+    let trial = |outcome: Outcome| {
+        let mut lines = outcome.output.lines();
+        let violations = lines.clone().filter_map(|line| line.strip_prefix(VIOLATION));
+        let mut violations = Vec::from_iter(violations.map(str::to_owned));
+        if lines.any(|line| line.contains("panicked at")) || !outcome.has_passed {
+            violations
+                .push(format!("Panic: {}", lines.next().unwrap_or("the simulation has crashed")));
+        }
+        Trial {
+            schedule: generate(outcome.seed).without(without),
+            without: without.to_owned(),
+            outcome,
+            violations,
+        }
+    };
+    finish_all(runs.collect()).into_iter().map(trial).collect()
+}
+
+fn kind(violation: &str) -> &str {
+    violation.split(':').next().unwrap_or_default()
+}
+
+impl Trial {
+    fn unknown(&self) -> impl Iterator<Item = &String> {
+        self.violations.iter().filter(|violation| !KNOWN.explain(&self.schedule, violation))
+    }
+
+    fn summary(&self) -> String {
+        let Schedule { nodes, delay, .. } = self.schedule;
+        let known = KNOWN.failures.iter().filter(|(_, known)| {
+            self.violations.iter().any(|one| known.explains(&self.schedule, one))
+        });
+        format!(
+            "seed {}: {nodes} nodes, {delay:?} apart, {:?}; known: {:?}; new: {:?}",
+            self.outcome.seed,
+            self.schedule.conditions(),
+            Vec::from_iter(known.map(|(name, _)| name)),
+            BTreeSet::from_iter(self.unknown().map(|one| kind(one)))
+        )
+    }
+
+    fn command(&self) -> String {
+        let test = "cargo test --test cluster simulated::schedules -- --nocapture";
+        format!("JABIRU_SEED={} {WITHOUT}={} {test}", self.outcome.seed, self.without)
+    }
+
+    fn report(&self) -> String {
+        let mut shown = Vec::from_iter(self.unknown().take(10).cloned());
+        if shown.is_empty() {
+            shown.extend(self.violations.iter().take(10).cloned());
+        }
+        let timeline = if timeline::is_verbose() || !self.outcome.has_passed {
+            self.outcome.output.clone()
+        } else {
+            timeline::excerpt(&self.outcome.output, shown.first().map_or("", String::as_str))
+        };
+        format!(
+            "{}\n{timeline}\n{}\nrepeat with: {}",
+            self.summary(),
+            shown.join("\n"),
+            self.command()
+        )
+    }
+
+    /// Leaves out each part without which the same kind of violation still occurs.
+    fn shrink(mut self, generate: Generator) -> Trial {
+        let wanted = kind(self.unknown().next().expect("it has failed")).to_owned();
+        for part in self.schedule.parts() {
+            let without = format!("{},{part}", self.without);
+            let timings = (0..SHRINK_TIMINGS).map(|at| self.outcome.seed + at * Schedule::COUNT);
+            let mut smaller =
+                try_all(generate, timings, without.trim_start_matches(',')).into_iter();
+            self = smaller
+                .find(|trial| trial.unknown().any(|one| kind(one) == wanted))
+                .unwrap_or(self);
+        }
+        self
+    }
+}
+
+fn check_quarter(quarter: u64) {
+    run_if_child(Schedule::overlapping);
+    let all = seeds(SEEDS);
+    let without = env::var(WITHOUT).ok();
+    let own = all.clone().filter(|seed| seed % 4 == quarter);
+    let mut trials = try_all(Schedule::overlapping, own, without.as_deref().unwrap_or_default());
+    for trial in &trials {
+        println!("{}", if all.end - all.start == 1 { trial.report() } else { trial.summary() });
+    }
+    trials.retain(|trial| trial.unknown().next().is_some());
+    let describe = |trial: &Trial| {
+        let examples = BTreeMap::from_iter(trial.unknown().map(|one| (kind(one), one.clone())));
+        [vec![trial.summary()], examples.into_values().collect(), vec![trial.command()]]
+            .concat()
+            .join("\n  ")
+    };
+    let failed = Vec::from_iter(trials.iter().map(describe)).join("\n");
+    let Some(first) = trials.into_iter().next() else { return };
+    if without.is_none() {
+        println!("\nshrunk to {}", first.shrink(Schedule::overlapping).report());
+    }
+    panic!("these schedules have failed:\n{failed}");
+}
+
+#[test]
+fn schedules_1_of_4() {
+    check_quarter(0);
+}
+
+#[test]
+fn schedules_2_of_4() {
+    check_quarter(1);
+}
+
+#[test]
+fn schedules_3_of_4() {
+    check_quarter(2);
+}
+
+#[test]
+fn schedules_4_of_4() {
+    check_quarter(3);
+}
+
+/// Any change of the server shifts the timing of a seed, so its schedule is also tried with others.
+#[test]
+fn known_failures_are_still_found() {
+    run_if_child(Schedule::overlapping);
+    let mut trials = BTreeMap::<u64, Trial>::new();
+    for (name, known) in &KNOWN.failures {
+        let shows = |trial: &&Trial| {
+            trial.violations.iter().any(|one| known.explains(&trial.schedule, one))
+        };
+        let mut seeds = (0..SEARCH_TIMINGS)
+            .flat_map(|at| known.seeds.iter().map(move |seed| seed + at * Schedule::COUNT));
+        loop {
+            if let Some(trial) = trials.values().find(shows) {
+                println!("{name}: seed {}", trial.outcome.seed);
+                break;
+            }
+            let seed = seeds.find(|seed| !trials.contains_key(seed));
+            let seed = seed.unwrap_or_else(|| {
+                panic!("{name} is not found: if it is mended, remove it from the list")
+            });
+            trials.insert(seed, try_all(Schedule::overlapping, [seed], "").remove(0));
+        }
+    }
+}
+
+#[test]
+fn loss_of_all_archives_is_noticed_and_shrunk_to_its_cause() {
+    let generate: Generator = |_| Schedule {
+        do_phones_roam: false,
+        ..Schedule::of(1, &[Fault::AbortUpload, Fault::LoseArchives])
+    };
+    run_if_child(generate);
+    let shrunk = try_all(generate, [0], "").remove(0).shrink(generate);
+    let report = shrunk.report();
+    assert_eq!(shrunk.schedule.conditions(), ["LoseArchives"], "{report}");
+    for part in
+        ["has the acknowledgement of", "LoseArchives begins", "Stored: ", "JABIRU_WITHOUT=0 "]
+    {
+        assert!(report.contains(part), "{part}: {report}");
+    }
+}
+
+fn traces(seeds: Range<u64>) -> Vec<(u64, u64)> {
+    let outcomes = finish_all(seeds.map(Run::new).collect());
+    outcomes.iter().map(|outcome| (outcome.seed, outcome.trace)).collect()
+}
+
+#[track_caller]
+fn assert_same(first: &[(u64, u64)], again: &[(u64, u64)]) {
+    let differing = first.iter().zip(again).filter(|(one, other)| one != other || one.1 == 0);
+    assert_eq!(
+        Vec::from_iter(differing.map(|((seed, _), _)| *seed)),
+        [0_u64; 0],
+        "seeds with two traces"
+    );
+    assert_eq!(BTreeSet::from_iter(first.iter().map(|(_, trace)| trace)).len(), first.len());
+}
+
+#[test]
+fn seed_gives_the_same_trace_twice() {
+    run_if_child(Schedule::overlapping);
+    assert_same(&traces(seeds(7..10)), &traces(seeds(7..10)));
+}
+
+#[test]
+#[ignore = "takes a quarter of an hour: scripts/test --long"]
+fn traces_are_the_same_on_one_core_on_two_and_under_load() {
+    run_if_child(Schedule::overlapping);
+    let allowed = sched_getaffinity(None).expect("the cores of this thread");
+    // threads and child processes inherit them
+    let use_cores = |count| {
+        let mut cores = CpuSet::new();
+        for core in (0..CpuSet::MAX_CPU).filter(|core| allowed.is_set(*core)).take(count) {
+            cores.set(core);
+        }
+        sched_setaffinity(None, &cores).expect("allowed cores");
+    };
+    use_cores(1);
+    let first = traces(seeds(0..100));
+    use_cores(2);
+    assert_same(&first, &traces(seeds(0..100)));
+    static IS_LOADED: AtomicBool = AtomicBool::new(true);
+    for _ in 0..2 {
+        thread::spawn(|| {
+            while IS_LOADED.load(Ordering::Relaxed) {
+                std::hint::spin_loop();
+            }
+        });
+    }
+    let loaded = traces(seeds(0..100));
+    IS_LOADED.store(false, Ordering::Relaxed);
+    assert_same(&first, &loaded);
+}

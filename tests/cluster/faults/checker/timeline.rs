@@ -1,0 +1,64 @@
+//! What happens in a simulated run, line by line. The run prints all of it, and a report has an
+//! excerpt.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::LazyLock;
+
+use jabiru_simulator::{is_active, now, trace};
+
+use super::history::DeviceHistory;
+
+/// Begins a line that each excerpt has.
+const EVENT: &str = "* ";
+
+/// Begins a line whose last word names a message, an item or an occupant.
+const STANZA: &str = "- ";
+
+fn print(mark: &str, who: &str, what: &str) {
+    if is_active() {
+        println!("{mark}{:9.4} {who:10} {what}", now().as_secs_f64());
+    }
+}
+
+pub fn note(who: &str, what: &str) {
+    print(EVENT, who, what);
+}
+
+pub fn note_stanza(who: &str, verb: &str, name: &str) {
+    print(STANZA, who, &format!("{verb} {name}"));
+}
+
+/// Whether the logs of the nodes are shown, and with them all that devices receive.
+pub fn is_verbose() -> bool {
+    static IS_VERBOSE: LazyLock<bool> =
+        LazyLock::new(|| std::env::var_os(crate::support::program::SHOW_LOG).is_some());
+    *IS_VERBOSE
+}
+
+/// Makes what a device has received a part of the run's trace.
+pub fn note_input(device: &DeviceHistory, xml: &str) {
+    if is_active() {
+        trace(xml.as_bytes());
+    }
+    if is_verbose() {
+        print("< ", &device.nickname(), xml);
+    }
+}
+
+/// The name of the node at an address of the test network.
+pub fn node_at(address: SocketAddr) -> String {
+    match address.ip() {
+        IpAddr::V4(host) => format!("n{}", host.octets()[3] - 1),
+        IpAddr::V6(host) => host.to_string(),
+    }
+}
+
+/// The events in the output of a run, and the way of the stanzas that `violation` names.
+pub fn excerpt(output: &str, violation: &str) -> String {
+    let is_named =
+        |line: &&str| violation.split([' ', '"']).any(|word| line.rsplit(' ').next() == Some(word));
+    let lines = output
+        .lines()
+        .filter_map(|line| line.strip_prefix(EVENT).or(line.strip_prefix(STANZA).filter(is_named)));
+    lines.collect::<Vec<_>>().join("\n")
+}
