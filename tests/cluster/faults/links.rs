@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use jabiru_simulator::simulated;
+
 use super::delay::Delay;
 use super::invariants::latencies;
 use super::scenario::Scenario;
@@ -54,6 +56,7 @@ fn nodes_without_a_link_use_a_third() {
 
 #[test]
 fn one_way_link_uses_a_third_node() {
+    simulated!();
     run_alone(async {
         let mut scenario = Scenario::begin(3).await;
         scenario.network.cut(0, 2);
@@ -65,6 +68,7 @@ fn one_way_link_uses_a_third_node() {
 
 #[test]
 fn node_receives_nothing() {
+    simulated!();
     run_alone(async {
         let mut scenario = Scenario::begin(3).await;
         // a link that fails in one direction does not show which of its nodes is at fault
@@ -94,6 +98,7 @@ fn one_third_of_packets_is_lost() {
 
 #[test]
 fn link_fails_repeatedly() {
+    simulated!();
     run_alone(async {
         let mut scenario = Scenario::begin(3).await;
         for _ in 0..4 {
@@ -108,6 +113,7 @@ fn link_fails_repeatedly() {
 
 #[test]
 fn all_links_fail_for_a_moment() {
+    simulated!();
     run_alone(async {
         let mut scenario = Scenario::begin(3).await;
         for millis in [6, 50, 250] {
@@ -152,6 +158,7 @@ fn slow_network() {
 /// The manual advises this for nodes that are far apart.
 #[test]
 fn archives_off_keep_chat_fast_between_distant_nodes() {
+    simulated!();
     run_alone(async {
         let mut scenario = Scenario::begin_with(3, |nodes| {
             let off = "[archive]\nenabled = false";

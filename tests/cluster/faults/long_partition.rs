@@ -1,7 +1,8 @@
 //! Nodes that were separated for so long that gossip has forgotten them.
 
-use std::fs;
 use std::time::Duration;
+
+use jabiru_host::fs;
 
 use super::net::TestNetwork;
 use crate::support::{Node, Nodes, wait_for};

@@ -1,8 +1,8 @@
-//! Real faults of real processes: nodes in network namespaces are killed, frozen, cut off and
-//! starved while clients count every message. Each test has one fault. `invariants.rs` has what
-//! must hold after each.
+//! Nodes are killed, frozen, cut off and starved while clients count every message. Each test has
+//! one fault. `invariants.rs` has what must hold after each.
 //!
-//! Needs root, iproute2, iptables and faketime; `scripts/test` installs what is missing.
+//! Most tests are simulated. Each kind of fault also strikes real processes in network namespaces,
+//! which needs root, iproute2, iptables and faketime; `scripts/test` installs what is missing.
 //! `JABIRU_STANDSTILL=60` makes the long freezes last a minute.
 //! `cargo test --test cluster faults::` runs these tests without the others of the program.
 

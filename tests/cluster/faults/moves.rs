@@ -5,6 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use jabiru_simulator::simulated;
+
 use super::delay::Delay;
 use super::net::TestNetwork;
 use super::run_alone;
@@ -204,6 +206,7 @@ fn check_moves(delay: Duration, stall: Option<Duration>, moves: usize) {
 
 #[test]
 fn client_changes_nodes_quickly_while_links_are_slow() {
+    simulated!();
     run_alone(async {
         let network = TestNetwork::build(NODES);
         let nodes = start(&network);
@@ -216,25 +219,26 @@ fn client_changes_nodes_quickly_while_links_are_slow() {
 }
 
 #[test]
-#[ignore = "needs a machine that is not overloaded; scripts/test --long runs it"]
 fn resumption_keeps_all_stanzas_in_order_with_80_ms_between_nodes() {
+    simulated!();
     run_alone(async { check_moves(Duration::from_millis(80), None, 6) });
 }
 
 #[test]
-#[ignore = "needs a machine that is not overloaded; scripts/test --long runs it"]
 fn resumption_keeps_all_stanzas_in_order_with_300_ms_between_nodes() {
+    simulated!();
     run_alone(async { check_moves(Duration::from_millis(300), None, 3) });
 }
 
 #[test]
-#[ignore = "needs a machine that is not overloaded; scripts/test --long runs it"]
 fn resumption_keeps_all_stanzas_in_order_while_a_node_stalls() {
+    simulated!();
     run_alone(async { check_moves(Duration::from_millis(80), Some(STALL_TIME), 3) });
 }
 
 #[test]
 fn end_of_a_replaced_session_does_not_undo_the_presence_of_the_new_one() {
+    simulated!();
     run_alone(async {
         let network = TestNetwork::build(NODES);
         let nodes = start(&network);

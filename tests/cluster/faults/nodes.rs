@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use jabiru_simulator::simulated;
+
 use super::flood::{Flood, FloodResult};
 use super::scenario::Scenario;
 use super::{LATENCY_MAX, reports_problem, run_alone, seconds};
@@ -24,6 +26,7 @@ fn killed_node_returns() {
 
 #[test]
 fn node_is_frozen_for_a_second() {
+    simulated!();
     run_alone(freeze(1));
 }
 
@@ -35,6 +38,7 @@ fn node_is_frozen_for_long() {
 
 #[test]
 fn archives_are_whole_after_a_node_was_frozen() {
+    simulated!();
     run_alone(async {
         let mut scenario = Scenario::begin(3).await;
         scenario.all_may_lose(1);
@@ -69,6 +73,7 @@ async fn freeze(time: u64) {
 
 #[test]
 fn all_nodes_are_killed_at_once() {
+    simulated!();
     run_alone(async {
         let mut scenario = Scenario::begin(3).await;
         (0..3).for_each(|at| scenario.kill(at));

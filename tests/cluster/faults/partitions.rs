@@ -1,11 +1,14 @@
 //! Nodes are separated, go on working, and meet again, also at other addresses.
 
+use jabiru_simulator::simulated;
+
 use super::both_sides::{DuplicateSessions, add_contact, wait_for_contacts};
 use super::scenario::Scenario;
 use super::{accounts, address_changes, long_partition, rooms, run_alone, seconds};
 
 #[test]
 fn isolated_node_returns() {
+    simulated!();
     run_alone(async {
         let mut scenario = Scenario::begin(3).await;
         scenario.split(&[0, 2], &[1]);
@@ -35,26 +38,31 @@ fn both_sides_of_a_partition_merge() {
 
 #[test]
 fn password_and_ban_of_both_sides_hold() {
+    simulated!();
     run_alone(async { accounts::password_and_ban() });
 }
 
 #[test]
 fn room_bans_and_settings_of_both_sides_hold() {
+    simulated!();
     run_alone(async { rooms::bans_and_settings() });
 }
 
 #[test]
 fn group_keeps_an_owner_and_the_members_of_both_sides() {
+    simulated!();
     run_alone(async { rooms::owners_and_members() });
 }
 
 #[test]
 fn account_created_again_on_one_side_starts_empty() {
+    simulated!();
     run_alone(async { accounts::removed_and_created_again() });
 }
 
 #[test]
 fn two_halves_of_four_nodes_merge() {
+    simulated!();
     run_alone(async {
         let mut scenario = Scenario::begin(4).await;
         scenario.split(&[0, 1], &[2, 3]);
@@ -72,6 +80,7 @@ fn two_halves_of_four_nodes_merge() {
 
 #[test]
 fn long_partition_ends_without_seeds() {
+    simulated!();
     run_alone(long_partition::with_seeds_gone());
 }
 
@@ -87,6 +96,7 @@ fn two_node_addresses_change_at_once() {
 
 #[test]
 fn node_is_isolated_repeatedly() {
+    simulated!();
     run_alone(async {
         let mut scenario = Scenario::begin(3).await;
         for _ in 0..4 {

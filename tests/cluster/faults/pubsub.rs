@@ -1,6 +1,8 @@
 //! A split in which users on both sides change the items, members and subscribers of
 //! publish-subscribe nodes, and the hats of a room.
 
+use jabiru_simulator::simulated;
+
 use super::net::TestNetwork;
 use super::run_alone;
 use super::scenario::serving_node_count;
@@ -81,6 +83,7 @@ impl User {
 
 #[test]
 fn items_members_and_hats_of_both_sides_are_merged() {
+    simulated!();
     run_alone(async {
         let network = TestNetwork::build(3);
         let mut nodes = Nodes::prepare_at(network.placements(), "[archive]\nenabled = true\n");

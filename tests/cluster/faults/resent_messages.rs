@@ -2,6 +2,7 @@
 
 use jabiru::cluster::home_node::home_node;
 use jabiru::cluster::node::NodeName;
+use jabiru_simulator::{disk, simulated};
 
 use super::net::TestNetwork;
 use super::run_alone;
@@ -10,10 +11,11 @@ use crate::support::{DOMAIN, Node, Nodes, wait_for};
 
 #[test]
 fn resent_message_is_not_overtaken_when_its_home_node_returns() {
+    simulated!();
     run_alone(async {
         let network = TestNetwork::build(2);
         let mut nodes = Nodes::prepare_at(network.placements(), "");
-        let disk = nodes.list[0].placement.slow_disk(nodes.folder.path());
+        let folder = nodes.list[0].folder.clone();
         nodes.list.iter_mut().for_each(Node::start);
         nodes.wait_until_all_agree();
         let names: Vec<NodeName> =
@@ -40,7 +42,7 @@ fn resent_message_is_not_overtaken_when_its_home_node_returns() {
         };
 
         // n0 takes the place of n1 only when it has written this change
-        disk.set_hanging(true);
+        disk::hang(&folder, true);
         nodes.list[1].jabiru(&["user", "add", &format!("{}@{DOMAIN}", users[3])], "secret");
         network.cut(0, 1);
         network.cut(1, 0);
@@ -55,7 +57,7 @@ fn resent_message_is_not_overtaken_when_its_home_node_returns() {
         write(1, "second");
         write(2, "passed");
         witness.read_until("passed</body>");
-        disk.set_hanging(false);
+        disk::hang(&folder, false);
         let received = reader.read_until("second</body>");
         let (before, _) = received.split_once("second</body>").expect("an open stream");
         assert!(before.contains("first</body>"), "{received}");

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use jabiru::cluster::home_node::home_node;
 use jabiru::cluster::node::NodeName;
+use jabiru_simulator::simulated;
 
 use super::delay::Delay;
 use super::net::TestNetwork;
@@ -225,6 +226,7 @@ fn numbers(received: &str) -> Vec<usize> {
 
 #[test]
 fn busy_room_loses_nothing_with_its_distant_home_node() {
+    simulated!();
     const COUNT: usize = 800;
     run_alone(async {
         let mut distant = DistantRoom::open("");
