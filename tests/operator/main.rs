@@ -38,6 +38,7 @@ mod list_pages;
 mod old_servers;
 mod packaging;
 mod pages;
+mod portable;
 mod pubsub_pages;
 mod purge;
 mod released_json;
