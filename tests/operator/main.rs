@@ -48,6 +48,7 @@ mod saved_secrets;
 mod secret_files;
 mod send;
 mod shared_groups;
+mod simulated_processes;
 mod status_page;
 mod terminal;
 mod top;
