@@ -1,6 +1,7 @@
 //! `jabiru user add --list`. The forms of lists are tested beside their reader.
 
 use jabiru_host::fs;
+use jabiru_simulator::simulated;
 
 use crate::run_command;
 use crate::support::Nodes;
@@ -8,6 +9,7 @@ use crate::support::raw::Raw;
 
 #[test]
 fn list_is_read_by_its_header_with_a_domain_and_as_a_dry_run() {
+    simulated!();
     let nodes = Nodes::start(1);
     let node = &nodes.list[0];
     let path = node.folder.join("people.csv");

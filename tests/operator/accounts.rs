@@ -3,6 +3,7 @@
 
 use jabiru::sasl::hash::HashFunction;
 use jabiru_host::fs;
+use jabiru_simulator::simulated;
 
 use crate::support::raw::{HEADER, Raw};
 use crate::support::{DOMAIN, Node, Nodes, run, wait_for};
@@ -57,6 +58,7 @@ fn log_in_plain(node: &Node, user: &str, password: &str) -> String {
 
 #[test]
 fn removed_account_leaves_nothing_behind() {
+    simulated!();
     let nodes = Nodes::start(2);
     let [n0, n1] = [&nodes.list[0], &nodes.list[1]];
     for user in ["romeo", "juliet", "nurse"] {
@@ -103,6 +105,7 @@ fn removed_account_leaves_nothing_behind() {
 
 #[test]
 fn interrupted_removal_is_completed() {
+    simulated!();
     use jabiru::store::engine::embedded::EmbeddedStore;
     use jabiru::store::engine::{Store, StoreReader, StoreWrite};
     use jabiru::store::fields::without_field_times;
@@ -150,6 +153,7 @@ fn interrupted_removal_is_completed() {
 
 #[test]
 fn banned_account_cannot_log_in() {
+    simulated!();
     let nodes = Nodes::start(2);
     let [n0, n1] = [&nodes.list[0], &nodes.list[1]];
     for user in ["romeo", "juliet"] {
@@ -190,6 +194,7 @@ fn banned_account_cannot_log_in() {
 
 #[test]
 fn roster_commands_change_both_sides() {
+    simulated!();
     let nodes = Nodes::start(2);
     let [n0, n1] = [&nodes.list[0], &nodes.list[1]];
     for user in ["romeo", "juliet"] {
@@ -248,6 +253,7 @@ fn roster_commands_change_both_sides() {
 
 #[test]
 fn offline_messages_are_counted_and_deleted() {
+    simulated!();
     let nodes = Nodes::start(2);
     let [n0, n1] = [&nodes.list[0], &nodes.list[1]];
     for user in ["romeo", "juliet"] {
@@ -294,6 +300,7 @@ fn offline_messages_are_counted_and_deleted() {
 
 #[test]
 fn send_and_announce_reach_other_nodes() {
+    simulated!();
     let nodes = Nodes::start(2);
     let [n0, n1] = [&nodes.list[0], &nodes.list[1]];
     for user in ["romeo", "juliet"] {
@@ -363,6 +370,7 @@ fn send_and_announce_reach_other_nodes() {
 
 #[test]
 fn ban_reaches_a_node_that_was_frozen() {
+    simulated!();
     let nodes = Nodes::start(2);
     let [n0, n1] = [&nodes.list[0], &nodes.list[1]];
     nodes.account("romeo", "secret");
@@ -381,6 +389,7 @@ fn ban_reaches_a_node_that_was_frozen() {
 /// By default, accounts get no keys for SCRAM-SHA-512, which take a row each.
 #[test]
 fn scram_sha_512_is_prepared_only_if_configured() {
+    simulated!();
     let mut nodes = Nodes::start(1);
     nodes.account("romeo", "secret");
     for (setting, lacking) in [("", "romeo@localhost\n"), ("prepare_scram_sha_512 = true", "")] {

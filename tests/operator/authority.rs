@@ -1,6 +1,7 @@
 //! Who may act on what: each kind of caller tries each kind of object, of two domains and of a
 //! service that they share.
 
+use jabiru_simulator::simulated;
 use serde_json::{Value, json};
 
 use crate::chat_api::{send_with_key, text};
@@ -80,6 +81,7 @@ fn token_of(node: &Node, domain: &str) -> String {
 
 #[test]
 fn each_caller_reaches_exactly_its_objects() {
+    simulated!();
     let (nodes, ports) = nodes(1, SETTINGS);
     let node = &nodes.list[0];
     node.configure("[admin]\n", "[admin]\nadmins = ['root@localhost']\n");
@@ -213,6 +215,7 @@ fn each_caller_reaches_exactly_its_objects() {
 
 #[test]
 fn token_is_an_ordinary_user_in_the_rooms_of_other_domains() {
+    simulated!();
     let settings =
         "requests_per_second_max = 0\n[archive]\n[muc.flood]\nmessages_per_minute_max = 3";
     let (nodes, ports) = nodes(2, settings);
@@ -247,6 +250,7 @@ fn token_is_an_ordinary_user_in_the_rooms_of_other_domains() {
 
 #[test]
 fn retraction_by_an_application_has_its_effect_or_fails() {
+    simulated!();
     let (nodes, ports) = nodes(1, "requests_per_second_max = 0\n[archive]");
     let all = &token(&nodes, "all", ALL_SCOPES);
     let ann = "ann@localhost";
@@ -307,6 +311,7 @@ fn retraction_by_an_application_has_its_effect_or_fails() {
 
 #[test]
 fn delegation_holds_only_for_the_domains_of_a_component() {
+    simulated!();
     let gateways = "[component.domains.a]\nsecret = 's3cret'\ndelegation = ['u:both', 'u:own']\n\
         privileges.domains = ['localhost']\n\
         [component.domains.b]\nsecret = 's3cret'\ndelegation = ['u:both']\n\
@@ -347,6 +352,7 @@ fn delegation_holds_only_for_the_domains_of_a_component() {
 
 #[test]
 fn privileged_component_reaches_only_its_domains() {
+    simulated!();
     let gateway = "[component.domains.gw]\nsecret = 's3cret'\n[component.domains.gw.privileges]\n\
         message = true\nroster = 'get'\npresence = 'managed_entity'\n\
         iq = { 'jabber:iq:private' = 'get' }\ndomains = ['localhost']\n";

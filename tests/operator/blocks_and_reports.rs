@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use jabiru_host::net::blocking::TcpStream;
+use jabiru_simulator::simulated;
 use serde_json::Value;
 
 use crate::run_command;
@@ -18,6 +19,7 @@ fn connect_from(node: &Node, address: &str) -> Raw {
 
 #[test]
 fn blocked_address_loses_its_sessions_on_all_nodes() {
+    simulated!();
     let nodes = Nodes::start(2);
     let [n0, n1] = [&nodes.list[0], &nodes.list[1]];
     nodes.account("romeo", "secret");
@@ -52,6 +54,7 @@ fn blocked_address_loses_its_sessions_on_all_nodes() {
 
 #[test]
 fn blocks_expire_and_cannot_target_the_service() {
+    simulated!();
     let nodes = Nodes::start(1);
     let socket = nodes.list[0].socket();
     let block = |args: &[&str]| run_command(&[&["block", "--socket", &socket], args].concat(), "");
@@ -78,6 +81,7 @@ fn blocks_expire_and_cannot_target_the_service() {
 
 #[test]
 fn abuse_reports_reach_administrators() {
+    simulated!();
     let mut nodes = Nodes::prepare(2, "");
     for node in &mut nodes.list {
         node.configure("[admin]\n", "[admin]\nadmins = ['chief@localhost']\n");

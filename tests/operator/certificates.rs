@@ -2,6 +2,7 @@
 //! log.
 
 use jabiru_host::fs;
+use jabiru_simulator::simulated;
 use rcgen::{CertificateParams, KeyPair};
 use time::{Duration, OffsetDateTime};
 
@@ -10,6 +11,7 @@ use crate::support::{Nodes, wait_for};
 
 #[test]
 fn expired_certificate_is_reported() {
+    simulated!();
     let mut nodes = Nodes::prepare(1, "");
     let node = &mut nodes.list[0];
     let names = ["localhost", "other.localhost", "conference.localhost"].map(str::to_owned);
@@ -55,6 +57,7 @@ fn expired_certificate_is_reported() {
 
 #[test]
 fn missing_certificate_for_chat_rooms_is_reported() {
+    simulated!();
     let nodes = Nodes::prepare(1, "");
     let config = nodes.list[0].folder.join("jabiru.toml");
     let config = config.to_str().expect("text");

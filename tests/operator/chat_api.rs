@@ -4,6 +4,7 @@
 use std::io::{Read, Write};
 
 use jabiru_host::net::blocking::TcpStream;
+use jabiru_simulator::simulated;
 use serde_json::{Value, json};
 
 use crate::http_api::{ALL_SCOPES, check, nodes, token};
@@ -67,6 +68,7 @@ fn bodies(page: &Value) -> Vec<&str> {
 
 #[test]
 fn a_message_is_sent_once_archived_and_copied_at_any_node() {
+    simulated!();
     let (mut nodes, ports) = nodes(3, SETTINGS);
     let all = &token(&nodes, "all", ALL_SCOPES);
     nodes.account("romeo", "secret");
@@ -126,6 +128,7 @@ fn a_message_is_sent_once_archived_and_copied_at_any_node() {
 
 #[test]
 fn two_hundred_workers_of_an_application_send_at_once() {
+    simulated!();
     let (nodes, ports) = nodes(1, SETTINGS);
     let all = &token(&nodes, "all", ALL_SCOPES);
     nodes.account("romeo", "secret");
@@ -153,6 +156,7 @@ fn two_hundred_workers_of_an_application_send_at_once() {
 
 #[test]
 fn bad_messages_are_refused_with_the_field() {
+    simulated!();
     let (nodes, ports) = nodes(1, SETTINGS);
     let all = &token(&nodes, "all", ALL_SCOPES);
     nodes.account("romeo", "secret");
@@ -191,6 +195,7 @@ fn bad_messages_are_refused_with_the_field() {
 
 #[test]
 fn a_message_to_a_room_is_in_its_archive() {
+    simulated!();
     let (nodes, ports) = nodes(1, SETTINGS);
     let all = &token(&nodes, "all", ALL_SCOPES);
     nodes.account("romeo", "secret");
@@ -208,6 +213,7 @@ fn a_message_to_a_room_is_in_its_archive() {
 
 #[test]
 fn login_tokens_are_passwords_for_a_short_time() {
+    simulated!();
     let (nodes, ports) = nodes(1, SETTINGS);
     let (all, node) = (&token(&nodes, "all", ALL_SCOPES), &nodes.list[0]);
     nodes.account("romeo", "secret");
@@ -240,6 +246,7 @@ fn login_tokens_are_passwords_for_a_short_time() {
 
 #[test]
 fn rosters_vcards_and_upload_slots_of_an_account() {
+    simulated!();
     let (nodes, ports) = nodes(1, SETTINGS);
     let (all, node) = (&token(&nodes, "all", ALL_SCOPES), &nodes.list[0]);
     nodes.account("romeo", "secret");
@@ -265,6 +272,7 @@ fn rosters_vcards_and_upload_slots_of_an_account() {
 
 #[test]
 fn a_limited_token_reaches_only_its_domains_in_every_operation() {
+    simulated!();
     let (nodes, ports) = nodes(1, SETTINGS);
     let (all, port) = (&token(&nodes, "all", ALL_SCOPES), ports[0]);
     let scopes = ALL_SCOPES.iter().flat_map(|scope| ["--scope", scope]);
@@ -328,6 +336,7 @@ fn a_limited_token_reaches_only_its_domains_in_every_operation() {
 
 #[test]
 fn account_that_only_an_application_uses_shows_its_last_use() {
+    simulated!();
     let (nodes, ports) = nodes(1, SETTINGS);
     let all = &token(&nodes, "all", ALL_SCOPES);
     nodes.account("shop", "secret");

@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 use jabiru::accounts::auth::config as auth;
 use jabiru_host::fs;
 use jabiru_host::net::blocking::{TcpStream, UnixStream};
+use jabiru_simulator::simulated;
 
 use crate::support::raw::Raw;
 use crate::support::{self, JABIRU, Nodes, STEP_TIME_MAX, succeed, tempdir, wait_for};
@@ -14,6 +15,7 @@ use crate::{check, run_command};
 
 #[test]
 fn invalid_commands_are_explained() {
+    simulated!();
     check(&["--version"], 0, env!("CARGO_PKG_VERSION"));
     check(&["--help"], 0, "masterless");
     check(&["dance"], 2, "unrecognized subcommand");
@@ -53,6 +55,7 @@ fn cookie_file_is_private_and_never_overwritten() {
 
 #[test]
 fn user_commands_add_change_list_and_remove() {
+    simulated!();
     let nodes = Nodes::start(2);
     let socket = format!("--socket={}", nodes.list[0].socket());
     let user =
@@ -88,6 +91,7 @@ fn user_commands_add_change_list_and_remove() {
 
 #[test]
 fn status_lists_nodes() {
+    simulated!();
     let nodes = Nodes::start(3);
     let mut text = String::new();
     // the tables of new nodes may differ for a moment
@@ -130,6 +134,7 @@ fn second_node_with_the_same_data_or_ports_is_refused() {
 
 #[test]
 fn damaged_store_is_refused_and_kept() {
+    simulated!();
     let mut nodes = Nodes::start(1);
     nodes.account("romeo", "r0m30");
     nodes.list[0].stop();
@@ -144,6 +149,7 @@ fn damaged_store_is_refused_and_kept() {
 
 #[test]
 fn changed_certificate_is_reloaded() {
+    simulated!();
     let mut nodes = Nodes::prepare(1, "");
     let folder = nodes.list[0].folder.clone();
     let out = folder.join("tls");
@@ -213,6 +219,7 @@ fn health_and_metrics_over_http() {
 
 #[test]
 fn metrics_count_client_activity() {
+    simulated!();
     let nodes = Nodes::start(1);
     nodes.account("romeo", "r0m30");
     let sessions = ["garden", "orchard"].map(|resource| {
@@ -255,6 +262,7 @@ fn control_socket_is_private() {
 
 #[test]
 fn different_cookie_is_reported_on_both_nodes() {
+    simulated!();
     let mut nodes = Nodes::prepare(2, "");
     let cookie = nodes.list[1].folder.join("cookie");
     succeed(&["cookie", "--write", cookie.to_str().expect("text")], "");

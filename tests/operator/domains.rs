@@ -3,6 +3,7 @@
 use std::io::{Read, Write};
 
 use jabiru_host::net::blocking::{TcpListener, TcpStream};
+use jabiru_simulator::simulated;
 use serde_json::{Value, json};
 
 use crate::run_command;
@@ -102,6 +103,7 @@ pub(super) fn has(text: &str, expected: &[&str], unexpected: &[&str]) {
 
 #[test]
 fn registration_is_open_at_one_domain_only() {
+    simulated!();
     let sections = "[domain.\"other.localhost\".register]\nenabled = true\n\
                     [domain.\"other.localhost\".admin]\nadmins = ['chief@other.localhost']\n\
                     [domain.localhost.invitations]\naccounts = 'nobody'";
@@ -124,6 +126,7 @@ fn registration_is_open_at_one_domain_only() {
 
 #[test]
 fn guests_and_new_rooms_follow_the_domain() {
+    simulated!();
     let sections = "[domain.localhost]\nguests.enabled = true\nmuc.domains = ['talk.example']\n\
                     muc.creation = 'domain'\nmuc.defaults.moderated = true";
     let nodes = Nodes::start_with(1, sections);
@@ -158,6 +161,7 @@ fn guests_and_new_rooms_follow_the_domain() {
 
 #[test]
 fn domain_lists_and_serves_only_its_own_services() {
+    simulated!();
     let sections = "[archive]\n[xep.contacts]\nabuse = ['mailto:all@localhost']\n\
                     [domain.localhost]\nupload.file_bytes_max = '1KiB'\nmuc.domains = ['talk.example']\n\
                     muc.occupants_max = 1\nxep.contacts.abuse = ['mailto:own@localhost']\n\
@@ -223,6 +227,7 @@ fn domain_lists_and_serves_only_its_own_services() {
 
 #[test]
 fn administrator_of_a_domain_reaches_only_its_accounts_and_rooms() {
+    simulated!();
     let mut nodes =
         Nodes::prepare(1, "[domain.\"other.localhost\".admin]\nadmins = ['chief@other.localhost']");
     nodes.list[0].configure("[admin]\n", "[admin]\nadmins = ['root@other.localhost']\n");
@@ -273,6 +278,7 @@ fn administrator_of_a_domain_reaches_only_its_accounts_and_rooms() {
 
 #[test]
 fn rules_for_strangers_follow_the_domain_also_in_directed_presence() {
+    simulated!();
     let nodes =
         Nodes::start_with(1, "[domain.localhost.abuse]\nlinks = false\nown_accounts = true");
     let node = &nodes.list[0];
@@ -307,6 +313,7 @@ fn rules_for_strangers_follow_the_domain_also_in_directed_presence() {
 
 #[test]
 fn federation_follows_the_domain() {
+    simulated!();
     let far = TcpListener::bind("127.0.0.1:0").expect("a port");
     let (far_address, port) = (far.local_addr().expect("an address"), free_port());
     let sections = format!(
@@ -357,6 +364,7 @@ fn federation_follows_the_domain() {
 
 #[test]
 fn reload_on_all_nodes_adds_and_removes_a_domain() {
+    simulated!();
     let nodes = Nodes::start(2);
     let [one, two] = &nodes.list[..] else { panic!("two nodes") };
     let reload = || run_command(&["reload", "--all", "--socket", &one.socket()], "");
@@ -478,6 +486,7 @@ fn thousand_domains_with_own_settings_take_little_memory() {
 
 #[test]
 fn blocks_that_cannot_be_read_at_the_start_let_no_client_in() {
+    simulated!();
     let mut nodes = Nodes::start(1);
     let node = &mut nodes.list[0];
     node.jabiru(&["block", "127.0.0.1"], "");

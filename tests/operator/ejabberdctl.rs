@@ -9,6 +9,7 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
+use jabiru_simulator::simulated;
 use tempfile::TempDir;
 
 use crate::accounts::check;
@@ -282,6 +283,7 @@ fn output_and_exit_codes_match_ejabberdctl() {
 
 #[test]
 fn commands_work_on_any_node_while_one_is_killed() {
+    simulated!();
     let mut nodes = Nodes::start(3);
     nodes.list[0].kill();
     let [_, one, other] = &nodes.list[..] else { panic!("three nodes") };
@@ -298,6 +300,7 @@ fn commands_work_on_any_node_while_one_is_killed() {
 
 #[test]
 fn invalid_commands_are_explained_and_passwords_warned_about() {
+    simulated!();
     let nodes = Nodes::start(1);
     let (exit, text) = jabiru_ctl(&nodes, &["register", "romeo", "localhost"]);
     assert!(exit == 1 && text.ends_with("requires 1 more argument.\n"), "{text}");
@@ -316,6 +319,7 @@ fn invalid_commands_are_explained_and_passwords_warned_about() {
 
 #[test]
 fn lists_have_the_forms_of_old_and_new_versions_of_ejabberd() {
+    simulated!();
     let nodes = Nodes::start(1);
     let node = &nodes.list[0];
     nodes.account("romeo", "secret");
@@ -371,6 +375,7 @@ fn accounts_of_a_service_are_found_before_their_first_login() {
 
 #[test]
 fn each_domain_has_its_own_groups_and_no_argument_is_ignored() {
+    simulated!();
     let nodes = Nodes::start(1);
     let node = &nodes.list[0];
     let ctl = |line: &str| node.jabiru(&format!("ctl|{line}").split('|').collect::<Vec<_>>(), "");

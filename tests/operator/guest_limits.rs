@@ -1,5 +1,7 @@
 //! Guests as strangers, what they may ask of services, and the account that they write to.
 
+use jabiru_simulator::simulated;
+
 use crate::chat_api::online;
 use crate::domains::{enter, has, log_in};
 use crate::guests::guest;
@@ -17,6 +19,7 @@ fn write(client: &mut Raw, to: &str, text: &str) {
 
 #[test]
 fn guests_have_their_own_share_of_an_offline_store() {
+    simulated!();
     let nodes = Nodes::start_with(1, GUESTS);
     let node = &nodes.list[0];
     ["romeo", "juliet"].iter().for_each(|user| nodes.account(user, "secret"));
@@ -40,6 +43,7 @@ fn guests_have_their_own_share_of_an_offline_store() {
 
 #[test]
 fn error_of_a_full_offline_store_says_that_the_archive_has_the_message() {
+    simulated!();
     let nodes = Nodes::start_with(1, GUESTS);
     nodes.account("juliet", "secret");
     let (mut visitor, _) = guest(&nodes.list[0]);
@@ -52,6 +56,7 @@ fn error_of_a_full_offline_store_says_that_the_archive_has_the_message() {
 
 #[test]
 fn guest_sends_links_only_after_an_answer() {
+    simulated!();
     let nodes = Nodes::start_with(1, &format!("{GUESTS}[abuse]\nlinks = false\n"));
     nodes.account("romeo", "secret");
     let mut romeo = online(&nodes.list[0], "romeo");
@@ -69,6 +74,7 @@ fn guest_sends_links_only_after_an_answer() {
 
 #[test]
 fn guest_sends_no_links_in_errors_or_to_an_occupant() {
+    simulated!();
     let nodes = Nodes::start_with(1, &format!("{GUESTS}[abuse]\nlinks = false\n"));
     let node = &nodes.list[0];
     let hall = "hall@conference.localhost";
@@ -96,6 +102,7 @@ fn guest_sends_no_links_in_errors_or_to_an_occupant() {
 
 #[test]
 fn guest_uses_components_and_stun_but_gets_no_credentials() {
+    simulated!();
     let service = "[[xep.external_services]]\nhost = 'localhost'\n";
     let sections = format!(
         "{GUESTS}{service}type = 'stun'\n{service}type = 'turn'\nsecret = 'a long secret of coturn'\n\
@@ -118,6 +125,7 @@ fn guest_uses_components_and_stun_but_gets_no_credentials() {
 
 #[test]
 fn account_without_an_offline_store_has_all_messages_in_its_archive() {
+    simulated!();
     let storage = "[archive]\n[storage]\nwithout_offline_store = ['support@localhost']\n";
     let nodes = Nodes::start_with(1, &format!("{GUESTS}{storage}"));
     let node = &nodes.list[0];

@@ -1,5 +1,7 @@
 //! Guests (SASL ANONYMOUS).
 
+use jabiru_simulator::simulated;
+
 use crate::chat_api::online;
 use crate::support::raw::{HEADER, Raw};
 use crate::support::{Node, Nodes, wait_for};
@@ -22,6 +24,7 @@ pub fn guest(node: &Node) -> (Raw, String) {
 
 #[test]
 fn guests_are_off_by_default() {
+    simulated!();
     let nodes = Nodes::start(1);
     let mut client = Raw::direct(&nodes.list[0]);
     client.send(format!("{HEADER}{AUTH}").as_bytes());
@@ -31,6 +34,7 @@ fn guests_are_off_by_default() {
 
 #[test]
 fn a_guest_chats_within_limits_and_leaves_nothing() {
+    simulated!();
     let nodes = Nodes::start_with(2, "[archive]\n[guests]\nenabled = true\nsessions_max = 1\n");
     nodes.account("romeo", "secret");
     nodes.list[0].jabiru(&["group", "add", "All"], "");

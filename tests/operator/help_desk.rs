@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use jabiru_host::net::blocking::TcpStream;
+use jabiru_simulator::simulated;
 use serde_json::json;
 
 use crate::domains::{add_account, command, enter, exchange, has, iq, log_in};
@@ -35,6 +36,7 @@ fn can_log_in(node: &Node, password: &str) -> bool {
 
 #[test]
 fn reset_link_sets_the_password_once() {
+    simulated!();
     let (nodes, ports) = http_api::nodes(2, "");
     let [one, two] = &nodes.list[..] else { panic!("two nodes") };
     nodes.account("romeo", "secret");
@@ -72,6 +74,7 @@ fn reset_link_sets_the_password_once() {
 
 #[test]
 fn reset_link_that_is_old_replaced_or_of_a_banned_account_changes_nothing() {
+    simulated!();
     let (nodes, ports) = http_api::nodes(1, "");
     let node = &nodes.list[0];
     nodes.account("romeo", "secret");
@@ -122,6 +125,7 @@ fn reset_link_that_is_old_replaced_or_of_a_banned_account_changes_nothing() {
 
 #[test]
 fn welcome_message_waits_for_the_first_login() {
+    simulated!();
     let sections =
         "[archive]\n[domain.localhost.register]\nwelcome = 'Hello <{user}>, this is {domain}'";
     let nodes = Nodes::start_with(1, sections);
@@ -152,6 +156,7 @@ fn welcome_message_waits_for_the_first_login() {
 
 #[test]
 fn announcement_reaches_each_account_once_also_if_it_is_offline() {
+    simulated!();
     let (nodes, ports) =
         http_api::nodes(2, "[archive]\n[domain.localhost.admin]\nadmins = ['romeo@localhost']");
     let [one, two] = &nodes.list[..] else { panic!("two nodes") };
@@ -224,6 +229,7 @@ fn announcement_reaches_each_account_once_also_if_it_is_offline() {
 
 #[test]
 fn token_of_one_domain_announces_only_there() {
+    simulated!();
     let (nodes, ports) = http_api::nodes(1, "[domain.localhost.muc]\ndomains = ['talk.example']");
     let (node, port) = (&nodes.list[0], ports[0]);
     let scopes = ALL_SCOPES.iter().flat_map(|scope| ["--scope", scope]);
@@ -250,6 +256,7 @@ fn token_of_one_domain_announces_only_there() {
 
 #[test]
 fn help_desk_needs_a_token_and_has_only_its_scopes() {
+    simulated!();
     let (nodes, ports) = http_api::nodes(1, "");
     let node = &nodes.list[0];
     for user in ["romeo", "mercutio", "juliet"] {

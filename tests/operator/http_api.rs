@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use jabiru_host::net::blocking::TcpStream;
+use jabiru_simulator::simulated;
 use serde_json::{Value, json};
 
 use crate::run_command;
@@ -117,6 +118,7 @@ pub(super) fn check(port: u16, line: &str, token: &str, body: Option<&str>, stat
 
 #[test]
 fn accounts_are_managed_on_any_node() {
+    simulated!();
     let (mut nodes, ports) = nodes(3, "");
     let all = &token(&nodes, "all", ALL_SCOPES);
     let new = |user: &str| json!({ "account": format!("{user}@{DOMAIN}"), "password": "secret" });
@@ -197,6 +199,7 @@ fn accounts_are_managed_on_any_node() {
 
 #[test]
 fn pages_of_rooms_have_each_room_once() {
+    simulated!();
     let (nodes, ports) = nodes(2, "");
     nodes.account("romeo", "secret");
     let all = &token(&nodes, "all", ALL_SCOPES);
@@ -229,6 +232,7 @@ fn pages_of_rooms_have_each_room_once() {
 
 #[test]
 fn rooms_are_created_listed_and_closed() {
+    simulated!();
     let (nodes, ports) = nodes(2, "");
     nodes.account("romeo", "secret");
     let all = &token(&nodes, "all", ALL_SCOPES);
@@ -285,6 +289,7 @@ fn rooms_are_created_listed_and_closed() {
 
 #[test]
 fn servers_are_blocked_on_all_nodes() {
+    simulated!();
     let (mut nodes, ports) = nodes(2, "");
     let all = &token(&nodes, "all", ALL_SCOPES);
     let reason = json!({ "reason": "spam" }).to_string();
@@ -304,6 +309,7 @@ fn servers_are_blocked_on_all_nodes() {
 
 #[test]
 fn invitations_and_approvals() {
+    simulated!();
     let (nodes, ports) = nodes(2, "");
     let all = &token(&nodes, "all", ALL_SCOPES);
     nodes.account("romeo", "secret");
@@ -334,6 +340,7 @@ fn invitations_and_approvals() {
 
 #[test]
 fn addresses_are_blocked_for_a_time() {
+    simulated!();
     let (nodes, ports) = nodes(1, "");
     let all = &token(&nodes, "all", ALL_SCOPES);
     let body = json!({ "reason": "spam", "for": "2h" }).to_string();
@@ -361,6 +368,7 @@ fn addresses_are_blocked_for_a_time() {
 
 #[test]
 fn tokens_are_limited_by_scope_and_time() {
+    simulated!();
     let (nodes, ports) = nodes(2, "requests_per_second_max = 5");
     let reader = &token(&nodes, "reader", &["accounts:read"]);
     check(ports[1], "GET /accounts", reader, None, 200);
@@ -412,6 +420,7 @@ fn tokens_are_limited_by_scope_and_time() {
 
 #[test]
 fn invalid_requests_name_the_field() {
+    simulated!();
     let (nodes, ports) = nodes(1, "");
     let (port, all) = (ports[0], &token(&nodes, "all", ALL_SCOPES));
     let check_field = |line: &str, body: &str, status: u16, field: &str| {
@@ -448,6 +457,7 @@ fn invalid_requests_name_the_field() {
 
 #[test]
 fn tls_is_supported_and_the_api_is_off_by_default() {
+    simulated!();
     let tls = free_port();
     let (nodes, _) = nodes(1, &format!("tls_listen = [\"127.0.0.1:{tls}\"]"));
     let all = token(&nodes, "all", ALL_SCOPES);

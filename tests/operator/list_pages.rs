@@ -1,5 +1,7 @@
 //! A page of sessions or of public rooms does not read the whole list.
 
+use jabiru_simulator::simulated;
+
 use crate::http_api::{ALL_SCOPES, check, nodes, token};
 use crate::support::raw::Raw;
 use crate::support::wait_for;
@@ -9,6 +11,7 @@ const COUNT: usize = 24;
 
 #[test]
 fn pages_of_sessions_share_one_search_and_leave_out_ended_ones() {
+    simulated!();
     let (nodes, ports) = nodes(1, "requests_per_second_max = 0");
     let (all, node) = (&token(&nodes, "all", ALL_SCOPES), &nodes.list[0]);
     let mut clients = Vec::new();
@@ -41,6 +44,7 @@ fn pages_of_sessions_share_one_search_and_leave_out_ended_ones() {
 
 #[test]
 fn pages_of_public_rooms_share_one_search() {
+    simulated!();
     let (nodes, ports) = nodes(1, "requests_per_second_max = 0");
     let (all, node) = (&token(&nodes, "all", ALL_SCOPES), &nodes.list[0]);
     nodes.account("romeo", "secret");

@@ -1,5 +1,6 @@
 //! Deleting old data, also as a dry run, and counting, listing and checking accounts.
 
+use jabiru_simulator::simulated;
 use serde_json::json;
 
 use crate::chat_api::text;
@@ -11,6 +12,7 @@ use crate::support::{Nodes, wait_for};
 
 #[test]
 fn old_messages_and_accounts_are_listed_and_deleted() {
+    simulated!();
     let (mut nodes, ports) = nodes(3, "\n[archive]\nenabled = true\n");
     for user in ["romeo", "juliet"] {
         nodes.account(user, "secret");
@@ -62,6 +64,7 @@ fn old_messages_and_accounts_are_listed_and_deleted() {
 
 #[test]
 fn any_use_at_any_node_keeps_an_account_from_the_purge() {
+    simulated!();
     let settings = "requests_per_second_max = 0\n[archive]\n\
         [storage]\nwithout_offline_store = ['inbox@localhost']\n\
         [component.domains.gw]\nsecret = 's3cret'\nprivileges.message = true";
@@ -106,6 +109,7 @@ fn any_use_at_any_node_keeps_an_account_from_the_purge() {
 
 #[test]
 fn use_without_presence_is_stored_and_hidden_from_contacts() {
+    simulated!();
     let mut nodes = Nodes::prepare(2, "");
     nodes.list[0].placement.shift_clock("-2d");
     nodes.list[0].start();

@@ -1,6 +1,7 @@
 //! Output for programs (`--json`): every field of the released version must still exist, with its
 //! type. Fields may be added.
 
+use jabiru_simulator::simulated;
 use serde_json::Value;
 
 use crate::accounts::{check, online, run_command};
@@ -43,6 +44,7 @@ fn type_letter(value: &Value) -> char {
 
 #[test]
 fn released_json_fields_remain() {
+    simulated!();
     let nodes = Nodes::start(2);
     let node = &nodes.list[0];
     for user in ["romeo", "juliet", "tybalt"] {

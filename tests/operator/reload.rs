@@ -1,5 +1,7 @@
 //! The node reads its configuration again while it runs.
 
+use jabiru_simulator::simulated;
+
 use crate::run_command;
 use crate::support::raw::{HEADER, Raw};
 use crate::support::{Node, Nodes, wait_for};
@@ -18,6 +20,7 @@ fn reload(node: &Node) -> (i32, String) {
 
 #[test]
 fn changes_apply_at_once_or_need_a_restart() {
+    simulated!();
     let nodes = Nodes::start_with(1, "[log]\nlevel = 'info'\n");
     let node = &nodes.list[0];
     let read = "configuration read again";
@@ -58,6 +61,7 @@ fn invalid_configuration_changes_nothing() {
 
 #[test]
 fn server_is_blocked_without_a_restart() {
+    simulated!();
     let mut nodes = Nodes::prepare(1, "");
     // no server has this address: the test only checks whether the node accepts a message for it
     let enabled = "enabled = true\nprivate_addresses = true\nblock = []\n\

@@ -3,6 +3,7 @@
 use jabiru::cluster::cookie::Cookie;
 use jabiru::cluster::keyring::Keyring;
 use jabiru_host::fs;
+use jabiru_simulator::simulated;
 
 use crate::support::raw::Raw;
 use crate::support::{Nodes, temp_file, tls, wait_for};
@@ -13,6 +14,7 @@ fn utf_16(text: &str) -> Vec<u8> {
 
 #[test]
 fn password_file_gives_the_password_of_the_clean_file() {
+    simulated!();
     let nodes = Nodes::start(1);
     let (node, file) = (&nodes.list[0], nodes.folder.path().join("password"));
     let texts = ["\u{feff}a bö\n", "\r\na bö\u{200b}\r\n", "a bö\rold\r", "a bö\x1a"];
@@ -52,6 +54,7 @@ fn cookie_file_gives_the_cookie_of_released_versions_or_else_of_the_clean_file()
 
 #[test]
 fn lists_stanzas_and_authorities_are_read_as_people_save_them() {
+    simulated!();
     let mut nodes = Nodes::prepare(1, "");
     let file = nodes.folder.path().join("file");
     let path = file.to_str().expect("text");

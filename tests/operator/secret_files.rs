@@ -4,6 +4,7 @@ use std::io::{BufRead, BufReader};
 
 use jabiru_host::fs;
 use jabiru_host::net::blocking::TcpListener;
+use jabiru_simulator::simulated;
 
 use crate::support::component::Component;
 use crate::support::raw::Raw;
@@ -17,6 +18,7 @@ fn next_head(listener: &TcpListener) -> String {
 
 #[test]
 fn component_webhook_and_account_service_take_their_new_secrets() {
+    simulated!();
     let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").expect("a port"));
     let [accounts, events] = listeners.each_ref().map(|one| one.local_addr().expect("bound"));
     let sections = format!(

@@ -1,5 +1,7 @@
 //! Messages of operators: to chat rooms, and those that the server refuses.
 
+use jabiru_simulator::simulated;
+
 use crate::accounts::{check, online};
 use crate::support::Nodes;
 
@@ -7,6 +9,7 @@ const ROOM: &str = "hall@conference.localhost";
 
 #[test]
 fn a_room_says_the_message_of_an_operator() {
+    simulated!();
     let nodes = Nodes::start_with(3, "[archive]\nenabled = true\n");
     nodes.account("romeo", "secret");
     nodes.account("juliet", "secret");
@@ -41,6 +44,7 @@ fn a_room_says_the_message_of_an_operator() {
 
 #[test]
 fn a_message_that_the_server_refuses_is_an_error() {
+    simulated!();
     let extra = "[archive]\nenabled = true\n[session_manager]\noffline_messages_max = 2\n";
     let nodes = Nodes::start_with(2, extra);
     for user in ["romeo", "juliet", "nurse"] {

@@ -4,6 +4,7 @@
 use std::time::Instant;
 
 use jabiru_host::fs;
+use jabiru_simulator::simulated;
 use serde_json::{Value, json};
 
 use crate::http_api::{ALL_SCOPES, check as check_api, nodes, token};
@@ -24,6 +25,7 @@ fn roster(nodes: &Nodes, at: usize, user: &str) -> String {
 
 #[test]
 fn groups_from_commands_and_the_api_survive_nodes() {
+    simulated!();
     let (mut nodes, ports) = nodes(3, "");
     for user in ["romeo", "juliet", "nurse"] {
         nodes.account(user, "secret");
@@ -68,6 +70,7 @@ fn groups_from_commands_and_the_api_survive_nodes() {
 
 #[test]
 fn groups_from_the_configuration() {
+    simulated!();
     let staff = "[[group]]\nname = \"Staff\"\nmembers = [\"localhost\"]\n";
     let mut nodes = Nodes::prepare(1, "");
     nodes.list[0].configure("[admin]\n", &format!("{staff}[admin]\n"));

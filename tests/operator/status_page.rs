@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use jabiru_host::net::blocking::TcpStream;
+use jabiru_simulator::simulated;
 use serde_json::{Value, json};
 
 use crate::check as check_command;
@@ -63,6 +64,7 @@ fn bearer(node: &Node) -> String {
 
 #[test]
 fn other_addresses_need_a_token() {
+    simulated!();
     let nodes = Nodes::start(1);
     let node = &nodes.list[0];
     let (status, head, text) = request(node, Ipv4Addr::LOCALHOST, "GET /", "");
@@ -108,6 +110,7 @@ fn other_addresses_need_a_token() {
 
 #[test]
 fn page_can_be_limited_to_tokens_or_disabled() {
+    simulated!();
     let mut nodes = Nodes::prepare(2, "");
     for (node, page) in nodes.list.iter_mut().zip(["token", "off"]) {
         node.configure("[admin]\n", &format!("[admin]\npage = \"{page}\"\n"));
@@ -120,6 +123,7 @@ fn page_can_be_limited_to_tokens_or_disabled() {
 
 #[test]
 fn page_shows_alarms_and_drains_nodes() {
+    simulated!();
     let mut nodes = Nodes::start(3);
     let first = &nodes.list[0];
     let bearer = bearer(first);
@@ -164,6 +168,7 @@ fn page_shows_alarms_and_drains_nodes() {
 
 #[test]
 fn page_explains_why_a_user_cannot_log_in() {
+    simulated!();
     let nodes = Nodes::start(2);
     nodes.account("romeo", "secret");
     let bearer = bearer(&nodes.list[0]);

@@ -3,6 +3,8 @@
 
 use std::process::Command;
 
+use jabiru_simulator::simulated;
+
 use crate::accounts::{check, online, run_command};
 use crate::support::raw::{HEADER, Raw};
 use crate::support::{JABIRU, Node, Nodes, deadline, succeed, wait_for};
@@ -81,6 +83,7 @@ fn text_of_users_controls_no_terminal_and_stays_exact_for_programs() {
 
 #[test]
 fn very_long_text_in_a_table_is_printed_once() {
+    simulated!();
     let nodes = Nodes::start(1);
     nodes.account("romeo", "secret");
     let node = &nodes.list[0];
@@ -127,6 +130,7 @@ fn commands_that_delete_many_things_ask_at_a_terminal() {
 
 #[test]
 fn check_warns_of_minutes_that_may_be_meant_as_months() {
+    simulated!();
     let nodes = Nodes::prepare(1, "");
     let config = format!("--config={}", nodes.list[0].folder.join("jabiru.toml").display());
     for key in ["archive.keep", "register.removed_names_kept"] {

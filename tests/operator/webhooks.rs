@@ -12,6 +12,7 @@ use std::time::Duration;
 use jabiru::cluster::hash::stable_hash;
 use jabiru_host::fs;
 use jabiru_host::net::blocking::{TcpListener, TcpStream};
+use jabiru_simulator::simulated;
 use serde_json::{Value, json};
 
 use crate::chat_api::{online, text};
@@ -177,6 +178,7 @@ fn every_event_arrives_in_order_and_the_library_accepts_its_signature() {
 
 #[test]
 fn no_event_is_lost_while_the_receiver_is_away_and_a_node_is_killed() {
+    simulated!();
     let (receiver, mut nodes, ports, _secret) = Receiver::start(3, r#"events = ["message.sent"]"#);
     let all = &token(&nodes, "all", ALL_SCOPES);
     let users = ["a", "b", "c", "d", "e", "f"];
@@ -220,6 +222,7 @@ const END: &str = "session.ended";
 
 #[test]
 fn a_session_ends_once_whichever_nodes_are_killed() {
+    simulated!();
     let (receiver, mut nodes, _, _secret) =
         Receiver::start(3, &format!("events = {:?}", [START, END]));
     ["romeo", "juliet", "nurse"].iter().for_each(|user| nodes.account(user, "secret"));
@@ -255,6 +258,7 @@ fn a_session_ends_once_whichever_nodes_are_killed() {
 
 #[test]
 fn a_session_whose_node_was_taken_for_lost_starts_again() {
+    simulated!();
     let (receiver, nodes, _, _secret) = Receiver::start(2, &format!("events = {:?}", [START, END]));
     nodes.account("romeo", "secret");
     let has = |kinds: &[&str]| receiver.kinds_of("romeo@localhost") == kinds;
@@ -290,6 +294,7 @@ fn an_import_reports_each_new_account_once() {
 
 #[test]
 fn a_bad_receiver_gets_later_tries_and_a_full_outbox_drops_and_counts() {
+    simulated!();
     let keys = "events = [\"message.sent\"]\ntimeout = \"1s\"\noutbox_bytes_max = \"64KiB\"";
     let (receiver, nodes, ports, _secret) = Receiver::start(1, keys);
     let (all, node) = (&token(&nodes, "all", ALL_SCOPES), &nodes.list[0]);
@@ -318,6 +323,7 @@ fn a_bad_receiver_gets_later_tries_and_a_full_outbox_drops_and_counts() {
 
 #[test]
 fn a_webhook_gets_only_the_events_of_its_domains() {
+    simulated!();
     let keys = format!("{ALL_EVENTS}\ndomains = [\"Other.localhost\"]");
     let (receiver, nodes, ports, _secret) = Receiver::start(1, &keys);
     let all = &token(&nodes, "all", ALL_SCOPES);
@@ -350,6 +356,7 @@ fn a_webhook_gets_only_the_events_of_its_domains() {
 
 #[test]
 fn an_account_with_many_events_neither_holds_up_nor_pushes_out_those_of_another() {
+    simulated!();
     let keys = "events = [\"message.sent\"]\ntimeout = \"2m\"\noutbox_bytes_max = \"24MiB\"";
     let (receiver, nodes, ports, _secret) = Receiver::start(1, keys);
     let (all, node) = (&token(&nodes, "all", ALL_SCOPES), &nodes.list[0]);
@@ -382,6 +389,7 @@ fn an_account_with_many_events_neither_holds_up_nor_pushes_out_those_of_another(
 
 #[test]
 fn a_receiver_that_is_gone_or_asks_for_a_pause_gets_no_request_and_is_an_alarm() {
+    simulated!();
     let (receiver, nodes, ports, _secret) = Receiver::start(1, r#"events = ["message.sent"]"#);
     let (all, node) = (&token(&nodes, "all", ALL_SCOPES), &nodes.list[0]);
     nodes.account("romeo", "secret");
@@ -411,6 +419,7 @@ fn a_receiver_that_is_gone_or_asks_for_a_pause_gets_no_request_and_is_an_alarm()
 
 #[test]
 fn rows_on_their_way_are_no_fault_in_the_status() {
+    simulated!();
     let (_receiver, nodes, ports, _secret) = Receiver::start(3, r#"events = ["message.sent"]"#);
     let all = &token(&nodes, "all", ALL_SCOPES);
     nodes.account("romeo", "secret");

@@ -4,6 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use jabiru::xmpp::date::utc;
 use jabiru_host::fs;
+use jabiru_simulator::simulated;
 use serde_json::{Value, json};
 
 use crate::chat_api::text;
@@ -31,6 +32,7 @@ fn restart(nodes: &mut Nodes, shift: Option<&str>) {
 
 #[test]
 fn clock_that_is_a_year_ahead_deletes_nothing() {
+    simulated!();
     let (mut nodes, ports) = nodes(1, "[archive]");
     let all = &token(&nodes, "all", ALL_SCOPES);
     nodes.account("romeo", "secret");
@@ -63,6 +65,7 @@ fn clock_that_is_a_year_ahead_deletes_nothing() {
 
 #[test]
 fn corrected_clocks_end_the_trouble_with_passwords_and_archives() {
+    simulated!();
     let (mut nodes, ports) = nodes(3, "requests_per_second_max = 0\n[archive]");
     let all = &token(&nodes, "all", ALL_SCOPES);
     nodes.account("romeo", "secret");
@@ -119,6 +122,7 @@ fn has_message(node: &Node) -> bool {
 
 #[test]
 fn empty_node_takes_the_time_from_the_other_nodes() {
+    simulated!();
     let mut nodes = Nodes::prepare(2, "");
     nodes.list[0].start();
     leave_message(&nodes);
@@ -154,6 +158,7 @@ fn empty_node_takes_the_time_from_the_database() {
 
 #[test]
 fn removal_outlasts_clocks_that_were_ahead_while_a_node_was_away() {
+    simulated!();
     let mut nodes = Nodes::start(3);
     nodes.account("romeo", "secret");
     let block = |node: &Node, args: &[&str]| node.jabiru(&[&["block"], args].concat(), "");
@@ -178,6 +183,7 @@ fn removal_outlasts_clocks_that_were_ahead_while_a_node_was_away() {
 
 #[test]
 fn queries_by_time_find_messages_behind_many_from_the_future() {
+    simulated!();
     let (mut nodes, ports) = nodes(1, "requests_per_second_max = 0\n[archive]");
     let all = &token(&nodes, "all", ALL_SCOPES);
     nodes.account("romeo", "secret");

@@ -4,6 +4,7 @@
 use std::path::Path;
 
 use jabiru_host::fs;
+use jabiru_simulator::simulated;
 
 use super::scripted_directory::{Script, ScriptedDirectory};
 use super::service::{Behavior, HttpService};
@@ -135,6 +136,7 @@ fn each_answer_of_a_directory() {
 
 #[test]
 fn each_answer_of_an_http_service() {
+    simulated!();
     let service = HttpService::start(&[("romeo@localhost", "r0m30")]);
     let secret = temp_file();
     fs::write(secret.path(), "\r\ns3cret \rsince May\r").expect("writable");

@@ -3,6 +3,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jabiru_host::fs;
+use jabiru_simulator::simulated;
 use ring::hmac;
 use ring::signature::{Ed25519KeyPair, KeyPair};
 use serde_json::{Value, json};
@@ -44,6 +45,7 @@ impl Key {
 
 #[test]
 fn jwt_account_belongs_to_the_subject_of_its_first_login() {
+    simulated!();
     let (key, file) = (Key::new("a"), temp_file());
     fs::write(file.path(), key.jwk().to_string()).expect("writable");
     let extra = format!(
@@ -89,6 +91,7 @@ fn jwt_account_belongs_to_the_subject_of_its_first_login() {
 
 #[test]
 fn jwt_keys_stay_when_their_file_is_damaged() {
+    simulated!();
     let (old, new) = (Key::new("a"), Key::new("b"));
     let folder = tempdir();
     let (file, next) = (folder.path().join("keys"), folder.path().join("next"));
@@ -127,6 +130,7 @@ fn jwt_keys_stay_when_their_file_is_damaged() {
 
 #[test]
 fn jwt_keys_are_fetched_at_an_unknown_id_and_outlive_their_issuer() {
+    simulated!();
     let (old, new) = (Key::new("a"), Key::new("b"));
     let keys =
         |key: &Key| Behavior::Fixed("200 OK", json!({"keys": [key.jwk()]}).to_string().leak());

@@ -18,6 +18,7 @@ use jabiru::accounts::auth::{AuthAnswer, AuthOperation, AuthServices, DirectoryS
 use jabiru::xmpp::jid::{BareJid, Domain};
 use jabiru_host::fs;
 use jabiru_host::net::blocking::TcpListener;
+use jabiru_simulator::simulated;
 use ring::signature::{Ed25519KeyPair, KeyPair};
 use serde_json::json;
 
@@ -257,6 +258,7 @@ fn ldap_certificate_without_names_can_be_pinned() {
 
 #[test]
 fn http_service_outage_spares_known_accounts() {
+    simulated!();
     let known = [("romeo@localhost", "r0m30"), ("juliet@localhost", "j0l13t")];
     let service = HttpService::start(&known);
     let secret = temp_file();
@@ -357,6 +359,7 @@ fn external_program_of_ejabberd() {
 
 #[test]
 fn jwt_is_accepted_as_password() {
+    simulated!();
     let key = Ed25519KeyPair::generate_pkcs8(&ring::rand::SystemRandom::new()).expect("a key");
     let key = Ed25519KeyPair::from_pkcs8(key.as_ref()).expect("a key");
     let x = URL_SAFE_NO_PAD.encode(key.public_key());
