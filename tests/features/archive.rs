@@ -3,6 +3,7 @@
 use jabiru::cluster::home_node::home_node;
 use jabiru::cluster::node::NodeName;
 use jabiru_host::fs;
+use jabiru_simulator::simulated;
 
 use crate::client::online;
 use crate::offline::{log_in, numbers, send_numbered};
@@ -37,6 +38,7 @@ fn archived(node: &Node, user: &str) -> Vec<usize> {
 
 #[test]
 fn archive_survives_a_killed_home_node() {
+    simulated!();
     const COUNT: usize = 300;
     let mut nodes = Nodes::start_with(3, "[archive]\nenabled = true");
     // the last node is the home node of both accounts, and their clients are connected to the
@@ -81,6 +83,7 @@ fn archive_survives_a_killed_home_node() {
 
 #[test]
 fn archives_written_by_separated_nodes_are_merged() {
+    simulated!();
     let mut nodes = Nodes::start_with(2, "[archive]\nenabled = true");
     // each node is the home node of one account
     let names: Vec<NodeName> = ["n0", "n1"].map(|name| name.parse().expect("a name")).into();
@@ -130,6 +133,7 @@ fn archives_written_by_separated_nodes_are_merged() {
 
 #[test]
 fn archive_limit_deletes_the_oldest_messages() {
+    simulated!();
     let nodes = Nodes::start_with(1, "[archive]\nenabled = true\nmessages_max = 30");
     nodes.account("romeo", "secret");
     nodes.account("juliet", "secret");
@@ -147,6 +151,7 @@ fn archive_limit_deletes_the_oldest_messages() {
 
 #[test]
 fn archives_are_exported_backed_up_and_purged_at_any_of_five_nodes() {
+    simulated!();
     const COUNT: usize = 20;
     let nodes = Nodes::start_with(5, "[archive]\nenabled = true");
     nodes.account("romeo", "secret");
@@ -175,6 +180,7 @@ fn archives_are_exported_backed_up_and_purged_at_any_of_five_nodes() {
 
 #[test]
 fn restored_messages_appear_before_those_that_an_archive_has() {
+    simulated!();
     let mut nodes = Nodes::start_with(1, "[archive]");
     nodes.account("romeo", "secret");
     nodes.account("juliet", "secret");
@@ -221,6 +227,7 @@ fn restored_messages_appear_before_those_that_an_archive_has() {
 
 #[test]
 fn messages_are_archived_while_the_log_cannot_be_opened() {
+    simulated!();
     let mut nodes = Nodes::start_with(1, "[archive]");
     nodes.account("romeo", "secret");
     nodes.account("juliet", "secret");
@@ -251,6 +258,7 @@ fn messages_are_archived_while_the_log_cannot_be_opened() {
 
 #[test]
 fn archives_are_on_unless_the_configuration_turns_them_off() {
+    simulated!();
     let mut nodes = Nodes::start_with(1, "[archive]");
     nodes.account("romeo", "secret");
     let features = |node: &Node| {
@@ -270,6 +278,7 @@ fn archives_are_on_unless_the_configuration_turns_them_off() {
 
 #[test]
 fn new_room_has_no_messages_of_one_that_ended_before_archives_were_turned_off() {
+    simulated!();
     const OFF: &str = "[archive]\nenabled = false";
     let mut nodes = Nodes::start_with(1, "[archive]");
     nodes.account("ann", "secret");
@@ -333,6 +342,7 @@ fn damage(node: &Node, removes_all: bool) {
 
 #[test]
 fn archives_are_whole_after_two_disks_were_damaged() {
+    simulated!();
     const COUNT: usize = 200;
     let mut nodes = Nodes::start_with(3, "[archive]");
     nodes.account("romeo", "secret");

@@ -1,6 +1,8 @@
 //! Blocking (XEP-0191): a blocked account cannot reach the account that has blocked it, gets
 //! nothing from it, and does not learn why, on any node.
 
+use jabiru_simulator::simulated;
+
 use crate::client::{Client, befriend, online, wait_for_sessions};
 use crate::support::Nodes;
 
@@ -11,6 +13,7 @@ fn list(name: &str, addresses: &[&str]) -> String {
 
 #[test]
 fn blocked_address_is_cut_off_on_all_nodes() {
+    simulated!();
     let nodes = Nodes::start_with(3, "[xep]\nblocked_max = 3");
     for user in ["romeo", "nurse", "juliet"] {
         nodes.account(user, "secret");
@@ -99,6 +102,7 @@ fn blocked_address_is_cut_off_on_all_nodes() {
 
 #[test]
 fn subscription_request_of_a_blocked_address_is_hidden() {
+    simulated!();
     let nodes = Nodes::start(2);
     for user in ["tybalt", "paris", "juliet"] {
         nodes.account(user, "secret");
@@ -127,6 +131,7 @@ fn subscription_request_of_a_blocked_address_is_hidden() {
 
 #[test]
 fn killed_node_reveals_no_presence_to_a_blocked_contact() {
+    simulated!();
     let mut nodes = Nodes::start(3);
     for user in ["romeo", "nurse", "juliet"] {
         nodes.account(user, "secret");

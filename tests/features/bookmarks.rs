@@ -2,6 +2,7 @@
 //! use.
 
 use jabiru_host::fs;
+use jabiru_simulator::simulated;
 
 use crate::client::{log_in, online};
 use crate::support::Nodes;
@@ -11,6 +12,7 @@ const NEW: &str = "urn:xmpp:bookmarks:1";
 
 #[test]
 fn legacy_and_native_bookmarks_are_one_list() {
+    simulated!();
     let nodes = Nodes::start(1);
     let storage = format!(
         "<storage xmlns='{OLD}'><url name='News' url='http://example.org'/>\

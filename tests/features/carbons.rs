@@ -1,5 +1,7 @@
 //! Message Carbons (XEP-0280): other devices get copies of received and sent messages.
 
+use jabiru_simulator::simulated;
+
 use crate::client::online;
 use crate::support::raw::without_archive_ids;
 use crate::support::{Nodes, wait_for};
@@ -10,6 +12,7 @@ fn carbons(action: &str) -> String {
 
 #[test]
 fn received_and_sent_messages_are_copied() {
+    simulated!();
     let nodes = Nodes::start(3);
     nodes.account("romeo", "secret");
     nodes.account("juliet", "secret");

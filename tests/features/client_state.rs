@@ -1,10 +1,13 @@
 //! Client State Indication (XEP-0352): presence and chat states wait while a client is inactive.
 
+use jabiru_simulator::simulated;
+
 use crate::client::{Client, online, wait_for_sessions};
 use crate::support::Nodes;
 
 #[test]
 fn inactive_client_receives_messages_only() {
+    simulated!();
     let nodes = Nodes::start(2);
     for user in ["romeo", "nurse", "juliet"] {
         nodes.account(user, "secret");

@@ -1,11 +1,14 @@
 //! Credentials for TURN servers (XEP-0215).
 
+use jabiru_simulator::simulated;
+
 use crate::client::log_in;
 use crate::rooms::between;
 use crate::support::Nodes;
 
 #[test]
 fn each_account_has_its_own_pseudonym_at_a_turn_server() {
+    simulated!();
     let turn = "[[xep.external_services]]\ntype = 'turn'\nhost = 'turn.localhost'\nsecret = 's'\n";
     let nodes = Nodes::start_with(2, turn);
     nodes.account("romeo", "secret");

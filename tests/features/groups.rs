@@ -1,5 +1,6 @@
 //! Groups: members who are away, large lists of members, and the commands of operators.
 
+use jabiru_simulator::simulated;
 use serde_json::Value;
 
 use crate::client::{Client, log_in, online};
@@ -75,6 +76,7 @@ pub(super) fn say(client: &mut Client, room: &str, text: &str) {
 
 #[test]
 fn absent_members_are_woken_also_after_a_restart_of_all_nodes() {
+    simulated!();
     let mut nodes = Nodes::start_with(3, CONFIG);
     let users = ["ann", "bob", "cyd", "dan", "eve", "fay", "gus", "hal"];
     users.iter().for_each(|user| nodes.account(user, "secret"));
@@ -137,6 +139,7 @@ fn absent_members_are_woken_also_after_a_restart_of_all_nodes() {
 
 #[test]
 fn absent_members_are_told_across_servers() {
+    simulated!();
     let nodes = Nodes::start_with(2, CONFIG);
     ["ann", "bob", "cyd"].iter().for_each(|user| nodes.account(user, "secret"));
     let room = room_at(0, &nodes);
@@ -201,6 +204,7 @@ fn ask_from_afar(other: &mut Component, user: &str, room: &str, child: &str) -> 
 
 #[test]
 fn newcomer_elsewhere_gets_no_earlier_texts() {
+    simulated!();
     let nodes = Nodes::start_with(1, CONFIG);
     let (at, room) = (&nodes.list[0], room_at(0, &nodes));
     nodes.account("ann", "secret");
@@ -237,6 +241,7 @@ fn newcomer_elsewhere_gets_no_earlier_texts() {
 
 #[test]
 fn absent_members_are_woken_although_the_home_node_is_killed_in_a_pause() {
+    simulated!();
     let mut nodes = Nodes::start_with(3, CONFIG);
     ["ann", "bob"].iter().for_each(|user| nodes.account(user, "secret"));
     let (room, at) = (room_at(0, &nodes), &nodes.list[1]);
@@ -279,6 +284,7 @@ fn add_members(owner: &mut Client, room: &str, count: usize) {
 
 #[test]
 fn members_of_a_large_group_outlive_its_home_node_but_not_the_group() {
+    simulated!();
     let mut nodes = Nodes::start_with(3, "[muc]\nmembers_max = 303\n[archive]\nenabled = true\n");
     ["ann", "xia", "yan", "zoe"].iter().for_each(|user| nodes.account(user, "secret"));
     let room = room_at(0, &nodes);
@@ -341,6 +347,7 @@ fn members_of_a_large_group_outlive_its_home_node_but_not_the_group() {
 /// Such a room has all members in its own row, like one that version 0.1.0 has stored.
 #[test]
 fn group_keeps_the_members_that_it_had_before_it_became_persistent() {
+    simulated!();
     let mut nodes = Nodes::start_with(2, "");
     ["ann", "zoe"].iter().for_each(|user| nodes.account(user, "secret"));
     let room = room_at(0, &nodes);
@@ -367,6 +374,7 @@ fn group_keeps_the_members_that_it_had_before_it_became_persistent() {
 
 #[test]
 fn operators_own_their_rooms() {
+    simulated!();
     let config = "[muc]\ncreation = 'admins'\ncreators = ['ann@localhost']\n\
                   [muc.defaults]\npublic = false\nlanguage = 'it'\n";
     let nodes = Nodes::start_with(2, config);
@@ -445,6 +453,7 @@ fn operators_own_their_rooms() {
 
 #[test]
 fn list_of_rooms_has_pages() {
+    simulated!();
     let nodes = Nodes::start(2);
     nodes.account("ann", "secret");
     let mut ann = online(&nodes.list[0], "ann", "a");

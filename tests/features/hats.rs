@@ -1,6 +1,8 @@
 //! Hats (XEP-0317): what is refused, and how long a hat lasts. `tests/plays/groups.play` has the
 //! commands as clients use them.
 
+use jabiru_simulator::simulated;
+
 use crate::client::{Client, online};
 use crate::groups::{admin_query, room_command};
 use crate::rooms::{enter, room_at};
@@ -34,6 +36,7 @@ fn start(count: usize) -> (Nodes, String, Client, Client) {
 
 #[test]
 fn hat_outlives_the_home_node_and_ends_with_the_affiliation() {
+    simulated!();
     let (mut nodes, room, mut ann, mut bob) = start(3);
     let host = |title| command("create", &[("title", title), ("uri", "urn:host"), ("hue", "120")]);
     ann.succeed("set", &room, &host("Host"));
@@ -61,6 +64,7 @@ fn hat_outlives_the_home_node_and_ends_with_the_affiliation() {
 
 #[test]
 fn refused_commands_change_no_hat() {
+    simulated!();
     let (_nodes, room, mut ann, mut bob) = start(1);
     let create = |uri: &str, title: &str, hue: &str| {
         command("create", &[("uri", uri), ("title", title), ("hue", hue)])

@@ -1,6 +1,8 @@
 //! Large rooms and long texts: they do not disturb other traffic between nodes, and a large room
 //! moves completely to another node.
 
+use jabiru_simulator::simulated;
+
 use crate::client::{Client, online, wait_for_sessions};
 use crate::rooms::{INSTANT, enter, room_at};
 use crate::support::Nodes;
@@ -39,6 +41,7 @@ fn assert_reachable(one: &mut Client, other: &mut Client, to: (&str, &str)) {
 
 #[test]
 fn long_reason_for_closing_a_room_disturbs_no_node() {
+    simulated!();
     let nodes = Nodes::start(2);
     for user in ["ann", "dan"] {
         nodes.account(user, "secret");
@@ -64,6 +67,7 @@ fn long_reason_for_closing_a_room_disturbs_no_node() {
 
 #[test]
 fn room_of_hundreds_is_closed_with_a_reason() {
+    simulated!();
     let nodes = Nodes::start_with(2, CONFIG);
     for user in ["ann", "dan"] {
         nodes.account(user, "secret");
@@ -88,6 +92,7 @@ fn room_of_hundreds_is_closed_with_a_reason() {
 /// The room moves to the first node when that starts, and back when it stops.
 #[test]
 fn room_of_more_than_a_mebibyte_moves_whole() {
+    simulated!();
     let mut nodes = Nodes::prepare(3, CONFIG);
     nodes.list[1].start();
     nodes.list[2].start();

@@ -1,10 +1,13 @@
 //! Last activity (XEP-0012).
 
+use jabiru_simulator::simulated;
+
 use crate::client::{befriend, log_in, online};
 use crate::support::{Nodes, wait_for};
 
 #[test]
 fn contacts_see_the_last_activity() {
+    simulated!();
     let nodes = Nodes::start(3);
     for user in ["romeo", "nurse", "juliet", "tybalt"] {
         nodes.account(user, "secret");

@@ -1,4 +1,4 @@
-//! Protocol extensions for clients, on real nodes: each client is connected to another one.
+//! Protocol extensions for clients: each client is connected to another node.
 
 #![allow(clippy::disallowed_methods, reason = "only the product must use `jabiru_host`")]
 #![allow(unreachable_pub)]

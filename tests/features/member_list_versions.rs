@@ -1,5 +1,7 @@
 //! Versions of a room's list of affiliations (XEP-0463).
 
+use jabiru_simulator::simulated;
+
 use crate::client::{Client, online};
 use crate::groups::{admin_query, room_command};
 use crate::rooms::{between, room_at};
@@ -21,6 +23,7 @@ fn enter(client: &mut Client, room: &str, since: &str) -> (String, Option<String
 
 #[test]
 fn each_change_and_only_a_change_brings_the_list() {
+    simulated!();
     let mut nodes = Nodes::start_with(2, "[archive]\nenabled = true\n");
     ["ann", "bob"].iter().for_each(|user| nodes.account(user, "secret"));
     let (room, at) = (room_at(0, &nodes), &nodes.list[1]);
@@ -56,6 +59,7 @@ fn each_change_and_only_a_change_brings_the_list() {
 
 #[test]
 fn stranger_enters_without_the_list() {
+    simulated!();
     let nodes = Nodes::start_with(1, "[archive]\nenabled = true\n");
     nodes.account("eve", "secret");
     let room = room_at(0, &nodes);

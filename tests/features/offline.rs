@@ -3,6 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use jabiru_simulator::simulated;
+
 use crate::support::raw::Raw;
 use crate::support::{Node, Nodes, wait_for};
 
@@ -47,6 +49,7 @@ fn read_all(raw: &mut Raw, count: usize) -> String {
 
 #[test]
 fn offline_messages_arrive_once_and_in_order_on_any_node() {
+    simulated!();
     const COUNT: usize = 100;
     let nodes = Nodes::start(3);
     for user in ["romeo", "j0", "j1", "j2"] {
@@ -69,6 +72,7 @@ fn offline_messages_arrive_once_and_in_order_on_any_node() {
 
 #[test]
 fn flood_leaves_room_for_messages_of_contacts() {
+    simulated!();
     let nodes = Nodes::start_with(1, "[session_manager]\noffline_messages_max = 20");
     for user in ["romeo", "juliet", "spammer", "another"] {
         nodes.account(user, "secret");

@@ -1,6 +1,7 @@
 //! Personal Eventing Protocol (XEP-0163).
 
 use jabiru_host::fs;
+use jabiru_simulator::simulated;
 
 use crate::client::{Client, log_in, online, wait_for_sessions};
 use crate::support::{Nodes, wait_for};
@@ -44,6 +45,7 @@ fn is_stored(nodes: &Nodes, index: usize, text: &str) -> bool {
 
 #[test]
 fn limits_and_removal_with_the_account() {
+    simulated!();
     let limits = "[xep.pep]\nnodes_max = 1\nitems_max = 100\nitem_bytes_max = \"50B\"\n\
                   bytes_max = \"324000B\"\n";
     let nodes = Nodes::start_with(1, limits);
@@ -87,6 +89,7 @@ fn limits_and_removal_with_the_account() {
 
 #[test]
 fn ids_count_towards_the_quota_and_removals_free_it() {
+    simulated!();
     let nodes = Nodes::start_with(1, "[xep.pep]\nbytes_max = \"32KiB\"\n");
     nodes.account("romeo", "secret");
     let mut romeo = log_in(&nodes.list[0], "romeo", "garden");
@@ -115,6 +118,7 @@ fn ids_count_towards_the_quota_and_removals_free_it() {
 
 #[test]
 fn bookmarks_have_a_limit_of_their_own() {
+    simulated!();
     let nodes = Nodes::start(1);
     nodes.account("romeo", "secret");
     let mut romeo = log_in(&nodes.list[0], "romeo", "garden");
@@ -128,6 +132,7 @@ fn bookmarks_have_a_limit_of_their_own() {
 
 #[test]
 fn expired_items_are_removed_from_all_disks() {
+    simulated!();
     let nodes = Nodes::start(2);
     nodes.account("romeo", "secret");
     let mut romeo = log_in(&nodes.list[0], "romeo", "garden");
@@ -144,6 +149,7 @@ fn expired_items_are_removed_from_all_disks() {
 
 #[test]
 fn expired_item_is_neither_served_nor_counted() {
+    simulated!();
     let mut nodes = Nodes::start_with(1, "[xep.pep]\nbytes_max = \"32KiB\"\n");
     nodes.account("romeo", "secret");
     nodes.account("juliet", "secret");
@@ -187,6 +193,7 @@ fn expired_item_is_neither_served_nor_counted() {
 
 #[test]
 fn blocked_user_does_not_reach_the_blocker_through_a_third_account() {
+    simulated!();
     const NURSE: &str = "nurse@localhost";
     let nodes = Nodes::start(2);
     for user in ["romeo", "juliet", "nurse", "paris"] {
@@ -226,6 +233,7 @@ fn blocked_user_does_not_reach_the_blocker_through_a_third_account() {
 
 #[test]
 fn last_item_follows_publications_and_retractions() {
+    simulated!();
     let nodes = Nodes::start(1);
     nodes.account("romeo", "secret");
     let mut romeo = log_in(&nodes.list[0], "romeo", "publisher");

@@ -1,10 +1,13 @@
 //! Private XML storage (XEP-0049).
 
+use jabiru_simulator::simulated;
+
 use crate::client::online;
 use crate::support::Nodes;
 
 #[test]
 fn private_xml_is_stored_within_limits() {
+    simulated!();
     let nodes =
         Nodes::start_with(2, "[xep]\nprivate_bytes_max = \"1KiB\"\nprivate_elements_max = 3");
     nodes.account("romeo", "secret");

@@ -8,6 +8,7 @@ mod subscriptions;
 use std::time::Instant;
 
 use jabiru_host::fs;
+use jabiru_simulator::simulated;
 use sha1::{Digest, Sha1};
 
 use crate::client::{Client, online, wait_for_sessions};
@@ -103,6 +104,7 @@ fn check_fan_out(count: usize) {
 
 #[test]
 fn event_travels_once_to_each_node() {
+    simulated!();
     check_fan_out(500);
 }
 
@@ -114,6 +116,7 @@ fn event_for_ten_thousand_travels_once_to_each_node() {
 
 #[test]
 fn publications_in_a_burst_keep_their_order_and_get_their_own_answers() {
+    simulated!();
     let nodes = start(3, "");
     let (mut romeo, mut juliet) =
         (online(&nodes.list[0], "romeo", "a"), online(&nodes.list[1], "juliet", "a"));
@@ -144,6 +147,7 @@ fn publications_in_a_burst_keep_their_order_and_get_their_own_answers() {
 
 #[test]
 fn nodes_outlive_their_home_node() {
+    simulated!();
     let mut nodes = start(3, "");
     let (mut romeo, mut juliet) =
         (online(&nodes.list[0], "romeo", "a"), online(&nodes.list[1], "juliet", "a"));
@@ -165,6 +169,7 @@ fn nodes_outlive_their_home_node() {
 
 #[test]
 fn changes_on_both_sides_of_a_split_are_merged() {
+    simulated!();
     let mut nodes = start(2, "");
     operate(&nodes.list[0], "add news");
     nodes.list[1].stop();
@@ -207,6 +212,7 @@ fn changes_on_both_sides_of_a_split_are_merged() {
 
 #[test]
 fn node_that_two_users_create_during_a_split_is_that_of_one() {
+    simulated!();
     let mut nodes = start(2, "");
     let create = |node: &Node, user: &str, model: &str| {
         operate(node, &format!("add n --owner {user}@{DOMAIN} --option access_model={model}"));
@@ -229,6 +235,7 @@ fn node_that_two_users_create_during_a_split_is_that_of_one() {
 
 #[test]
 fn creator_has_one_quota_for_all_nodes() {
+    simulated!();
     let nodes = start(1, "[pubsub]\naccount_bytes_max = \"128KiB\"\n");
     let (mut romeo, text) = (online(&nodes.list[0], "romeo", "a"), "x".repeat(80 << 10));
     ["a", "b"]
@@ -243,6 +250,7 @@ fn creator_has_one_quota_for_all_nodes() {
 
 #[test]
 fn next_account_with_a_name_inherits_nothing() {
+    simulated!();
     let nodes = start(1, "");
     let (node, account, juliet) =
         (&nodes.list[0], format!("romeo@{DOMAIN}"), format!("juliet@{DOMAIN}"));
@@ -271,6 +279,7 @@ fn next_account_with_a_name_inherits_nothing() {
 
 #[test]
 fn export_and_import_keep_nodes() {
+    simulated!();
     let (old, new) = (start(1, ""), Nodes::start(1));
     let (old, new) = (&old.list[0], &new.list[0]);
     operate(
@@ -306,6 +315,7 @@ fn export_and_import_keep_nodes() {
 
 #[test]
 fn component_keeps_the_default_name() {
+    simulated!();
     let extra = format!(
         "[pubsub]\ndomains = ['spaces.{DOMAIN}']\n[component.domains.\"{}\"]\nsecret = \"s3cret\"\n",
         service()
@@ -325,6 +335,7 @@ fn component_keeps_the_default_name() {
 /// As slidge 0.4 does: it neither subscribes nor reads, and its presence is from its domain.
 #[test]
 fn gateway_that_is_a_member_gets_read_markers() {
+    simulated!();
     const MARKERS: &str = "urn:xmpp:mds:displayed:0";
     let nodes = start(2, &format!("[component.domains.\"{GATEWAY}\"]\nsecret = \"s3cret\"\n"));
     let mut gateway = Component::online(&nodes.list[1], GATEWAY, "s3cret");
@@ -399,6 +410,7 @@ fn check_import(files: &[(&str, String)], source: &str) {
 
 #[test]
 fn nodes_of_prosody_are_imported() {
+    simulated!();
     let node = "return { config = { access_model = \"whitelist\" }; name = \"news\";\n\
         subscribers = { [\"juliet@localhost\"] = true };\n\
         affiliations = { [\"juliet@localhost\"] = \"member\"; [\"romeo@localhost\"] = \"owner\" } };";
@@ -420,6 +432,7 @@ fn nodes_of_prosody_are_imported() {
 
 #[test]
 fn nodes_of_ejabberd_are_imported() {
+    simulated!();
     let node = "insert into pubsub_node(host,node,nodeid,parent,plugin) values ('pubsub.localhost', 'news', 1, '', 'flat');\n\
         insert into pubsub_node_option(nodeid,name,val) values (1, 'access_model', 'whitelist');\n\
         insert into pubsub_state(nodeid,jid,affiliation,subscriptions) values (1, 'romeo@localhost', 'o', '');\n\
@@ -436,6 +449,7 @@ fn nodes_of_ejabberd_are_imported() {
 
 #[test]
 fn publication_creates_no_node_where_users_may_not() {
+    simulated!();
     let nodes = start(1, "[pubsub]\ncreation = \"operators\"\n");
     let mut romeo = online(&nodes.list[0], "romeo", "a");
     romeo.fail("set", &service(), &publication("n", "1", ""), "item-not-found");

@@ -4,6 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use jabiru_simulator::simulated;
+
 use crate::client::{Client, log_in, online, wait_for_sessions};
 use crate::rooms::{between, enter};
 use crate::support::component::Component;
@@ -99,6 +101,7 @@ fn enable_and_disconnect(at: &Node, resource: &str, node: &str) {
 
 #[test]
 fn offline_user_is_notified_after_the_node_of_the_client_was_killed() {
+    simulated!();
     let mut nodes = Nodes::start_with(3, CONFIG);
     nodes.account("romeo", "secret");
     nodes.account("juliet", "secret");
@@ -160,6 +163,7 @@ fn offline_user_is_notified_after_the_node_of_the_client_was_killed() {
 
 #[test]
 fn only_sixteen_refusals_in_a_row_remove_a_registration() {
+    simulated!();
     let nodes = Nodes::start_with(1, CONFIG);
     nodes.account("romeo", "secret");
     nodes.account("juliet", "secret");
@@ -210,6 +214,7 @@ fn only_sixteen_refusals_in_a_row_remove_a_registration() {
 
 #[test]
 fn push_service_without_a_node() {
+    simulated!();
     let nodes = Nodes::start_with(1, CONFIG);
     nodes.account("romeo", "secret");
     nodes.account("juliet", "secret");
@@ -236,6 +241,7 @@ fn log_in_resumable(node: &Node, resource: &str) -> Client {
 
 #[test]
 fn disconnected_client_is_notified_while_another_reads() {
+    simulated!();
     let nodes = Nodes::start_with(3, &format!("{CONFIG}[archive]\nenabled = true\n"));
     nodes.account("romeo", "secret");
     nodes.account("juliet", "secret");
@@ -290,6 +296,7 @@ fn disconnected_client_is_notified_while_another_reads() {
 
 #[test]
 fn calls_do_not_wait_for_the_pause_between_notifications() {
+    simulated!();
     let nodes = Nodes::start_with(1, CONFIG);
     nodes.account("romeo", "secret");
     nodes.account("juliet", "secret");
@@ -327,6 +334,7 @@ fn calls_do_not_wait_for_the_pause_between_notifications() {
 
 #[test]
 fn messages_that_have_waited_for_a_resumption_say_when_they_came() {
+    simulated!();
     let nodes = Nodes::start_with(2, CONFIG);
     nodes.account("romeo", "r0m30");
     nodes.account("juliet", "secret");

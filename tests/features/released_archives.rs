@@ -9,6 +9,7 @@ use jabiru::store::engine::{Store, StoreReader, StoreWrite};
 use jabiru::store::node_registry::NodeRow;
 use jabiru::store::row::DurableRow;
 use jabiru_host::fs;
+use jabiru_simulator::simulated;
 
 use crate::support::raw::Raw;
 use crate::support::{Node, Nodes, deadline, wait_for};
@@ -31,7 +32,7 @@ const WITH_ROWS: Sample = ("4ab93df", [2, 1, 1, 1]);
 const WITH_LOG: Sample = ("f6f866b", [2, 301, 1, 1]);
 
 fn sample_file(release: &str, name: &str) -> PathBuf {
-    [env!("CARGO_MANIFEST_DIR"), "tests/released", release, name].iter().collect()
+    crate::support::fixture(format!("tests/released/{release}/{name}"))
 }
 
 fn prepare(count: usize) -> Nodes {
@@ -143,6 +144,7 @@ fn released_archive_rows_move_into_the_log_and_stay_until_two_disks_have_them() 
 
 #[test]
 fn archives_of_released_backups_are_restored_into_the_log() {
+    simulated!();
     for sample in [WITH_ROWS, WITH_LOG] {
         let mut nodes = prepare(1);
         let (node, backup) = (&mut nodes.list[0], sample_file(sample.0, "backup"));

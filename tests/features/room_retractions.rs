@@ -1,5 +1,7 @@
 //! Retractions in rooms (XEP-0424, XEP-0425): who cannot make one, and what one removes.
 
+use jabiru_simulator::simulated;
+
 use crate::client::{Client, online};
 use crate::groups::room_command;
 use crate::rooms::{between, enter, room_at};
@@ -34,6 +36,7 @@ fn stanza_id(message: &str) -> &str {
 
 #[test]
 fn occupant_cannot_make_clients_remove_the_message_of_another() {
+    simulated!();
     let (_nodes, room, mut ann, mut bob) = start();
     let said = send(&mut ann, &room, "m", "<body>stays</body>");
     let id = stanza_id(&said);
@@ -60,6 +63,7 @@ fn occupant_cannot_make_clients_remove_the_message_of_another() {
 
 #[test]
 fn newcomer_with_the_name_of_an_author_retracts_nothing() {
+    simulated!();
     let (nodes, room, _ann, mut bob) = start();
     let said = send(&mut bob, &room, "m", "<body>stays</body>");
     nodes.list[0].jabiru(&["user", "remove", "bob@localhost"], "");
@@ -72,6 +76,7 @@ fn newcomer_with_the_name_of_an_author_retracts_nothing() {
 
 #[test]
 fn corrections_go_with_the_message() {
+    simulated!();
     let (_nodes, room, mut ann, mut bob) = start();
     let replace = "<replace xmlns='urn:xmpp:message-correct:0' id='m'/>";
     let said = send(&mut bob, &room, "m", "<body>spam</body>");

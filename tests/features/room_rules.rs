@@ -1,5 +1,7 @@
 //! The rules of a room hold on every way into it.
 
+use jabiru_simulator::simulated;
+
 use crate::client::{Client, online};
 use crate::rooms::{between, enter};
 use crate::support::Nodes;
@@ -39,6 +41,7 @@ fn try_to_enter(client: &mut Client, room: &str, nick: &str, inside: &str) -> St
 
 #[test]
 fn room_has_the_password_of_the_presence_that_creates_it() {
+    simulated!();
     let (_nodes, [mut ann, mut bob]) = start("[muc.defaults]\npersistent = true\n");
     let password = "<password>rose</password>";
     assert!(try_to_enter(&mut ann, HALL, "Ann", password).contains("code='201'"));
@@ -50,6 +53,7 @@ fn room_has_the_password_of_the_presence_that_creates_it() {
 
 #[test]
 fn probe_from_outside_gets_the_same_error_for_any_nickname() {
+    simulated!();
     let (_nodes, [mut ann, mut bob]) = start("");
     enter(&mut ann, HALL, "Ann");
     let [present, absent] = ["Ann", "Eve"].map(|nick| {
@@ -62,6 +66,7 @@ fn probe_from_outside_gets_the_same_error_for_any_nickname() {
 
 #[test]
 fn slow_mode_holds_back_all_that_clients_show_but_no_real_retraction() {
+    simulated!();
     let (_nodes, [mut ann, mut bob]) = start("");
     enter(&mut ann, HALL, "Ann");
     configure(&mut ann, HALL, "slow_mode_duration", "600");
@@ -93,6 +98,7 @@ fn slow_mode_holds_back_all_that_clients_show_but_no_real_retraction() {
 
 #[test]
 fn declines_and_requests_are_no_way_around_a_block_or_a_ban_on_private_messages() {
+    simulated!();
     let (_nodes, [mut ann, mut bob]) = start("");
     enter(&mut ann, HALL, "Ann");
     configure(&mut ann, HALL, "allowpm", "none");
@@ -113,6 +119,7 @@ fn declines_and_requests_are_no_way_around_a_block_or_a_ban_on_private_messages(
 
 #[test]
 fn reasons_reach_occupants_only_from_users_who_may_write_to_them() {
+    simulated!();
     let (_nodes, [mut ann, mut bob]) = start("");
     let password = "<password>rose</password>";
     try_to_enter(&mut ann, HALL, "Ann", password);
@@ -133,6 +140,7 @@ fn reasons_reach_occupants_only_from_users_who_may_write_to_them() {
 
 #[test]
 fn room_counts_for_its_creator_and_not_for_its_owner() {
+    simulated!();
     let (mut nodes, [mut ann, mut bob]) = start("[muc]\nrooms_per_account_max = 2\n");
     let room = |name: &str| format!("{name}@conference.localhost");
     let creates = |client: &mut Client, name: &str| {

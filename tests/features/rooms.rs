@@ -6,6 +6,7 @@ use std::thread;
 
 use jabiru::cluster::home_node::home_node;
 use jabiru::cluster::node::NodeName;
+use jabiru_simulator::simulated;
 
 use crate::client::{Client, online, wait_for_sessions};
 use crate::support::disk::SmallDisk;
@@ -104,6 +105,7 @@ fn send_during(clients: &mut [(Client, &str); 2], room: &str, event: impl FnOnce
 
 #[test]
 fn room_survives_the_loss_of_its_home_node() {
+    simulated!();
     let mut nodes = Nodes::start_with(3, NO_FLOOD_LIMIT);
     for user in ["ann", "bob", "cyd"] {
         nodes.account(user, "secret");
@@ -162,6 +164,7 @@ fn room_survives_the_loss_of_its_home_node() {
 /// which may still send messages to the phone's former node.
 #[test]
 fn occupant_that_changes_nodes_receives_each_message_once() {
+    simulated!();
     let nodes = Nodes::start(3);
     nodes.account("ann", "secret");
     nodes.account("romeo", "r0m30");
@@ -215,6 +218,7 @@ fn occupant_that_changes_nodes_receives_each_message_once() {
 
 #[test]
 fn rooms_move_when_nodes_start_and_stop() {
+    simulated!();
     let mut nodes = Nodes::prepare(3, "");
     nodes.list[1].start();
     nodes.list[2].start();
@@ -261,6 +265,7 @@ fn rooms_move_when_nodes_start_and_stop() {
 
 #[test]
 fn persistent_rooms_without_occupants_count_for_the_limit_of_their_owner() {
+    simulated!();
     let nodes = Nodes::start_with(1, "[muc]\nrooms_per_account_max = 2\n");
     nodes.account("ann", "secret");
     let mut ann = online(&nodes.list[0], "ann", "a");
@@ -288,6 +293,7 @@ fn persistent_rooms_without_occupants_count_for_the_limit_of_their_owner() {
 
 #[test]
 fn owner_gets_an_error_if_the_disk_cannot_store_the_avatar() {
+    simulated!();
     let mut nodes = Nodes::prepare(1, "");
     let folder = nodes.list[0].folder.join("data");
     let Some(disk) = SmallDisk::mount(&folder, "8m") else { return };
@@ -360,6 +366,7 @@ fn read_archive(client: &mut Client, room: &str) -> Vec<(String, String)> {
 
 #[test]
 fn room_archive_is_complete_after_nodes_were_killed() {
+    simulated!();
     let mut nodes = Nodes::start_with(4, &format!("{NO_FLOOD_LIMIT}[archive]\nenabled = true"));
     for user in ["ann", "bob", "cyd"] {
         nodes.account(user, "secret");
@@ -396,6 +403,7 @@ fn room_archive_is_complete_after_nodes_were_killed() {
 
 #[test]
 fn room_archive_is_readable_by_those_who_may_enter() {
+    simulated!();
     let nodes = Nodes::start_with(2, "[archive]\nenabled = true");
     for user in ["ann", "bob", "cyd"] {
         nodes.account(user, "secret");

@@ -1,11 +1,14 @@
 //! Service discovery (XEP-0030), entity capabilities (XEP-0115) and contact addresses (XEP-0157).
 
+use jabiru_simulator::simulated;
+
 use crate::client::{befriend, online};
 use crate::support::Nodes;
 use crate::support::raw::Raw;
 
 #[test]
 fn capabilities_and_contact_addresses_of_the_host() {
+    simulated!();
     let nodes = Nodes::start_with(2, "[xep.contacts]\nabuse = [\"mailto:abuse@localhost\"]");
     nodes.account("romeo", "secret");
     nodes.account("juliet", "secret");

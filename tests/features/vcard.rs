@@ -1,10 +1,13 @@
 //! vCards (XEP-0054).
 
+use jabiru_simulator::simulated;
+
 use crate::client::online;
 use crate::support::Nodes;
 
 #[test]
 fn vcard_is_readable_by_everybody_on_all_nodes() {
+    simulated!();
     let nodes = Nodes::start_with(3, "[xep]\nvcard_bytes_max = \"2KiB\"");
     for user in ["romeo", "nurse", "juliet"] {
         nodes.account(user, "secret");

@@ -1,5 +1,7 @@
 //! Pages of items and of other lists (XEP-0059).
 
+use jabiru_simulator::simulated;
+
 use super::{publication, pubsub, service, set, start};
 use crate::client::{Client, online};
 use crate::rooms::between;
@@ -19,6 +21,7 @@ fn read(client: &mut Client, to: &str, request: &str, mark: &str) -> (String, St
 
 #[test]
 fn pages_of_items_follow_the_time() {
+    simulated!();
     let nodes = start(1, "");
     let mut romeo = online(&nodes.list[0], "romeo", "a");
     for to in [&*service(), "romeo@localhost"] {
@@ -58,6 +61,7 @@ fn pages_of_items_follow_the_time() {
 
 #[test]
 fn page_of_own_list_reads_only_its_nodes() {
+    simulated!();
     let mut nodes = start(1, "");
     let node = &mut nodes.list[0];
     let mut romeo = online(node, "romeo", "a");

@@ -1,5 +1,7 @@
 //! A node outlives the account that has created it.
 
+use jabiru_simulator::simulated;
+
 use super::{of_owner, operate, publication, pubsub, service, set, start};
 use crate::client::online;
 use crate::support::{Node, Nodes, wait_for};
@@ -19,6 +21,7 @@ fn check_whole(node: &Node, name: &str) {
 
 #[test]
 fn items_owners_subscribers_and_bans_stay() {
+    simulated!();
     let nodes = start(2, "");
     nodes.account("tybalt", "secret");
     let node = &nodes.list[0];
@@ -40,9 +43,10 @@ fn items_owners_subscribers_and_bans_stay() {
 /// further owners. After Romeo, both were removed, and a new account got the name of Nurse.
 #[test]
 fn rows_that_a_released_version_has_hidden_come_back() {
+    simulated!();
     let nodes = Nodes::start(2);
-    let backup = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released/249282e/hidden-nodes.backup");
-    nodes.list[0].jabiru(&["restore", "--all", backup], "");
+    let backup = crate::support::fixture("tests/released/249282e/hidden-nodes.backup");
+    nodes.list[0].jabiru(&["restore", "--all", backup.to_str().expect("text")], "");
     nodes.wait_until_all_agree();
     let node = &nodes.list[1];
     // the first use is a request to the node, a command, or a user's list

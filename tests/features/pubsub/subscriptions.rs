@@ -1,5 +1,7 @@
 //! Which addresses get the events of a node.
 
+use jabiru_simulator::simulated;
+
 use super::{of_owner, operate, publication, pubsub, service, set, start, subscribe};
 use crate::client::{Client, online, wait_for_sessions};
 
@@ -12,6 +14,7 @@ fn events_until(client: &mut Client, last: &str) -> String {
 
 #[test]
 fn each_device_has_its_own_subscription() {
+    simulated!();
     let nodes = start(2, "");
     let mut romeo = online(&nodes.list[0], "romeo", "a");
     let mut desk = online(&nodes.list[0], "juliet", "desk");
@@ -53,6 +56,7 @@ fn each_device_has_its_own_subscription() {
 
 #[test]
 fn blocked_user_does_not_reach_the_blocker_through_a_node() {
+    simulated!();
     let nodes = start(2, "");
     let node = &nodes.list[0];
     let mut romeo = online(node, "romeo", "a");

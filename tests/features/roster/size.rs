@@ -1,5 +1,7 @@
 //! The limit for the size of a roster.
 
+use jabiru_simulator::simulated;
+
 use crate::support::Nodes;
 use crate::support::raw::Raw;
 
@@ -18,6 +20,7 @@ fn set_contact(client: &mut Raw, number: usize, groups: usize) -> bool {
 
 #[test]
 fn names_and_groups_of_a_roster_are_limited_together() {
+    simulated!();
     let nodes = Nodes::start(1);
     nodes.account("romeo", "pw");
     let mut romeo = Raw::direct(&nodes.list[0]);
