@@ -4,11 +4,11 @@
 
 use std::fs;
 use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
+use jabiru_host::net::blocking::TcpStream;
 use jabiru_simulator::simulated;
 use tempfile::TempDir;
 

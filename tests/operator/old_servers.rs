@@ -3,7 +3,7 @@
 
 use std::fs::{self, File};
 use std::io::Write;
-use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,6 +11,7 @@ use std::thread;
 use std::time::Duration;
 
 use jabiru::sasl::hash::HashFunction;
+use jabiru_host::net::blocking::TcpStream;
 use tempfile::TempDir;
 
 use crate::support::deadline::{terminate, wait_for_exit_within};

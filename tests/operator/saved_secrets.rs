@@ -45,7 +45,7 @@ fn cookie_file_gives_the_cookie_of_released_versions_or_else_of_the_clean_file()
         (format!("\u{feff}\r\n {cookie} \r\n\x1a").into(), cookie),
         (format!("{marked}\r\n").into(), marked.as_str()),
     ] {
-        fs::write(&file, bytes).expect("writable");
+        fs::write(file.path(), bytes).expect("writable");
         let expected = Keyring::of(&Cookie::new(expected).expect("long enough"));
         let read = Keyring::read(file.path()).expect("a cookie");
         assert_eq!(read.fingerprints(), expected.fingerprints());
