@@ -408,6 +408,7 @@ fn scram_sha_512_is_prepared_only_if_configured() {
 /// An account gets keys for SCRAM-SHA-512 when the server sees its password, or with an import.
 #[test]
 fn scram_sha_512_works_once_the_account_has_keys() {
+    simulated!();
     let mechanisms = "mechanisms = [\"SCRAM-SHA-512\", \"SCRAM-SHA-256\", \"PLAIN\"]";
     let nodes = Nodes::start_with(2, mechanisms);
     let [n0, n1] = [&nodes.list[0], &nodes.list[1]];

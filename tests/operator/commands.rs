@@ -27,6 +27,7 @@ fn invalid_commands_are_explained() {
 
 #[test]
 fn check_reads_the_configuration_and_its_files() {
+    simulated!();
     let nodes = Nodes::prepare(1, "");
     let folder = &nodes.list[0].folder;
     let file = folder.join("jabiru.toml");

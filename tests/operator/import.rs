@@ -9,11 +9,12 @@ use std::path::Path;
 
 use jabiru_host::fs;
 use jabiru_host::net::blocking::UnixStream;
+use jabiru_simulator::simulated;
 
 use crate::support::disk::SmallDisk;
 use crate::support::raw::{HEADER, Raw};
 use crate::support::slix::Slix;
-use crate::support::{DOMAIN, Node, Nodes, STEP_TIME_MAX, TempDir, tempdir, wait_for};
+use crate::support::{DOMAIN, Node, Nodes, STEP_TIME_MAX, TempDir, fixture, tempdir, wait_for};
 use crate::{check, run_command};
 
 /// Archives that keep messages of any age: those in the files have a fixed date.
@@ -35,7 +36,7 @@ pub(crate) fn copy_fixture(what: &str) -> TempDir {
             }
         }
     }
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/operator/moved").join(what);
+    let root = fixture(Path::new("tests/operator/moved").join(what));
     let folder = tempdir();
     copy(&root, folder.path());
     // the rooms of Prosody have a folder of their own
@@ -141,6 +142,7 @@ fn archive_of_hall(node: &Node, user: &str, password: &str) -> String {
 /// addresses of the senders, if the other server has stored them.
 #[test]
 fn archives_of_rooms_are_imported() {
+    simulated!();
     for (what, file, extra_args, sender) in [
         ("prosody", "", &[][..], None),
         ("ejabberd", "dump.sql", &["--domain", DOMAIN], Some(format!("jid='romeo@{DOMAIN}/pc'"))),
@@ -182,6 +184,7 @@ fn archives_of_rooms_are_imported() {
 /// imported ones are visible.
 #[test]
 fn archive_is_imported_for_a_room_whose_name_was_used() {
+    simulated!();
     let nodes = Nodes::start_with(2, ARCHIVE);
     nodes.account("peter", "angelica");
     let mut peter = Raw::direct(&nodes.list[0]);
@@ -217,6 +220,7 @@ fn archive_is_imported_for_a_room_whose_name_was_used() {
 /// occupant leaves.
 #[test]
 fn archive_is_imported_for_a_room_that_is_in_use() {
+    simulated!();
     let nodes = Nodes::start_with(2, ARCHIVE);
     nodes.account("peter", "angelica");
     let mut peter = Raw::direct(&nodes.list[1]);
@@ -235,6 +239,7 @@ fn archive_is_imported_for_a_room_that_is_in_use() {
 
 #[test]
 fn archive_of_a_missing_room_and_data_of_other_domains_are_reported() {
+    simulated!();
     let folder = tempdir();
     let write = |name: &str, text: &str| {
         let path = folder.path().join("prosody").join(name);
@@ -259,6 +264,7 @@ fn archive_of_a_missing_room_and_data_of_other_domains_are_reported() {
 
 #[test]
 fn skipped_data_is_reported_with_its_place() {
+    simulated!();
     let nodes = Nodes::start(1);
     nodes.account("romeo", "another");
     let folder = tempdir();
@@ -316,6 +322,7 @@ fn skipped_data_is_reported_with_its_place() {
 
 #[test]
 fn list_with_accounts_that_are_left_out_fails() {
+    simulated!();
     let nodes = Nodes::start(1);
     let folder = tempdir();
     let path = folder.path().join("people.csv");
@@ -335,6 +342,7 @@ fn list_with_accounts_that_are_left_out_fails() {
 /// Other servers store times in seconds. There are more messages than fit into one request.
 #[test]
 fn messages_of_one_second_keep_their_order() {
+    simulated!();
     let nodes = Nodes::start_with(1, ARCHIVE);
     let folder = tempdir();
     let (count, filler) = (6, "x".repeat(100_000));
@@ -375,6 +383,7 @@ fn messages_of_one_second_keep_their_order() {
 
 #[test]
 fn export_can_be_imported() {
+    simulated!();
     let folder = copy_fixture("prosody");
     let path = folder.path().to_str().expect("text");
     let first = Nodes::start(1);
@@ -407,6 +416,7 @@ fn export_can_be_imported() {
 /// If users had turned their archive off, their messages are not archived here either.
 #[test]
 fn archive_preferences_are_imported() {
+    simulated!();
     let folder = tempdir();
     let path = |name: &str| folder.path().join(name).display().to_string();
     let write = |name: &str, text: &str| {
@@ -465,6 +475,7 @@ fn dump(folder: &TempDir, name: &str, password: &str) -> String {
 
 #[test]
 fn refused_account_changes_nothing_of_an_existing_one() {
+    simulated!();
     let nodes = Nodes::start_with(1, ARCHIVE);
     nodes.account("nurse", "another");
     let folder = tempdir();
@@ -487,6 +498,7 @@ fn refused_account_changes_nothing_of_an_existing_one() {
 /// Before a server is moved, a trial import is made and undone.
 #[test]
 fn archive_is_imported_again_after_its_account_was_removed() {
+    simulated!();
     let nodes = Nodes::start_with(1, ARCHIVE);
     let folder = tempdir();
     let (file, nurse) = (dump(&folder, "nurse", "secret"), format!("nurse@{DOMAIN}"));
@@ -502,6 +514,7 @@ fn archive_is_imported_again_after_its_account_was_removed() {
 
 #[test]
 fn parts_of_an_account_need_its_ticket() {
+    simulated!();
     let nodes = Nodes::start(1);
     nodes.account("nurse", "another");
     let import_parts = |parts: serde_json::Value| -> serde_json::Value {
@@ -545,6 +558,7 @@ fn parts_of_an_account_need_its_ticket() {
 
 #[test]
 fn only_active_privacy_lists_are_imported() {
+    simulated!();
     let nodes = Nodes::start(1);
     let folder = tempdir();
     let list = |name: &str, address: &str| {
@@ -578,6 +592,7 @@ fn only_active_privacy_lists_are_imported() {
 
 #[test]
 fn rooms_are_imported_whole_or_reported() {
+    simulated!();
     let nodes = Nodes::start(1);
     let folder = tempdir();
     let room = |name: &str, owner: &str, description: &str| {
@@ -611,6 +626,7 @@ fn rooms_are_imported_whole_or_reported() {
 
 #[test]
 fn closed_room_is_not_exported() {
+    simulated!();
     let nodes = Nodes::start(1);
     let folder = copy_fixture("prosody");
     assert_eq!(import(&nodes, &[folder.path().to_str().expect("text")]).0, 0);
@@ -659,6 +675,7 @@ fn count_vcards(node: &Node) -> usize {
 
 #[test]
 fn import_can_be_repeated_after_a_full_disk() {
+    simulated!();
     let mut nodes = Nodes::prepare(1, "");
     let data = nodes.list[0].folder.join("data");
     let Some(disk) = SmallDisk::mount(&data, "128m") else { return };
@@ -680,6 +697,7 @@ fn import_can_be_repeated_after_a_full_disk() {
 
 #[test]
 fn import_goes_on_when_a_node_is_killed() {
+    simulated!();
     let mut nodes = Nodes::start(3);
     let folder = tempdir();
     let file = accounts_with_vcards(&folder, 200, 1_000);

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use jabiru_host::fs;
+use jabiru_simulator::simulated;
 
 use crate::import::import;
 use crate::run_command;
@@ -72,6 +73,7 @@ fn exported(node: &Node, user: &str) -> String {
 
 #[test]
 fn bans_of_other_servers_hold() {
+    simulated!();
     let nodes = Nodes::start(1);
     let node = &nodes.list[0];
     let ejabberd = "<query xmlns='jabber:iq:private'><banned xmlns='jabber:ejabberd:banned'>\
@@ -102,6 +104,7 @@ fn bans_of_other_servers_hold() {
 
 #[test]
 fn access_models_hold_in_any_order() {
+    simulated!();
     let nodes = Nodes::start(1);
     let owner = |content: &str| format!("<pubsub xmlns='{PUBSUB}#owner'>{content}</pubsub>");
     let configure = |node: &str, fields: &[(&str, &str)]| {
@@ -166,6 +169,7 @@ fn access_models_hold_in_any_order() {
 
 #[test]
 fn files_of_tigase_and_stanzas_without_namespace_are_read() {
+    simulated!();
     let nodes = Nodes::start(1);
     let folder = tempdir();
     let ns = "xmlns='urn:xmpp:pie:0' xmlns:xi='http://www.w3.org/2001/XInclude'";
@@ -203,6 +207,7 @@ fn files_of_tigase_and_stanzas_without_namespace_are_read() {
 
 #[test]
 fn entries_that_clients_could_not_read_are_named() {
+    simulated!();
     let nodes = Nodes::start(1);
     let users = format!(
         "<user name='ann' password='x' colour='red'><vCard xmlns='vcard-temp'>{}</vCard>\
@@ -235,6 +240,7 @@ fn entries_that_clients_could_not_read_are_named() {
 
 #[test]
 fn old_messages_get_a_warning_and_can_follow() {
+    simulated!();
     let mut nodes = Nodes::start_with(1, "[archive]\nenabled = true");
     let result = |id: &str, stamp: &str| {
         format!(
@@ -303,6 +309,7 @@ fn compressed_files_and_standard_input_are_read() {
 
 #[test]
 fn groups_invitations_and_tombstones_move_in() {
+    simulated!();
     let nodes = Nodes::start_with(1, "[register]\nremoved_names_kept = \"30d\"");
     let node = &nodes.list[0];
     let ns = "xmlns='urn:jabiru:pie:0'";
@@ -357,6 +364,7 @@ fn groups_invitations_and_tombstones_move_in() {
 /// Older versions of ejabberd write the keys in place of the password, and another namespace.
 #[test]
 fn keys_in_place_of_a_password_are_no_password() {
+    simulated!();
     let nodes = Nodes::start(1);
     let keys = "scram:dHhXRDNjTEpydVdmSWJsNHpsSi9OeW1TRW93PQ==,N2pVT3BxYXNmUEllblBGQjNieWFKZU0yRDE4PQ==,\
                 bTRmVUFEOEpkelhDN2MyTGVrRVdjdz09,4096";
@@ -372,6 +380,7 @@ fn keys_in_place_of_a_password_are_no_password() {
 /// The dump of a second domain may repeat rows of the first.
 #[test]
 fn data_of_an_account_that_is_here_does_not_fail_the_import() {
+    simulated!();
     let nodes = Nodes::start(1);
     nodes.account("ann", "x");
     let folder = tempdir();

@@ -1,6 +1,7 @@
 //! Dumps as the versions of ejabberd and MongooseIM and the tools of their databases write them.
 
 use jabiru_host::fs;
+use jabiru_simulator::simulated;
 
 use crate::import::{ARCHIVE, import};
 use crate::support::raw::Raw;
@@ -24,6 +25,7 @@ fn query(nodes: &Nodes, (user, password): (&str, &str), payload: &str) -> String
 /// The export is that of a second domain, for PostgreSQL, with `auth_scram_hash: sha256`.
 #[test]
 fn export_of_ejabberd_is_imported() {
+    simulated!();
     let dump = "-- \n-- Mnesia table: passwd\n--\n\
         INSERT INTO users(username, password, serverkey, salt, iterationcount) VALUES ('ann', \
         'sha256:bpSY5Ze9NUH+I35LC3gVq+DpBfK46iXBxvhAKqVu9pE=', \
@@ -43,6 +45,7 @@ fn export_of_ejabberd_is_imported() {
 
 #[test]
 fn dump_that_does_not_show_its_dialect_needs_an_option() {
+    simulated!();
     let nodes = Nodes::start(1);
     let dump = |name| format!(r"INSERT INTO users (username, password) VALUES ('{name}', 'a\\b');");
     let (exit, text) = import_dump(&nodes, &dump("ann"), &[]);
@@ -56,6 +59,7 @@ fn dump_that_does_not_show_its_dialect_needs_an_option() {
 
 #[test]
 fn published_items_of_mongooseim_6_8_are_imported() {
+    simulated!();
     let dump = "COPY public.pubsub_item (service_domain, service_user, node_id, item_id, payload, \
         published_at) FROM stdin;\nDOMAIN\tann\tkeys\ti\t<key xmlns='keys'>k1</key>\t1\n\\.\n\
         COPY public.pubsub_node (service_domain, service_user, node_id, access_model, max_items) \
@@ -72,6 +76,7 @@ fn published_items_of_mongooseim_6_8_are_imported() {
 /// The export has the id that builds before release 0.1.0 give to the dump's message.
 #[test]
 fn archived_message_of_mongooseim_keeps_the_position_of_earlier_imports() {
+    simulated!();
     let message = "<message xmlns='jabber:client' from='bob@x/pc' to='ann@DOMAIN' type='chat'>\
                    <body>hi</body></message>";
     let export = format!(
@@ -119,6 +124,7 @@ fn input_is_read_once_and_not_overwritten() {
 
 #[test]
 fn dump_that_ends_between_two_statements_changes_nothing() {
+    simulated!();
     let nodes = Nodes::start(1);
     for (name, start, end) in [
         ("ann", "-- MariaDB dump 10.19", "-- Dump completed on 2026-12-23"),

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use jabiru_host::fs;
+use jabiru_simulator::simulated;
 
 use crate::run_command;
 use crate::support::files::{get, put};
@@ -26,6 +27,7 @@ fn import(nodes: &Nodes, folder: &Path, flags: &[&str]) -> (i32, String) {
 
 #[test]
 fn links_of_imported_files_work_at_every_node() {
+    simulated!();
     let mut nodes = Nodes::start(3);
     nodes.account("romeo", "pw");
     let old = tempdir();

@@ -1,5 +1,7 @@
 //! Archived messages keep the ids that clients have seen on the server from which they come.
 
+use jabiru_simulator::simulated;
+
 use crate::import::{ARCHIVE, copy_fixture, import};
 use crate::run_command;
 use crate::support::raw::Raw;
@@ -31,6 +33,7 @@ fn page(client: &mut Raw, set: &str) -> Vec<String> {
 
 #[test]
 fn clients_catch_up_after_the_archive_ids_of_the_old_server() {
+    simulated!();
     for (what, file, flags, first) in [
         ("prosody", "", &[][..], "kHiT5iL8qixVdZXtQuMQeT1G"),
         ("ejabberd", "dump.sql", &["--domain", DOMAIN], "1797617578706270"),
@@ -77,6 +80,7 @@ fn clients_catch_up_after_the_archive_ids_of_the_old_server() {
 
 #[test]
 fn moderator_retracts_an_imported_message_by_its_old_id() {
+    simulated!();
     const ID: &str = "tUVGSj3SteoE3QcfnKvYcm_Q";
     let (nodes, folder) = (Nodes::start_with(2, ARCHIVE), copy_fixture("prosody"));
     assert_eq!(import(&nodes, &[folder.path().to_str().expect("text")]).0, 0);

@@ -1,6 +1,7 @@
 //! Chat rooms keep the settings that they had on the server from which they come.
 
 use jabiru_host::fs;
+use jabiru_simulator::simulated;
 
 use crate::import::{ARCHIVE, import};
 use crate::support::raw::Raw;
@@ -9,6 +10,7 @@ use crate::support::{DOMAIN, Nodes, tempdir};
 /// `ejabberdctl create_room` stores only the options that the command or the configuration names.
 #[test]
 fn options_that_ejabberd_has_not_stored_have_its_defaults() {
+    simulated!();
     let rooms = [
         ("plain", "[{persistent,true}]", "muc_public", false),
         ("chosen", "[{mam,true},{persistent,true},{public,false}]", "muc_hidden", true),

@@ -6,6 +6,7 @@ use std::process::Command;
 use jabiru::sasl::hash::HashFunction;
 use jabiru::xml::element::Element;
 use jabiru_host::fs;
+use jabiru_simulator::simulated;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
@@ -270,6 +271,7 @@ fn observe(node: &Node) -> Vec<String> {
 /// `JABIRU_SEED` chooses other texts and options.
 #[test]
 fn export_and_import_change_nothing_that_can_be_seen() {
+    simulated!();
     let seed = std::env::var("JABIRU_SEED").map_or(1, |seed| seed.parse().expect("a number"));
     let (old, new) = (Nodes::start_with(1, WITH_ARCHIVES), Nodes::start_with(2, WITH_ARCHIVES));
     fill(&old, &mut StdRng::seed_from_u64(seed));

@@ -46,6 +46,7 @@ fn suggested_commands_are_quoted_for_a_shell() {
 
 #[test]
 fn text_of_users_controls_no_terminal_and_stays_exact_for_programs() {
+    simulated!();
     let nodes = Nodes::start(1);
     nodes.account("romeo", "secret");
     let node = &nodes.list[0];

@@ -273,6 +273,7 @@ fn a_session_whose_node_was_taken_for_lost_starts_again() {
 
 #[test]
 fn an_import_reports_each_new_account_once() {
+    simulated!();
     let (receiver, nodes, ports, folder) = Receiver::start(1, ALL_EVENTS);
     let file = folder.path().join("users.xml");
     let users = "<server-data xmlns='urn:xmpp:pie:0'><host jid='localhost'>\

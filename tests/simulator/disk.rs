@@ -71,6 +71,7 @@ pub fn fail_reads(folder: impl AsRef<Path>, fails: bool) {
 pub(crate) fn install() {
     fs::install(&calls::SimulatedDisk);
     fs::create_dir("/tmp").expect("the disk is empty");
+    fs::create_dir_all("/var/tmp").expect("the disk has room");
 }
 
 pub(crate) fn process_ended(process: Process) {
