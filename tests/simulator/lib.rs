@@ -3,6 +3,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "the simulator itself runs on the real host")]
 
+mod affinity;
 mod c_library;
 mod chance;
 mod clock;

@@ -11,7 +11,7 @@ use std::{env, thread};
 
 use crate::c_library::exit;
 use crate::process::Process;
-use crate::{chance, clock, scheduler, timers};
+use crate::{affinity, chance, clock, scheduler, timers};
 
 /// The environment variable that makes a test program a simulation.
 const SEED_OF_CHILD: &str = "SIMULATED_SEED";
@@ -47,6 +47,7 @@ pub fn enter() -> Option<Simulation> {
     let seed = env::var(SEED_OF_CHILD).ok()?.parse().expect("a seed");
     assert!(!scheduler::is_active(), "this test is simulated already");
     end_when_abandoned();
+    affinity::stay_on_one_core();
     chance::begin(seed);
     assert_eq!(Process::new("test", Ipv4Addr::LOCALHOST.into()), Process::TEST);
     scheduler::begin();
