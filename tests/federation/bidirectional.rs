@@ -1,6 +1,8 @@
 //! Bidirectional streams (XEP-0288): one stream carries the stanzas of both services, whichever of
 //! them has opened it.
 
+use jabiru_simulator::simulated;
+
 use crate::servers::authority::CertificateKind;
 use crate::servers::person::Person;
 use crate::servers::proxy::Proxy;
@@ -22,6 +24,7 @@ fn count_in_logs(service: &Service, message: &str) -> usize {
 
 #[test]
 fn one_stream_carries_both_directions() {
+    simulated!();
     let dialback = |domain| {
         Plan::new(domain).certificate(CertificateKind::SelfSigned).rules("dialback = true")
     };
@@ -53,6 +56,7 @@ fn one_stream_carries_both_directions() {
 
 #[test]
 fn message_is_retried_after_a_panic() {
+    simulated!();
     let mut services = prepare(vec![Plan::new(A), Plan::new(B)]);
     let fault = ("JABIRU_FAULT".into(), "write:boom:1".into());
     services[0].nodes.list[0].placement.environment.push(fault);
@@ -74,6 +78,7 @@ fn message_is_retried_after_a_panic() {
 
 #[test]
 fn all_nodes_answer_through_the_incoming_stream() {
+    simulated!();
     let services = start(vec![Plan::new(A), Plan::new(B).nodes(3)]);
     let mut juliet = Person::online(&services[0], 0, "juliet");
     let mut people = ["romeo", "benvolio", "mercutio"]
@@ -92,6 +97,7 @@ fn all_nodes_answer_through_the_incoming_stream() {
 
 #[test]
 fn disabled_bidirectional_streams_mean_one_for_each_direction() {
+    simulated!();
     let services = start(vec![Plan::new(A), Plan::new(B).rules("bidirectional = false")]);
     let mut juliet = Person::online(&services[0], 0, "juliet");
     let mut romeo = Person::online(&services[1], 0, "romeo");
@@ -105,6 +111,7 @@ fn disabled_bidirectional_streams_mean_one_for_each_direction() {
 
 #[test]
 fn broken_stream_loses_nothing() {
+    simulated!();
     let theirs = Plan::new(B).in_dns();
     let proxy = Proxy::to(theirs.ports()[0].starttls);
     let services = start(vec![Plan::new(A).peer(B, proxy.port), theirs]);
@@ -139,6 +146,7 @@ fn broken_stream_loses_nothing() {
 
 #[test]
 fn broken_stream_resumes_without_loss_or_duplicates() {
+    simulated!();
     for rules in ["", "bidirectional = false"] {
         let theirs = Plan::new(B).in_dns().rules(rules);
         let proxy = Proxy::to(theirs.ports()[0].starttls);

@@ -3,6 +3,8 @@
 
 use std::path::PathBuf;
 
+use jabiru_simulator::simulated;
+
 use crate::servers::authority::{Authority, CertificateKind, write_long_chain};
 use crate::servers::initiator::{Initiator, SASL, TLS, header};
 use crate::servers::person::Person;
@@ -36,6 +38,7 @@ fn fixture(rules: &str) -> Fixture {
 
 #[test]
 fn invalid_headers_are_refused() {
+    simulated!();
     let fixture = fixture("");
     for (xml, condition) in [
         (header(B, "c.example"), "host-unknown"),
@@ -55,6 +58,7 @@ fn invalid_headers_are_refused() {
 
 #[test]
 fn unauthenticated_servers_deliver_nothing() {
+    simulated!();
     let fixture = fixture("");
     let message = "<message from='x@b.example' to='juliet@a.example'><body>x</body></message>";
     let mut juliet = Person::online(&fixture.service, 0, "juliet");
@@ -87,6 +91,7 @@ fn unauthenticated_servers_deliver_nothing() {
 
 #[test]
 fn authenticated_servers_speak_for_their_domain_only() {
+    simulated!();
     let fixture = fixture("");
     let mut juliet = Person::online(&fixture.service, 0, "juliet");
     for (xml, condition) in [
@@ -121,6 +126,7 @@ fn authenticated_servers_speak_for_their_domain_only() {
 
 #[test]
 fn untrusted_certificates_do_not_authenticate() {
+    simulated!();
     let fixture = fixture("");
     let (mut initiator, features) = Initiator::secured(fixture.port, Some(&fixture.forged), B, A);
     assert!(!features.contains("EXTERNAL") && !features.contains(DIALBACK), "{features}");
@@ -155,6 +161,7 @@ fn untrusted_certificates_do_not_authenticate() {
 
 #[test]
 fn overlong_certificate_chain_is_refused() {
+    simulated!();
     let fixture = fixture("");
     let folder = fixture.service.nodes.folder.path();
     let authority = Authority::read(&folder.join("tls"));
@@ -172,6 +179,7 @@ fn overlong_certificate_chain_is_refused() {
 
 #[test]
 fn foreign_dialback_keys_are_invalid() {
+    simulated!();
     let fixture = fixture("dialback = true");
     let (mut initiator, _) = Initiator::secured(fixture.port, None, B, A);
     for key in ["", "0", "37c69b1cf07a3f67c04a5ef5902fa5114f2c76fe4a2686482ba5b89323075643"] {
@@ -190,6 +198,7 @@ fn foreign_dialback_keys_are_invalid() {
 
 #[test]
 fn domains_per_stream_are_limited() {
+    simulated!();
     let fixture = fixture("dialback = true");
     let (mut initiator, _) = Initiator::secured(fixture.port, None, B, A);
     for number in 0..51 {
@@ -201,6 +210,7 @@ fn domains_per_stream_are_limited() {
 
 #[test]
 fn starttls_discards_data_sent_before_tls() {
+    simulated!();
     let fixture = fixture("");
     let mut initiator = Initiator::plain(fixture.port);
     initiator.send(&header(B, A));
@@ -226,6 +236,7 @@ fn starttls_discards_data_sent_before_tls() {
 
 #[test]
 fn negotiation_timeout_ends_the_stream() {
+    simulated!();
     let mut services = servers::service::prepare(vec![Plan::new(A)]);
     let service = services.pop().expect("one service");
     service.nodes.list[0].configure("[s2s]", "[s2s]\nnegotiation_timeout = '2s'");
@@ -242,6 +253,7 @@ fn negotiation_timeout_ends_the_stream() {
 
 #[test]
 fn direct_tls_is_supported() {
+    simulated!();
     let fixture = fixture("");
     let mut juliet = Person::online(&fixture.service, 0, "juliet");
     let mut initiator = Initiator::direct(fixture.service.ports[0].direct, &fixture.theirs);
@@ -258,6 +270,7 @@ fn direct_tls_is_supported() {
 
 #[test]
 fn proxy_protocol_gives_the_server_address() {
+    simulated!();
     let mut services = servers::service::prepare(vec![Plan::new(A)]);
     let service = services.pop().expect("one service");
     let proxy_port = support::free_port();
@@ -287,6 +300,7 @@ fn proxy_protocol_gives_the_server_address() {
 
 #[test]
 fn stream_management_acknowledges_stanzas() {
+    simulated!();
     let fixture = fixture("");
     let sm = "urn:xmpp:sm:3";
     let mut juliet = Person::online(&fixture.service, 0, "juliet");
@@ -314,6 +328,7 @@ fn stream_management_acknowledges_stanzas() {
 
 #[test]
 fn stream_management_resumes() {
+    simulated!();
     let fixture = fixture("");
     let sm = "urn:xmpp:sm:3";
     let mut juliet = Person::online(&fixture.service, 0, "juliet");

@@ -1,6 +1,7 @@
 //! Stanzas from one address to another arrive in the order in which they were sent, whatever their
 //! kinds (RFC 6120 §10.1). The recipients are on three nodes with archives.
 
+use jabiru_simulator::simulated;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
@@ -87,6 +88,7 @@ fn check_order(name: &str, from: &str, recipients: &mut [Person], mut send: impl
 
 #[test]
 fn no_stanza_of_a_client_a_component_or_another_server_overtakes_another() {
+    simulated!();
     let services = start(vec![cluster(), Plan::new(B)]);
     let mut recipients = recipients(&services[0]);
     let mut juliet = Person::online(&services[0], 0, "juliet");
@@ -100,6 +102,7 @@ fn no_stanza_of_a_client_a_component_or_another_server_overtakes_another() {
 
 #[test]
 fn broadcast_presence_and_the_end_of_a_session_keep_their_order_with_messages() {
+    simulated!();
     let services = start(vec![cluster()]);
     let mut recipients = recipients(&services[0]);
     let mut juliet = Person::online(&services[0], 0, "juliet");
@@ -130,6 +133,7 @@ fn broadcast_presence_and_the_end_of_a_session_keep_their_order_with_messages() 
 
 #[test]
 fn roster_request_stays_in_order_behind_a_subscription_that_waits_for_a_message() {
+    simulated!();
     let services = start(vec![cluster()]);
     let mut juliet = Person::online(&services[0], 0, "juliet");
     for at in 0..RECIPIENTS {

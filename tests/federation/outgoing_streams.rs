@@ -4,6 +4,7 @@
 use std::path::PathBuf;
 
 use jabiru_host::net::blocking::TcpListener;
+use jabiru_simulator::simulated;
 
 use crate::servers::acceptor::{Accepted, accept, secured};
 use crate::servers::authority::{Authority, CertificateKind};
@@ -57,6 +58,7 @@ fn message(number: u32) -> String {
 
 #[test]
 fn unacknowledged_stanza_is_returned_after_a_broken_connection() {
+    simulated!();
     let fixture = fixture("retry_after_min = '10ms'\nretry_after_max = '10ms'");
     let mut juliet = Person::online(&fixture.service, 0, "juliet");
     juliet.send(&message(0));
@@ -108,6 +110,7 @@ fn break_stream(fixture: &Fixture) -> (Person, Accepted) {
 
 #[test]
 fn resumed_stream_sends_only_missing_stanzas() {
+    simulated!();
     let fixture = fixture("");
     let (mut juliet, mut second) = break_stream(&fixture);
     second.send("<resumed xmlns='urn:xmpp:sm:3' previd='x&lt;1' h='3'/>");
@@ -122,6 +125,7 @@ fn resumed_stream_sends_only_missing_stanzas() {
 
 #[test]
 fn too_high_acknowledgement_is_reported() {
+    simulated!();
     let fixture = fixture("");
     let mut juliet = Person::online(&fixture.service, 0, "juliet");
     juliet.send(&message(0));
@@ -135,6 +139,7 @@ fn too_high_acknowledgement_is_reported() {
 
 #[test]
 fn failed_resumption_starts_a_new_session() {
+    simulated!();
     let fixture = fixture("");
     let (mut juliet, mut second) = break_stream(&fixture);
     second.send("<failed xmlns='urn:xmpp:sm:3'/>");
@@ -146,6 +151,7 @@ fn failed_resumption_starts_a_new_session() {
 
 #[test]
 fn stop_waits_for_acknowledgements() {
+    simulated!();
     let mut fixture = fixture("");
     let mut juliet = Person::online(&fixture.service, 0, "juliet");
     juliet.send(&message(0));
@@ -164,6 +170,7 @@ fn stop_waits_for_acknowledgements() {
 
 #[test]
 fn forbidden_stanzas_end_the_stream() {
+    simulated!();
     for xml in [
         // a stanza on a stream that is only for the other direction
         "<message from='romeo@b.example' to='juliet@a.example'><body>x</body></message>",
@@ -186,6 +193,7 @@ fn forbidden_stanzas_end_the_stream() {
 
 #[test]
 fn stanza_that_is_too_large_for_the_other_server_is_returned() {
+    simulated!();
     let fixture = fixture("");
     let mut juliet = Person::online(&fixture.service, 0, "juliet");
     let sized = |id: &str, bytes| {
@@ -210,6 +218,7 @@ fn stanza_that_is_too_large_for_the_other_server_is_returned() {
 
 #[test]
 fn server_that_does_not_read_fills_only_its_queue() {
+    simulated!();
     let fixture = fixture("queue_bytes_max = '64KiB'\nwrite_timeout = '8s'");
     let [mut juliet, mut nurse, mut tybalt] =
         ["juliet", "nurse", "tybalt"].map(|user| Person::online(&fixture.service, 0, user));
@@ -240,6 +249,7 @@ fn server_that_does_not_read_fills_only_its_queue() {
 
 #[test]
 fn bidirectional_peer_speaks_for_its_domain_only() {
+    simulated!();
     for (from, to, condition) in [
         // the domain of the service itself, and two that the stream was not authenticated for
         ("romeo@a.example", "juliet@a.example", "invalid-from"),
@@ -270,6 +280,7 @@ fn bidirectional_peer_speaks_for_its_domain_only() {
 
 #[test]
 fn unrelated_dialback_answers_are_ignored() {
+    simulated!();
     let fixture = fixture("dialback = true\nbidirectional = false");
     let verify = |id: &str, from: &str, to: &str| {
         format!("<db:verify from='{from}' to='{to}' id='{id}' type='valid'/>")
@@ -302,6 +313,7 @@ fn unrelated_dialback_answers_are_ignored() {
 
 #[test]
 fn idle_connection_is_closed() {
+    simulated!();
     let fixture = fixture("idle_timeout = '1s'");
     let mut juliet = Person::online(&fixture.service, 0, "juliet");
     juliet.send(&message(0));
@@ -319,6 +331,7 @@ fn idle_connection_is_closed() {
 
 #[test]
 fn queued_stanzas_are_returned_after_a_timeout() {
+    simulated!();
     // the server accepts the connection, and sends nothing
     let silent = fixture("queue_time_max = '1s'");
     let mut juliet = Person::online(&silent.service, 0, "juliet");

@@ -5,6 +5,8 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
+use jabiru_simulator::simulated;
+
 use crate::servers::person::Person;
 use crate::servers::service::{Plan, Service, start};
 use crate::support::{Node, wait_for};
@@ -146,6 +148,7 @@ fn send_during_node_exit(end_node: fn(&mut Node)) -> Outcome {
 
 #[test]
 fn stopped_node_hands_over_its_connection_in_order() {
+    simulated!();
     let Outcome { rounds, people } = send_during_node_exit(Node::stop);
     assert_eq!(people.len(), CLIENTS_PER_NODE * 2);
     for (arrived, responses) in people {
@@ -156,6 +159,7 @@ fn stopped_node_hands_over_its_connection_in_order() {
 
 #[test]
 fn killed_node_loses_no_message_of_its_connection() {
+    simulated!();
     let Outcome { rounds, people } = send_during_node_exit(Node::kill);
     for (arrived, responses) in people {
         // messages on the lost link may arrive twice, but the first arrivals are in order

@@ -1,6 +1,8 @@
 //! PEP events for contacts on another server, and the information that a server publishes about
 //! itself.
 
+use jabiru_simulator::simulated;
+
 use crate::servers::person::Person;
 use crate::servers::service::{Plan, start};
 use crate::services::{A, B, befriend, exchange_messages};
@@ -45,6 +47,7 @@ fn expect_nick(person: &mut Person, of: &str, nick: &str) {
 
 #[test]
 fn pep_notifications_reach_remote_contacts() {
+    simulated!();
     let mut services = start(vec![Plan::new(A), Plan::new(B)]);
     let mut juliet = Person::online(&services[0], 0, "juliet");
     let mut romeo = Person::online(&services[1], 0, "romeo");
@@ -74,6 +77,7 @@ fn pep_notifications_reach_remote_contacts() {
 /// The servers that exchange messages with this one are named if both sides agree (XEP-0485).
 #[test]
 fn server_information_names_consenting_servers() {
+    simulated!();
     let config = "[xep]\nserver_info = true";
     let services =
         start(vec![Plan::new(A).nodes(2).add_config(config), Plan::new(B).add_config(config)]);

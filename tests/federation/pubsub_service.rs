@@ -1,5 +1,7 @@
 //! The publish-subscribe service and other servers.
 
+use jabiru_simulator::simulated;
+
 use crate::servers::authority::CertificateKind;
 use crate::servers::dns::{Dns, srv};
 use crate::servers::person::Person;
@@ -20,6 +22,7 @@ fn ask(person: &mut Person, inside: &str, expected: &str) {
 
 #[test]
 fn user_of_another_server_subscribes_and_publishes() {
+    simulated!();
     let ours = Plan::new(A).nodes(2).certificate(CertificateKind::Names(vec![SERVICE.into()]));
     let services = prepare(vec![ours, Plan::new(B)]);
     // only the certificate and the other server know the name

@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use jabiru_simulator::simulated;
+
 use crate::parallel_connections::numbers;
 use crate::servers::person::Person;
 use crate::servers::service::{Plan, Service, start};
@@ -52,11 +54,13 @@ fn services(rate: &str, rules: &str) -> Vec<Service> {
 
 #[test]
 fn incoming_rate_slows_one_server_only() {
+    simulated!();
     check_incoming_rate("bidirectional = false");
 }
 
 #[test]
 fn incoming_rate_on_a_bidirectional_stream() {
+    simulated!();
     check_incoming_rate("");
 }
 
@@ -89,11 +93,13 @@ fn check_incoming_rate(rules: &str) {
 
 #[test]
 fn outgoing_rate_slows_one_server_only() {
+    simulated!();
     check_outgoing_rate("bidirectional = false", "to", |_, _| {});
 }
 
 #[test]
 fn outgoing_rate_on_a_stream_opened_by_the_other_server() {
+    simulated!();
     // the server that sends first opens the stream
     check_outgoing_rate("", "from", |juliet, other| {
         other.send_chat(juliet, "hello");

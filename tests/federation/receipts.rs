@@ -2,6 +2,7 @@
 
 use jabiru_host::fs;
 use jabiru_host::net::blocking::TcpListener;
+use jabiru_simulator::simulated;
 
 use crate::servers::acceptor::accept;
 use crate::servers::authority::{Authority, CertificateKind};
@@ -18,6 +19,7 @@ fn message_and_request(to: &str) -> String {
 
 #[test]
 fn acknowledgement_waits_for_the_store_and_not_for_the_recipient() {
+    simulated!();
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = listener.local_addr().expect("bound").port();
     let mut service = prepare(vec![Plan::new(A).peer(B, port)]).pop().expect("one service");

@@ -1,5 +1,7 @@
 //! Services of this build that exchange stanzas, each with its own domain, cookie and certificate.
 
+use jabiru_simulator::simulated;
+
 use crate::servers;
 use crate::servers::authority::CertificateKind;
 use crate::servers::person::Person;
@@ -24,6 +26,7 @@ pub(crate) fn exchange_messages(one: &mut Person, other: &mut Person) {
 
 #[test]
 fn certificates_authenticate_both_servers() {
+    simulated!();
     let services = start(vec![Plan::new(A).rules(ONE_WAY), Plan::new(B)]);
     let mut juliet = Person::online(&services[0], 0, "juliet");
     let mut romeo = Person::online(&services[1], 0, "romeo");
@@ -36,6 +39,7 @@ fn certificates_authenticate_both_servers() {
 
 #[test]
 fn dialback_without_valid_certificates() {
+    simulated!();
     let plan = |domain| {
         Plan::new(domain).certificate(CertificateKind::SelfSigned).rules("dialback = true")
     };
@@ -50,6 +54,7 @@ fn dialback_without_valid_certificates() {
 
 #[test]
 fn dialback_between_clusters_on_any_node() {
+    simulated!();
     let plan = |domain| {
         Plan::new(domain).nodes(2).certificate(CertificateKind::SelfSigned).rules("dialback = true")
     };
@@ -69,6 +74,7 @@ fn dialback_between_clusters_on_any_node() {
 
 #[test]
 fn failure_of_a_server_is_known_to_all_nodes() {
+    simulated!();
     // the next try comes after the end of this test
     let ours = Plan::new(A).nodes(2).rules("retry_after_min = '1m'");
     let services = start(vec![ours, Plan::new(B).certificate(CertificateKind::Expired)]);
@@ -115,6 +121,7 @@ pub(crate) fn befriend(one: &mut Person, other: &mut Person) {
 
 #[test]
 fn presence_between_servers() {
+    simulated!();
     let services = start(vec![Plan::new(A), Plan::new(B)]);
     let mut juliet = Person::online(&services[0], 0, "juliet");
     let mut romeo = Person::online(&services[1], 0, "romeo");
@@ -146,6 +153,7 @@ fn presence_between_servers() {
 
 #[test]
 fn privileged_component_receives_presence_of_remote_contacts() {
+    simulated!();
     let privileges = "[component.domains.\"gw.a.example\"]\nsecret = \"s3cret\"\n\
         [component.domains.\"gw.a.example\".privileges]\nroster = \"get\"\npresence = \"roster\"\n";
     let services = start(vec![Plan::new(A).nodes(2).add_config(privileges), Plan::new(B)]);
@@ -166,6 +174,7 @@ fn privileged_component_receives_presence_of_remote_contacts() {
 
 #[test]
 fn offline_messages_and_queries_between_servers() {
+    simulated!();
     let services = start(vec![Plan::new(A), Plan::new(B)]);
     let mut juliet = Person::online(&services[0], 0, "juliet");
     services[1].account("romeo");
@@ -211,6 +220,7 @@ fn assert_refused(one: Plan, other: Plan, condition: &str, why: &str) {
 
 #[test]
 fn invalid_certificates_and_blocked_servers_are_refused() {
+    simulated!();
     let (one, timeout) = (|| Plan::new(A), "remote-server-timeout");
     let not_valid = "its certificate is not valid for its domain";
     for kind in [
@@ -234,6 +244,7 @@ fn invalid_certificates_and_blocked_servers_are_refused() {
 
 #[test]
 fn nodes_share_one_connection_and_replace_it_when_its_node_is_killed() {
+    simulated!();
     let mut services = start(vec![Plan::new(A).nodes(3), Plan::new(B)]);
     let mut romeo = Person::online(&services[1], 0, "romeo");
     let mut nurse = Person::online(&services[0], 0, "nurse");
@@ -287,6 +298,7 @@ fn nodes_share_one_connection_and_replace_it_when_its_node_is_killed() {
 
 #[test]
 fn node_that_cannot_reach_a_server_sends_through_another() {
+    simulated!();
     let mut prepared = servers::service::prepare(vec![Plan::new(A).nodes(2), Plan::new(B)]);
     // the first node has a wrong address of the other server
     let real = format!("\"127.0.0.1:{}\"", prepared[1].ports[0].starttls);
@@ -303,6 +315,7 @@ fn node_that_cannot_reach_a_server_sends_through_another() {
 
 #[test]
 fn unreachable_server_is_retried() {
+    simulated!();
     let rules = "retry_after_min = '200ms'\nretry_after_max = '200ms'";
     let plans = vec![Plan::new(A).nodes(2).rules(rules), Plan::new(B)];
     let mut services = servers::service::prepare(plans);
@@ -325,6 +338,7 @@ fn unreachable_server_is_retried() {
 
 #[test]
 fn operator_lists_and_closes_streams() {
+    simulated!();
     let services = start(vec![Plan::new(A).nodes(2).rules(ONE_WAY), Plan::new(B)]);
     let mut juliet = Person::online(&services[0], 0, "juliet");
     let mut romeo = Person::online(&services[1], 0, "romeo");
@@ -368,6 +382,7 @@ fn operator_lists_and_closes_streams() {
 
 #[test]
 fn operator_sees_why_a_connection_failed() {
+    simulated!();
     let services = start(vec![Plan::new(A), Plan::new(B).certificate(CertificateKind::Expired)]);
     let mut juliet = Person::online(&services[0], 0, "juliet");
     juliet.send("<message to='romeo@b.example' type='chat' id='m'><body>hi</body></message>");
@@ -395,6 +410,7 @@ fn operator_sees_why_a_connection_failed() {
 
 #[test]
 fn streams_end_when_their_certificate_expires() {
+    simulated!();
     let services = start(vec![
         Plan::new(A).rules(ONE_WAY),
         Plan::new(B).certificate(CertificateKind::ExpiresIn(20)),
@@ -414,6 +430,7 @@ fn streams_end_when_their_certificate_expires() {
 
 #[test]
 fn remote_contacts_see_users_of_a_killed_node_leave_once() {
+    simulated!();
     let mut services = start(vec![Plan::new(A).nodes(3), Plan::new(B)]);
     let mut juliet = Person::online(&services[0], 0, "juliet");
     let mut romeo = Person::online(&services[1], 0, "romeo");
@@ -433,6 +450,7 @@ fn remote_contacts_see_users_of_a_killed_node_leave_once() {
 
 #[test]
 fn simultaneous_connections_are_reduced_to_one() {
+    simulated!();
     let services = start(vec![Plan::new(A).nodes(2), Plan::new(B)]);
     let mut romeo = Person::online(&services[1], 0, "romeo");
     let mut people =

@@ -1,5 +1,7 @@
 //! A phone that sleeps stays in the rooms of other servers, which do nothing for absent members.
 
+use jabiru_simulator::simulated;
+
 use crate::servers::authority::CertificateKind;
 use crate::servers::person::Person;
 use crate::servers::service::{Plan, Service, prepare};
@@ -14,6 +16,7 @@ const PUSH: &str = "push.a.example";
 
 #[test]
 fn room_of_another_server_wakes_a_phone_whose_node_was_killed() {
+    simulated!();
     let ours =
         Plan::new(A).nodes(2).add_config(&format!("[component.domains.{PUSH:?}]\nsecret = 's'"));
     let theirs = Plan::new(B).certificate(CertificateKind::Names(vec![ROOMS.into()]));

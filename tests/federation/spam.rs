@@ -1,6 +1,7 @@
 //! Spam from other servers: limits for non-contacts, blocked accounts and lists of spammers.
 
 use jabiru_host::fs;
+use jabiru_simulator::simulated;
 
 use crate::servers::person::Person;
 use crate::servers::service::{Plan, start};
@@ -26,6 +27,7 @@ fn is_refused(from: &mut Person, to: &str, id: &str, body: &str) -> bool {
 
 #[test]
 fn messages_of_strangers_are_limited_until_answered() {
+    simulated!();
     let rules = "[abuse]\nmessages_max = 1\nlinks = false\n";
     let services = start(vec![Plan::new(A).nodes(2).add_config(rules), Plan::new(B)]);
     // the other server is connected to the first node
@@ -56,6 +58,7 @@ fn messages_of_strangers_are_limited_until_answered() {
 
 #[test]
 fn remote_account_is_blocked_for_a_time() {
+    simulated!();
     let services = start(vec![Plan::new(A).nodes(2), Plan::new(B)]);
     let mut juliet = Person::online(&services[0], 0, "juliet");
     let mut romeo = Person::online(&services[1], 0, "romeo");
@@ -81,6 +84,7 @@ fn remote_account_is_blocked_for_a_time() {
 
 #[test]
 fn spammer_lists_from_a_file_and_a_service() {
+    simulated!();
     let service = "lists.a.example";
     let rules = format!(
         "[abuse]\naccounts_max = 0\nstrangers_max = 0\nspammers_file = 'spammers'\n\
@@ -174,6 +178,7 @@ fn spammer_lists_from_a_file_and_a_service() {
 
 #[test]
 fn links_in_group_messages_come_only_from_rooms_that_were_entered() {
+    simulated!();
     let rules = "[abuse]\nlinks = false\n";
     let services = start(vec![Plan::new(A).nodes(2).add_config(rules), Plan::new(B)]);
     // the other server is connected to the first node
@@ -196,6 +201,7 @@ fn links_in_group_messages_come_only_from_rooms_that_were_entered() {
 
 #[test]
 fn links_arrive_from_an_archive_that_was_asked_for_them() {
+    simulated!();
     let rules = "[abuse]\nlinks = false\n";
     let services = start(vec![Plan::new(A).nodes(2).add_config(rules), Plan::new(B)]);
     let mut juliet = Person::online(&services[0], 1, "juliet");
