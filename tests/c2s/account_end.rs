@@ -1,6 +1,7 @@
 //! The end of an account: a later account of the same name inherits nothing, by whichever way.
 
 use jabiru_host::fs;
+use jabiru_simulator::simulated;
 
 use crate::http_upload::slot;
 use crate::invitations::{browse, register, token};
@@ -75,6 +76,7 @@ const ROMEO_IS_MEMBER: &str = "<item jid='romeo@localhost' affiliation='member' 
 
 #[test]
 fn newcomer_has_no_affiliation_in_any_room_and_bans_stay() {
+    simulated!();
     let nodes = with_accounts(3, "", &["romeo", "juliet"]);
     let mut romeo = log_in(&nodes.list[0], "romeo", "secret", "a");
     let mut juliet = log_in(&nodes.list[1], "juliet", "secret", "a");
@@ -109,6 +111,7 @@ fn newcomer_has_no_affiliation_in_any_room_and_bans_stay() {
 
 #[test]
 fn removal_is_continued_when_the_node_that_began_it_is_killed() {
+    simulated!();
     let mut nodes = with_accounts(3, "", &["romeo"]);
     let rooms = ["one", "two", "three", "four"];
     let mut romeo = log_in(&nodes.list[0], "romeo", "secret", "a");
@@ -132,6 +135,7 @@ fn removal_is_continued_when_the_node_that_began_it_is_killed() {
 
 #[test]
 fn node_that_was_frozen_gives_a_newcomer_no_room() {
+    simulated!();
     let nodes = with_accounts(2, "", &["romeo", "juliet"]);
     let [n0, n1] = [&nodes.list[0], &nodes.list[1]];
     let mut romeo = log_in(n0, "romeo", "secret", "a");
@@ -165,6 +169,7 @@ fn node_that_was_frozen_gives_a_newcomer_no_room() {
 
 #[test]
 fn purge_of_many_accounts_ends_all_their_affiliations() {
+    simulated!();
     let users: Vec<String> = (0..36).map(|number| format!("user{number}")).collect();
     let nodes = with_accounts(1, "", &["juliet"]);
     let node = &nodes.list[0];
@@ -183,6 +188,7 @@ fn purge_of_many_accounts_ends_all_their_affiliations() {
 
 #[test]
 fn newcomer_has_no_subscription_approval_or_access_to_published_data() {
+    simulated!();
     let nodes = with_accounts(3, "", &["romeo", "juliet", "nurse"]);
     let node = &nodes.list[0];
     let mut juliet = log_in(node, "juliet", "secret", "a");
@@ -230,6 +236,7 @@ fn newcomer_has_no_subscription_approval_or_access_to_published_data() {
 
 #[test]
 fn files_slots_and_invitations_end_with_their_account() {
+    simulated!();
     let nodes = with_accounts(2, "", &["romeo"]);
     let [n0, n1] = [&nodes.list[0], &nodes.list[1]];
     let for_name =
@@ -259,6 +266,7 @@ fn files_slots_and_invitations_end_with_their_account() {
 
 #[test]
 fn login_in_progress_fails_when_the_account_has_changed() {
+    simulated!();
     let nodes = with_accounts(1, "", &["romeo", "juliet", "nurse", "tybalt"]);
     let node = &nodes.list[0];
     let authenticated = |user: &str| {
@@ -295,6 +303,7 @@ fn login_in_progress_fails_when_the_account_has_changed() {
 
 #[test]
 fn removed_name_is_kept_from_clients_but_not_from_operators() {
+    simulated!();
     let config = "[register]\nenabled = true\nremoved_names_kept = \"30d\"\n";
     let mut nodes = with_accounts(1, config, &["romeo"]);
     let sign_up = |node: &Node, name| {
@@ -320,6 +329,7 @@ fn removed_name_is_kept_from_clients_but_not_from_operators() {
 
 #[test]
 fn earlier_link_creates_no_account_when_invitations_are_turned_off() {
+    simulated!();
     let mut nodes =
         Nodes::start_with(1, "[invitations]\naccounts = \"admins\"\n[register]\nenabled = true\n");
     let link = token(&nodes.list[0].jabiru(&["invite", "--domain", "localhost"], ""));
@@ -337,6 +347,7 @@ fn earlier_link_creates_no_account_when_invitations_are_turned_off() {
 
 #[test]
 fn restore_gives_a_newcomer_nothing_unless_the_account_is_named() {
+    simulated!();
     let nodes = with_accounts(1, "", &["romeo", "juliet", "nurse"]);
     let node = &nodes.list[0];
     let private = |content: &str| {

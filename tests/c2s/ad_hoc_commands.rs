@@ -1,5 +1,7 @@
 //! Ad-hoc commands of administrators (XEP-0050, XEP-0133).
 
+use jabiru_simulator::simulated;
+
 use crate::registration::{log_in, send_iq};
 use crate::support::raw::Raw;
 use crate::support::{Nodes, wait_for};
@@ -47,6 +49,7 @@ fn execute(raw: &mut Raw, node: &str, fields: &[(&str, &[&str])]) -> String {
 
 #[test]
 fn administrators_manage_groups_and_old_data() {
+    simulated!();
     let mut nodes = Nodes::prepare(1, "");
     nodes.list[0].configure("[admin]\n", "[admin]\nadmins = [\"romeo@localhost\"]\n");
     nodes.list[0].start();
@@ -91,6 +94,7 @@ fn administrators_manage_groups_and_old_data() {
 
 #[test]
 fn administrators_manage_accounts_and_others_are_refused() {
+    simulated!();
     let mut nodes = Nodes::prepare(2, "");
     for node in &mut nodes.list {
         node.configure("[admin]\n", "[admin]\nadmins = [\"romeo@localhost\"]\n");

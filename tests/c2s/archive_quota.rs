@@ -1,6 +1,7 @@
 //! Limits for what a sender puts into archives: `[archive] sender_bytes_max` and `free_bytes_min`.
 
 use jabiru_host::fs;
+use jabiru_simulator::simulated;
 
 use crate::account_end::create_room;
 use crate::registration::log_in;
@@ -22,6 +23,7 @@ const TO_ROOM: &str = "to='hall@conference.localhost' type='groupchat'";
 
 #[test]
 fn sender_has_one_quota_for_rooms_and_accounts_on_all_nodes_and_over_restarts() {
+    simulated!();
     let mut nodes = Nodes::start_with(2, "[archive]\nsender_bytes_max = \"100KiB\"\n");
     ["romeo", "juliet"].iter().for_each(|user| nodes.account(user, "secret"));
     let mut romeo = log_in(&nodes.list[0], "romeo", "secret", "a");
@@ -55,6 +57,7 @@ fn sender_has_one_quota_for_rooms_and_accounts_on_all_nodes_and_over_restarts() 
 
 #[test]
 fn low_disk_of_one_node_stops_long_messages_on_all_nodes_but_not_chat() {
+    simulated!();
     let mut nodes = Nodes::prepare(2, "[archive]\nfree_bytes_min = \"0B\"\n");
     nodes.list[1].configure("\"0B\"", "\"900000GiB\"");
     nodes.list.iter_mut().for_each(|node| node.start());

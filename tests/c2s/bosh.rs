@@ -1,6 +1,8 @@
 //! BOSH, streams over HTTP requests (XEP-0124, XEP-0206): each request may reach any node, and
 //! requests and responses may be late, lost or repeated.
 
+use jabiru_simulator::simulated;
+
 use crate::support::raw::Raw;
 use crate::support::slix::Slix;
 use crate::support::{Node, Nodes, wait_for};
@@ -174,6 +176,7 @@ fn requests_reach_any_node_once_and_in_order() {
 
 #[test]
 fn answer_through_another_node_may_be_long() {
+    simulated!();
     let nodes = start();
     let [here, there] = &nodes.list[..] else { panic!("two nodes") };
     // a roster of 1.2 MB
@@ -203,6 +206,7 @@ fn answer_through_another_node_may_be_long() {
 
 #[test]
 fn session_is_resumed_after_a_kill() {
+    simulated!();
     const SM: &str = "urn:xmpp:sm:3";
     let mut nodes = start();
     let mut romeo = Client::authenticate([&nodes.list[0], &nodes.list[1]], "romeo", "secret");
@@ -232,6 +236,7 @@ fn session_is_resumed_after_a_kill() {
 
 #[test]
 fn unacknowledged_message_is_stored() {
+    simulated!();
     let nodes = start();
     let [here, there] = &nodes.list[..] else { panic!("two nodes") };
     let mut juliet = online(there, "juliet");
@@ -259,6 +264,7 @@ fn unacknowledged_message_is_stored() {
 
 #[test]
 fn sessions_end_by_request_and_by_error() {
+    simulated!();
     let nodes = start();
     let here = &nodes.list[0];
     let mut romeo = Client::log_in(&nodes.list, "romeo", "secret");
@@ -283,6 +289,7 @@ fn sessions_end_by_request_and_by_error() {
 
 #[test]
 fn draining_node_starts_sessions_on_another() {
+    simulated!();
     let nodes = start();
     let [here, there] = &nodes.list[..] else { panic!("two nodes") };
     // the id of a session begins with the id of its node
@@ -297,6 +304,7 @@ fn draining_node_starts_sessions_on_another() {
 
 #[test]
 fn invalid_requests_are_refused() {
+    simulated!();
     let mut nodes = Nodes::prepare(1, "");
     let section = "[c2s.websocket]\norigins = [\"https://chat.example\"]";
     nodes.list[0].configure("[c2s.websocket]", section);
@@ -347,6 +355,7 @@ fn strophe_client_chats_over_bosh() {
 
 #[test]
 fn session_is_found_before_the_payload_is_read_with_its_limits() {
+    simulated!();
     let mut nodes = Nodes::prepare(2, "");
     for node in &mut nodes.list {
         node.configure("[c2s]\n", "[c2s]\ndepth_max = 10\n");

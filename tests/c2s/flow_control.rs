@@ -2,13 +2,15 @@
 //! and no other sender is.
 
 use std::collections::BTreeSet;
-use std::io::Write;
+use std::io::{self, Write};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use jabiru_host::net::blocking::TcpStream;
+use jabiru_simulator::simulated;
 use socket2::{Domain, Socket, Type};
 
 use crate::servers::authority::{Authority, CertificateKind};
@@ -65,16 +67,27 @@ fn start_unlimited_with(count: usize, keys: &str) -> Nodes {
     nodes
 }
 
-/// An available client with a small receive buffer. The buffer is small before the connection is
+/// A connection with a small receive buffer. On the real host it is small before the connection is
 /// established: if it shrinks later, Linux writes to the client only once in 200 ms (see
 /// `long_messages_reach_a_slow_reader`).
+fn connect_with_small_buffer(address: SocketAddr) -> io::Result<TcpStream> {
+    const BYTES: usize = 16 << 10;
+    if jabiru_simulator::is_active() {
+        let tcp = TcpStream::connect(address)?;
+        tcp.set_recv_buffer_size(BYTES)?;
+        return Ok(tcp);
+    }
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+    socket.set_recv_buffer_size(BYTES)?;
+    socket.connect(&address.into())?;
+    Ok(std::net::TcpStream::from(socket).into())
+}
+
+/// An available client with a small receive buffer.
 fn online(nodes: &Nodes, at: usize, user: &str) -> Raw {
     let node = &nodes.list[at];
     let address = SocketAddr::from((node.placement.host, node.ports.plain));
-    let socket = Socket::new(Domain::for_address(address), Type::STREAM, None).expect("a socket");
-    socket.set_recv_buffer_size(16 << 10).expect("a buffer");
-    socket.connect(&address.into()).expect("a connection");
-    let mut raw = Raw::Plain(std::net::TcpStream::from(socket).into());
+    let mut raw = Raw::Plain(connect_with_small_buffer(address).expect("a connection"));
     raw.set_timeout(STEP_TIME_MAX);
     raw.scram(user, "secret", "r");
     raw.send(b"<presence/>");
@@ -188,6 +201,7 @@ fn flood_between(from: usize, to: usize) {
 
 #[test]
 fn sender_is_slowed_to_the_speed_of_the_recipient() {
+    simulated!();
     flood_between(0, 0);
 }
 
@@ -198,6 +212,7 @@ fn sender_on_another_node_is_slowed() {
 
 #[test]
 fn component_is_slowed() {
+    simulated!();
     let nodes = start_unlimited_with(2, OUTBOX_LIMIT);
     let mut juliet = online(&nodes, 1, "juliet");
     let gateway = Component::online(&nodes.list[0], "gw.localhost", "s3cret");
@@ -213,6 +228,7 @@ fn component_is_slowed() {
 
 #[test]
 fn server_is_slowed() {
+    simulated!();
     let plan =
         Plan::new("a.example").nodes(2).add_config(NO_RATE_LIMITS).peer("b.example", free_port());
     let service = prepare(vec![plan]).pop().expect("one service");
@@ -236,6 +252,7 @@ fn server_is_slowed() {
 
 #[test]
 fn sender_is_slowed_to_the_rate_of_another_server() {
+    simulated!();
     const COUNT: usize = 90;
     let rules = "queue_bytes_max = '256KiB'\n\
         outgoing_rate = { bytes_per_second_max = '80KiB', burst = '100ms' }";
@@ -256,6 +273,7 @@ fn sender_is_slowed_to_the_rate_of_another_server() {
 
 #[test]
 fn clients_that_flood_each_other_finish() {
+    simulated!();
     let nodes = start_unlimited(2);
     let (mut romeo, mut juliet) = (online(&nodes, 0, "romeo"), online(&nodes, 1, "juliet"));
     let (to_juliet, written) = flood(&romeo, "juliet@localhost");
@@ -270,6 +288,7 @@ fn clients_that_flood_each_other_finish() {
 
 #[test]
 fn clients_that_flood_each_other_with_stream_management_finish() {
+    simulated!();
     let nodes = start_unlimited(2);
     let clients = [(0, "romeo", "juliet@localhost"), (1, "juliet", "romeo@localhost")];
     let clients = clients.map(|(at, user, other)| {
@@ -303,6 +322,7 @@ fn clients_that_flood_each_other_with_stream_management_finish() {
 
 #[test]
 fn client_is_not_blocked_by_a_recipient_that_does_not_read() {
+    simulated!();
     let nodes = start_unlimited(1);
     let romeo = online(&nodes, 0, "romeo");
     let mut juliet = online(&nodes, 0, "juliet");
@@ -373,6 +393,7 @@ fn long_messages_reach_a_slow_reader() {
 
 #[test]
 fn account_rate_limit_slows_the_client() {
+    simulated!();
     let rate = "[c2s.per_account]\nstanzas_per_second_max = 20\nburst = \"1s\"\n";
     let nodes = Nodes::start_with(1, rate);
     nodes.account("romeo", "secret");

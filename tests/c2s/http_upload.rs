@@ -1,5 +1,7 @@
 //! File upload (XEP-0363): each node accepts and serves all files, also when another one is killed.
 
+use jabiru_simulator::simulated;
+
 use crate::support::files::{get, put, send_request, send_request_to};
 use crate::support::raw::Raw;
 use crate::support::{Node, Nodes};
@@ -77,6 +79,7 @@ fn uploaded_file_survives_its_node() {
 
 #[test]
 fn only_granted_uploads_are_accepted_once() {
+    simulated!();
     let nodes = Nodes::start(2);
     let [here, there] = [&nodes.list[0], &nodes.list[1]];
     let mut romeo = romeo(&nodes);
@@ -140,6 +143,7 @@ fn only_granted_uploads_are_accepted_once() {
 
 #[test]
 fn limits_are_announced_and_enforced() {
+    simulated!();
     let limits = "[upload]\nfile_bytes_max = \"1KiB\"\naccount_bytes_per_day_max = \"2KiB\"";
     let nodes = Nodes::start_with(2, limits);
     let mut romeo = romeo(&nodes);
@@ -170,6 +174,7 @@ fn limits_are_announced_and_enforced() {
 
 #[test]
 fn quota_counts_files_after_a_restart() {
+    simulated!();
     let limits = "[upload]\nfile_bytes_max = \"100KiB\"\n\
         [c2s.per_account]\nfiles_bytes_max = \"250KiB\"";
     let mut nodes = Nodes::start_with(1, limits);
@@ -192,6 +197,7 @@ fn quota_counts_files_after_a_restart() {
 
 #[test]
 fn file_limit_is_at_most_the_account_quota() {
+    simulated!();
     let limits = "[upload]\nfile_bytes_max = \"100KiB\"\n\
         [c2s.per_account]\nfiles_bytes_max = \"50KiB\"";
     let nodes = Nodes::start_with(1, limits);
@@ -223,6 +229,7 @@ fn node_with_a_nearly_full_disk_refuses_files() {
 
 #[test]
 fn ambiguous_media_type_is_served_as_binary() {
+    simulated!();
     let nodes = Nodes::start(1);
     let mut romeo = romeo(&nodes);
     let url = slot(&mut romeo, 1, "a.png", "image/png, text/html");

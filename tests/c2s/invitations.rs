@@ -2,6 +2,8 @@
 
 use std::thread;
 
+use jabiru_simulator::simulated;
+
 use crate::ad_hoc_commands::{COMMANDS, command_at, form, session_id};
 use crate::registration::{log_in, open_stream, registration, send_iq};
 use crate::support::raw::{HEADER, Raw};
@@ -51,6 +53,7 @@ pub(crate) fn browse(node: &Node, request: &str, body: &str) -> String {
 
 #[test]
 fn invited_person_registers_on_any_node_and_becomes_a_contact() {
+    simulated!();
     let nodes = Nodes::start_with(3, USERS_INVITE);
     let [n0, n1, n2] = [&nodes.list[0], &nodes.list[1], &nodes.list[2]];
     nodes.account("romeo", "secret");
@@ -100,6 +103,7 @@ fn invited_person_registers_on_any_node_and_becomes_a_contact() {
 
 #[test]
 fn invitation_creates_one_account_while_nodes_are_killed() {
+    simulated!();
     let mut nodes = Nodes::start(3);
     // three clients use the same invitation at the same time, each at another node
     let link = nodes.list[0].jabiru(&["invite", "--domain", "localhost"], "");
@@ -139,6 +143,7 @@ fn invitation_creates_one_account_while_nodes_are_killed() {
 
 #[test]
 fn invited_person_registers_in_a_browser() {
+    simulated!();
     let nodes = Nodes::start(2);
     let [n0, n1] = [&nodes.list[0], &nodes.list[1]];
     nodes.account("romeo", "secret");
@@ -199,6 +204,7 @@ fn invited_person_registers_in_a_browser() {
 
 #[test]
 fn contact_invitation_is_accepted_automatically() {
+    simulated!();
     let nodes = Nodes::start(2);
     for user in ["romeo", "juliet", "nurse"] {
         nodes.account(user, "secret");
@@ -242,6 +248,7 @@ fn contact_invitation_is_accepted_automatically() {
 
 #[test]
 fn invited_contact_waits_if_the_roster_is_full() {
+    simulated!();
     let nodes = Nodes::start_with(1, "[im]\nroster_items_max = 1\n");
     let node = &nodes.list[0];
     for user in ["romeo", "juliet"] {
@@ -263,6 +270,7 @@ fn invited_contact_waits_if_the_roster_is_full() {
 
 #[test]
 fn administrator_approves_registrations() {
+    simulated!();
     let mut nodes = Nodes::prepare(2, "[register]\nenabled = true\napproval = true\n");
     for node in &mut nodes.list {
         node.configure("[admin]\n", "[admin]\nadmins = [\"romeo@localhost\"]\n");

@@ -1,5 +1,6 @@
 //! Client connections. The stream protocol is tested without sockets; streams, TLS, sessions,
-//! accounts, stream management, WebSocket and BOSH are tested with real nodes.
+//! accounts, stream management, WebSocket and BOSH are tested with whole nodes. Most of them are
+//! simulated; some tests of each transport have real processes and sockets.
 
 #![allow(clippy::disallowed_methods, reason = "only the product must use `jabiru_host`")]
 #![allow(unreachable_pub)]

@@ -1,5 +1,7 @@
 //! In-band registration (XEP-0077): users create, change and cancel accounts.
 
+use jabiru_simulator::simulated;
+
 use crate::support::raw::{HEADER, Raw};
 use crate::support::{Node, Nodes, wait_for};
 
@@ -48,6 +50,7 @@ pub(crate) fn registration(username: &str, password: &str) -> String {
 
 #[test]
 fn accounts_are_registered_up_to_the_limit_per_address() {
+    simulated!();
     let nodes = Nodes::start_with(2, OPEN_REGISTRATION);
     let [n0, n1] = [&nodes.list[0], &nodes.list[1]];
     let register = |node: &Node, name: &str| {
@@ -70,6 +73,7 @@ fn accounts_are_registered_up_to_the_limit_per_address() {
 
 #[test]
 fn disabled_registration_is_refused() {
+    simulated!();
     let nodes = Nodes::start(1);
     let mut raw = open_stream(&nodes.list[0]);
     let request = format!("<iq type='set' id='1'>{}</iq>", registration("romeo", "balcony1"));
@@ -80,6 +84,7 @@ fn disabled_registration_is_refused() {
 
 #[test]
 fn only_the_owner_changes_a_password() {
+    simulated!();
     let nodes = Nodes::start(3);
     for user in ["romeo", "juliet"] {
         nodes.account(user, "secret");
@@ -123,6 +128,7 @@ fn only_the_owner_changes_a_password() {
 
 #[test]
 fn owner_cancels_the_account_on_any_node() {
+    simulated!();
     let nodes = Nodes::start(3);
     nodes.account("juliet", "secret");
     for (at, to) in ["", "to='localhost'", "to='romeo@localhost'"].into_iter().enumerate() {

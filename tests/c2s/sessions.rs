@@ -1,5 +1,7 @@
 //! Sessions of one account: resource conflicts, limits, and clients that do not read.
 
+use jabiru_simulator::simulated;
+
 use crate::support::raw::Raw;
 use crate::support::{self, Nodes};
 
@@ -19,6 +21,7 @@ fn start_with(c2s: &str, extra: &str) -> Nodes {
 
 #[test]
 fn resource_conflict_policies() {
+    simulated!();
     let bind = "<iq type='set' id='b'><bind xmlns='urn:ietf:params:xml:ns:xmpp-bind'>\
         <resource>garden</resource></bind></iq>";
     for (policy, expected) in [("refuse", "<conflict"), ("rename", "<jid>romeo@localhost/")] {
@@ -38,6 +41,7 @@ fn resource_conflict_policies() {
 
 #[test]
 fn session_limit_ends_the_oldest_session() {
+    simulated!();
     let nodes = start_with("", "[session_manager]\nsessions_per_user_max = 2");
     let mut sessions: Vec<Raw> = (0..3).map(|_| Raw::direct(&nodes.list[0])).collect();
     for (at, raw) in sessions.iter_mut().enumerate() {
@@ -109,6 +113,7 @@ fn client_that_does_not_read_is_disconnected_without_message_loss() {
 
 #[test]
 fn messages_of_a_disconnected_device_reach_the_other_device_once() {
+    simulated!();
     const COUNT: usize = 6_000;
     let nodes = start_with("outbox_bytes_max = '512KiB'", NO_RATE_LIMITS);
     let mut stalled = Raw::direct(&nodes.list[0]);

@@ -2,6 +2,7 @@
 //! the framer and the negotiation without sockets.
 
 use jabiru_host::fs;
+use jabiru_simulator::simulated;
 
 use crate::support::raw::{HEADER, Raw, open_and_close};
 use crate::support::{Node, Nodes, wait_for};
@@ -32,6 +33,7 @@ fn assert_refused(node: &Node, opening: &str, condition: &str) {
 
 #[test]
 fn invalid_stream_headers_are_refused() {
+    simulated!();
     let nodes = start();
     let with = |from: &str, to: &str| HEADER.replace(from, to);
     assert_refused(&nodes.list[0], "GET / HTTP/1.1\r\n\r\n", "not-well-formed");
@@ -105,6 +107,7 @@ fn largest_stanza_reaches_another_node() {
 
 #[test]
 fn unauthenticated_clients_have_a_small_size_limit() {
+    simulated!();
     let nodes = start();
     let mut raw = Raw::direct(&nodes.list[0]);
     raw.send(HEADER.as_bytes());
@@ -117,6 +120,7 @@ fn unauthenticated_clients_have_a_small_size_limit() {
 
 #[test]
 fn five_wrong_passwords_close_the_stream() {
+    simulated!();
     let nodes = start();
     let mut raw = Raw::direct(&nodes.list[0]);
     raw.send(HEADER.as_bytes());
@@ -135,6 +139,7 @@ fn five_wrong_passwords_close_the_stream() {
 
 #[test]
 fn invalid_stanzas_are_answered_and_a_forged_sender_ends_the_stream() {
+    simulated!();
     let nodes = start();
     let mut raw = Raw::direct(&nodes.list[0]);
     raw.bind("romeo", "r0m30", "stanzas");
@@ -181,6 +186,7 @@ fn invalid_stanzas_are_answered_and_a_forged_sender_ends_the_stream() {
 
 #[test]
 fn oversized_and_deeply_nested_stanzas_end_the_stream() {
+    simulated!();
     let nodes = start();
     let deep = format!("<message>{}", "<a>".repeat(100));
     let large = format!("<message><body>{}", "x".repeat(300_000));
@@ -195,6 +201,7 @@ fn oversized_and_deeply_nested_stanzas_end_the_stream() {
 
 #[test]
 fn malformed_stanza_is_not_delivered() {
+    simulated!();
     let nodes = start();
     let mut juliet = Raw::direct(&nodes.list[0]);
     juliet.bind("juliet", "jul13t", "ears");
@@ -210,6 +217,7 @@ fn malformed_stanza_is_not_delivered() {
 
 #[test]
 fn each_domain_has_its_own_stream() {
+    simulated!();
     let nodes = start();
     let mut raw = Raw::direct(&nodes.list[0]);
     raw.send(HEADER.replace("to='localhost'", "to='other.localhost'").as_bytes());
@@ -219,6 +227,7 @@ fn each_domain_has_its_own_stream() {
 
 #[test]
 fn negotiation_timeout_ends_the_stream() {
+    simulated!();
     let mut nodes = Nodes::prepare(1, "");
     let path = nodes.list[0].folder.join("jabiru.toml");
     let config = fs::read_to_string(&path).expect("a config");
@@ -234,6 +243,7 @@ fn negotiation_timeout_ends_the_stream() {
 
 #[test]
 fn address_that_guesses_passwords_is_refused_for_a_while() {
+    simulated!();
     let nodes = Nodes::start_with(1, "[c2s.per_address]\nexempt = []\nattempts_max = 1\n");
     nodes.account("romeo", "secret");
     let node = &nodes.list[0];

@@ -3,6 +3,7 @@
 use std::process::Command;
 
 use jabiru_host::fs;
+use jabiru_simulator::simulated;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, OtherNameValue, SanType};
 
 use crate::streams::start;
@@ -40,6 +41,7 @@ fn starttls_discards_data_sent_before_tls() {
 
 #[test]
 fn tls_1_2_is_supported() {
+    simulated!();
     let nodes = start();
     let mut raw = Raw::direct_with(&nodes.list[0], &[&rustls::version::TLS12]);
     raw.bind("romeo", "r0m30", "tls12");
@@ -117,6 +119,7 @@ fn client_with_a_certificate_needs_no_password() {
 
 #[test]
 fn each_domain_has_its_own_certificate() {
+    simulated!();
     let mut nodes = Nodes::prepare(1, "");
     let folder = nodes.list[0].folder.join("other");
     let out = folder.to_str().expect("text");

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use jabiru::net::peer_tls::AnyCertificateVerifier;
 use jabiru_host::fs;
+use jabiru_simulator::simulated;
 use rustls::{ClientConfig, SupportedProtocolVersion};
 
 use crate::support::raw::{Raw, config};
@@ -53,16 +54,19 @@ fn check_tickets_on_all_nodes(version: &'static SupportedProtocolVersion) {
 
 #[test]
 fn tls_1_3_tickets_are_valid_on_all_nodes() {
+    simulated!();
     check_tickets_on_all_nodes(&rustls::version::TLS13);
 }
 
 #[test]
 fn tls_1_2_tickets_are_valid_on_all_nodes() {
+    simulated!();
     check_tickets_on_all_nodes(&rustls::version::TLS12);
 }
 
 #[test]
 fn new_certificate_invalidates_tickets() {
+    simulated!();
     let mut nodes = Nodes::prepare(1, "");
     let folder = nodes.list[0].folder.clone();
     let (current, fresh) = (folder.join("tls"), folder.join("fresh"));

@@ -6,6 +6,7 @@ use std::io::{Read, Write};
 use std::path::Path;
 
 use jabiru_host::net::blocking::TcpStream;
+use jabiru_simulator::simulated;
 use tungstenite::Message;
 use tungstenite::protocol::frame::Frame;
 use tungstenite::protocol::frame::coding::{Data, OpCode};
@@ -103,6 +104,7 @@ fn read_until_closed(web: &mut Web) -> (String, Option<u16>) {
 
 #[test]
 fn stream_errors_close_the_websocket() {
+    simulated!();
     let (_nodes, port) = start_with_plain_port("", "");
     let text = |text: &str| vec![Message::text(text)];
     let after = |message: Message| vec![Message::text(OPEN), message];
@@ -148,6 +150,7 @@ fn stream_errors_close_the_websocket() {
 
 #[test]
 fn invalid_frames_close_the_websocket() {
+    simulated!();
     let (_nodes, port) = start_with_plain_port("", "");
     for (frame, code) in [
         // not masked; unknown opcode; reserved bit; fragmented ping; continuation without a
@@ -197,6 +200,7 @@ fn fragmented_messages_and_pings() {
 
 #[test]
 fn host_meta_and_limits_for_clients_behind_a_proxy() {
+    simulated!();
     let limits = format!("{TRUSTED_PROXY}[c2s.per_address]\nconnections_max = 1\n");
     let (nodes, port) = start_with_plain_port("origins = [\"https://chat.example\"]", &limits);
     let mut http = connect(port);
@@ -224,6 +228,7 @@ fn host_meta_and_limits_for_clients_behind_a_proxy() {
 
 #[test]
 fn drained_node_redirects_to_the_websocket_of_another() {
+    simulated!();
     let mut nodes = Nodes::prepare(2, "");
     let there = url(&nodes.list[1]);
     let section = format!("[c2s.websocket]\npublic_url = \"{there}\"");
@@ -292,6 +297,7 @@ fn nginx_forwards_web_clients_with_their_addresses() {
 
 #[test]
 fn proxy_protocol_gives_the_client_address() {
+    simulated!();
     let port = free_port();
     let mut nodes = Nodes::prepare(1, TRUSTED_PROXY);
     let section = format!("[c2s.websocket]\nproxy_protocol_listen = [\"127.0.0.1:{port}\"]");
@@ -308,6 +314,7 @@ fn proxy_protocol_gives_the_client_address() {
 
 #[test]
 fn session_resumes_over_tcp_and_websocket() {
+    simulated!();
     const SM: &str = "urn:xmpp:sm:3";
     let nodes = Nodes::start(2);
     nodes.account("romeo", "r0m30");

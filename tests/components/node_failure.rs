@@ -1,5 +1,7 @@
 //! A node is killed while a component instance sends answers through it.
 
+use jabiru_simulator::simulated;
+
 use crate::routing::{CONFIG, wait_for_components};
 use crate::support::component::Component;
 use crate::support::raw::Raw;
@@ -22,6 +24,7 @@ fn result(id: &str) -> String {
 
 #[test]
 fn requests_are_answered_once_when_the_node_of_an_instance_is_killed() {
+    simulated!();
     let mut nodes = Nodes::start_with(2, CONFIG);
     nodes.account("romeo", "r0m30");
     let mut romeo = Raw::direct(&nodes.list[0]);

@@ -1,6 +1,8 @@
 //! What a component may do beyond its own domain if the configuration allows it: privileges
 //! (XEP-0356) and delegation (XEP-0355).
 
+use jabiru_simulator::simulated;
+
 use crate::routing::{wait_for_components, wait_for_state};
 use crate::support::component::Component;
 use crate::support::raw::Raw;
@@ -8,6 +10,7 @@ use crate::support::{Node, Nodes, wait_for};
 
 #[test]
 fn privileged_component_acts_for_accounts() {
+    simulated!();
     let extra = "[component.domains.\"gw.localhost\"]\nsecret = \"s3cret\"\n\
         [component.domains.\"gw.localhost\".privileges]\nmessage = true\nroster = \"both\"\n\
         iq = { \"jabber:iq:private\" = \"both\" }\n\
@@ -106,6 +109,7 @@ fn privileged_component_acts_for_accounts() {
 
 #[test]
 fn gateway_writes_adds_contacts_and_uploads_as_slidge_does() {
+    simulated!();
     let extra = "[component.domains.\"gw.localhost\"]\nsecret = \"s3cret\"\n\
         [component.domains.\"gw.localhost\".privileges]\nmessage = true\nroster = \"both\"\n\
         upload = true\niq = { \"urn:xmpp:http:upload:0\" = \"get\" }\n\
@@ -179,6 +183,7 @@ fn gateway_writes_adds_contacts_and_uploads_as_slidge_does() {
 
 #[test]
 fn delegated_namespaces_are_answered_by_the_component() {
+    simulated!();
     let extra =
         "[component.domains.\"gw.localhost\"]\nsecret = \"s3cret\"\ndelegation = [\"u:one\"]\n";
     let nodes = Nodes::start_with(3, extra);
@@ -322,6 +327,7 @@ fn available(node: &Node, user: &str) -> Raw {
 
 #[test]
 fn privileged_component_receives_presence() {
+    simulated!();
     let extra = format!("{OBSERVER}[component.domains.\"other.gw\"]\nsecret = \"s3cret\"\n");
     let mut nodes = Nodes::start_with(3, &extra);
     nodes.account("romeo", "secret");
@@ -364,6 +370,7 @@ fn privileged_component_receives_presence() {
 
 #[test]
 fn instances_share_the_presence_of_users() {
+    simulated!();
     let extra = format!(
         "{OBSERVER}[domain_balancing.\"gw.localhost\"]\ntype = \"bare_source\"\n\
          component_number = 100\n"
@@ -429,6 +436,7 @@ fn instances_share_the_presence_of_users() {
 
 #[test]
 fn component_of_a_frozen_node_receives_the_presence_that_it_has_missed() {
+    simulated!();
     let nodes = Nodes::start_with(2, OBSERVER);
     let [n0, n1] = [&nodes.list[0], &nodes.list[1]];
     nodes.account("romeo", "secret");

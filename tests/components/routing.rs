@@ -1,5 +1,7 @@
 //! Routing of stanzas to external components, to one of several instances, and back.
 
+use jabiru_simulator::simulated;
+
 use crate::irc::Irc;
 use crate::support::component::{self, Component};
 use crate::support::raw::Raw;
@@ -58,6 +60,7 @@ fn component_takes_part_in_rosters_and_presence() {
 
 #[test]
 fn namespaces_are_translated() {
+    simulated!();
     let nodes = Nodes::start_with(2, CONFIG);
     nodes.account("romeo", "r0m30");
     let mut romeo = Raw::direct(&nodes.list[1]);
@@ -133,6 +136,7 @@ fn receiving_instance(user: &mut Raw, instances: &mut [Component]) -> usize {
 
 #[test]
 fn each_user_stays_with_one_instance() {
+    simulated!();
     let nodes = Nodes::start_with(3, BALANCED);
     let mut instances: Vec<Component> = nodes
         .list
@@ -237,6 +241,7 @@ fn instances_have_names_and_replace_each_other() {
 
 #[test]
 fn answers_reach_the_instance_that_asked() {
+    simulated!();
     let nodes = Nodes::start_with(2, CONFIG);
     nodes.account("romeo", "r0m30");
     let mut romeo = Raw::direct(&nodes.list[1]);
@@ -258,6 +263,7 @@ fn answers_reach_the_instance_that_asked() {
 
 #[test]
 fn queued_stanzas_go_to_the_next_instance() {
+    simulated!();
     let extra = format!("{CONFIG}[domain_balancing.\"gw.localhost\"]\nhold = \"10s\"\n");
     let nodes = Nodes::start_with(2, &extra);
     nodes.account("romeo", "r0m30");
@@ -285,6 +291,7 @@ fn queued_stanzas_go_to_the_next_instance() {
 
 #[test]
 fn requests_stay_in_order_while_a_component_restarts() {
+    simulated!();
     let extra = format!("{CONFIG}[domain_balancing.\"gw.localhost\"]\nhold = \"10s\"\n");
     let nodes = Nodes::start_with(1, &extra);
     nodes.account("romeo", "r0m30");
@@ -398,6 +405,7 @@ fn direct_tls_and_proxy_protocol() {
 
 #[test]
 fn presence_whose_copies_would_fill_the_queue_is_refused() {
+    simulated!();
     let nodes = Nodes::start_with(1, CONFIG);
     nodes.account("romeo", "secret");
     let mut gateway = Component::online(&nodes.list[0], "gw.localhost", "s3cret");

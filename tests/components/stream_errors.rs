@@ -1,5 +1,7 @@
 //! Components that send forbidden stanzas, do not know the secret, or do not read.
 
+use jabiru_simulator::simulated;
+
 use crate::routing::{CONFIG, wait_for_components};
 use crate::support::component::Component;
 use crate::support::raw::Raw;
@@ -7,6 +9,7 @@ use crate::support::{self, Nodes};
 
 #[test]
 fn forbidden_stanzas_end_the_stream() {
+    simulated!();
     let extra = format!(
         "{CONFIG}also = [\"also.gw.localhost\"]\n\
          [component.domains.\"free.localhost\"]\nsecret = \"s3cret\"\ncheck_from = false\n"
@@ -69,6 +72,7 @@ fn forbidden_stanzas_end_the_stream() {
 
 #[test]
 fn wrong_secret_is_refused() {
+    simulated!();
     let limits = "[component.per_address]\nattempts_max = 3\n";
     let nodes = Nodes::start_with(1, &format!("{limits}{CONFIG}"));
     let node = &nodes.list[0];
@@ -96,6 +100,7 @@ fn wrong_secret_is_refused() {
 
 #[test]
 fn component_that_does_not_log_in_is_disconnected() {
+    simulated!();
     let mut nodes = Nodes::prepare(1, CONFIG);
     nodes.list[0].configure("[component]\n", "[component]\nnegotiation_timeout = \"1s\"\n");
     nodes.list[0].start();
@@ -108,6 +113,7 @@ fn component_that_does_not_log_in_is_disconnected() {
 
 #[test]
 fn component_above_its_rate_limit_still_receives() {
+    simulated!();
     let mut nodes = Nodes::prepare(1, CONFIG);
     nodes.list[0].configure("[component]\n", "[component]\nstanzas_per_second_max = 10\n");
     nodes.list[0].start();
@@ -132,6 +138,7 @@ fn component_above_its_rate_limit_still_receives() {
 
 #[test]
 fn component_that_does_not_read_is_disconnected() {
+    simulated!();
     let nodes = Nodes::start_with(2, CONFIG);
     nodes.account("romeo", "r0m30");
     let mut stalled = Component::online(&nodes.list[0], "gw.localhost", "s3cret");

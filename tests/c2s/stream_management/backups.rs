@@ -4,6 +4,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use jabiru::sasl::hash::HashFunction;
+use jabiru_simulator::simulated;
 
 use super::{start, start_with, wait_for_ack};
 use crate::support::component::Component;
@@ -88,6 +89,7 @@ fn check_session_outlives(end: impl FnOnce(&mut Nodes)) {
 
 #[test]
 fn session_outlives_a_kill() {
+    simulated!();
     check_session_outlives(|nodes| nodes.list[0].kill());
 }
 
@@ -100,22 +102,26 @@ fn check_handover(command: &[&str]) {
 
 #[test]
 fn stop_hands_the_session_over() {
+    simulated!();
     check_handover(&["stop"]);
 }
 
 #[test]
 fn drain_hands_the_session_over() {
+    simulated!();
     check_handover(&["drain", "--deadline", "0s"]);
 }
 
 #[test]
 fn leave_hands_the_session_over() {
+    simulated!();
     check_handover(&["leave"]);
 }
 
 /// Gajim and Smack forget their session and its unacknowledged stanzas when a stream ends.
 #[test]
 fn stream_of_a_session_that_is_handed_over_does_not_end() {
+    simulated!();
     let mut nodes = start(2, "");
     let mut romeo = ResumableClient::online(&nodes, 0, "garden");
     nodes.list[0].stop();
@@ -127,6 +133,7 @@ fn stream_of_a_session_that_is_handed_over_does_not_end() {
 /// Monal and Gajim add a `<delay/>` to what they send again.
 #[test]
 fn message_that_is_sent_again_with_a_delay_is_recognised() {
+    simulated!();
     let mut nodes = start_with(2, "", "[archive]\nenabled = true\n");
     let mut romeo = ResumableClient::online(&nodes, 0, "garden");
     wait_for_ack(&mut romeo.raw, 1);
@@ -148,6 +155,7 @@ fn message_that_is_sent_again_with_a_delay_is_recognised() {
 
 #[test]
 fn session_stays_in_its_room_when_its_former_node_is_killed() {
+    simulated!();
     let mut nodes = start(3, "");
     let (mut romeo, mut juliet) = meet(&nodes);
     resume(&mut romeo, &nodes, 1);
@@ -157,6 +165,7 @@ fn session_stays_in_its_room_when_its_former_node_is_killed() {
 
 #[test]
 fn session_outlives_one_node_after_the_other() {
+    simulated!();
     let mut nodes = start(3, "");
     let (mut romeo, mut juliet) = meet(&nodes);
     nodes.list[0].kill();
@@ -171,6 +180,7 @@ fn session_outlives_one_node_after_the_other() {
 
 #[test]
 fn session_gets_another_backup_node() {
+    simulated!();
     let mut nodes = start(3, "");
     let mut romeo = ResumableClient::online(&nodes, 0, "garden");
     wait_for_ack(&mut romeo.raw, 1);
@@ -185,6 +195,7 @@ fn session_gets_another_backup_node() {
 
 #[test]
 fn session_stays_ended_when_its_former_node_is_killed() {
+    simulated!();
     let mut nodes = start(3, "");
     let mut romeo = ResumableClient::online(&nodes, 0, "garden");
     wait_for_ack(&mut romeo.raw, 1);
@@ -218,6 +229,7 @@ pub(super) fn store_for_two_devices(node: &Node, juliet: &mut Raw) {
 
 #[test]
 fn stored_message_reaches_both_devices_when_they_resume() {
+    simulated!();
     let nodes = start(2, "");
     let mut devices = two_devices(&nodes);
     devices.iter_mut().for_each(|device| device.raw = Raw::plain(&nodes.list[0]));
@@ -241,6 +253,7 @@ fn stored_message_reaches_both_devices_when_they_resume() {
 
 #[test]
 fn carbons_and_client_state_outlive_a_kill() {
+    simulated!();
     let mut nodes = start(2, "");
     let mut juliet = juliet(&nodes, 1);
     let [mut phone, mut desk] = two_devices(&nodes);
@@ -265,6 +278,7 @@ fn carbons_and_client_state_outlive_a_kill() {
 /// presence, and must not take that back.
 #[test]
 fn room_of_another_service_keeps_its_occupant_after_a_kill() {
+    simulated!();
     let config = "[component.domains.\"rooms.localhost\"]\nsecret = \"s\"\n";
     let mut nodes = start_with(2, "", config);
     let mut service = Component::online(&nodes.list[1], "rooms.localhost", "s");
@@ -287,6 +301,7 @@ fn room_of_another_service_keeps_its_occupant_after_a_kill() {
 
 #[test]
 fn interest_in_events_outlives_a_kill() {
+    simulated!();
     let mut nodes = start(2, "");
     let mut romeo = ResumableClient::online(&nodes, 0, "garden");
     let hash = STANDARD.encode(HashFunction::Sha1.digest(b"client/pc//<mood+notify<"));
@@ -325,6 +340,7 @@ fn interest_in_events_outlives_a_kill() {
 
 #[test]
 fn session_of_a_web_client_outlives_a_kill() {
+    simulated!();
     let mut nodes = start(2, "");
     let mut romeo = Raw::web(&nodes.list[0]);
     romeo.bind("romeo", "r0m30", "garden");
@@ -350,6 +366,7 @@ fn ask_to_resume(nodes: &Nodes, at: usize, id: &str, handled: usize) -> Raw {
 
 #[test]
 fn bad_resumptions_leave_an_adopted_session_alone() {
+    simulated!();
     let mut nodes = start(3, "");
     let mut romeo = ResumableClient::online(&nodes, 0, "garden");
     wait_for_ack(&mut romeo.raw, 1);
@@ -405,6 +422,7 @@ fn check_one_resumption_wins(
 
 #[test]
 fn one_of_two_resumptions_wins() {
+    simulated!();
     let mut nodes = start(3, "");
     let mut romeo = ResumableClient::online(&nodes, 0, "garden");
     wait_for_ack(&mut romeo.raw, 1);
@@ -418,6 +436,7 @@ fn one_of_two_resumptions_wins() {
 
 #[test]
 fn new_session_is_not_told_that_the_former_one_has_left_a_room() {
+    simulated!();
     let nodes = start(1, "");
     let (_romeo, mut juliet) = meet(&nodes);
     let mut again = Raw::direct(&nodes.list[0]);

@@ -14,6 +14,7 @@ mod stored_copies;
 
 use jabiru::cluster::home_node::home_node;
 use jabiru::cluster::node::NodeName;
+use jabiru_simulator::simulated;
 
 use crate::support::raw::Raw;
 use crate::support::resumption::{
@@ -93,16 +94,19 @@ fn check_resumption(from: usize, to: usize) {
 
 #[test]
 fn resumes_on_the_same_node() {
+    simulated!();
     check_resumption(0, 0);
 }
 
 #[test]
 fn resumes_on_another_node() {
+    simulated!();
     check_resumption(0, 1);
 }
 
 #[test]
 fn messages_for_a_disconnected_client_survive_its_node() {
+    simulated!();
     let mut nodes = start(3, "acknowledgement_timeout = \"3s\"");
     let mut romeo = ResumableClient::online(&nodes, 0, "garden");
     let mut juliet = juliet(&nodes, 1);
@@ -128,6 +132,7 @@ fn messages_for_a_disconnected_client_survive_its_node() {
 
 #[test]
 fn expired_session_loses_and_duplicates_nothing() {
+    simulated!();
     let nodes = start(1, "resume_time_max = \"1s\"");
     let mut romeo = ResumableClient::online(&nodes, 0, "garden");
     let mut juliet = juliet(&nodes, 0);
@@ -151,6 +156,7 @@ fn expired_session_loses_and_duplicates_nothing() {
 /// occupants must not be told that it was removed because of them (status 333).
 #[test]
 fn expired_session_leaves_its_room_without_an_error() {
+    simulated!();
     const ROOM: &str = "hall@conference.localhost";
     let nodes = start(1, "resume_time_max = \"1s\"");
     let mut romeo = ResumableClient::online(&nodes, 0, "garden");
@@ -181,6 +187,7 @@ fn expired_session_leaves_its_room_without_an_error() {
 
 #[test]
 fn both_devices_receive_all_messages_when_one_resumes() {
+    simulated!();
     let nodes = start(1, "");
     let mut phone = ResumableClient::online(&nodes, 0, "phone");
     let mut desk = ResumableClient::online(&nodes, 0, "desk");
@@ -205,6 +212,7 @@ fn both_devices_receive_all_messages_when_one_resumes() {
 
 #[test]
 fn only_the_owner_resumes_a_connected_session() {
+    simulated!();
     let nodes = start(2, "");
     let mut romeo = ResumableClient::online(&nodes, 0, "garden");
     let mut other_user = Raw::direct(&nodes.list[1]);
@@ -245,16 +253,19 @@ fn received_after_phone_expires(has_carbons: bool) -> String {
 
 #[test]
 fn messages_of_an_expired_session_go_to_another_device() {
+    simulated!();
     assert!(received_after_phone_expires(false).contains("<delay"));
 }
 
 #[test]
 fn messages_of_an_expired_session_are_not_repeated_after_carbons() {
+    simulated!();
     assert!(!received_after_phone_expires(true).contains("<delay"));
 }
 
 #[test]
 fn invalid_requests_are_refused() {
+    simulated!();
     let nodes = start(1, "");
     let mut romeo = ResumableClient::online(&nodes, 0, "garden");
     romeo.raw.send(format!("<enable xmlns='{SM}'/>").as_bytes());
@@ -308,10 +319,12 @@ fn check_acknowledged_message_survives(at: [usize; 2]) {
 
 #[test]
 fn acknowledged_message_survives_the_node_of_both_clients() {
+    simulated!();
     check_acknowledged_message_survives([0, 0]);
 }
 
 #[test]
 fn acknowledged_message_survives_the_node_of_its_recipient() {
+    simulated!();
     check_acknowledged_message_survives([0, 1]);
 }

@@ -4,6 +4,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use jabiru::sasl::hash::HashFunction;
+use jabiru_simulator::simulated;
 
 use super::{SM, attribute, juliet, message_numbers, send_numbered, start};
 use crate::support::Nodes;
@@ -57,6 +58,7 @@ fn jid(response: &str) -> String {
 
 #[test]
 fn sasl2_resumes_on_another_node_with_the_first_answer() {
+    simulated!();
     let nodes = start(2, "");
     let mut romeo = with_password(&nodes, 0, &new_session());
     let first = read_success(&mut romeo);
@@ -107,6 +109,7 @@ fn sasl2_resumes_after_a_kill() {
 
 #[test]
 fn bind2_enables_carbons_and_stream_management() {
+    simulated!();
     let nodes = start(1, "");
     let mut phone = with_password(&nodes, 0, &new_session());
     assert!(read_success(&mut phone).contains("<enabled xmlns='urn:xmpp:sm:3' id="));
@@ -121,6 +124,7 @@ fn bind2_enables_carbons_and_stream_management() {
 
 #[test]
 fn fast_token_is_valid_on_all_nodes_and_outlives_its_node() {
+    simulated!();
     let mut nodes = start(3, "");
     let mut romeo = with_password(&nodes, 0, &format!("{REQUEST_TOKEN}{}", new_session()));
     let first = read_success(&mut romeo);
@@ -141,6 +145,7 @@ fn fast_token_is_valid_on_all_nodes_and_outlives_its_node() {
 
 #[test]
 fn invalid_fast_token_is_refused_with_the_reason() {
+    simulated!();
     let nodes = start(2, "");
     let device_and_fast = format!("{DEVICE}{FAST}");
     let new_token = |password: &str| {

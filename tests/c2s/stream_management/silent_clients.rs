@@ -3,6 +3,8 @@
 
 use std::time::{Duration, Instant};
 
+use jabiru_simulator::simulated;
+
 use super::{
     ResumableClient, SM, juliet, message_numbers, send_numbered, stanzas, start,
     start_with_home_first, wait_for_ack,
@@ -29,6 +31,7 @@ fn read_stored(nodes: &Nodes, at: usize, last: usize) -> Vec<usize> {
 
 #[test]
 fn silent_client_does_not_delay_chat_rooms() {
+    simulated!();
     const MESSAGES: usize = 1_100;
     // a room that waited for the client would not answer other clients in time
     let nodes = start(2, "acknowledgement_timeout = \"5m\"");
@@ -125,6 +128,7 @@ fn messages_to_a_silent_client_are_safe_within_a_second() {
 
 #[test]
 fn message_given_to_one_of_two_clients_survives_a_killed_node() {
+    simulated!();
     for is_at_home in [true, false] {
         let mut nodes = start_with_home_first(3, "");
         if !is_at_home {
@@ -156,6 +160,7 @@ fn message_given_to_one_of_two_clients_survives_a_killed_node() {
 
 #[test]
 fn delivered_message_is_not_returned_when_offline_storage_is_full() {
+    simulated!();
     let mut nodes = Nodes::prepare(1, "[session_manager]\noffline_messages_max = 0");
     nodes.list[0].start();
     nodes.account("romeo", "r0m30");
@@ -204,6 +209,7 @@ fn long_message(number: usize, bytes: usize) -> String {
 
 #[test]
 fn queued_long_messages_move_with_a_resumed_session() {
+    simulated!();
     const COUNT: usize = 12;
     let nodes = start(2, "outbox_bytes_max = \"64KiB\"");
     let mut phone = slow_phone(&nodes);
@@ -221,6 +227,7 @@ fn queued_long_messages_move_with_a_resumed_session() {
 
 #[test]
 fn slow_reader_is_disconnected_and_can_resume() {
+    simulated!();
     const COUNT: usize = 5;
     let nodes = start(1, "outbox_bytes_max = \"64KiB\"");
     let mut phone = slow_phone(&nodes);
@@ -244,6 +251,7 @@ fn slow_reader_is_disconnected_and_can_resume() {
 
 #[test]
 fn message_is_stored_when_both_clients_are_lost() {
+    simulated!();
     let nodes = start(1, "resume_time_max = \"4s\"\nacknowledgement_timeout = \"1s\"");
     let mut phone = ResumableClient::online(&nodes, 0, "phone");
     let mut desk = ResumableClient::online(&nodes, 0, "desk");

@@ -1,6 +1,8 @@
 //! The session of a client that can be woken by push waits much longer than others, and its client
 //! is woken when the server ends it.
 
+use jabiru_simulator::simulated;
+
 use crate::support::component::Component;
 use crate::support::crowds::{enter_room, open_room, room_message};
 use crate::support::raw::Raw;
@@ -45,6 +47,7 @@ fn wait_until_away(nodes: &Nodes) {
 
 #[test]
 fn sleeping_phone_outlasts_other_sessions_and_its_node() {
+    simulated!();
     let mut nodes = start(2, "resume_time_max = \"3s\"");
     let mut service = service(&nodes, 1);
     let mut phone = fall_asleep(&nodes);
@@ -65,6 +68,7 @@ fn sleeping_phone_outlasts_other_sessions_and_its_node() {
 
 #[test]
 fn phone_is_told_its_time_and_woken_when_that_is_over() {
+    simulated!();
     let nodes = start(1, "resume_time_max = \"1s\"\nresume_time_with_push_max = \"2s\"");
     let mut service = service(&nodes, 0);
     let mut phone = fall_asleep(&nodes);
@@ -80,6 +84,7 @@ fn phone_is_told_its_time_and_woken_when_that_is_over() {
 
 #[test]
 fn phone_is_woken_after_a_restart_of_all_nodes() {
+    simulated!();
     let mut nodes = start(1, "");
     let _phone = fall_asleep(&nodes);
     wait_until_away(&nodes);
@@ -109,6 +114,7 @@ fn sleep_in_room(nodes: &Nodes) -> (ResumableClient, Raw) {
 
 #[test]
 fn sleeping_phone_keeps_its_messages_and_the_latest_presence_from_node_to_node() {
+    simulated!();
     let mut nodes = start(3, "");
     let (mut phone, mut juliet) = sleep_in_room(&nodes);
     for number in 1..=3 {
@@ -133,6 +139,7 @@ fn sleeping_phone_keeps_its_messages_and_the_latest_presence_from_node_to_node()
 
 #[test]
 fn phone_is_woken_when_too_much_waits_for_it() {
+    simulated!();
     let nodes = start(1, "outbox_bytes_max = \"16KiB\"");
     let mut service = service(&nodes, 0);
     let (mut phone, mut juliet) = sleep_in_room(&nodes);
@@ -148,6 +155,7 @@ fn phone_is_woken_when_too_much_waits_for_it() {
 
 #[test]
 fn phone_is_woken_when_both_nodes_with_its_session_are_killed() {
+    simulated!();
     let mut nodes = start(3, "");
     let mut service = service(&nodes, 2);
     let (mut phone, _juliet) = sleep_in_room(&nodes);
@@ -162,6 +170,7 @@ fn phone_is_woken_when_both_nodes_with_its_session_are_killed() {
 
 #[test]
 fn stop_without_time_leaves_sessions_to_their_backup_nodes() {
+    simulated!();
     let mut nodes = start(2, "");
     nodes.list[0].configure("[server]\n", "[server]\nstop_time_max = \"0s\"\n");
     nodes.list[0].jabiru(&["reload"], "");

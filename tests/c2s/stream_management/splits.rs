@@ -2,6 +2,8 @@
 //! or is ended so that its client catches up. Two nodes that are frozen in turn are the two sides of
 //! a split.
 
+use jabiru_simulator::simulated;
+
 use super::backups::{
     check_nobody_noticed, enter, meet, resume, say, store_for_two_devices, two_devices,
 };
@@ -40,6 +42,7 @@ fn sender(nodes: &Nodes, at: usize) -> Raw {
 
 #[test]
 fn session_of_a_frozen_node_gets_what_it_has_missed() {
+    simulated!();
     let nodes = start(3, "");
     let (mut romeo, mut juliet) = meet(&nodes);
     freeze(&nodes, 0);
@@ -60,6 +63,7 @@ fn session_of_a_frozen_node_gets_what_it_has_missed() {
 
 #[test]
 fn session_without_a_copy_is_ended_if_it_has_missed_a_message() {
+    simulated!();
     let nodes = start(2, "");
     let [mut phone, mut desk] = [(0, "phone"), (1, "desk")].map(|(at, resource)| {
         let mut raw = Raw::direct(&nodes.list[at]);
@@ -80,6 +84,7 @@ fn session_without_a_copy_is_ended_if_it_has_missed_a_message() {
 
 #[test]
 fn session_without_a_copy_gets_the_presence_that_it_has_missed() {
+    simulated!();
     let nodes = start(2, "");
     let mut phone = Raw::direct(&nodes.list[0]);
     phone.bind("romeo", "r0m30", "phone");
@@ -95,6 +100,7 @@ fn session_without_a_copy_gets_the_presence_that_it_has_missed() {
 
 #[test]
 fn session_is_ended_for_good_if_it_has_missed_a_roster_change() {
+    simulated!();
     let nodes = start(2, "");
     let mut romeo = romeo(&nodes);
     let request = "<iq type='get' id='roster'><query xmlns='jabber:iq:roster'/></iq>";
@@ -112,6 +118,7 @@ fn session_is_ended_for_good_if_it_has_missed_a_roster_change() {
 
 #[test]
 fn neither_of_two_devices_goes_on_without_a_message_that_was_stored_for_both() {
+    simulated!();
     let nodes = start(2, "");
     let devices = two_devices(&nodes);
     freeze(&nodes, 0);
@@ -130,6 +137,7 @@ fn neither_of_two_devices_goes_on_without_a_message_that_was_stored_for_both() {
 
 #[test]
 fn outdated_copy_is_not_resumed() {
+    simulated!();
     let nodes = start_with(2, "", "[archive]\nenabled = true\n");
     let mut romeo = romeo(&nodes);
     freeze(&nodes, 1);
@@ -144,6 +152,7 @@ fn outdated_copy_is_not_resumed() {
 
 #[test]
 fn client_that_returns_from_the_other_side_is_not_resumed() {
+    simulated!();
     let nodes = start(2, "");
     let mut romeo = romeo(&nodes);
     freeze(&nodes, 1);
@@ -161,6 +170,7 @@ fn client_that_returns_from_the_other_side_is_not_resumed() {
 
 #[test]
 fn session_with_the_connection_stays_and_gets_the_queue_of_the_other_side() {
+    simulated!();
     let nodes = start(2, "");
     let mut romeo = romeo(&nodes);
     freeze(&nodes, 1);
@@ -185,6 +195,7 @@ fn session_with_the_connection_stays_and_gets_the_queue_of_the_other_side() {
 
 #[test]
 fn new_session_gets_what_a_room_has_said_to_its_address_on_the_other_side() {
+    simulated!();
     let nodes = start(2, "");
     let (mut romeo, _juliet) = meet(&nodes);
     // unacknowledged messages would be passed on to the new session

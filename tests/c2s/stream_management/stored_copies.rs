@@ -1,6 +1,8 @@
 //! Copies of unacknowledged messages stay in the offline store, however often the connection is
 //! lost. They are deleted when the client acknowledges them.
 
+use jabiru_simulator::simulated;
+
 use super::silent_clients::juliet_with_acks;
 use super::{
     ResumableClient, juliet, message_numbers, send_numbered, start, start_with_home_first,
@@ -50,6 +52,7 @@ fn moved_phone(nodes: &Nodes) -> ResumableClient {
 
 #[test]
 fn stored_message_survives_two_lost_connections() {
+    simulated!();
     let nodes = start(1, "resume_time_max = \"2s\"");
     send_numbered(&mut juliet(&nodes, 0), "romeo@localhost", 1);
     wait_for("the message is stored", || stored_count(&nodes, 0) == 1);
@@ -74,6 +77,7 @@ fn stored_message_survives_two_lost_connections() {
 
 #[test]
 fn stored_copy_is_deleted_when_both_clients_acknowledge() {
+    simulated!();
     let nodes = start(1, "");
     let mut phone = ResumableClient::online(&nodes, 0, "phone");
     let mut tablet = ResumableClient::online(&nodes, 0, "tablet");
@@ -93,6 +97,7 @@ fn stored_copy_is_deleted_when_both_clients_acknowledge() {
 
 #[test]
 fn message_of_a_moved_session_survives_the_new_node() {
+    simulated!();
     let mut nodes = start_with_home_first(3, "");
     let _phone = moved_phone(&nodes);
     nodes.list[1].kill();
@@ -106,6 +111,7 @@ fn message_of_a_moved_session_survives_the_new_node() {
 
 #[test]
 fn message_of_a_moved_session_survives_the_session() {
+    simulated!();
     let nodes = start_with_home_first(2, "resume_time_max = \"2s\"");
     let phone = moved_phone(&nodes);
     drop(phone);
@@ -119,6 +125,7 @@ fn message_of_a_moved_session_survives_the_session() {
 
 #[test]
 fn another_device_receives_messages_of_a_lost_one() {
+    simulated!();
     let nodes = start(1, "");
     let mut phone = ResumableClient::online(&nodes, 0, "phone");
     phone.acknowledge();
