@@ -131,6 +131,8 @@ fn removal_is_continued_when_the_node_that_began_it_is_killed() {
     wait_for("the name is free", || run(&add, "newcomer").status.success());
     let mut newcomer = log_in(other, "romeo", "newcomer", "a");
     rooms.into_iter().for_each(|room| check_kept_out(&mut newcomer, room));
+    // a removal that was queued behind the new account's creation must have spared it
+    other.jabiru(&["user", "password", "romeo@localhost"], "another");
 }
 
 #[test]

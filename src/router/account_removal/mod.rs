@@ -427,15 +427,26 @@ impl AccountRemoval {
         let this = Arc::clone(&self.router.removal);
         let name = account.clone();
         let queued = self.router.account_queues.push(name.as_str(), async move {
-            match this.remove_account(&account).await {
+            match this.remove_if_marked(&account).await {
                 // another node has already removed it
-                Ok(_) | Err(AccountCommandError::Change(ChangeError::Missing)) => {}
+                Ok(()) | Err(AccountCommandError::Change(ChangeError::Missing)) => {}
                 Err(error) => warn!(%account, %error, "cannot remove an account yet"),
             }
         });
         if queued.is_err() {
             warn!(account = %name, "cannot remove an account yet: account queue is full");
         }
+    }
+
+    /// An earlier job in the account queue may have completed the removal, and given the name to a
+    /// new account.
+    async fn remove_if_marked(&self, account: &BareJid) -> Result<(), AccountCommandError> {
+        // this node's disk may get the account's row later than other disks
+        self.modules.durable.flush().await;
+        if self.modules.accounts.is_being_removed(account)? {
+            self.remove_account(account).await?;
+        }
+        Ok(())
     }
 
     /// Whether this node has received the database rows of all connected nodes. Until it has, an
