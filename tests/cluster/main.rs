@@ -1,4 +1,4 @@
-//! The cluster on real sockets: membership, durable tables, failover, drains, load balancers, and
+//! The cluster: membership, durable tables, failover, drains, load balancers, and
 //! faults of processes and networks.
 
 #![allow(clippy::disallowed_methods, reason = "only the product must use `jabiru_host`")]
@@ -24,6 +24,7 @@ mod faults;
 mod hanging_rooms;
 mod load_balancers;
 mod membership;
+mod power_loss;
 mod receipts;
 mod released_data;
 mod simulated_peer;

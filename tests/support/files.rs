@@ -32,7 +32,7 @@ pub fn send_request_to(port: u16, method: &str, url: &str, headers: &str, body: 
     exchange(Raw::https(port), method, url, headers, body)
 }
 
-fn exchange(mut http: Raw, method: &str, url: &str, headers: &str, body: &[u8]) -> Response {
+pub fn exchange(mut http: Raw, method: &str, url: &str, headers: &str, body: &[u8]) -> Response {
     let path = url.splitn(4, '/').nth(3).expect("a path");
     let head = format!("{method} /{path} HTTP/1.1\r\nHost: localhost\r\n{headers}\r\n");
     http.send(&[head.as_bytes(), body].concat());
