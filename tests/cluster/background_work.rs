@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use jabiru::util::unix_time::now_seconds;
 use jabiru_host::fs;
+use jabiru_simulator::simulated;
 
 use crate::copies::{log_in, slot, stored, upload};
 use crate::support::files::put;
@@ -35,6 +36,7 @@ fn plant_file(node: &Node, stamp: u64) -> PathBuf {
 
 #[test]
 fn uploads_and_regular_counts_do_not_read_the_old_files() {
+    simulated!();
     // the scrub, which is followed by a count of all files, takes minutes for so many
     const FILES: u64 = 10_000;
     const PROFILE_BIT: u64 = 1 << 36;
@@ -63,6 +65,7 @@ fn uploads_and_regular_counts_do_not_read_the_old_files() {
 
 #[test]
 fn restart_of_another_node_lists_only_the_files_near_a_missing_one() {
+    simulated!();
     // the scrub, which is followed by a count of all files, takes a minute for so many
     const FILES: u64 = 3_000;
     let mut nodes = Nodes::prepare(2, EMBEDDED);
@@ -100,6 +103,7 @@ fn upload_that_vanishes_from_a_running_node_is_fetched_again() {
 
 #[test]
 fn upload_without_any_copy_is_reported_until_it_is_restored() {
+    simulated!();
     let mut nodes = Nodes::prepare(1, EMBEDDED);
     start_all(&mut nodes, "files:soon:1000000");
     nodes.account("romeo", "secret");
@@ -121,6 +125,7 @@ fn upload_without_any_copy_is_reported_until_it_is_restored() {
 
 #[test]
 fn checksum_whose_row_fails_at_the_upload_is_stored_later() {
+    simulated!();
     let mut nodes = Nodes::prepare(1, EMBEDDED);
     let rule = nodes.folder.path().join("rule");
     start_all(&mut nodes, &format!("change:@{}", rule.display()));
@@ -150,6 +155,7 @@ fn wait_for_check(node: &Node) {
 
 #[test]
 fn all_archives_are_checked_again_only_for_other_limits() {
+    simulated!();
     const ACCOUNTS: usize = 10 * CIRCLE;
     let mut nodes = Nodes::start_with(1, EMBEDDED);
     let node = &mut nodes.list[0];
@@ -171,8 +177,8 @@ fn all_archives_are_checked_again_only_for_other_limits() {
 }
 
 #[test]
-#[ignore = "messages are kept for at least a minute"]
 fn messages_of_a_domain_with_a_shorter_time_are_deleted_when_they_expire() {
+    simulated!();
     let sections = format!("{EMBEDDED}[domain.localhost.archive]\nkeep = \"1m\"\n");
     let mut nodes = Nodes::start_with(1, &sections);
     let node = &mut nodes.list[0];
@@ -183,7 +189,11 @@ fn messages_of_a_domain_with_a_shorter_time_are_deleted_when_they_expire() {
     // after a restart, the archives count as unchanged
     node.kill();
     node.start();
-    wait_within(STEP_TIME_MAX * 2, "the messages have expired", || count(node) == 0);
+    wait_within(STEP_TIME_MAX * 2, "the messages have expired", || {
+        // an export costs CPU time, and virtual time costs none
+        std::thread::sleep(STEP_TIME_MAX / 12);
+        count(node) == 0
+    });
     wait_for_check(node);
     // messages that were only hidden would come back
     node.configure("keep = \"1m\"", "keep = \"9h\"");
@@ -194,6 +204,7 @@ fn messages_of_a_domain_with_a_shorter_time_are_deleted_when_they_expire() {
 
 #[test]
 fn restart_of_another_node_does_not_make_a_node_read_old_removals() {
+    simulated!();
     const REMOVED: usize = 20;
     let mut nodes = Nodes::prepare(2, EMBEDDED);
     nodes.list.iter_mut().for_each(|node| node.placement.shift_clock("-3h"));
@@ -220,8 +231,8 @@ fn restart_of_another_node_does_not_make_a_node_read_old_removals() {
 }
 
 #[test]
-#[ignore = "the adoption has to outlast timeouts of 20 s"]
 fn client_resumes_during_a_slow_adoption() {
+    simulated!();
     let mut nodes = Nodes::prepare(3, "[archive]\n");
     start_all(&mut nodes, "adoption:slow:23");
     nodes.account("romeo", "r0m30");

@@ -4,6 +4,7 @@
 use std::path::PathBuf;
 
 use jabiru_host::fs;
+use jabiru_simulator::simulated;
 
 use crate::drain::run_command;
 use crate::support::files::{get, put};
@@ -108,6 +109,7 @@ fn expect_all(node: &Node, uploads: &[Upload]) {
 
 #[test]
 fn nodes_are_replaced_one_by_one_whenever_all_agree() {
+    simulated!();
     let (mut nodes, uploads) = start_with_data(3, 3);
     for at in 0..3 {
         replace(&mut nodes.list[at]);
@@ -121,6 +123,7 @@ fn nodes_are_replaced_one_by_one_whenever_all_agree() {
 
 #[test]
 fn old_nodes_leave_and_new_nodes_have_everything() {
+    simulated!();
     let (mut nodes, uploads) = start_with_data(4, 2);
     for (old, new) in [(0, 2), (1, 3)] {
         nodes.list[new].start();
@@ -140,6 +143,7 @@ fn old_nodes_leave_and_new_nodes_have_everything() {
 
 #[test]
 fn deleted_and_emptied_archive_files_are_fetched_again() {
+    simulated!();
     let (mut nodes, uploads) = start_with_data(2, 2);
     // the second node has only what the first has fetched again
     for (at, is_deleted) in [(0, true), (1, false)] {
@@ -160,6 +164,7 @@ fn deleted_and_emptied_archive_files_are_fetched_again() {
 
 #[test]
 fn node_whose_archive_reads_fail_never_answers_with_a_hole() {
+    simulated!();
     let (mut nodes, _) = start_with_data(2, 2);
     for at in 0..2 {
         let node = &mut nodes.list[at];
@@ -177,6 +182,7 @@ fn node_whose_archive_reads_fail_never_answers_with_a_hole() {
 
 #[test]
 fn damaged_and_deleted_uploads_are_fetched_again() {
+    simulated!();
     let (mut nodes, uploads) = start_with_data(2, 2);
     let node = &mut nodes.list[1];
     node.stop();
@@ -196,6 +202,7 @@ fn damaged_and_deleted_uploads_are_fetched_again() {
 
 #[test]
 fn upload_whose_client_disconnects_at_the_end_gets_its_copies() {
+    simulated!();
     let nodes = Nodes::start(2);
     nodes.account("romeo", "secret");
     let mut romeo = log_in(&nodes.list[0], "romeo");
@@ -217,6 +224,7 @@ fn upload_whose_client_disconnects_at_the_end_gets_its_copies() {
 
 #[test]
 fn node_is_safe_to_stop_only_while_the_others_have_everything() {
+    simulated!();
     let (mut nodes, _) = start_with_data(2, 2);
     let ask = |node: &Node, wait| run_command(node, &["ready", "--safe-to-stop", "--wait", wait]);
     assert_eq!(ask(&nodes.list[0], "30s"), (0, "safe to stop\n".into()));
@@ -234,6 +242,7 @@ fn node_is_safe_to_stop_only_while_the_others_have_everything() {
 
 #[test]
 fn backup_brings_files_and_archives_back_to_an_empty_cluster() {
+    simulated!();
     let (mut nodes, uploads) = start_with_data(2, 2);
     let path = |name: &str| nodes.folder.path().join(name).display().to_string();
     let (full, without_files) = (path("full"), path("without-files"));
@@ -254,6 +263,7 @@ fn backup_brings_files_and_archives_back_to_an_empty_cluster() {
 
 #[test]
 fn export_has_restored_messages_while_archives_are_off() {
+    simulated!();
     let (mut nodes, _) = start_with_data(1, 1);
     let backup = nodes.folder.path().join("backup").display().to_string();
     let node = &mut nodes.list[0];

@@ -4,6 +4,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::thread;
 
 use jabiru_host::net::blocking::{TcpStream, UnixStream};
+use jabiru_simulator::simulated;
 
 use crate::crowd::name;
 use crate::support::raw::{HEADER, Raw, open_and_close};
@@ -65,6 +66,7 @@ pub(crate) fn run_command(node: &Node, args: &[&str]) -> (i32, String) {
 
 #[test]
 fn messages_sent_while_a_node_stops_are_not_lost() {
+    simulated!();
     let mut nodes = Nodes::start(2);
     ["romeo", "juliet", "nurse"].iter().for_each(|user| nodes.account(user, "secret"));
     let mut romeo = log_in_available(&nodes.list[0], "romeo", "orchard");
@@ -98,6 +100,7 @@ fn messages_sent_while_a_node_stops_are_not_lost() {
 
 #[test]
 fn last_node_stores_messages_before_it_stops() {
+    simulated!();
     const FRIENDS: usize = 20;
     let mut nodes = Nodes::start(1);
     nodes.account("romeo", "secret");
@@ -128,6 +131,7 @@ const FREEZE_TIME: std::time::Duration = std::time::Duration::from_millis(450);
 
 #[test]
 fn stopping_node_waits_for_its_deliveries() {
+    simulated!();
     let mut nodes = Nodes::start(2);
     ["romeo", "juliet"].iter().for_each(|user| nodes.account(user, "secret"));
     let mut romeo = log_in_available(&nodes.list[0], "romeo", "orchard");
@@ -163,6 +167,7 @@ fn sigterm_stops_a_node_in_order() {
 
 #[test]
 fn drained_node_redirects_clients() {
+    simulated!();
     let mut nodes = Nodes::prepare(3, "");
     // two of the three nodes have a public address; the other of the two gets the clients
     for at in [0, 1] {
@@ -234,6 +239,7 @@ fn drained_node_redirects_clients() {
 
 #[test]
 fn draining_all_nodes_keeps_the_service_available() {
+    simulated!();
     let nodes = Nodes::start(2);
     nodes.account("romeo", "secret");
     let [n0, n1] = [&nodes.list[0], &nodes.list[1]];

@@ -5,14 +5,16 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use jabiru_host::fs;
+use jabiru_simulator::simulated;
 
-use crate::support::deadline::{wait_for_exit, wait_for_output};
+use crate::support::deadline::wait_for_output;
 use crate::support::disk::SmallDisk;
 use crate::support::raw::Raw;
 use crate::support::{self, DOMAIN, JABIRU, Nodes, run, wait_for};
 
 #[test]
 fn thawed_node_does_not_remove_an_account_that_was_created_again() {
+    simulated!();
     let nodes = Nodes::start_with(3, "[archive]\n");
     // so many that the frozen node is the home node of some
     let users: Vec<String> = (0..12).map(|number| format!("u{number}")).collect();
@@ -38,6 +40,7 @@ fn thawed_node_does_not_remove_an_account_that_was_created_again() {
 
 #[test]
 fn concurrent_changes_of_one_row_converge() {
+    simulated!();
     let nodes = Nodes::start(3);
     for user in 0..4 {
         nodes.account(&format!("u{user}"), "first");
@@ -56,19 +59,14 @@ fn concurrent_changes_of_one_row_converge() {
                 1 => ("add", vec![jid, file.clone()]),
                 _ => ("password", vec![jid, file.clone()]),
             };
-            Command::new(JABIRU)
-                .args(["user", &socket, subcommand])
-                .args(rest)
-                .stdin(Stdio::null())
-                .stdout(Stdio::null())
-                .stderr(Stdio::null())
-                .spawn()
-                .expect("the process starts")
+            let mut args = vec!["user", &socket, subcommand];
+            args.extend(rest.iter().map(String::as_str));
+            support::program::start("command", node.placement.host, &args, &[], "")
         })
         .collect();
-    for mut change in changes {
+    for change in changes {
         // some must fail, because the account exists already, or does not exist
-        wait_for_exit(&mut change);
+        change.wait();
     }
     nodes.wait_until_all_agree();
     let lists: Vec<String> =
@@ -222,6 +220,7 @@ fn backup_restores_missing_rows_and_optionally_older_values() {
 /// brings back a login token.
 #[test]
 fn backup_does_not_restore_lifted_blocks_or_revoked_tokens() {
+    simulated!();
     let mut nodes = Nodes::start(1);
     nodes.account("romeo", "r0m30");
     let token_request = "<user-agent id='phone'/>\
@@ -266,6 +265,7 @@ fn backup_does_not_restore_lifted_blocks_or_revoked_tokens() {
 
 #[test]
 fn node_away_for_too_long_drops_deleted_rows() {
+    simulated!();
     let mut nodes = Nodes::prepare(3, "");
     for node in &nodes.list {
         node.configure("[cluster]\n", "[cluster]\ntombstones_kept = \"4s\"\n");
@@ -334,6 +334,7 @@ fn copy(from: &Path, to: &Path) {
 
 #[test]
 fn corrupted_rows_are_fetched_from_another_node() {
+    simulated!();
     let mut nodes = Nodes::start(2);
     nodes.account("romeo", "secret");
     nodes.wait_until_all_agree();

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use jabiru_host::fs;
+use jabiru_simulator::simulated;
 
 use crate::support::raw::Raw;
 use crate::support::wire::attribute;
@@ -59,6 +60,7 @@ fn note_to_self(raw: &mut Raw, text: &str) {
 
 #[test]
 fn retracted_and_purged_messages_and_closed_rooms_are_erased() {
+    simulated!();
     let nodes = start("");
     let mut romeo = log_in(&nodes);
     let x = "<x xmlns='http://jabber.org/protocol/muc'/>";
@@ -113,6 +115,7 @@ fn archive_ids(answer: &str) -> Vec<&str> {
 
 #[test]
 fn message_that_its_author_retracts_leaves_both_archives_and_the_offline_store() {
+    simulated!();
     let mut nodes = start("");
     ["juliet", "tybalt"].iter().for_each(|user| nodes.account(user, "secret"));
     let (mut romeo, mut tybalt) = (log_in(&nodes), Raw::direct(&nodes.list[1]));
@@ -144,6 +147,7 @@ fn message_that_its_author_retracts_leaves_both_archives_and_the_offline_store()
 
 #[test]
 fn retracted_offline_message_is_removed_without_archives() {
+    simulated!();
     let mut nodes = Nodes::prepare(1, "[archive]\nenabled = false");
     nodes.list[0].placement.set("JABIRU_FAULT", "erase:soon:9");
     nodes.list[0].start();
@@ -159,6 +163,7 @@ fn retracted_offline_message_is_removed_without_archives() {
 
 #[test]
 fn former_account_is_erased_although_its_name_is_used_again() {
+    simulated!();
     let mut nodes = start("");
     note_to_self(&mut log_in(&nodes), "text-of-former");
     wait_for_disks(&nodes, "text-of-former", 3);
@@ -173,6 +178,7 @@ fn former_account_is_erased_although_its_name_is_used_again() {
 
 #[test]
 fn every_keeper_frees_the_space_of_an_archive_over_its_limit() {
+    simulated!();
     let nodes = start("messages_max = 10");
     let (mut romeo, filler) = (log_in(&nodes), "x".repeat(2_000));
     for number in 0..100 {

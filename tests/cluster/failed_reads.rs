@@ -1,5 +1,7 @@
 //! A read that fails is an error: never an empty list, a refusal that lasts, or a permission.
 
+use jabiru_simulator::simulated;
+
 use crate::support::Nodes;
 use crate::support::raw::{HEADER, Raw};
 
@@ -42,6 +44,7 @@ fn expect_wait(raw: &mut Raw) {
 
 #[test]
 fn unreadable_block_list_lets_nothing_pass() {
+    simulated!();
     let nodes = start(BLOCKED);
     let mut juliet = log_in(&nodes, "juliet");
     juliet.send(MESSAGE);
@@ -50,6 +53,7 @@ fn unreadable_block_list_lets_nothing_pass() {
 
 #[test]
 fn unreadable_account_cannot_log_in_and_gets_no_message() {
+    simulated!();
     let nodes = start(ACCOUNTS);
     let mut romeo = Raw::direct(&nodes.list[0]);
     romeo.send(HEADER.as_bytes());
@@ -66,6 +70,7 @@ fn unreadable_account_cannot_log_in_and_gets_no_message() {
 
 #[test]
 fn unreadable_subscriptions_are_not_taken_for_none() {
+    simulated!();
     let nodes = start(SUBSCRIPTIONS);
     let mut romeo = log_in(&nodes, "romeo");
     romeo.send(b"<presence/>");

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use jabiru_host::fs;
+use jabiru_simulator::simulated;
 
 use crate::support::postgres::{self, Postgres};
 use crate::support::raw::Raw;
@@ -84,6 +85,7 @@ fn flood(heavy: &mut Raw, to: &str) -> usize {
 
 #[test]
 fn hanging_disks_stop_the_heavy_sender_and_archives_miss_nothing() {
+    simulated!();
     let mut nodes = Nodes::prepare(3, UNLIMITED);
     let disks: Vec<_> =
         nodes.list.iter_mut().map(|node| node.placement.slow_disk(&node.folder)).collect();
@@ -173,6 +175,7 @@ fn check_offline_messages(config: &str) {
 
 #[test]
 fn unstored_offline_message_is_returned_or_kept_without_an_acknowledgement() {
+    simulated!();
     std::thread::scope(|scope| {
         for config in ["", "[archive]\nenabled = false\n"] {
             scope.spawn(move || check_offline_messages(config));
@@ -219,6 +222,7 @@ fn offline_messages_of_senders_who_leave_outlast_an_outage_of_the_database() {
 
 #[test]
 fn request_whose_row_is_not_stored_gets_an_error() {
+    simulated!();
     let (nodes, rule) = start_fallible(1, "", &["romeo", "juliet"]);
     let mut romeo = log_in(&nodes.list[0], "romeo");
     romeo.send(b"<presence/>");

@@ -1,13 +1,15 @@
 //! Other nodes take rooms over while their changes wait for the disks.
 
+use jabiru_simulator::simulated;
+
 use crate::support::raw::Raw;
 use crate::support::{Node, Nodes, wait_for};
 
 const MUC: &str = "http://jabber.org/protocol/muc";
 
 #[test]
-#[ignore = "the disks must hang for 20 s"]
 fn ban_that_has_waited_for_the_disks_holds_in_the_open_room() {
+    simulated!();
     let mut nodes = Nodes::prepare(3, "");
     let disks: Vec<_> =
         nodes.list.iter_mut().map(|node| node.placement.slow_disk(&node.folder)).collect();

@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use jabiru_host::fs;
 use jabiru_host::net::blocking::{TcpListener, TcpStream};
+use jabiru_simulator::simulated;
 
 use crate::drain::run_command;
 use crate::support::raw::Raw;
@@ -55,6 +56,7 @@ fn states(nodes: &Nodes, at: usize) -> Vec<String> {
 
 #[test]
 fn running_nodes_join_without_losing_accounts() {
+    simulated!();
     let mut nodes = prepare_without_seeds(3);
     nodes.list.iter_mut().for_each(support::Node::start);
     for (at, user) in ["romeo", "juliet", "nurse"].into_iter().enumerate() {
@@ -84,6 +86,7 @@ fn running_nodes_join_without_losing_accounts() {
 
 #[test]
 fn three_nodes_join_at_once_while_users_chat() {
+    simulated!();
     const COUNT: usize = 2_000;
     let mut nodes = prepare_without_seeds(4);
     nodes.list.iter_mut().for_each(support::Node::start);
@@ -128,6 +131,7 @@ fn three_nodes_join_at_once_while_users_chat() {
 
 #[test]
 fn node_leaves_and_joins_again() {
+    simulated!();
     let mut nodes = Nodes::start(3);
     add_account(&nodes, 0, "romeo");
     nodes.wait_until_all_agree();
@@ -144,10 +148,8 @@ fn node_leaves_and_joins_again() {
             });
         }
     });
-    let store =
-        std::fs::File::open(nodes.list[2].folder.join("data/store.redb")).expect("its store");
-    let lock = rustix::fs::FlockOperation::NonBlockingLockExclusive;
-    rustix::fs::flock(&store, lock).expect("the store is unlocked when the command returns");
+    let store = fs::File::open(nodes.list[2].folder.join("data/store.redb")).expect("its store");
+    store.try_lock().expect("the store is unlocked when the command returns");
     drop(store);
     assert_eq!(nodes.list[2].wait(), Some(0), "the node exits cleanly");
     nodes.wait_until_all_agree();
@@ -184,6 +186,7 @@ fn refuses_clients(node: &support::Node) -> bool {
 
 #[test]
 fn removed_node_refuses_clients() {
+    simulated!();
     let mut nodes = Nodes::start(2);
     add_account(&nodes, 0, "romeo");
     nodes.list[1].jabiru(&["leave"], "");
@@ -230,6 +233,7 @@ fn not_ready_reason(node: &support::Node) -> Option<String> {
 
 #[test]
 fn new_node_serves_only_after_join_or_bootstrap() {
+    simulated!();
     let mut nodes = Nodes::prepare(3, "");
     for node in &nodes.list[1..] {
         let cookie = node.folder.join("cookie");
@@ -276,6 +280,7 @@ fn refused_status(node: &support::Node) -> String {
 
 #[test]
 fn lost_node_is_reported_until_it_returns_or_is_removed() {
+    simulated!();
     let mut nodes = Nodes::start(3);
     let metric_is = |nodes: &Nodes, count: usize| {
         let line = format!("jabiru_cluster_nodes_gone {count}");
@@ -306,6 +311,7 @@ fn lost_node_is_reported_until_it_returns_or_is_removed() {
 
 #[test]
 fn removed_dead_node_cannot_return_by_itself() {
+    simulated!();
     let mut nodes = Nodes::start(3);
     nodes.list[2].kill();
     wait_for("the node is gone", || states(&nodes, 0) == ["n0 serving", "n1 serving", "n2 gone"]);
@@ -325,6 +331,7 @@ fn removed_dead_node_cannot_return_by_itself() {
 
 #[test]
 fn second_node_with_the_same_name_is_refused() {
+    simulated!();
     let mut nodes = Nodes::start(2);
     let before = nodes.list[0].status().expect("a status")["nodes"].clone();
     // a copy of a machine with its disk
@@ -376,6 +383,7 @@ fn second_node_with_the_same_name_is_refused() {
 
 #[test]
 fn cookie_is_changed_without_downtime() {
+    simulated!();
     let mut nodes = Nodes::start(3);
     let path = nodes.folder.path().join("cookie");
     let old = fs::read_to_string(&path).expect("a cookie").trim().to_owned();
@@ -429,6 +437,7 @@ fn cookie_is_changed_without_downtime() {
 
 #[test]
 fn status_reports_different_configurations() {
+    simulated!();
     let mut nodes = Nodes::prepare(2, "");
     nodes.list[1].configure("[sasl]", "[register]\nenabled = true\n[sasl]");
     nodes.list.iter_mut().for_each(support::Node::start);
@@ -440,6 +449,7 @@ fn status_reports_different_configurations() {
 
 #[test]
 fn node_moves_to_another_address() {
+    simulated!();
     let mut nodes = Nodes::start(3);
     let ports = support::ports();
     let node = &mut nodes.list[2];
@@ -475,6 +485,7 @@ fn copy_all(from: &std::path::Path, to: &std::path::Path) {
 
 #[test]
 fn silent_seed_is_reported() {
+    simulated!();
     let mut nodes = Nodes::prepare(2, "");
     let host = nodes.list[0].placement.host;
     let seed = format!("{host}:{}", support::free_port());

@@ -2,6 +2,7 @@
 
 use jabiru_host::fs;
 use jabiru_host::net::blocking::TcpListener;
+use jabiru_simulator::simulated;
 
 use crate::drain::run_command;
 use crate::failed_writes::{OFFLINE, acknowledged, log_in, say, start_fallible, with_acks};
@@ -11,6 +12,7 @@ use crate::support::{Nodes, temp_file, wait_for};
 /// One of the two senders is at the recipient's home node.
 #[test]
 fn message_that_is_refused_after_the_close_is_not_acknowledged() {
+    simulated!();
     let config = "[session_manager]\noffline_messages_max = 2\n";
     let (nodes, _) = start_fallible(2, config, &["romeo", "juliet"]);
     nodes.list[0].jabiru(&["send", "juliet@localhost", "romeo@localhost", "fills it"], "");
@@ -24,6 +26,7 @@ fn message_that_is_refused_after_the_close_is_not_acknowledged() {
 
 #[test]
 fn many_unstored_offline_messages_are_kept_without_an_acknowledgement() {
+    simulated!();
     const COUNT: usize = 300;
     let config = "[session_manager]\noffline_messages_max = 10000\n";
     let (nodes, rule) = start_fallible(2, config, &["romeo", "juliet"]);
@@ -46,6 +49,7 @@ fn many_unstored_offline_messages_are_kept_without_an_acknowledgement() {
 
 #[test]
 fn read_marker_that_is_not_stored_is_an_error_before_the_acknowledgement() {
+    simulated!();
     let (nodes, rule) = start_fallible(2, "", &["romeo", "juliet"]);
     for node in &nodes.list {
         let marker = format!(
@@ -66,6 +70,7 @@ fn read_marker_that_is_not_stored_is_an_error_before_the_acknowledgement() {
 
 #[test]
 fn messages_wait_for_their_webhook_events_and_are_refused_at_a_full_queue() {
+    simulated!();
     const ROOM: &str = "hall@conference.localhost";
     let receiver = TcpListener::bind("127.0.0.1:0").expect("a port");
     let secret = temp_file();
@@ -114,6 +119,7 @@ fn messages_wait_for_their_webhook_events_and_are_refused_at_a_full_queue() {
 
 #[test]
 fn message_of_an_operator_is_sent_when_its_archive_has_it() {
+    simulated!();
     let mut nodes = Nodes::prepare(1, "");
     let disk = nodes.list[0].placement.slow_disk(nodes.folder.path());
     nodes.list[0].start();

@@ -2,8 +2,9 @@
 
 mod over_time;
 
-use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
+
+use jabiru_simulator::simulated;
 
 use crate::support::postgres::{self, Postgres};
 use crate::support::raw::Raw;
@@ -255,9 +256,12 @@ fn fill_with_each_kind(nodes: &Nodes, stored: impl Fn() -> u64) -> Vec<(&'static
 
 #[test]
 fn each_kind_of_request_ends_near_the_budget_on_the_disk() {
+    simulated!();
     let nodes = Nodes::start_with(1, &format!("{STORAGE}{NO_FLOOD_LIMITS}"));
     let file = nodes.list[0].folder.join("data/store.redb");
-    let growth = fill_with_each_kind(&nodes, || file.metadata().expect("a store").blocks() * 512);
+    let growth = fill_with_each_kind(&nodes, || {
+        jabiru_host::fs::metadata(&file).expect("a store").blocks() * 512
+    });
     // long keys leave pages half empty, and are in inner pages too
     let sum: u64 = growth.iter().map(|(_, bytes)| bytes).sum();
     assert!(sum < 4 * BUDGET * growth.len() as u64, "{growth:?}");
@@ -276,6 +280,7 @@ fn each_kind_of_request_ends_near_the_budget_in_a_database() {
 /// Thousands of these rows fit into a budget, so push registrations fill most of it.
 #[test]
 fn tokens_slots_reports_registrations_and_subscriptions_count_and_end_at_the_budget() {
+    simulated!();
     let nodes = Nodes::start_with(1, STORAGE);
     let node = &nodes.list[0];
     ["push", "first", "second"].iter().for_each(|user| nodes.account(user, "secret"));
@@ -334,6 +339,7 @@ fn tokens_slots_reports_registrations_and_subscriptions_count_and_end_at_the_bud
 
 #[test]
 fn quotas_of_pubsub_and_pep_end_subscribers_and_tombstones_too() {
+    simulated!();
     let nodes = Nodes::start_with(
         1,
         "[pubsub]\naccount_bytes_max = \"64KiB\"\n[xep.pep]\nbytes_max = \"64KiB\"\n",
@@ -347,6 +353,7 @@ fn quotas_of_pubsub_and_pep_end_subscribers_and_tombstones_too() {
 
 #[test]
 fn large_item_for_many_absent_subscribers_is_refused_by_default() {
+    simulated!();
     let nodes = Nodes::start(1);
     nodes.account("romeo", "secret");
     let mut romeo = log_in(&nodes.list[0], "romeo");
@@ -358,6 +365,7 @@ fn large_item_for_many_absent_subscribers_is_refused_by_default() {
 
 #[test]
 fn sender_pays_for_invitations_and_subscription_requests() {
+    simulated!();
     let nodes = Nodes::start(1);
     let node = &nodes.list[0];
     ["romeo", "juliet"].iter().for_each(|user| nodes.account(user, "secret"));
@@ -376,6 +384,7 @@ fn sender_pays_for_invitations_and_subscription_requests() {
 
 #[test]
 fn account_above_its_budget_reads_removes_chats_and_changes_its_password() {
+    simulated!();
     let mut nodes = Nodes::start_with(2, &STORAGE.replace("256KiB", "2MiB"));
     ["romeo", "juliet"].iter().for_each(|user| nodes.account(user, "secret"));
     let mut romeo = log_in(&nodes.list[0], "romeo");
@@ -427,6 +436,7 @@ fn account_above_its_budget_reads_removes_chats_and_changes_its_password() {
 
 #[test]
 fn writer_pays_in_the_node_of_another_and_a_new_account_of_its_name_does_not() {
+    simulated!();
     let nodes = Nodes::start_with(1, STORAGE);
     let node = &nodes.list[0];
     ["romeo", "tybalt"].iter().for_each(|user| nodes.account(user, "secret"));

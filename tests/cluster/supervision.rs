@@ -2,6 +2,8 @@
 //! If the process cannot work without this task, it ends with an error, so that its supervisor
 //! starts it again.
 
+use jabiru_simulator::simulated;
+
 use crate::support::raw::Raw;
 use crate::support::{self, Nodes, wait_for};
 
@@ -49,6 +51,7 @@ fn metric(nodes: &Nodes, at: usize, name: &str) -> f64 {
 
 #[test]
 fn panic_on_a_delivery_of_another_node_retries_it() {
+    simulated!();
     let nodes = start(2, "write:boom:2");
     let mut romeo = online(&nodes, 0, "romeo", "r0m30");
     let mut juliet = online(&nodes, 1, "juliet", "jul13t");
@@ -66,6 +69,7 @@ fn panic_on_a_delivery_of_another_node_retries_it() {
 
 #[test]
 fn message_that_always_panics_is_returned() {
+    simulated!();
     let nodes = start(2, "write:boom:1000");
     let mut romeo = online(&nodes, 0, "romeo", "r0m30");
     let mut juliet = online(&nodes, 1, "juliet", "jul13t");
@@ -79,6 +83,7 @@ fn message_that_always_panics_is_returned() {
 
 #[test]
 fn message_is_retried_when_the_connection_of_its_sender_panics() {
+    simulated!();
     let nodes = start(1, "write:boom:1");
     let mut romeo = online(&nodes, 0, "romeo", "r0m30");
     let mut juliet = online(&nodes, 0, "juliet", "jul13t");
@@ -91,6 +96,7 @@ fn message_is_retried_when_the_connection_of_its_sender_panics() {
 
 #[test]
 fn message_is_stored_after_a_panic_of_the_storing_task() {
+    simulated!();
     let nodes = start(1, "store:boom:1");
     let mut juliet = online(&nodes, 0, "juliet", "jul13t");
     send_to_romeo(&mut juliet, "boom");
@@ -104,6 +110,7 @@ fn message_is_stored_after_a_panic_of_the_storing_task() {
 
 #[test]
 fn message_without_stream_management_is_retried_after_a_panic() {
+    simulated!();
     let nodes = start(1, "write:boom:1");
     let mut romeo = online(&nodes, 0, "romeo", "r0m30");
     let mut juliet = Raw::direct(&nodes.list[0]);
@@ -114,6 +121,7 @@ fn message_without_stream_management_is_retried_after_a_panic() {
 
 #[test]
 fn stored_message_that_always_panics_is_skipped() {
+    simulated!();
     let nodes = start(1, "stored:boom:1000000");
     let mut juliet = online(&nodes, 0, "juliet", "jul13t");
     for text in ["boom", "after"] {
@@ -132,6 +140,7 @@ fn stored_message_that_always_panics_is_skipped() {
 
 #[test]
 fn panic_in_a_session_ends_only_that_session() {
+    simulated!();
     let nodes = start(1, "client:boom:1");
     let mut romeo = online(&nodes, 0, "romeo", "r0m30");
     let mut juliet = online(&nodes, 0, "juliet", "jul13t");

@@ -6,9 +6,14 @@ const STORED: &str = "jabiru_session_manager_offline_stored_total";
 const REFUSED: &str = "jabiru_session_manager_offline_refused_total";
 
 fn on_both_stores(config: &str, test: impl Fn(&mut Nodes)) {
-    test(&mut Nodes::start_with(1, config));
+    on_the_embedded_store(config, &test);
     let server = Postgres::start();
     test(&mut Nodes::start_with(1, &format!("{config}{}", postgres::section(&server.url()).0)));
+}
+
+fn on_the_embedded_store(config: &str, test: impl Fn(&mut Nodes)) {
+    simulated!();
+    test(&mut Nodes::start_with(1, config));
 }
 
 /// Restarts a node with a clock that is ahead, as in `+9d`.
