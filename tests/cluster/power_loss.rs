@@ -9,11 +9,11 @@ use std::time::Duration;
 use jabiru_host::fs;
 use jabiru_simulator::{Process, disk, random, seed, simulated};
 
-use crate::copies::{Upload, expect_files, slot};
+use crate::copies::{Upload, expect_files, slot, stored};
 use crate::failed_writes::{acknowledged, log_in, say, with_acks};
 use crate::support::files::exchange;
 use crate::support::raw::Raw;
-use crate::support::{Node, Nodes, Placement, STEP_TIME_MAX, succeed};
+use crate::support::{Node, Nodes, Placement, STEP_TIME_MAX, succeed, wait_for};
 
 /// Something that a node has confirmed to a client.
 enum Write {
@@ -184,6 +184,28 @@ fn message_that_a_killed_node_has_not_synced_survives_once_it_was_shown() {
         assert!(archive(node, "romeo").contains("unsynced"));
         node.lose_power();
     }
+}
+
+#[test]
+fn archive_answers_while_a_torn_journal_is_replaced() {
+    simulated!();
+    let mut nodes = prepare(1);
+    start_all(&mut nodes);
+    nodes.account("romeo", "secret");
+    let node = &mut nodes.list[0];
+    let mut romeo = with_acks(log_in(node, "romeo"));
+    say(&mut romeo, "romeo@localhost", "whole");
+    assert_eq!(acknowledged(&mut romeo), "1");
+    node.lose_power();
+    let mut files = stored(node, "archives").into_iter();
+    let journal = files.find(|path| path.extension().is_some_and(|end| end == "journal")).unwrap();
+    fs::write(&journal, [&fs::read(&journal).unwrap()[..], b"torn"].concat()).unwrap();
+    disk::set_sync_time(node.folder.join("data/archives"), Duration::from_secs(1));
+    node.start();
+    wait_for("the journal is replaced", || {
+        assert!(archive(node, "romeo").contains("whole"));
+        !fs::exists(&journal)
+    });
 }
 
 #[test]

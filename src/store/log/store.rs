@@ -882,6 +882,9 @@ impl LocalLog {
             }
             return Err(error);
         }
+        if has_damage {
+            self.begin_replacement(Damage::Content);
+        }
         let replaced = self.replace(journals, segments, new_segments);
         self.has_loss.fetch_or(has_damage, Ordering::Relaxed);
         replaced
@@ -897,6 +900,8 @@ impl LocalLog {
         new_segments: Vec<Arc<SegmentFile>>,
     ) -> io::Result<()> {
         let damage = journals.iter().map(|journal| journal.damage());
+        // only its rewrite knows whether such a journal loses records: a torn end has none
+        let damage = damage.filter(|damage| *damage != Damage::Content);
         let damage = damage.chain(segments.iter().map(|segment| segment.damage())).max();
         self.begin_replacement(damage.unwrap_or_default());
         {
