@@ -59,7 +59,10 @@ impl NodeContext<'_> {
             store.commit(changes).await?;
             self.note_subscriber_count(writes, count + added);
             messages.extend(self.news_for_owners(&options, &jid, "subscribed")?);
-        } else if self.modules.durable.may_be_stale() {
+        } else if self.modules.durable.may_be_stale()
+            // there the row is the approval, which an owner may have withdrawn on the other side
+            && !(options.needs_approval && self.affiliation()? == Affiliation::None)
+        {
             store.commit(vec![store.put_subscriber(node, &self.actor, addresses)]).await?;
         }
         let payload = xml::answer(xml::subscription(PUBSUB, node, &jid, "subscribed"), None);

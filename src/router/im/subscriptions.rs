@@ -95,7 +95,9 @@ pub async fn send_request(
     let (old, new) = (before.subscription.state, after.subscription.state);
     trace!(%account, %contact, ?request, ?attempt, ?old, ?new, "request sent");
     // Ends a subscription that only the other side of a split knows. To begin one takes the contact.
-    let subscription = !is_wanted && modules.durable.may_be_stale();
+    // The row has both directions, and must not give back what the account has revoked there.
+    let grants = after.is_subscriber() || after.subscription.is_approved;
+    let subscription = !is_wanted && !grants && modules.durable.may_be_stale();
     let stated = ContactParts { item: false, subscription };
     match modules.contacts.save_computed(&account, &before, &after, stated).await {
         // the other side of a network split has changed the contact as well: handle the request

@@ -135,6 +135,14 @@ fn push(verb: &str, node: &str) -> String {
     format!("<{verb} xmlns='urn:xmpp:push:0' jid='romeo@localhost/r' node='{node}'/>")
 }
 
+/// Ends a split. A node that starts reads all anew, and serves when it has the other one's rows.
+fn join_other_side(nodes: &mut Nodes) {
+    nodes.list[0].kill();
+    nodes.list[0].configure("../cookie", "../other");
+    nodes.list[0].start();
+    nodes.wait_until_all_agree();
+}
+
 fn check_later_requests_win(sections: &str) {
     let mut nodes = start(2, sections, &["romeo", "nurse", "tybalt"]);
     let entries = entries();
@@ -171,11 +179,7 @@ fn check_later_requests_win(sections: &str) {
         next_millisecond();
     }
 
-    // a node that starts reads all anew, and serves when it has the other one's rows
-    nodes.list[0].kill();
-    nodes.list[0].configure("../cookie", "../other");
-    nodes.list[0].start();
-    nodes.wait_until_all_agree();
+    join_other_side(&mut nodes);
     let node = &nodes.list[0];
     let mut romeo = Person::online(node, "romeo");
     let lost = entries.iter().filter(|entry| !entry.shows_later(&mut romeo));
@@ -200,6 +204,54 @@ fn request_that_a_stale_disk_shows_as_done_is_stored() {
 #[test]
 fn request_that_a_stale_copy_of_the_database_shows_as_done_is_stored() {
     check_later_requests_win(&Schema::anywhere().sections);
+}
+
+#[test]
+fn request_without_effect_does_not_give_back_what_the_other_side_has_revoked() {
+    simulated!();
+    let mut nodes = start(2, "", &["romeo", "tybalt"]);
+    let presence = |kind: &str, to: &str| format!("<presence type='{kind}' to='{to}@localhost'/>");
+    let roster =
+        |person: &mut Person| person.ask("type='get'", "<query xmlns='jabber:iq:roster'/>");
+    let pubsub = |xml: &str| format!("<pubsub xmlns='{PUBSUB}'>{xml}</pubsub>");
+    let subscription = |state: &str| {
+        format!(
+            "<pubsub xmlns='{PUBSUB}#owner'><subscriptions node='n'>\
+             <subscription jid='tybalt@localhost' subscription='{state}'/></subscriptions></pubsub>"
+        )
+    };
+    let both_at = |node: &Node| ["romeo", "tybalt"].map(|user| Person::online(node, user));
+    let [mut romeo, mut tybalt] = both_at(&nodes.list[0]);
+    tybalt.send(&presence("subscribe", "romeo"));
+    romeo.hear("type='subscribe'");
+    romeo.send(&presence("subscribed", "tybalt"));
+    assert!(roster(&mut romeo).contains("subscription='from'"));
+    let form = form("pubsub#access_model", "authorize");
+    let create = pubsub(&format!("<create node='n'/><configure>{form}</configure>"));
+    set_at(&mut romeo, SERVICE, &create);
+    set_at(&mut romeo, SERVICE, &subscription("subscribed"));
+    drop((romeo, tybalt));
+
+    split_off(&mut nodes, 1);
+    let mut here = Person::online(&nodes.list[0], "romeo");
+    here.send(&presence("unsubscribed", "tybalt"));
+    assert!(!roster(&mut here).contains("subscription='from'"));
+    set_at(&mut here, SERVICE, &subscription("none"));
+    next_millisecond();
+    [romeo, tybalt] = both_at(&nodes.list[1]);
+    romeo.send(&presence("unsubscribe", "tybalt"));
+    assert!(roster(&mut romeo).contains("subscription='from'"));
+    set_at(&mut tybalt, SERVICE, &pubsub("<subscribe node='n' jid='tybalt@localhost'/>"));
+    drop((here, romeo, tybalt));
+
+    join_other_side(&mut nodes);
+    [romeo, tybalt] = both_at(&nodes.list[0]);
+    let contacts = roster(&mut romeo);
+    let items = tybalt.ask(&format!("type='get' to='{SERVICE}'"), &pubsub("<items node='n'/>"));
+    assert!(
+        !contacts.contains("subscription='from'") && items.contains("<not-subscribed"),
+        "{contacts}\n{items}"
+    );
 }
 
 #[test]
