@@ -122,7 +122,7 @@ impl Node {
         let secrets = KnownSecrets::read(&config);
         let extensions = jabiru_features::all(&config.xep, &config.node_archive());
         describe_metrics(&extensions);
-        let Credentials { keys, component_secrets, auth_services } =
+        let Credentials { keys, component_secrets, auth_services, of_features } =
             Credentials::read(&mut config)?;
         let NodeKeys { keyring, certificates } = &keys;
         let (store, me) = open_data_directory(&config)?;
@@ -145,7 +145,7 @@ impl Node {
         let layout = DomainLayout::new(&configured);
         let domains = modules::publish_domains(&layout);
         let (modules, abandoned) =
-            modules::create(&config, &member, &domains, keyring, auth_services)?;
+            modules::create(&config, &member, &domains, keyring, auth_services, of_features)?;
         let sha1 = Sha1Accounts::new(Arc::clone(&modules.durable), Arc::clone(&modules.accounts));
         let sha1 = Arc::new(sha1);
         let routing = Routing::new(&config, &modules, extensions, &keys, component_secrets)?;

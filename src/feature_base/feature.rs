@@ -7,7 +7,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use axum::body::Body;
-use axum::http::{Request, Response};
+use axum::http::{Extensions, Request, Response};
 use jabiru_net::connections::address_limiter::AddressLimiter;
 use jabiru_router::Router;
 use jabiru_router::extension::Modules;
@@ -42,9 +42,9 @@ pub struct Feature {
     pub declare: fn(&mut Catalog),
     /// Its metrics, besides those of its extensions.
     pub metrics: &'static [Metric],
-    /// Tries the files and secrets that its configuration names: before a start or a reload, and
-    /// for `jabiru check`.
-    pub check: fn(&dyn Configuration) -> Result<(), SetupError>,
+    /// Reads the files and secrets that its configuration names: before a start or a reload, and
+    /// for `jabiru check`. A start puts `opened` into [`Setup::shared`]: a pipe can be read only once.
+    pub check: fn(&dyn Configuration, opened: &mut Extensions) -> Result<(), SetupError>,
     /// Creates its state, and puts it into [`Setup::shared`].
     pub create: fn(&mut Setup<'_>) -> Result<(), SetupError>,
     /// Adds its domain service and its listeners to a router that does not route yet.
@@ -73,7 +73,7 @@ impl Feature {
         tables: &[],
         declare: |_| {},
         metrics: &[],
-        check: |_| Ok(()),
+        check: |_, _| Ok(()),
         create: |_| Ok(()),
         attach: |_, _| {},
         start: |_| {},

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use hyper::http::Extensions;
 use jabiru_accounts::accounts::AccountStore;
 use jabiru_accounts::accounts::external_accounts::ExternalAccounts;
 use jabiru_accounts::auth::AuthServices;
@@ -40,6 +41,7 @@ pub(super) fn create(
     domains: &ServedDomains,
     keyring: &Arc<Keyring>,
     services: AuthServices,
+    opened: Extensions,
 ) -> Result<(Arc<Modules>, RecoveryReceiver), ServerStartError> {
     let Member { cluster, durable, .. } = member;
     let accounts = AccountStore::new(Arc::clone(durable), config.sasl.iterations)
@@ -65,6 +67,7 @@ pub(super) fn create(
         administrators: &domains.administrators,
         shared: domains.settings.clone(),
     };
+    setup.shared.extend(opened);
     setup.shared.insert(cluster_secret);
     for feature in REGISTERED {
         (feature.create)(&mut setup).map_err(ServerStartError::Feature)?;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use hyper::http::Extensions;
 use jabiru_accounts::auth::AuthServices;
 use jabiru_admin::acme;
 use jabiru_admin::acme_certificates::AcmeCertificateInfo;
@@ -60,10 +61,10 @@ pub fn check(config: &Config) -> Result<(), Vec<ServerStartError>> {
 }
 
 /// What would keep features from starting.
-pub(super) fn feature_errors(config: &Config) -> impl Iterator<Item = ServerStartError> {
+fn feature_errors(config: &Config) -> impl Iterator<Item = ServerStartError> {
     REGISTERED
         .iter()
-        .filter_map(move |feature| (feature.check)(config).err())
+        .filter_map(move |feature| (feature.check)(config, &mut Extensions::new()).err())
         .map(ServerStartError::Feature)
 }
 

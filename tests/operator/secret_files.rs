@@ -1,6 +1,7 @@
 //! A secret that is replaced in its file is used without a restart.
 
 use std::io::{BufRead, BufReader};
+use std::process::Command;
 
 use jabiru_host::fs;
 use jabiru_host::net::blocking::TcpListener;
@@ -45,4 +46,27 @@ fn component_webhook_and_account_service_take_their_new_secrets() {
     });
     node.jabiru(&["user", "add", "juliet@other.localhost"], "secret");
     assert_eq!(next_head(&listeners[1]).matches("v1,").count(), 2, "one for each secret");
+}
+
+/// A second reading of a named pipe would wait forever.
+#[test]
+fn node_starts_with_secrets_from_pipes() {
+    let receiver = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let events = receiver.local_addr().expect("bound");
+    let sections = format!(
+        "[component.domains.'bot.localhost']\nsecret_file = 'component'\n\
+         [[webhooks]]\nurl = 'http://{events}/'\nsecret_file = 'webhook'\n\
+         events = ['account.created']"
+    );
+    let mut nodes = Nodes::prepare(1, &sections);
+    let node = &mut nodes.list[0];
+    let secret = format!("whsec_{}", "A".repeat(32));
+    for name in ["component", "webhook"] {
+        let path = node.folder.join(name);
+        deadline::succeed(Command::new("mkfifo").arg(&path), "");
+        let secret = secret.clone();
+        std::thread::spawn(move || fs::write(path, secret));
+    }
+    node.start();
+    Component::online(node, "bot.localhost", &secret);
 }

@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use jabiru_feature_base::setup::{Configuration, Setup, SetupError, provided};
+use jabiru_feature_base::setup::{Setup, SetupError, provided};
 use jabiru_util::supervision::spawn_critical;
 
 use crate::feature::Feature;
@@ -17,7 +17,12 @@ const FOLDER: &str = "uploads";
 
 pub(crate) const STORAGE: Feature = Feature {
     tables: TABLES,
-    check: |config| open_bucket(config).map(drop),
+    check: |config, opened| {
+        if let Some(s3) = &config.section::<Config>().s3 {
+            opened.insert(Arc::new(Bucket::open(s3)?));
+        }
+        Ok(())
+    },
     create,
     attach: |router, attachments| {
         let uploads: Arc<Uploads> = provided(&router.modules.shared);
@@ -45,16 +50,14 @@ struct FolderError {
     source: io::Error,
 }
 
-fn open_bucket(config: &dyn Configuration) -> Result<Option<Bucket>, SetupError> {
-    Ok(config.section::<Config>().s3.as_ref().map(Bucket::open).transpose()?)
-}
-
 fn create(setup: &mut Setup<'_>) -> Result<(), SetupError> {
     let config = setup.config;
     let path = config.data_dir().join(FOLDER);
+    let bucket = setup.shared.remove::<Arc<Bucket>>();
+    let bucket = bucket.map(|bucket| Arc::into_inner(bucket).expect("no other feature takes it"));
     let uploads = Uploads::new(
         (config.section(), config.account_files_bytes_max()),
-        (path.clone(), open_bucket(config)?),
+        (path.clone(), bucket),
         (Arc::clone(setup.cluster), Arc::clone(setup.durable)),
         provided(&setup.shared),
     );

@@ -60,9 +60,8 @@ use crate::webhooks::window::Window;
 pub(crate) const FEATURE: Feature = Feature {
     tables: &[OUTBOXES.schema(), OPEN_SESSIONS.schema(), creations::CREATIONS.schema()],
     metrics: metrics::ALL,
-    check: |config| read_receivers(config).map(drop),
-    create: |setup| {
-        setup.shared.insert(Webhooks::new(read_receivers(setup.config)?));
+    check: |config, opened| {
+        opened.insert(Webhooks::new(read_receivers(config)?));
         Ok(())
     },
     start: |router| Webhooks::start(&router.handle()),
