@@ -91,6 +91,31 @@ fn configuration_for_kubernetes_is_valid() {
     assert_eq!(deadline::succeed(&mut command, ""), "all is well\n");
 }
 
+/// Cargo reads the manifests of all crates, also of those that only tests use.
+#[test]
+fn container_build_gets_each_crate() {
+    let manifest: toml::Table = include_str!("../../Cargo.toml").parse().expect("TOML");
+    let rules = include_str!("../../.dockerignore").lines();
+    let copied = Vec::from_iter(rules.filter_map(|line| line.strip_prefix('!')));
+    let crates = manifest["workspace"]["dependencies"].as_table().expect("a table");
+    for path in crates.values().filter_map(|one| one.get("path")?.as_str()) {
+        assert!(copied.iter().any(|folder| Path::new(path).starts_with(folder)), "{path}");
+    }
+}
+
+/// `cargo build --bin jabiru` turns on the features that any default member asks for.
+#[test]
+fn program_is_built_without_the_simulated_host() {
+    let manifest: toml::Table = include_str!("../../Cargo.toml").parse().expect("TOML");
+    for member in manifest["workspace"]["default-members"].as_array().expect("a list") {
+        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join(member.as_str().expect("a path"));
+        let manifest = fs::read_to_string(folder.join("Cargo.toml")).expect("readable");
+        let manifest: toml::Table = manifest.parse().expect("TOML");
+        let dependencies = format!("{:?}", manifest["dependencies"]);
+        assert!(!dependencies.contains("simulat"), "{}", folder.display());
+    }
+}
+
 fn has_programs(package: &Path) -> bool {
     let manifest = fs::read_to_string(package.join("Cargo.toml")).expect("readable");
     manifest.contains("[[bin]]")
