@@ -11,7 +11,7 @@ mod problem;
 mod rate_limiter;
 
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Instant;
 
 use axum::Router;
@@ -39,6 +39,12 @@ const PREFIX: &str = "/api/v1";
 
 /// URL path of the API description; needs no token.
 const OPENAPI_PATH: &str = "/api/v1/openapi.json";
+
+/// The API description. Writing it would be a large part of a node's start.
+static OPENAPI_TEXT: LazyLock<String> = LazyLock::new(|| {
+    let document = openapi::document(&crate::catalog().endpoints);
+    serde_json::to_string_pretty(&document).unwrap_or_default()
+});
 
 /// Stands in for the token id when a user on this machine uses the status page without a token. All
 /// such requests share one rate limit under this id.
@@ -105,9 +111,8 @@ fn build_router(
     page_access: Option<PageAccess>,
 ) -> Router {
     let endpoints = &crate::catalog().endpoints;
-    let text = serde_json::to_string_pretty(&openapi::document(endpoints)).unwrap_or_default();
     let serve_document =
-        move || std::future::ready(([(CONTENT_TYPE, "application/json")], text.clone()));
+        || std::future::ready(([(CONTENT_TYPE, "application/json")], OPENAPI_TEXT.as_str()));
     let (node, admin) = (admin.parts(), Arc::clone(admin));
     let state = Arc::new(ApiState { admin, node, rate_limiter, page_access });
     let mut routes = Router::new();
