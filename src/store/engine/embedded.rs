@@ -39,6 +39,8 @@ pub struct EmbeddedStore {
     /// `None` if the store is closed, or has failed and could not be opened again yet.
     database: RwLock<Option<OpenDatabase>>,
     is_closed: AtomicBool,
+    /// Why the last write failed, if it did. The errors that follow from it name this cause.
+    write_failure: Mutex<Option<String>>,
     written: Mutex<WrittenKeys>,
     path: PathBuf,
     place: Arc<str>,
@@ -127,7 +129,16 @@ impl EmbeddedStore {
         let place = path.display().to_string().into();
         let database = RwLock::new(Some(open(path, &medium, open_writable)?));
         let (is_closed, written) = (AtomicBool::new(false), Mutex::default());
-        Ok(Self { database, is_closed, written, path: path.to_owned(), place, medium })
+        let write_failure = Mutex::default();
+        Ok(Self {
+            database,
+            is_closed,
+            write_failure,
+            written,
+            path: path.to_owned(),
+            place,
+            medium,
+        })
     }
 
     fn failed(&self, error: &redb::Error) -> StoreError {
@@ -145,10 +156,15 @@ impl EmbeddedStore {
     }
 
     fn closed_error(&self) -> StoreError {
-        StoreError {
-            place: Arc::clone(&self.place),
-            reason: "it is closed, or it failed and cannot be opened again yet".into(),
-        }
+        self.unusable("it is closed, or it failed and cannot be opened again yet")
+    }
+
+    fn unusable(&self, state: &str) -> StoreError {
+        let reason = match &*self.write_failure.lock() {
+            Some(cause) => format!("{state} ({cause})").into(),
+            None => state.into(),
+        };
+        StoreError { place: Arc::clone(&self.place), reason }
     }
 }
 
@@ -361,19 +377,17 @@ impl Store for EmbeddedStore {
     }
 
     fn write(&self, batch: &[StoreWrite]) -> Result<(), StoreError> {
-        let failed =
-            |reason: &str| StoreError { place: Arc::clone(&self.place), reason: reason.into() };
         let mut written = self.written.lock();
         written.note(batch);
         if self.medium.is_unsynced() {
-            return Err(failed(
+            return Err(self.unusable(
                 "a sync failed, and the disk may lack some of the rows that can be read",
             ));
         }
         let database = self.database.read();
         let opened = database.as_ref().ok_or_else(|| self.closed_error())?;
         if opened.is_read_only {
-            return Err(failed("the disk accepted no writes when the store was opened"));
+            return Err(self.unusable("the disk accepted no writes when the store was opened"));
         }
         let write = || -> Result<_, redb::Error> {
             let mut transaction = opened.database.begin_write()?;
@@ -383,6 +397,7 @@ impl Store for EmbeddedStore {
             Ok(has_removed)
         };
         let result = write();
+        *self.write_failure.lock() = result.as_ref().err().map(ToString::to_string);
         written.is_clean &= matches!(result, Ok(false));
         result.map(drop).map_err(|error| self.failed(&error))
     }
