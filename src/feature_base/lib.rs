@@ -1,6 +1,8 @@
 //! What the features in the crates `pubsub`, `rooms` and `features` have in common: their
 //! registration, the actions of operators, and tools for their configuration.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "unit tests use the real host"))]
+
 pub mod account_tables;
 pub mod caps_hash;
 pub mod config;
