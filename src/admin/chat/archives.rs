@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use clap::Args;
 use jabiru_cluster::services::{Codec, Service};
-use jabiru_features::archive::store::chat_retraction::Retraction;
 use jabiru_features::operator::catalog::Catalog;
 use jabiru_features::operator::command::Printed;
 use jabiru_features::operator::scope::Scope;
 use jabiru_features::operator::text::counted_table;
 use jabiru_features::operator::{ActionError, ActionResult, parse_limit};
+use jabiru_router::archive::chat_retraction::Retraction;
 use jabiru_router::archive::config::Config;
 use jabiru_router::archive::content::retracted_id;
 use jabiru_router::archive::id::ArchiveId;

@@ -20,6 +20,7 @@ use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
 
 use jabiru_router::archive::MessageArchive;
+use jabiru_router::archive::chat_retraction::{Retraction, TOMBSTONES};
 use jabiru_router::archive::config::Config;
 use jabiru_router::archive::routing::ArchiveRouting;
 use jabiru_router::extension::{
@@ -40,7 +41,6 @@ use crate::archive::mam_request::MamQuery;
 use crate::archive::quota::ArchiveQuota;
 use crate::archive::routing::ArchiveRouter;
 use crate::archive::store::ArchiveStore;
-use crate::archive::store::chat_retraction::{Retraction, TOMBSTONES};
 use crate::archive::store::retractions::{Retractions, retract_offline_messages};
 use crate::archive::stored_notices::StoredNotices;
 

@@ -20,6 +20,7 @@ use jabiru_accounts::guests::is_guest;
 use jabiru_cluster::node::NodeId;
 use jabiru_router::Router;
 use jabiru_router::archive::MessageOrigin;
+use jabiru_router::archive::chat_retraction::Retraction;
 use jabiru_router::archive::content::{is_archivable, is_conversation};
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::routing::ArchiveRouting;
@@ -40,7 +41,6 @@ use jabiru_xmpp::stanza::Stanza;
 use tokio::sync::oneshot;
 
 use crate::archive::metrics;
-use crate::archive::store::chat_retraction::Retraction;
 use crate::archive::store::retractions::Retractions;
 use crate::archive::stored_notices::StoredNotices;
 

@@ -4,6 +4,7 @@
 //! `features::archive` implements it. Without the extension, messages are delivered as on a server
 //! whose archives are turned off.
 
+pub mod chat_retraction;
 pub mod config;
 pub mod content;
 pub mod id;

@@ -11,7 +11,6 @@
 //! of an archive (`Tail`) is the in-memory state needed to append to it.
 
 mod account_data;
-pub mod chat_retraction;
 pub(super) mod displaced_runs;
 pub mod imported_ids;
 pub(super) mod late_messages;

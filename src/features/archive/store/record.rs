@@ -1,6 +1,7 @@
 //! An archived message, and its encoding in the log and in backups.
 
 use bytes::Bytes;
+use jabiru_router::archive::chat_retraction::IDENTIFYING;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_store::log::record::{LogRecord, RecordId};
 use jabiru_store::row_owners::AccountIncarnation;
@@ -8,8 +9,6 @@ use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::namespaces::{DELAY, RETRACTION, STANZA_ID};
 use jabiru_xmpp::stanza::Stanza;
 use serde::{Deserialize, Serialize};
-
-use crate::archive::store::chat_retraction::IDENTIFYING;
 
 /// An archived message, as it is encoded in a row of the durable table or in a record of the log.
 /// New fields are only added at the end, because the encoded form has no field names.

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use jabiru_router::Router;
+use jabiru_router::archive::chat_retraction::{Retraction, RetractionSearch};
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::extension::RouterHandle;
 use jabiru_session_manager::dedup::DedupId;
@@ -27,7 +28,6 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::sleep;
 
 use crate::archive::store::ArchiveStore;
-use crate::archive::store::chat_retraction::{Retraction, RetractionSearch};
 use crate::archive::store::paging::ArchiveEntries;
 use crate::archive::store::record::{ArchiveEntry, ArchiveRecord};
 use crate::archive::store::storage::storage_error;

@@ -5,8 +5,8 @@ use std::collections::HashMap;
 use std::sync::LazyLock;
 use std::time::SystemTime;
 
+use crate::archive::content::{is_conversation, retracted_id};
 use bytes::Bytes;
-use jabiru_router::archive::content::{is_conversation, retracted_id};
 use jabiru_store::table::PostcardValue;
 use jabiru_xml::element::Element;
 use jabiru_xml::escape::may_hold;
@@ -27,7 +27,7 @@ const CORRECTION: &str = "urn:xmpp:message-correct:0";
 const ID_BYTES_MAX: usize = 1_023;
 
 /// The children that say whose message it is and which. A tombstone keeps them, with only their id.
-pub(super) const IDENTIFYING: [(&str, &str); 4] = [
+pub const IDENTIFYING: [(&str, &str); 4] = [
     ("origin-id", STANZA_ID),
     ("replace", CORRECTION),
     ("occupant-id", OCCUPANT_ID),
@@ -54,7 +54,7 @@ impl PostcardValue for Retraction {}
 /// Finds what retractions mean, among the messages of one account from the newest to the oldest.
 /// Each retraction has a label `T`.
 #[derive(Debug)]
-pub(super) struct RetractionSearch<'a, T> {
+pub struct RetractionSearch<'a, T> {
     owner: &'a BareJid,
     /// The retractions whose message has not been found, by direction and target.
     open: HashMap<(String, String), Vec<T>>,
@@ -103,7 +103,7 @@ impl Retraction {
     }
 
     /// What remains of `message` if it is retracted at the time `stamp`.
-    pub(super) fn tombstone(&self, message: Stanza, stamp: SystemTime) -> Bytes {
+    pub fn tombstone(&self, message: Stanza, stamp: SystemTime) -> Bytes {
         let (children, mut payload) = (message.elements().unwrap_or_default(), Vec::new());
         for (name, ns) in IDENTIFYING {
             let Some(child) = children.iter().find(|child| child.is(name, ns)) else { continue };
@@ -118,24 +118,25 @@ impl Retraction {
 }
 
 impl<'a, T: Copy> RetractionSearch<'a, T> {
-    pub(super) fn new(owner: &'a BareJid) -> Self {
+    /// A search in the archive of `owner`.
+    pub fn new(owner: &'a BareJid) -> Self {
         Self { owner, open: HashMap::new() }
     }
 
     /// Adds a retraction that is newer than all further messages.
-    pub(super) fn add(&mut self, retraction: &Retraction, label: T) {
+    pub fn add(&mut self, retraction: &Retraction, label: T) {
         let key = (retraction.direction.clone(), retraction.target.clone());
         self.open.entry(key).or_default().push(label);
     }
 
     /// The retractions whose message has not been found.
-    pub(super) fn open(&self) -> impl Iterator<Item = T> {
+    pub fn open(&self) -> impl Iterator<Item = T> {
         self.open.values().flatten().copied()
     }
 
     /// Returns the retraction that means the next message, if there is one. A retraction means the
     /// latest message with its id, and the corrections of that message, which repeat its text.
-    pub(super) fn check(&mut self, message: &Stanza) -> Option<T> {
+    pub fn check(&mut self, message: &Stanza) -> Option<T> {
         if self.open.is_empty() {
             return None;
         }
