@@ -55,11 +55,31 @@ struct OpenDatabase {
     is_read_only: bool,
     /// Each snapshot has a clone.
     readers: Arc<()>,
+    /// What readers get during a write. redb lets no read begin while it grows and syncs its file,
+    /// so a hanging disk would stop each thread that reads a row.
+    before_write: RwLock<Option<CommittedRows>>,
+}
+
+type CommittedRows = Arc<ReadOnlyTable<&'static [u8], &'static [u8]>>;
+
+impl OpenDatabase {
+    fn new(database: Database, is_read_only: bool) -> Self {
+        Self { database, is_read_only, readers: Arc::default(), before_write: RwLock::default() }
+    }
+
+    fn committed_rows(&self) -> Result<CommittedRows, redb::Error> {
+        // the guard keeps a write from beginning meanwhile
+        let before_write = self.before_write.read();
+        match &*before_write {
+            Some(rows) => Ok(Arc::clone(rows)),
+            None => Ok(Arc::new(self.database.begin_read()?.open_table(ROWS)?)),
+        }
+    }
 }
 
 /// Consistent view of all rows of the store, as they were when it was taken.
 struct EmbeddedSnapshot {
-    rows: ReadOnlyTable<&'static [u8], &'static [u8]>,
+    rows: CommittedRows,
     place: Arc<str>,
     _reader: Arc<()>,
 }
@@ -148,9 +168,7 @@ impl EmbeddedStore {
     fn begin_snapshot(&self) -> Result<EmbeddedSnapshot, StoreError> {
         let database = self.database.read();
         let database = database.as_ref().ok_or_else(|| self.closed_error())?;
-        let read = || database.database.begin_read();
-        let rows = || -> Result<_, redb::Error> { Ok(read()?.open_table(ROWS)?) };
-        let rows = rows().map_err(|error| self.failed(&error))?;
+        let rows = database.committed_rows().map_err(|error| self.failed(&error))?;
         let _reader = Arc::clone(&database.readers);
         Ok(EmbeddedSnapshot { rows, place: Arc::clone(&self.place), _reader })
     }
@@ -224,18 +242,14 @@ fn open_writable(medium: &Arc<dyn StoreMedium>) -> Result<OpenDatabase, redb::Er
         transaction.open_table(ROWS)?;
         transaction.commit()?;
     }
-    Ok(OpenDatabase { database, is_read_only: false, readers: Arc::default() })
+    Ok(OpenDatabase::new(database, false))
 }
 
 /// Opens the store's file for reading only. Any repairs that redb makes to the file are kept in
 /// memory.
 fn open_read_only(medium: &Arc<dyn StoreMedium>) -> Result<OpenDatabase, redb::Error> {
     let backend = SyncTrackingBackend::open_read_only(medium).map_err(redb::Error::Io)?;
-    Ok(OpenDatabase {
-        database: open_database(backend, false)?,
-        is_read_only: true,
-        readers: Arc::default(),
-    })
+    Ok(OpenDatabase::new(open_database(backend, false)?, true))
 }
 
 fn open_database(backend: SyncTrackingBackend, is_checked: bool) -> Result<Database, redb::Error> {
@@ -390,6 +404,8 @@ impl Store for EmbeddedStore {
             return Err(self.unusable("the disk accepted no writes when the store was opened"));
         }
         let write = || -> Result<_, redb::Error> {
+            let rows = opened.committed_rows()?;
+            *opened.before_write.write() = Some(rows);
             let mut transaction = opened.database.begin_write()?;
             transaction.set_durability(Durability::Immediate)?;
             let has_removed = apply(&mut transaction.open_table(ROWS)?, batch)?;
@@ -397,6 +413,7 @@ impl Store for EmbeddedStore {
             Ok(has_removed)
         };
         let result = write();
+        *opened.before_write.write() = None;
         *self.write_failure.lock() = result.as_ref().err().map(ToString::to_string);
         written.is_clean &= matches!(result, Ok(false));
         result.map(drop).map_err(|error| self.failed(&error))
