@@ -58,13 +58,22 @@ pub(super) fn next_node_id(data_dir: &Path) -> Result<NodeId, ServerStartError> 
         warn!(seconds = (last - clock) / 1_000, "the clock is behind the last start of this node");
     }
     let generation = last.map_or(clock, |last: u64| clock.max(last.saturating_add(1)));
-    replace_file(
-        &path,
-        |error| error,
-        |mut file| file.write_all(generation.to_string().as_bytes()),
-    )
-    .map_err(|source| ServerStartError::DataDirectory { path, source })?;
+    save_generation(&path, generation)
+        .map_err(|source| ServerStartError::DataDirectory { path, source })?;
     Ok(NodeId::new(generation, rand::random()))
+}
+
+fn save_generation(path: &Path, generation: u64) -> io::Result<()> {
+    let text = generation.to_string();
+    match replace_file(path, |error| error, |mut file| file.write_all(text.as_bytes())) {
+        // This needs no space. The number never gets shorter, and is within one sector.
+        Err(error) if error.kind() == io::ErrorKind::StorageFull => {
+            let mut file = fs::File::options().write(true).open(path).map_err(|_| error)?;
+            file.write_all(text.as_bytes())?;
+            file.sync_all()
+        }
+        result => result,
+    }
 }
 
 #[cfg(test)]

@@ -250,6 +250,22 @@ fn saved_addresses_and_events_survive() {
 }
 
 #[test]
+fn generation_of_a_start_on_a_full_disk_survives() {
+    simulated!();
+    let mut nodes = prepare(2);
+    start_all(&mut nodes);
+    let node = &mut nodes.list[0];
+    let path = node.folder.join("data/generation");
+    let generation = || fs::read_to_string(&path).unwrap().parse::<u64>().unwrap();
+    let first = generation();
+    node.stop();
+    disk::set_capacity(node.folder.join("data"), Some(0));
+    node.start();
+    node.lose_power();
+    assert!(generation() > first);
+}
+
+#[test]
 fn files_of_init_survive() {
     simulated!(0..3);
     succeed(&["init", "--domain=localhost", "/tmp/new/jabiru"], "");
