@@ -80,7 +80,10 @@ fn reload(modules: &Modules, effective: &mut dyn Configuration, new: &dyn Config
             effective.set_section(new.section::<Vec<WebhookConfig>>().clone());
         }
         // a file has changed since the reload has checked it
-        Err(error) => warn!(%error, "the webhooks stay as they are"),
+        Err(error) => {
+            // released log filters know this line by this target
+            warn!(target: "jabiru::server::feature_state", %error, "the webhooks stay as they are");
+        }
     }
 }
 
