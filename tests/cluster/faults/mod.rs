@@ -21,6 +21,7 @@ mod long_partition;
 mod moves;
 mod net;
 mod nodes;
+mod order;
 mod partitions;
 mod pubsub;
 mod resent_messages;

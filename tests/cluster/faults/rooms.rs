@@ -228,11 +228,22 @@ fn numbers(received: &str) -> Vec<usize> {
 fn busy_room_loses_nothing_with_its_distant_home_node() {
     simulated!();
     const COUNT: usize = 800;
+    const VISIT_INTERVAL: usize = 50;
     run_alone(async {
         let mut distant = DistantRoom::open("");
         let (mut written, mut read) = (String::new(), String::new());
-        distant.write(0..COUNT - 1);
-        read_up_to(&mut distant.reader, &mut read, 300);
+        // the messages are mixed with entries and exits
+        let mut guest = Owner::connect(&distant.nodes.list[2], "guest");
+        let presence = format!("<presence to='{}/guest'", distant.room);
+        let x = "<x xmlns='http://jabber.org/protocol/muc'><history maxstanzas='0'/></x>";
+        for first in (0..COUNT).step_by(VISIT_INTERVAL) {
+            guest.raw.send(
+                format!("{presence}>{x}</presence>{presence} type='unavailable'/>").as_bytes(),
+            );
+            distant.write(first..(first + VISIT_INTERVAL).min(COUNT - 1));
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        read_up_to(&mut distant.reader, &mut read, rand::random_range(100..500));
         distant.nodes.list[0].kill();
         read_up_to(&mut distant.reader, &mut read, COUNT - 2);
         distant.write(COUNT - 1..COUNT);
@@ -240,6 +251,10 @@ fn busy_room_loses_nothing_with_its_distant_home_node() {
         read_up_to(&mut distant.writer, &mut written, COUNT - 1);
         let all: Vec<usize> = (0..COUNT).collect();
         assert_eq!((numbers(&read), numbers(&written)), (all.clone(), all.clone()));
+        let tags =
+            read.split('<').filter(|tag| tag.starts_with("presence") && tag.contains("/guest'"));
+        let is_exit = Vec::from_iter(tags.map(|tag| tag.contains("type='unavailable'")));
+        assert_eq!(is_exit, [false, true].repeat(COUNT / VISIT_INTERVAL));
 
         let (mut archived, mut after) = (Vec::new(), String::new());
         while archived.len() < COUNT {
@@ -258,38 +273,53 @@ fn busy_room_loses_nothing_with_its_distant_home_node() {
     });
 }
 
+/// How many messages a distant room carries in a second, during `time` after `warm_up`.
+fn messages_per_second(warm_up: Duration, time: Duration) -> f64 {
+    const BATCH: usize = 100;
+    /// Fewer than the queue of a room holds.
+    const BATCHES_UNDER_WAY: usize = 9;
+    let mut distant = DistantRoom::open("[c2s.per_account]\nstanzas_per_second_max = 0\n");
+    let (opened, mut count) = (Instant::now(), 0);
+    let (mut begin, mut count_before) = (opened, 0);
+    let (mut written, mut read) = (String::new(), String::new());
+    distant.write(0..BATCH * BATCHES_UNDER_WAY);
+    while opened.elapsed() < warm_up + time {
+        if opened.elapsed() < warm_up {
+            (begin, count_before) = (Instant::now(), count);
+        }
+        count += BATCH;
+        for (client, received) in
+            [(&mut distant.writer, &mut written), (&mut distant.reader, &mut read)]
+        {
+            read_up_to(client, received, count - 1);
+            let end = received.find(&format!("<body>{}.", count - 1)).expect("it has arrived");
+            received.drain(..end);
+        }
+        let next = count + BATCH * (BATCHES_UNDER_WAY - 1);
+        distant.write(next..next + BATCH);
+    }
+    let rate = (count - count_before) as f64 / begin.elapsed().as_secs_f64();
+    distant.close();
+    rate
+}
+
+#[test]
+fn busy_room_carries_a_thousand_messages_a_second_with_80_ms_between_nodes() {
+    simulated!();
+    run_alone(async {
+        let rate = messages_per_second(Duration::ZERO, Duration::from_secs(2));
+        assert!(rate > 1_000.0, "{rate:.0} messages a second");
+    });
+}
+
 /// Run with `cargo test --release --test cluster distant_room -- --ignored --nocapture`.
 #[test]
 #[ignore = "a measurement"]
 fn distant_room_messages_per_second() {
-    const BATCH: usize = 100;
-    /// Fewer than the queue of a room holds.
-    const BATCHES_UNDER_WAY: usize = 9;
     /// TCP (BBR) sizes its window by the shortest round trip of the last ten seconds.
     const WARM_UP: Duration = Duration::from_secs(15);
     run_alone(async {
-        let mut distant = DistantRoom::open("[c2s.per_account]\nstanzas_per_second_max = 0\n");
-        let (opened, mut count) = (Instant::now(), 0);
-        let (mut begin, mut count_before) = (opened, 0);
-        let (mut written, mut read) = (String::new(), String::new());
-        distant.write(0..BATCH * BATCHES_UNDER_WAY);
-        while opened.elapsed() < WARM_UP + Duration::from_secs(10) {
-            if opened.elapsed() < WARM_UP {
-                (begin, count_before) = (Instant::now(), count);
-            }
-            count += BATCH;
-            for (client, received) in
-                [(&mut distant.writer, &mut written), (&mut distant.reader, &mut read)]
-            {
-                read_up_to(client, received, count - 1);
-                let end = received.find(&format!("<body>{}.", count - 1)).expect("it has arrived");
-                received.drain(..end);
-            }
-            let next = count + BATCH * (BATCHES_UNDER_WAY - 1);
-            distant.write(next..next + BATCH);
-        }
-        let rate = (count - count_before) as f64 / begin.elapsed().as_secs_f64();
+        let rate = messages_per_second(WARM_UP, Duration::from_secs(10));
         println!("one room with 80 ms between its nodes: {rate:.0} messages a second");
-        distant.close();
     });
 }
