@@ -65,9 +65,11 @@ pub struct World {
     pub users: Vec<String>,
     /// The time between two actions of a device, instead of [`TICK`].
     pub tick: Option<Duration>,
-    /// Whether devices also publish items, stamp what they send again as Gajim does, and whether
+    /// Whether devices also publish items, whether laptops behave like Gajim, and whether
     /// roaming phones stay away for seconds or lose a connection that they have just resumed.
     pub is_demanding: bool,
+    /// Whether laptops stay without a connection.
+    pub do_laptops_sleep: AtomicBool,
     pub cues: watch::Sender<Cue>,
     /// The former and the new node of the latest request to resume a stream.
     pub resumptions: watch::Sender<Vec<SocketAddr>>,
@@ -97,6 +99,8 @@ pub struct Device {
     acknowledged: u32,
     /// The unacknowledged stanzas, each with its index among the sent messages if it is one.
     unacknowledged: VecDeque<(String, Option<usize>)>,
+    /// The index of the last message that was unacknowledged after a resumption.
+    last_to_resend: Option<usize>,
     output: String,
     bookmarks: BTreeMap<String, Bookmark>,
     roster_version: String,
@@ -180,6 +184,7 @@ impl Device {
             received: 0,
             acknowledged: 0,
             unacknowledged: VecDeque::new(),
+            last_to_resend: None,
             output: String::new(),
             bookmarks: BTreeMap::new(),
             roster_version: String::new(),
@@ -213,8 +218,30 @@ impl Device {
             && self.history().kind == DeviceKind::Phone
     }
 
+    /// Whether it stamps what it sends again, and takes a stream error for the end of its session.
+    fn is_like_gajim(&self) -> bool {
+        self.world.is_demanding && self.history().kind == DeviceKind::Laptop
+    }
+
     fn has_bad_reception(&mut self) -> bool {
         self.world.is_demanding && self.is_roaming() && self.random.random_ratio(1, 4)
+    }
+
+    /// Whether it loses the connection on which it was about to send messages again. That happens
+    /// at most once for a message.
+    fn fails_to_resend(&mut self) -> bool {
+        let last = self.unacknowledged.iter().filter_map(|(_, index)| *index).max();
+        let is_new = last > self.last_to_resend;
+        self.last_to_resend = self.last_to_resend.max(last);
+        is_new
+            && self.world.is_demanding
+            && self.world.do_phones_roam
+            && self.random.random_ratio(2, 3)
+    }
+
+    fn is_asleep(&self) -> bool {
+        self.world.do_laptops_sleep.load(Ordering::Relaxed)
+            && self.history().kind == DeviceKind::Laptop
     }
 
     /// Runs until its task is aborted.
@@ -234,6 +261,9 @@ impl Device {
             self.node = self.random.random_range(0..60);
             let ticks = if self.has_bad_reception() { self.random.random_range(2..14) } else { 1 };
             sleep(ticks * TICK).await;
+            while self.is_asleep() {
+                sleep(TICK).await;
+            }
         }
     }
 
@@ -256,7 +286,7 @@ impl Device {
                     "has resumed, and sends {} stanzas again",
                     self.unacknowledged.len()
                 ));
-                if self.world.is_demanding && self.history().kind == DeviceKind::Laptop {
+                if self.is_like_gajim() {
                     let stamped =
                         "</body><delay xmlns='urn:xmpp:delay' stamp='2027-01-01T00:00:00Z'/>";
                     self.output = self.output.replace("</body>", stamped);
@@ -304,13 +334,13 @@ impl Device {
     async fn converse(&mut self, wire: &mut Wire, address: SocketAddr) -> io::Result<()> {
         timeout(PATIENCE, self.begin(wire, address)).await??;
         self.session_address = Some(address);
-        if self.has_bad_reception() {
+        if self.fails_to_resend() || self.has_bad_reception() {
             return Ok(());
         }
         let kind = self.history().kind;
         let mut cues = self.world.cues.subscribe();
         let (mut next_tick, mut heard) = (Instant::now(), Instant::now());
-        while heard.elapsed() < PATIENCE {
+        while heard.elapsed() < PATIENCE && !self.is_asleep() {
             if !self.output.is_empty() {
                 wire.send(&std::mem::take(&mut self.output)).await?;
             }
@@ -449,6 +479,12 @@ impl Device {
         let Some(count) = attribute(element, "h").and_then(|h| h.parse::<u32>().ok()) else {
             return;
         };
+        if count < self.acknowledged {
+            self.interrupt(format!(
+                "the server's count goes back from {}: {element}",
+                self.acknowledged
+            ));
+        }
         while self.acknowledged < count {
             self.acknowledged += 1;
             if let Some((_, Some(index))) = self.unacknowledged.pop_front() {
@@ -461,6 +497,9 @@ impl Device {
 
     fn receive(&mut self, xml: &str) {
         timeline::note_input(&self.history(), xml);
+        if self.is_like_gajim() && xml.starts_with("<stream:error") {
+            self.resumption_id = None;
+        }
         let Some(element) = parse(xml) else { return };
         let name = ["message", "presence", "iq"].into_iter().find(|name| element.is(name, CLIENT));
         self.received += u32::from(name.is_some());

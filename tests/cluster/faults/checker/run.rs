@@ -107,10 +107,16 @@ pub struct Visitor {
 pub async fn run(schedule: &Schedule, invariants: &[Invariant]) -> History {
     let mut run = Run::start(schedule).await;
     let mut tasks = run.start_devices().await;
+    if is_simulated() && schedule.do_laptops_sleep() {
+        run.world.do_laptops_sleep.store(true, Ordering::Relaxed);
+        // their queues fill
+        sleep(CALM_TIME).await;
+    }
     for step in &schedule.steps {
         run.take(step).await;
     }
     run.end_faults();
+    run.world.do_laptops_sleep.store(false, Ordering::Relaxed);
     if is_simulated() {
         // the nodes merge under traffic; much more of it would only cost time
         sleep(CALM_TIME).await;

@@ -142,6 +142,16 @@ impl Schedule {
         });
     }
 
+    /// Whether laptops stay away during the faults. If stops come soon after a kill, their sessions are
+    /// adopted and then handed over, with their queues.
+    pub fn do_laptops_sleep(&self) -> bool {
+        let is_stop =
+            |step: &Step| matches!(step.fault, StopRestart | Drain) && step.start != Start::Calm;
+        self.steps.len() > 1
+            && self.steps[0].fault == KillRestart
+            && self.steps[1..].iter().all(is_stop)
+    }
+
     /// Whether users must notice nothing: one node at a time is restarted, or has no clients.
     pub fn is_seamless(&self) -> bool {
         self.steps.iter().all(|step| {
