@@ -164,7 +164,7 @@ impl RoomHandler<'_> {
 
 /// Removes from the room the sessions that were on lost cluster nodes, and notifies the other
 /// occupants. `is_lost` tells whether a session was on such a node.
-pub fn remove_lost_sessions(
+pub(crate) fn remove_lost_sessions(
     state: &mut RoomState,
     is_lost: impl Fn(SessionRef) -> bool,
     dedup_id: DedupId,

@@ -31,7 +31,7 @@ pub mod tables;
 
 pub mod state;
 pub mod step;
-pub mod step_stanzas;
+mod step_stanzas;
 
 pub mod closed_room;
 mod fan_out;
@@ -50,8 +50,8 @@ pub mod handler;
 
 mod departures;
 mod entry;
-pub mod exit;
-pub mod replica_merge;
+mod exit;
+mod replica_merge;
 mod row_refresh;
 
 mod archive_access;

@@ -19,7 +19,11 @@ use crate::step::{HistoryRequest, RoomChange, RoomOutput, RoomRecipients, RoomSt
 /// Settings, affiliations and the subject are merged only if their values before the split are
 /// known. If they are not known, for example because each side created the room independently,
 /// `state` keeps its own values. The histories are merged in a step of their own (`history`).
-pub fn merge_replicas(state: &mut RoomState, other: RoomState, dedup_id: DedupId) -> RoomStep {
+pub(crate) fn merge_replicas(
+    state: &mut RoomState,
+    other: RoomState,
+    dedup_id: DedupId,
+) -> RoomStep {
     merge_replicas_by_row(state, other, None, dedup_id)
 }
 
@@ -104,3 +108,6 @@ pub(super) fn merge_replicas_by_row(
         None => step,
     }
 }
+
+#[cfg(test)]
+mod tests;

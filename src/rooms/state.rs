@@ -151,7 +151,7 @@ impl RoomState {
 
     /// Completes a state that another node has sent: computes `nicks` and `sizes`, which are not
     /// sent between nodes.
-    pub fn rebuild_indexes(&mut self) {
+    pub(crate) fn rebuild_indexes(&mut self) {
         let nicks = self.occupants.iter().flat_map(|(nick, occupant)| {
             occupant.sessions.iter().map(|session| (session.jid.clone(), nick.clone()))
         });
@@ -249,7 +249,7 @@ impl RoomState {
     }
 
     /// The occupant that has a session with the real address `jid`.
-    pub fn occupant_by_jid(&self, jid: &Jid) -> Option<&Occupant> {
+    pub(crate) fn occupant_by_jid(&self, jid: &Jid) -> Option<&Occupant> {
         self.occupants.get(self.nicks.get(jid)?)
     }
 
@@ -372,7 +372,7 @@ impl RoomState {
 
     /// Marks all changes so far as replicated, by clearing `unreplicated`. Called when another node
     /// has an up-to-date copy of the room, or when no copy is needed.
-    pub fn mark_replicated(&mut self) {
+    pub(crate) fn mark_replicated(&mut self) {
         (self.unreplicated, self.unreplicated_until) = (PreviousValues::default(), 0);
     }
 

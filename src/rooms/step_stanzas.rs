@@ -20,27 +20,27 @@ pub(super) struct Admission {
 
 /// The stanzas that one step sends, in order.
 #[derive(Debug)]
-pub struct StepStanzas {
+pub(crate) struct StepStanzas {
     /// Serialised stanzas without a `to` attribute.
-    pub stanzas: Vec<(RoomRecipients, Bytes)>,
+    pub(crate) stanzas: Vec<(RoomRecipients, Bytes)>,
     pub(super) audience: Arc<[Listener]>,
     pub(super) admission: Admission,
     /// `false` if it is certain that no account has registered with the room.
     pub(super) may_have_registrations: bool,
     number: u64,
     /// The approximate memory that this value holds, in bytes.
-    pub bytes: usize,
+    pub(crate) bytes: usize,
 }
 
 impl StepStanzas {
     /// Takes the stanzas of the latest step of `state`.
-    pub fn of_latest(state: &RoomState, step: &RoomStep) -> Self {
+    pub(crate) fn of_latest(state: &RoomState, step: &RoomStep) -> Self {
         Self::new(state, state.steps + u64::from(!step.is_replicated()), step)
     }
 
     /// Takes the stanzas of the step `number`. Sessions that have entered with it or later get none
     /// of its broadcasts.
-    pub fn new(state: &RoomState, number: u64, step: &RoomStep) -> Self {
+    pub(crate) fn new(state: &RoomState, number: u64, step: &RoomStep) -> Self {
         let mut all = Vec::with_capacity(step.outputs.len());
         for output in &step.outputs {
             match output {
@@ -81,7 +81,7 @@ impl StepStanzas {
 
     /// The sessions of occupants that `recipients` stands for. For [`RoomRecipients::Addresses`]
     /// there are none, because the caller sends to those addresses directly.
-    pub fn listeners<'a>(
+    pub(crate) fn listeners<'a>(
         &'a self,
         recipients: &'a RoomRecipients,
     ) -> impl Iterator<Item = &'a Listener> {

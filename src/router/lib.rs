@@ -37,7 +37,7 @@ pub mod operator_stanzas;
 pub mod ordered_routing;
 pub mod outbound_iq;
 mod owner_loading;
-pub mod pair_order;
+mod pair_order;
 pub mod presence;
 pub mod receipts;
 pub mod resumption;

@@ -25,7 +25,7 @@ use jabiru_util::flow_order::{FlowGuard, FlowOrder, FlowWaiter};
 /// Upper bound of the wait for the earlier stanzas of a pair, after which a stanza is sent anyway.
 /// The wait ends by an acknowledgement or the loss of a node, so only a member that neither fails
 /// nor works reaches the bound. It equals that of the barrier.
-pub const WAIT_TIME_MAX: Duration = Duration::from_secs(30);
+pub(crate) const WAIT_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// Maximum size of the waiting stanzas of one pair. Further ones are refused. This is an unmeasured
 /// default, more than a stream delivers while a subscription is stored.
@@ -42,11 +42,11 @@ const ENTRY_BYTES: usize = 512;
 /// A sender and a recipient, as a hash of their bare JIDs. If two pairs have the same hash, the
 /// stanzas of one may wait for those of the other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Pair(u64);
+pub(crate) struct Pair(u64);
 
 /// How a stanza travels from the node where it entered to its recipient.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Way {
+pub(crate) enum Way {
     /// Straight to the nodes of the recipient's sessions.
     Straight,
     /// By the recipient's home node, which passes it on at once: a message for an archive.
@@ -57,18 +57,18 @@ pub enum Way {
 
 /// Marks a stanza as in transit on its [`Way`]. Stanzas of the pair that take another way wait
 /// until the guard is dropped.
-pub type WayGuard = FlowGuard<Pair, Way>;
+pub(crate) type WayGuard = FlowGuard<Pair, Way>;
 
 /// Marks a stanza as on its way by a home node. Drop it when the stanza is with the recipient's
 /// sessions or in the offline store, or later: no stanza waits for it.
-pub type DetourGuard = FlowGuard<Pair, ()>;
+pub(crate) type DetourGuard = FlowGuard<Pair, ()>;
 
 /// Why a stanza cannot be sent at once. The caller passes it to [`PairOrder::enqueue`].
-pub type PairWaiter = FlowWaiter<Pair, Way>;
+pub(crate) type PairWaiter = FlowWaiter<Pair, Way>;
 
 /// The order of all pairs whose stanzas enter at this node. `T` is a waiting stanza.
 #[derive(Debug)]
-pub struct PairOrder<T> {
+pub(crate) struct PairOrder<T> {
     hasher: DefaultHashBuilder,
     ways: Arc<FlowOrder<Pair, Way>>,
     detours: Arc<FlowOrder<Pair, ()>>,
@@ -95,7 +95,7 @@ struct QueueEntry<T> {
 /// What [`PairOrder::enqueue`] has done with a stanza.
 #[derive(Debug, PartialEq, Eq)]
 #[must_use]
-pub enum Enqueued<T> {
+pub(crate) enum Enqueued<T> {
     /// The stanza has begun a queue. The caller must run [`PairOrder::drain`].
     First,
     /// The stanza waits behind others.
@@ -120,13 +120,13 @@ impl<T> Default for PairOrder<T> {
 
 impl<T> PairOrder<T> {
     /// The pair of two bare JIDs.
-    pub fn pair(&self, from: &str, to: &str) -> Pair {
+    pub(crate) fn pair(&self, from: &str, to: &str) -> Pair {
         Pair(self.hasher.hash_one((from, to)))
     }
 
     /// Whether any stanza of the pair can be sent at once. A stanza that later ones need not wait
     /// for can then do without [`Self::begin`].
-    pub fn is_free(&self, pair: Pair) -> bool {
+    pub(crate) fn is_free(&self, pair: Pair) -> bool {
         self.ways.is_idle(&pair)
     }
 
@@ -134,28 +134,34 @@ impl<T> PairOrder<T> {
     ///
     /// # Errors
     /// The stanza must wait.
-    pub fn begin(&self, pair: Pair, way: Way) -> Result<WayGuard, PairWaiter> {
+    pub(crate) fn begin(&self, pair: Pair, way: Way) -> Result<WayGuard, PairWaiter> {
         self.ways.begin(&pair, way)
     }
 
     /// Registers a stanza that must wait even if no other way is in use.
-    pub fn begin_waiting(&self, pair: Pair, way: Way) -> PairWaiter {
+    pub(crate) fn begin_waiting(&self, pair: Pair, way: Way) -> PairWaiter {
         self.ways.waiter(&pair, way)
     }
 
     /// Registers a stanza that is sent by the recipient's home node.
-    pub fn begin_detour(&self, pair: Pair) -> DetourGuard {
+    pub(crate) fn begin_detour(&self, pair: Pair) -> DetourGuard {
         self.detours.follow(&pair, ()).1
     }
 
     /// Whether a stanza of the pair may still be on its way by the recipient's home node. A stanza
     /// that would go straight must then follow it, with a [`DetourGuard`] of its own.
-    pub fn has_detour(&self, pair: Pair) -> bool {
+    pub(crate) fn has_detour(&self, pair: Pair) -> bool {
         !self.detours.is_idle(&pair)
     }
 
     /// Appends a stanza of size `bytes` to the queue of its pair.
-    pub fn enqueue(&self, waiter: PairWaiter, way: Way, stanza: T, bytes: usize) -> Enqueued<T> {
+    pub(crate) fn enqueue(
+        &self,
+        waiter: PairWaiter,
+        way: Way,
+        stanza: T,
+        bytes: usize,
+    ) -> Enqueued<T> {
         let (pair, bytes) = (*waiter.key(), bytes + ENTRY_BYTES);
         let is_node_full = self.bytes.load(Ordering::Relaxed) + bytes > NODE_BYTES_MAX;
         let (mut queue, enqueued) = match self.queues.entry(pair) {
@@ -182,7 +188,7 @@ impl<T> PairOrder<T> {
     /// A stanza for account queues cannot follow a detour, because it passes its sender's home node
     /// first. It waits for `reach_home_node` instead, which must return when the recipient's home
     /// node has all that this node has sent to it.
-    pub async fn drain<F: Future<Output = ()>>(
+    pub(crate) async fn drain<F: Future<Output = ()>>(
         &self,
         pair: Pair,
         reach_home_node: impl Fn(&T) -> F,
@@ -200,7 +206,7 @@ impl<T> PairOrder<T> {
     }
 
     /// Number of pairs with waiting stanzas.
-    pub fn waiting_count(&self) -> usize {
+    pub(crate) fn waiting_count(&self) -> usize {
         self.queues.len()
     }
 
@@ -215,5 +221,27 @@ impl<T> PairOrder<T> {
             next.is_none()
         });
         next
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn waiting_stanzas_have_a_limit_for_each_pair_and_for_the_node() {
+        let order = PairOrder::default();
+        let enqueue = |sender: usize| {
+            let waiter = order.begin_waiting(order.pair(&sender.to_string(), "to"), Way::HomeNode);
+            order.enqueue(waiter, Way::HomeNode, (), 5 << 20)
+        };
+        for sender in 0..4 {
+            let expected =
+                [Enqueued::First, Enqueued::Behind, Enqueued::Behind, Enqueued::PairFull(())];
+            assert_eq!([(); 4].map(|()| enqueue(sender)), expected);
+        }
+        assert_eq!(enqueue(4), Enqueued::NodeFull(()));
+        order.drain(order.pair("0", "to"), |()| async {}, |(), _| {}).await;
+        assert_eq!(enqueue(4), Enqueued::First, "a queue that was sent has made space");
     }
 }

@@ -777,3 +777,36 @@ fn is_archive_result(message: &[u8]) -> bool {
 fn slow_client_error() -> StreamError {
     StreamError::new(StreamCondition::ResourceConstraint, "too much unread data is queued")
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stanzas_stay_in_order_behind_messages_that_wait_for_the_offline_store() {
+        let jid = FullJid::parse("juliet@im/balcony").expect("an address");
+        let row = SessionRow { jid: jid.as_str().into(), priority: Some(0), flags: 0, bound: 0 };
+        let (address, outbox) = (([127, 0, 0, 1], 1).into(), Arc::new(Outbox::new(10_000)));
+        let session = BoundSession::new(1, jid, address, None, outbox, row);
+        let _hold = session.hold_messages();
+        let stanzas = [
+            ("<presence from='room@muc/ann'/>", false),
+            ("<message from='room@muc/ann'/>", true),
+            ("<presence from='room@muc/bob'/>", true),
+            ("<message from='room@muc'><result xmlns='urn:xmpp:mam:2'/></message>", true),
+            ("<iq from='room@muc'/>", true),
+            ("<iq from='romeo@im/garden'/>", false),
+            ("<message from='juliet@im'/>", true),
+            ("<iq from='juliet@im'/>", false),
+        ];
+        for (stanza, _) in stanzas {
+            session.write(stanza.into(), DeliveryToken::default(), 0).expect("space");
+        }
+        for (items, is_held) in session.take_split().into_iter().zip([false, true]) {
+            let expected =
+                stanzas.iter().filter(|stanza| stanza.1 == is_held).map(|stanza| stanza.0);
+            let items: Vec<_> = items.into_iter().map(|item| item.bytes).collect();
+            assert_eq!(items, expected.collect::<Vec<_>>());
+        }
+    }
+}

@@ -29,12 +29,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use jabiru::cluster::core_events::ReturnReason;
-use jabiru::cluster::ephemeral_rows::{EphemeralRow, RowChange};
-use jabiru::cluster::ephemeral_tables::EphemeralTables;
-use jabiru::cluster::node::{ClusterNode, NodeId, NodeState};
+use jabiru_cluster::core_events::ReturnReason;
+use jabiru_cluster::ephemeral_rows::{EphemeralRow, RowChange};
+use jabiru_cluster::ephemeral_tables::EphemeralTables;
+use jabiru_cluster::node::{ClusterNode, NodeId, NodeState};
 
 use crate::events::{MILLISECOND, Slot, Time};
+use crate::trace::Trace;
 use crate::world::World;
 
 /// Maximum time until a killed process is hidden. Mostly it takes a few milliseconds. If no other
@@ -83,12 +84,12 @@ pub struct Record {
     envelopes: BTreeMap<u64, Envelope>,
     incarnations: BTreeMap<NodeId, IncarnationRecord>,
     /// Log of what happened to envelopes and members.
-    pub trace: Vec<String>,
+    pub trace: Trace,
 }
 
 impl Record {
     pub fn add_incarnation(&mut self, now: Time, id: NodeId, slot: Slot) {
-        self.trace.push(format!("{now} n{slot} is {id}"));
+        self.trace.push(format_args!("{now} n{slot} is {id}"));
         let incarnation = IncarnationRecord {
             slot,
             ended: None,
@@ -123,14 +124,14 @@ impl Record {
     }
 
     pub fn died(&mut self, now: Time, id: NodeId) {
-        self.trace.push(format!("{now} {id} is killed"));
+        self.trace.push(format_args!("{now} {id} is killed"));
         self.incarnations
             .entry(id)
             .and_modify(|incarnation| incarnation.ended = Some((now, false)));
     }
 
     pub fn left(&mut self, now: Time, id: NodeId) {
-        self.trace.push(format!("{now} {id} leaves"));
+        self.trace.push(format_args!("{now} {id} leaves"));
         self.incarnations.entry(id).and_modify(|incarnation| incarnation.ended = Some((now, true)));
     }
 
@@ -156,7 +157,7 @@ impl Record {
     }
 
     pub fn blocked(&mut self, now: Time, id: NodeId, to: NodeId) {
-        self.trace.push(format!("{now} the queue of {id} to {to} is blocked"));
+        self.trace.push(format_args!("{now} the queue of {id} to {to} is blocked"));
         let is_new = self
             .incarnations
             .get_mut(&id)
@@ -165,7 +166,7 @@ impl Record {
     }
 
     pub fn unblocked(&mut self, now: Time, id: NodeId, to: NodeId) {
-        self.trace.push(format!("{now} the queue of {id} to {to} is unblocked"));
+        self.trace.push(format_args!("{now} the queue of {id} to {to} is unblocked"));
         let was_blocked = self
             .incarnations
             .get_mut(&id)
@@ -194,7 +195,7 @@ impl Record {
     }
 
     pub fn delivered(&mut self, now: Time, number: u64, at: NodeId) {
-        self.trace.push(format!("{now} {number} delivered at {at}"));
+        self.trace.push(format_args!("{now} {number} delivered at {at}"));
         let envelope = self.envelopes.get_mut(&number).expect("a sent envelope");
         assert_eq!(envelope.to, at, "{now}: envelope {number} reached the wrong node");
         assert_eq!(envelope.delivered, None, "{now}: envelope {number} was delivered twice (2)");
@@ -215,7 +216,7 @@ impl Record {
     }
 
     pub fn returned(&mut self, now: Time, number: u64, reason: ReturnReason) {
-        self.trace.push(format!("{now} {number} returned: {reason:?}"));
+        self.trace.push(format_args!("{now} {number} returned: {reason:?}"));
         let envelope = self.envelopes.get_mut(&number).expect("a sent envelope");
         assert_eq!(envelope.returned, None, "{now}: envelope {number} was returned twice (2)");
         let is_right_reason =
@@ -231,7 +232,7 @@ impl Record {
 
     pub fn sees(&mut self, now: Time, id: NodeId, nodes: Vec<ClusterNode>) {
         let Some(incarnation) = self.incarnations.get_mut(&id) else { return };
-        self.trace.push(format!(
+        self.trace.push(format_args!(
             "{now} {id} sees {:?}",
             nodes.iter().map(|node| node.id).collect::<Vec<_>>()
         ));
@@ -423,15 +424,4 @@ fn rows_of(world: &World, at: NodeId, owner: NodeId) -> BTreeMap<u64, EphemeralR
         rows.insert(entry.number, EphemeralRow::Session(entry.row));
     });
     rows
-}
-
-/// If a run fails that `JABIRU_SEED` has selected, prints what happened.
-impl Drop for Record {
-    fn drop(&mut self) {
-        if std::thread::panicking() && std::env::var_os("JABIRU_SEED").is_some() {
-            for line in &self.trace {
-                eprintln!("{line}");
-            }
-        }
-    }
 }

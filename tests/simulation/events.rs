@@ -3,8 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-use jabiru::cluster::core_events::CoreEvent;
-use jabiru::cluster::node::{LinkId, NodeId};
+use jabiru_cluster::core_events::CoreEvent;
+use jabiru_cluster::node::{LinkId, NodeId};
 
 /// Index of a node name. All incarnations of a node have the same slot.
 pub type Slot = usize;
@@ -40,28 +40,40 @@ pub enum Event {
 }
 
 /// The events by time. Those of the same time keep the order in which they were added.
-#[derive(Default)]
-pub struct Events {
-    heap: BinaryHeap<Reverse<(Time, u64)>>,
-    events: std::collections::HashMap<u64, Event>,
-    next: u64,
+pub struct Events<E> {
+    /// The time, the number and the place of each event.
+    heap: BinaryHeap<Reverse<(Time, u64, usize)>>,
+    places: Vec<Option<E>>,
+    free_places: Vec<usize>,
+    count: u64,
 }
 
-impl Events {
-    pub fn schedule(&mut self, at: Time, event: Event) {
-        self.next += 1;
-        self.events.insert(self.next, event);
-        self.heap.push(Reverse((at, self.next)));
+impl<E> Default for Events<E> {
+    fn default() -> Self {
+        Self { heap: BinaryHeap::new(), places: Vec::new(), free_places: Vec::new(), count: 0 }
+    }
+}
+
+impl<E> Events<E> {
+    pub fn schedule(&mut self, at: Time, event: E) {
+        let place = self.free_places.pop().unwrap_or_else(|| {
+            self.places.push(None);
+            self.places.len() - 1
+        });
+        self.places[place] = Some(event);
+        self.count += 1;
+        self.heap.push(Reverse((at, self.count, place)));
     }
 
     /// Removes and returns the next event; `None`: there is none before `end`.
-    pub fn pop_until(&mut self, end: Time) -> Option<(Time, Event)> {
-        let Reverse((at, _)) = *self.heap.peek()?;
+    pub fn pop_until(&mut self, end: Time) -> Option<(Time, E)> {
+        let Reverse((at, _, place)) = *self.heap.peek()?;
         if at > end {
             return None;
         }
-        let Reverse((at, number)) = self.heap.pop()?;
-        self.events.remove(&number).map(|event| (at, event))
+        self.heap.pop();
+        self.free_places.push(place);
+        Some((at, self.places[place].take().expect("each event happens once")))
     }
 }
 

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use jabiru::cluster::gossip_liveness::GossipLiveness;
-use jabiru::cluster::node::{NodeId, NodeState};
+use jabiru_cluster::gossip_liveness::GossipLiveness;
+use jabiru_cluster::node::{NodeId, NodeState};
 
 use crate::events::{MILLISECOND, Slot, Time};
 

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use jabiru::cluster::frame::MeshFrame;
-use jabiru::cluster::node::NodeId;
-use jabiru::cluster::protocol::Protocol;
+use jabiru_cluster::frame::MeshFrame;
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::protocol::Protocol;
 
 use crate::events::{Slot, Time};
 

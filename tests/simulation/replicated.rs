@@ -1,7 +1,7 @@
 //! Simulates the nodes of one replicated state in simulated time, from one seed. The production
 //! code runs over a network with 80 ms in each direction, while nodes are killed, started and cut
 //! off. A client sends numbered inputs, and sends those without an acknowledgement again when a node
-//! is lost. A [`Model`] says what an input does; `rooms` has one for chat rooms.
+//! is lost.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::pin::Pin;
@@ -9,15 +9,15 @@ use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use jabiru::cluster::envelope_token::EnvelopeToken;
-use jabiru::cluster::home_node::home_node;
-use jabiru::cluster::members::{ClusterMember, ClusterMembers};
-use jabiru::cluster::node::{ClusterNode, NodeId, NodeName, NodeState};
-use jabiru::cluster::replicated::network::ReplicaNetwork;
-use jabiru::cluster::replicated::{
+use jabiru_cluster::envelope_token::EnvelopeToken;
+use jabiru_cluster::home_node::home_node;
+use jabiru_cluster::members::{ClusterMember, ClusterMembers};
+use jabiru_cluster::node::{ClusterNode, NodeId, NodeName, NodeState};
+use jabiru_cluster::replicated::network::ReplicaNetwork;
+use jabiru_cluster::replicated::{
     Job, LoadFailed, Replicas, Replicated, ReplicatedState, Unfinished,
 };
-use jabiru::util::account_queues::AccountQueues;
+use jabiru_util::account_queues::AccountQueues;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde::{Deserialize, Serialize};
@@ -31,31 +31,18 @@ const DETECTION_TIME: Duration = Duration::from_millis(200);
 /// The client's inputs without an acknowledgement: fewer than the queue of a key holds.
 const UNACKNOWLEDGED_MAX: usize = 900;
 
-/// A state that a client drives with numbered inputs.
-pub trait Model: ReplicatedState {
-    fn empty() -> Self;
+/// What recipients get from a step: its first input, by which they recognise a repetition.
+type Output = u64;
 
-    /// Returns `None` if the input was handled before, or changes nothing.
-    fn handle(&mut self, input: u64) -> Option<Self::Step>;
+type Event = Box<dyn FnOnce(&Arc<World>) + Send>;
 
-    /// What recipients get from a step, with this state after it.
-    fn output(&self, number: u64, step: &Self::Step) -> Output;
+struct World(Mutex<WorldState>);
 
-    fn merge(&mut self, theirs: Self) -> Self::Step;
-}
-
-/// An id by which recipients recognise a repetition, and the texts that they get.
-pub type Output = (u64, Vec<String>);
-
-type Event<M> = Box<dyn FnOnce(&Arc<World<M>>) + Send>;
-
-pub struct World<M: Model>(Mutex<WorldState<M>>);
-
-pub struct WorldState<M: Model> {
-    events: BTreeMap<(Instant, u64), Event<M>>,
+struct WorldState {
+    events: BTreeMap<(Instant, u64), Event>,
     event_count: u64,
     /// The running nodes. The client reaches those that are not cut off.
-    nodes: BTreeMap<NodeId, Arc<Node<M>>>,
+    nodes: BTreeMap<NodeId, Arc<Node>>,
     cut_off: Option<NodeId>,
     /// Whether the queue to another node refuses the next message.
     is_refusing: bool,
@@ -63,21 +50,21 @@ pub struct WorldState<M: Model> {
     next_input: u64,
     unacknowledged: BTreeSet<u64>,
     /// What the recipients got, without repetitions.
-    pub heard: Vec<Output>,
+    heard: Vec<Output>,
     heard_ids: HashSet<u64>,
     /// How many steps were replayed that the recipients did not have.
-    pub rescued: usize,
+    rescued: usize,
 }
 
-struct Node<M: Model> {
-    link: Arc<Link<M>>,
+struct Node {
+    link: Arc<Link>,
     replicas: Replicas<Self>,
     queues: Arc<AccountQueues>,
 }
 
-struct Link<M: Model> {
+struct Link {
     me: ClusterNode,
-    world: Weak<World<M>>,
+    world: Weak<World>,
     members: Mutex<Arc<ClusterMembers>>,
 }
 
@@ -102,9 +89,9 @@ pub fn in_simulated_time(run: impl Future<Output = ()>) {
     builder.enable_time().start_paused(true).build().expect("a runtime").block_on(run);
 }
 
-impl<M: Model> World<M> {
+impl World {
     /// Starts the nodes with these positions in [`names`].
-    pub async fn start(ranks: &[usize]) -> Arc<Self> {
+    async fn start(ranks: &[usize]) -> Arc<Self> {
         let world = Arc::new(Self(Mutex::new(WorldState {
             events: BTreeMap::new(),
             event_count: 0,
@@ -123,7 +110,7 @@ impl<M: Model> World<M> {
         world
     }
 
-    pub fn lock(&self) -> MutexGuard<'_, WorldState<M>> {
+    fn lock(&self) -> MutexGuard<'_, WorldState> {
         self.0.lock().expect("no panic")
     }
 
@@ -134,16 +121,16 @@ impl<M: Model> World<M> {
         state.events.insert(key, Box::new(event));
     }
 
-    fn nodes(&self) -> Vec<Arc<Node<M>>> {
+    fn nodes(&self) -> Vec<Arc<Node>> {
         self.lock().nodes.values().cloned().collect()
     }
 
-    fn node(&self, rank: usize) -> Option<Arc<Node<M>>> {
+    fn node(&self, rank: usize) -> Option<Arc<Node>> {
         let name = &names()[rank];
         self.nodes().into_iter().find(|node| node.link.me.name == *name)
     }
 
-    fn reach(&self, from: NodeId, to: NodeId) -> Option<Arc<Node<M>>> {
+    fn reach(&self, from: NodeId, to: NodeId) -> Option<Arc<Node>> {
         let state = self.lock();
         let is_cut = (state.cut_off == Some(from)) != (state.cut_off == Some(to));
         state.nodes.get(&to).filter(|_| !is_cut && state.nodes.contains_key(&from)).cloned()
@@ -163,7 +150,7 @@ impl<M: Model> World<M> {
         self.update_members();
     }
 
-    pub fn kill(&self, rank: usize) {
+    fn kill(&self, rank: usize) {
         let id = self.node(rank).expect("it runs").link.me.id;
         self.lock().nodes.remove(&id);
         self.after(DETECTION_TIME, |world| {
@@ -200,7 +187,7 @@ impl<M: Model> World<M> {
     }
 
     /// Lets time pass, while the client sends up to `inputs` further inputs as fast as it may.
-    pub async fn run(self: &Arc<Self>, time: Duration, mut inputs: u64) {
+    async fn run(self: &Arc<Self>, time: Duration, mut inputs: u64) {
         let end = Instant::now() + time;
         while Instant::now() < end {
             while inputs > 0 && self.lock().unacknowledged.len() < UNACKNOWLEDGED_MAX {
@@ -222,7 +209,7 @@ impl<M: Model> World<M> {
         input
     }
 
-    fn due_event(&self) -> Option<Event<M>> {
+    fn due_event(&self) -> Option<Event> {
         let mut state = self.lock();
         let first = state.events.first_entry().filter(|first| first.key().0 <= Instant::now());
         first.map(|first| first.remove())
@@ -230,11 +217,11 @@ impl<M: Model> World<M> {
 
     /// Waits until all inputs are acknowledged and the nodes are quiet. Returns the state and the
     /// number of inputs.
-    pub async fn finish(self: &Arc<Self>) -> (M, u64) {
+    async fn finish(self: &Arc<Self>) -> (Journal, u64) {
         self.run(Duration::from_secs(3), 0).await;
         assert_eq!(self.lock().unacknowledged, BTreeSet::new(), "all inputs are acknowledged");
         let nodes = self.nodes();
-        let count = |has: fn(&Node<M>) -> bool| nodes.iter().filter(|node| has(node)).count();
+        let count = |has: fn(&Node) -> bool| nodes.iter().filter(|node| has(node)).count();
         assert_eq!(count(|node| node.replicas.is_home(KEY)), 1, "one node runs the state");
         assert_eq!(count(|node| node.replicas.contains(KEY)), 2, "one other node has a copy");
         assert_eq!(count(|node| node.replicas.unfinished_count() > 0), 0, "all nodes may stop");
@@ -256,7 +243,7 @@ impl<M: Model> World<M> {
     }
 }
 
-impl<M: Model> ReplicaNetwork for Link<M> {
+impl ReplicaNetwork for Link {
     fn members(&self) -> Arc<ClusterMembers> {
         Arc::clone(&self.members.lock().expect("no panic"))
     }
@@ -311,7 +298,7 @@ impl<M: Model> ReplicaNetwork for Link<M> {
     }
 }
 
-impl<M: Model> Node<M> {
+impl Node {
     fn submit(self: &Arc<Self>, input: u64) {
         let node = Arc::clone(self);
         let job = async move {
@@ -329,10 +316,8 @@ impl<M: Model> Node<M> {
         assert!(self.enqueue(KEY, Box::pin(job)), "the queue has room");
     }
 
-    async fn commit(&self, step: Option<M::Step>, input: Option<u64>) {
-        let output = step.as_ref().and_then(|step| {
-            self.replicas.read(KEY, |home| home.state.output(home.state.steps(), step))
-        });
+    async fn commit(&self, step: Option<Vec<u64>>, input: Option<u64>) {
+        let output = step.as_deref().map(output);
         self.replicas.commit(KEY, step, (output, input), 0).await;
     }
 
@@ -344,7 +329,7 @@ impl<M: Model> Node<M> {
                 return;
             }
             let (mut state, (output, input)) = (world.lock(), effect);
-            if let Some(output) = output.filter(|(id, _)| state.heard_ids.insert(*id)) {
+            if let Some(output) = output.filter(|id| state.heard_ids.insert(*id)) {
                 state.heard.push(output);
                 state.rescued += usize::from(input.is_none());
             }
@@ -357,9 +342,9 @@ impl<M: Model> Node<M> {
     }
 }
 
-impl<M: Model> Replicated for Node<M> {
+impl Replicated for Node {
     const NAME: &'static str = "model";
-    type State = M;
+    type State = Journal;
     /// What the recipients get, and the input to acknowledge.
     type Effect = (Option<Output>, Option<u64>);
     type Local = ();
@@ -376,15 +361,15 @@ impl<M: Model> Replicated for Node<M> {
         self.deliver(effect, unfinished);
     }
 
-    fn replay(&self, state: &M, (number, step): (u64, &M::Step), unfinished: Unfinished) {
-        self.deliver((Some(state.output(number, step)), None), unfinished);
+    fn replay(&self, _: &Journal, (_, step): (u64, &Vec<u64>), unfinished: Unfinished) {
+        self.deliver((Some(output(step)), None), unfinished);
     }
 
-    async fn load(&self, _: &str) -> Result<M, LoadFailed> {
-        Ok(M::empty())
+    async fn load(&self, _: &str) -> Result<Journal, LoadFailed> {
+        Ok(Journal::default())
     }
 
-    async fn merge(&self, key: &str, theirs: M) {
+    async fn merge(&self, key: &str, theirs: Journal) {
         self.commit(self.replicas.update(key, |home| home.state.merge(theirs)), None).await;
     }
 
@@ -395,7 +380,7 @@ impl<M: Model> Replicated for Node<M> {
     }
 }
 
-/// The simplest model: the list of all inputs.
+/// The simplest state: the list of all inputs.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 struct Journal {
     steps: u64,
@@ -425,19 +410,16 @@ impl ReplicatedState for Journal {
     }
 }
 
-impl Model for Journal {
-    fn empty() -> Self {
-        Self::default()
-    }
+fn output(step: &[u64]) -> Output {
+    step.first().copied().unwrap_or(0)
+}
 
+impl Journal {
+    /// Returns `None` if the input was handled before.
     fn handle(&mut self, input: u64) -> Option<Vec<u64>> {
         let step = (!self.known.contains(&input)).then(|| vec![input])?;
         self.apply_step(&step);
         Some(step)
-    }
-
-    fn output(&self, _: u64, step: &Vec<u64>) -> Output {
-        (step.first().copied().unwrap_or(0), Vec::new())
     }
 
     fn merge(&mut self, theirs: Self) -> Vec<u64> {
@@ -451,7 +433,7 @@ impl Model for Journal {
 /// hear each input once, in the order of the state.
 pub async fn run_faults(seed: u64) {
     let mut random = StdRng::seed_from_u64(seed);
-    let world = World::<Journal>::start(&[1, 2, 3]).await;
+    let world = World::start(&[1, 2, 3]).await;
     world.run(Duration::from_secs(1), 1).await;
     for _ in 0..4 {
         let inputs = [1, 20, 400][random.random_range(0..3)];
@@ -468,14 +450,27 @@ pub async fn run_faults(seed: u64) {
     let (state, inputs) = world.finish().await;
     assert_eq!(state.inputs.len() as u64, inputs, "each input is handled once");
     // 0 is a merge that has brought nothing
-    let heard: Vec<u64> = world.lock().heard.iter().map(|one| one.0).filter(|id| *id > 0).collect();
+    let heard: Vec<u64> = world.lock().heard.iter().copied().filter(|id| *id > 0).collect();
     assert_eq!(heard, state.inputs, "the recipients hear what the state has, in its order");
+}
+
+/// The home node is killed while the pipeline is full.
+pub async fn run_kill(seed: u64) {
+    let world = World::start(&[0, 1, 2]).await;
+    world.run(Duration::from_secs(1), 2).await;
+    let time = Duration::from_millis(StdRng::seed_from_u64(seed).random_range(90..450));
+    world.run(time, 800).await;
+    world.kill(0);
+    let (state, inputs) = world.finish().await;
+    assert_eq!(state.inputs, Vec::from_iter(1..=inputs));
+    assert_eq!(world.lock().heard, state.inputs);
+    assert!(world.lock().rescued > 100, "many steps were only on the backup node");
 }
 
 /// One node is cut off while steps are under way, and both sides go on. No input is lost.
 pub async fn run_split(seed: u64) {
     let mut random = StdRng::seed_from_u64(seed);
-    let world = World::<Journal>::start(&[0, 1, 2]).await;
+    let world = World::start(&[0, 1, 2]).await;
     world.run(Duration::from_secs(1), 1).await;
     world.run(TICK * random.random_range(1..40), 300).await;
     let rank = random.random_range(0..3);
@@ -492,7 +487,7 @@ pub async fn run_split(seed: u64) {
 #[test]
 fn replicated_state_waits_for_a_new_home_node_that_misses_the_hand_over() {
     in_simulated_time(async {
-        let world = World::<Journal>::start(&[1, 2]).await;
+        let world = World::start(&[1, 2]).await;
         world.run(Duration::from_secs(1), 10).await;
         world.lock().loses_answers = true;
         world.start_node(0);
@@ -507,7 +502,7 @@ fn replicated_state_waits_for_a_new_home_node_that_misses_the_hand_over() {
 #[test]
 fn replicated_state_makes_no_steps_beyond_its_window() {
     in_simulated_time(async {
-        let world = World::<Journal>::start(&[0, 1]).await;
+        let world = World::start(&[0, 1]).await;
         world.run(Duration::from_secs(1), 1).await;
         world.run(2 * DELAY - TICK, 800).await;
         let steps = world.node(0).unwrap().replicas.read(KEY, |home| home.state.steps);

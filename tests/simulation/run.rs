@@ -87,8 +87,9 @@ impl Run {
 
     /// Simulates the run, and returns the log of what happened.
     pub fn trace_of_run(mut self) -> Vec<String> {
+        self.world.record.trace.turn_on();
         self.simulate();
-        std::mem::take(&mut self.world.record.trace)
+        self.world.record.trace.take()
     }
 
     fn simulate(&mut self) {

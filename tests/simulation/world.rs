@@ -5,16 +5,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use jabiru::cluster::core::ClusterCore;
-use jabiru::cluster::core_events::{CoreAction, CoreEvent, DialFailure, LinkOrigin};
-use jabiru::cluster::core_settings::CoreSettings;
-use jabiru::cluster::envelope_token::EnvelopeToken;
-use jabiru::cluster::ephemeral_rows::{EphemeralRow, SessionRow};
-use jabiru::cluster::ephemeral_tables::EphemeralTables;
-use jabiru::cluster::frame::{ENVELOPE_BYTES_MAX, FRAME_BYTES_MAX, FramePayload, MeshFrame};
-use jabiru::cluster::moment::Moment;
-use jabiru::cluster::node::{ClusterNode, GossipPeer, LinkId, NodeId, NodeName, NodeState};
-use jabiru::cluster::protocol::Protocol;
+use jabiru_cluster::core::ClusterCore;
+use jabiru_cluster::core_events::{CoreAction, CoreEvent, DialFailure, LinkOrigin};
+use jabiru_cluster::core_settings::CoreSettings;
+use jabiru_cluster::envelope_token::EnvelopeToken;
+use jabiru_cluster::ephemeral_rows::{EphemeralRow, SessionRow};
+use jabiru_cluster::ephemeral_tables::EphemeralTables;
+use jabiru_cluster::frame::{ENVELOPE_BYTES_MAX, FRAME_BYTES_MAX, FramePayload, MeshFrame};
+use jabiru_cluster::moment::Moment;
+use jabiru_cluster::node::{ClusterNode, GossipPeer, LinkId, NodeId, NodeName, NodeState};
+use jabiru_cluster::protocol::Protocol;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -59,7 +59,7 @@ impl Incarnation {
 pub struct World {
     pub now: Time,
     pub random: StdRng,
-    pub events: Events,
+    pub events: Events<Event>,
     pub network: Network,
     pub incarnations: Vec<Option<Incarnation>>,
     /// Hosts that are turned off: they do not even refuse connections.

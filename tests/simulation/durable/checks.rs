@@ -16,16 +16,18 @@
 //!     of its rows, or later ones.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 
-use jabiru::store::change::{ChangeConfirmation, ChangeError, DurableChange};
-use jabiru::store::checksums::{BucketChecksums, ChecksumDelta, row_hash};
-use jabiru::store::engine::StoreWrite;
-use jabiru::store::layout::bucket_of;
-use jabiru::store::layout::{TOMBSTONES_PREFIX, is_row, parse_tombstone_key};
-use jabiru::store::row::{DurableRow, RowTimestamp, millis_from_hlc};
+use jabiru_store::change::{ChangeConfirmation, ChangeError, DurableChange};
+use jabiru_store::checksums::{BucketChecksums, ChecksumDelta, row_hash};
+use jabiru_store::engine::StoreWrite;
+use jabiru_store::layout::bucket_of;
+use jabiru_store::layout::{TOMBSTONES_PREFIX, is_row, parse_tombstone_key};
+use jabiru_store::row::{DurableRow, RowTimestamp, millis_from_hlc};
 
 use super::disk::Disk;
 use super::world::{Slot, Time, World};
+use crate::trace::Trace;
 
 type Key = Vec<u8>;
 
@@ -56,12 +58,12 @@ pub struct Record {
     numbers: BTreeMap<u64, u64>,
     pub clocks_are_right: bool,
     acknowledged: u64,
-    pub trace: Vec<String>,
+    pub trace: Trace,
 }
 
 impl Record {
-    pub fn log(&mut self, now: Time, what: String) {
-        self.trace.push(format!("{now} {what}"));
+    pub fn log(&mut self, now: Time, what: impl Display) {
+        self.trace.push(format_args!("{now} {what}"));
     }
 
     pub fn next_change(&mut self) -> u64 {
@@ -76,7 +78,7 @@ impl Record {
         slot: Slot,
         changes: &[DurableChange],
     ) {
-        self.log(now, format!("change {number} at n{slot}: {changes:?}"));
+        self.log(now, format_args!("change {number} at n{slot}: {changes:?}"));
         let rows = changes.iter().zip(0..).map(|(change, at)| {
             (change.stored_key().to_vec(), change_id.wrapping_add(at), change.value().is_none())
         });
@@ -92,7 +94,7 @@ impl Record {
         answer: &Result<ChangeConfirmation, ChangeError>,
         disks: &[&Disk],
     ) {
-        self.log(now, format!("change {number} ends: {answer:?}"));
+        self.log(now, format_args!("change {number} ends: {answer:?}"));
         let change = self.changes.get(&number).expect("a recorded change");
         match answer {
             Ok(confirmation) => {
@@ -173,7 +175,7 @@ impl Record {
                 StoreWrite::Put(key, stored) if is_row(key) => {
                     let row = DurableRow::decode(stored).expect("a valid row");
                     let text = row.value.as_ref().map(|value| String::from_utf8_lossy(value));
-                    self.trace.push(format!(
+                    self.trace.push(format_args!(
                         "{now} n{slot} has {} = {text:?} of {:?}",
                         String::from_utf8_lossy(key),
                         row.stamp
@@ -185,7 +187,7 @@ impl Record {
                 StoreWrite::Delete(key) if is_row(key) => {
                     let row = disk.rows.get(key).and_then(|row| DurableRow::decode(row));
                     let Some(row) = row else { continue };
-                    self.trace.push(format!(
+                    self.trace.push(format_args!(
                         "{now} n{slot} deletes {} of {:?}, {}",
                         String::from_utf8_lossy(key),
                         row.stamp,
@@ -371,15 +373,4 @@ pub fn check_final_state(world: &mut World) {
     world.record.check_acknowledged(&first);
     world.record.check_order(&first, world.slots.len());
     assert!(world.record.acknowledged > 0, "nothing was ever acknowledged (11)");
-}
-
-/// If a run fails that `JABIRU_SEED` has selected, prints what happened.
-impl Drop for Record {
-    fn drop(&mut self) {
-        if std::thread::panicking() && std::env::var_os("JABIRU_SEED").is_some() {
-            for line in &self.trace {
-                eprintln!("{line}");
-            }
-        }
-    }
 }

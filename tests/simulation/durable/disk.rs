@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use jabiru::store::engine::{StoreError, StoreReader, StoreWrite, StoredRows};
+use jabiru_store::engine::{StoreError, StoreReader, StoreWrite, StoredRows};
 
 #[derive(Debug, Default, Clone)]
 pub struct Disk {

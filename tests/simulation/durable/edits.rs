@@ -6,15 +6,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use jabiru::cluster::node::NodeId;
-use jabiru::store::change::{DurableChange, Precondition};
-use jabiru::store::commit_planner::CommitPlanner;
-use jabiru::store::fields::{FieldValues, without_field_times};
-use jabiru::store::intent::{Intent, IntentOutcome};
-use jabiru::store::layout::{KeySpace, row_key};
-use jabiru::store::row::{DurableRow, hlc_from_millis};
-use jabiru::store::schema::TableRegistry;
-use jabiru::store::table::OwnerTable;
+use jabiru_cluster::node::NodeId;
+use jabiru_store::change::{DurableChange, Precondition};
+use jabiru_store::commit_planner::CommitPlanner;
+use jabiru_store::fields::{FieldValues, without_field_times};
+use jabiru_store::intent::{Intent, IntentOutcome};
+use jabiru_store::layout::{KeySpace, row_key};
+use jabiru_store::row::{DurableRow, hlc_from_millis};
+use jabiru_store::schema::TableRegistry;
+use jabiru_store::table::OwnerTable;
 
 use super::disk::Disk;
 use super::world::{Slot, Time};

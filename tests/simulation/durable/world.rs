@@ -1,26 +1,26 @@
 //! The simulated nodes with their disks, and the time. The `Run` chooses what happens to
 //! them.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use jabiru::cluster::members::{ClusterMember, ClusterMembers};
-use jabiru::cluster::node::{ClusterNode, NodeId, NodeState};
-use jabiru::cluster::services::CallError;
-use jabiru::store::change::{DurableChange, Precondition};
-use jabiru::store::checksums::BucketChecksums;
-use jabiru::store::clock::ClockReading;
-use jabiru::store::commit_planner::{CommitPlan, CommitPlanner};
-use jabiru::store::core::DurableCore;
-use jabiru::store::engine::{StoreError, StoreReader};
-use jabiru::store::events::{DurableAction, DurableEvent, DurableLogMessage, DurableSettings};
-use jabiru::store::intent::Intent;
-use jabiru::store::layout::HISTORY_KEY;
-use jabiru::store::layout::KeySpace;
-use jabiru::store::read_requests;
+use jabiru_cluster::members::{ClusterMember, ClusterMembers};
+use jabiru_cluster::node::{ClusterNode, NodeId, NodeState};
+use jabiru_cluster::services::CallError;
+use jabiru_store::change::{DurableChange, Precondition};
+use jabiru_store::checksums::BucketChecksums;
+use jabiru_store::clock::ClockReading;
+use jabiru_store::commit_planner::{CommitPlan, CommitPlanner};
+use jabiru_store::core::DurableCore;
+use jabiru_store::engine::{StoreError, StoreReader};
+use jabiru_store::events::{DurableAction, DurableEvent, DurableLogMessage, DurableSettings};
+use jabiru_store::intent::Intent;
+use jabiru_store::layout::HISTORY_KEY;
+use jabiru_store::layout::KeySpace;
+use jabiru_store::read_requests;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
@@ -28,6 +28,7 @@ use rand::{Rng, SeedableRng};
 use super::checks::Record;
 use super::disk::Disk;
 use super::edits::{self, Edits};
+use crate::events::Events;
 
 /// The key space of the changed rows. No node has a table for it, so they only keep and pass them on.
 const UNKNOWN_TABLE: KeySpace = KeySpace(64);
@@ -116,8 +117,7 @@ pub struct World {
     pub old_nodes: Option<usize>,
     pub edits: Edits,
     tombstones_kept: Time,
-    events: BinaryHeap<Reverse<(Time, u64)>>,
-    waiting: BTreeMap<u64, Event>,
+    events: Events<Event>,
     next: u64,
     incarnations: u64,
     /// During a split: its number, and the side that each slot is on.
@@ -135,8 +135,7 @@ impl World {
             old_nodes: None,
             edits: Edits::default(),
             tombstones_kept,
-            events: BinaryHeap::new(),
-            waiting: BTreeMap::new(),
+            events: Events::default(),
             next: 0,
             incarnations: 0,
             sides: None,
@@ -154,19 +153,13 @@ impl World {
 
     fn schedule(&mut self, after: Time, event: Event) {
         self.next += 1;
-        self.waiting.insert(self.next, event);
-        self.events.push(Reverse((self.now + after, self.next)));
+        self.events.schedule(self.now + after, event);
     }
 
     pub fn run_for(&mut self, span: Time) {
         let end = self.now + span;
-        while let Some(Reverse((at, number))) = self.events.peek().copied() {
-            if at > end {
-                break;
-            }
-            self.events.pop();
+        while let Some((at, event)) = self.events.pop_until(end) {
             self.now = at;
-            let event = self.waiting.remove(&number).expect("a scheduled event");
             self.handle_event(event);
         }
         self.now = end;
@@ -183,7 +176,7 @@ impl World {
     pub fn set_back(&mut self, slot: Slot, by: Time) {
         self.slots[slot].clock_lag = by;
         self.record.clocks_are_right = false;
-        self.log(format!("n{slot} will start with a clock that is {by} ms behind"));
+        self.log(format_args!("n{slot} will start with a clock that is {by} ms behind"));
     }
 
     pub fn start_later(&mut self, slot: Slot, after: Time) {
@@ -192,7 +185,7 @@ impl World {
 
     pub fn kill(&mut self, slot: Slot) {
         let Some(incarnation) = self.slots[slot].incarnation.take() else { return };
-        self.log(format!("n{slot} {} is killed", incarnation.id));
+        self.log(format_args!("n{slot} {} is killed", incarnation.id));
         // unsynced writes are lost, unless a sync completed just before
         if let Some((_, plan)) = incarnation.writing
             && self.random.random_bool(0.5)
@@ -223,33 +216,33 @@ impl World {
         if incarnation.frozen.is_none() {
             incarnation.frozen = Some(now);
             let id = incarnation.id;
-            self.log(format!("n{slot} is frozen for {span}"));
+            self.log(format_args!("n{slot} is frozen for {span}"));
             self.schedule(span, Event::Wake(id, slot));
         }
     }
 
     pub fn split(&mut self, sides: Vec<u8>, span: Time) {
-        self.log(format!("split {sides:?} for {span}"));
+        self.log(format_args!("split {sides:?} for {span}"));
         self.next += 1;
         self.sides = Some((self.next, sides));
         self.schedule(span, Event::Heal(self.next));
     }
 
     pub fn fail_disk(&mut self, slot: Slot, span: Time) {
-        self.log(format!("the disk of n{slot} fails for {span}"));
+        self.log(format_args!("the disk of n{slot} fails for {span}"));
         self.slots[slot].is_failing = true;
         self.schedule(span, Event::RepairDisk(slot));
     }
 
     pub fn back_up(&mut self, slot: Slot) {
-        self.log(format!("n{slot} is backed up"));
+        self.log(format_args!("n{slot} is backed up"));
         self.slots[slot].backup = Some((self.slots[slot].disk.clone(), self.now));
     }
 
     /// Replaces the disk by an older copy of it.
     pub fn restore(&mut self, slot: Slot) {
         let (disk, when) = self.slots[slot].backup.take().expect("a backup");
-        self.log(format!("n{slot} is restored from its backup of {when}"));
+        self.log(format_args!("n{slot} is restored from its backup of {when}"));
         self.record.restored(slot, when);
         self.edits.forget(slot, |done| done >= when);
         self.slots[slot].disk = disk;
@@ -306,7 +299,7 @@ impl World {
             incoming_requests: BTreeMap::new(),
             next_incoming_request: 0,
         });
-        self.log(format!("n{slot} is {id}"));
+        self.log(format_args!("n{slot} is {id}"));
         self.schedule(1, Event::Tick(id, slot));
         self.schedule(self.next % 50, Event::UpdateView(id, slot));
     }
@@ -356,7 +349,7 @@ impl World {
             Event::ConcurrentChange(key) => self.change_concurrently(key),
             Event::Heal(number) => {
                 if self.sides.as_ref().is_some_and(|(split, _)| *split == number) {
-                    self.log("healed".into());
+                    self.log("healed");
                     self.sides = None;
                 }
             }
@@ -373,7 +366,7 @@ impl World {
         };
         incarnation.frozen = None;
         let missed = std::mem::take(&mut incarnation.missed);
-        self.log(format!("n{slot} wakes"));
+        self.log(format_args!("n{slot} wakes"));
         for event in missed {
             // a little later, but in their order, and before any new event
             self.schedule(0, event);
@@ -537,7 +530,7 @@ impl World {
         let (number, chosen) = (self.next, self.random.random());
         let wall = self.read_clock(slot, 0).wall;
         let change = self.edits.begin(self.now, wall, number, chosen, &self.slots[slot].disk);
-        self.log(format!("change {number} at n{slot}: {change:?}"));
+        self.log(format_args!("change {number} at n{slot}: {change:?}"));
         self.step_core(slot, DurableEvent::Change { number, change_id, changes: vec![change] });
     }
 
@@ -610,7 +603,7 @@ impl World {
                     self.edits.forget(slot, |done| done <= horizon);
                 }
                 if !matches!(message, DurableLogMessage::Fetched { .. }) {
-                    self.log(format!("n{slot}: {message:?}"));
+                    self.log(format_args!("n{slot}: {message:?}"));
                 }
             }
         }
@@ -685,12 +678,12 @@ impl World {
         }
     }
 
-    fn log(&mut self, what: String) {
+    fn log(&mut self, what: impl Display) {
         self.record.log(self.now, what);
     }
 }
 
-fn name_of(slot: Slot) -> jabiru::cluster::node::NodeName {
+fn name_of(slot: Slot) -> jabiru_cluster::node::NodeName {
     format!("n{slot}").parse().expect("a name")
 }
 

@@ -23,7 +23,7 @@ mod retention;
 pub(super) mod retractions;
 mod rooms;
 mod separations;
-pub mod sequence;
+pub(super) mod sequence;
 pub(super) mod storage;
 pub(crate) mod stored_separations;
 mod time_spans;

@@ -194,7 +194,7 @@ impl<Rows: ArchiveEntries> ArchiveEntries for EntriesInRanges<'_, Rows> {
 ///
 /// # Errors
 /// [`ArchivePageError`].
-pub fn select_unseen(
+pub(crate) fn select_unseen(
     rows: &impl ArchiveEntries,
     query: &ArchiveQuery,
     origin: QueryOrigin,

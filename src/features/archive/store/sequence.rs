@@ -25,7 +25,7 @@ pub(super) const HANDOVER_MICROS_MAX: u64 = 10_000_000;
 /// Whether a message from another node calls for [`check_archive`]. `now` is `None` while this node
 /// lacks data of others. `last_own` is the last position that this node has assigned in the
 /// archive, if it has its end in memory.
-pub fn may_be_late(
+pub(crate) fn may_be_late(
     id: ArchiveId,
     now: Option<u64>,
     last_own: Option<u64>,
@@ -69,7 +69,7 @@ fn read_numbers(
 ///
 /// # Errors
 /// [`StoreError`].
-pub fn check_archive(
+pub(crate) fn check_archive(
     reader: &impl ArchiveEntries,
     first: ArchiveId,
     keeps_place: impl Fn(ArchiveId) -> Result<bool, StoreError>,
@@ -92,7 +92,7 @@ pub fn check_archive(
 
 /// What must be added to the `known` overlaps for one that [`check_archive`] has found. `last_own`
 /// is the last position that this node has assigned.
-pub fn new_overlap(found: Overlap, known: &[Overlap], last_own: u64) -> Option<Overlap> {
+pub(crate) fn new_overlap(found: Overlap, known: &[Overlap], last_own: u64) -> Option<Overlap> {
     let is_known = |overlap: &Overlap| known.iter().any(|known| known.includes(overlap));
     // if another node has found it, only this node's own messages remain to be added
     let stretch = Overlap { until: found.last, ..found };
@@ -103,7 +103,7 @@ pub fn new_overlap(found: Overlap, known: &[Overlap], last_own: u64) -> Option<O
 
 /// Whether a node with so many other members, and so many absent nodes, may lack a message that
 /// two disks have, or that a node without others has acknowledged.
-pub fn may_lack_messages(others: usize, absent: usize) -> bool {
+pub(crate) fn may_lack_messages(others: usize, absent: usize) -> bool {
     absent > others.min(1)
 }
 
@@ -114,7 +114,7 @@ pub fn may_lack_messages(others: usize, absent: usize) -> bool {
 ///
 /// # Errors
 /// [`StoreError`].
-pub fn has_hole(
+pub(crate) fn has_hole(
     reader: &impl ArchiveEntries,
     page: &ArchivePage,
     is_explained: impl Fn(ArchiveId, ArchiveId) -> Result<bool, StoreError>,

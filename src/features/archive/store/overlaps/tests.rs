@@ -9,6 +9,7 @@ use rand::{Rng, SeedableRng};
 
 use super::*;
 use crate::archive::store::record::ArchiveRecord;
+use crate::archive::store::sequence::has_hole;
 
 /// The messages that one side of a split has, with their sequence numbers.
 #[derive(Clone, Default)]
@@ -107,6 +108,23 @@ fn simulate(seed: u64, are_overlaps_noted: bool) -> bool {
 fn simulated_clients_miss_no_message_of_another_home_node() {
     assert_eq!((0..2_000).find(|seed| !simulate(*seed, true)), None);
     assert!((0..20).any(|seed| !simulate(seed, false)), "the simulation can fail");
+}
+
+#[test]
+fn page_across_a_missing_number_has_a_hole() {
+    let has_hole_after = |numbers: &[u64], after: u64| {
+        let ids = (1..).map(|micros| ArchiveId { micros, dedup_id: 0 });
+        let archive = Side(ids.zip(numbers.iter().copied()).collect());
+        let page = RsmPosition::After(ArchiveId { micros: after, dedup_id: 0 });
+        let query = ArchiveQuery { page, max: 2, ..ArchiveQuery::default() };
+        let page = select_unseen(&archive, &query, QueryOrigin::default(), &[]).expect("a page");
+        has_hole(&archive, &page, |_, _| Ok(false)).expect("in memory")
+    };
+    assert!(has_hole_after(&[1, 2, 5, 6], 2), "at the beginning of the page");
+    assert!(has_hole_after(&[1, 2, 5, 6], 1), "within the page");
+    assert!(!has_hole_after(&[1, 2, 5, 6], 3), "before the client's last message");
+    assert!(!has_hole_after(&[1, 2, 3, 6], 1), "behind the page");
+    assert!(!has_hole_after(&[7, 8, 9, 8, 10], 4), "two home nodes, and expired messages");
 }
 
 #[test]

@@ -9,14 +9,9 @@
 //!   had;
 //! - in the end, all nodes that keep an archive have the same records, with all confirmed ones and
 //!   without removed ones.
-//!
-//! `devices` adds clients that catch up, and the verdict of the fault checker.
-
-mod devices;
 
 use std::cell::RefCell;
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -33,6 +28,8 @@ use jabiru_store::log::record::{LogRecord, OwnedRecord, RecordId};
 use jabiru_store::log::record_store::{OwnerPage, RangeDigest, RecordStore, StorePosition};
 use jabiru_store::log::replication::ReplicationCore;
 use jabiru_store::log::requests::{self, LogRequest};
+
+use crate::events::Events;
 
 /// A time since the start of the simulation, or a span of time, in milliseconds.
 type Time = u64;
@@ -173,20 +170,6 @@ enum RunEvent {
     },
 }
 
-/// What the user of the log learns.
-enum LogNews {
-    /// It is time for a message or a query.
-    Idle,
-    /// Records of another node are on the disk of a machine.
-    Received(usize, Vec<OwnedRecord>),
-    Confirmed(Vec<OwnedRecord>),
-    /// The end of [`ArchiveRun::complete`], with its number and its result.
-    Completed(NodeId, u64, bool),
-}
-
-/// Adds records in the place of [`ArchiveRun::work`].
-type LogUser<'a> = &'a mut dyn FnMut(&mut ArchiveRun, LogNews);
-
 struct Run {
     id: NodeId,
     started: Time,
@@ -199,8 +182,6 @@ struct Run {
     syncing: Vec<(u64, Vec<OwnedRecord>)>,
     /// The number of writes started, and the number of writes finished.
     writes: (u64, u64),
-    /// The unfinished writes of records that other nodes have sent.
-    foreign_writes: BTreeSet<u64>,
     store_requests: BTreeMap<u64, (NodeId, u64)>,
     appends: BTreeMap<u64, Vec<OwnedRecord>>,
     /// The expected result of each fetch in progress, by the number of the
@@ -227,9 +208,7 @@ pub struct ArchiveRun {
     now: Time,
     random: StdRng,
     machines: Vec<Machine>,
-    events: BinaryHeap<Reverse<(Time, u64)>>,
-    waiting: BTreeMap<u64, Event>,
-    last_event: u64,
+    events: Events<Event>,
     /// The side of each machine during a network split; `None`: there is no split.
     sides: Option<Vec<bool>>,
     loss: f64,
@@ -246,8 +225,6 @@ pub struct ArchiveRun {
     /// Whether messages between nodes may have been lost. If so, a node may lack records until the
     /// nodes next compare their archives.
     has_loss: bool,
-    /// What the [`LogUser`] has not been told yet.
-    news: VecDeque<LogNews>,
 }
 
 fn name_of(machine: usize) -> NodeName {
@@ -263,9 +240,7 @@ impl ArchiveRun {
             now: 0,
             random,
             machines: Vec::new(),
-            events: BinaryHeap::new(),
-            waiting: BTreeMap::new(),
-            last_event: 0,
+            events: Events::default(),
             sides: None,
             loss,
             is_busy: true,
@@ -276,7 +251,6 @@ impl ArchiveRun {
             weakly_confirmed: BTreeSet::new(),
             removed: BTreeSet::new(),
             has_loss: loss > 0.0,
-            news: VecDeque::new(),
         };
         simulation.machines.resize_with(machines, Machine::default);
         (0..machines).for_each(|machine| simulation.start(machine));
@@ -286,32 +260,24 @@ impl ArchiveRun {
 
     /// Runs the whole simulation, and checks the result.
     pub fn play(mut self) {
-        self.play_with(&mut |run, news| {
-            if let LogNews::Idle = news {
-                run.work();
-            }
-        });
-    }
-
-    fn play_with(&mut self, user: LogUser<'_>) {
-        self.run_for(3 * SECOND, user);
+        self.run_for(3 * SECOND);
         for _ in 0..self.random.random_range(1..8) {
             self.fault();
             let pause = self.random.random_range(0..20 * SECOND);
-            self.run_for(pause, user);
+            self.run_for(pause);
         }
         self.end_faults();
         for _ in 0..self.random.random_range(0..3) {
             // every record has reached all nodes that keep it
             self.is_busy = false;
-            self.run_for(3 * MINUTE, user);
+            self.run_for(3 * MINUTE);
             self.replace_or_damage();
             (self.is_busy, self.pause_max) = (true, 20 * SECOND);
             // the others have taken over the archives of a machine that does not come back
-            self.run_for(18 * MINUTE, user);
+            self.run_for(18 * MINUTE);
         }
         self.is_busy = false;
-        self.run_for(3 * MINUTE, user);
+        self.run_for(3 * MINUTE);
         self.check_end();
     }
 
@@ -414,27 +380,18 @@ impl ArchiveRun {
     // --- time
 
     fn put(&mut self, after: Time, event: Event) {
-        self.last_event += 1;
-        self.waiting.insert(self.last_event, event);
-        self.events.push(Reverse((self.now + after, self.last_event)));
+        self.events.schedule(self.now + after, event);
     }
 
     fn put_for(&mut self, after: Time, run: NodeId, event: RunEvent) {
         self.put(after, Event::OfRun(run, event));
     }
 
-    fn run_for(&mut self, span: Time, user: LogUser<'_>) {
+    fn run_for(&mut self, span: Time) {
         let end = self.now + span;
-        while let Some(Reverse((at, number))) =
-            self.events.peek().copied().filter(|next| next.0.0 <= end)
-        {
-            self.events.pop();
+        while let Some((at, event)) = self.events.pop_until(end) {
             self.now = at;
-            let event = self.waiting.remove(&number).expect("each happens once");
             self.happen(event);
-            while let Some(news) = self.news.pop_front() {
-                user(self, news);
-            }
         }
         self.now = end;
     }
@@ -445,9 +402,11 @@ impl ArchiveRun {
             Event::Heal => self.sides = None,
             Event::Mend(machine) => self.machines[machine].is_disk_failing = false,
             Event::Work => {
-                self.news.extend(self.is_busy.then_some(LogNews::Idle));
                 let pause = self.random.random_range(10..self.pause_max);
                 self.put(pause, Event::Work);
+                if self.is_busy {
+                    self.work();
+                }
             }
             Event::OfRun(id, event) => {
                 let is_of =
@@ -493,7 +452,6 @@ impl ArchiveRun {
             unsynced: Vec::new(),
             syncing: Vec::new(),
             writes: (0, 0),
-            foreign_writes: BTreeSet::new(),
             store_requests: BTreeMap::new(),
             appends: BTreeMap::new(),
             completions: BTreeMap::new(),
@@ -592,9 +550,6 @@ impl ArchiveRun {
                         true => Err(error.clone()),
                         false => self.machines[machine].log.append(&records),
                     };
-                    if self.run_of(machine).foreign_writes.remove(&write) && result.is_ok() {
-                        self.news.push_back(LogNews::Received(machine, records));
-                    }
                     self.handle(machine, ReplicationEvent::Written { write, result });
                 }
                 self.sync(machine);
@@ -674,8 +629,7 @@ impl ArchiveRun {
                     self.run_of(machine).store_requests.remove(&number).expect("a request");
                 self.send_answer(machine, from, request, Some(body));
             }
-            ReplicationAction::Write { write, records, is_foreign } => {
-                self.run_of(machine).foreign_writes.extend(is_foreign.then_some(write));
+            ReplicationAction::Write { write, records, .. } => {
                 self.run_of(machine).writes.0 += 1;
                 self.run_of(machine).unsynced.push((write, records));
                 self.sync(machine);
@@ -693,7 +647,6 @@ impl ArchiveRun {
                 }
             }
             ReplicationAction::FinishCompletion { number, is_complete } => {
-                self.news.push_back(LogNews::Completed(id, number, is_complete));
                 let (owner, expected) =
                     self.run_of(machine).completions.remove(&number).expect("it was requested");
                 let state = self.machines[machine].log.0.borrow();
@@ -709,12 +662,12 @@ impl ArchiveRun {
 
     // --- records
 
-    /// Chooses one of the first `owners`, and returns it with the machine that a random node takes
+    /// Chooses an owner, and returns it with the machine that a random node takes
     /// for its home node, if it reaches that.
-    fn choose_owner(&mut self, owners: u64) -> Option<(Arc<str>, usize)> {
+    fn choose_owner(&mut self) -> Option<(Arc<str>, usize)> {
         let machine = self.random.random_range(0..self.machines.len());
         let run = self.machines[machine].run.as_ref()?;
-        let owner: Arc<str> = format!("u{}@im", self.random.random_range(0..owners)).into();
+        let owner: Arc<str> = format!("u{}@im", self.random.random_range(0..OWNERS)).into();
         let home = run.members.home_node(owner.as_bytes());
         let is_home = |machine: &Machine| {
             machine.frozen_until <= self.now
@@ -725,7 +678,7 @@ impl ArchiveRun {
     }
 
     fn work(&mut self) {
-        let Some((owner, home_machine)) = self.choose_owner(OWNERS) else { return };
+        let Some((owner, home_machine)) = self.choose_owner() else { return };
         if self.random.random_bool(0.2) {
             return self.complete(home_machine, owner);
         }
@@ -775,7 +728,6 @@ impl ArchiveRun {
     }
 
     fn confirm(&mut self, disks: usize, records: Vec<OwnedRecord>) {
-        self.news.push_back(LogNews::Confirmed(records.clone()));
         for OwnedRecord { owner, record } in records {
             let has_record = |machine: &&Machine| {
                 let state = machine.log.0.borrow();

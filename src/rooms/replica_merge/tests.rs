@@ -2,34 +2,29 @@
 //! affiliations by real stanzas, while the nodes are partitioned and reconnected. After a merge, a
 //! change that only one side has made must be kept, and a ban in any case. Each occupant of either
 //! side must be in the room, or be notified of the removal.
-//!
-//! A room also runs on the nodes of `replicated`, with many steps under way.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
-use jabiru::cluster::node::NodeId;
-use jabiru::cluster::replicated::ReplicatedState;
-use jabiru::rooms::affiliation::Affiliation;
-use jabiru::rooms::config::Config;
-use jabiru::rooms::exit::remove_lost_sessions;
-use jabiru::rooms::handler::{RoomContext, RoomInput, handle_stanza};
-use jabiru::rooms::replica_merge::merge_replicas;
-use jabiru::rooms::room_parts::StoredRoom;
-use jabiru::rooms::state::RoomState;
-use jabiru::rooms::step::{RoomOutput, RoomRecipients, RoomStep};
-use jabiru::rooms::step_stanzas::StepStanzas;
-use jabiru::router::archive::rooms::RoomArchiveState;
-use jabiru::session_manager::session::SessionRef;
-use jabiru::xmpp::jid::{BareJid, Jid};
-use jabiru::xmpp::stanza::Stanza;
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::replicated::ReplicatedState;
+use jabiru_router::archive::rooms::RoomArchiveState;
+use jabiru_session_manager::session::SessionRef;
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::stanza::Stanza;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
-use crate::replicated::{Model, Output, World, in_simulated_time};
+use crate::affiliation::Affiliation;
+use crate::config::Config;
+use crate::exit::remove_lost_sessions;
+use crate::handler::{RoomContext, RoomInput, handle_stanza};
+use crate::replica_merge::merge_replicas;
+use crate::room_parts::StoredRoom;
+use crate::state::RoomState;
+use crate::step::{RoomOutput, RoomRecipients, RoomStep};
 
 /// Number of users besides the owner. Those with even numbers are connected to one node, the rest
 /// to the other.
@@ -44,7 +39,7 @@ const SETTINGS: [(&str, &[&str]); 4] = [
 
 const AFFILIATIONS: [&str; 4] = ["outcast", "none", "member", "admin"];
 
-pub struct Run {
+struct Run {
     random: StdRng,
     dedup_id: u64,
     /// The room at its home node.
@@ -106,8 +101,10 @@ fn fields(stored: &StoredRoom) -> BTreeMap<String, String> {
 }
 
 impl Run {
-    pub fn new(seed: u64) -> Self {
-        let (random, empty) = (StdRng::seed_from_u64(seed), RoomState::empty());
+    fn new(seed: u64) -> Self {
+        let random = StdRng::seed_from_u64(seed);
+        let address = BareJid::parse("hall@conference.im").expect("an address");
+        let empty = RoomState::new(address, StoredRoom::default());
         let mut run = Self { random, dedup_id: 0, home: empty.clone(), copy: empty };
         let mut home = run.home.clone();
         run.send_stanza(
@@ -186,7 +183,7 @@ impl Run {
         }
     }
 
-    pub fn run_and_check(mut self) {
+    fn run_and_check(mut self) {
         for _ in 0..self.random.random_range(1..5) {
             self.run_connected();
             self.partition_and_merge();
@@ -277,90 +274,11 @@ fn check_occupants(room: &RoomState, sides: [&RoomState; 2], step: &RoomStep) {
     }
 }
 
-/// The owner opens the room and then writes all the time, while a guest enters and leaves.
-impl Model for RoomState {
-    fn empty() -> Self {
-        Self::new(BareJid::parse("hall@conference.im").expect("an address"), StoredRoom::default())
-    }
-
-    fn handle(&mut self, input: u64) -> Option<RoomStep> {
-        let presence = |nick: &str, kind: &str| {
-            let x = "<x xmlns='http://jabber.org/protocol/muc'/>";
-            format!("<presence to='hall@conference.im/{nick}'{kind}>{x}</presence>")
-        };
-        let (name, stanza) = match (input, input % 50) {
-            (1, _) => ("owner", presence("owner", "")),
-            (2, _) => {
-                let form = "<x xmlns='jabber:x:data' type='submit'/>";
-                let query = "<query xmlns='http://jabber.org/protocol/muc#owner'>";
-                (
-                    "owner",
-                    format!(
-                        "<iq to='hall@conference.im' type='set' id='i'>{query}{form}</query></iq>"
-                    ),
-                )
-            }
-            (_, 10) => ("guest", presence("guest", "")),
-            (_, 40) => ("guest", presence("guest", " type='unavailable'")),
-            _ => {
-                let body = format!("<body>{input}</body>");
-                (
-                    "owner",
-                    format!("<message to='hall@conference.im' type='groupchat'>{body}</message>"),
-                )
-            }
-        };
-        Some(handle(self, (name, 0), &stanza, input)).filter(RoomStep::is_replicated)
-    }
-
-    fn output(&self, number: u64, step: &RoomStep) -> Output {
-        let (stanzas, mut texts) = (StepStanzas::new(self, number, step), Vec::new());
-        for (recipients, stanza) in &stanzas.stanzas {
-            let jids: Vec<&Jid> = match recipients {
-                RoomRecipients::Addresses(jids) => jids.iter().collect(),
-                _ => stanzas.listeners(recipients).map(|listener| &listener.jid).collect(),
-            };
-            texts.extend(jids.iter().map(|to| format!("{to} {}", String::from_utf8_lossy(stanza))));
-        }
-        (step.dedup_id, texts)
-    }
-
-    fn merge(&mut self, theirs: Self) -> RoomStep {
-        merge_replicas(self, theirs, 0)
-    }
-}
-
-/// Checks that the occupants have got exactly what a room without a cluster would have sent.
-async fn check_as_on_one_node(world: &Arc<World<RoomState>>) {
-    let (state, inputs) = world.finish().await;
-    let (mut alone, heard) = (RoomState::empty(), world.lock().heard.clone());
-    assert_eq!(heard.len() as u64, inputs);
-    for (input, heard) in (1..=inputs).zip(heard) {
-        let step = alone.handle(input).expect("each input makes a step");
-        assert_eq!(heard, alone.output(alone.steps, &step));
-    }
-    assert_eq!(state.history, alone.history);
-}
-
-/// The home node is killed while the pipeline is full.
-pub async fn run_kill(seed: u64) {
-    let world = World::<RoomState>::start(&[0, 1, 2]).await;
-    world.run(Duration::from_secs(1), 2).await;
-    let time = Duration::from_millis(StdRng::seed_from_u64(seed).random_range(90..450));
-    world.run(time, 800).await;
-    world.kill(0);
-    check_as_on_one_node(&world).await;
-    assert!(world.lock().rescued > 100, "many steps were only on the backup node");
-}
-
 #[test]
-fn room_carries_a_thousand_messages_a_second_with_80_ms_between_nodes() {
-    in_simulated_time(async {
-        let world = World::<RoomState>::start(&[0, 1, 2]).await;
-        world.run(Duration::from_secs(1), 2).await;
-        world.run(Duration::from_secs(2), u64::MAX).await;
-        let heard = world.lock().heard.len();
-        assert!(heard > 2_000, "{heard} in two seconds");
-        check_as_on_one_node(&world).await;
-    });
+#[expect(clippy::disallowed_methods, reason = "a failure shows its seed")]
+fn changes_of_both_sides_of_a_partition_are_kept() {
+    for seed in 0..200 {
+        println!("seed {seed}");
+        Run::new(seed).run_and_check();
+    }
 }
