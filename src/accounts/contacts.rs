@@ -19,6 +19,7 @@ use jabiru_store::engine::StoreError;
 use jabiru_store::schema::key_names_account;
 use jabiru_store::table::{OwnerTable, PostcardValue};
 use jabiru_store::unanswered::UnansweredChanges;
+use jabiru_util::compact::CompactCollect;
 use jabiru_util::warn;
 use jabiru_xmpp::jid::BareJid;
 
@@ -161,7 +162,7 @@ impl ContactStore {
         let own = self.all_own(account)?;
         let Some(view) = self.shared.of_account(account) else { return Ok(own) };
         let mut all: BTreeMap<BareJid, Contact> =
-            view.contacts().map(|contact| (contact.jid.clone(), contact)).collect();
+            view.contacts().map(|contact| (contact.jid.clone(), contact)).collect_map();
         for contact in own {
             let merged = match all.remove(&contact.jid) {
                 Some(shared) => contact.merged_with(shared),

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::services::{Codec, Service};
+use jabiru_util::compact::CompactSort;
 use jabiru_util::unix_time::now_millis;
 use jabiru_xmpp::jid::BareJid;
 use parking_lot::Mutex;
@@ -73,7 +74,7 @@ impl FailedByAccount {
         match causes.iter_mut().find(is_same) {
             Some(same) => (same.count, same.last) = (same.count.saturating_add(1), now),
             None => {
-                causes.sort_by_key(|cause| std::cmp::Reverse(cause.last));
+                causes.compact_sort_by_key(|cause| std::cmp::Reverse(cause.last));
                 causes.truncate(CAUSES_MAX - 1);
                 let reason = reason.to_owned();
                 causes.push(FailedLogins { address, reason, count: 1, first: now, last: now });
@@ -98,7 +99,7 @@ pub async fn find_on_all_nodes(
     for (node, failed) in cluster.call_all(FAILED_LOGINS, &account.to_string()).await {
         all.extend(failed.into_iter().flatten().map(|logins| (node.name.to_string(), logins)));
     }
-    all.sort_by_key(|(_, logins)| std::cmp::Reverse(logins.last));
+    all.compact_sort_by_key(|(_, logins)| std::cmp::Reverse(logins.last));
     all
 }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use jabiru_router::UnfinishedWork;
+use jabiru_util::compact::CompactCollect;
 use jabiru_util::metrics;
 use jabiru_util::unix_time::now_millis;
 use metrics_exporter_prometheus::PrometheusHandle;
@@ -106,7 +107,7 @@ impl Admin {
     pub(super) fn current_activity(&self) -> Activity {
         let waiting = queue_lengths(self).into_iter();
         Activity {
-            waiting: waiting.map(|(queue, count)| (queue.to_owned(), count as u64)).collect(),
+            waiting: waiting.map(|(queue, count)| (queue.to_owned(), count as u64)).collect_map(),
             machine: self.machine.last(),
             ..self.activity.rates()
         }

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use jabiru_cluster::proof::AdmissionVerdict;
+use jabiru_util::compact::CompactSort;
 use jabiru_util::shell::shell_operand;
 use jabiru_util::warn;
 use serde::{Deserialize, Serialize};
@@ -81,7 +82,7 @@ pub(super) fn all<'a>(
         alarms.extend(webhook_alarms(report));
         alarms.extend(database_alarms(report));
     }
-    alarms.sort_by_key(|alarm| (!alarm.is_critical, alarm.since.unwrap_or(u64::MAX)));
+    alarms.compact_sort_by_key(|alarm| (!alarm.is_critical, alarm.since.unwrap_or(u64::MAX)));
     alarms
 }
 

@@ -20,6 +20,7 @@ use jabiru_store::change::{ChangeError, Precondition};
 use jabiru_store::engine::StoreError;
 use jabiru_store::schema::Place;
 use jabiru_store::table::GlobalTable;
+use jabiru_util::compact::CompactCollect;
 use jabiru_util::units::Span;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_xmpp::jid::Domain;
@@ -235,7 +236,7 @@ fn stored_scopes(
         return Err(ActionError::argument("domain", message));
     }
     let prefix = if domains.is_empty() { "" } else { LIMITED_PREFIX };
-    let scopes = BTreeSet::from_iter(scopes).into_iter();
+    let scopes = scopes.into_iter().collect_set().into_iter();
     let mut words: Vec<String> = scopes.map(|scope| format!("{prefix}{}", scope.word())).collect();
     let is_here = |domain: &Domain| {
         admin.modules.serves(domain.as_str()) || admin.modules.muc_domains.contains(domain.as_str())
@@ -331,7 +332,7 @@ impl StoredApiToken {
             HashFunction::Sha256.digest(secret.as_bytes()).ct_eq(&self.secret_hash).into();
         let (words, domains) = self.grants();
         let is_known = |scope: &&Scope| words.iter().any(|word| word == scope.word());
-        let scopes = Scope::ALL.iter().filter(is_known).copied().collect();
+        let scopes = Scope::ALL.iter().filter(is_known).copied().collect_set();
         (is_match && now < self.expires).then(|| ValidApiToken {
             id: id.to_owned(),
             scopes,

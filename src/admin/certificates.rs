@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use jabiru_net::peer_certificate::{Roots, S2sCertificateError, names_domain};
 use jabiru_net::tls::Certificates;
+use jabiru_util::compact::CompactSort;
 use jabiru_util::metrics;
 use jabiru_util::unix_time::since_1970;
 use jabiru_util::warn;
@@ -107,7 +108,7 @@ impl CertificateWatch {
             );
             CertificateFault { file, words, has_ended: false }
         }));
-        faults.sort();
+        faults.compact_sort();
         faults
     }
 
@@ -295,7 +296,7 @@ pub(super) fn merge_faults(
         }
     }
     let merged = |(fault, mut nodes): (CertificateFault, Vec<String>)| {
-        nodes.sort();
+        nodes.compact_sort();
         ClusterCertificateFault { nodes, fault }
     };
     nodes.into_iter().map(merged).collect()

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
+use jabiru_util::compact::CompactSort;
 use jabiru_util::units::Span;
 use jabiru_util::unix_time::now_millis;
 
@@ -125,7 +126,7 @@ pub(super) fn notes(own: &NodeReport, received: &[ReceivedReport]) -> Vec<String
         let mut cookies: Vec<String> = reports()
             .map(|report| format!("{} uses {}", report.name, report.cookies.join(", accepts ")))
             .collect();
-        cookies.sort();
+        cookies.compact_sort();
         notes.push(format!("the cookie is being changed: {}", cookies.join("; ")));
     }
     for report in reports() {
@@ -147,6 +148,6 @@ pub(super) fn notes(own: &NodeReport, received: &[ReceivedReport]) -> Vec<String
             notes.push(format!("{from} cannot reach {to} itself: it goes through {by}"));
         }
     }
-    notes.sort();
+    notes.compact_sort();
     notes
 }

@@ -9,6 +9,7 @@ use jabiru_features::operator::command::{ActionName, Printed};
 use jabiru_features::operator::scope::Scope;
 use jabiru_features::operator::text::join_lines;
 use jabiru_features::operator::{ActionResult, NoInput};
+use jabiru_util::compact::CompactSort;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -85,6 +86,6 @@ async fn reload_all(admin: &Admin, _: NoInput) -> ActionResult<ClusterReload> {
         let (is_done, Ok(message) | Err(message)) = (result.is_ok(), result);
         nodes.push(NodeReload { node: node.name.to_string(), is_done, message });
     }
-    nodes.sort_by(|one, other| one.node.cmp(&other.node));
+    nodes.compact_sort_by(|one, other| one.node.cmp(&other.node));
     Ok(ClusterReload { is_done: nodes.iter().all(|node| node.is_done), nodes })
 }

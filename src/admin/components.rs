@@ -16,6 +16,7 @@ use jabiru_features::operator::command::{ActionName, CommandResult, Printed, Ter
 use jabiru_features::operator::text::{counted_table, format_age, or_dash};
 use jabiru_features::operator::{ActionError, ActionResult, Done, NoInput, done};
 use jabiru_session_manager::session::SessionRef;
+use jabiru_util::compact::CompactSort;
 use serde::{Deserialize, Serialize};
 
 use crate::Admin;
@@ -186,8 +187,9 @@ async fn list(admin: &Admin, _: NoInput) -> ActionResult<ComponentList> {
         .tables()
         .components
         .for_each(|entry| components.push(admin.instance_info(entry, &details)));
-    components
-        .sort_by(|one, other| (&one.domain, &one.instance).cmp(&(&other.domain, &other.instance)));
+    components.compact_sort_by(|one, other| {
+        (&one.domain, &one.instance).cmp(&(&other.domain, &other.instance))
+    });
     Ok(ComponentList { components, silent })
 }
 

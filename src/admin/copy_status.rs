@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use jabiru_features::operator::text::{counted, format_duration};
 use jabiru_store::copies::{CopyState, Lack};
+use jabiru_util::compact::CompactSort;
 use serde::{Deserialize, Serialize};
 
 use crate::alarms::Alarm;
@@ -95,7 +96,7 @@ pub(super) fn missing_copies(reports: &[&NodeReport]) -> Vec<MissingCopies> {
             missing.push(MissingCopies { node, kind, count, bytes, seconds_left, obstacle });
         }
     }
-    missing.sort_by(|one, other| one.node.cmp(&other.node));
+    missing.compact_sort_by(|one, other| one.node.cmp(&other.node));
     missing
 }
 

@@ -32,6 +32,7 @@ use jabiru_store::engine::StoreError;
 use jabiru_store::fields::without_field_times;
 use jabiru_store::schema::{BackupPolicy, Place};
 use jabiru_store::table::OwnerTable;
+use jabiru_util::compact::CompactSort;
 use jabiru_util::unix_time::micros;
 use jabiru_xml::element::Element;
 use jabiru_xml::framer::{Frame, Framer};
@@ -264,7 +265,7 @@ pub async fn import(
             }
         }
     }
-    results.sort_by_key(|(at, _)| *at);
+    results.compact_sort_by_key(|(at, _)| *at);
     Ok(results.into_iter().map(|(_, result)| result).collect())
 }
 

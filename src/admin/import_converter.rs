@@ -29,6 +29,7 @@ use jabiru_router::archive::config::Config as ArchiveConfig;
 use jabiru_session_manager::offline::OfflineStore;
 use jabiru_store::change::{CHANGE_BYTES_MAX, DurableChange};
 use jabiru_store::engine::KEY_BYTES_MAX;
+use jabiru_util::compact::CompactCollect;
 use jabiru_util::unix_time::{micros, now_seconds};
 use jabiru_xml::element::Element;
 use jabiru_xmpp::date;
@@ -277,7 +278,7 @@ impl<'a> ImportConverter<'a> {
             self.remarks.add("names and groups of contacts", why);
             name.truncate(name.floor_char_boundary(limits.roster_name_bytes_max));
             let fitting = groups.into_iter().filter(|group| !is_long(group));
-            groups = fitting.take(limits.roster_groups_max).collect();
+            groups = fitting.take(limits.roster_groups_max).collect_set();
         }
         let mut state = match item.attribute("subscription") {
             Some("to") => SubscriptionState::To,

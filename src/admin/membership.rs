@@ -17,6 +17,7 @@ use jabiru_cluster::seeds;
 use jabiru_cluster::services::{Codec, MESSAGE_BYTES_MAX, Service};
 use jabiru_host::net::TcpStream;
 use jabiru_session_manager::node_drain::MovedSessions;
+use jabiru_util::compact::CompactSort;
 use jabiru_util::supervision::spawn;
 use jabiru_util::{info, warn};
 use serde::Serialize;
@@ -314,7 +315,7 @@ pub async fn nodes(admin: &Arc<Admin>) -> ControlResponse {
         let (address, version) = (row.address, row.version);
         nodes.push(NodeInfo { node: name, state, address, version, removed: row.removed });
     }
-    nodes.sort_by(|one, other| one.node.cmp(&other.node));
+    nodes.compact_sort_by(|one, other| one.node.cmp(&other.node));
     ControlResponse::Nodes { nodes }
 }
 
@@ -350,7 +351,7 @@ pub(super) async fn newest_events(admin: &Admin, limit: usize) -> (Vec<NodeEvent
         entries.unwrap_or_default().into_iter().map(move |entry| event(&node, entry))
     });
     let mut events: Vec<NodeEvent> = events.collect();
-    events.sort_by_key(|event| event.at);
+    events.compact_sort_by_key(|event| event.at);
     (events, silent)
 }
 

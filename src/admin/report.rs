@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::Protocol;
+use jabiru_util::compact::{CompactCollect, CompactSort};
 use jabiru_util::metrics;
 use jabiru_util::unix_time::now_millis;
 use jabiru_util::warn;
@@ -228,7 +229,7 @@ impl ClusterStatus {
                 activity: answer.and_then(|received| received.report.activity.clone()),
             });
         }
-        nodes.sort_by(|one, other| one.node.cmp(&other.node));
+        nodes.compact_sort_by(|one, other| one.node.cmp(&other.node));
         let mut faults = faults(own, received, &silent);
         faults.extend(stuck_delivery_alarms(own, received, &admin.cluster.members()));
         let copies = copy_status::missing_copies(&reports().collect::<Vec<_>>());
@@ -302,7 +303,7 @@ pub async fn watch_clocks(admin: std::sync::Arc<Admin>) {
         };
         let off = request_reports(&admin, b"").await.into_iter().filter(is_off);
         let off: BTreeMap<String, i64> =
-            off.map(|node| (node.report.name, node.clock_off)).collect();
+            off.map(|node| (node.report.name, node.clock_off)).collect_map();
         metrics::set(metrics::CLOCKS_OFF, off.len());
         logged_nodes.retain(|node| off.contains_key(node));
         for (node, milliseconds) in off {
@@ -321,9 +322,9 @@ pub async fn watch_clocks(admin: std::sync::Arc<Admin>) {
 /// that it does not see the other, or that it reaches the other only through a third node.
 fn faulty_links(reports: &[&NodeReport]) -> Vec<FaultyLink> {
     let links = reports.iter().flat_map(|one| {
-        let members: BTreeSet<NodeId> = one.members.iter().copied().collect();
+        let members: BTreeSet<NodeId> = one.members.iter().copied().collect_set();
         let detours: BTreeMap<&str, &String> =
-            one.detours.iter().map(|(to, by)| (to.as_str(), by)).collect();
+            one.detours.iter().map(|(to, by)| (to.as_str(), by)).collect_map();
         reports.iter().filter_map(move |other| {
             let detour = detours.get(other.name.as_str());
             let is_missing = one.id != other.id && !members.contains(&other.id);

@@ -1,7 +1,6 @@
 //! Actions for federation with other XMPP servers. They list and close server-to-server streams,
 //! and block and unblock servers.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -21,6 +20,7 @@ use jabiru_s2s::manager::link::{S2sLink, StreamInitiator};
 use jabiru_s2s::manager::links::FailedS2sLink;
 use jabiru_store::change::ChangeError;
 use jabiru_util::aligned_sleep::aligned_sleep;
+use jabiru_util::compact::{CompactCollect, CompactSort};
 use jabiru_util::error_chain::error_chain;
 use jabiru_util::terminal::single_line;
 use jabiru_util::units::Span;
@@ -204,7 +204,7 @@ async fn list(admin: &Admin, _: NoInput) -> ActionResult<StreamList> {
     let answers = admin.cluster.call_all(STREAMS, &()).await.into_iter();
     let mut servers: Vec<_> =
         answers.flat_map(|(_, streams)| streams.unwrap_or_default()).collect();
-    servers.sort_by(|a, b| {
+    servers.compact_sort_by(|a, b| {
         (&a.theirs, &a.direction, &a.node).cmp(&(&b.theirs, &b.direction, &b.node))
     });
     Ok(StreamList { servers })
@@ -395,7 +395,7 @@ pub fn close_where(admin: &Admin, refused: impl Fn(&Domain) -> bool) {
     let authenticated =
         incoming.iter().flat_map(|stream| stream.authenticated_domains()).map(|(domain, _)| domain);
     let theirs = links.iter().map(|link| link.pair.theirs.clone()).chain(authenticated);
-    for domain in theirs.filter(refused).collect::<BTreeSet<Domain>>() {
+    for domain in theirs.filter(refused).collect_set() {
         close_local(admin, domain.as_str());
     }
 }

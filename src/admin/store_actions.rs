@@ -10,6 +10,7 @@ use jabiru_features::operator::{ActionError, ActionResult, NoInput, done};
 use jabiru_features::upload::bucket_move::FileMoveProgress;
 use jabiru_store::database::{DatabaseError, DatabaseStatus, Phase};
 use jabiru_store::node_registry::NodeRegistry;
+use jabiru_util::compact::CompactSort;
 use serde::{Deserialize, Serialize};
 
 use crate::Admin;
@@ -100,7 +101,7 @@ async fn status(admin: &Admin, _: NoInput) -> ActionResult<StoreStatus> {
     let others = request_reports(admin, b"").await.into_iter().map(|received| received.report);
     let node = |report: NodeReport| NodeStore { name: report.name, database: report.database };
     let mut nodes: Vec<_> = others.chain([NodeReport::of(admin)]).map(node).collect();
-    nodes.sort_by(|one, other| one.name.cmp(&other.name));
+    nodes.compact_sort_by(|one, other| one.name.cmp(&other.name));
     Ok(StoreStatus { nodes })
 }
 

@@ -15,6 +15,7 @@ use jabiru_session_manager::session::{
 };
 use jabiru_session_manager::session_copy::{CopiedStanza, SessionStep};
 use jabiru_session_manager::session_description::SessionDescription;
+use jabiru_util::compact::CompactSort;
 use jabiru_util::supervision::spawn;
 use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
@@ -135,7 +136,7 @@ impl C2sListener {
         let members = self.cluster.members();
         let owners = self.sessions.of(search.account.as_str()).into_iter().map(|entry| entry.owner);
         let mut nodes: Vec<NodeId> = owners.collect();
-        nodes.sort_unstable();
+        nodes.compact_sort();
         nodes.dedup();
         let (mut answer, mut unanswered) = self.find_among(&nodes, search).await;
         if matches!(answer, StreamAnswer::Unknown | StreamAnswer::Ended(_)) {

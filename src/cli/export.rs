@@ -18,6 +18,7 @@ use jabiru_features::operator::FromStart;
 use jabiru_host::fs::{DirBuilder, File, OpenOptions, Permissions};
 use jabiru_host::process;
 use jabiru_import::with_xml_characters;
+use jabiru_util::compact::CompactCollect;
 use jabiru_xml::element::Element;
 use jabiru_xml::escape::escape_attribute;
 use jabiru_xmpp::namespaces::PUBSUB;
@@ -89,7 +90,7 @@ fn try_export(
 ) -> Result<(), ExportError> {
     let terminal = args.socket.terminal(load);
     let all_rooms = terminal.call_for_all(ROOMS, &FromStart::default())?.accounts;
-    let all_rooms: BTreeSet<String> = all_rooms.into_iter().collect();
+    let all_rooms: BTreeSet<String> = all_rooms.into_iter().collect_set();
     let mut names = args.accounts.clone();
     if names.is_empty() {
         names = terminal.call_for_all(LIST, &AccountPageRequest::default())?.accounts;

@@ -3,6 +3,7 @@
 
 mod former_modules;
 
+use jabiru_util::compact::CompactSort;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::{LevelFilter, ParseError};
 
@@ -32,7 +33,7 @@ fn with_present_modules(filter: &str) -> String {
         .collect();
     // if several directives name the same target, the last one applies: the most specific former
     // name must come last
-    directives.sort_by_key(|(name, _)| name.len());
+    directives.compact_sort_by_key(|(name, _)| name.len());
     let mut all = Vec::new();
     for (name, rest) in directives {
         let level =

@@ -11,6 +11,7 @@ use jabiru_admin::report::{ClusterStatus, NodeStatus};
 use jabiru_features::operator::text::{
     counted_table, format_columns, format_duration, format_time, join_lines,
 };
+use jabiru_util::compact::CompactCollect;
 use jabiru_util::shell::shell_operand;
 use jabiru_util::unix_time::since_1970;
 
@@ -48,7 +49,7 @@ pub fn status(status: &ClusterStatus) -> String {
     let cures = status.alarms.iter().filter(|alarm| status.verdict.contains(&alarm.words));
     let cures = cures.filter(|alarm| !alarm.cure.is_empty());
     let cures = cures.map(|alarm| format!("{}: {}", alarm.node, alarm.cure));
-    let cures: BTreeSet<String> = cures.collect();
+    let cures: BTreeSet<String> = cures.collect_set();
     let certificates = status.certificates.iter().map(certificate_fault);
     let lines = verdict.chain(cures).chain(status.gone.iter().map(gone_node)).chain(certificates);
     let lines = lines.chain(acme_certificates(&status.acme)).chain(notes(status));

@@ -15,6 +15,7 @@ use chitchat::{
     ProtocolVersion, spawn_chitchat,
 };
 use jabiru_host::net::blocking::UdpSocket;
+use jabiru_util::compact::CompactCollect;
 use jabiru_xmpp::jid::NORMALISER;
 use parking_lot::{Mutex, MutexGuard};
 use rand::seq::{IndexedRandom, SliceRandom};
@@ -157,7 +158,7 @@ impl Gossip {
         let chitchat = self.chitchat.chitchat();
         let chitchat = chitchat.lock().await;
         let liveness = self.liveness();
-        let undecided: BTreeSet<NodeId> = liveness.undecided().collect();
+        let undecided: BTreeSet<NodeId> = liveness.undecided().collect_set();
         let (mut first, mut others) = (Vec::new(), Vec::new());
         for chitchat_id in chitchat.node_states().keys() {
             let Some(id) = read_id(chitchat_id).filter(|id| *id != self.me) else { continue };

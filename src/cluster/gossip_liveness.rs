@@ -9,6 +9,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use jabiru_util::compact::CompactCollect;
+
 use super::node::NodeId;
 
 /// The heartbeat counters of all other nodes, and how long each node has been silent.
@@ -62,7 +64,7 @@ impl GossipLiveness {
             };
             (id, record)
         };
-        self.nodes = heartbeats.into_iter().map(record).collect();
+        self.nodes = heartbeats.into_iter().map(record).collect_map();
     }
 
     /// Whether the node `id` is known to be alive. Returns `false` if it is dead, or if there is no

@@ -23,6 +23,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use jabiru_util::compact::CompactCollect;
 use jabiru_util::log_rate_limiter::LogRateLimiter;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
@@ -340,7 +341,7 @@ impl Cluster {
     /// Addresses of all other members of the cluster.
     pub(super) fn visible_addresses(&self) -> BTreeSet<SocketAddr> {
         let visible = self.peers().into_iter().filter(|peer| peer.is_visible);
-        visible.filter_map(|peer| peer.address).collect()
+        visible.filter_map(|peer| peer.address).collect_set()
     }
 
     /// Adds an address where another node may run.

@@ -2,6 +2,8 @@
 //! members. This module also chooses the home node of an account or a chat room, which is the
 //! member that makes all changes of it.
 
+use jabiru_util::compact::CompactSort;
+
 use super::home_node::home_node;
 use super::node::{ClusterNode, NodeId, NodeName, NodeState};
 use super::protocol::Protocol;
@@ -60,7 +62,7 @@ impl ClusterMembers {
     ) -> ClusterMembers {
         let id = me.node.id;
         let mut list: Vec<ClusterMember> = others.into_iter().chain([me]).collect();
-        list.sort_by_key(|member| member.node.id);
+        list.compact_sort_by_key(|member| member.node.id);
         list.dedup_by_key(|member| member.node.id);
         let (older, silent) = Default::default();
         ClusterMembers { me: id, list, is_store_writable: true, older, silent }

@@ -14,6 +14,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use jabiru_util::compact::CompactCollect;
+
 use super::core_events::{CoreAction, DialFailure};
 use super::core_settings::{CoreCounts, CoreSettings};
 use super::envelope_age::EnvelopeAgeLimit;
@@ -140,7 +142,7 @@ impl Membership {
         counts: &mut CoreCounts,
         out: &mut Vec<CoreAction>,
     ) {
-        let live: BTreeSet<NodeId> = reports.iter().map(|report| report.node.id).collect();
+        let live: BTreeSet<NodeId> = reports.iter().map(|report| report.node.id).collect_set();
         for (id, peer) in &mut self.peers {
             if !live.contains(id) {
                 peer.gossip_heartbeat = None;
@@ -194,7 +196,7 @@ impl Membership {
         // a node that was started again takes the place of its former process, which is remembered
         // for some time, so names are counted
         let names = self.peers.values().map(|peer| &peer.node.name);
-        let others = names.filter(|name| **name != node.name).collect::<BTreeSet<_>>().len();
+        let others = names.filter(|name| **name != node.name).collect_set().len();
         if others >= self.settings.nodes_max {
             counts.nodes_refused += 1;
             return false;

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use jabiru_host::net::{TcpStream, lookup_host};
+use jabiru_util::compact::CompactCollect;
 use jabiru_util::log_rate_limiter::LogRateLimiter;
 use jabiru_util::{error, warn};
 use tokio::task::JoinSet;
@@ -123,7 +124,7 @@ impl Seeds {
             }
         }
         let mut known: BTreeMap<NodeName, SocketAddr> =
-            cluster.registered_addresses().into_iter().collect();
+            cluster.registered_addresses().into_iter().collect_map();
         // an address that was seen is newer than a stored one
         known.extend(last_addresses.iter().map(|(name, address)| (name.clone(), *address)));
         drop(last_addresses);
@@ -267,7 +268,7 @@ async fn probe_seed(seed: &str, known: &BTreeSet<SocketAddr>) -> SeedStatus {
 /// Current addresses of all seeds, without those that cannot be resolved.
 pub(super) async fn resolve_seeds(seeds: &[String]) -> BTreeSet<SocketAddr> {
     let lookups: JoinSet<_> = seeds.iter().cloned().map(resolve_seed).collect();
-    lookups.join_all().await.into_iter().flatten().flatten().collect()
+    lookups.join_all().await.into_iter().flatten().flatten().collect_set()
 }
 
 /// Current addresses of one seed.

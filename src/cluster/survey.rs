@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jabiru_host::net::TcpStream;
+use jabiru_util::compact::CompactSort;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -147,7 +148,7 @@ impl Surveyor {
             }
         }
         [&mut survey.refusals, &mut survey.doubts, &mut survey.empty].into_iter().for_each(|all| {
-            all.sort();
+            all.compact_sort();
         });
         Ok(survey)
     }

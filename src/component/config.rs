@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use jabiru_net::connections::config::{self, ProxyProtocol};
 use jabiru_net::network::Network;
+use jabiru_util::compact::CompactCollect;
 use jabiru_util::units::{SecretText, Size, Span};
 use jabiru_xmpp::jid::Domain;
 use serde::{Deserialize, Serialize};
@@ -165,12 +166,12 @@ impl Config {
     pub fn reach(&self) -> BTreeMap<Box<str>, BTreeSet<Domain>> {
         self.all_domains()
             .map(|(domain, one)| (domain.as_str().into(), one.privileges.domains.clone()))
-            .collect()
+            .collect_map()
     }
 
     /// The domains of the components that may upload files.
     pub fn uploading_domains(&self) -> BTreeSet<Box<str>> {
         let uploading = self.all_domains().filter(|(_, component)| component.privileges.upload);
-        uploading.map(|(domain, _)| domain.as_str().into()).collect()
+        uploading.map(|(domain, _)| domain.as_str().into()).collect_set()
     }
 }

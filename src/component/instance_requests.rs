@@ -15,6 +15,7 @@ use bytes::Bytes;
 use jabiru_cluster::hash::SipHasher;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_util::compact::CompactSort;
 use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::stanza::Stanza;
 
@@ -189,7 +190,7 @@ impl ComponentRequests {
     pub(super) fn take_all(&mut self) -> Vec<UnhandledStanza> {
         let mut requests: Vec<ComponentRequest> =
             std::mem::take(self).requests.into_values().collect();
-        requests.sort_unstable_by_key(|request| request.sequence);
+        requests.compact_sort_by_key(|request| request.sequence);
         let unhandled = |ComponentRequest { original, answer_context, .. }| UnhandledStanza {
             bytes: original,
             token: answer_context.token,

@@ -20,6 +20,7 @@ use jabiru_cluster::ephemeral_table::{TableEntry, TableVersion};
 use jabiru_cluster::handle::Cluster;
 use jabiru_net::outbox::Outbox;
 use jabiru_session_manager::session::SessionRef;
+use jabiru_util::compact::CompactCollect;
 use jabiru_util::metrics;
 use jabiru_util::unix_time::micros;
 use jabiru_util::{debug, info};
@@ -129,7 +130,7 @@ impl Components {
             late_stanzas: LateComponentStanzas::default(),
             flows: Arc::default(),
             next_number: AtomicU64::new(FIRST_NUMBER),
-            rules: rules.collect(),
+            rules: rules.collect_map(),
             policies,
             delegation,
             presence_observers,
@@ -351,7 +352,7 @@ impl Components {
             .iter()
             .flat_map(|domain| self.cluster.tables().components.find(domain.as_str()))
             .map(|entry| entry.row.instance)
-            .collect();
+            .collect_set();
         let mut names = (1_u64..).map(|number| format!("{node}#{number}").into_boxed_str());
         names.find(|name| !used_names.contains(name)).expect("there are more numbers than names")
     }

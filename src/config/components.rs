@@ -9,6 +9,7 @@ use jabiru_component::negotiation::INSTANCE_NAME_BYTES_MAX;
 use jabiru_component::privilege::PrivilegeAccess;
 use jabiru_component::registry::PresencePermission;
 use jabiru_net::connections::config::STANZA_BYTES_MAX;
+use jabiru_util::compact::CompactCollect;
 use jabiru_util::units::Span;
 use jabiru_xmpp::jid::Domain;
 
@@ -26,7 +27,7 @@ pub(super) fn faults(config: &Config) -> Vec<ConfigFault> {
     let mut faults = Vec::new();
     let section = &config.component;
     check_bounds(section, &mut faults);
-    let own_domains: BTreeSet<Domain> = config.domains().into_iter().collect();
+    let own_domains: BTreeSet<Domain> = config.domains().into_iter().collect_set();
     let mut seen = BTreeSet::new();
     for (domain, _) in section.all_domains() {
         if own_domains.contains(domain) {
@@ -150,7 +151,7 @@ pub(super) fn secret_files(config: &mut Config) -> impl Iterator<Item = &mut Pat
 /// Returns the domains of all components. They must be the same on every node, which nodes check by
 /// comparing a hash.
 pub(super) fn component_domains(config: &Config) -> BTreeSet<&Domain> {
-    config.component.all_domains().map(|(domain, _)| domain).collect()
+    config.component.all_domains().map(|(domain, _)| domain).collect_set()
 }
 
 #[cfg(test)]

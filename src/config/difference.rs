@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use jabiru_features::config::Setting as _;
+use jabiru_util::compact::CompactCollect;
 use jabiru_util::units::SecretText;
 use toml::{Table, Value};
 
@@ -33,7 +34,7 @@ fn secrets(config: &Config) -> Vec<(&str, Option<&SecretText>)> {
 }
 
 fn compare(section: &str, one: &Table, other: &Table, keys: &mut Vec<String>) {
-    let names: BTreeSet<&String> = one.keys().chain(other.keys()).collect();
+    let names: BTreeSet<&String> = one.keys().chain(other.keys()).collect_set();
     for name in names {
         let key = match section {
             "" => name.clone(),

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
+use jabiru_util::compact::CompactSort;
 use jabiru_xmpp::jid::{BareJid, Domain};
 use serde::de::{DeserializeSeed, Error as _, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -298,7 +299,7 @@ impl<'de> Visitor<'de> for DomainSections {
                 values: &mut values,
                 scratch: &mut scratch,
             })?;
-            values.sort_by_key(|(position, _)| *position);
+            values.compact_sort_by_key(|(position, _)| *position);
             if self.0.insert(domain.clone(), DomainSection(values.into())).is_some() {
                 return Err(A::Error::custom(format!("{domain} is written in two ways")));
             }

@@ -28,6 +28,7 @@ use jabiru_sasl::credentials::Iterations;
 use jabiru_sasl::hash::HashFunction;
 use jabiru_sasl::mechanism::Mechanism;
 use jabiru_util::child_process;
+use jabiru_util::compact::CompactCollect;
 use jabiru_util::units::Span;
 use jabiru_xmpp::jid::Domain;
 use serde::{Deserialize, Serialize};
@@ -353,7 +354,7 @@ impl Config {
             ("c2s.stanza_bytes_max", hash(&self.c2s.stanza_bytes_max)),
             ("s2s_manager", hash(&self.s2s_manager.shared())),
         ];
-        hashes.into_iter().map(|(name, hash)| (name.to_owned(), hash)).collect()
+        hashes.into_iter().map(|(name, hash)| (name.to_owned(), hash)).collect_map()
     }
 
     /// The domains in `[server] domains`, parsed.

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 
+use jabiru_util::compact::CompactCollect;
 use jabiru_xmpp::jid::Domain;
 
 use crate::config::Config;
@@ -43,7 +44,7 @@ impl Config {
 /// Domains that cannot be domains of chat rooms, because components or accounts use them.
 fn reserved_domains(config: &Config) -> BTreeSet<Domain> {
     let components = config.component.all_domains().map(|(domain, _)| domain.clone());
-    components.chain(config.domains()).collect()
+    components.chain(config.domains()).collect_set()
 }
 
 pub(super) fn faults(config: &Config) -> Vec<(&'static str, String)> {

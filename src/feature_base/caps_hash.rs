@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use jabiru_util::compact::CompactSort;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::data_form::{FORM_TYPE, SubmittedField, unchecked_fields};
 use jabiru_xmpp::namespaces::{CAPS, CLIENT, DATA, DISCO_INFO};
@@ -142,7 +143,7 @@ fn sorted_texts(
 /// Sorts as if the separators were not there yet (§5.1): `urn:a` comes before `urn:a#b`, although
 /// `#` comes before `<`.
 fn sort_texts(texts: &mut [String]) {
-    texts.sort_unstable_by(|a, b| a.split('<').cmp(b.split('<')));
+    texts.compact_sort_by(|a, b| a.split('<').cmp(b.split('<')));
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use jabiru_util::compact::CompactSort;
 use jabiru_util::supervision::spawn;
 use parking_lot::Mutex;
 use tokio::time::sleep;
@@ -29,7 +30,7 @@ pub struct Listing {
 impl Listing {
     /// Sorts `names`.
     pub fn new(mut names: Vec<Box<str>>) -> Self {
-        names.sort_unstable();
+        names.compact_sort();
         names.dedup();
         Self { names, made: Instant::now() }
     }

@@ -8,6 +8,7 @@ use jabiru_pubsub::service::Pubsub;
 use jabiru_router::authority::Act;
 use jabiru_router::domains::DomainOwner;
 use jabiru_router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext, Modules};
+use jabiru_util::compact::CompactCollect;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::kind::{IqType, Kind};
@@ -265,7 +266,7 @@ fn info(
         .attr("type", kind)
         .attr("name", "Jabiru");
     let features: BTreeSet<&str> =
-        extensions.iter().flat_map(|extension| features(&extension.about())).copied().collect();
+        extensions.iter().flat_map(|extension| features(&extension.about())).copied().collect_set();
     features
         .into_iter()
         .fold(Element::new("query", DISCO_INFO).child(identity), |query, feature| {

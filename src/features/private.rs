@@ -9,6 +9,7 @@ use jabiru_pubsub::pep::late_events::ItemChange;
 use jabiru_pubsub::pep::store::PepStore;
 use jabiru_router::extension::{Answer, Extension, ExtensionInfo, IqContext, IqReply, IqResult};
 use jabiru_store::change::DurableChange;
+use jabiru_util::compact::CompactCollect;
 use jabiru_util::units::Size;
 use jabiru_xml::element::Element;
 use jabiru_xml::head::{Ns, Raw};
@@ -93,7 +94,7 @@ impl PrivateXmlStorage {
         }
         let stored = cx.modules.durable.load(account.as_str()).await?.all(&PRIVATE_XML)?;
         let mut sizes: BTreeMap<String, usize> =
-            stored.into_iter().map(|(name, element)| (name, element.len())).collect();
+            stored.into_iter().map(|(name, element)| (name, element.len())).collect_map();
         let (mut changes, mut effects_after) = (Vec::new(), Vec::new());
         let mut names = BTreeSet::new();
         let mut items = ItemChange::default();

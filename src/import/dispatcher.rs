@@ -7,6 +7,7 @@ use std::sync::mpsc::SyncSender;
 use jabiru_admin::control_protocol::LINE_BYTES_MAX;
 use jabiru_admin::import::ImportPart;
 use jabiru_cluster::hash::stable_hash;
+use jabiru_util::compact::CompactSort;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::namespaces::PUBSUB_OWNER;
 use parking_lot::Mutex;
@@ -247,7 +248,7 @@ impl<'a> ImportDispatcher<'a> {
     fn send_held(&mut self, is_due: fn(&Rank) -> bool) -> Result<(), ImportFileError> {
         let Some(open) = &mut self.current else { return Ok(()) };
         let mut due: Vec<Entry> = open.held.extract_if(.., |entry| is_due(&entry.rank)).collect();
-        due.sort_by(|one, other| one.rank.cmp(&other.rank));
+        due.compact_sort_by(|one, other| one.rank.cmp(&other.rank));
         open.held_bytes -=
             due.iter().map(|entry| entry.text.len() + size_of::<Entry>()).sum::<usize>();
         (open.free_bytes, open.has_head) = (0, true);

@@ -4,6 +4,8 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 
+use jabiru_util::compact::CompactCollect;
+
 use crate::source::ImportRecord;
 
 /// A set of named values, such as the options of a room, that remembers which of them were read.
@@ -22,7 +24,7 @@ impl<N: Into<String>, V> FromIterator<(N, V)> for Fields<V> {
     /// If a name is repeated, its last value counts.
     fn from_iter<I: IntoIterator<Item = (N, V)>>(values: I) -> Self {
         let unread = |(name, value): (N, V)| (name.into(), (value, Cell::new(false)));
-        Self { values: values.into_iter().map(unread).collect() }
+        Self { values: values.into_iter().map(unread).collect_map() }
     }
 }
 

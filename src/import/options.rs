@@ -4,6 +4,7 @@
 use jabiru_admin::import::PIE;
 use jabiru_admin::import_elements::close_room;
 use jabiru_rooms::options::is_language;
+use jabiru_util::compact::CompactSort;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::data_form::{Field, Form};
 use jabiru_xmpp::namespaces::{CLIENT, MUC_ADMIN, PUBSUB_OWNER};
@@ -238,7 +239,7 @@ impl RoomBuilder {
             Some([]) => true,
             Some(usual) => {
                 let mut values = value.0.clone();
-                values.sort();
+                values.compact_sort();
                 usual.contains(&values.join(",").as_str())
             }
             None => value.is_off(),

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use jabiru_admin::import::PIE_JABIRU;
 use jabiru_admin::import_elements::shared_group;
+use jabiru_util::compact::CompactCollect;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::jid::BareJid;
 
@@ -63,7 +64,7 @@ pub(super) fn read(path: &Path, sink: &mut ImportSink<'_>) -> Result<(), ImportF
         return Ok(());
     }
     let members = public.iter().flat_map(|(_, (_, members))| members);
-    let domains: BTreeSet<&str> = members.map(|(jid, _)| jid.domain()).collect();
+    let domains: BTreeSet<&str> = members.map(|(jid, _)| jid.domain()).collect_set();
     let mut names = (1..).map(|n| if n == 1 { EVERYONE.into() } else { format!("{EVERYONE}-{n}") });
     let name = names.find(|name: &String| !groups.contains_key(name.as_str())).unwrap_or_default();
     send(1, shared_group(&name, "", public.iter().map(|(name, _)| **name), domains))

@@ -10,6 +10,7 @@ use jabiru_admin::import::{ImportOutcome, ImportResult};
 use jabiru_features::operator::text::format_columns;
 use jabiru_host::fs::File;
 use jabiru_host::process;
+use jabiru_util::compact::CompactSort;
 use jabiru_util::terminal::single_line;
 use parking_lot::{Mutex, MutexGuard};
 
@@ -270,7 +271,7 @@ impl ImportReport {
         let others = self.tallies.iter().map(|(kind, tally)| (kind.as_str(), *tally));
         let mut others: Vec<_> =
             others.filter(|(_, tally)| tally.taken > 0 || tally.left > 0).collect();
-        others.sort_by_key(|(_, tally)| tally.taken == 0);
+        others.compact_sort_by_key(|(_, tally)| tally.taken == 0);
         let row = |(kind, Tally { taken, left, .. }): (&str, Tally)| {
             let numbers = [taken.saturating_add(left), taken, left].map(|count| count.to_string());
             std::iter::once(single_line(kind).into_owned()).chain(numbers).collect()

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
 use jabiru_host::fs;
+use jabiru_util::compact::CompactSort;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_util::warn;
 use parking_lot::RwLock;
@@ -424,7 +425,7 @@ impl LoadedCertificates {
         let certificates = by_domain.chain(others.map(|certificate| ("", &certificate.key)));
         let mut certificates: Vec<_> =
             certificates.map(|(domain, key)| (domain, leaf(key))).collect();
-        certificates.sort_unstable();
+        certificates.compact_sort();
         let mut hash = Sha256::new();
         for (domain, leaf) in certificates {
             hash.update([domain.as_bytes(), &[0]].concat());
@@ -542,7 +543,7 @@ fn acme_files(folder: Option<&Path>) -> Vec<CertificateConfig> {
     let paths = entries.filter_map(|entry| Some(entry.ok()?.path()));
     let mut paths: Vec<PathBuf> =
         paths.filter(|path| path.extension().is_some_and(|extension| extension == "pem")).collect();
-    paths.sort();
+    paths.compact_sort();
     paths.into_iter().map(combined_file).collect()
 }
 

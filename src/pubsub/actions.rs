@@ -17,6 +17,7 @@ use jabiru_feature_base::operator::{
     ActionError, ActionResult, LIST_LIMIT_MAX, check_text, done, parse_account, parse_limit,
 };
 use jabiru_router::extension::Modules;
+use jabiru_util::compact::CompactCollect;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::data_form::{Field, Form, unchecked_fields};
 use jabiru_xmpp::jid::{BareJid, Jid};
@@ -504,14 +505,14 @@ async fn show(modules: &Modules, OfNode { address, node }: OfNode) -> ActionResu
     let subscribed = store.subscribers(&node)?.into_iter().map(|jid| (jid, "subscribed"));
     let pending = store.all_pending(Some(&node))?.into_iter().map(|(_, jid)| (jid, "pending"));
     Ok(NodeDetails {
-        options: options.collect(),
+        options: options.collect_map(),
         affiliations: affiliations
             .map(|(_, jid, it)| (jid.to_string(), it.word().into()))
-            .collect(),
+            .collect_map(),
         subscriptions: pending
             .chain(subscribed)
             .map(|(jid, it)| (jid.to_string(), it.into()))
-            .collect(),
+            .collect_map(),
     })
 }
 

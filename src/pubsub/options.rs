@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use jabiru_accounts::access_model::AccessModel;
 use jabiru_store::fields::{FieldValues, without_field_times};
+use jabiru_util::compact::CompactCollect;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::data_form::{
     FORM_TYPE, Field, FieldType, Form, SubmittedField, SubmittedForm, unchecked_fields,
@@ -443,7 +444,7 @@ impl NodeOptions {
             (b"y", encode(&it.payload_type)),
             (b"z", rest.to_vec()),
         ];
-        Some(parts.into_iter().map(|(name, value)| (name.to_vec(), value)).collect())
+        Some(parts.into_iter().map(|(name, value)| (name.to_vec(), value)).collect_map())
     }
 
     /// The parts of [`Self::split`] that a submitted form sets.
@@ -563,7 +564,7 @@ fn parse_limit(text: &str) -> Result<Option<u32>, InvalidOptions> {
 }
 
 fn parse_groups(field: SubmittedField<'_>) -> Result<BTreeSet<String>, InvalidOptions> {
-    let groups: BTreeSet<String> = field.values().collect();
+    let groups: BTreeSet<String> = field.values().collect_set();
     match groups.iter().map(String::len).sum::<usize>() <= GROUPS_BYTES_MAX {
         true => Ok(groups),
         false => Err(InvalidOptions),

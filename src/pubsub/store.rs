@@ -15,6 +15,7 @@ use jabiru_store::engine::StoreError;
 use jabiru_store::owner_rows::OwnerRows;
 use jabiru_store::schema::{AccountTest, IndexTerms, IndexedRow, Place, TableSchema};
 use jabiru_store::table::{OwnerTable, PostcardValue, RowValue};
+use jabiru_util::compact::CompactSort;
 use jabiru_util::unix_time::micros;
 use jabiru_xmpp::jid::{BareJid, Jid};
 use serde::{Deserialize, Serialize};
@@ -391,7 +392,9 @@ impl<'a> NodeStore<'a> {
         let prefix = key_in(node, "");
         let mut items = self.starting_with(&self.tables().items, prefix.as_bytes())?;
         items.iter_mut().for_each(|(key, _)| key.replace_range(..prefix.len(), ""));
-        items.sort_by(|(a_id, a), (b_id, b)| (b.time, b_id.as_str()).cmp(&(a.time, a_id.as_str())));
+        items.compact_sort_by(|(a_id, a), (b_id, b)| {
+            (b.time, b_id.as_str()).cmp(&(a.time, a_id.as_str()))
+        });
         Ok(items)
     }
 
@@ -414,7 +417,7 @@ impl<'a> NodeStore<'a> {
             Ok(ItemMetadata { node: node.into(), id: id.into(), time, bytes, publisher })
         };
         let mut items = rows.into_iter().map(metadata).collect::<Result<Vec<_>, StoreError>>()?;
-        items.sort_by(|a, b| (b.time, &b.id).cmp(&(a.time, &a.id)));
+        items.compact_sort_by(|a, b| (b.time, &b.id).cmp(&(a.time, &a.id)));
         Ok(items)
     }
 

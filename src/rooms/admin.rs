@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
+use jabiru_util::compact::CompactCollect;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
@@ -293,7 +294,7 @@ impl RoomHandler<'_> {
         let was_owner =
             |account: &&BareJid| stored.affiliations.get(*account).is_some_and(is_owner);
         let changed: BTreeSet<&BareJid> =
-            entries.iter().map(|one| one.0).filter(was_owner).collect();
+            entries.iter().map(|one| one.0).filter(was_owner).collect_set();
         if changed.is_empty()
             || entries.iter().any(|(_, entry)| is_owner(entry))
             || stored.owners().any(|owner| !changed.contains(owner))

@@ -7,6 +7,7 @@ use jabiru_store::budget::Need;
 use jabiru_store::fields::FieldValues;
 use jabiru_store::schema::{IndexTerms, IndexedRow};
 use jabiru_store::table::OwnerTable;
+use jabiru_util::compact::CompactSort;
 use serde::{Deserialize, Serialize};
 
 use crate::affiliation::Affiliation;
@@ -164,7 +165,7 @@ fn join<'a>(parts: &'a FieldValues) -> Option<Vec<u8>> {
     let affiliations = parts.iter().filter(|(name, _)| name.len() == AFFILIATION_FIELD_BYTES);
     let with_account = |(_, part): (_, &'a Vec<u8>)| Some((decode::<RawEntry<'a>>(part)?.0, part));
     let mut affiliations = affiliations.map(with_account).collect::<Option<Vec<_>>>()?;
-    affiliations.sort_unstable();
+    affiliations.compact_sort();
     let mut stored = encode(&(settings, affiliations.len()))?;
     affiliations.into_iter().for_each(|(_, part)| stored.extend_from_slice(part));
     stored.extend(encode(&parts.get(SUBJECT).cloned().unwrap_or_default())?);

@@ -8,6 +8,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use bytes::Bytes;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_session_manager::dedup::DedupId;
+use jabiru_util::compact::CompactCollect;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::date::utc;
 use jabiru_xmpp::jid::BareJid;
@@ -100,7 +101,7 @@ pub(super) fn merge_history(
         }
     }
     let ordered: BTreeMap<_, _> =
-        by_identity.into_values().map(|(_, place, past)| (place, past)).collect();
+        by_identity.into_values().map(|(_, place, past)| (place, past)).collect_map();
     let merged = fitting(state, config, ordered.into_values().collect());
     if !state.exists() || merged.is_empty() || state.history == merged {
         return None;

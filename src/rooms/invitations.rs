@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use jabiru_util::compact::CompactCollect;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::data_form::{SubmittedForm, invalid_form};
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
@@ -87,7 +88,7 @@ impl RoomHandler<'_> {
                 }
             }
         }
-        let accounts: BTreeSet<BareJid> = invited.iter().map(Jid::bare).collect();
+        let accounts: BTreeSet<BareJid> = invited.iter().map(Jid::bare).collect_set();
         let (has_several, mut fan_out) = (accounts.len() > 1, FanOut::new(self.state));
         for account in accounts {
             self.learn(&account)?;

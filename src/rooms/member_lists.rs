@@ -2,6 +2,7 @@
 
 use jabiru_cluster::hash::stable_hash;
 use jabiru_store::engine::StoreError;
+use jabiru_util::compact::CompactSort;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::BareJid;
@@ -65,7 +66,7 @@ impl RoomState {
         let inline =
             inline.filter(|(jid, one)| is_wanted(one.affiliation) && place.admits(jid.as_str()));
         entries.extend(inline.map(|(jid, entry)| (jid.clone(), entry.clone())));
-        entries.sort_by(|(one, _), (other, _)| one.as_str().cmp(other.as_str()));
+        entries.compact_sort_by(|(one, _), (other, _)| one.as_str().cmp(other.as_str()));
         if place.is_backward() {
             entries.reverse();
         }

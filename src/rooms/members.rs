@@ -7,6 +7,7 @@ use std::collections::HashSet;
 
 use jabiru_store::change::DurableChange;
 use jabiru_store::engine::StoreError;
+use jabiru_util::compact::CompactSort;
 use jabiru_util::unix_time::micros;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::BareJid;
@@ -179,7 +180,7 @@ impl RoomHandler<'_> {
         }
         let mut after = before.clone();
         after.retain(|(account, _)| !promoted.contains(account) && !removed.contains(account));
-        after.sort_by_key(|(_, record)| Reverse(record.removed_micros));
+        after.compact_sort_by_key(|(_, record)| Reverse(record.removed_micros));
         let remaining = stored.owners().find(|owner| !removed.contains(owner));
         if let Some(remaining) = remaining.or(promoted.into_iter().min()) {
             let removed_micros = micros(self.context.now);

@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 
 use jabiru_session_manager::dedup::DedupId;
+use jabiru_util::compact::CompactCollect;
 use jabiru_util::warn;
 use jabiru_xmpp::jid::{BareJid, Jid};
 
@@ -37,7 +38,7 @@ pub(super) fn merge_changes(
         changes.push(RoomChange::Subject(theirs.subject.clone()));
     }
     let accounts = ours.affiliations.keys().chain(theirs.affiliations.keys());
-    let accounts: BTreeSet<&BareJid> = accounts.collect();
+    let accounts: BTreeSet<&BareJid> = accounts.collect_set();
     let mut entries: Vec<(&BareJid, Option<AffiliationEntry>)> = Vec::new();
     for account in accounts {
         let of = |room: &StoredRoom| room.affiliations.get(account).cloned();
@@ -188,7 +189,7 @@ pub fn become_stored_room(state: &mut RoomState, row: &StoredRoom, dedup_id: Ded
         changes.push(RoomChange::Subject(row.subject.clone()));
     }
     let accounts = state.stored.affiliations.keys().chain(row.affiliations.keys());
-    let accounts: BTreeSet<&BareJid> = accounts.collect();
+    let accounts: BTreeSet<&BareJid> = accounts.collect_set();
     changes.extend(accounts.into_iter().map(|account| {
         RoomChange::Affiliation(account.clone(), row.affiliations.get(account).cloned())
     }));

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use jabiru_store::engine::StoreError;
+use jabiru_util::compact::CompactCollect;
 use jabiru_xmpp::jid::BareJid;
 
 use crate::options::RoomOptions;
@@ -66,13 +67,13 @@ impl RowCache {
     /// [`StoreError`].
     pub fn read(access: RowAccess<'_>) -> Result<Self, StoreError> {
         let mut cache =
-            Self { details: access.all(&DETAILS)?.into_iter().collect(), ..Self::default() };
+            Self { details: access.all(&DETAILS)?.into_iter().collect_map(), ..Self::default() };
         for (name, Detail(value)) in &cache.details {
             // a value that only a newer version knows leaves the default
             let _ = cache.options.set(name, value);
         }
         if cache.may_have(Counted::Hats) {
-            cache.hats = access.all(&HATS)?.into_iter().collect();
+            cache.hats = access.all(&HATS)?.into_iter().collect_map();
         }
         if cache.may_have(Counted::FormerOwners) {
             cache.former_owners = access.all(&FORMER_OWNERS)?;

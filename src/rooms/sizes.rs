@@ -1,6 +1,7 @@
 //! The approximate encoded size of a room, updated with each change, so that no stanza has to wait
 //! while the sizes of thousands of occupants are added up.
 
+use jabiru_util::compact::CompactSort;
 use jabiru_xmpp::jid::BareJid;
 
 use crate::affiliation::Affiliation;
@@ -83,7 +84,7 @@ pub(super) fn excess_affiliations(room: &StoredRoom) -> Vec<BareJid> {
         return Vec::new();
     }
     let mut entries: Vec<_> = room.affiliations.iter().collect();
-    entries.sort_by_key(|(_, entry)| match entry.affiliation {
+    entries.compact_sort_by_key(|(_, entry)| match entry.affiliation {
         Affiliation::Owner => 0,
         Affiliation::Admin => 1,
         Affiliation::Outcast => 2,

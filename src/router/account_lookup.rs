@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use jabiru_util::compact::CompactCollect;
 use jabiru_util::{debug, info};
 use jabiru_xmpp::error::StanzaCondition;
 use jabiru_xmpp::jid::{BareJid, Jid};
@@ -86,7 +87,7 @@ impl Router {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let sessions = self.modules.sessions.all_local();
             let accounts: BTreeSet<BareJid> =
-                sessions.iter().map(|session| session.jid.bare()).collect();
+                sessions.iter().map(|session| session.jid.bare()).collect_set();
             for account in accounts {
                 if self.modules.accounts.has_gone(&account).await {
                     info!(%account, "closing the sessions of an account that its directory no longer has");

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use jabiru_cluster::ephemeral_rows::RowChange;
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
+use jabiru_util::compact::CompactCollect;
 use jabiru_util::supervision::spawn;
 use parking_lot::Mutex;
 
@@ -48,7 +49,7 @@ impl NodeChanges {
 
     /// Handles a change of the visible nodes.
     pub fn handle_membership_change(&self, members: &Arc<ClusterMembers>) {
-        let current: BTreeSet<NodeId> = members.others().map(|member| member.node.id).collect();
+        let current: BTreeSet<NodeId> = members.others().map(|member| member.node.id).collect_set();
         let previous = {
             let mut known = self.known_nodes.lock();
             std::mem::replace(&mut *known, current.clone())

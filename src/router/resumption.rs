@@ -37,6 +37,7 @@ use jabiru_session_manager::session::{
 };
 use jabiru_session_manager::session_mirror::written_attribute;
 use jabiru_session_manager::sessions::{SessionEntries, bound_at};
+use jabiru_util::compact::CompactSort;
 use jabiru_util::supervision::spawn;
 use jabiru_util::unix_time::since_1970;
 use jabiru_util::warn;
@@ -407,7 +408,7 @@ impl Resumption {
     pub(super) fn sessions_here(&self, account: &str) -> SmallVec<[Arc<BoundSession>; 2]> {
         let table = &self.modules.cluster.tables().sessions;
         let mut numbers = table.numbers_of(self.router.me(), account);
-        numbers.sort_unstable();
+        numbers.compact_sort();
         let mut sessions = SmallVec::<[Arc<BoundSession>; 2]>::new();
         for number in numbers {
             if let Some(session) =

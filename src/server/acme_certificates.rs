@@ -11,6 +11,7 @@ use jabiru_admin::http;
 use jabiru_host::net::TcpListener;
 use jabiru_net::pem::TlsError;
 use jabiru_net::tls::Certificates;
+use jabiru_util::compact::CompactCollect;
 use jabiru_util::supervision::spawn_critical;
 use jabiru_xmpp::jid::Domain;
 
@@ -66,8 +67,12 @@ pub fn acme_domains(config: &Config) -> Vec<Domain> {
         domains.extend(config.component.all_domains().map(|(domain, _)| domain.clone()));
     }
     let web = &config.c2s.websocket;
-    let ports: BTreeSet<u16> =
-        web.listen.iter().chain(&web.proxy_protocol_listen).map(|address| address.port()).collect();
+    let ports: BTreeSet<u16> = web
+        .listen
+        .iter()
+        .chain(&web.proxy_protocol_listen)
+        .map(|address| address.port())
+        .collect_set();
     let urls = [
         web.service_url.clone().map(String::from),
         config.c2s.bosh.service_url.clone().map(String::from),

@@ -10,6 +10,7 @@ use jabiru_component::delivery::ComponentService;
 use jabiru_component::negotiation::ComponentSecret;
 use jabiru_component::registry::{ComponentRules, Components, PresencePermission};
 use jabiru_net::tls::Certificates;
+use jabiru_util::compact::CompactCollect;
 use jabiru_xmpp::jid::Domain;
 
 use crate::config::Config;
@@ -39,7 +40,7 @@ pub(super) fn new_registry(
     let policies = config.domain_balancing.clone();
     Arc::new(Components::new(
         Arc::clone(cluster),
-        rules.collect(),
+        rules.collect_map(),
         policies,
         Arc::clone(cluster_secret),
     ))

@@ -11,6 +11,7 @@ use jabiru_net::stanza_limit;
 use jabiru_router::domains::{Administrators, DomainOwner};
 use jabiru_session_manager::per_domain::{DomainSet, PerDomain};
 use jabiru_session_manager::sessions::SessionRegistry;
+use jabiru_util::compact::CompactCollect;
 use jabiru_xmpp::error::{StreamCondition, StreamError};
 use jabiru_xmpp::jid::{BareJid, Domain};
 use tokio::time::{Instant, sleep};
@@ -60,7 +61,7 @@ impl<'a> DomainLayout<'a> {
             domains.iter().filter(|(domain, _)| config.domain.has_key(domain, "muc.domains"));
         let own_rooms = naming
             .flat_map(|(domain, rooms)| rooms.iter().map(|rooms| (rooms.clone(), domain.clone())))
-            .collect();
+            .collect_map();
         Self { config, domains, own_rooms }
     }
 

@@ -12,6 +12,7 @@ use jabiru_cluster::history::{ClusterHistory, ClusterHistoryEntry, ENTRIES_MAX};
 use jabiru_host::fs;
 use jabiru_host::process::ProcessLocal;
 use jabiru_util::aligned_sleep::aligned_sleep;
+use jabiru_util::compact::CompactSort;
 use jabiru_util::folders::sync_name;
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
@@ -53,7 +54,7 @@ pub(super) async fn save_node_addresses(cluster: Arc<Cluster>, data_dir: PathBuf
         let visible = peers.iter().filter(|peer| peer.is_visible);
         let mut addresses: Vec<String> =
             visible.filter_map(|peer| Some(peer.address?.to_string())).collect();
-        addresses.sort();
+        addresses.compact_sort();
         addresses.truncate(NODES_MAX);
         let text = addresses.join("\n");
         if !text.is_empty() && text != written {

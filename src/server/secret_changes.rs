@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use jabiru_host::fs;
 use jabiru_net::secret_file::{Secrets, read_secrets};
+use jabiru_util::compact::CompactCollect;
 
 use crate::config::Config;
 
@@ -30,7 +31,11 @@ fn files(config: &Config) -> impl Iterator<Item = (&'static str, &Path)> {
 impl KnownSecrets {
     pub(super) fn read(config: &Config) -> Self {
         let paths = files(config).map(|(_, path)| path).filter(|path| fs::is_file(path));
-        Self(paths.filter_map(|path| Some((path.to_owned(), read_secrets(path).ok()?))).collect())
+        Self(
+            paths
+                .filter_map(|path| Some((path.to_owned(), read_secrets(path).ok()?)))
+                .collect_map(),
+        )
     }
 
     /// Reads those files again that `config` still names. Also returns what has changed.

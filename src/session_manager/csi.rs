@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use jabiru_util::compact::CompactSort;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::kind::{Kind, PresenceType};
 use jabiru_xmpp::namespaces::{CARBONS, CHAT_STATES, CLIENT, FORWARD, HINTS};
@@ -126,7 +127,7 @@ impl CsiBuffer {
         }
         self.held_back_bytes = 0;
         let mut held_back: Vec<_> = std::mem::take(&mut self.held_back).into_values().collect();
-        held_back.sort_unstable_by_key(|(order, _)| *order);
+        held_back.compact_sort_by_key(|(order, _)| *order);
         held_back.into_iter().map(|(_, bytes)| bytes).collect()
     }
 }

@@ -15,6 +15,7 @@ use jabiru_cluster::node::NodeId;
 use jabiru_cluster::services::{Codec, Reply, Service};
 use jabiru_store::engine::StoreError;
 use jabiru_store::{key_of, owner_of};
+use jabiru_util::compact::CompactCollect;
 use jabiru_util::supervision::spawn;
 use jabiru_util::{debug, error, warn};
 use jabiru_xmpp::jid::BareJid;
@@ -250,7 +251,7 @@ impl OfflineStore {
             let members = self.cluster.members();
             let others = members.others().map(|member| (member.node.id, member.arrival));
             let mut unsynced: UnsyncedNodes =
-                others.filter(|(node, _)| !self.durable.has_caught_up_with(*node)).collect();
+                others.filter(|(node, _)| !self.durable.has_caught_up_with(*node)).collect_map();
             if !unsynced.is_empty() {
                 // nodes whose clocks differ too much exchange no rows
                 let deviations = self.durable.clock_deviations();

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use jabiru_cluster::events::{ClusterEvent, ClusterJob};
+use jabiru_util::compact::CompactCollect;
 use parking_lot::RwLock;
 
 use crate::DurableTables;
@@ -41,7 +42,7 @@ impl DurableTables {
     /// Reports rows that have arrived. `stored_keys` may include rows of any table.
     pub(super) fn announce_arrivals(&self, stored_keys: &[Vec<u8>]) {
         let announced = stored_keys.iter().filter_map(|key| announced_key(&self.tables, key));
-        let announced: BTreeSet<(u8, Vec<u8>)> = announced.collect();
+        let announced: BTreeSet<(u8, Vec<u8>)> = announced.collect_set();
         for (id, listen) in self.arrival_listeners.0.read().iter() {
             let keys = announced.iter().filter(|(table, _)| table == id);
             let keys: Vec<Vec<u8>> = keys.map(|(_, key)| key.clone()).collect();

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use jabiru_cluster::members::{ClusterMember, ClusterMembers};
 use jabiru_cluster::node::NodeId;
+use jabiru_util::compact::CompactCollect;
 
 /// The pause before a failed comparison is retried, in milliseconds. This is an unmeasured default.
 pub(super) const RETRY_PAUSE_MILLIS: u64 = 1_000;
@@ -43,7 +44,8 @@ impl ComparisonSchedule {
     /// Adapts the schedule to the present members. Returns those that are new or have returned; a
     /// comparison with each of them is due at once.
     pub(super) fn update_members(&mut self, members: &ClusterMembers, now: u64) -> Vec<NodeId> {
-        let arrivals = members.others().map(|member| (member.node.id, member.arrival)).collect();
+        let arrivals =
+            members.others().map(|member| (member.node.id, member.arrival)).collect_map();
         let former = std::mem::replace(&mut self.arrivals, arrivals);
         // a node that was away for a moment may have data that this node has missed
         let has_stayed = |node: &NodeId| {

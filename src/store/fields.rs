@@ -32,6 +32,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use jabiru_cluster::hash::stable_hash;
+use jabiru_util::compact::CompactCollect;
 use serde::{Deserialize, Serialize};
 
 use crate::clock::hlc_after;
@@ -257,7 +258,7 @@ impl LiveRow {
             Ordering::Less => return other.with_former_incarnation(&one),
             Ordering::Equal => {}
         }
-        let names: BTreeSet<&Vec<u8>> = one.field_names().chain(other.field_names()).collect();
+        let names: BTreeSet<&Vec<u8>> = one.field_names().chain(other.field_names()).collect_set();
         let mut times = FieldTimes {
             incarnation: one.times.incarnation,
             former_tags: one.times.former_tags.union(&other.times.former_tags).copied().collect(),

@@ -7,6 +7,8 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
+use jabiru_util::compact::CompactCollect;
+
 use crate::DurableTables;
 use crate::database::wait_in_place;
 use crate::engine::StoreError;
@@ -23,7 +25,7 @@ pub struct FoundRows<K>(pub Vec<(String, K)>);
 impl<K> FoundRows<K> {
     /// The owners, each once.
     pub fn owners(self) -> BTreeSet<String> {
-        self.0.into_iter().map(|(owner, _)| owner).collect()
+        self.0.into_iter().map(|(owner, _)| owner).collect_set()
     }
 
     /// The keys.

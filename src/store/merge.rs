@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use jabiru_cluster::hash::stable_hash;
 use jabiru_cluster::node::NodeId;
+use jabiru_util::compact::CompactCollect;
 
 use crate::fields::{
     CHECKSUM_SALT, FieldCodec, FieldTimes, FieldValues, LiveRow, split_field_times,
@@ -281,7 +282,7 @@ fn differing_fields<'a>(
     old: &'a FieldValues,
     new: &'a FieldValues,
 ) -> impl Iterator<Item = &'a Vec<u8>> {
-    let names: BTreeSet<&Vec<u8>> = old.keys().chain(new.keys()).collect();
+    let names: BTreeSet<&Vec<u8>> = old.keys().chain(new.keys()).collect_set();
     names.into_iter().filter(|name| old.get(*name) != new.get(*name))
 }
 

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeName;
+use jabiru_util::compact::CompactCollect;
 use parking_lot::Mutex;
 
 use crate::DurableTables;
@@ -62,7 +63,8 @@ impl RecentDeletions {
             && durable.clock_deviations().is_empty()
             && durable.store_error().is_none();
         let is_whole = has_rows && absent_nodes(durable.cluster()).is_empty();
-        let nodes: BTreeSet<_> = members.iter().map(|member| member.node.name.clone()).collect();
+        let nodes: BTreeSet<_> =
+            members.iter().map(|member| member.node.name.clone()).collect_set();
         let members = is_whole.then_some(members);
         let last = self.0.lock();
         let covered = last.as_ref().map_or(now, |last| last.covered_millis.min(now));

@@ -7,6 +7,7 @@ pub mod aligned_sleep;
 pub mod backoff;
 pub mod beat;
 pub mod child_process;
+pub mod compact;
 pub mod drain;
 pub mod error_chain;
 pub mod flow_order;

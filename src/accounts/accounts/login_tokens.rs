@@ -19,6 +19,7 @@ use jabiru_store::change::{ChangeConfirmation, ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
 use jabiru_store::schema::{BackupPolicy, Place};
 use jabiru_store::table::{OwnerTable, RowValue};
+use jabiru_util::compact::CompactSort;
 use jabiru_util::unix_time::{now_seconds, system_time};
 use jabiru_util::{debug, info};
 use jabiru_xmpp::jid::BareJid;
@@ -331,7 +332,7 @@ impl AccountStore {
             tokens.set_new(Some(token.clone()));
             let mut changes = vec![LOGIN_TOKENS.put(account.as_str(), &key, &tokens)];
             // put the devices first whose tokens expire last
-            rows.sort_by_key(|(_, device)| std::cmp::Reverse(device.expires()));
+            rows.compact_sort_by_key(|(_, device)| std::cmp::Reverse(device.expires()));
             let now = self.durable.deletion_time_seconds();
             let remaining =
                 rows.iter().take(DEVICES_MAX - 1).take_while(|(_, device)| device.expires() > now);

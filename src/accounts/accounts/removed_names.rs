@@ -7,6 +7,7 @@ use jabiru_store::change::DurableChange;
 use jabiru_store::engine::StoreError;
 use jabiru_store::schema::Place;
 use jabiru_store::table::{GlobalTable, PostcardValue};
+use jabiru_util::compact::CompactSort;
 use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
 
@@ -78,7 +79,7 @@ impl AccountStore {
         let mut changes = Vec::new();
         let mut names = self.durable.global().all(&REMOVED_NAMES)?;
         // tombstones expire in this order, so the later accounts need not be read
-        names.sort_by_key(|(_, removed)| removed.at_millis);
+        names.compact_sort_by_key(|(_, removed)| removed.at_millis);
         for (account, removed) in names {
             if self.is_kept(removed)
                 || self.rows(&account)?.removed_millis(&ACCOUNTS, &())?.is_some()

@@ -7,6 +7,7 @@ use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_store::schema::BackupPolicy;
 use jabiru_store::table::{OwnerTable, PostcardValue};
+use jabiru_util::compact::CompactSort;
 use jabiru_util::random_id::random_id;
 use jabiru_util::unix_time::{now_millis, system_time};
 use jabiru_xmpp::jid::BareJid;
@@ -64,7 +65,7 @@ impl AccountStore {
 
         let now = now_millis();
         let expires = now.saturating_add(u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX));
-        rows.sort_by_key(|(_, row)| row.expires);
+        rows.compact_sort_by_key(|(_, row)| row.expires);
         let surplus = (rows.len() + 1).saturating_sub(PASSWORDS_MAX);
         let expired = rows.partition_point(|(_, row)| row.expires <= now);
         let old = rows.iter().take(surplus.max(expired));

@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 use async_trait::async_trait;
 use jabiru_net::secret_file::SecretFile;
 use jabiru_net::service_tls;
+use jabiru_util::compact::CompactCollect;
 use jabiru_util::pool::{IDLE_TIME_MAX, Pool};
 use jabiru_util::supervision::spawn;
 use jabiru_util::{debug, warn};
@@ -456,7 +457,7 @@ fn parse_entry(entry: ResultEntry) -> DirectoryEntry {
     let sid = sid.and_then(|(_, bytes)| sid_text(bytes?));
     let attributes = attrs.into_iter().map(|(name, values)| (name.to_lowercase(), values));
     let sid = sid.map(|sid| (OBJECT_SID.to_owned(), vec![sid]));
-    DirectoryEntry { dn, attributes: attributes.chain(sid).collect() }
+    DirectoryEntry { dn, attributes: attributes.chain(sid).collect_map() }
 }
 
 /// Converts a binary security identifier of Active Directory to the form `S-1-5-21-…`.

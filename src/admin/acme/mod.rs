@@ -32,6 +32,7 @@ use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_store::schema::TableSchema;
 use jabiru_util::aligned_sleep::aligned_sleep;
+use jabiru_util::compact::{CompactCollect, CompactSort};
 use jabiru_util::folders::{create_synced_folder, sync_name};
 use jabiru_util::metrics;
 use jabiru_util::unix_time::now_seconds;
@@ -76,7 +77,7 @@ pub fn folder(config: &Config, data_dir: &Path) -> Option<PathBuf> {
 /// that the certificate covers.
 pub fn certificates_for(domains: &[Domain]) -> BTreeMap<String, BTreeSet<String>> {
     let mut names: Vec<String> = domains.iter().filter_map(dns_name).collect();
-    names.sort_by_key(String::len);
+    names.compact_sort_by_key(String::len);
     let mut all: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for name in names {
         let is_below = |domain: &&String| {
@@ -352,7 +353,7 @@ impl Acme {
             }
         }
         // an obsolete file may still be in use until all new certificates are there
-        let names: BTreeSet<&str> = files.iter().map(|(name, ..)| name.as_str()).collect();
+        let names: BTreeSet<&str> = files.iter().map(|(name, ..)| name.as_str()).collect_set();
         let was_tidied = is_complete && is_done && self.remove_obsolete_files(&names);
         if changed.is_empty() && !was_tidied {
             return is_done;

@@ -21,6 +21,7 @@ use instant_acme::{
 use jabiru_net::acme_challenges::AcmeChallenge;
 use jabiru_net::secret_file::SecretFile;
 use jabiru_net::tls::parse_combined;
+use jabiru_util::compact::CompactSort;
 use jabiru_util::error_chain::error_chain;
 use jabiru_util::terminal::single_line;
 use jabiru_util::{debug, warn};
@@ -368,7 +369,7 @@ async fn refused_names(order: &mut Order) -> Vec<(String, String)> {
             }
         }
         if !is_checking || begin.elapsed() > OTHERS_TIME_MAX {
-            refused.sort();
+            refused.compact_sort();
             return refused;
         }
         sleep(NAMES_PAUSE).await;

@@ -17,6 +17,7 @@ use jabiru_store::change::DurableChange;
 use jabiru_store::readiness::wait_until_joined;
 use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::backoff::{Backoff, Jitter};
+use jabiru_util::compact::CompactCollect;
 use jabiru_util::metrics;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_util::{debug, info, warn};
@@ -111,7 +112,7 @@ impl Acme {
                         let leaf = |(domain, issued): (&String, _)| {
                             Some((domain.clone(), LeafCertificate::parse(issued)?))
                         };
-                        leaves = usable.filter_map(leaf).collect();
+                        leaves = usable.filter_map(leaf).collect_map();
                     }
                     // `Acme::install` logs the error
                     Err(error) => {
@@ -297,7 +298,7 @@ impl Acme {
         };
         let AcmeOrderError::Names(refused) = &error else { return (None, Some(error)) };
         let is_left = |name: &&String| refused.iter().all(|(refused, _)| refused != *name);
-        let rest: BTreeSet<String> = names.iter().filter(is_left).cloned().collect();
+        let rest: BTreeSet<String> = names.iter().filter(is_left).cloned().collect_set();
         let present = issued.and_then(LeafCertificate::parse);
         let is_present_better = present.is_some_and(|present| {
             present.is_better_than_partial(names, &rest, reason, now_seconds())

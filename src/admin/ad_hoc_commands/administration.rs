@@ -13,6 +13,7 @@ use jabiru_features::operator::form::{FormField, FormFieldType};
 use jabiru_features::operator::{ActionError, ActionResult};
 use jabiru_router::extension::Modules;
 use jabiru_session_manager::all_nodes::AllNodesResult;
+use jabiru_util::compact::CompactSort;
 use jabiru_xmpp::date::utc;
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::BareJid;
@@ -206,7 +207,7 @@ async fn inactive_list(request: AdHocRequest<'_>) -> AdHocResult {
 
 async fn online_list(request: AdHocRequest<'_>) -> AdHocResult {
     let mut names = Vec::from_iter(sessions::online_accounts(request.modules, request.domain));
-    names.sort_unstable();
+    names.compact_sort();
     let count = names.len();
     names.truncate(items_max(request));
     Ok(AdHocOutcome::list("onlineuserjids", names, count))

@@ -12,6 +12,7 @@ use jabiru_features::operator::text::counted_table;
 use jabiru_features::operator::{ActionError, ActionResult, OfAccount, parse_account};
 use jabiru_router::extension::Modules;
 use jabiru_session_manager::session::{BoundSession, DISCONNECTED};
+use jabiru_util::compact::{CompactCollect, CompactSort};
 use jabiru_xml::element::Element;
 use jabiru_xmpp::date::utc;
 use jabiru_xmpp::jid::BareJid;
@@ -104,14 +105,14 @@ async fn show(
         false => load_account(modules, &account).await?,
     };
     let entries = modules.sessions.of(account.as_str());
-    let nodes: BTreeSet<_> = entries.iter().map(|entry| entry.owner).collect();
+    let nodes: BTreeSet<_> = entries.iter().map(|entry| entry.owner).collect_set();
     let calls: Vec<_> =
         nodes.into_iter().map(|node| modules.cluster.call(PRESENCE, node, &account)).collect();
     let mut sessions = Vec::new();
     for call in calls {
         sessions.extend(call.await.map_err(|error| ActionError::Unable(error.to_string()))?);
     }
-    sessions.sort_by(|a, b| (b.priority, &a.jid).cmp(&(a.priority, &b.jid)));
+    sessions.compact_sort_by(|a, b| (b.priority, &a.jid).cmp(&(a.priority, &b.jid)));
     // a session that is being resumed is on two nodes
     sessions.dedup_by(|a, b| a.jid == b.jid);
     let last = modules.last_activity.get(&account)?.map(|activity| utc(activity.when()));

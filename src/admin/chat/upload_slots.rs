@@ -9,6 +9,7 @@ use jabiru_features::operator::scope::Scope;
 use jabiru_features::operator::{ActionError, ActionResult, check_text};
 use jabiru_router::Router;
 use jabiru_router::extension::IqAddressee;
+use jabiru_util::compact::CompactCollect;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::application::Application;
 use jabiru_xmpp::error::StanzaCondition;
@@ -110,7 +111,7 @@ fn read_slot(slot: &Element) -> Option<UploadSlot> {
     let header = |header: &Element| Some((header.attribute("name")?.to_owned(), header.own_text()));
     Some(UploadSlot {
         put: put.attribute("url")?.to_owned(),
-        headers: put.elements().filter_map(header).collect(),
+        headers: put.elements().filter_map(header).collect_map(),
         get: get.attribute("url")?.to_owned(),
     })
 }

@@ -18,6 +18,7 @@ use jabiru_pubsub::store::Item;
 use jabiru_pubsub::subscriber::Subscriber;
 use jabiru_pubsub::transfer::imported_publisher;
 use jabiru_sasl::hash::HashFunction;
+use jabiru_util::compact::CompactSort;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::namespaces::{
@@ -125,7 +126,7 @@ impl<'a> ImportConverter<'a> {
         let has_value = |field: &&Element| field.find("value", DATA).is_some();
         let mut set: Vec<&Element> = fields(form).filter(is_own).filter(has_value).collect();
         // the roster groups apply only to their access model
-        set.sort_by_key(|field| field.attribute("var") != Some(ACCESS_MODEL));
+        set.compact_sort_by_key(|field| field.attribute("var") != Some(ACCESS_MODEL));
         for field in set {
             let form = Element::new("x", DATA).attr("type", "submit").child(field.clone());
             match (options.apply(&form), field.attribute("var").unwrap_or_default()) {

@@ -10,6 +10,7 @@ use jabiru_admin::alarms::Alarm;
 use jabiru_admin::membership::MergedEvent;
 use jabiru_admin::report::{ClusterStatus, NodeStatus};
 use jabiru_features::operator::text::format_duration;
+use jabiru_util::compact::{CompactCollect, CompactSort};
 use jabiru_util::terminal::single_line;
 use jabiru_util::unix_time::{now_millis, system_time};
 use jabiru_xmpp::date::utc;
@@ -122,7 +123,7 @@ impl Screen {
         let first_seen =
             |alarm: &Alarm| self.transient_alarms.get(&alarm.words).copied().unwrap_or(now);
         self.transient_alarms =
-            transient.map(|alarm| (alarm.words.clone(), first_seen(alarm))).collect();
+            transient.map(|alarm| (alarm.words.clone(), first_seen(alarm))).collect_map();
     }
 
     pub(super) fn handle_key(&mut self, key: KeyEvent) -> KeyAction {
@@ -333,7 +334,7 @@ impl Screen {
             node: None,
         });
         let mut rows: Vec<TopNodeRow<'_>> = running.chain(gone).collect();
-        rows.sort_by(|one, other| match self.sort_column {
+        rows.compact_sort_by(|one, other| match self.sort_column {
             TopColumn::Node => one.name.cmp(&other.name),
             TopColumn::State => (&one.state, &one.name).cmp(&(&other.state, &other.name)),
             // the largest first

@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use jabiru_util::compact::CompactSort;
 use jabiru_util::supervision::spawn;
 use jabiru_util::{debug, info, warn};
 
@@ -206,7 +207,7 @@ impl<R: Replicated> Replicas<R> {
             }
         }
         replicas.retain(|replica| replica.copy_of.is_none_or(|home| !answered.contains(&home)));
-        replicas.sort_by_key(|HandedOver { snapshot, copy_of }| {
+        replicas.compact_sort_by_key(|HandedOver { snapshot, copy_of }| {
             (copy_of.is_some(), Reverse((snapshot.epoch, snapshot.state.steps())))
         });
         FoundReplicas { replicas, senders, may_exist_elsewhere }

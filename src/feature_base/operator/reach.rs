@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use jabiru_router::authority::{Act, Caller};
 use jabiru_router::extension::Modules;
+use jabiru_util::compact::CompactCollect;
 use jabiru_xmpp::jid::{BareJid, Jid};
 
 use crate::operator::{ActionError, ActionResult};
@@ -29,7 +30,7 @@ impl Reach {
         modules: &Arc<Modules>,
         domains: impl IntoIterator<Item = impl Into<Box<str>>>,
     ) -> Self {
-        let domains: BTreeSet<Box<str>> = domains.into_iter().map(Into::into).collect();
+        let domains: BTreeSet<Box<str>> = domains.into_iter().map(Into::into).collect_set();
         let domains = Some(domains).filter(|domains| !domains.is_empty());
         Self(Some(Arc::new(Token { domains, modules: Arc::clone(modules) })))
     }

@@ -17,6 +17,7 @@ use jabiru_net::network::Network;
 use jabiru_store::DurableTables;
 use jabiru_store::change::{ChangeConfirmation, ChangeError};
 use jabiru_store::engine::StoreError;
+use jabiru_util::compact::CompactSort;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_xmpp::jid::{BareJid, Domain, Jid};
 use parking_lot::{Mutex, RwLock};
@@ -223,7 +224,7 @@ impl OperatorBlocks {
         });
         let servers = servers.filter(|(_, block)| block.is_in_force(now_seconds()));
         let mut others: Vec<(BlockTarget, BlockRow)> = others.iter().filter_map(target).collect();
-        others.sort_by(|(a, _), (b, _)| a.cmp(b));
+        others.compact_sort_by(|(a, _), (b, _)| a.cmp(b));
         Ok(servers.chain(others).collect())
     }
 

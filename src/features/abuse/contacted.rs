@@ -17,6 +17,7 @@ use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_store::schema::{BackupPolicy, Place};
 use jabiru_store::table::OwnerTable;
+use jabiru_util::compact::CompactSort;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_util::{debug, warn};
 use jabiru_xmpp::jid::{BareJid, Jid};
@@ -144,7 +145,7 @@ impl ContactedAddresses {
         let mut changes = vec![CONTACTED.put(account, other, &now)];
         // a guest of an earlier day has probably left, and its address is never used again
         let may_return = |jid: &BareJid, time: u64| !is_guest(jid.as_str()) || time + 86_400 > now;
-        rows.sort_by_key(|(jid, time)| (may_return(jid, *time), *time));
+        rows.compact_sort_by_key(|(jid, time)| (may_return(jid, *time), *time));
         let surplus = (rows.len() + 1).saturating_sub(ADDRESSES_PER_ACCOUNT_MAX);
         changes.extend(rows.iter().take(surplus).map(|(jid, _)| CONTACTED.remove(account, jid)));
         self.durable.change(changes).await.map(drop)

@@ -16,6 +16,7 @@ use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_store::schema::Place;
 use jabiru_store::table::OwnerTable;
+use jabiru_util::compact::CompactSort;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_xmpp::jid::{BareJid, Jid};
 use parking_lot::Mutex;
@@ -265,7 +266,7 @@ impl AbuseReports {
 }
 
 fn sorted(mut all: Vec<StoredAbuseReport>) -> Vec<StoredAbuseReport> {
-    all.sort_by(|a, b| a.id.cmp(&b.id));
+    all.compact_sort_by(|a, b| a.id.cmp(&b.id));
     all
 }
 

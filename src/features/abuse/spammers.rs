@@ -18,6 +18,7 @@ use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
 use jabiru_store::schema::{Place, key_names_account};
 use jabiru_store::table::OwnerTable;
+use jabiru_util::compact::CompactCollect;
 use jabiru_util::units::utf8;
 use jabiru_util::{info, warn};
 use jabiru_xmpp::jid::{BareJid, Jid};
@@ -305,7 +306,7 @@ pub async fn change_items(
 ) -> Result<(), ChangeError> {
     let owner = rows_owner(list);
     let stored = stored_items(durable, list)?;
-    let remove: BTreeSet<String> = remove.into_iter().take(ENTRIES_MAX).collect();
+    let remove: BTreeSet<String> = remove.into_iter().take(ENTRIES_MAX).collect_set();
     let kept_entries = stored.difference(&remove).count();
     let put = put.into_iter().filter(|item| is_item(item));
     let put = put.take(ENTRIES_MAX.saturating_sub(kept_entries));

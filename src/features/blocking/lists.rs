@@ -11,6 +11,7 @@ use jabiru_accounts::row_cache::AccountRowCache;
 use jabiru_store::DurableTables;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
+use jabiru_util::compact::CompactCollect;
 use jabiru_xmpp::jid::{BareJid, Jid};
 
 use crate::account_tables::BLOCKED;
@@ -145,7 +146,7 @@ impl AccountBlockLists {
 
 /// Returns a sorted copy of `list` with `addresses` added or removed, as `operation` says.
 fn changed(list: &[Box<str>], addresses: &[Jid], operation: BlockListChange) -> Vec<Box<str>> {
-    let mut list: BTreeSet<Box<str>> = list.iter().cloned().collect();
+    let mut list: BTreeSet<Box<str>> = list.iter().cloned().collect_set();
     for address in addresses {
         match operation {
             BlockListChange::Block => drop(list.insert(address.as_str().into())),

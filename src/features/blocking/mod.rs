@@ -17,6 +17,7 @@ use jabiru_router::extension::{
 use jabiru_session_manager::session;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
+use jabiru_util::compact::CompactCollect;
 use jabiru_util::warn;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
@@ -422,7 +423,7 @@ fn affected_contacts(
     if changed.iter().any(|jid| jid.local().is_none()) {
         return modules.contacts.all(account);
     }
-    let accounts: BTreeSet<BareJid> = changed.iter().map(Jid::bare).collect();
+    let accounts: BTreeSet<BareJid> = changed.iter().map(Jid::bare).collect_set();
     accounts.iter().map(|jid| modules.contacts.contact(account, jid)).collect()
 }
 

@@ -50,6 +50,7 @@ use jabiru_store::engine::StoreError;
 use jabiru_store::schema::{IndexTerms, Place, TableSchema};
 use jabiru_store::table::GlobalTable;
 use jabiru_store::value_cache::ValueCache;
+use jabiru_util::compact::{CompactCollect, CompactSort};
 use jabiru_util::info;
 use jabiru_util::shell::shell_operand;
 use jabiru_util::supervision::spawn_critical;
@@ -360,7 +361,7 @@ impl Invites {
         self.cache.get_or_last(changes, || {
             let rows = self.durable.global().all(&INVITATIONS)?.into_iter();
             let rows = rows.filter_map(|(id, row)| Some((id, Invitation::decode(&row)?)));
-            let all: InvitationsById = rows.collect();
+            let all: InvitationsById = rows.collect_map();
             let mut registers_until = BTreeMap::new();
             for invitation in all.values().filter(|invitation| invitation.allows_registration) {
                 let until = registers_until.entry(invitation.domain.clone()).or_insert(0);
@@ -382,7 +383,7 @@ impl Invites {
             used_by: uses.remove(id).unwrap_or_default(),
         };
         let mut all: Vec<ListedInvitation> = self.all().iter().map(listed).collect();
-        all.sort_by_key(|listed| listed.invitation.created_at);
+        all.compact_sort_by_key(|listed| listed.invitation.created_at);
         Ok(all)
     }
 

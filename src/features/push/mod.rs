@@ -20,6 +20,7 @@ use jabiru_router::extension::{
     Answer, Extension, ExtensionInfo, IqContext, IqReply, IqResult, Modules, OfflineClientHooks,
     RouterHandle, StreamEnd, WaitingPlace,
 };
+use jabiru_util::compact::CompactSort;
 use jabiru_util::unix_time::micros;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
@@ -226,7 +227,7 @@ fn is_unchanged(known: &PushRegistration, new: &PushRegistration) -> bool {
 /// Returns the registrations that must be removed to make room for a new one, the oldest first.
 /// `others` are the account's registrations, except any that the new registration replaces.
 fn surplus(mut others: Vec<PushRegistration>, registrations_max: usize) -> Vec<PushRegistration> {
-    others.sort_by_key(|registration| registration.stored.registered_micros);
+    others.compact_sort_by_key(|registration| registration.stored.registered_micros);
     others.truncate((others.len() + 1).saturating_sub(registrations_max));
     others
 }

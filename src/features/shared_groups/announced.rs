@@ -9,6 +9,7 @@ use std::sync::Arc;
 use dashmap::DashMap;
 use jabiru_accounts::shared_contacts::{DirectoryFault, SharedContactView, SharedContacts};
 use jabiru_host::hash::DefaultHashBuilder;
+use jabiru_util::compact::CompactCollect;
 use jabiru_xmpp::jid::BareJid;
 use parking_lot::{Mutex, RwLock};
 
@@ -173,7 +174,7 @@ impl SharedContacts for SharedGroups {
         if known.number() >= groups.number() {
             return Vec::new();
         }
-        let current: BTreeSet<&BareJid> = current.iter().collect();
+        let current: BTreeSet<&BareJid> = current.iter().collect_set();
         let former_view = known.view(account);
         let former = former_view.iter().flat_map(|view| view.watchers());
         former.filter(|jid| !current.contains(jid)).cloned().collect()

@@ -18,6 +18,7 @@ use jabiru_router::extension::{Modules, RouterHandle};
 use jabiru_router::im::{presence, roster};
 use jabiru_session_manager::session::{BoundSession, INTERESTED};
 use jabiru_util::aligned_sleep::aligned_sleep;
+use jabiru_util::compact::CompactCollect;
 use jabiru_util::supervision::{for_each_caught, spawn_critical};
 use jabiru_util::{debug, warn};
 use jabiru_xmpp::jid::BareJid;
@@ -135,7 +136,7 @@ async fn wait_for_other_pushes(modules: &Modules, number: u64, fingerprint: u64)
 async fn push_contacts(router: &Arc<dyn RouterHandle>, update: &Arc<GroupUpdate>) {
     let sessions = router.modules().sessions.all_local();
     let interested = sessions.iter().filter(|session| session.row().flags & INTERESTED != 0);
-    let accounts: BTreeSet<BareJid> = interested.map(|session| session.jid.bare()).collect();
+    let accounts: BTreeSet<BareJid> = interested.map(|session| session.jid.bare()).collect_set();
     let accounts: Vec<BareJid> = accounts.into_iter().collect();
     for batch in accounts.chunks(ACCOUNTS_AT_ONCE) {
         let (done, mut all_done) = mpsc::channel::<()>(1);

@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 
 use jabiru_accounts::auth;
+use jabiru_util::compact::CompactCollect;
 use jabiru_util::units::Span;
 use jabiru_xmpp::jid::Domain;
 use serde::{Deserialize, Serialize};
@@ -149,7 +150,7 @@ pub fn definitions(groups: &[GroupConfig]) -> GroupDefinitions {
         group.members.iter().cloned().for_each(|member| definition.add(member));
         (group.name.clone(), definition)
     };
-    groups.iter().map(definition).collect()
+    groups.iter().map(definition).collect_map()
 }
 
 /// Checks the `[[group]]` sections. Returns a text for each error. `served` are the domains of this

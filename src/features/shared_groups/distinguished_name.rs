@@ -1,5 +1,6 @@
 //! Compares distinguished names (RFC 4514) as directories do (RFC 4518).
 
+use jabiru_util::compact::CompactSort;
 use unicode_normalization::UnicodeNormalization as _;
 
 /// Returns a text that is equal for all spellings of a distinguished name: with other escapes,
@@ -42,7 +43,7 @@ pub(super) fn dn_key(dn: &str) -> String {
 }
 
 fn part_key(pairs: &mut Vec<String>) -> String {
-    pairs.sort_unstable();
+    pairs.compact_sort();
     std::mem::take(pairs).join("+")
 }
 

@@ -38,6 +38,7 @@ use jabiru_router::extension::{AccountEndFuture, AccountEndListener, EndedAccoun
 use jabiru_store::DurableTables;
 use jabiru_store::change::{ChangeConfirmation, ChangeError};
 use jabiru_store::engine::StoreError;
+use jabiru_util::compact::CompactCollect;
 use jabiru_util::supervision::spawn_critical;
 use jabiru_util::{error, warn};
 use jabiru_xmpp::jid::BareJid;
@@ -485,7 +486,7 @@ impl SharedGroups {
         let domains =
             groups.values().flat_map(|group| &group.domains).map(|domain| domain.as_str());
         let domains: BTreeSet<&str> =
-            domains.filter(|domain| !search.domain_accounts.contains_key(*domain)).collect();
+            domains.filter(|domain| !search.domain_accounts.contains_key(*domain)).collect_set();
         for domain in domains {
             let mut members = self.accounts.of_domain(domain, MEMBERS_MAX + 1)?;
             if members.len() <= MEMBERS_MAX {

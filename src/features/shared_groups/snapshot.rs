@@ -17,6 +17,7 @@ use jabiru_accounts::shared_contacts::{SharedContactView, WriteRosterItem};
 use jabiru_accounts::subscription::SubscriptionState;
 use jabiru_cluster::hash::stable_hash;
 use jabiru_host::hash::{HashMap, HashSet};
+use jabiru_util::compact::CompactCollect;
 use jabiru_xmpp::jid::BareJid;
 use parking_lot::Mutex;
 
@@ -499,7 +500,7 @@ impl GroupSnapshotDiff {
                     .groups
                     .iter()
                     .map(|group| (group.name.clone(), rules(snapshot, group)))
-                    .collect()
+                    .collect_map()
             };
         let old_rules = rules_by_name(&old);
         let is_redefined = rules_by_name(&new)

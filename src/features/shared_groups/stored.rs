@@ -12,6 +12,7 @@ use jabiru_store::change::{ChangeConfirmation, ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
 use jabiru_store::schema::{Place, TableSchema};
 use jabiru_store::table::GlobalTable;
+use jabiru_util::compact::CompactCollect;
 use jabiru_util::warn;
 use jabiru_xmpp::jid::{BareJid, Domain};
 use serde::{Deserialize, Serialize};
@@ -209,7 +210,7 @@ impl StoredGroups {
         after: &GroupDefinitions,
         stated: Option<StatedRows<'_>>,
     ) -> Result<ChangeConfirmation, ChangeError> {
-        let names: BTreeSet<&String> = before.keys().chain(after.keys()).collect();
+        let names: BTreeSet<&String> = before.keys().chain(after.keys()).collect_set();
         let changes = names
             .into_iter()
             .flat_map(|name| row_changes(self.table, name, before.get(name), after.get(name)));
@@ -218,7 +219,7 @@ impl StoredGroups {
             let (name, mut keys) = match stated {
                 StatedRows::Settings(name) => (name, BTreeSet::from([name.as_bytes().to_vec()])),
                 StatedRows::Members(name, members) => {
-                    (name, members.iter().map(|one| member_key(name, &address(one))).collect())
+                    (name, members.iter().map(|one| member_key(name, &address(one))).collect_set())
                 }
             };
             for (_, key) in changes.iter().filter_map(|change| self.table.row_of(change)) {
@@ -256,7 +257,7 @@ fn row_changes(
 ) -> Vec<DurableChange> {
     let mut changes = Vec::new();
     let members = |definition: Option<&GroupDefinition>| -> BTreeSet<GroupMember> {
-        definition.into_iter().flat_map(GroupDefinition::members).collect()
+        definition.into_iter().flat_map(GroupDefinition::members).collect_set()
     };
     let (old, new) = (members(before), members(after));
     let group_key = name.as_bytes();
@@ -273,7 +274,7 @@ fn row_changes(
         changes.push(table.put(group_key, &row.into()));
     }
     let addresses = |members: &BTreeSet<GroupMember>| -> BTreeSet<String> {
-        members.iter().map(address).collect()
+        members.iter().map(address).collect_set()
     };
     let (old_addresses, new_addresses) = (addresses(&old), addresses(&new));
     for removed in old_addresses.difference(&new_addresses) {

@@ -6,6 +6,7 @@ use jabiru_store::DurableTables;
 use jabiru_store::engine::StoreError;
 use jabiru_store::schema::BackupPolicy;
 use jabiru_store::table::{GlobalTable, OwnerTable, PostcardValue};
+use jabiru_util::compact::CompactSort;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
@@ -57,7 +58,7 @@ impl Announcement {
 /// All announcements, also those that have expired and are not removed yet.
 pub(super) fn read_all(durable: &DurableTables) -> Result<Announcements, StoreError> {
     let mut all = durable.global().all(&ANNOUNCEMENTS)?;
-    all.sort_by_key(|(_, announcement)| announcement.created_millis);
+    all.compact_sort_by_key(|(_, announcement)| announcement.created_millis);
     Ok(all.into())
 }
 

@@ -14,6 +14,7 @@ use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_store::schema::{IndexTerms, Place};
 use jabiru_store::table::{OwnerTable, RowKey};
+use jabiru_util::compact::CompactSort;
 
 use crate::upload::retention::Retention;
 use crate::upload::slot::FileId;
@@ -136,7 +137,7 @@ pub(super) fn check_quota(
     let files = files.iter().map(|entry| (retention.expires_at(entry.file), counted(entry.bytes)));
     let mut files: Vec<(u64, u64)> = files.filter(|(expires_at, _)| *expires_at > now).collect();
     // files of profiles are kept longer than others, so `files` is not in the order of expiry
-    files.sort_unstable();
+    files.compact_sort();
     let mut sum = files.iter().fold(counted(bytes), |sum, (_, size)| sum.saturating_add(*size));
     let mut last = None;
     for (expires_at, size) in files {

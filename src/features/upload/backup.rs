@@ -11,6 +11,7 @@ use jabiru_store::backup::{BackupRow, FilePart};
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_store::restore::RestoreOptions;
+use jabiru_util::compact::CompactSort;
 use jabiru_util::error_chain::error_chain;
 use tokio::sync::mpsc;
 
@@ -150,7 +151,7 @@ impl Uploads {
     ) -> Result<bool, StoreError> {
         let (record, me) = (self.record_of(counted.file).await?, self.cluster.me().id);
         let mut holders: Vec<NodeId> = counted.holders.clone();
-        holders.sort_by_key(|holder| *holder != me);
+        holders.compact_sort_by_key(|holder| *holder != me);
         let mut has_silent_holder = false;
         for holder in holders {
             let mut writer = FileWriter::new(pages, counted.file, counted.bytes);

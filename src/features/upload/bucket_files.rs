@@ -11,6 +11,7 @@ use std::time::Duration;
 use jabiru_store::change::{ChangeError, Precondition};
 use jabiru_store::readiness::wait_until_joined;
 use jabiru_store::recent_deletions::RecentDeletions;
+use jabiru_util::compact::CompactCollect;
 use jabiru_util::{debug, info};
 use tokio::time::{Instant, sleep};
 
@@ -124,7 +125,7 @@ impl Uploads {
             let new: Vec<FileId> =
                 marked.iter().filter(|file| !erased.contains(file)).copied().collect();
             bucket.remove(&new).await?;
-            *erased = marked.into_iter().collect();
+            *erased = marked.into_iter().collect_set();
             deletions.finish(pass);
         }
         let now = self.durable.deletion_time_seconds();

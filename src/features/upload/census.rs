@@ -18,6 +18,7 @@ use jabiru_cluster::services::{CallError, Codec, Service};
 use jabiru_store::engine::StoreError;
 use jabiru_store::log::keepers::COPIES;
 use jabiru_store::log::replication::DISKS_MIN;
+use jabiru_util::compact::CompactCollect;
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
@@ -172,7 +173,7 @@ impl Census {
 
     /// The spans in which each file has all its copies.
     pub(super) fn into_complete_spans(self) -> BTreeMap<u64, SpanHolders> {
-        self.holders.into_iter().filter_map(|(span, holders)| Some((span, holders?))).collect()
+        self.holders.into_iter().filter_map(|(span, holders)| Some((span, holders?))).collect_map()
     }
 
     /// The number of copies on nodes that stay in the cluster.

@@ -11,6 +11,7 @@ use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::home_node::rendezvous_hash;
 use jabiru_cluster::node::{NodeId, NodeState};
 use jabiru_cluster::services::{Codec, Service};
+use jabiru_util::compact::CompactSort;
 use jabiru_util::supervision::spawn;
 use jabiru_util::{debug, warn};
 use serde::{Deserialize, Serialize};
@@ -123,7 +124,7 @@ impl Uploads {
                 (is_serving, rendezvous_hash(name.as_bytes(), &member.node.name), member.node.id)
             })
             .collect();
-        others.sort_unstable_by(|left, right| right.cmp(left));
+        others.compact_sort_by(|left, right| right.cmp(left));
         others.into_iter().map(|(_, _, node)| node).collect()
     }
 

@@ -23,6 +23,7 @@ use jabiru_store::engine::StoreError;
 use jabiru_store::log::keepers::{COPIES, Placement};
 use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::backoff::Backoff;
+use jabiru_util::compact::{CompactCollect, CompactSort};
 use jabiru_util::supervision::spawn;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_util::{debug, info};
@@ -312,7 +313,7 @@ impl Uploads {
         }
         let is_search_due = {
             let mut state = self.repair.state.lock();
-            let nodes = members.iter().map(|member| member.node.name.clone()).collect();
+            let nodes = members.iter().map(|member| member.node.name.clone()).collect_set();
             let former = std::mem::replace(&mut state.nodes, nodes);
             std::mem::take(&mut state.is_search_due) || !former.is_subset(&state.nodes)
         };
@@ -335,7 +336,9 @@ impl Uploads {
         key: &PlacementKey,
     ) -> Result<bool, StoreError> {
         // those with the fewest copies first, then the newest
-        missing.sort_by_key(|copy| (!copy.may_displace, Reverse(copy.counted.file.granted_at())));
+        missing.compact_sort_by_key(|copy| {
+            (!copy.may_displace, Reverse(copy.counted.file.granted_at()))
+        });
         let (count, begin) = (missing.len(), Instant::now());
         let (mut waiting, mut running) = (missing.into_iter(), JoinSet::new());
         let (mut begun_bytes, mut failure) = (0, None);

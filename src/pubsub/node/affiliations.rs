@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use jabiru_store::engine::StoreError;
+use jabiru_util::compact::{CompactCollect, CompactSort};
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::StanzaError;
 use jabiru_xmpp::jid::{BareJid, Jid};
@@ -25,7 +26,7 @@ impl NodeContext<'_> {
         let stored = self.store.affiliations(Some(self.node))?.into_iter();
         let account =
             self.store.is_account().then(|| (self.store.address.clone(), Affiliation::Owner));
-        Ok(stored.map(|(_, jid, affiliation)| (jid, affiliation)).chain(account).collect())
+        Ok(stored.map(|(_, jid, affiliation)| (jid, affiliation)).chain(account).collect_map())
     }
 
     pub(super) fn list_affiliates(&self, page: &PageRequest) -> NodeResult {
@@ -81,7 +82,7 @@ impl NodeContext<'_> {
             }
         }
         // if the changes need several transactions, the node has an owner after each
-        entries.sort_by_key(|(_, affiliation)| *affiliation != Affiliation::Owner);
+        entries.compact_sort_by_key(|(_, affiliation)| *affiliation != Affiliation::Owner);
         changes.extend(entries.iter().map(|(jid, new)| store.set_affiliation(node, jid, *new)));
         store.commit(changes).await?;
         Ok(Outcome { messages, ..Outcome::default() })

@@ -1,11 +1,11 @@
 //! Explicit subscriptions (XEP-0060 §6.1, §6.2), and their management by owners (§8.6 to §8.8). A
 //! user may subscribe with several addresses. Approvals and limits apply to users.
 
-use std::collections::BTreeMap;
 use std::mem::take;
 
 use bytes::Bytes;
 use jabiru_store::engine::StoreError;
+use jabiru_util::compact::CompactCollect;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::data_form::{Field, FieldType, Form};
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
@@ -187,7 +187,7 @@ impl NodeContext<'_> {
         let with_pending = self.is_host() || self.store.is_account();
         self.list_users(("subscription", with_pending), page, || {
             let subscribers = self.store.subscribers(self.node)?.into_iter();
-            let mut all = BTreeMap::from_iter(subscribers.map(|jid| (jid, "subscribed")));
+            let mut all = subscribers.map(|jid| (jid, "subscribed")).collect_map();
             if with_pending {
                 let pending = self.store.all_pending(Some(self.node))?;
                 all.extend(pending.into_iter().map(|(_, jid)| (jid, "pending")));

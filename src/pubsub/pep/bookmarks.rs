@@ -11,6 +11,7 @@ use jabiru_feature_base::account_tables::PRIVATE_XML;
 use jabiru_router::extension::{Effect, Extension, ExtensionInfo, IqContext};
 use jabiru_store::change::DurableChange;
 use jabiru_store::engine::StoreError;
+use jabiru_util::compact::CompactCollect;
 use jabiru_util::unix_time::micros;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
@@ -215,7 +216,7 @@ pub fn plan_changes(
     let storage = storage.ok_or(StanzaCondition::BadRequest)?;
     let existing = store.node(BOOKMARKS)?;
     let options = existing.clone().or_else(|| default_options(BOOKMARKS)).unwrap_or_default();
-    let before: BTreeMap<_, _> = parsed_bookmarks(store)?.collect();
+    let before: BTreeMap<_, _> = parsed_bookmarks(store)?.collect_map();
     let mut planned = BookmarkChanges {
         changes: Vec::new(),
         notifications: Vec::new(),
@@ -292,7 +293,7 @@ pub fn old_list(store: &PepStore<'_>) -> Result<Element, StoreError> {
         let old = to_old(&room, &bookmark);
         (room, old)
     });
-    let rooms: BTreeMap<String, Element> = rooms.collect();
+    let rooms: BTreeMap<String, Element> = rooms.collect_map();
     Ok(rooms.into_values().fold(other_elements, Element::child))
 }
 

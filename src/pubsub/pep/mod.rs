@@ -29,6 +29,7 @@ use jabiru_router::extension::{
     MessageHooks, Modules, PresenceHooks, RouterHandle, VisibleAccounts,
 };
 use jabiru_session_manager::session::BoundSession;
+use jabiru_util::compact::CompactCollect;
 use jabiru_util::supervision::spawn_critical;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
@@ -303,7 +304,8 @@ fn own_list(
     user: &BareJid,
     request: &PubsubRequest,
 ) -> Result<Bytes, StanzaError> {
-    let mut names: BTreeSet<String> = store.nodes()?.into_iter().map(|(node, _)| node).collect();
+    let mut names: BTreeSet<String> =
+        store.nodes()?.into_iter().map(|(node, _)| node).collect_set();
     if matches!(request, PubsubRequest::Subscriptions { .. }) {
         names.extend([BOOKMARKS.into(), OLD_BOOKMARKS.into()]);
     }

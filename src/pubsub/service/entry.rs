@@ -8,6 +8,7 @@ use jabiru_accounts::access_model::AccessModel;
 use jabiru_router::Router;
 use jabiru_router::extension::Modules;
 use jabiru_router::route_context::RouteContext;
+use jabiru_util::compact::CompactSort;
 use jabiru_util::debug;
 use jabiru_util::supervision::spawn;
 use jabiru_xml::element::Element;
@@ -166,7 +167,7 @@ async fn list_nodes(
             names.push(node);
         }
     }
-    names.sort();
+    names.compact_sort();
     let max = page
         .max
         .or((names.len() > LISTED_MAX).then_some(LISTED_MAX))

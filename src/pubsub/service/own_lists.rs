@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use jabiru_router::extension::Modules;
 use jabiru_store::engine::StoreError;
+use jabiru_util::compact::CompactSort;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::BareJid;
 
@@ -45,7 +46,7 @@ pub(super) async fn linked_names(
     let indexed = indexed.iter().filter_map(|name| name.strip_prefix(&prefix).map(String::from));
     let unlinked = indexed.filter(|name| linked.binary_search(name).is_err()).take(LINKS_MAX);
     let mut names: Vec<String> = linked.iter().cloned().chain(unlinked).collect();
-    names.sort();
+    names.compact_sort();
     Ok(names.into())
 }
 
@@ -85,7 +86,7 @@ pub(super) async fn answer(
             owners.push(owner);
         }
     }
-    owners.sort_by(|one, other| one.node().cmp(other.node()));
+    owners.compact_sort_by(|one, other| one.node().cmp(other.node()));
     let nodes = Vec::from_iter(owners.iter().map(|it| (it.store(&modules.durable), it.node())));
     let list = if of_subscriptions { own_subscriptions } else { own_affiliations };
     list(&nodes, user, &PageRequest { is_excerpt, ..page.clone() })

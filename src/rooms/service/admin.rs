@@ -9,6 +9,7 @@ use std::sync::Arc;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_store::DurableTables;
 use jabiru_store::engine::StoreError;
+use jabiru_util::compact::{CompactCollect, CompactSort};
 use jabiru_util::info;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_xmpp::jid::BareJid;
@@ -103,7 +104,7 @@ impl MucService {
             StoreError { place: "rooms".into(), reason: error.to_string().into() }
         })??;
         parts.insert(0, persistent);
-        silent.sort();
+        silent.compact_sort();
         let (rooms, next) = merge_pages(parts, limit);
         Ok(RoomPage { rooms, next, silent })
     }
@@ -246,7 +247,7 @@ fn merge_pages(parts: Vec<RoomPagePart>, limit: usize) -> RoomPagePart {
     let summaries = parts.into_iter().flat_map(|(summaries, _)| summaries);
     let is_before_end = |summary: &RoomSummary| end.as_ref().is_none_or(|end| summary.room < *end);
     let summaries = summaries.filter(is_before_end).map(|summary| (summary.room.clone(), summary));
-    let rooms: BTreeMap<String, RoomSummary> = summaries.collect();
+    let rooms: BTreeMap<String, RoomSummary> = summaries.collect_map();
     let (summaries, next) = first_page(rooms, limit);
     (summaries, next.or(end))
 }

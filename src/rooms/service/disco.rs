@@ -10,6 +10,7 @@ use jabiru_cluster::services::{Codec, Service};
 use jabiru_feature_base::listings::Listing;
 use jabiru_store::engine::StoreError;
 use jabiru_store::fields::without_field_times;
+use jabiru_util::compact::CompactCollect;
 use jabiru_util::supervision::spawn;
 use jabiru_util::{debug, warn};
 use jabiru_xml::element::Element;
@@ -117,8 +118,8 @@ impl MucService {
         }
         let found = names.len();
         let listed: RoomNames = match page.place.is_backward() {
-            true => limit_room_list(names.into_iter().rev().take(max)).collect(),
-            false => limit_room_list(names.into_iter().take(max)).collect(),
+            true => limit_room_list(names.into_iter().rev().take(max)).collect_map(),
+            false => limit_room_list(names.into_iter().take(max)).collect_map(),
         };
         let ends = listed.keys().next().zip(listed.keys().next_back());
         let ends = ends.map(|(first, last)| (first.as_str(), last.as_str()));

@@ -12,6 +12,7 @@ use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
+use jabiru_util::compact::CompactCollect;
 use jabiru_util::info;
 use jabiru_util::unix_time::{now_seconds, system_time};
 use jabiru_xml::element::Element;
@@ -277,7 +278,8 @@ impl MucService {
         );
         let owners =
             owner.iter().map(|one| (one.clone(), AffiliationEntry::of(Affiliation::Owner)));
-        let stored = StoredRoom { settings, affiliations: owners.collect(), subject: Bytes::new() };
+        let stored =
+            StoredRoom { settings, affiliations: owners.collect_map(), subject: Bytes::new() };
         rows.push(ROOMS.put(room.as_str(), &(), &stored.encode().into()));
         self.clear_for_creation(room).await?;
         self.modules.durable.change(rows).await?;

@@ -12,6 +12,7 @@ use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
 use jabiru_store::fields::{with_field_times_of, without_field_times};
 use jabiru_store::row::RowTimestamp;
+use jabiru_util::compact::CompactCollect;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_util::warn;
 use jabiru_xmpp::jid::BareJid;
@@ -116,7 +117,7 @@ fn affiliation_changes(
     after: Option<&StoredRoom>,
 ) -> (Vec<BareJid>, Vec<BareJid>) {
     let [before, after]: [BTreeSet<&BareJid>; 2] =
-        [before, after].map(|room| room.into_iter().flat_map(StoredRoom::affiliated).collect());
+        [before, after].map(|room| room.into_iter().flat_map(StoredRoom::affiliated).collect_set());
     let added = after.difference(&before).copied().cloned().collect();
     (added, before.difference(&after).copied().cloned().collect())
 }

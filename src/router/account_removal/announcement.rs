@@ -11,6 +11,7 @@ use jabiru_cluster::services::{CallError, Codec, Reply, Service};
 use jabiru_session_manager::all_nodes::KICK;
 use jabiru_store::change::ChangeError;
 use jabiru_store::node_registry::NodeRegistry;
+use jabiru_util::compact::{CompactCollect, CompactSort};
 use jabiru_util::supervision::spawn;
 use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
@@ -81,7 +82,7 @@ impl AccountRemoval {
         // the search reads this node's disk, which may get rows later than other disks
         self.modules.durable.flush().await;
         let mut by_node: BTreeMap<NodeId, Vec<BareJid>> =
-            members.iter().map(|member| (member.node.id, Vec::new())).collect();
+            members.iter().map(|member| (member.node.id, Vec::new())).collect_map();
         for listener in self.listeners() {
             for holder in listener.begin(Arc::clone(&self.modules), Arc::clone(&ended)).await? {
                 let home = members.home_node(holder.as_str().as_bytes());
@@ -91,7 +92,7 @@ impl AccountRemoval {
         let mut requests = JoinSet::new();
         for (node, mut holders) in by_node {
             let (this, ended) = (Arc::clone(&self.router.removal), Arc::clone(&ended));
-            holders.sort_unstable();
+            holders.compact_sort();
             holders.dedup();
             requests.spawn(async move { this.tell_node(node, ended, holders).await });
         }

@@ -29,6 +29,7 @@ use jabiru_store::node_registry::NodeRegistry;
 use jabiru_store::recent_deletions::{DeletionPass, RecentDeletions};
 use jabiru_store::row_owners::AccountIncarnation;
 use jabiru_util::backoff::Backoff;
+use jabiru_util::compact::CompactCollect;
 use jabiru_util::supervision::{for_each_caught, spawn};
 use jabiru_util::{info, warn};
 use jabiru_xmpp::error::{StreamCondition, StreamError};
@@ -519,7 +520,7 @@ impl AccountRemoval {
             let check = tokio::task::spawn_blocking(move || {
                 let sessions = this.modules.sessions.all_local();
                 let accounts: BTreeSet<BareJid> =
-                    sessions.iter().map(|session| session.jid.bare()).collect();
+                    sessions.iter().map(|session| session.jid.bare()).collect_set();
                 for_each_caught(&sessions, |session| {
                     let (account, bound_millis) =
                         (session.jid.bare(), bound_at(session.row().bound));

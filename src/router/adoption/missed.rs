@@ -10,6 +10,7 @@ use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
 use jabiru_session_manager::session::{BoundSession, SessionNumber, SessionRef};
+use jabiru_util::compact::CompactCollect;
 use jabiru_util::warn;
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::{BareJid, Jid};
@@ -69,7 +70,7 @@ impl Adoption {
             return Some(returned);
         };
         let nodes = numbers.iter().filter_map(|number| adopters.by_number.get(number));
-        let nodes: BTreeSet<NodeId> = nodes.copied().collect();
+        let nodes: BTreeSet<NodeId> = nodes.copied().collect_set();
         if nodes.is_empty() {
             return Some(returned);
         }

@@ -29,6 +29,7 @@ use jabiru_session_manager::session::{BoundSession, DISCONNECTED, RESUMABLE, Ses
 use jabiru_session_manager::session_backups::SessionBackups;
 use jabiru_session_manager::session_copy::SessionCopy;
 use jabiru_session_manager::sessions::{PUSH_SENT, SessionRegistry};
+use jabiru_util::compact::CompactSort;
 use jabiru_util::supervision::{catch_panic, for_each_caught, is_fault_wanted, spawn};
 use jabiru_util::{info, metrics};
 use jabiru_xmpp::jid::FullJid;
@@ -325,7 +326,7 @@ impl Adoption {
         cluster.tables().sessions.for_each_of(node, |entry| rows.push(entry));
         self.absences.note_rows(node, &rows);
         // of a session and its successor, the successor goes on
-        rows.sort_unstable_by_key(|entry| std::cmp::Reverse(entry.row.bound));
+        rows.compact_sort_by_key(|entry| std::cmp::Reverse(entry.row.bound));
         let (resumable, others): (Vec<_>, Vec<_>) =
             rows.into_iter().partition(|entry| entry.row.flags & RESUMABLE != 0);
         let mut adopted = AdoptedSessions::new();

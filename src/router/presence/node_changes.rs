@@ -11,6 +11,7 @@ use jabiru_cluster::ephemeral_rows::SessionRow;
 use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::node::NodeId;
 use jabiru_session_manager::session::BoundSession;
+use jabiru_util::compact::CompactCollect;
 use jabiru_util::info;
 use jabiru_util::supervision::for_each_caught;
 use jabiru_xmpp::jid::{BareJid, FullJid};
@@ -140,7 +141,7 @@ impl Presence {
         let directed = directed_from
             .iter()
             .filter(|jid| lost.get(&jid.bare()).is_some_and(|sessions| sessions.contains(jid)));
-        let unavailable: BTreeSet<FullJid> = by_roster.chain(directed.cloned()).collect();
+        let unavailable: BTreeSet<FullJid> = by_roster.chain(directed.cloned()).collect_set();
         for jid in unavailable {
             directed_from.remove(&jid);
             // the loss of a session is reported only once, even if its node comes back and is lost

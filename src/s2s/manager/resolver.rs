@@ -13,6 +13,7 @@ use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::proto::dnssec::TrustAnchors;
 use hickory_resolver::proto::rr::{RData, Record, RecordType};
 use jabiru_net::dns_name::to_ascii;
+use jabiru_util::compact::CompactSort;
 use jabiru_xmpp::jid::Domain;
 use rand::Rng;
 
@@ -313,7 +314,7 @@ fn interleave(first: Vec<IpAddr>, second: Vec<IpAddr>) -> Vec<IpAddr> {
 /// The endpoints of SRV records in the order in which they are tried: by priority, and within a
 /// priority at random according to the weights (RFC 2782).
 fn order_by_priority(mut services: Vec<SrvRecord>, random: &mut impl Rng) -> Vec<S2sEndpoint> {
-    services.sort_by_key(|service| (service.priority, service.weight));
+    services.compact_sort_by_key(|service| (service.priority, service.weight));
     let mut endpoints = Vec::with_capacity(services.len());
     while let Some(priority) = services.first().map(|first| first.priority) {
         let count = services.iter().take_while(|service| service.priority == priority).count();

@@ -10,6 +10,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
+use jabiru_util::compact::{CompactCollect, CompactSort};
 use jabiru_util::supervision::spawn;
 use jabiru_util::{debug, warn};
 use jabiru_xmpp::jid::Jid;
@@ -175,7 +176,7 @@ impl DurableTables {
                 payers.push((Reverse(state.moved_bytes), name.clone()));
             }
         }
-        payers.sort_unstable();
+        payers.compact_sort();
         let mut running = FuturesUnordered::new();
         for (_, payer) in payers {
             running.push(self.pass_on(&payer, false));
@@ -232,7 +233,7 @@ impl DurableTables {
         write: impl FnOnce(Vec<DurableChange>) -> F,
     ) -> Result<T, ChangeError> {
         // of several changes to a row, the last one holds
-        let last = BTreeMap::from_iter(changes.iter().map(|change| (change.stored_key(), change)));
+        let last = changes.iter().map(|change| (change.stored_key(), change)).collect_map();
         let mut rows = Vec::with_capacity(last.len());
         for (key, change) in last {
             self.load_row(key).await?;
@@ -367,7 +368,7 @@ impl DurableTables {
         let charges = self.budgets.update(payer, |state| {
             is_same(state).then(|| {
                 let taken = std::iter::from_fn(|| state.unsettled.pop_first());
-                let charges: Charges = taken.take(PLACES_MAX).collect();
+                let charges: Charges = taken.take(PLACES_MAX).collect_map();
                 state.moved_bytes = state.unsettled.values().map(|it| it.unsigned_abs()).sum();
                 charges
             })

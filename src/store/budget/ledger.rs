@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 
 use bytes::Bytes;
+use jabiru_util::compact::CompactSort;
 use serde::{Deserialize, Serialize};
 
 use crate::layout::{KeySpace, owner_in};
@@ -199,7 +200,7 @@ impl Ledger {
             return Vec::new();
         }
         let mut entries = Vec::from_iter(std::mem::take(&mut self.entries));
-        entries.sort_by_key(|(_, entry)| Reverse(entry.bytes));
+        entries.compact_sort_by_key(|(_, entry)| Reverse(entry.bytes));
         let mut pages = BTreeMap::<u64, LedgerPage>::new();
         let mut bytes = 0;
         for (key, entry) in entries {

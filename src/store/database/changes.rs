@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use jabiru_util::backoff::Jitter;
+use jabiru_util::compact::CompactCollect;
 use jabiru_util::supervision::spawn_critical;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -93,7 +94,7 @@ impl Database {
         let read = computed.filter_map(|DurableChange { stored_key: key, .. }| {
             Some((key.clone(), self.cache.read(&owner, |copy| copy.get(key))??))
         });
-        let (read, begun) = (read.collect(), Instant::now());
+        let (read, begun) = (read.collect_map(), Instant::now());
         let waiting = WaitingChange { id, changes, begun, read, refusal: None, caller };
         let has_task = {
             let mut queues = self.change_queues.0.lock();
@@ -167,7 +168,7 @@ impl Database {
             let with_embedded = match self.is_moving() && !version.is_stored() {
                 true => {
                     let all = self.embedded_rows(owner)?.into_iter().chain(update.rows.clone());
-                    Some(all.collect::<BTreeMap<_, _>>().into_iter().collect())
+                    Some(all.collect_map().into_iter().collect())
                 }
                 false => None,
             };

@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use jabiru_util::compact::CompactSort;
 use jabiru_util::supervision::spawn;
 use jabiru_util::{debug, info};
 use tokio::time::Instant;
@@ -33,7 +34,7 @@ impl Database {
     ) -> Result<Vec<Vec<u8>>, DatabaseError> {
         if self.is_moving() {
             let mut keys = embedded.find(wanted, usize::MAX)?;
-            keys.sort_unstable();
+            keys.compact_sort();
             for keys in keys.chunks(PAGE_ROWS) {
                 let rows: StoredRows = keys.iter().map(|key| (key.clone(), Vec::new())).collect();
                 self.move_owners_of(&rows).await?;

@@ -3,6 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use jabiru_util::compact::CompactCollect;
+
 use super::lineage::Timeline;
 use super::pool::Lease;
 use super::sql::{DatabaseError, Parameter, Row, Statement};
@@ -181,7 +183,7 @@ impl Inspection {
         if is_created {
             let state = format!("{SHORT_LOCKS}; SELECT name, value FROM {{s}}.state");
             let rows = lease.run(&Statement::script(state), None).await.map_err(explained)?;
-            found.state = rows.into_iter().map(|mut row| (row.text(), row.text())).collect();
+            found.state = rows.into_iter().map(|mut row| (row.text(), row.text())).collect_map();
             let phase = found.value("phase");
             if phase.is_empty() || found.value("id").is_empty() && phase != "unused" {
                 return Err(incomplete("its id or its phase"));

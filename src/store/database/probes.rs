@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use jabiru_util::backoff::{Backoff, Jitter};
+use jabiru_util::compact::CompactSort;
 use jabiru_util::supervision::critical;
 use jabiru_util::unix_time::now_millis;
 use jabiru_util::warn;
@@ -184,7 +185,7 @@ impl Client {
             self.choose(at);
             return Ok(found);
         }
-        errors.sort_by_key(|(at, _)| *at);
+        errors.compact_sort_by_key(|(at, _)| *at);
         let named =
             errors.iter().map(|(at, error)| format!("{}: {error}", self.servers[*at].name()));
         let text = named.collect::<Vec<_>>().join("; ");

@@ -1,11 +1,12 @@
 //! The records of archives, wherever they are: in the log alone, or in the database with the log as
 //! its spool. A read asks the log first, so a record that moves meanwhile is not missed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use futures::future::Either;
+use jabiru_util::compact::CompactCollect;
 
 use super::client::wait_in_place;
 use super::record_table::{self, DescribeRecord, Wanted};
@@ -39,7 +40,7 @@ fn merged(
     stored: Vec<LogRecord>,
 ) -> impl DoubleEndedIterator<Item = LogRecord> {
     let all = spooled.into_iter().chain(stored).map(|record| (record.id, record));
-    all.collect::<BTreeMap<_, _>>().into_values()
+    all.collect_map().into_values()
 }
 
 impl Records {

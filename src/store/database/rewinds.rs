@@ -5,6 +5,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use jabiru_util::compact::CompactCollect;
 use jabiru_util::warn;
 use parking_lot::Mutex;
 
@@ -27,7 +28,7 @@ pub(super) struct Witnesses(Mutex<VecDeque<OwnedRecord>>);
 pub(super) fn times(client: &Client) -> BTreeSet<u64> {
     let found = client.admitted();
     let names = found.iter().flat_map(|found| found.state.keys());
-    names.filter_map(|name| name.strip_prefix(PREFIX)?.parse().ok()).collect()
+    names.filter_map(|name| name.strip_prefix(PREFIX)?.parse().ok()).collect_set()
 }
 
 impl Witnesses {
@@ -50,7 +51,7 @@ impl Witnesses {
         expired_micros: u64,
     ) -> Result<(), DatabaseError> {
         let all = Vec::from(self.0.lock().clone());
-        let mut missing: BTreeSet<_> = all.iter().map(|owned| owned.record.id).collect();
+        let mut missing: BTreeSet<_> = all.iter().map(|owned| owned.record.id).collect_set();
         for found in record_table::found(client.query(record_table::existing(&all)).await?) {
             missing.remove(&found.id);
         }

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use jabiru_util::compact::CompactSort;
 use tokio::time::Instant;
 
 use super::Database;
@@ -36,7 +37,7 @@ impl Database {
              GROUP BY 1, 2"
         );
         let mut sizes = HashMap::new();
-        places.sort_unstable();
+        places.compact_sort();
         for places in places.chunks(PLACES_MAX) {
             let KeySpace(last) = KeySpace::of(&places[places.len() - 1].0);
             let KeySpace(first) = KeySpace::of(&places[0].0);

@@ -19,6 +19,7 @@ use std::thread;
 use bytes::{Bytes, BytesMut};
 use jabiru_host::fs::{self, File};
 use jabiru_host::hash::HashMap;
+use jabiru_util::compact::CompactSort;
 use parking_lot::{Mutex, RwLock};
 
 use crate::log::frame::{
@@ -337,7 +338,7 @@ impl JournalFile {
                 later.select_nth_unstable(limit);
                 later.truncate(limit);
             }
-            later.sort_unstable();
+            later.compact_sort();
             later.into_iter().map(|(owner, first)| (owner.clone(), first)).collect()
         })
     }

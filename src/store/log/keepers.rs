@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use jabiru_cluster::home_node::rendezvous_hash;
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::{NodeName, NodeState};
+use jabiru_util::compact::CompactCollect;
 
 /// The number of nodes that keep an archive, or an uploaded file.
 pub const COPIES: usize = 3;
@@ -27,7 +28,7 @@ pub struct Placement {
 impl Placement {
     /// Begins with these nodes. None of them counts as lost until [`Self::update`].
     pub fn new(names: impl IntoIterator<Item = NodeName>) -> Self {
-        Self { names: names.into_iter().map(|name| (name, None)).collect() }
+        Self { names: names.into_iter().map(|name| (name, None)).collect_map() }
     }
 
     /// Adapts to the present members.

@@ -28,6 +28,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::{Bytes, BytesMut};
 use jabiru_host::fs::{self, File};
+use jabiru_util::compact::CompactSort;
 use jabiru_util::folders::{create_synced_folder, sync_folder};
 use jabiru_util::{info, warn};
 use parking_lot::{Mutex, RwLock};
@@ -342,7 +343,7 @@ impl LogFiles {
                 order.is_first(from, end).then_some((begin, file))
             })
             .collect();
-        unread.sort_unstable_by_key(|(begin, _)| *begin);
+        unread.compact_sort_by_key(|(begin, _)| *begin);
         if order == ReadOrder::Ascending {
             unread.reverse();
         }
@@ -440,8 +441,8 @@ impl LocalLog {
             journal_names.extend(parse_journal_name(&name));
             segment_names.extend(SegmentName::parse(&name));
         }
-        journal_names.sort_unstable();
-        segment_names.sort_unstable();
+        journal_names.compact_sort();
+        segment_names.compact_sort();
         let last_number = journal_names.iter().map(|(number, _)| *number);
         let last_number = last_number.chain(segment_names.iter().map(|name| name.numbers.1)).max();
         let integrity = Integrity::open(folder)?;
@@ -1029,7 +1030,7 @@ impl LocalLog {
                 }
             }
         }
-        parts.sort_unstable();
+        parts.compact_sort();
         let mut digests = Vec::new();
         let mut rest = parts.into_iter().peekable();
         while let Some((first, mut last, digest)) = rest.next() {
@@ -1174,7 +1175,7 @@ fn partition_start(micros: u64, retention: &Retention<'_>) -> u64 {
 /// of the merge (see `SegmentName::is_part_of`).
 fn segments_to_merge(segments: &[Arc<SegmentFile>], now: u64) -> Option<Vec<Arc<SegmentFile>>> {
     let mut sorted: Vec<&Arc<SegmentFile>> = segments.iter().collect();
-    sorted.sort_unstable_by_key(|segment| segment.name);
+    sorted.compact_sort_by_key(|segment| segment.name);
     // `None` if the segment is too large to be merged; any four smaller ones stay within the size
     // limit
     let size_class = |segment: &Arc<SegmentFile>| {

@@ -20,6 +20,7 @@ use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
 use jabiru_store::schema::{IndexTerms, Place};
 use jabiru_store::table::OwnerTable;
+use jabiru_util::compact::CompactSort;
 use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
 
@@ -75,7 +76,7 @@ fn hash_of(id: &str) -> IdHash {
 /// `owner`. If several of them have the same imported id, only the first keeps it: a client that
 /// pages by such an id would miss messages, or never come to an end.
 pub(super) fn index_rows(owner: &BareJid, messages: &mut [ArchiveEntry]) -> Vec<DurableChange> {
-    messages.sort_by_key(|entry| entry.id);
+    messages.compact_sort_by_key(|entry| entry.id);
     let (mut seen, mut indexed) = (HashSet::new(), Vec::new());
     for ArchiveEntry { id, record: ArchiveRecord { imported_id, .. } } in messages {
         *imported_id = imported_id.take().filter(|imported| seen.insert(imported.clone()));

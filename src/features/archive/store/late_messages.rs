@@ -27,6 +27,7 @@ use jabiru_store::log::driver::ReceivedRecords;
 use jabiru_store::node_registry::NodeRegistry;
 use jabiru_store::schema::IndexTerms;
 use jabiru_store::table::OwnerTable;
+use jabiru_util::compact::CompactSort;
 use jabiru_util::{debug, info, warn};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
@@ -224,7 +225,7 @@ impl ArchiveStore {
         let mut all = self.late_messages.unstored.lock().get(owner).cloned().unwrap_or_default();
         let rows = self.durable.load(owner).await?.all(&OVERLAPS)?;
         all.extend(rows.iter().filter_map(|(key, ())| Overlap::of_key(key)));
-        all.sort_unstable();
+        all.compact_sort();
         all.dedup();
         let is_needed =
             |one: &Overlap| !all.iter().any(|other| other != one && other.includes(one));
@@ -242,7 +243,7 @@ impl ArchiveStore {
             // a further overlap would make clients that are paging begin again
             stored.retain(|overlap| !is_known(&all, overlap));
             all.extend(stored);
-            all.sort_unstable_by_key(|overlap| overlap.last);
+            all.compact_sort_by_key(|overlap| overlap.last);
         }
         while let Some(overlap) = all.pop() {
             let Some(previous) = messages.before(Some(overlap.last), 1)?.into_iter().next() else {

@@ -18,6 +18,7 @@ use std::str::FromStr;
 use jabiru_cluster::hash::stable_hash;
 use jabiru_router::archive::id::{ArchiveId, InvalidArchiveId};
 use jabiru_store::engine::StoreError;
+use jabiru_util::compact::CompactSort;
 
 use crate::archive::store::paging::{
     ArchiveEntries, ArchivePage, ArchivePageError, ArchiveQuery, RsmPosition, read_page,
@@ -129,7 +130,7 @@ fn digest(overlaps: &[Overlap]) -> u64 {
 /// The ids that a client may lack if the last message that it has seen is `seen`.
 fn unseen(overlaps: &[Overlap], seen: ArchiveId) -> Vec<RangeInclusive<ArchiveId>> {
     let mut repeated: Vec<_> = overlaps.iter().filter(|overlap| overlap.affects(seen)).collect();
-    repeated.sort_unstable();
+    repeated.compact_sort();
     let mut ranges: Vec<RangeInclusive<ArchiveId>> = Vec::new();
     for Overlap { first, last, .. } in repeated {
         let last = seen.previous().map_or(*last, |previous| previous.min(*last));

@@ -7,6 +7,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_store::engine::StoreError;
+use jabiru_util::compact::CompactCollect;
 use jabiru_xmpp::jid::Jid;
 
 use crate::archive::store::record::ArchiveEntry;
@@ -194,7 +195,7 @@ pub fn select_page(
         RsmPosition::After(id) | RsmPosition::Before(id) => Some(id),
         RsmPosition::First | RsmPosition::Last => None,
     };
-    let ids: BTreeSet<ArchiveId> = query.ids.iter().copied().collect();
+    let ids: BTreeSet<ArchiveId> = query.ids.iter().copied().collect_set();
     for id in ids.iter().chain(&query.after).chain(&query.before).chain(&page_id) {
         if find_entry(rows, *id)?.is_none() {
             return Err(ArchivePageError::UnknownId);

@@ -19,6 +19,7 @@ use jabiru_store::copies::absent_nodes;
 use jabiru_store::engine::StoreError;
 use jabiru_store::table::OwnerTable;
 use jabiru_util::aligned_sleep::aligned_sleep;
+use jabiru_util::compact::CompactSort;
 use jabiru_util::warn;
 use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::stanza::Stanza;
@@ -223,7 +224,7 @@ impl ArchiveStore {
             let place = finder.find(&row.0.to_string())?.map_or(row.0, |entry| entry.id);
             waiting.push((place, row));
         }
-        waiting.sort_by_key(|(place, _)| *place);
+        waiting.compact_sort_by_key(|(place, _)| *place);
         let (mut search, mut found) =
             (RetractionSearch::new(account), RetractedMessages::default());
         let mut before = waiting.last().map(|(place, _)| *place);

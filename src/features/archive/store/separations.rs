@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, VecDeque};
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
 use jabiru_router::archive::id::ArchiveId;
+use jabiru_util::compact::CompactCollect;
 
 use crate::archive::store::overlaps::Overlap;
 use crate::archive::store::sequence::HANDOVER_MICROS_MAX;
@@ -56,7 +57,8 @@ pub(super) fn is_known(known: &[Overlap], other: &Overlap) -> bool {
 impl Separations {
     /// Notes the members at the time `now`, in microseconds since 1970.
     pub(super) fn update(&mut self, members: &ClusterMembers, now: u64, is_in_database: bool) {
-        let arrivals = members.others().map(|member| (member.node.id, member.arrival)).collect();
+        let arrivals =
+            members.others().map(|member| (member.node.id, member.arrival)).collect_map();
         let former = std::mem::replace(&mut self.arrivals, arrivals);
         let left = former.iter().filter(|(node, arrival)| self.arrivals.get(node) != Some(arrival));
         self.lost.extend(left.map(|(node, _)| (*node, now)));

@@ -14,6 +14,7 @@ use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
 use jabiru_store::schema::BackupPolicy;
 use jabiru_store::table::{GlobalTable, PostcardValue};
+use jabiru_util::compact::{CompactCollect, CompactSort};
 use jabiru_util::debug;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -120,9 +121,8 @@ impl ArchiveStore {
         let cluster = self.durable.cluster();
         let members = cluster.members();
         let me = cluster.me().name.as_str();
-        let stored = BTreeMap::from_iter(self.durable.global().all(&LOSSES)?);
-        let mut all =
-            BTreeMap::from_iter(unstored.iter().map(|(name, it)| (loss_key(me, name), *it)));
+        let stored = self.durable.global().all(&LOSSES)?.into_iter().collect_map();
+        let mut all = unstored.iter().map(|(name, it)| (loss_key(me, name), *it)).collect_map();
         all.extend(stored.clone());
         let is_removed = |name: &str| name.parse().is_ok_and(|name| cluster.is_removed(&name));
         let mut changes = Vec::new();
@@ -156,7 +156,7 @@ impl ArchiveStore {
                 after.push(overlap);
             }
         }
-        after.sort_unstable_by_key(|overlap| overlap.last);
+        after.compact_sort_by_key(|overlap| overlap.last);
         after.drain(..after.len().saturating_sub(REMEMBERED_MAX));
         let added = after.iter().filter(|overlap| !before.contains(overlap));
         let removed = before.iter().filter(|overlap| !after.contains(overlap));

@@ -10,6 +10,7 @@ use jabiru_store::engine::StoreError;
 use jabiru_store::log::record::RecordId;
 use jabiru_store::log::record_store::{RecordStore, StorePosition};
 use jabiru_store::log::state_file::{read_state_file, replace_state_file};
+use jabiru_util::compact::CompactCollect;
 use serde::{Deserialize, Serialize};
 
 use crate::archive::store::storage::{ArchiveStorage, storage_error};
@@ -47,7 +48,7 @@ pub(crate) fn limits_by_domain(settings: &PerDomain<Config>) -> BTreeMap<String,
     };
     let general = limits_in(settings.general());
     let named = settings.named_values().map(|(name, config)| (name.to_owned(), limits_in(config)));
-    named.filter(|(_, limits)| *limits != general).chain([(String::new(), general)]).collect()
+    named.filter(|(_, limits)| *limits != general).chain([(String::new(), general)]).collect_map()
 }
 
 impl ArchiveStorage {
@@ -79,7 +80,8 @@ impl ArchiveStorage {
         limits: &BTreeMap<String, ArchiveLimits>,
         since: CheckStart,
     ) -> Result<BTreeSet<Box<str>>, StoreError> {
-        let mut times: BTreeSet<u64> = limits.values().map(|limits| limits.keep_micros).collect();
+        let mut times: BTreeSet<u64> =
+            limits.values().map(|limits| limits.keep_micros).collect_set();
         times.pop_last();
         let now = self.durable.deletion_time_micros();
         let find = move |storage: &Self, _: &str| {

@@ -9,6 +9,7 @@ use jabiru_store::DurableTables;
 use jabiru_store::database::Records;
 use jabiru_store::engine::StoreError;
 use jabiru_store::log::record::RecordId;
+use jabiru_util::compact::CompactCollect;
 
 use crate::archive::store::displaced_runs::RUNS;
 use crate::archive::store::paging::ArchiveEntries;
@@ -122,7 +123,7 @@ impl ArchiveEntries for ArchiveReader<'_> {
             .all(&RUNS)?
             .into_iter()
             .map(|(id, ())| id.micros)
-            .collect())
+            .collect_set())
     }
 
     fn rewinds(&self) -> BTreeSet<u64> {
