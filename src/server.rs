@@ -50,9 +50,9 @@ use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::drain::ShutdownTrigger;
 use jabiru_util::metrics::Metric;
 use jabiru_util::supervision;
+use jabiru_util::task::TaskHandle;
 use jabiru_xmpp::jid::Domain;
 use metrics_exporter_prometheus::PrometheusHandle;
-use tokio::task::JoinHandle;
 use tracing::info;
 
 use crate::config::{Config, ConfigOrigin};
@@ -98,7 +98,7 @@ pub struct Node {
     /// Other nodes ask them for streams also while this node stops, when its ports are closed.
     _handlers: Handlers,
     /// The task that handles the traffic of other nodes. If it ends, the process has to exit.
-    mesh: JoinHandle<Option<ProcessExitReason>>,
+    mesh: TaskHandle<Option<ProcessExitReason>>,
     /// SIGHUP, which requests a reload.
     hang_up: Signal,
 }

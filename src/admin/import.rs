@@ -33,6 +33,7 @@ use jabiru_store::fields::without_field_times;
 use jabiru_store::schema::{BackupPolicy, Place};
 use jabiru_store::table::OwnerTable;
 use jabiru_util::compact::CompactSort;
+use jabiru_util::task::TaskSet;
 use jabiru_util::unix_time::micros;
 use jabiru_xml::element::Element;
 use jabiru_xml::framer::{Frame, Framer};
@@ -40,7 +41,6 @@ use jabiru_xml::limits::Limits;
 use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use zeroize::Zeroizing;
 
 use crate::import_converter::ImportConverter;
@@ -236,7 +236,7 @@ pub async fn import(
         accounts.entry(part.account.clone()).or_default().push((at, part));
     }
     let settings = Arc::new(ImportSettings { is_dry });
-    let mut running = JoinSet::new();
+    let mut running = TaskSet::new();
     let (accounts_sender, unstarted) = watch::channel(());
     let accounts_sender = Arc::new(accounts_sender);
     for parts in accounts.into_values() {

@@ -17,9 +17,9 @@ use jabiru_cluster::services::{Codec, Service};
 use jabiru_features::webhooks::{WebhookFault, Webhooks};
 use jabiru_store::copies::CopyState;
 use jabiru_store::database::DatabaseStatus;
+use jabiru_util::task::TaskSet;
 use jabiru_util::unix_time::{now_millis, since_1970};
 use serde::{Deserialize, Serialize};
-use tokio::task::JoinSet;
 
 use crate::Admin;
 use crate::certificates::CertificateFault;
@@ -228,7 +228,7 @@ pub(super) struct ReceivedReport {
 /// is the request body. It is either empty, or [`WITH_HISTORY`] to ask for the history of session
 /// counts as well.
 pub(super) async fn request_reports(admin: &Admin, details: &'static [u8]) -> Vec<ReceivedReport> {
-    let mut requests = JoinSet::new();
+    let mut requests = TaskSet::new();
     for member in admin.cluster.members().others() {
         let begin = Instant::now();
         let answer = admin.cluster.call(REPORT, member.node.id, &Bytes::from_static(details));

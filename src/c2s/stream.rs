@@ -24,7 +24,7 @@ use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::server_events::EventKind;
 use jabiru_session_manager::session::{BoundSession, SessionWriteError};
 use jabiru_util::drain::ShutdownWatch;
-use jabiru_util::supervision::fault;
+use jabiru_util::supervision::{fault, spawn_on};
 use jabiru_util::{debug, error, warn};
 use jabiru_xml::framer::{Frame, Framer};
 use jabiru_xml::head::Raw;
@@ -105,7 +105,7 @@ impl Drop for C2sStreamGuard<'_> {
         if thread::panicking() {
             error!(jid = %session.jid, session = session.number, "a session task panicked: please report this bug");
         }
-        runtime.spawn(async move {
+        spawn_on(&runtime, async move {
             sessions.release(&session);
             router.presence.send_unavailable(&session);
             let window = connection.take_window();

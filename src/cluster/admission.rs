@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use jabiru_host::net::TcpStream;
 use jabiru_util::debug;
-use tokio::task::JoinSet;
+use jabiru_util::task::TaskSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::handshake::Handshaker;
@@ -106,7 +106,7 @@ async fn ask_seeds(
     addresses: BTreeSet<SocketAddr>,
     request: HandshakeRequest,
 ) -> Admission {
-    let mut inquiries = JoinSet::new();
+    let mut inquiries = TaskSet::new();
     for address in addresses {
         let handshaker = Arc::clone(handshaker);
         inquiries.spawn(async move {

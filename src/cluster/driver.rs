@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use jabiru_host::net::blocking::{TcpListener as StdListener, UdpSocket};
 use jabiru_host::time::Alarm;
+use jabiru_util::task::TaskSet;
 use jabiru_util::{error, warn};
 
 use jabiru_host::net::TcpListener;
 use jabiru_util::supervision::{critical, spawn_critical_thread};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
-use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::address;
@@ -66,7 +66,7 @@ pub struct ClusterThread {
     /// Task that writes the outgoing messages of upper modules to the connections with other nodes
     /// (`driver_tasks::flush_on_request`). It runs in the runtime of the upper modules, not in the
     /// cluster thread.
-    _flusher: JoinSet<()>,
+    _flusher: TaskSet<()>,
 }
 
 /// Starts the cluster on this node. Returns the handle through which upper modules use the cluster,
@@ -117,7 +117,7 @@ pub fn start(
         writer_guard,
         refusals,
     });
-    let mut flusher = JoinSet::new();
+    let mut flusher = TaskSet::new();
     let flush_on_request = driver_tasks::flush_on_request(Arc::clone(&cluster));
     flusher.spawn_on(critical("writes to other nodes", flush_on_request), &callers_runtime);
     let (goodbye, leaving) = oneshot::channel();
@@ -198,7 +198,7 @@ async fn run(
 ) -> anyhow::Result<()> {
     let listener = TcpListener::from_std(tcp)?;
     let cluster = Arc::clone(&driver.cluster);
-    let mut tasks = JoinSet::new();
+    let mut tasks = TaskSet::new();
     tasks.spawn(critical(
         "cluster",
         driver_tasks::run_tasks(driver, gossip, config, listener, dial_receiver),

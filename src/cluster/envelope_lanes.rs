@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use jabiru_util::supervision::for_each_caught;
-use tokio::task::JoinSet;
+use jabiru_util::task::TaskSet;
 
 use crate::ack_duty::AckDuty;
 use crate::events::{ClusterEvent, ClusterEvents};
@@ -86,7 +86,7 @@ impl<F: Fn(Bytes, AckDuty) + Send + Sync + 'static> EnvelopeLanes<F> {
         }
         // This task takes no lane: the task that was spawned last runs on this thread, where other
         // threads cannot take it, as soon as this one waits.
-        let mut tasks = JoinSet::new();
+        let mut tasks = TaskSet::new();
         for lane in lanes.into_iter().filter(|lane| !lane.is_empty()) {
             let handle = Arc::clone(&self.handle);
             tasks.spawn(async move { handle_all(&*handle, lane) });

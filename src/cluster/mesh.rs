@@ -10,13 +10,13 @@ use std::task::{Context, Poll, Waker, ready};
 
 use jabiru_util::metrics;
 use jabiru_util::supervision::{critical, spawn_critical};
+use jabiru_util::task::TaskSet;
 use jabiru_util::{debug, error};
 use parking_lot::Mutex;
 use tokio::io::{AsyncWrite, WriteHalf, split};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TryRecvError;
-use tokio::task::JoinSet;
 use tokio_rustls::TlsStream;
 
 use crate::core_events::{CoreEvent, LinkOrigin};
@@ -99,7 +99,7 @@ pub(super) fn start_link(
     let reader = spawn_critical("connection to a node", async move {
         if started.await.is_ok() {
             // the set ends its task when this one is aborted, or the cluster thread ends
-            let mut task = JoinSet::new();
+            let mut task = TaskSet::new();
             task.spawn_on(critical("connection to a node", read_all), &runtime);
             task.join_next().await;
         }

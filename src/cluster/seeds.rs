@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use jabiru_host::net::{TcpStream, lookup_host};
 use jabiru_util::compact::CompactCollect;
 use jabiru_util::log_rate_limiter::LogRateLimiter;
+use jabiru_util::task::TaskSet;
 use jabiru_util::{error, warn};
-use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::core_events::LinkOrigin;
@@ -205,7 +205,7 @@ async fn check_configured(
     known.extend(absent);
     known.insert(cluster.address());
     let known = Arc::new(known);
-    let mut probes = JoinSet::new();
+    let mut probes = TaskSet::new();
     for seed in seeds.into_iter().filter(|seed| !open.contains_key(seed)) {
         let known = Arc::clone(&known);
         probes.spawn(async move {
@@ -267,7 +267,7 @@ async fn probe_seed(seed: &str, known: &BTreeSet<SocketAddr>) -> SeedStatus {
 
 /// Current addresses of all seeds, without those that cannot be resolved.
 pub(super) async fn resolve_seeds(seeds: &[String]) -> BTreeSet<SocketAddr> {
-    let lookups: JoinSet<_> = seeds.iter().cloned().map(resolve_seed).collect();
+    let lookups: TaskSet<_> = seeds.iter().cloned().map(resolve_seed).collect();
     lookups.join_all().await.into_iter().flatten().flatten().collect_set()
 }
 
@@ -290,7 +290,7 @@ async fn diagnose(
     }
     let (mut reasons, mut is_linked) = (Vec::new(), false);
     // concurrently, because some may not answer at all
-    let mut attempts = JoinSet::new();
+    let mut attempts = TaskSet::new();
     for address in addresses.iter().copied() {
         let driver = Arc::clone(driver);
         attempts.spawn(async move {

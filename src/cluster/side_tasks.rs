@@ -3,6 +3,7 @@
 
 use std::sync::{Arc, OnceLock};
 
+use jabiru_util::supervision::spawn_on;
 use tokio::runtime::Handle;
 
 /// Fewest frames or envelopes that get a task. Unmeasured default: that many take several times as
@@ -31,7 +32,7 @@ impl SideTasks {
             return work();
         };
         let running = Arc::clone(&self.running);
-        runtime.spawn(async move {
+        spawn_on(runtime, async move {
             work();
             drop(running);
         });

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use jabiru_host::net::TcpStream;
 use jabiru_util::compact::CompactSort;
-use tokio::task::JoinSet;
+use jabiru_util::task::TaskSet;
 use tokio::time::timeout;
 
 use crate::handshake::Handshaker;
@@ -95,7 +95,7 @@ impl Surveyor {
     pub async fn survey(&self, own: SocketAddr) -> anyhow::Result<Survey> {
         let handshaker = Handshaker::new(self.me.clone(), Arc::clone(&self.ring), self.protocol)?;
         let handshaker = Arc::new(handshaker);
-        let lookups: JoinSet<_> = self
+        let lookups: TaskSet<_> = self
             .seeds
             .iter()
             .cloned()
@@ -123,7 +123,7 @@ impl Surveyor {
             }
         }
         survey.is_first_seed |= addresses.remove(&own).is_some_and(|seed| is_first(&seed));
-        let probes: JoinSet<_> = addresses
+        let probes: TaskSet<_> = addresses
             .into_iter()
             .map(|(address, seed)| {
                 let handshaker = Arc::clone(&handshaker);

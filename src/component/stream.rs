@@ -14,6 +14,7 @@ use jabiru_net::rate_limit::TrafficMeter;
 use jabiru_net::read_pause::ReadPause;
 use jabiru_router::domain_flow_control::DomainFlowControl;
 use jabiru_util::drain::ShutdownWatch;
+use jabiru_util::supervision::spawn_on;
 use jabiru_util::{debug, error};
 use jabiru_xml::framer::{Frame, Framer};
 use jabiru_xml::head::Raw;
@@ -78,7 +79,7 @@ impl Drop for ComponentStreamGuard {
         error!(instance = %self.1.name, "a component's task panicked: please report this bug");
         let (listener, instance, outbox) =
             (Arc::clone(&self.0), Arc::clone(&self.1), Arc::clone(&self.2));
-        runtime.spawn(async move {
+        spawn_on(&runtime, async move {
             listener.components.release(&instance);
             listener.service.handle_instance_end(&instance, outbox.close());
         });

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use jabiru_host::net::{Keepalive, TcpStream};
 use jabiru_util::debug;
-use tokio::task::JoinSet;
+use jabiru_util::task::TaskSet;
 use tokio::time::{sleep, timeout};
 
 /// How long an attempt may take before the next address is tried as well (RFC 8305 §5).
@@ -29,7 +29,7 @@ pub async fn connect(
     connect_timeout: Duration,
     write_timeout: Duration,
 ) -> io::Result<TcpStream> {
-    let mut attempts = JoinSet::new();
+    let mut attempts = TaskSet::new();
     let mut remaining = addresses.iter().copied();
     let mut last_error = io::Error::from(io::ErrorKind::AddrNotAvailable);
     loop {

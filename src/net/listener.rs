@@ -14,9 +14,9 @@ use std::time::Duration;
 
 use jabiru_host::net::{Keepalive, TcpListener, TcpStream};
 use jabiru_util::drain::ShutdownWatch;
+use jabiru_util::task::TaskSet;
 use jabiru_util::{debug, warn};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
-use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 /// Maximum number of connections that wait in the kernel until they are accepted. Linux reduces it
@@ -146,7 +146,7 @@ impl Listener {
         S: Fn(TcpStream, SocketAddr) -> F,
         F: Future<Output = ()> + Send + 'static,
     {
-        let mut connections = JoinSet::new();
+        let mut connections = TaskSet::new();
         loop {
             let is_draining = loop {
                 let permits = Arc::clone(&self.connection_permits);

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_store::table::{OwnerTable, RowValue};
+use jabiru_util::task::TaskSet;
 use jabiru_xmpp::jid::BareJid;
 use tokio::sync::oneshot;
-use tokio::task::JoinSet;
 
 pub use crate::extension::{AccountEndFuture, AccountEndListener, EndedAccounts};
 use crate::extension::{Modules, RouterHandle};
@@ -126,7 +126,7 @@ pub async fn change_holders<F>(
 where
     F: Future<Output = Result<(), ChangeError>> + Send + 'static,
 {
-    let (mut running, mut result) = (JoinSet::new(), Ok(()));
+    let (mut running, mut result) = (TaskSet::new(), Ok(()));
     for holder in holders {
         if running.len() >= PARALLEL_CHANGES_MAX
             && let Some(finished) = running.join_next().await

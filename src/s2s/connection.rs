@@ -18,12 +18,12 @@ use jabiru_router::domain_flow_control::DomainFlowControl;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_util::drain::ShutdownWatch;
 use jabiru_util::metrics;
+use jabiru_util::task::TaskSet;
 use jabiru_util::{debug, info};
 use jabiru_xml::framer::{Frame, Framer};
 use jabiru_xmpp::domain_pair::DomainPair;
 use jabiru_xmpp::error::{StreamCondition, StreamError};
 use jabiru_xmpp::stanza::Stanza;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use tokio_rustls::TlsAcceptor;
 
@@ -53,7 +53,7 @@ pub struct S2sConnection<'a> {
     pub(super) machine: IncomingS2sMachine,
     pub(super) peer_trust: S2sPeerTrust,
     /// Tasks that verify dialback keys of the peer.
-    dialback_checks: JoinSet<(DialbackRequest, DialbackResult)>,
+    dialback_checks: TaskSet<(DialbackRequest, DialbackResult)>,
     /// The stream's entry in the table of incoming streams. Set after the first successful
     /// authentication.
     pub(super) registry_entry: Option<IncomingStreamGuard>,
@@ -124,7 +124,7 @@ impl<'a> S2sConnection<'a> {
             framer: Framer::new(listener.unauthenticated_limits()),
             machine: IncomingS2sMachine::new(S2sChannel::Plain),
             peer_trust: S2sPeerTrust::plain(Arc::clone(listener.modules.links.trust())),
-            dialback_checks: JoinSet::new(),
+            dialback_checks: TaskSet::new(),
             registry_entry: None,
             certificate_expiry: None,
             rate_limiter: StreamRateLimiter::default(),

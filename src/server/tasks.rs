@@ -17,8 +17,8 @@ use jabiru_router::late_changes::push_late_changes;
 use jabiru_session_manager::recovery::RecoveryReceiver;
 use jabiru_store::readiness::serve_when_ready;
 use jabiru_util::supervision::spawn_critical;
+use jabiru_util::task::TaskHandle;
 use metrics_exporter_prometheus::PrometheusHandle;
-use tokio::task::JoinHandle;
 
 use crate::config::Config;
 use crate::server::cluster_events::{ClusterEventModules, ProcessExitReason, dispatch_events};
@@ -30,7 +30,7 @@ pub(super) fn start_routing(
     router: &Arc<Router>,
     abandoned: RecoveryReceiver,
     events: ClusterEvents,
-) -> JoinHandle<Option<ProcessExitReason>> {
+) -> TaskHandle<Option<ProcessExitReason>> {
     router.removal.finish_removals();
     spawn_critical("removals of accounts", Arc::clone(&router.removal).complete_removals());
     spawn_critical("late changes", push_late_changes(Arc::clone(router)));

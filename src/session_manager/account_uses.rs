@@ -21,10 +21,10 @@ use jabiru_store::schema::BackupPolicy;
 use jabiru_store::table::{GlobalTable, OwnerTable};
 use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::debug;
+use jabiru_util::task::TaskSet;
 use jabiru_util::unix_time::micros;
 use jabiru_xmpp::jid::BareJid;
 use parking_lot::Mutex;
-use tokio::task::JoinSet;
 
 use crate::sessions::SessionRegistry;
 
@@ -167,7 +167,7 @@ impl AccountUses {
     async fn store_fresh(self: &Arc<Self>, accounts: &Arc<AccountStore>, is_forced: bool) {
         let names = Vec::from_iter(self.fresh.iter().map(|name| name.clone()));
         for batch in names.chunks(PARALLEL_MAX) {
-            let mut writes = JoinSet::new();
+            let mut writes = TaskSet::new();
             for name in batch.iter().filter_map(|name| self.fresh.remove(name)) {
                 let uses = Arc::clone(self);
                 let accounts = Arc::clone(accounts);

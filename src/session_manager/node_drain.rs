@@ -19,10 +19,11 @@ use jabiru_cluster::node::{NodeId, NodeState};
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_util::info;
 use jabiru_util::supervision::spawn;
+use jabiru_util::task::TaskSet;
 use jabiru_xmpp::error::{StreamCondition, StreamError};
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, oneshot, watch};
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::AbortHandle;
 use tokio::time::{Instant, interval, sleep, sleep_until, timeout};
 
 use crate::session::BoundSession;
@@ -346,7 +347,7 @@ impl NodeDrain {
             .others()
             .any(|member| member.state != NodeState::Leaving && member.state != NodeState::Joining);
         let mover = self.mover.get().and_then(Weak::upgrade).filter(|_| has_taker);
-        let mut handovers = JoinSet::new();
+        let mut handovers = TaskSet::new();
         loop {
             while handovers.len() < HANDOVERS_MAX
                 && let Some(session) = sessions.next()

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::services::Reply;
 use jabiru_util::aligned_sleep::aligned_sleep;
+use jabiru_util::supervision::spawn_on;
 use jabiru_util::unix_time::now_millis;
 use jabiru_util::{info, warn};
 use tokio::sync::oneshot;
@@ -76,7 +77,7 @@ impl DurableTables {
             self.cluster.serve(service, self, move |durable, body, reply| {
                 if read_requests::is_read_request(topic) {
                     let runtime = durable.runtime.clone();
-                    runtime.spawn(durable.answer_read_request(topic, body, reply));
+                    spawn_on(&runtime, durable.answer_read_request(topic, body, reply));
                     return;
                 }
                 let (number, from) = (durable.next_number(), reply.from());
@@ -164,7 +165,10 @@ impl DurableTables {
         match action {
             DurableAction::SendRequest { request, to, topic, body, timeout } => {
                 if let Some(durable) = self.weak_self.upgrade() {
-                    self.runtime.spawn(durable.send_request(request, to, topic, body, timeout));
+                    spawn_on(
+                        &self.runtime,
+                        durable.send_request(request, to, topic, body, timeout),
+                    );
                 }
             }
             DurableAction::Reply { number, body } => {

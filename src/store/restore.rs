@@ -15,7 +15,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use jabiru_host::fs::File;
 use jabiru_util::info;
-use tokio::task::JoinSet;
+use jabiru_util::task::TaskSet;
 
 use crate::DurableTables;
 use crate::backup::{BackupError, BackupRow, read_backup_file};
@@ -145,7 +145,7 @@ impl DurableTables {
             })
         });
         let mut summary = RestoreSummary::default();
-        let mut changes = JoinSet::new();
+        let mut changes = TaskSet::new();
         let mut space = KeySpace::ACCOUNTS;
         let mut accounts = RestoredAccounts::default();
         while let Some((part, is_same_store)) = part_receiver.recv().await {

@@ -20,6 +20,7 @@ pub mod pool;
 pub mod random_id;
 pub mod shell;
 pub mod supervision;
+pub mod task;
 mod task_time;
 pub mod terminal;
 pub mod text_lines;

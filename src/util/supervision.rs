@@ -5,15 +5,17 @@
 use std::any::Any;
 use std::future::Future;
 use std::panic::{AssertUnwindSafe, PanicHookInfo, catch_unwind};
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::thread;
 
 use jabiru_host::process::{self, ProcessLocal};
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use crate::error;
 use crate::metrics;
+use crate::task::{AnyFuture, AnyOutput, TaskHandle};
 use crate::task_time;
 
 /// Name of the first critical task that has panicked.
@@ -46,19 +48,28 @@ pub fn critical<T>(name: &'static str, task: impl Future<Output = T>) -> impl Fu
     }
 }
 
-/// Spawns a task, like `tokio::spawn`. The future is boxed to reduce compile time: `tokio::spawn`
-/// is then instantiated once per output type instead of once per future type.
-pub fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
-    let task: Pin<Box<dyn Future<Output = T> + Send>> = Box::pin(task);
-    tokio::spawn(task)
+/// Spawns a task, like `tokio::spawn` but with less generated code: see [`crate::task`].
+pub fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> TaskHandle<T> {
+    TaskHandle::new(AnyFuture::new(task).spawn())
+}
+
+/// Like [`spawn`], on the given runtime.
+pub fn spawn_on<T: Send + 'static>(
+    runtime: &Handle,
+    task: impl Future<Output = T> + Send + 'static,
+) -> TaskHandle<T> {
+    TaskHandle::new(AnyFuture::new(task).spawn_on(runtime))
 }
 
 /// Spawns a task that ends the process if it panics: see [`critical`].
 pub fn spawn_critical<T: Send + 'static>(
     name: &'static str,
     task: impl Future<Output = T> + Send + 'static,
-) -> JoinHandle<T> {
-    spawn(critical(name, task))
+) -> TaskHandle<T> {
+    fn spawn_any(name: &'static str, task: AnyFuture) -> JoinHandle<AnyOutput> {
+        tokio::spawn(critical(name, task))
+    }
+    TaskHandle::new(spawn_any(name, AnyFuture::new(task)))
 }
 
 /// Starts a thread that ends the process if it panics.

@@ -12,6 +12,7 @@ use jabiru_net::service_tls;
 use jabiru_util::compact::CompactCollect;
 use jabiru_util::pool::{IDLE_TIME_MAX, Pool};
 use jabiru_util::supervision::spawn;
+use jabiru_util::task::TaskSet;
 use jabiru_util::{debug, warn};
 use jabiru_xmpp::jid::{BareJid, Domain};
 use ldap3::adapters::{Adapter, EntriesOnly, PagedResults};
@@ -20,7 +21,6 @@ use ldap3::{
     parse_filter,
 };
 use rustls::ClientConfig;
-use tokio::task::JoinSet;
 use tokio::time::timeout;
 use zeroize::Zeroizing;
 
@@ -141,7 +141,7 @@ impl LdapBackend {
     /// answers. The task is aborted if the caller stops waiting.
     async fn request(&self, request: LdapRequest) -> Result<LdapResponse, ServiceError> {
         let directory = Arc::clone(&self.0);
-        let mut task = JoinSet::new();
+        let mut task = TaskSet::new();
         task.spawn(async move { directory.request(&request).await });
         match task.join_next().await {
             Some(Ok(response)) => response,

@@ -14,6 +14,7 @@ use jabiru_store::change::{ChangeError, Precondition};
 use jabiru_store::schema::{BackupPolicy, IndexTerms};
 use jabiru_store::table::{OwnerTable, PostcardValue};
 use jabiru_util::supervision::spawn_critical;
+use jabiru_util::task::TaskSet;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_util::{debug, warn};
 use serde::{Deserialize, Serialize};
@@ -159,7 +160,7 @@ async fn remove_expired(admin: &Arc<Admin>) -> Result<(), ChangeError> {
     let written = 0..admin.durable.deletion_time_millis().saturating_sub(KEY_SECONDS * 1_000);
     for page in admin.durable.find_by_time(&KEYS, written).await?.0.chunks(PAGE_ROWS) {
         let (members, now) = (admin.cluster.members(), now_seconds());
-        let mut removals = tokio::task::JoinSet::new();
+        let mut removals = TaskSet::new();
         for (key, ()) in page {
             if members.home_node(key.as_bytes()) == members.me()
                 && let Some(known) = admin.durable.load(key).await?.get(&KEYS, &())?

@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use jabiru_util::backoff::Backoff;
 use jabiru_util::supervision::spawn;
+use jabiru_util::task::TaskSet;
 use jabiru_util::warn;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
-use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::{CallError, Codec, Service};
@@ -101,7 +101,7 @@ impl Cluster {
         let _turn = self.services.barriers.rounds.acquire().await;
         // a later caller needs markers that are sent after its call
         self.services.barriers.next_round.lock().take();
-        let mut members = JoinSet::new();
+        let mut members = TaskSet::new();
         for member in self.members().others() {
             let (cluster, node) = (Arc::clone(&self), member.node.id);
             members.spawn(async move { cluster.barrier_with(node).await });

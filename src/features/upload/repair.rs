@@ -25,11 +25,11 @@ use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::backoff::Backoff;
 use jabiru_util::compact::{CompactCollect, CompactSort};
 use jabiru_util::supervision::spawn;
+use jabiru_util::task::TaskSet;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_util::{debug, info};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
-use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::upload::census::CountedFile;
@@ -340,7 +340,7 @@ impl Uploads {
             (!copy.may_displace, Reverse(copy.counted.file.granted_at()))
         });
         let (count, begin) = (missing.len(), Instant::now());
-        let (mut waiting, mut running) = (missing.into_iter(), JoinSet::new());
+        let (mut waiting, mut running) = (missing.into_iter(), TaskSet::new());
         let (mut begun_bytes, mut failure) = (0, None);
         loop {
             while running.len() < FETCHES_MAX

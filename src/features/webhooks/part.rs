@@ -16,10 +16,11 @@ use jabiru_store::change::DurableChange;
 use jabiru_store::engine::StoreError;
 use jabiru_util::backoff::Backoff;
 use jabiru_util::log_rate_limiter::LogRateLimiter;
+use jabiru_util::task::TaskSet;
 use jabiru_util::unix_time::micros;
 use jabiru_util::warn;
 use tokio::sync::mpsc;
-use tokio::task::{JoinSet, yield_now};
+use tokio::task::yield_now;
 use tokio::time::sleep_until;
 
 use crate::webhooks::config::OUTBOX_BYTES_DEFAULT;
@@ -91,7 +92,7 @@ pub(super) struct Part {
     /// Rows that are delivered and not removed yet.
     delivered: HashSet<Key>,
     /// Dropped with the part, which ends its deliveries.
-    lanes: JoinSet<()>,
+    lanes: TaskSet<()>,
     warnings: LogRateLimiter,
 }
 
@@ -128,7 +129,7 @@ impl Part {
             tail: Vec::new(),
             last_place: 0,
             delivered: HashSet::new(),
-            lanes: JoinSet::new(),
+            lanes: TaskSet::new(),
             warnings: LogRateLimiter::default(),
         }
     }

@@ -13,9 +13,9 @@ use jabiru_store::change::ChangeError;
 use jabiru_store::node_registry::NodeRegistry;
 use jabiru_util::compact::{CompactCollect, CompactSort};
 use jabiru_util::supervision::spawn;
+use jabiru_util::task::TaskSet;
 use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
-use tokio::task::JoinSet;
 
 use super::AccountRemoval;
 use crate::account_end::{AccountEndListener, EndedAccounts};
@@ -89,7 +89,7 @@ impl AccountRemoval {
                 by_node.entry(home).or_default().push(holder);
             }
         }
-        let mut requests = JoinSet::new();
+        let mut requests = TaskSet::new();
         for (node, mut holders) in by_node {
             let (this, ended) = (Arc::clone(&self.router.removal), Arc::clone(&ended));
             holders.compact_sort();

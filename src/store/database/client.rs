@@ -11,7 +11,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use jabiru_util::backoff::{Backoff, Jitter};
-use jabiru_util::supervision::spawn_critical_thread;
+use jabiru_util::supervision::{spawn_critical_thread, spawn_on};
 use jabiru_util::unix_time::now_millis;
 use jabiru_util::{error, info};
 use parking_lot::Mutex;
@@ -340,7 +340,7 @@ impl Client {
     {
         let (sender, receiver) = oneshot::channel();
         // the caller may have stopped waiting
-        self.runtime.spawn(async move { drop(sender.send(work.await)) });
+        spawn_on(&self.runtime, async move { drop(sender.send(work.await)) });
         let failed = |_| Err(DatabaseError::Unusable("the driver has failed".into()));
         async move { receiver.await.unwrap_or_else(failed) }
     }

@@ -10,7 +10,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use jabiru_util::backoff::{Backoff, Jitter};
 use jabiru_util::compact::CompactSort;
-use jabiru_util::supervision::critical;
+use jabiru_util::supervision::{critical, spawn_on};
 use jabiru_util::unix_time::now_millis;
 use jabiru_util::warn;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -73,8 +73,11 @@ impl Client {
 
     /// Starts to probe the servers regularly, and to end outages.
     pub(super) fn start_watching(self: &Arc<Self>) {
-        self.runtime.spawn(critical("probes of the database", Arc::clone(self).watch()));
-        self.runtime.spawn(critical("other database servers", Arc::clone(self).watch_rivals()));
+        spawn_on(&self.runtime, critical("probes of the database", Arc::clone(self).watch()));
+        spawn_on(
+            &self.runtime,
+            critical("other database servers", Arc::clone(self).watch_rivals()),
+        );
     }
 
     /// The other servers that have this database and accept writes.

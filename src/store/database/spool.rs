@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_util::aligned_sleep::aligned_sleep;
-use jabiru_util::supervision::spawn_critical;
+use jabiru_util::supervision::{spawn, spawn_critical};
 use jabiru_util::{info, warn};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::spawn_blocking;
@@ -104,9 +104,7 @@ impl Spool {
         } else if records.iter().any(|owned| owned.record.value.is_none()) {
             // a removal wins in any order, and cannot be spooled
             let this = Arc::clone(self);
-            tokio::spawn(
-                async move { drop(caller.send(this.store_with_removals(&records).await)) },
-            );
+            spawn(async move { drop(caller.send(this.store_with_removals(&records).await)) });
         } else {
             // a refused append drops `caller`
             let _ = self.appends.try_send((records, caller));

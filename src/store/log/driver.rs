@@ -17,7 +17,7 @@ use jabiru_cluster::node::{NodeId, NodeName};
 use jabiru_cluster::services::{Codec, Reply, Service};
 use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::beat::Pace;
-use jabiru_util::supervision::spawn_critical_thread;
+use jabiru_util::supervision::{spawn_critical_thread, spawn_on};
 use jabiru_util::{error, info, warn};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
@@ -493,7 +493,7 @@ impl ReplicatedLog {
                 self.handle_event(ReplicationEvent::CatchUp { node: reply.from() });
                 reply.send(&NO_ANSWER);
             }
-            request => drop(self.runtime.clone().spawn(self.answer_from_disk(request, reply))),
+            request => drop(spawn_on(&self.runtime.clone(), self.answer_from_disk(request, reply))),
         }
     }
 
@@ -689,7 +689,7 @@ impl ReplicatedLog {
                 let service = if is_repeatable { LOG.repeatable() } else { LOG };
                 // sent here and not in the task, so that records arrive in their order
                 let call = self.cluster.call(service.deadline(timeout), to, &body);
-                self.runtime.spawn(async move {
+                spawn_on(&self.runtime, async move {
                     log.handle_event(ReplicationEvent::Answer { request, answer: call.await.ok() });
                 });
             }

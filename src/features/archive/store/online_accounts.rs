@@ -4,9 +4,10 @@
 use std::sync::Arc;
 
 use jabiru_util::debug;
+use jabiru_util::task::TaskSet;
 use jabiru_xmpp::jid::BareJid;
 use tokio::sync::mpsc;
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::spawn_blocking;
 
 use super::ArchiveStore;
 
@@ -15,7 +16,7 @@ const PARALLEL_MAX: usize = 4;
 
 impl ArchiveStore {
     pub(super) async fn prepare_archives(self: Arc<Self>, mut accounts: mpsc::Receiver<Box<str>>) {
-        let mut running = JoinSet::new();
+        let mut running = TaskSet::new();
         while let Some(account) = accounts.recv().await {
             let Ok(account) = BareJid::parse(&account) else { continue };
             if running.len() >= PARALLEL_MAX {

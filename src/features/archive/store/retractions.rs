@@ -20,12 +20,13 @@ use jabiru_store::engine::StoreError;
 use jabiru_store::table::OwnerTable;
 use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::compact::CompactSort;
+use jabiru_util::task::TaskSet;
 use jabiru_util::warn;
 use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::stanza::Stanza;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use crate::archive::store::ArchiveStore;
@@ -119,7 +120,7 @@ impl Retractions {
             for accounts in due.chunks(ACCOUNTS_MAX) {
                 let has_caught_up = store.has_caught_up();
                 let accounts = accounts.iter().filter_map(|account| BareJid::parse(account).ok());
-                let mut running: JoinSet<_> = accounts
+                let mut running: TaskSet<_> = accounts
                     .map(|account| Arc::clone(&store).retract(account, has_caught_up))
                     .collect();
                 let (mut pause, mut failure) = (Duration::ZERO, None);

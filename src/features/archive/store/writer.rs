@@ -9,10 +9,11 @@ use jabiru_store::DurableTables;
 use jabiru_store::log::requests::APPEND_BYTES_MAX;
 use jabiru_util::beat::Pace;
 use jabiru_util::supervision::spawn;
+use jabiru_util::task::{TaskHandle, TaskSet};
 use jabiru_util::{debug, warn};
 use jabiru_xmpp::jid::BareJid;
 use tokio::sync::mpsc;
-use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
+use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use crate::archive::metrics;
@@ -46,7 +47,7 @@ type WritesByOwner = HashMap<BareJid, Vec<ArchiveWrite>>;
 #[derive(Debug)]
 struct RunningBatch {
     /// The task that waits for the disks. It returns the messages if no log has accepted them.
-    logging: JoinHandle<Vec<ArchiveWrite>>,
+    logging: TaskHandle<Vec<ArchiveWrite>>,
     /// The number of messages in the batch.
     count: usize,
     bytes: usize,
@@ -107,7 +108,7 @@ impl ArchiveStore {
         while let Some(RunningBatch { logging, count, bytes }) = running.recv().await {
             // a panic has been logged
             let refused = logging.await.unwrap_or_default().into_iter();
-            let mut rows: JoinSet<()> =
+            let mut rows: TaskSet<()> =
                 refused.map(|write| write_row(Arc::clone(&self.durable), write)).collect();
             while rows.join_next().await.is_some() {}
             self.write_queue.finish(count, bytes);
@@ -176,7 +177,7 @@ impl ArchiveStore {
     /// count.
     async fn read_ends(self: &Arc<Self>, owners: Vec<BareJid>) {
         if let Some(log) = self.storage.log().filter(|log| !log.was_caught_up()) {
-            let mut completions = JoinSet::new();
+            let mut completions = TaskSet::new();
             for owner in &owners {
                 let (log, owner) = (Arc::clone(log), owner.clone());
                 completions.spawn(async move { log.complete(owner.as_str()).await });
