@@ -127,8 +127,14 @@ impl PresenceContacts {
     ) -> Vec<BareJid> {
         let own = self.own.iter().filter(|contact| has(contact)).map(|contact| &contact.jid);
         let shared = shared.filter(|jid| !self.has_own(jid, has) && is_selected(jid));
-        let others = own.chain(shared).filter(|jid| *jid != account);
-        std::iter::once(account).chain(others).cloned().collect()
+        // a loop, because `collect` generates far more code for each caller
+        let mut accounts = vec![account.clone()];
+        for jid in own.chain(shared) {
+            if jid != account {
+                accounts.push(jid.clone());
+            }
+        }
+        accounts
     }
 
     fn has_own(&self, jid: &BareJid, has: fn(&Contact) -> bool) -> bool {

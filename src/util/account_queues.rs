@@ -123,24 +123,42 @@ impl AccountQueues {
     where
         F: Future<Output = ()> + Send + 'static,
     {
+        let mut unused = Some((value, job));
+        self.push_unless_full(account, order, waiting_max, &mut || {
+            let (value, job) = unused.take().expect("a job is made once");
+            Box::pin(job(value))
+        });
+        match unused {
+            Some((value, _)) => Err(AccountQueueFull(value)),
+            None => Ok(()),
+        }
+    }
+
+    /// Calls `job` once if the queue has room. Not generic, so that it is compiled once.
+    fn push_unless_full(
+        self: &Arc<Self>,
+        account: &str,
+        order: JobOrder,
+        waiting_max: usize,
+        job: &mut dyn FnMut() -> AccountJob,
+    ) {
         match self.queues.entry(account.into()) {
             Entry::Occupied(mut queue) => {
                 let waiting = queue.get_mut().get_mut();
                 if waiting.jobs.len() >= waiting_max {
-                    return Err(AccountQueueFull(value));
+                    return;
                 }
-                waiting.jobs.push_back((order, Box::pin(job(value))));
+                waiting.jobs.push_back((order, job()));
                 if let Some(on_push) = waiting.on_push.take() {
                     on_push.notify_one();
                 }
             }
             Entry::Vacant(entry) => {
-                let jobs = VecDeque::from([(order, Box::pin(job(value)) as AccountJob)]);
+                let jobs = VecDeque::from([(order, job())]);
                 entry.insert(Mutex::new(WaitingJobs { jobs, ..WaitingJobs::default() }));
                 tokio::spawn(Arc::clone(self).run_jobs(account.into()));
             }
         }
-        Ok(())
     }
 
     /// Waits for `work`, and meanwhile runs the jobs that may pass, one at a time. None of them is

@@ -1,12 +1,13 @@
 //! The ways to call a service: at one node, at the home node of a key, or at several nodes.
 
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::timeout;
 
-use super::{CallError, Service, transport};
+use super::{CallError, Codec, Service, ServiceTerms, transport};
 use crate::handle::Cluster;
 use crate::node::{ClusterNode, NodeId};
 
@@ -22,6 +23,9 @@ const HOME_REFUSALS_MAX: u32 = 5;
 /// Longest pause between two tries. A change of the members ends it early.
 const HOME_PAUSE: Duration = Duration::from_millis(100);
 
+/// Boxed, so that the code that waits for an answer is not compiled again for each service.
+type EncodedAnswer = Pin<Box<dyn Future<Output = Result<Bytes, CallError>> + Send>>;
+
 impl Cluster {
     /// Calls a service at the node `to`, which may be this one.
     ///
@@ -36,7 +40,9 @@ impl Cluster {
         to: NodeId,
         request: &Q,
     ) -> impl Future<Output = Result<A, CallError>> + Send + use<Q, A> {
-        self.call_encoded(service, to, (service.request.encode)(request), None)
+        let call = self.call_encoded(service.terms, to, (service.request.encode)(request), None);
+        let codec = service.answer;
+        async move { decode(codec, call.await) }
     }
 
     /// Calls a service at the home node of `key`, a bare JID.
@@ -82,7 +88,8 @@ impl Cluster {
         for tries in 0..HOME_TRIES_MAX {
             let home = members.borrow_and_update().home_node(key.as_bytes());
             let home_key = (tries < HOME_REFUSALS_MAX).then_some(key);
-            last_error = match self.call_encoded(service, home, body.clone(), home_key).await {
+            let answer = self.call_encoded(service.terms, home, body.clone(), home_key).await;
+            last_error = match decode(service.answer, answer) {
                 Ok(answer) if (service.is_elsewhere)(&answer) => CallError::NoHome,
                 Err(CallError::Lost) if !may_repeat => return Err(CallError::Lost),
                 Err(error @ (CallError::Unreachable | CallError::Lost | CallError::NoHome)) => {
@@ -102,8 +109,7 @@ impl Cluster {
         service: Service<Q, A>,
         request: &Q,
     ) -> Vec<(ClusterNode, Result<A, CallError>)> {
-        let nodes: Vec<_> = self.members().iter().map(|member| member.node.clone()).collect();
-        self.call_each(service, nodes, request).await
+        self.call_each(service, self.member_nodes(), request).await
     }
 
     /// Calls a service at each of `nodes` at the same time. The results are in the same order.
@@ -114,13 +120,9 @@ impl Cluster {
         request: &Q,
     ) -> Vec<(ClusterNode, Result<A, CallError>)> {
         let body = (service.request.encode)(request);
-        let mut calls = Vec::new();
-        for node in &nodes {
-            calls.push(self.call_encoded(service, node.id, body.clone(), None));
-        }
         let mut results = Vec::new();
-        for (node, call) in nodes.into_iter().zip(calls) {
-            results.push((node, call.await));
+        for (call, node) in self.call_each_encoded(service.terms, nodes, body) {
+            results.push((node, decode(service.answer, call.await)));
         }
         results
     }
@@ -131,14 +133,33 @@ impl Cluster {
         transport::send_notice(self, to, service.terms, (service.request.encode)(notice));
     }
 
-    fn call_encoded<Q, A>(
+    fn call_encoded(
         self: &Arc<Self>,
-        service: Service<Q, A>,
+        terms: ServiceTerms,
         to: NodeId,
         body: Bytes,
         home_key: Option<&str>,
-    ) -> impl Future<Output = Result<A, CallError>> + Send + use<Q, A> {
-        let sent = transport::send_request(self, to, service.terms, body, home_key);
-        async move { (service.answer.decode)(sent?.answer().await?).ok_or(CallError::Unreadable) }
+    ) -> EncodedAnswer {
+        let sent = transport::send_request(self, to, terms, body, home_key);
+        Box::pin(async move { sent?.answer().await })
     }
+
+    fn call_each_encoded(
+        self: &Arc<Self>,
+        terms: ServiceTerms,
+        nodes: Vec<ClusterNode>,
+        body: Bytes,
+    ) -> Vec<(EncodedAnswer, ClusterNode)> {
+        let call =
+            |node: ClusterNode| (self.call_encoded(terms, node.id, body.clone(), None), node);
+        nodes.into_iter().map(call).collect()
+    }
+
+    fn member_nodes(&self) -> Vec<ClusterNode> {
+        self.members().iter().map(|member| member.node.clone()).collect()
+    }
+}
+
+fn decode<A>(codec: Codec<A>, answer: Result<Bytes, CallError>) -> Result<A, CallError> {
+    (codec.decode)(answer?).ok_or(CallError::Unreadable)
 }

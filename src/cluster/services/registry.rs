@@ -14,16 +14,17 @@ use super::{Service, ServiceTerms};
 use crate::handle::Cluster;
 use crate::node::NodeId;
 
-type Handler = Arc<dyn Fn(Bytes, Caller) + Send + Sync>;
+type Handler = dyn Fn(Bytes, Caller) + Send + Sync;
 
-/// The name and the handler of each service, by topic.
+/// The terms and the handler of each service, by topic.
 #[derive(Default)]
-pub(super) struct Handlers(RwLock<BTreeMap<u8, (&'static str, Handler)>>);
+pub(super) struct Handlers(RwLock<BTreeMap<u8, (ServiceTerms, Arc<Handler>)>>);
 
 impl Handlers {
-    fn insert(&self, terms: ServiceTerms, handler: Handler) {
+    fn insert(&self, terms: ServiceTerms, handler: Box<Handler>) {
         let ServiceTerms { topic, name, .. } = terms;
-        if let Some((other, _)) = self.0.write().insert(topic, (name, handler)) {
+        if let Some((other, _)) = self.0.write().insert(topic, (terms, handler.into())) {
+            let other = other.name;
             panic!("the services {other:?} and {name:?} both have the topic {topic}");
         }
     }
@@ -86,7 +87,6 @@ impl Cluster {
     {
         let owner = Arc::downgrade(owner);
         let handler = move |body, caller: Caller| {
-            let Some(caller) = caller.unless_repeated(service.terms) else { return };
             let Some(request) = (service.request.decode)(body) else {
                 return refuse_unreadable(service.terms.name, caller);
             };
@@ -96,7 +96,7 @@ impl Cluster {
                 handle(owner, request, reply);
             }
         };
-        self.services.handlers.insert(service.terms, Arc::new(handler));
+        self.services.handlers.insert(service.terms, Box::new(handler));
     }
 
     /// Like [`Self::serve`], for a handler that answers at once.
@@ -153,7 +153,7 @@ impl Cluster {
             let key = key_of(&request).to_owned();
             let answer = answer(owner, request);
             if queues.push(&key, async move { reply.send(&answer.await) }).is_err() {
-                warn!(account = %key, "account queue is full");
+                log_full_queue(&key);
             }
         });
     }
@@ -161,17 +161,22 @@ impl Cluster {
     /// Passes a request to its handler, or refuses it.
     pub(crate) fn handle_request(&self, body: Bytes, caller: Caller) {
         let handler = self.services.handlers.0.read().get(&caller.topic).cloned();
-        let Some((_, handler)) = handler else {
+        let Some((terms, handler)) = handler else {
             let topic = caller.topic;
             warn!(topic, "unknown request from another node; it may run a newer version");
             return caller.refuse(Refusal::UnknownService);
         };
         let is_elsewhere = |key: &str| self.members().home_node(key.as_bytes()) != self.me().id;
-        match caller.home_key.as_deref().is_some_and(is_elsewhere) {
-            true => caller.refuse(Refusal::NotHome),
-            false => handler(body, caller),
+        if caller.home_key.as_deref().is_some_and(is_elsewhere) {
+            caller.refuse(Refusal::NotHome);
+        } else if let Some(caller) = caller.unless_repeated(terms) {
+            handler(body, caller);
         }
     }
+}
+
+fn log_full_queue(account: &str) {
+    warn!(%account, "account queue is full");
 }
 
 fn refuse_unreadable(service: &str, caller: Caller) {
