@@ -12,7 +12,7 @@ use jabiru_cluster::node::NodeId;
 use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::congestion::is_from_own_account;
 use jabiru_session_manager::dedup::DedupId;
-use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
 use jabiru_session_manager::offline_rules::{OfflineDecision, decide_offline};
 use jabiru_session_manager::session::{
     BoundSession, CARBONS, SessionRef, SessionWriteError, SessionWriteOutcome,
@@ -103,7 +103,7 @@ impl Router {
     /// `dedup_id` is the deduplication id of the original message, or 0 if it has none. The copies
     /// get an id that is derived from it. So if the original is sent again, no session gets its
     /// copy twice. `token` is a share of the original's, and ends when the backup nodes of this node's
-    /// sessions have the copies.
+    /// sessions, and the nodes of the other sessions, have the copies.
     pub(super) fn deliver_copies(
         &self,
         copies: Vec<Effect>,
@@ -113,10 +113,15 @@ impl Router {
         if copies.is_empty() {
             return token.forwarded();
         }
+        let transit = Transit::delaying(&token);
         for copy in copies {
             match copy {
                 Effect::Write(session_refs, copy) if dedup_id != 0 => {
-                    let context = RouteContext { dedup_id: !dedup_id, ..RouteContext::default() };
+                    let context = RouteContext {
+                        dedup_id: !dedup_id,
+                        transit: transit.clone(),
+                        ..RouteContext::default()
+                    };
                     self.deliver(&copy, session_refs.into_iter().collect(), context);
                 }
                 other => self.apply_effects(vec![other]),
