@@ -62,6 +62,8 @@ struct State {
     is_touched: bool,
     is_described: bool,
     is_complete: bool,
+    /// See [`SessionMirror::set_lacks_stanzas`].
+    lacks_stanzas: bool,
     has_ended: bool,
     farewell: Option<Box<StreamError>>,
 }
@@ -94,6 +96,7 @@ impl SessionMirror {
             is_touched: false,
             is_described: false,
             is_complete: false,
+            lacks_stanzas: false,
             has_ended: false,
             farewell: None,
         });
@@ -189,13 +192,23 @@ impl SessionMirror {
         if handled != state.copy.handled || !state.is_complete {
             self.step(&mut state, SessionStep::Handled(handled), Bytes::new());
         }
-        if !was_described && !std::mem::replace(&mut state.is_complete, true) {
+        if !was_described
+            && !state.lacks_stanzas
+            && !std::mem::replace(&mut state.is_complete, true)
+        {
             link.push(self.number, CopyChange::Complete, Bytes::new());
         }
         drop(state);
         let (tokens, weak_link) = (Arc::clone(&self.client_tokens), Arc::downgrade(&link));
         let mirrored: Held = Arc::new(MirroredCount(tokens, count, weak_link));
         link.hold(&mirrored);
+    }
+
+    /// Sets whether the session still waits for stanzas that were sent to a lost node. Meanwhile a new
+    /// copy stays incomplete: a node that adopted it would not get them.
+    pub fn set_lacks_stanzas(&self, lacks_stanzas: bool) {
+        self.state.lock().lacks_stanzas = lacks_stanzas;
+        self.note_description_changed();
     }
 
     /// The node that has got the last steps, whether it still does or not.

@@ -6,7 +6,7 @@
 //!    hold back new stanzas.
 //! 3. Each node asks all nodes what they have adopted, and passes its parked envelopes on (`missed`).
 //! 4. When all nodes have done so, the adopted sessions release what they have held back, and can be
-//!    resumed. Only sessions that no node has adopted are reported as lost.
+//!    resumed, or adopted again. Only sessions that no node has adopted are reported as lost.
 //!
 //! `absence` and `report` have what happens if the lost node comes back.
 
@@ -308,6 +308,9 @@ impl Adoption {
                     // it has resumed a session of the lost node, and has all of that one's stanzas
                     self.absences.note_merged(session.number);
                     self.router.presence.exchange_again(session);
+                }
+                if let Some(mirror) = session.mirror() {
+                    mirror.set_lacks_stanzas(false);
                 }
                 self.router.resumption.end_predecessor_wait(session.number);
             });
