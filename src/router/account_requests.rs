@@ -18,7 +18,7 @@ use jabiru_util::{debug, warn};
 use jabiru_xmpp::error::{StanzaCondition, StanzaError, StreamCondition, StreamError};
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{IqType, Kind, MessageType};
-use jabiru_xmpp::namespaces::CARBONS;
+use jabiru_xmpp::namespaces::{BLOCKING, CARBONS, ROSTER};
 use jabiru_xmpp::stanza::Stanza;
 use tokio::sync::oneshot;
 
@@ -41,6 +41,13 @@ fn is_from_unknown_session(router: &Router, stanza: &Stanza) -> bool {
         sessions.iter().any(|entry| *entry.row.jid == *from.as_str())
     };
     from.resource().is_some() && router.modules.serves(from.domain()) && !is_known()
+}
+
+/// Whether `stanza` asks for a change of which the account's devices learn only by pushes. It is
+/// handled again if a node is lost before they are safe.
+fn is_pushed_change(stanza: &Stanza) -> bool {
+    stanza.kind == Kind::Iq(IqType::Set)
+        && stanza.child.as_ref().is_some_and(|child| matches!(&*child.ns, ROSTER | BLOCKING))
 }
 
 impl Router {
@@ -241,6 +248,9 @@ impl Router {
         if stanza.kind == Kind::Iq(IqType::Set) || context.follows_account_change {
             context.token = self.begin_account_change(session);
         }
+        if is_pushed_change(&stanza) {
+            context.token = context.token.with_transit(session.hold_latest_stanza());
+        }
         let pair = self.order.own_requests_of(&stanza);
         self.order.send_after_subscriptions(pair, stanza, context, Self::route_with);
     }
@@ -297,9 +307,14 @@ impl Router {
                     router.modules.cluster.barrier().await;
                 }
                 let payer = stanza.from.as_ref().map(|from| Payer::new(from, Purpose::Accounts));
+                let backups =
+                    is_pushed_change(&stanza).then(|| Arc::clone(&router.adoption.backups));
                 Payer::scope(payer, job(router, stanza)).await;
                 reply_duty.into_iter().for_each(ReplyDuty::done);
-                context.token.delivered();
+                match backups {
+                    Some(backups) => backups.forward_when_mirrored(context.token),
+                    None => context.token.delivered(),
+                }
             },
         );
         if let Err(AccountQueueFull((stanza, context))) = queued {

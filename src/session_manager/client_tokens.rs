@@ -10,6 +10,7 @@
 //!
 //! Presence and IQ stanzas are safe at once, because they have no purpose after the session ends.
 //! If the session has a backup node, an acknowledgement also waits until that node has its count.
+//! That count waits for the effects of presence and of roster changes ([`ClientTokens::hold_latest`]).
 //!
 //! A client often requests an acknowledgement right after sending a message, before the message is
 //! safe. The answer might then only repeat the last acknowledgement. In that case, the server
@@ -37,7 +38,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{RwLock, oneshot};
 
 use crate::dedup::DedupId;
-use crate::delivery_token::{DeliveryToken, Duty};
+use crate::delivery_token::{DeliveryToken, Duty, Transit};
 use crate::recovery::{AbandonedMessage, RecoveryItem, RecoverySender};
 
 /// How long after a resumption a client's messages count as possibly sent before. A client sends
@@ -99,6 +100,8 @@ struct StanzaCounts {
     is_unanswered: bool,
     /// All stanzas up to this number have had their effect on the session.
     processed: u64,
+    /// The numbers of the stanzas whose effects would be lost with this node.
+    held: BTreeSet<u64>,
     /// The count that the backup node has. `None` if the session has no backup node.
     mirrored: Option<u64>,
     /// Set while the client may send messages that another node has handled: when it has resumed.
@@ -196,6 +199,33 @@ impl ClientTokens {
         let has_grown = count.mirrorable() > before;
         drop(count);
         self.report_count(has_grown);
+    }
+
+    /// Keeps the stanza that is being routed out of the backup node's count until the result is
+    /// dropped. If this node is lost before, the client sends the stanza again.
+    pub fn hold_latest(self: &Arc<Self>) -> Transit {
+        struct Hold(Arc<ClientTokens>, u64);
+        impl Drop for Hold {
+            fn drop(&mut self) {
+                let mut count = self.0.lock();
+                let before = count.mirrorable();
+                count.held.remove(&self.1);
+                if count.held.is_empty() {
+                    // frees the set's last node, which each idle session would keep
+                    count.held.clear();
+                }
+                let has_grown = count.mirrorable() > before;
+                drop(count);
+                self.0.report_count(has_grown);
+            }
+        }
+        let mut count = self.lock();
+        let number = count.received;
+        // the count must never go back
+        if number <= count.processed || !count.held.insert(number) {
+            return Transit::default();
+        }
+        Transit::of(Hold(Arc::clone(self), number))
     }
 
     /// The count for the backup node: the stanzas that the client need not send again, even if this
@@ -390,7 +420,8 @@ impl StanzaCounts {
     }
 
     fn mirrorable(&self) -> u64 {
-        self.safe.min(self.processed)
+        let before_held = self.held.first().map_or(u64::MAX, |first| first - 1);
+        self.safe.min(self.processed).min(before_held)
     }
 }
 

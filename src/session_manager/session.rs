@@ -30,7 +30,7 @@ use crate::client_tokens::ClientTokens;
 use crate::csi::{CsiBuffer, CsiState};
 use crate::dedup::{DedupId, DedupWindow};
 use crate::delay_stamp::stamped;
-use crate::delivery_token::{DeliveryToken, Duty};
+use crate::delivery_token::{DeliveryToken, Duty, Transit};
 use crate::pep_interests::PepInterests;
 use crate::session_copy::{QueuePart, SessionStep};
 use crate::session_mirror::{SessionMirror, written_attribute};
@@ -220,6 +220,11 @@ impl BoundSession {
     /// Where the session was adopted from, unless its client has resumed it since.
     pub fn adoption(&self) -> Option<AdoptedFrom> {
         self.mirror()?.facts(|facts| facts.adoption)
+    }
+
+    /// See [`ClientTokens::hold_latest`]. A session that cannot be resumed holds nothing.
+    pub fn hold_latest_stanza(&self) -> Transit {
+        self.mirror().map(|mirror| mirror.client_tokens.hold_latest()).unwrap_or_default()
     }
 
     /// Deletes the copy of the session.

@@ -92,6 +92,7 @@ impl Presence {
         // new messages wait until the stored ones are fetched; the hold begins before other users
         // see the session
         let hold = starts_receiving.then(|| session.hold_messages());
+        let held = session.hold_latest_stanza();
         let is_first = {
             let mut sent_presence = session.sent_presence();
             let is_first = sent_presence.last.is_none();
@@ -108,10 +109,14 @@ impl Presence {
             }
             let watchers = self.watchers(&account, &contacts);
             self.note_presence_sent_to_accounts(session.number, &watchers);
-            self.broadcast(stanza, watchers);
+            self.broadcast_in_transit(stanza, watchers, &held);
             self.send_to_observers(stanza);
             is_first
         };
+        if !held.is_empty() {
+            let token = DeliveryToken::default().with_transit(held);
+            self.router.adoption.backups.forward_when_mirrored(token);
+        }
         self.router.hooks.report_sent_presence(session, stanza, !is_first);
         if is_first {
             self.probe_contacts(session, &account, &contacts);
@@ -233,6 +238,11 @@ impl Presence {
     /// Sends a presence stanza to these accounts: to their sessions in this cluster, or to their
     /// servers. It overtakes no earlier stanza of its sender.
     pub(crate) fn broadcast(&self, stanza: &Stanza, accounts: Vec<BareJid>) {
+        self.broadcast_in_transit(stanza, accounts, &Transit::default());
+    }
+
+    /// Like [`Self::broadcast`], and keeps `transit` until the other nodes have the stanza.
+    fn broadcast_in_transit(&self, stanza: &Stanza, accounts: Vec<BareJid>, transit: &Transit) {
         let _choice = self.router.resumption.choices.begin();
         let absences = &self.router.adoption.absences;
         if absences.is_recording() && stanza.kind == Kind::Presence(PresenceType::Unavailable) {
@@ -265,11 +275,12 @@ impl Presence {
             let Some(guards) = guards else {
                 let next: NextStep =
                     |router, stanza, context| router.presence.send_to_account(stanza, context);
+                let token = DeliveryToken::default().with_transit(transit.clone());
                 self.router.order.send_in_order(
                     pair,
                     Way::Straight,
                     copy.clone(),
-                    RouteContext::default(),
+                    RouteContext { token, ..RouteContext::default() },
                     next,
                 );
                 continue;
@@ -281,7 +292,7 @@ impl Presence {
             }
         }
         for (owner, (accounts, guards)) in nodes {
-            self.send_in_transit(owner, stanza, &accounts, &Transit::of(guards));
+            self.send_in_transit(owner, stanza, &accounts, &Transit::of((guards, transit.clone())));
         }
     }
 
