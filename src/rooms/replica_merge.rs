@@ -1,6 +1,8 @@
 //! Merges the two copies of a room that existed during a network split.
 
 use jabiru_session_manager::dedup::DedupId;
+use jabiru_session_manager::session::SessionRef;
+use jabiru_xmpp::jid::Jid;
 
 use crate::affiliation::Role;
 use crate::handler::finish_step;
@@ -24,15 +26,44 @@ pub(crate) fn merge_replicas(
     other: RoomState,
     dedup_id: DedupId,
 ) -> RoomStep {
-    merge_replicas_by_row(state, other, None, dedup_id)
+    merge_replicas_by_row(state, other, None, |_, _, _| false, dedup_id)
+}
+
+/// Records in `state` the sessions with which its clients have gone on in `other`, and returns the
+/// changes. Otherwise the end of the former session would remove its successor from the room.
+/// `is_replaced` gets an address, its session in `state`, and its session in `other`.
+fn follow_moved_sessions(
+    state: &mut RoomState,
+    other: &RoomState,
+    is_replaced: impl Fn(&Jid, SessionRef, SessionRef) -> bool,
+) -> Vec<RoomChange> {
+    let mut changes = Vec::new();
+    for remote in other.occupants().flat_map(|occupant| &occupant.sessions) {
+        let Some(local) = state.occupant_by_jid(&remote.jid) else { continue };
+        let moved = local.sessions.iter().position(|session| {
+            let refs = session.session_ref.zip(remote.session_ref);
+            session.jid == remote.jid
+                && refs.is_some_and(|(ours, theirs)| {
+                    ours != theirs && is_replaced(&remote.jid, ours, theirs)
+                })
+        });
+        let Some(at) = moved else { continue };
+        let mut occupant = local.clone();
+        occupant.sessions[at].session_ref = remote.session_ref;
+        let change = RoomChange::Occupant(occupant);
+        state.apply(&change);
+        changes.push(change);
+    }
+    changes
 }
 
 /// As [`merge_replicas`]. `rows` are the room's row as `state` last knew it, and as it is with the
-/// changes of both sides.
+/// changes of both sides. For `is_replaced`, see [`follow_moved_sessions`].
 pub(super) fn merge_replicas_by_row(
     state: &mut RoomState,
     mut other: RoomState,
     rows: Option<(&StoredRoom, &StoredRoom)>,
+    is_replaced: impl Fn(&Jid, SessionRef, SessionRef) -> bool,
     dedup_id: DedupId,
 ) -> RoomStep {
     let was_persistent = state.stored.settings.is_persistent;
@@ -60,6 +91,7 @@ pub(super) fn merge_replicas_by_row(
         }
     }
     state.fork = None;
+    step.changes.extend(follow_moved_sessions(state, &other, is_replaced));
     let mut entered = Vec::new();
     for remote in other.occupants() {
         let local = state.occupant_by_nick(remote.address.resource()).cloned();

@@ -10,6 +10,7 @@ use jabiru_cluster::replicated::{Job, LoadFailed, Replicas, Replicated, Unfinish
 use jabiru_router::im::presence;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::{BoundSession, CONTINUED, SessionRef};
+use jabiru_session_manager::sessions::STAMP_STEP;
 use jabiru_util::supervision::for_each_caught;
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{Kind, PresenceType};
@@ -88,7 +89,9 @@ impl Replicated for MucService {
             let missed = missed_messages(&home.state, &theirs, self.config_of(&theirs.jid));
             let differ = theirs.stored != home.state.stored;
             let rows = home.local.row.content.as_ref().zip(row.as_ref());
-            let mut step = merge_replicas_by_row(&mut home.state, theirs, rows, rand::random());
+            let is_replaced = |jid: &Jid, ours, theirs| self.is_replaced(jid, ours, theirs);
+            let mut step =
+                merge_replicas_by_row(&mut home.state, theirs, rows, is_replaced, rand::random());
             // Without a common state, the row says what was confirmed. A node that has waited for
             // its disk may have confirmed a change after another node took the room over.
             if differ && step.row_before.is_none() && home.state.stored.settings.is_persistent {
@@ -149,6 +152,17 @@ impl MucService {
             *entry.row.jid == *jid.as_str()
                 && (entry.row.flags & CONTINUED != 0 || entry.owner == known.owner)
         })
+    }
+
+    /// Whether the session `ours` of `jid` has ended, or its client has gone on with `theirs`. An
+    /// adopted session that no client has resumed replaces no other.
+    fn is_replaced(&self, jid: &Jid, ours: SessionRef, theirs: SessionRef) -> bool {
+        let entries = self.modules.sessions.of(jid.bare_str());
+        let [ours, theirs] = [ours, theirs].map(|SessionRef { owner, number }| {
+            let entry = entries.iter().find(|entry| (entry.owner, entry.number) == (owner, number));
+            entry.map(|entry| entry.row.bound)
+        });
+        ours.is_none_or(|ours| theirs >= Some(ours.saturating_add(STAMP_STEP)))
     }
 
     /// Lets unavailable presence remove whichever session the room has recorded for its sender, if
