@@ -100,6 +100,10 @@ impl<R: Replicated> Replicas<R> {
             if self.become_home(key).await.is_err() {
                 return;
             }
+            // only members were asked, and a report can arrive before its node is one
+            if let Some(other) = reporter.filter(|other| !members.contains(*other)) {
+                self.merge_with_node(feature, key, other).await;
+            }
         } else if let Some(other) = reporter {
             self.merge_with_node(feature, key, other).await;
         }
