@@ -55,6 +55,25 @@ impl TempFile {
     }
 }
 
+/// A folder that all tests share, also those of later runs. If it is missing, `create` makes it.
+pub(super) fn made_once(name: &str, create: impl FnOnce(&Path)) -> PathBuf {
+    let root = Path::new(if jabiru_simulator::is_active() {
+        "/tmp"
+    } else {
+        concat!(env!("CARGO_MANIFEST_DIR"), "/target/tests")
+    });
+    let folder = root.join(name);
+    if !fs::exists(&folder) {
+        fs::create_dir_all(root).expect("writable");
+        let temporary = TempDir::new_in(root);
+        let created = temporary.path().join(name);
+        create(&created);
+        // if several processes create the files at the same time, all use those of the first
+        let _ = fs::rename(&created, &folder);
+    }
+    folder
+}
+
 /// The path of a file or folder of the repository. A simulation gets a copy on its disk.
 pub fn fixture(relative: impl AsRef<Path>) -> PathBuf {
     let real = Path::new(env!("CARGO_MANIFEST_DIR")).join(&relative);

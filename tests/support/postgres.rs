@@ -4,10 +4,11 @@
 //! `postgres` starts a server for them, `pgbouncer` one behind pgbouncer, and a URL names another.
 //! `JABIRU_DATABASE_CACHE` then sets `cache_bytes_max`.
 
+use std::cell::Cell;
 use std::fs;
 use std::io::Write;
 use std::net::TcpStream;
-use std::os::unix::fs::{MetadataExt, chown};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -15,6 +16,7 @@ use std::sync::LazyLock;
 
 use tempfile::NamedTempFile;
 
+use super::folders::made_once;
 use super::{STEP_TIME_MAX, deadline, free_port, wait_for};
 
 /// Runs a server until the test's end of the pipe closes, also if the test is killed. Then ends it
@@ -53,9 +55,53 @@ pub struct Pgbouncer {
 
 /// The user and the group of the servers, which refuse to run as root.
 fn server_user() -> Option<(u32, u32)> {
-    let is_root = fs::metadata("/proc/self").expect("Linux").uid() == 0;
-    let id = |flag| deadline::succeed(Command::new("id").args([flag, "postgres"]), "");
-    is_root.then(|| ["-u", "-g"].map(|flag| id(flag).trim().parse().expect("a number")).into())
+    static IDS: LazyLock<(u32, u32)> = LazyLock::new(|| {
+        let id = |flag| deadline::succeed(Command::new("id").args([flag, "postgres"]), "");
+        ["-u", "-g"].map(|flag| id(flag).trim().parse().expect("a number")).into()
+    });
+    (own_user() == 0).then(|| *IDS)
+}
+
+fn own_user() -> u32 {
+    fs::metadata("/proc/self").expect("Linux").uid()
+}
+
+/// Creates the data of a new server. `initdb` takes more CPU time than most tests, so a test's first
+/// server gets a copy. Further ones need system identifiers of their own.
+fn create_data(server: &Supervised) {
+    thread_local!(static HAS_COPY: Cell<bool> = const { Cell::new(false) });
+    if HAS_COPY.replace(true) {
+        return initdb(server);
+    }
+    let version = fs::metadata(program("initdb")).expect("a program").mtime();
+    let original = made_once(&format!("postgres-{}-{version}", own_user()), |folder| {
+        let server = Supervised::new();
+        initdb(&server);
+        copy_folder(&server.folder.join("data"), folder, None);
+    });
+    copy_folder(&original, &server.folder.join("data"), server_user());
+}
+
+fn initdb(server: &Supervised) {
+    let mut initdb = server.command(&program("initdb"));
+    initdb.args(["-D", "data", "-U", "jabiru", "-A", "trust", "-E", "UTF8", "--locale=C"]);
+    deadline::succeed(initdb.arg("--no-sync"), "");
+}
+
+fn copy_folder(from: &Path, to: &Path, owner: Option<(u32, u32)>) {
+    let (user, group) = owner.unzip();
+    fs::DirBuilder::new().mode(0o700).create(to).expect("writable");
+    chown(to, user, group).expect("our own folder");
+    for entry in fs::read_dir(from).expect("readable") {
+        let entry = entry.expect("readable");
+        let copy = to.join(entry.file_name());
+        if entry.file_type().expect("readable").is_dir() {
+            copy_folder(&entry.path(), &copy, owner);
+        } else {
+            fs::copy(entry.path(), &copy).expect("writable");
+            chown(copy, user, group).expect("our own file");
+        }
+    }
 }
 
 /// The path of a program of the newest PostgreSQL.
@@ -172,20 +218,7 @@ impl Postgres {
     /// `settings` are lines of `postgresql.conf`.
     pub fn start_with(settings: &str) -> Self {
         let mut postgres = Self { process: Supervised::new(), port: free_port() };
-        let mut initdb = postgres.process.command(&program("initdb"));
-        initdb.args([
-            "-D",
-            "data",
-            "-U",
-            "jabiru",
-            "-A",
-            "trust",
-            "-E",
-            "UTF8",
-            "--locale=C",
-            "--no-sync",
-        ]);
-        deadline::succeed(&mut initdb, "");
+        create_data(&postgres.process);
         postgres.configure("postgresql.conf", settings);
         postgres.run();
         postgres
