@@ -14,10 +14,9 @@ use tempfile::TempDir;
 
 use crate::accounts::check;
 use crate::domains::{add_account, has, log_in};
-use crate::old_servers::WITHOUT_BUSY_WAITING;
 use crate::support::deadline::{Deadline, lines};
 use crate::support::raw::{HEADER, Raw};
-use crate::support::{Nodes, STEP_TIME_MAX, free_port, run, wait_for};
+use crate::support::{Nodes, STEP_TIME_MAX, erlang, free_port, run, wait_for};
 
 /// Erlang code that reads one command per line, with its arguments separated by `|`, and prints the
 /// exit code after the command's output.
@@ -51,15 +50,13 @@ impl Ejabberd {
         );
         let at = |name: &str| folder.path().join(name);
         fs::write(at("ejabberd.yml"), config).expect("writable");
-        let mut child = Command::new("erl")
-            .args(WITHOUT_BUSY_WAITING)
+        let mut child = erlang::prepare(Command::new("erl"))
             .args(["-noshell", "+K", "true", "-mnesia", "dir"])
             .arg(format!("\"{}\"", at("data").display()))
             .args(["-ejabberd", "quiet", "true", "-s", "ejabberd", "-eval", COMMAND_LOOP])
             .env("EJABBERD_CONFIG_PATH", at("ejabberd.yml"))
             .env("EJABBERD_LOG_PATH", at("log"))
             .env("ERL_CRASH_DUMP", at("dump"))
-            .env("ERL_LIBS", "/usr/lib/x86_64-linux-gnu")
             .env("HOME", folder.path())
             .current_dir(folder.path())
             .stdin(Stdio::piped())

@@ -16,7 +16,7 @@ use tempfile::TempDir;
 
 use crate::support::deadline::{terminate, wait_for_exit_within};
 use crate::support::raw::{HEADER, Raw};
-use crate::support::{DOMAIN, STEP_TIME_MAX, free_port, wait_within};
+use crate::support::{DOMAIN, STEP_TIME_MAX, erlang, free_port, wait_within};
 
 /// Accounts per chat room.
 pub(super) const ACCOUNTS_PER_ROOM: usize = 100;
@@ -32,10 +32,6 @@ const EXPORT_TIME_MAX: Duration = Duration::from_secs(600);
 
 /// ejabberd prints this when it has started completely. It listens before that.
 const READY: &str = "ready for clients";
-
-/// Arguments of `erl`, whose busy waiting makes it several times slower beside other busy processes.
-pub(super) const WITHOUT_BUSY_WAITING: [&str; 6] =
-    ["+sbwt", "none", "+sbwtdcpu", "none", "+sbwtdio", "none"];
 
 /// A server of another project. Its data is in its folder.
 pub(super) struct OldServer {
@@ -101,15 +97,13 @@ impl OldServer {
              0 = ejabberd_ctl:process([\"export2sql\", \"{DOMAIN}\", \"{path}/move.sql\"]), \
              0 = ejabberd_ctl:process([\"export_piefxis\", \"{path}\"]), halt(0)."
         );
-        let mut command = Command::new("erl");
+        let mut command = erlang::prepare(Command::new("erl"));
         command
-            .args(WITHOUT_BUSY_WAITING)
             .args(["-noshell", "+K", "true", "-mnesia", "dir", &format!("\"{path}/data\"")])
             .args(["-eval", &script])
             .env("EJABBERD_CONFIG_PATH", "ejabberd.yml")
             .env("EJABBERD_LOG_PATH", "log")
             .env("ERL_CRASH_DUMP", "dump")
-            .env("ERL_LIBS", "/usr/lib/x86_64-linux-gnu")
             .env("HOME", &path)
             .stdin(Stdio::piped());
         OldServer::start(folder, port, command, READY)

@@ -11,6 +11,7 @@ pub mod component;
 pub mod crowds;
 pub mod deadline;
 pub mod disk;
+pub mod erlang;
 pub mod files;
 mod folders;
 mod node;

@@ -7,6 +7,7 @@ use std::process::{Child, Command, Stdio};
 
 use super::world::{CertificateFiles, World, wait_for_port};
 use crate::support::deadline::succeed;
+use crate::support::erlang;
 
 /// The server software.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -158,17 +159,14 @@ impl Peer {
         // stays
         let stay = "receive stop -> ok end";
         let expression = format!("spawn(fun()->{},{ready},{stay} end).", registrations.join(","));
-        let mut command = world.command(self.host, "erl");
+        let mut command = erlang::prepare(world.command(self.host, "erl"));
         command
-            // Erlang's busy waiting makes it several times slower beside other busy processes
-            .args(["+sbwt", "none", "+sbwtdcpu", "none", "+sbwtdio", "none"])
             .args(["-noinput", "+K", "true", "-mnesia", "dir"])
             .arg(format!("\"{}\"", self.folder.join("data").display()))
             .args(["-s", "ejabberd", "-eval", &expression])
             .env("EJABBERD_CONFIG_PATH", self.config())
             .env("EJABBERD_LOG_PATH", self.folder.join("log"))
             .env("ERL_CRASH_DUMP", self.folder.join("dump"))
-            .env("ERL_LIBS", "/usr/lib/x86_64-linux-gnu")
             .env("HOME", &self.folder)
             .current_dir(&self.folder)
             .stdin(Stdio::null());

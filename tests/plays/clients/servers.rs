@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 use super::connection::{ScenarioConnection, StepError, TIMEOUT};
 use super::scenario::{Participant, Transport};
-use crate::support::{Nodes, free_port, tls, wait_within};
+use crate::support::{Nodes, erlang, free_port, tls, wait_within};
 use crate::tree::HEADER;
 
 /// Longest time in which ejabberd or Prosody starts. With other work on two slow cores, ejabberd
@@ -73,15 +73,14 @@ impl TestServer {
 
     pub fn ejabberd() -> TestServer {
         TestServer::peer("ejabberd", "ejabberd.yml", ejabberd, |folder| {
-            let mut command = Command::new("erl");
+            let mut command = erlang::prepare(Command::new("erl"));
             command
                 .args(["-noinput", "+K", "true", "-mnesia", "dir"])
                 .arg(format!("\"{}\"", folder.join("data").display()))
                 .args(["-s", "ejabberd"])
                 .env("EJABBERD_CONFIG_PATH", folder.join("ejabberd.yml"))
                 .env("EJABBERD_LOG_PATH", folder.join("log"))
-                .env("ERL_CRASH_DUMP", folder.join("dump"))
-                .env("ERL_LIBS", "/usr/lib/x86_64-linux-gnu");
+                .env("ERL_CRASH_DUMP", folder.join("dump"));
             command
         })
     }
