@@ -47,6 +47,8 @@ impl Placement {
             );
             self.set("LD_PRELOAD", FAKETIME);
             self.set("DONT_FAKE_MONOTONIC", "1");
+            // with this library, their timed waits end at once, and they keep a core busy
+            self.set("_RJEM_MALLOC_CONF", "background_thread:false");
         }
     }
 
