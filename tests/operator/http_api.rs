@@ -499,6 +499,8 @@ fn answers_match_the_openapi_description() {
         .arg(root.join("tests/operator/schemathesis.toml"))
         .args(["run", &format!("http://127.0.0.1:{}/api/v1/openapi.json", ports[0])])
         .current_dir(nodes.folder.path())
+        // otherwise each request searches the environment for proxies
+        .env("no_proxy", "127.0.0.1")
         .env("SCHEMATHESIS_HOOKS", root.join("tests/operator/schemathesis_formats.py"))
         .env("PYTHONDONTWRITEBYTECODE", "1")
         .env("API_TOKEN", &all);

@@ -1,7 +1,12 @@
 """Values for the formats of the API's description that JSON Schema does not know."""
 
+import gc
+
 import schemathesis
 from hypothesis import strategies as st
+
+# by default, Python looks for garbage after 700 allocations
+gc.set_threshold(200_000)
 
 NAME = st.just("romeo") | st.from_regex(r"[a-z0-9äλ中_.-]{1,20}", fullmatch=True)
 SERVED = st.sampled_from(["localhost", "other.localhost"])
