@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use jabiru_simulator::{is_active as is_simulated, network as simulated};
 
-use crate::support::Placement;
 use crate::support::deadline::{output, succeed, wait_for_exit};
+use crate::support::{Placement, free_port};
 
 /// The names of all namespaces and bridges begin with this and the process id, so that later runs
 /// can remove what a killed run has left.
@@ -51,8 +51,9 @@ impl TestNetwork {
         }
         remove_leftovers();
         let (process, network) = (std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
-        let number = process.wrapping_mul(7).wrapping_add(network).to_le_bytes();
-        let subnet = [10, 64 + number[1] % 64, number[0]];
+        // no test that runs at the same time has this number
+        let [high, low] = free_port().to_be_bytes();
+        let subnet = [10, 64 + high, low];
         let network = TestNetwork { name: format!("{PREFIX}{process}-{network}"), subnet, count };
         let bridge = network.name.as_str();
         run("ip", &["link", "add", bridge, "type", "bridge"]);
