@@ -69,6 +69,7 @@ fn invalid_stream_headers_are_refused() {
 /// much space, and fit into no frame between nodes.
 #[test]
 fn largest_stanza_reaches_another_node() {
+    simulated!();
     let mut nodes = Nodes::prepare(2, "");
     for node in &mut nodes.list {
         node.configure("[c2s]\n", "[c2s]\nstanza_bytes_max = \"512KiB\"\n");

@@ -172,6 +172,7 @@ fn invalid_frames_close_the_websocket() {
 
 #[test]
 fn fragmented_messages_and_pings() {
+    simulated!();
     let (nodes, port) = start_with_plain_port("ping_interval = \"1s\"", "");
     // the second node sends no ping in between
     let Raw::Web(mut web) = Raw::web(&nodes.list[1]) else { panic!("not a WebSocket") };

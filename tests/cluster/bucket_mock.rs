@@ -1,4 +1,5 @@
 //! A bucket that misbehaves, and the services that give the keys of roles: one mock on loopback.
+//! The S3 client opens its own sockets, so these tests cannot be simulated.
 
 use std::collections::BTreeMap;
 use std::fs;

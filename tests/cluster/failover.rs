@@ -4,6 +4,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use jabiru_simulator::simulated;
+
 use crate::support::client::{TlsMode, XmppClient, address};
 use crate::support::raw::Raw;
 use crate::support::{DOMAIN, Nodes, wait_for};
@@ -149,8 +151,9 @@ async fn killed_node_loses_no_message() {
     assert!(again.read_until(body).contains(body));
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn nodes_start_in_any_order() {
+#[test]
+fn nodes_start_in_any_order() {
+    simulated!();
     for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
         let mut nodes = Nodes::prepare(3, "");
         for at in order {

@@ -13,6 +13,7 @@ use jabiru::cluster::keyring::Keyring;
 use jabiru::cluster::node::{ClusterNode, NodeId};
 use jabiru::router::envelope::{EnvelopeCommand, EnvelopeHeader};
 use jabiru::xmpp::jid::Jid;
+use jabiru_simulator::simulated;
 
 use crate::driver::start_at_free_port;
 use crate::support::raw::{Raw, open_and_close};
@@ -49,7 +50,7 @@ impl SimulatedPeer {
     }
 
     /// The command with the next presence of `from`, if it comes in time.
-    async fn next_presence_from(&mut self, from: &str) -> Option<EnvelopeCommand> {
+    fn next_presence_from(&mut self, from: &str) -> Option<EnvelopeCommand> {
         let presence = async {
             while let Some(event) = self.events.next().await {
                 let (body, ack_duty) = match event {
@@ -71,7 +72,8 @@ impl SimulatedPeer {
             }
             None
         };
-        tokio::time::timeout(STEP_TIME_MAX, presence).await.unwrap_or_default()
+        let runtime = jabiru_host::runtime::current_thread().build().expect("a runtime");
+        runtime.block_on(async { tokio::time::timeout(STEP_TIME_MAX, presence).await.ok()? })
     }
 
     /// Publishes the row of an old session of juliet.
@@ -100,38 +102,41 @@ fn with_phone_online() -> (Nodes, SimulatedPeer, Raw) {
     (nodes, peer, phone)
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn presence_reaches_a_session_whose_row_arrives_late() {
+#[test]
+fn presence_reaches_a_session_whose_row_arrives_late() {
+    simulated!();
     let (_nodes, mut peer, _phone) = with_phone_online();
     // an old session sends no probe, and its node no longer checks its presence
     peer.publish_session();
     let account = Jid::parse(&format!("juliet@{DOMAIN}")).expect("an address");
-    match peer.next_presence_from(&format!("juliet@{DOMAIN}/phone")).await {
+    match peer.next_presence_from(&format!("juliet@{DOMAIN}/phone")) {
         Some(EnvelopeCommand::Presence(accounts)) => assert_eq!(accounts, [account]),
         other => panic!("no presence for the account: {other:?}"),
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn presence_is_sent_once_to_a_session_whose_probe_arrives_late() {
+#[test]
+fn presence_is_sent_once_to_a_session_whose_probe_arrives_late() {
+    simulated!();
     let (_nodes, mut peer, _phone) = with_phone_online();
     // the node has to wait for its barrier, however long the probe takes
     peer.publish_session();
-    tokio::time::sleep(Duration::from_millis(1_200)).await;
+    std::thread::sleep(Duration::from_millis(1_200));
     let probe = format!("<presence from='juliet@{DOMAIN}/balcony' type='probe'/>");
     let account = Jid::parse(&format!("juliet@{DOMAIN}")).expect("an address");
     let header = EnvelopeHeader::new(EnvelopeCommand::AnswerProbe(vec![account]), 1);
     let node = peer.cluster.members().others().next().expect("the real node").node.id;
     peer.cluster.deliver(node, header.pack(&probe.into()));
-    let first = peer.next_presence_from(&format!("juliet@{DOMAIN}/phone")).await;
+    let first = peer.next_presence_from(&format!("juliet@{DOMAIN}/phone"));
     assert!(
         matches!(first, Some(EnvelopeCommand::Sessions(_))),
         "not the answer to the probe: {first:?}"
     );
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn node_whose_rows_never_arrive_delays_one_login_only() {
+#[test]
+fn node_whose_rows_never_arrive_delays_one_login_only() {
+    simulated!();
     let nodes = Nodes::start(1);
     let users = ["romeo", "juliet", "nurse"];
     users.iter().for_each(|user| nodes.account(user, "secret"));
@@ -155,8 +160,9 @@ async fn node_whose_rows_never_arrive_delays_one_login_only() {
     assert!(second < first / 2, "the first took {first:?}, the second {second:?}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn clients_of_a_node_that_joins_slowly_go_to_another() {
+#[test]
+fn clients_of_a_node_that_joins_slowly_go_to_another() {
+    simulated!();
     let mut nodes = Nodes::prepare(2, "");
     let address = format!("127.0.0.1:{}", nodes.list[0].ports.plain);
     nodes.list[0].configure("[c2s]", &format!("[c2s]\npublic_address = \"{address}\""));

@@ -6,6 +6,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use jabiru_simulator::simulated;
+
 use crate::crowd::{self, Instance, Plan, Requester, Tally};
 use crate::support::{self, Nodes, STEP_TIME_MAX};
 
@@ -38,6 +40,7 @@ fn checked_instance(requester: &Requester, tally: &Tally) -> Option<String> {
 
 #[test]
 fn requests_are_answered_once_while_instances_and_a_node_are_killed() {
+    simulated!();
     let mut nodes = Nodes::start_with(3, CONFIG);
     for number in 0..CLIENTS {
         nodes.account(&format!("user{number}"), "s3cret");

@@ -369,6 +369,7 @@ fn biboumi_gateway_connects_users_of_three_nodes() {
 
 #[test]
 fn direct_tls_and_proxy_protocol() {
+    simulated!();
     let (tls, proxy) = (support::free_port(), support::free_port());
     let extra = format!(
         "[component.proxy_protocol]\nlisten = [\"127.0.0.1:{proxy}\"]\ntrusted = [\"127.0.0.0/8\"]\n{CONFIG}"

@@ -93,6 +93,7 @@ fn median(times: impl Iterator<Item = Duration>) -> Duration {
 
 #[test]
 fn messages_to_a_silent_client_are_safe_within_a_second() {
+    simulated!();
     // a long timeout, so that no message is stored merely because the connection timed out
     let mut nodes = start(3, "acknowledgement_timeout = \"5m\"");
     nodes.account("tybalt", "tyb4lt");

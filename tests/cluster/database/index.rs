@@ -1,6 +1,8 @@
 //! Removals and background jobs find their rows by the index, in either store, whatever has written
 //! those rows.
 
+use jabiru_simulator::simulated;
+
 use super::*;
 use crate::support::population::{self, CIRCLE, jid, user};
 use crate::support::wait_for;
@@ -37,6 +39,7 @@ fn start_erasing_soon(node: &mut Node) {
 
 #[test]
 fn start_removal_and_erasure_read_few_rows_of_a_restored_embedded_store() {
+    simulated!();
     const ACCOUNTS: usize = 200;
     let source = start(1, "[archive]\n[database]\n", &[]);
     population::import(&source.list[0], 0..CIRCLE);

@@ -35,6 +35,7 @@ fn blocked_deliveries_are_reported() {
 
 #[test]
 fn nodes_without_a_link_use_a_third() {
+    simulated!();
     run_alone(async {
         let mut scenario = Scenario::begin(3).await;
         scenario.cut_pair(0, 2);

@@ -8,13 +8,14 @@ use super::flood::{Flood, FloodResult};
 use super::scenario::Scenario;
 use super::{LATENCY_MAX, reports_problem, run_alone, seconds};
 use crate::support::disk::SmallDisk;
-use crate::support::{DOMAIN, Nodes};
+use crate::support::{DOMAIN, Nodes, tempdir};
 
 /// Maximum latency of messages to accounts whose home node is frozen.
 const TAKEOVER_TIME_MAX: Duration = seconds(2);
 
 #[test]
 fn killed_node_returns() {
+    simulated!();
     run_alone(async {
         let mut scenario = Scenario::begin(3).await;
         scenario.kill(1);
@@ -32,8 +33,12 @@ fn node_is_frozen_for_a_second() {
 
 #[test]
 fn node_is_frozen_for_long() {
-    let time = std::env::var("JABIRU_STANDSTILL").ok().and_then(|time| time.parse().ok());
-    run_alone(freeze(time.unwrap_or(5)));
+    // a longer freeze also tests the kernel's buffers and timeouts
+    if let Ok(time) = std::env::var("JABIRU_STANDSTILL") {
+        return run_alone(freeze(time.parse().expect("seconds")));
+    }
+    simulated!();
+    run_alone(freeze(5));
 }
 
 #[test]
@@ -135,10 +140,12 @@ fn one_client_floods_another() {
 
 #[test]
 fn slow_disk() {
+    simulated!();
     run_alone(async {
         let mut slow = None;
         let prepare = |nodes: &mut Nodes| {
-            slow = Some(nodes.list[1].placement.slow_disk(nodes.folder.path()));
+            let node = &mut nodes.list[1];
+            slow = Some(node.placement.slow_disk(&node.folder));
         };
         let mut scenario = Scenario::begin_with(3, prepare).await;
         let baseline = scenario.record_baseline().await;
@@ -154,8 +161,9 @@ fn slow_disk() {
 
 #[test]
 fn full_disk() {
+    simulated!();
     run_alone(async {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempdir();
         let Some(disk) = SmallDisk::mount(folder.path(), "8m") else { return };
         let config = format!("[server]\ndata_dir = {:?}", folder.path());
         let prepare = |nodes: &mut Nodes| nodes.list[1].configure("[server]", &config);

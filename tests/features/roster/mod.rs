@@ -4,7 +4,7 @@
 //! appear when the node is back. In this case the two accounts remove each other, and begin again.
 //!
 //! `JABIRU_CHANGES=n` makes about n changes, `JABIRU_KILLS=n` kills a node in n of ten rounds, and
-//! `JABIRU_SEED=n` repeats the random choices.
+//! `JABIRU_SEED=n` makes other random choices.
 
 mod model;
 mod person;
@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
+use jabiru_simulator::simulated;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
@@ -160,11 +161,10 @@ fn remove_each_other(clients: &mut [RosterClient; 2]) {
 
 #[test]
 fn random_subscription_changes_follow_rfc_6121() {
+    simulated!();
     let changes = number_from_env("JABIRU_CHANGES", 1_000);
     let kills = number_from_env("JABIRU_KILLS", 0).min(10) as f64 / 10.0;
-    let seed = number_from_env("JABIRU_SEED", rand::random::<u32>() as usize);
-    println!("JABIRU_SEED={seed}");
-    let mut random = StdRng::seed_from_u64(seed as u64);
+    let mut random = StdRng::seed_from_u64(jabiru_simulator::seed());
     let mut nodes = Nodes::start(3);
     let users: Vec<String> = (0..ACCOUNTS).map(|at| format!("p{at}")).collect();
     users.iter().for_each(|user| nodes.account(user, "secret"));

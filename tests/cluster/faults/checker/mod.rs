@@ -3,7 +3,7 @@
 //! (`run`). Then one verdict is given over all histories (`verdict`). On PostgreSQL (`database`),
 //! there are also senders who leave, and changes of accounts and rooms (`errands`).
 //!
-//! The tests here use real processes; `simulated` has those on the simulation.
+//! Most tests here use real processes; `simulated` has the random schedules on the simulation.
 //! `JABIRU_SEEDS=0..300` chooses the schedules of `random_schedules`, `JABIRU_FAULTS=Freeze,Split`
 //! the faults of these and of `each_fault_alone`, and `JABIRU_PROGRAM` another build of the server.
 //! Only a debug build can be made to erase deleted texts within seconds.
@@ -25,6 +25,8 @@ mod verdict;
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::panic::catch_unwind;
+
+use jabiru_simulator::simulated;
 
 use self::schedule::{Fault, Schedule};
 use self::verdict::{Invariant, Violation};
@@ -90,6 +92,7 @@ fn archives_survive_a_split_and_a_kill() {
 
 #[test]
 fn archives_survive_the_kill_of_all_nodes_and_forget_a_removed_account() {
+    simulated!();
     check_all([Schedule::of(3, &[Fault::RemoveAccount, Fault::KillAll])], &PROMISED);
 }
 
@@ -112,6 +115,7 @@ fn each_fault_alone() {
 
 #[test]
 fn devices_do_not_notice_a_stop_or_a_kill() {
+    simulated!();
     let invariants = [&PROMISED[..], &[Invariant::Seamless]].concat();
     let schedules = [Fault::StopRestart, Fault::KillRestart].map(|fault| Schedule::of(3, &[fault]));
     check_all(schedules, &invariants);

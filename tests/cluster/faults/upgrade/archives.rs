@@ -1,7 +1,7 @@
 //! Archives stay complete while the nodes of the older build are replaced, and while one is replaced
 //! by an older node again.
 
-use crate::faults::lock_tests;
+use super::with_older_build;
 use crate::support::raw::Raw;
 use crate::support::{DOMAIN, Node, Nodes, wait_for};
 
@@ -70,28 +70,29 @@ fn replace(nodes: &mut Nodes, at: usize, set_build: fn(&mut Node)) {
 
 #[test]
 fn archives_survive_a_rolling_upgrade_and_an_older_node() {
-    let _guard = lock_tests();
-    let mut nodes = Nodes::prepare(3, "[archive]\nenabled = true");
-    nodes.list.iter_mut().for_each(super::use_older_build);
-    nodes.list.iter_mut().for_each(Node::start);
-    nodes.wait_until_all_agree();
-    for user in 0..USERS {
-        nodes.account(&format!("u{user}"), &format!("u{user}"));
-    }
-    send_messages(&nodes.list[0], 0);
-    check_archives(&nodes, 10);
-    for (at, from) in [(1, 10), (0, 20), (2, 30)] {
-        replace(&mut nodes, at, super::use_this_build);
-        send_messages(&nodes.list[at], from);
-        check_archives(&nodes, from + 10);
-    }
-    send_messages(&nodes.list[0], 40);
-    check_archives(&nodes, 50);
-    let has_log = |node: &Node| node.metric("jabiru_archive_bytes") > 0.0;
-    wait_for("the log of archives is used", || nodes.list.iter().all(has_log));
-    replace(&mut nodes, 1, super::use_older_build);
-    send_messages(&nodes.list[1], 50);
-    send_messages(&nodes.list[0], 60);
-    replace(&mut nodes, 1, super::use_this_build);
-    check_archives(&nodes, 70);
+    with_older_build(|| {
+        let mut nodes = Nodes::prepare(3, "[archive]\nenabled = true");
+        nodes.list.iter_mut().for_each(super::use_older_build);
+        nodes.list.iter_mut().for_each(Node::start);
+        nodes.wait_until_all_agree();
+        for user in 0..USERS {
+            nodes.account(&format!("u{user}"), &format!("u{user}"));
+        }
+        send_messages(&nodes.list[0], 0);
+        check_archives(&nodes, 10);
+        for (at, from) in [(1, 10), (0, 20), (2, 30)] {
+            replace(&mut nodes, at, super::use_this_build);
+            send_messages(&nodes.list[at], from);
+            check_archives(&nodes, from + 10);
+        }
+        send_messages(&nodes.list[0], 40);
+        check_archives(&nodes, 50);
+        let has_log = |node: &Node| node.metric("jabiru_archive_bytes") > 0.0;
+        wait_for("the log of archives is used", || nodes.list.iter().all(has_log));
+        replace(&mut nodes, 1, super::use_older_build);
+        send_messages(&nodes.list[1], 50);
+        send_messages(&nodes.list[0], 60);
+        replace(&mut nodes, 1, super::use_this_build);
+        check_archives(&nodes, 70);
+    });
 }

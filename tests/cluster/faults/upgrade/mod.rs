@@ -17,6 +17,8 @@ use base64::engine::general_purpose::STANDARD;
 use jabiru::cluster::protocol::Protocol;
 use jabiru::sasl::credentials::{Credentials, Iterations};
 use jabiru::sasl::hash::HashFunction;
+use jabiru_host::fs;
+use jabiru_simulator::simulated;
 
 use self::belongings::AccountData;
 use crate::faults::load::{Endpoint, Load, Phase};
@@ -36,6 +38,16 @@ const CHAT_TIME: Duration = Duration::from_millis(1_500);
 
 const DEFAULT_CONFIG: &str = "cookie_file = \"../cookie\"";
 const OLDEST_PROTOCOL_CONFIG: &str = "cookie_file = \"../cookie\"\nprotocol_max = 4";
+
+/// Runs a test on the simulation, unless the older build is another program.
+fn with_older_build(test: fn()) {
+    if std::env::var_os("JABIRU_BEFORE").is_some() {
+        let _guard = lock_tests();
+        return test();
+    }
+    simulated!();
+    test();
+}
 
 /// Lets a stopped node use the older build.
 fn use_older_build(node: &mut Node) {
@@ -86,9 +98,10 @@ fn all_agree_on_sessions(nodes: &Nodes, count: usize) -> bool {
 
 #[test]
 fn rolling_upgrade_while_users_chat() {
-    let _guard = lock_tests();
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    runtime.block_on(upgrade_one_by_one());
+    with_older_build(|| {
+        let runtime = jabiru_host::runtime::multi_thread().build().expect("a runtime");
+        runtime.block_on(upgrade_one_by_one());
+    });
 }
 
 async fn upgrade_one_by_one() {
@@ -175,85 +188,88 @@ async fn upgrade_one_by_one() {
 /// The only node that still has the token is of the older build.
 #[test]
 fn login_token_survives_on_an_older_node() {
-    let _guard = lock_tests();
-    let mut nodes = Nodes::prepare(3, "");
-    use_older_build(&mut nodes.list[0]);
-    nodes.list[..2].iter_mut().for_each(Node::start);
-    nodes.wait_until_those_agree(&[0, 1]);
-    nodes.account("romeo", "r0m30");
-    let device = "<user-agent id='phone'/>";
-    let token_request = "<request-token xmlns='urn:xmpp:fast:0' mechanism='HT-SHA-256-NONE'/>";
-    let mut romeo = Raw::direct(&nodes.list[1]);
-    romeo.send_sasl2(("PLAIN", b"\0romeo\0r0m30"), &format!("{device}{token_request}"));
-    let received = romeo.read_until("</success>");
-    let (_, token) = received.split_once(" token='").expect("a token");
-    let token = token.split('\'').next().expect("the end of the token");
-    drop(romeo);
-    nodes.list[1].kill();
-    nodes.list[2].start();
-    nodes.wait_until_those_agree(&[0, 2]);
-    let mut romeo = Raw::direct(&nodes.list[2]);
-    romeo.send_fast_token("romeo", token, &format!("{device}<fast xmlns='urn:xmpp:fast:0'/>"));
-    romeo.read_until("<authorization-identifier>romeo@localhost<");
+    with_older_build(|| {
+        let mut nodes = Nodes::prepare(3, "");
+        use_older_build(&mut nodes.list[0]);
+        nodes.list[..2].iter_mut().for_each(Node::start);
+        nodes.wait_until_those_agree(&[0, 1]);
+        nodes.account("romeo", "r0m30");
+        let device = "<user-agent id='phone'/>";
+        let token_request = "<request-token xmlns='urn:xmpp:fast:0' mechanism='HT-SHA-256-NONE'/>";
+        let mut romeo = Raw::direct(&nodes.list[1]);
+        romeo.send_sasl2(("PLAIN", b"\0romeo\0r0m30"), &format!("{device}{token_request}"));
+        let received = romeo.read_until("</success>");
+        let (_, token) = received.split_once(" token='").expect("a token");
+        let token = token.split('\'').next().expect("the end of the token");
+        drop(romeo);
+        nodes.list[1].kill();
+        nodes.list[2].start();
+        nodes.wait_until_those_agree(&[0, 2]);
+        let mut romeo = Raw::direct(&nodes.list[2]);
+        romeo.send_fast_token("romeo", token, &format!("{device}<fast xmlns='urn:xmpp:fast:0'/>"));
+        romeo.read_until("<authorization-identifier>romeo@localhost<");
+    });
 }
 
 /// Data of operators and users that a new node has written survives on an older one, also while no
 /// other node runs.
 #[test]
 fn newer_settings_survive_on_an_older_node() {
-    let _guard = lock_tests();
-    let mut nodes = Nodes::prepare(3, "");
-    use_older_build(&mut nodes.list[0]);
-    nodes.list[..2].iter_mut().for_each(Node::start);
-    nodes.wait_until_those_agree(&[0, 1]);
-    for user in ["romeo", "juliet", "tybalt"] {
-        nodes.account(user, user);
-    }
-    let node = &nodes.list[1];
-    for args in [
-        &["invite", "--domain", DOMAIN, "--contact", "romeo@localhost"][..],
-        &["group", "add", "Staff", "romeo@localhost", "juliet@localhost"],
-        &["api", "token", "add", "billing", "--scope", "accounts:read"],
-        &["block", "spam.example"],
-        &["block", "192.0.2.7", "--for", "1d"],
-    ] {
-        node.jabiru(args, "");
-    }
-    let mut juliet = Raw::direct(node);
-    juliet.bind("juliet", "juliet", "home");
-    juliet.send(
+    with_older_build(|| {
+        let mut nodes = Nodes::prepare(3, "");
+        use_older_build(&mut nodes.list[0]);
+        nodes.list[..2].iter_mut().for_each(Node::start);
+        nodes.wait_until_those_agree(&[0, 1]);
+        for user in ["romeo", "juliet", "tybalt"] {
+            nodes.account(user, user);
+        }
+        let node = &nodes.list[1];
+        for args in [
+            &["invite", "--domain", DOMAIN, "--contact", "romeo@localhost"][..],
+            &["group", "add", "Staff", "romeo@localhost", "juliet@localhost"],
+            &["api", "token", "add", "billing", "--scope", "accounts:read"],
+            &["block", "spam.example"],
+            &["block", "192.0.2.7", "--for", "1d"],
+        ] {
+            node.jabiru(args, "");
+        }
+        let mut juliet = Raw::direct(node);
+        juliet.bind("juliet", "juliet", "home");
+        juliet.send(
         b"<iq type='set' id='b'><block xmlns='urn:xmpp:blocking'><item jid='x@spam.example'>\
           <report xmlns='urn:xmpp:reporting:1' reason='urn:xmpp:reporting:spam'/></item></block></iq>",
     );
-    juliet.read_until("id='b'");
-    let lists = |node: &Node| {
-        let lists: [&[&str]; 5] = [
-            &["invite", "list", "--json"],
-            &["group", "list", "Staff", "--json"],
-            &["api", "token", "list", "--json"],
-            &["block", "--json"],
-            &["reports", "--json"],
-        ];
-        lists.map(|args| node.jabiru(args, ""))
-    };
-    let before = lists(node);
-    for (list, part) in before.iter().zip(["romeo", "juliet", "billing", "192.0.2.7", "x@spam"]) {
-        assert!(list.contains(part), "{list}");
-    }
+        juliet.read_until("id='b'");
+        let lists = |node: &Node| {
+            let lists: [&[&str]; 5] = [
+                &["invite", "list", "--json"],
+                &["group", "list", "Staff", "--json"],
+                &["api", "token", "list", "--json"],
+                &["block", "--json"],
+                &["reports", "--json"],
+            ];
+            lists.map(|args| node.jabiru(args, ""))
+        };
+        let before = lists(node);
+        for (list, part) in before.iter().zip(["romeo", "juliet", "billing", "192.0.2.7", "x@spam"])
+        {
+            assert!(list.contains(part), "{list}");
+        }
 
-    nodes.list[1].kill();
-    nodes.wait_until_those_agree(&[0]);
-    nodes.list[0].jabiru(&["user", "remove", "tybalt@localhost"], "");
-    nodes.list[0].stop();
-    nodes.list[0].start();
-    nodes.list[2].start();
-    nodes.wait_until_those_agree(&[0, 2]);
-    assert_eq!(lists(&nodes.list[2]), before);
-    let mut romeo = Raw::direct(&nodes.list[2]);
-    romeo.bind("romeo", "romeo", "home");
-    romeo.send(b"<iq type='get' id='r'><query xmlns='jabber:iq:roster'/></iq>");
-    let roster = romeo.read_until("</query>");
-    assert!(roster.contains("juliet@localhost"), "{roster}");
+        nodes.list[1].kill();
+        nodes.wait_until_those_agree(&[0]);
+        nodes.list[0].jabiru(&["user", "remove", "tybalt@localhost"], "");
+        nodes.list[0].stop();
+        nodes.list[0].start();
+        nodes.list[2].start();
+        nodes.wait_until_those_agree(&[0, 2]);
+        assert_eq!(lists(&nodes.list[2]), before);
+        let mut romeo = Raw::direct(&nodes.list[2]);
+        romeo.bind("romeo", "romeo", "home");
+        romeo.send(b"<iq type='get' id='r'><query xmlns='jabber:iq:roster'/></iq>");
+        let roster = romeo.read_until("</query>");
+        assert!(roster.contains("juliet@localhost"), "{roster}");
+    });
 }
 
 /// Number of imported accounts; each node is the home node of some.
@@ -264,7 +280,7 @@ fn write_export(folder: &Path, name: &str, users: &str) -> String {
     let path = folder.join(name);
     let host = format!("<host jid='{DOMAIN}'>{users}</host>");
     let text = format!("<server-data xmlns='urn:xmpp:pie:0'>{host}</server-data>");
-    std::fs::write(&path, text).expect("writable");
+    fs::write(&path, text).expect("writable");
     path.to_str().expect("a UTF-8 path").to_owned()
 }
 
@@ -288,49 +304,51 @@ fn user_with_sha1_keys(name: &str, password: &str) -> String {
 /// reach them there.
 #[test]
 fn imported_accounts_are_used_on_an_older_node() {
-    let _guard = lock_tests();
-    let mut nodes = Nodes::prepare(3, "");
-    use_older_build(&mut nodes.list[0]);
-    nodes.list.iter_mut().for_each(Node::start);
-    nodes.wait_until_all_agree();
-    let user = |number: usize| {
-        format!(
-            "<user name='u{number}' password='secret'><query xmlns='jabber:iq:roster'>\
+    with_older_build(|| {
+        let mut nodes = Nodes::prepare(3, "");
+        use_older_build(&mut nodes.list[0]);
+        nodes.list.iter_mut().for_each(Node::start);
+        nodes.wait_until_all_agree();
+        let user = |number: usize| {
+            format!(
+                "<user name='u{number}' password='secret'><query xmlns='jabber:iq:roster'>\
              <item jid='friend@{DOMAIN}' subscription='both'/></query><offline-messages>\
              <message xmlns='jabber:client' from='friend@{DOMAIN}' type='chat'><body>waiting</body>\
              </message></offline-messages></user>"
-        )
-    };
-    let folder = tempfile::tempdir().expect("a folder");
-    let export = write_export(folder.path(), "whole", &(0..IMPORTED).map(user).collect::<String>());
-    let sha1 = write_export(folder.path(), "sha1", &user_with_sha1_keys("hashed", "secret"));
-    let summary = nodes.list[1].jabiru(&["import", &export], "");
-    assert_eq!(summary, format!("{IMPORTED} accounts taken over\n"));
-    assert_eq!(nodes.list[1].jabiru(&["import", &sha1], ""), "1 account taken over\n");
-    nodes.wait_until_all_agree();
-    Raw::direct(&nodes.list[0]).bind("hashed", "secret", "home");
+            )
+        };
+        let folder = support::tempdir();
+        let export =
+            write_export(folder.path(), "whole", &(0..IMPORTED).map(user).collect::<String>());
+        let sha1 = write_export(folder.path(), "sha1", &user_with_sha1_keys("hashed", "secret"));
+        let summary = nodes.list[1].jabiru(&["import", &export], "");
+        assert_eq!(summary, format!("{IMPORTED} accounts taken over\n"));
+        assert_eq!(nodes.list[1].jabiru(&["import", &sha1], ""), "1 account taken over\n");
+        nodes.wait_until_all_agree();
+        Raw::direct(&nodes.list[0]).bind("hashed", "secret", "home");
 
-    for number in 0..IMPORTED {
-        let (name, node) = (format!("u{number}"), &nodes.list[1 + number % 2]);
-        let contact = ["late", DOMAIN, "Late", "", "none"];
-        let add = [&["ctl", "add_rosteritem", &name, DOMAIN], &contact[..]].concat();
-        node.jabiru(&add, "");
-        node.jabiru(&["ctl", "change_password", &name, DOMAIN, "new"], "");
-        let mut client = Raw::direct(&nodes.list[0]);
-        client.bind(&name, "new", "home");
-        client.send(b"<iq type='get' id='r'><query xmlns='jabber:iq:roster'/></iq>");
-        let roster = client.read_until("</query>");
-        assert!(["friend@", "late@"].iter().all(|part| roster.contains(part)), "{roster}");
-        client.send(b"<presence/>");
-        let received = client.read_until("waiting</body>");
-        assert!(received.contains("waiting</body>"), "the stream has ended: {received}");
-    }
+        for number in 0..IMPORTED {
+            let (name, node) = (format!("u{number}"), &nodes.list[1 + number % 2]);
+            let contact = ["late", DOMAIN, "Late", "", "none"];
+            let add = [&["ctl", "add_rosteritem", &name, DOMAIN], &contact[..]].concat();
+            node.jabiru(&add, "");
+            node.jabiru(&["ctl", "change_password", &name, DOMAIN, "new"], "");
+            let mut client = Raw::direct(&nodes.list[0]);
+            client.bind(&name, "new", "home");
+            client.send(b"<iq type='get' id='r'><query xmlns='jabber:iq:roster'/></iq>");
+            let roster = client.read_until("</query>");
+            assert!(["friend@", "late@"].iter().all(|part| roster.contains(part)), "{roster}");
+            client.send(b"<presence/>");
+            let received = client.read_until("waiting</body>");
+            assert!(received.contains("waiting</body>"), "the stream has ended: {received}");
+        }
+    });
 }
 
 /// A configuration of version 0.1.0 may name protocol 3.
 #[test]
 fn protocols_that_are_gone_count_as_the_oldest() {
-    let _guard = lock_tests();
+    simulated!();
     let mut nodes = Nodes::prepare(2, "");
     nodes.list[0].configure(DEFAULT_CONFIG, &OLDEST_PROTOCOL_CONFIG.replace('4', "3"));
     nodes.list.iter_mut().for_each(Node::start);
