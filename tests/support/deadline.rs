@@ -57,7 +57,12 @@ pub fn wait_within(time: Duration, what: &str, mut condition: impl FnMut() -> bo
 
 /// Sleeps between two checks of a state. A long wait makes few checks, and ends at most a tenth late.
 pub fn pause(waiting_since: Instant) {
-    std::thread::sleep((waiting_since.elapsed() / 10).clamp(PAUSE_MIN, PAUSE_MAX));
+    std::thread::sleep(pause_time(waiting_since));
+}
+
+/// The length of a [`pause`], for asynchronous waits.
+pub fn pause_time(waiting_since: Instant) -> Duration {
+    (waiting_since.elapsed() / 10).clamp(PAUSE_MIN, PAUSE_MAX)
 }
 
 /// Waits for the next incoming connection.

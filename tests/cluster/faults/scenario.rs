@@ -13,6 +13,7 @@ use super::history::Time;
 use super::invariants;
 use super::load::{Endpoint, Load, Phase};
 use super::net::{TestNetwork, run};
+use crate::support::deadline::pause_time;
 use crate::support::{DOMAIN, Nodes, STEP_TIME_MAX, succeed, wait_for};
 
 /// Number of users that are connected from the beginning. Each is a contact of one other.
@@ -63,7 +64,7 @@ impl Scenario {
             let begin = Instant::now();
             while !(is_healthy(node, count) && serving_node_count(node) == Some(count)) {
                 assert!(begin.elapsed() < STEP_TIME_MAX, "no agreement: {:?}", node.verdict());
-                tokio::time::sleep(Duration::from_millis(10)).await;
+                tokio::time::sleep(pause_time(begin)).await;
             }
         }
         for user in 0..USERS + OFFLINE_USERS {
@@ -110,7 +111,7 @@ impl Scenario {
         let begin = Instant::now();
         while !condition(self) {
             assert!(begin.elapsed() < STEP_TIME_MAX, "timed out waiting for: {what}");
-            tokio::time::sleep(Duration::from_millis(10)).await;
+            tokio::time::sleep(pause_time(begin)).await;
         }
     }
 

@@ -21,7 +21,7 @@ use rand::{Rng, SeedableRng};
 
 use self::model::{Pair, RosterChange};
 use self::person::{Disconnected, RosterClient};
-use crate::support::{Node, Nodes, STEP_TIME_MAX, wait_for};
+use crate::support::{Node, Nodes, STEP_TIME_MAX, deadline, wait_for};
 
 const ACCOUNTS: usize = 6;
 
@@ -134,6 +134,7 @@ impl Scenario<'_> {
                 "{} did {change:?}; expected one of {candidates:#?}\nfound {rosters:#?}",
                 self.clients[actor].jid
             );
+            deadline::pause(begin);
         }
     }
 }

@@ -23,6 +23,7 @@ use jabiru_simulator::simulated;
 use self::belongings::AccountData;
 use crate::faults::load::{Endpoint, Load, Phase};
 use crate::faults::{invariants, lock_tests};
+use crate::support::deadline::pause_time;
 use crate::support::raw::Raw;
 use crate::support::wire::{Wire, trust};
 use crate::support::{self, DOMAIN, Node, Nodes, STEP_TIME_MAX};
@@ -81,7 +82,7 @@ async fn wait(what: &str, mut condition: impl FnMut() -> bool) {
     let begin = Instant::now();
     while !condition() {
         assert!(begin.elapsed() < STEP_TIME_MAX, "timed out waiting for: {what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        tokio::time::sleep(pause_time(begin)).await;
     }
 }
 
