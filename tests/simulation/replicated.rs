@@ -511,3 +511,20 @@ fn replicated_state_makes_no_steps_beyond_its_window() {
         assert_eq!(world.finish().await.0.inputs.len(), 801);
     });
 }
+
+#[test]
+fn replicated_state_is_fetched_from_a_node_that_reports_it_before_it_is_a_member() {
+    in_simulated_time(async {
+        let world = World::start(&[1, 2]).await;
+        world.run(Duration::from_secs(1), 10).await;
+        world.start_node(0);
+        let [new, backup] = [0, 2].map(|rank| world.node(rank).expect("it runs"));
+        let set_members = |members| *new.link.members.lock().expect("no panic") = members;
+        let all = new.link.members();
+        set_members(Arc::new(ClusterMembers::new(member(&new.link.me), [member(&backup.link.me)])));
+        world.run(2 * DELAY, 0).await;
+        set_members(all);
+        new.replicas.members_changed();
+        assert_eq!(world.finish().await.0.inputs, (1..=10).collect::<Vec<_>>());
+    });
+}

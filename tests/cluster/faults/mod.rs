@@ -14,6 +14,7 @@ mod checker;
 mod delay;
 mod flood;
 mod history;
+mod interrupted_work;
 mod invariants;
 mod links;
 mod load;

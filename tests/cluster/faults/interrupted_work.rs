@@ -1,0 +1,190 @@
+//! A node is lost between a stanza and its effects. A device that keeps its session reads no archive
+//! and no roster, so it must still get them. Cut links and slow disks keep the gap open.
+
+use std::thread::sleep;
+use std::time::Duration;
+
+use jabiru::cluster::home_node::home_node;
+use jabiru::cluster::node::NodeName;
+use jabiru_simulator::{disk, seed, simulated};
+
+use super::net::TestNetwork;
+use crate::support::resumption::{
+    ResumableClient, SM, attribute, juliet, message_numbers, send_numbered,
+};
+use crate::support::{Node, Nodes, wait_for};
+
+/// Virtual time in which nodes do all that is not held up, and do not give up a silent link yet.
+const GAP: Duration = Duration::from_millis(150);
+
+const ROMEO: &str = "romeo@localhost";
+const STATUS: &str = "<presence><status>out</status></presence>";
+const ROSTER_SET: &str = "<iq type='set' id='add'><query xmlns='jabber:iq:roster'>\
+                          <item jid='nurse@localhost'/></query></iq>";
+
+/// Number of stanzas that [`device`] sends.
+const LOGIN_STANZAS: usize = 3;
+
+/// Starts three nodes. The first of the indexes is that of the home node of `owner`.
+fn start(owner: &str, fault: &str) -> (TestNetwork, Nodes, [usize; 3]) {
+    let network = TestNetwork::build(3);
+    let mut nodes = Nodes::prepare_at(network.placements(), "");
+    nodes.list.iter_mut().for_each(|node| node.placement.set("JABIRU_FAULT", fault));
+    nodes.list.iter_mut().for_each(Node::start);
+    nodes.wait_until_all_agree();
+    nodes.account("romeo", "r0m30");
+    nodes.account("juliet", "jul13t");
+    let names: Vec<NodeName> =
+        nodes.list.iter().map(|node| node.name.parse().expect("a name")).collect();
+    let home = home_node(owner.as_bytes(), &names);
+    let home = names.iter().position(|name| Some(name) == home).expect("a home node");
+    (network, nodes, [0, 1, 2].map(|offset| (home + offset) % 3))
+}
+
+/// A session of Romeo with carbons, a roster and a copy.
+fn device(nodes: &Nodes, at: usize, resource: &str) -> ResumableClient {
+    let mut client = ResumableClient::online(nodes, at, resource);
+    client.raw.send(b"<iq type='set' id='c'><enable xmlns='urn:xmpp:carbons:2'/></iq>");
+    client.raw.send(b"<iq type='get' id='r'><query xmlns='jabber:iq:roster'/></iq>");
+    client.raw.send(format!("<r xmlns='{SM}'/>").as_bytes());
+    client.read_until(&format!("h='{LOGIN_STANZAS}'"));
+    // the presence of a new session is exchanged once more
+    sleep(4 * GAP);
+    client
+}
+
+/// Resumes a [`device`], and sends its only further stanza again unless the server has counted it.
+fn resume_after(client: &mut ResumableClient, nodes: &Nodes, at: usize, stanza: &str) {
+    let answer = client.resume(nodes, at);
+    assert!(answer.starts_with("<resumed"), "{answer}");
+    if attribute(&answer, " h") == LOGIN_STANZAS.to_string() {
+        client.raw.send(stanza.as_bytes());
+    }
+}
+
+#[track_caller]
+fn expect(client: &mut ResumableClient, text: &str) {
+    client.read_until(text);
+    assert!(client.received.contains(text), "{}", client.received);
+}
+
+#[test]
+fn session_has_no_gap_if_its_adopter_is_killed_too() {
+    simulated!(0..2);
+    let is_adoption_finished = seed() % 2 == 1;
+    let (network, mut nodes, [home, first, last]) = start(ROMEO, "adoption:slow:1");
+    let mut laptop = device(&nodes, last, "laptop");
+    let mut phone = device(&nodes, first, "phone");
+    network.cut(home, first);
+    network.cut(last, first);
+    laptop.raw.send(STATUS.as_bytes());
+    send_numbered(&mut laptop.raw, "juliet@localhost", 1);
+    sleep(GAP);
+    nodes.list[first].kill();
+    network.heal(first);
+    wait_for("the adoption begins", || nodes.list[home].log().contains("adopted sessions"));
+    sleep(if is_adoption_finished { 10 * GAP } else { GAP });
+    nodes.list[home].kill();
+    let answer = phone.resume(&nodes, last);
+    // a client that is refused logs in again, and catches up
+    if is_adoption_finished || !answer.starts_with("<failed") {
+        expect(&mut phone, "word 1.");
+        expect(&mut phone, "<status>out");
+    }
+}
+
+#[test]
+fn carbon_copy_outlives_the_home_node_that_was_sending_it() {
+    simulated!();
+    let (network, mut nodes, [home, one, other]) = start(ROMEO, "");
+    let mut laptop = device(&nodes, one, "laptop");
+    let mut phone = device(&nodes, other, "phone");
+    network.cut(home, other);
+    send_numbered(&mut laptop.raw, "juliet@localhost", 1);
+    sleep(GAP);
+    nodes.list[home].lose_power();
+    expect(&mut phone, "word 1.");
+}
+
+#[test]
+fn presence_outlives_the_node_that_was_broadcasting_it() {
+    simulated!();
+    let (network, mut nodes, [home, one, other]) = start(ROMEO, "");
+    let mut laptop = device(&nodes, one, "laptop");
+    let mut phone = device(&nodes, other, "phone");
+    network.cut(one, other);
+    laptop.raw.send(STATUS.as_bytes());
+    sleep(GAP);
+    nodes.list[one].kill();
+    resume_after(&mut laptop, &nodes, home, STATUS);
+    expect(&mut phone, "<status>out");
+}
+
+#[test]
+fn roster_push_outlives_the_node_that_was_storing_the_change() {
+    simulated!();
+    let (_network, mut nodes, [home, other, _]) = start(ROMEO, "");
+    let mut laptop = device(&nodes, home, "laptop");
+    let mut phone = device(&nodes, other, "phone");
+    nodes.list.iter().for_each(|node| disk::set_sync_time(&node.folder, 2 * GAP));
+    laptop.raw.send(ROSTER_SET.as_bytes());
+    sleep(GAP);
+    nodes.list[home].kill();
+    resume_after(&mut laptop, &nodes, other, ROSTER_SET);
+    expect(&mut phone, "nurse@localhost");
+    expect(&mut laptop, "nurse@localhost");
+}
+
+#[test]
+fn resumed_session_stays_in_a_room_whose_node_thaws() {
+    simulated!(0..2);
+    const ROOM: &str = "hall@conference.localhost";
+    let (_network, nodes, [home, other, _]) = start(ROOM, "");
+    let mut juliet = juliet(&nodes, other);
+    let x = "<x xmlns='http://jabber.org/protocol/muc'/>";
+    juliet.send(format!("<presence to='{ROOM}/juliet'>{x}</presence>").as_bytes());
+    let form = "<x xmlns='jabber:x:data' type='submit'/>";
+    let query = format!("<query xmlns='http://jabber.org/protocol/muc#owner'>{form}</query>");
+    juliet.send(format!("<iq type='set' id='open' to='{ROOM}'>{query}</iq>").as_bytes());
+    juliet.read_until("id='open'");
+    let mut phone = device(&nodes, home, "phone");
+    phone.raw.send(format!("<presence to='{ROOM}/romeo'>{x}</presence>").as_bytes());
+    phone.read_until("<subject");
+    phone.acknowledge();
+    sleep(GAP);
+    nodes.list[home].signal("-STOP");
+    wait_for("the node is given up", || nodes.list[other].log().contains("node gone"));
+    // the former session is ended at the thaw, because it has missed a roster push
+    assert!(phone.resume(&nodes, other).starts_with("<resumed"));
+    phone.raw.send(ROSTER_SET.as_bytes());
+    phone.read_until("id='add'");
+    // a slow node merges the room before the end of that session has reached it
+    nodes.list[home].process().set_delay_max(GAP / 10);
+    nodes.list[home].signal("-CONT");
+    nodes.wait_until_all_agree();
+    sleep(10 * GAP);
+    juliet.send(
+        format!("<message to='{ROOM}' type='groupchat'><body>still there?</body></message>")
+            .as_bytes(),
+    );
+    expect(&mut phone, "still there?");
+}
+
+#[test]
+fn message_in_the_socket_of_a_thawed_node_is_not_archived_again() {
+    simulated!();
+    let (_network, nodes, [home, frozen, _]) = start(ROMEO, "");
+    let mut phone = device(&nodes, frozen, "phone");
+    nodes.list[frozen].signal("-STOP");
+    send_numbered(&mut phone.raw, "juliet@localhost", 1);
+    wait_for("the node is given up", || nodes.list[home].log().contains("node gone"));
+    assert!(phone.resume(&nodes, home).starts_with("<resumed"));
+    send_numbered(&mut phone.raw, "juliet@localhost", 1);
+    sleep(Duration::from_secs(12));
+    nodes.list[frozen].signal("-CONT");
+    nodes.wait_until_all_agree();
+    sleep(10 * GAP);
+    phone.raw.send(b"<iq type='set' id='q'><query xmlns='urn:xmpp:mam:2'/></iq>");
+    expect(&mut phone, "<fin");
+    assert_eq!(message_numbers(&phone.received), [1]);
+}
