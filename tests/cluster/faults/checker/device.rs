@@ -26,6 +26,9 @@ pub const USERS: [&str; 3] = ["ann", "bob", "cyd"];
 /// The nickname of visitors in the room.
 pub const GUEST: &str = "guest";
 
+/// Ends the text of a message that has no `id`.
+const WITHOUT_ID: &str = "-without-id";
+
 pub const PUBSUB: &str = "http://jabber.org/protocol/pubsub";
 const EVENT: &str = "http://jabber.org/protocol/pubsub#event";
 const CLIENT: &str = "jabber:client";
@@ -61,6 +64,8 @@ pub struct World {
     /// Whether devices send messages, change their status and lose their connections.
     pub is_busy: AtomicBool,
     pub do_phones_roam: bool,
+    /// Whether the messages of laptops have no `id`.
+    pub lacks_ids: bool,
     /// Three accounts that are contacts, instead of [`USERS`].
     pub users: Vec<String>,
     /// The time between two actions of a device, instead of [`TICK`].
@@ -463,10 +468,11 @@ impl Device {
             6..8 if world.is_demanding => return self.publish(&user),
             choice => (others[choice % 2], format!("{}@localhost", others[choice % 2]), "chat"),
         };
-        let text = self.new_name(&user);
-        let xml = format!(
-            "<message to='{address}' type='{kind}' id='{text}'><body>{text}</body></message>"
-        );
+        let lacks_id = world.lacks_ids && self.history().kind == DeviceKind::Laptop;
+        let text = self.new_name(&user) + if lacks_id { WITHOUT_ID } else { "" };
+        let id = if lacks_id { String::new() } else { format!(" id='{text}'") };
+        let xml =
+            format!("<message to='{address}' type='{kind}'{id}><body>{text}</body></message>");
         self.note_stanza(&format!("writes to {to}:"), &text);
         let index = self.history().sent.len();
         let sent = Sent { text, to: to.to_owned(), session: self.sessions, ..Sent::default() };
@@ -526,8 +532,14 @@ impl Device {
 
     fn receive_message(&mut self, message: &Element) {
         if message.attribute("type") == Some("error") {
-            self.note_stanza("gets an error for", message.attribute("id").unwrap_or_default());
-            let is_meant = |sent: &&mut Sent| Some(sent.text.as_str()) == message.attribute("id");
+            let id = message.attribute("id");
+            self.note_stanza("gets an error for", id.unwrap_or_default());
+            let from = message.attribute("from").unwrap_or_default();
+            // an error without an id may mean any message to its sender
+            let is_meant = |sent: &&mut Sent| match id {
+                Some(id) => sent.text == id,
+                None => sent.text.ends_with(WITHOUT_ID) && from.starts_with(&sent.to),
+            };
             self.history().sent.iter_mut().filter(is_meant).for_each(|sent| sent.is_refused = true);
             if message.attribute("from") == Some(ROOM) {
                 self.leave_room();

@@ -26,7 +26,7 @@ pub struct KnownFailures {
 pub struct KnownFailure {
     violations: Vec<String>,
     causes: Vec<Vec<String>>,
-    pub seeds: Vec<u64>,
+    pub schedule: Schedule,
 }
 
 impl KnownFailures {
@@ -70,7 +70,7 @@ fn known_failure_explains_only_its_violation_after_its_faults() {
     let known = KnownFailure {
         violations: vec!["Order: twice".into()],
         causes: vec![vec!["Freeze | Split".into(), "Freeze".into()]],
-        seeds: Vec::new(),
+        schedule: Schedule::default(),
     };
     let both = Schedule::of(3, &[Freeze, Split]);
     assert!(known.explains(&both, "Order: a twice"));

@@ -321,6 +321,7 @@ impl<'a> Run<'a> {
             database.as_ref().map(|_| database::TICK).or(is_simulated().then_some(SIMULATED_TICK));
         let world = Arc::new(World {
             do_phones_roam: schedule.do_phones_roam,
+            lacks_ids: schedule.lacks_ids,
             tick,
             is_demanding: is_simulated(),
             ..World::default()

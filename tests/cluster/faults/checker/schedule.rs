@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use serde::{Deserialize, Deserializer};
 
 /// How long a fault lasts, unless its schedule says otherwise.
 pub const FAULT_TIME: Duration = Duration::from_secs(4);
@@ -14,7 +15,7 @@ pub const FAULT_TIME: Duration = Duration::from_secs(4);
 pub const CALM_TIME: Duration = Duration::from_millis(1_500);
 
 /// A kind of fault. Those from `PowerLoss` on exist only in the simulation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 pub enum Fault {
     /// A node stands still.
     Freeze,
@@ -69,7 +70,7 @@ pub enum Fault {
 }
 
 /// What a step waits for. Only with the first two have the earlier faults ended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 pub enum Start {
     /// The nodes agree.
     Calm,
@@ -84,7 +85,7 @@ pub enum Start {
 }
 
 /// The node that a fault strikes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 pub enum Target {
     Any,
     /// That of the previous step, if it runs.
@@ -94,23 +95,27 @@ pub enum Target {
 }
 
 /// One fault of a schedule.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub struct Step {
     pub fault: Fault,
     pub start: Start,
     /// The time from `start` to the fault.
+    #[serde(deserialize_with = "millis")]
     pub pause: Duration,
     /// How long before the fault all devices write at once, within `pause`.
+    #[serde(deserialize_with = "millis")]
     pub burst: Option<Duration>,
     pub target: Target,
     /// How long the fault lasts, if it is of a kind that does.
+    #[serde(deserialize_with = "millis")]
     pub time: Duration,
     /// Decides on the rest, so that the step stays the same if others are left out.
     pub choice: usize,
 }
 
 /// A fault of a cluster on PostgreSQL. Afterwards there is a primary with a synchronous standby.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 pub enum DatabaseFault {
     /// The primary crashes, and starts later.
     Stop,
@@ -148,20 +153,51 @@ pub enum Outages {
 }
 
 /// The cluster and the faults of one run.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub struct Schedule {
     /// Decides on what the devices do.
     pub seed: u64,
     pub nodes: usize,
     /// The delay of each packet between nodes.
+    #[serde(deserialize_with = "millis")]
     pub delay: Duration,
     /// Whether phones lose their connections without a fault.
     pub do_phones_roam: bool,
     /// Whether short sessions write to absent accounts, and change accounts and rooms.
     pub has_errands: bool,
+    /// Whether the messages of laptops have no `id`.
+    pub lacks_ids: bool,
     pub steps: Vec<Step>,
     /// `None`: the data is in the embedded store.
+    #[serde(skip)]
     pub database: Option<Outages>,
+}
+
+fn millis<'de, D: Deserializer<'de>, T: From<Duration>>(input: D) -> Result<T, D::Error> {
+    Ok(Duration::from_millis(u64::deserialize(input)?).into())
+}
+
+/// What a written step leaves out.
+impl Default for Step {
+    fn default() -> Self {
+        Self {
+            fault: Fault::KillRestart,
+            start: Start::Calm,
+            pause: Duration::from_millis(300),
+            burst: None,
+            target: Target::Any,
+            time: FAULT_TIME / 2,
+            choice: 0,
+        }
+    }
+}
+
+/// What a written schedule leaves out.
+impl Default for Schedule {
+    fn default() -> Self {
+        Self { do_phones_roam: false, ..Self::of(3, &[]) }
+    }
 }
 
 impl Fault {
@@ -246,6 +282,7 @@ impl Schedule {
             delay: Duration::ZERO,
             do_phones_roam: true,
             has_errands: false,
+            lacks_ids: false,
             steps: faults.iter().map(step).collect(),
             database: None,
         }

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{env, thread};
 
@@ -38,7 +39,7 @@ const VIOLATION: &str = "violated ";
 /// Number of timings with which a smaller schedule is tried.
 const SHRINK_TIMINGS: u64 = 2;
 
-/// Number of timings of its schedules after which a known failure counts as mended.
+/// Number of timings of its schedule after which a known failure counts as mended.
 const SEARCH_TIMINGS: u64 = 40;
 
 type Generator = fn(u64) -> Schedule;
@@ -194,29 +195,32 @@ fn schedules_4_of_4() {
     check_quarter(3);
 }
 
-/// Any change of the server shifts the timing of a seed, so its schedule is also tried with others.
+/// The written schedule of the known failure whose place in the list is `seed`, apart from its timing.
+fn written_schedule(seed: u64) -> Schedule {
+    let known = KNOWN.failures.values().nth((seed % Schedule::COUNT) as usize);
+    known.expect("a known failure").schedule.clone()
+}
+
+/// Each written schedule shows its failure with most timings, so the first one usually does.
 #[test]
 fn known_failures_are_still_found() {
-    run_if_child(Schedule::overlapping);
-    let mut trials = BTreeMap::<u64, Trial>::new();
-    for (name, known) in &KNOWN.failures {
-        let shows = |trial: &&Trial| {
-            trial.violations.iter().any(|one| known.explains(&trial.schedule, one))
-        };
-        let mut seeds = (0..SEARCH_TIMINGS)
-            .flat_map(|at| known.seeds.iter().map(move |seed| seed + at * Schedule::COUNT));
-        loop {
-            if let Some(trial) = trials.values().find(shows) {
-                println!("{name}: seed {}", trial.outcome.seed);
-                break;
-            }
-            let seed = seeds.find(|seed| !trials.contains_key(seed));
-            let seed = seed.unwrap_or_else(|| {
-                panic!("{name} is not found: if it is mended, remove it from the list")
-            });
-            trials.insert(seed, try_all(Schedule::overlapping, [seed], "").remove(0));
+    LazyLock::force(&KNOWN);
+    run_if_child(written_schedule);
+    let mut missing = Vec::new();
+    for (place, (name, known)) in (0..).zip(&KNOWN.failures) {
+        let found = (0..SEARCH_TIMINGS).find_map(|timing| {
+            let trial = try_all(written_schedule, [place + timing * Schedule::COUNT], "").remove(0);
+            let violation =
+                trial.violations.iter().find(|one| known.explains(&trial.schedule, one))?;
+            let timeline = timeline::excerpt(&trial.outcome.output, violation);
+            Some(format!("{name}, with timing {timing}: {violation}\n{timeline}\n"))
+        });
+        match found {
+            Some(report) => println!("{report}"),
+            None => missing.push(name),
         }
     }
+    assert!(missing.is_empty(), "not found; remove from the list what is mended: {missing:?}");
 }
 
 #[test]

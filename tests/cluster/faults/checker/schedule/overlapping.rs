@@ -65,6 +65,7 @@ impl Schedule {
             delay: Duration::from_millis(pick(random, &[0, 0, 5, 40])),
             do_phones_roam: random.random_ratio(3, 4),
             has_errands: random.random_ratio(1, 4),
+            lacks_ids: false,
             steps: Vec::new(),
             database: None,
         };
@@ -89,6 +90,7 @@ impl Schedule {
         if faults == [Freeze] {
             schedule.steps.truncate(1);
             schedule.steps[0].time = LONG_FREEZE;
+            schedule.lacks_ids = random.random();
         }
         for step in &mut schedule.steps {
             match seed % 10 {
@@ -175,6 +177,7 @@ impl Schedule {
         let others = [
             ("errands", self.has_errands),
             ("roaming", self.do_phones_roam),
+            ("no-ids", self.lacks_ids),
             ("delay", !self.delay.is_zero()),
             ("nodes", self.nodes > 3),
         ];
@@ -188,6 +191,7 @@ impl Schedule {
         let stays = |part: &str| !parts.split(',').any(|other| other == part);
         self.has_errands &= stays("errands");
         self.do_phones_roam &= stays("roaming");
+        self.lacks_ids &= stays("no-ids");
         if !stays("delay") {
             self.delay = Duration::ZERO;
         }
