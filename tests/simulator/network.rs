@@ -17,7 +17,8 @@ use self::kernel::kernel;
 use self::routes::{Route, Routes};
 use crate::Process;
 
-/// Blocks one direction: datagrams are lost, and connections hold their bytes back.
+/// Blocks one direction: datagrams are lost, and connections hold their bytes back. For lack of
+/// acknowledgements, they soon do so in the other direction too.
 pub fn cut(from: IpAddr, to: IpAddr) {
     change_routes(|routes| routes.faults(Route { from, to }).is_cut = true);
 }

@@ -40,11 +40,13 @@ macro_rules! on_both_hosts {
 on_both_hosts!(
     port_is_in_use_until_it_closes,
     both_ends_know_the_addresses,
+    ipv6_listener_shows_ipv4_addresses_as_mapped,
     reads_wait_as_the_mode_says,
     half_closed_connection_carries_the_answer,
     close_with_unread_bytes_resets,
     writes_to_a_closed_peer_fail,
     full_pipe_blocks_and_loses_nothing,
+    user_timeout_ends_a_connection_whose_peer_does_not_read,
     shutdown_wakes_a_reader,
     datagrams_keep_their_bounds,
     socket_moves_between_runtimes,
@@ -118,6 +120,16 @@ fn both_ends_know_the_addresses() {
     assert_eq!([client.peer_addr().unwrap(), server.local_addr().unwrap()], [address; 2]);
 }
 
+fn ipv6_listener_shows_ipv4_addresses_as_mapped() {
+    let listener = TcpListener::bind("[::]:0").unwrap();
+    let client = TcpStream::connect(("127.0.0.1", listener.local_addr().unwrap().port())).unwrap();
+    let (server, peer) = listener.accept().unwrap();
+    for address in [peer, server.peer_addr().unwrap(), server.local_addr().unwrap()] {
+        assert_eq!(address.ip().to_string(), "::ffff:127.0.0.1");
+    }
+    assert!(client.peer_addr().unwrap().is_ipv4());
+}
+
 fn reads_wait_as_the_mode_says() {
     let (mut client, server) = pair();
     let copy = server.try_clone().unwrap();
@@ -159,6 +171,7 @@ fn close_with_unread_bytes_resets() {
     drop(server);
     assert_eq!(read(&client).unwrap(), "last");
     assert_eq!(kind(read(&client)), ConnectionReset);
+    assert_eq!(kind(client.peer_addr()), ErrorKind::NotConnected);
     assert_eq!(read(&client).unwrap(), "");
     assert_eq!(kind(client.write(b"more")), BrokenPipe);
 }
@@ -177,6 +190,20 @@ fn full_pipe_blocks_and_loses_nothing() {
     let mut received = Vec::new();
     server.read_to_end(&mut received).unwrap();
     assert!(!received.is_empty() && received == written);
+}
+
+fn user_timeout_ends_a_connection_whose_peer_does_not_read() {
+    if jabiru_host::is_portable() {
+        return;
+    }
+    let (client, _server) = pair();
+    client.set_nonblocking(true).unwrap();
+    runtime::current_thread().build().unwrap().block_on(async {
+        let mut client = net::TcpStream::from_std(client).unwrap();
+        client.set_user_timeout(SHORT).unwrap();
+        let written = tokio::time::timeout(LONG, client.write_all(&vec![0; 64 << 20])).await;
+        assert_eq!(kind(written.unwrap()), ErrorKind::TimedOut);
+    });
 }
 
 fn shutdown_wakes_a_reader() {
@@ -252,7 +279,7 @@ fn unix_socket_follows_its_file_and_passes_another() {
         assert_eq!(kind(net::UnixStream::connect(&first_path).await), NotFound);
         assert_eq!(kind(net::UnixStream::connect(&passed).await), ConnectionRefused);
 
-        let client = blocking::UnixStream::connect(&path).unwrap();
+        let mut client = blocking::UnixStream::connect(&path).unwrap();
         assert_eq!(client.send_with_file(b"line", &fs::File::open(&passed).unwrap()).unwrap(), 4);
         let mut server = listener.accept().await.unwrap();
         assert_eq!(server.peer_process(), Some(process::id() as i32));
@@ -261,7 +288,8 @@ fn unix_socket_follows_its_file_and_passes_another() {
         assert_eq!(io::read_to_string(file.unwrap()).unwrap(), "content");
         server.write_all(b"answer").await.unwrap();
         drop(server);
-        assert_eq!(io::read_to_string(client).unwrap(), "answer");
+        assert_eq!(io::read_to_string(&mut client).unwrap(), "answer");
+        assert_eq!(kind(client.write(b"more")), BrokenPipe);
     });
     fs::remove_dir_all(folder).unwrap();
 }

@@ -56,6 +56,11 @@ fn expect_echo(mut tcp: &TcpStream, written: &[u8]) {
     assert!(!received.is_empty() && received == written);
 }
 
+/// The pause before it can be a little longer than the cut has been.
+fn await_retransmission() {
+    thread::sleep(now() + PATIENCE);
+}
+
 /// Sends the numbers up to 199 as datagrams. Returns those that arrive.
 fn send_datagrams() -> Vec<u8> {
     let receiver = UdpSocket::bind(ECHO).unwrap();
@@ -80,8 +85,51 @@ fn cut_holds_full_pipes_back_until_it_heals() {
         assert_eq!(kind(TcpStream::connect_timeout(&ECHO, PATIENCE)), TimedOut);
         assert_eq!(send_datagrams().len(), if from == CLIENT { 0 } else { 200 });
         network::heal(from, to);
+        await_retransmission();
         expect_echo(&tcp, &written);
     }
+}
+
+#[test]
+fn pauses_between_retransmissions_double() {
+    simulated!(0..10);
+    start_server();
+    let mut tcp = TcpStream::connect(ECHO).unwrap();
+    network::cut(CLIENT, SERVER);
+    tcp.write_all(b"late").unwrap();
+    thread::sleep(Duration::from_secs(8));
+    network::heal_all();
+    expect_echo(&tcp, b"late");
+    assert!((12..16).contains(&now().as_secs()), "{:?}", now());
+}
+
+#[test]
+fn sender_stalls_without_acknowledgements() {
+    simulated!();
+    let listener = TcpListener::bind(ECHO).unwrap();
+    let client = connect();
+    let (mut server, _) = listener.accept().unwrap();
+    network::cut(CLIENT, SERVER);
+    server.write_all(b"first").unwrap();
+    assert_eq!(read(&client).unwrap(), "first");
+    thread::sleep(PATIENCE);
+    server.write_all(b"second").unwrap();
+    assert_eq!(kind(read(&client)), WouldBlock);
+    network::heal_all();
+    await_retransmission();
+    assert_eq!(read(&client).unwrap(), "second");
+}
+
+#[test]
+fn write_that_is_longer_than_a_packet_may_arrive_in_parts() {
+    simulated!();
+    start_server();
+    let mut tcp = connect();
+    let bytes = [7; 2_000];
+    assert!((0..100).any(|_| {
+        tcp.write_all(&bytes).unwrap();
+        tcp.read(&mut [0; 4_000]).unwrap() < bytes.len()
+    }));
 }
 
 #[test]
@@ -142,6 +190,7 @@ fn host_without_power_is_silent_and_resets_after_its_restart() {
     assert_eq!(kind(TcpStream::connect_timeout(&ECHO, PATIENCE)), TimedOut);
     network::power_on(SERVER);
     start_server();
+    await_retransmission();
     assert_eq!(kind(read(&busy)), ConnectionReset);
     assert_eq!(kind(read(&idle)), WouldBlock);
     assert_eq!(kind(ping(&idle)), ConnectionReset);

@@ -1,7 +1,7 @@
 //! A TCP or Unix connection: a bounded pipe in each direction, with the errors that Linux gives.
 //!
-//! A segment stays with its sender until it arrives. Acknowledgements are not modelled, so a cut of
-//! one direction leaves the other open.
+//! A segment stays with its sender until it arrives. Acknowledgements are no segments: while their
+//! direction is cut, the sender goes on until its first retransmission is due.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
@@ -12,7 +12,9 @@ use jabiru_host::fs::File;
 
 use super::kernel::{Id, fail, kernel, trace_packet};
 use super::ports::{Port, Ports, Protocol};
-use super::routes::{LOOPBACK_LATENCY, RETRANSMISSION_TIME, Route, Routes};
+use super::routes::{
+    LOOPBACK_LATENCY, RETRANSMISSION_TIME, RETRANSMISSION_TIME_MAX, Route, Routes,
+};
 use super::waiters::{Waiters, Wakes};
 use crate::{Process, after, now, random};
 
@@ -22,6 +24,12 @@ const RECEIVE_BYTES: usize = 128 << 10;
 const SEND_BYTES: usize = 1 << 20;
 /// A longer write may arrive in parts.
 const SEGMENT_BYTES_MAX: usize = 64 << 10;
+/// The payload of a packet on Ethernet.
+const PACKET_BYTES: usize = 1_448;
+/// Between hosts, one of so many longer writes is divided behind a seeded packet.
+const DIVIDED: u64 = 4;
+/// Linux's `TCP_TIMEOUT_INIT`.
+const SYN_RETRANSMISSION_TIME: Duration = Duration::from_secs(1);
 /// What Linux's `tcp_syn_retries` comes to.
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(127);
 /// What Linux's `tcp_retries2` comes to.
@@ -57,7 +65,7 @@ enum Phase {
 enum Flow {
     Idle,
     Timer,
-    Window,
+    Window { since: Duration },
     Route { since: Duration },
 }
 
@@ -65,6 +73,8 @@ pub(super) struct End {
     /// `None` if no process has it open.
     pub(super) owner: Option<Process>,
     pub(super) address: SocketAddr,
+    /// Whether it was accepted at an IPv6 address, also from an IPv4 one.
+    is_ipv6: bool,
     /// A Unix socket has none.
     route: Option<Route>,
     phase: Phase,
@@ -81,7 +91,9 @@ pub(super) struct End {
     outgoing: VecDeque<(Duration, Segment)>,
     outgoing_bytes: usize,
     pub(super) outgoing_bytes_max: usize,
-    pub(super) unacknowledged_time_max: Duration,
+    pub(super) user_timeout: Option<Duration>,
+    /// The arrival of the first segment whose acknowledgement a cut holds back.
+    unacknowledged_since: Option<Duration>,
     flow: Flow,
     is_write_closed: bool,
     pub(super) writers: Waiters,
@@ -92,6 +104,7 @@ impl End {
         End {
             owner: None,
             address,
+            is_ipv6: false,
             route,
             phase: Phase::Unknown,
             error: None,
@@ -103,10 +116,23 @@ impl End {
             outgoing: VecDeque::new(),
             outgoing_bytes: 0,
             outgoing_bytes_max: SEND_BYTES,
-            unacknowledged_time_max: UNACKNOWLEDGED_TIME_MAX,
+            user_timeout: None,
+            unacknowledged_since: None,
             flow: Flow::Idle,
             is_write_closed: false,
             writers: Waiters::default(),
+        }
+    }
+
+    pub(super) fn is_connected(&self) -> bool {
+        self.phase == Phase::Established
+    }
+
+    /// An address in the family of this socket.
+    pub(super) fn in_own_family(&self, address: SocketAddr) -> SocketAddr {
+        match address.ip() {
+            IpAddr::V4(ip) if self.is_ipv6 => (ip.to_ipv6_mapped(), address.port()).into(),
+            _ => address,
         }
     }
 
@@ -133,10 +159,33 @@ impl End {
     }
 
     fn can_send(&self, routes: &Routes) -> bool {
-        let Some(route) = self.route else { return true };
-        // a handshake needs both directions
-        routes.is_open(route)
-            && (self.phase != Phase::Connecting || routes.is_open(route.reversed()))
+        let needs_answer = match self.phase {
+            Phase::Connecting => true,
+            Phase::Established => {
+                self.unacknowledged_since.is_some_and(|since| now() >= since + RETRANSMISSION_TIME)
+            }
+            Phase::Unknown => false,
+        };
+        self.route.is_none_or(|route| routes.is_open(route))
+            && (!needs_answer || self.can_receive(routes))
+    }
+
+    fn can_receive(&self, routes: &Routes) -> bool {
+        self.route.is_none_or(|route| routes.is_open(route.reversed()))
+    }
+
+    /// The next try to send a segment that was lost at `time`. The pauses double (RFC 6298 §5.5).
+    fn next_retransmission(&self, mut time: Duration) -> Duration {
+        let mut pause = match self.phase {
+            Phase::Connecting => SYN_RETRANSMISSION_TIME,
+            // with the sender's estimate of a round trip
+            _ => RETRANSMISSION_TIME + Duration::from_micros(random(0..50_000)),
+        };
+        while time <= now() {
+            time += pause;
+            pause = RETRANSMISSION_TIME_MAX.min(2 * pause);
+        }
+        time
     }
 
     fn forget(&mut self) {
@@ -204,6 +253,7 @@ impl Connection {
     fn enter_backlog(&mut self, listener: &mut Port, wakes: &mut Wakes) {
         self.ends[SERVER].owner = Some(listener.owner);
         self.ends[SERVER].phase = Phase::Established;
+        self.ends[SERVER].is_ipv6 = listener.address.is_ipv6();
         listener.backlog.push_back(self.id);
         wakes.take_from(&mut listener.readers);
     }
@@ -228,8 +278,9 @@ impl Connection {
         slices: &[IoSlice<'_>],
         routes: &Routes,
     ) -> io::Result<usize> {
-        let end = &mut self.ends[side];
-        if end.phase == Phase::Unknown || end.is_write_closed {
+        let [end, peer] = self.ends.get_disjoint_mut([side, 1 - side]).expect("two ends");
+        let is_unix_peer_closed = peer.route.is_none() && peer.owner.is_none();
+        if end.phase == Phase::Unknown || end.is_write_closed || is_unix_peer_closed {
             return fail(end.error.take().unwrap_or(libc::EPIPE));
         }
         let room = end.outgoing_bytes_max.saturating_sub(end.outgoing_bytes);
@@ -241,7 +292,12 @@ impl Connection {
             bytes.extend_from_slice(&slice[..slice.len().min(room - bytes.len())]);
         }
         end.outgoing_bytes += bytes.len();
-        for part in bytes.chunks(SEGMENT_BYTES_MAX) {
+        let packets = bytes.len().div_ceil(PACKET_BYTES) as u64;
+        let is_remote = end.route.is_some_and(|route| !route.is_local());
+        let is_divided = is_remote && packets > 1 && random(0..DIVIDED) == 0;
+        let first_packets = if is_divided { random(1..packets) as usize } else { 0 };
+        let (first, rest) = bytes.split_at(first_packets * PACKET_BYTES);
+        for part in first.chunks(SEGMENT_BYTES_MAX).chain(rest.chunks(SEGMENT_BYTES_MAX)) {
             self.send(side, Segment::Data(part.to_vec()), routes);
         }
         Ok(bytes.len())
@@ -322,16 +378,21 @@ impl Connection {
     /// Lets the segments go on whose route has opened.
     pub(super) fn retransmit(&mut self, routes: &Routes) {
         for side in [CLIENT, SERVER] {
-            let end = &self.ends[side];
-            if matches!(end.flow, Flow::Route { .. }) && end.can_send(routes) {
-                let pause = random(0..RETRANSMISSION_TIME.as_micros() as u64);
-                self.deliver_after(side, Duration::from_micros(pause));
+            let end = &mut self.ends[side];
+            if end.can_receive(routes) {
+                end.unacknowledged_since = None;
+            }
+            if let Flow::Route { since } = end.flow
+                && end.can_send(routes)
+            {
+                let pause = end.next_retransmission(since) - now();
+                self.deliver_after(side, pause);
             }
         }
     }
 
     fn open_window(&mut self, receiver: Side) {
-        if self.ends[1 - receiver].flow == Flow::Window {
+        if matches!(self.ends[1 - receiver].flow, Flow::Window { .. }) {
             self.deliver_after(1 - receiver, LOOPBACK_LATENCY);
         }
     }
@@ -399,10 +460,15 @@ impl Connection {
             _ if end.phase == Phase::Unknown => return end.forget(),
             Some((_, Segment::Syn)) => CONNECT_TIME_MAX,
             Some((_, Segment::Probe { time_max })) => *time_max,
-            _ => end.unacknowledged_time_max,
+            _ => end.user_timeout.unwrap_or(UNACKNOWLEDGED_TIME_MAX),
         };
-        let flow = Flow::Route { since: now() };
-        end.flow = flow;
+        end.flow = Flow::Route { since: now() };
+        self.limit_wait(side, time_max);
+    }
+
+    /// Ends the connection if the first outgoing segment still waits after this time.
+    fn limit_wait(&self, side: Side, time_max: Duration) {
+        let flow = self.ends[side].flow;
         let id = self.id;
         after(time_max, move || {
             kernel(|kernel| {
@@ -421,6 +487,9 @@ impl Connection {
         let (due, segment) = sender.outgoing.pop_front().expect("one is due");
         let length = if let Segment::Data(bytes) = &segment { bytes.len() } else { 0 };
         sender.outgoing_bytes -= length;
+        if !sender.can_receive(routes) {
+            sender.unacknowledged_since.get_or_insert(now());
+        }
         trace_packet(sender.address, receiver.address, length);
         match segment {
             Segment::Syn => {
@@ -455,7 +524,10 @@ impl Connection {
                 }
                 sender.outgoing_bytes += rest.len();
                 sender.outgoing.push_front((due, Segment::Data(rest)));
-                sender.flow = Flow::Window;
+                sender.flow = Flow::Window { since: now() };
+                if let Some(time_max) = sender.user_timeout {
+                    self.limit_wait(side, time_max);
+                }
             }
         }
     }

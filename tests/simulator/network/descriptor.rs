@@ -66,7 +66,7 @@ impl Network for SimulatedNetwork {
             let id = kernel.new_id();
             let from = SocketAddr::new(source, kernel.ports.ephemeral());
             kernel.connections.insert(id, Connection::tcp(id, from, to, route, &kernel.routes));
-            Ok(open(id, Some(CLIENT)))
+            Ok(open(id, Some(CLIENT)) as Handle)
         })
     }
 
@@ -85,7 +85,7 @@ impl Network for SimulatedNetwork {
             let listener = kernel.ports.bound.values_mut().find(|port| port.protocol == protocol);
             let Some(listener) = listener else { return fail(libc::ECONNREFUSED) };
             kernel.connections.insert(id, Connection::unix(id, listener, &mut kernel.wakes));
-            Ok(open(id, Some(CLIENT)))
+            Ok(open(id, Some(CLIENT)) as Handle)
         })
     }
 
@@ -136,7 +136,7 @@ impl Drop for OpenSocket {
 #[derive(Debug)]
 struct Descriptor(Arc<OpenSocket>);
 
-fn open(id: Id, side: Option<Side>) -> Handle {
+fn open(id: Id, side: Option<Side>) -> Box<Descriptor> {
     Box::new(Descriptor(Arc::new(OpenSocket { id, side, mode: Mutex::default() })))
 }
 
@@ -175,6 +175,11 @@ impl Descriptor {
 
     fn other_end<T>(&self, work: impl FnOnce(&mut End) -> T) -> io::Result<T> {
         self.connection(|connection, side, _, _| Ok(work(&mut connection.ends[1 - side])))
+    }
+
+    fn other_address(&self) -> io::Result<SocketAddr> {
+        let address = self.other_end(|end| end.address)?;
+        self.end(|end| end.in_own_family(address))
     }
 
     /// Makes a call that may find the socket not ready. No other thread runs between the call and
@@ -230,7 +235,7 @@ impl Socket for Descriptor {
     fn accept(&self, wait: Wait<'_>) -> io::Result<(Handle, SocketAddr)> {
         let next = |port: &mut Port| port.backlog.pop_front().map_or(fail(libc::EAGAIN), Ok);
         let socket = open(self.when_readable(wait, || self.port(next))?, Some(SERVER));
-        let peer = socket.peer_addr()?;
+        let peer = socket.other_address()?;
         Ok((socket, peer))
     }
 
@@ -299,14 +304,15 @@ impl Socket for Descriptor {
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
         match self.0.side {
-            Some(_) => self.end(|end| end.address),
+            Some(_) => self.end(|end| end.in_own_family(end.address)),
             None => self.port(|port| Ok(port.address)),
         }
     }
 
     fn peer_addr(&self) -> io::Result<SocketAddr> {
         match self.0.side {
-            Some(_) => self.other_end(|end| end.address),
+            Some(_) if self.end(|end| end.is_connected())? => self.other_address(),
+            Some(_) => fail(libc::ENOTCONN),
             None => self.port(|port| port.peer.map_or(fail(libc::ENOTCONN), Ok)),
         }
     }
@@ -353,7 +359,7 @@ impl Socket for Descriptor {
     }
 
     fn set_user_timeout(&self, timeout: Duration) -> io::Result<()> {
-        self.end(|end| end.unacknowledged_time_max = timeout)
+        self.end(|end| end.user_timeout = Some(timeout))
     }
 
     fn set_unsent_bytes_max(&self, bytes: u32) -> io::Result<()> {

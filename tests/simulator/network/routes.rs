@@ -19,7 +19,7 @@ const LATENCY_MICROS: Range<u64> = 50..400;
 pub(super) const RETRANSMISSION_TIME: Duration = Duration::from_millis(200);
 
 /// Linux's `TCP_RTO_MAX`.
-const RETRANSMISSION_TIME_MAX: Duration = Duration::from_secs(120);
+pub(super) const RETRANSMISSION_TIME_MAX: Duration = Duration::from_secs(120);
 
 /// One direction between two hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
