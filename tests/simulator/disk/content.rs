@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::failure;
+use crate::random;
 
 const PAGE_BYTES: u64 = 4_096;
 
@@ -48,6 +49,8 @@ pub(super) struct Content {
     synced: Image,
     /// The pages that wait for a sync, each with the number of the first one that covers it.
     dirty: BTreeMap<u64, u64>,
+    /// Likewise the sizes to which the file was cut.
+    truncations: BTreeMap<u64, u64>,
     syncs_begun: u64,
     /// A sync with a lower number has been overtaken.
     first_useful_sync: u64,
@@ -113,6 +116,7 @@ impl Content {
         if len <= self.len() {
             let cut = self.cached.pages.range(len / PAGE_BYTES..);
             self.dirty.extend(cut.map(|(number, _)| (*number, self.syncs_begun)));
+            self.truncations.insert(len, self.syncs_begun);
             self.reserved_pages = self.reserved_pages.min(len.div_ceil(PAGE_BYTES));
         }
         self.cached.set_len(len);
@@ -137,6 +141,7 @@ impl Content {
     /// The pages count as clean even if they were not written.
     pub(super) fn end_sync(&mut self, sync: PendingSync, is_written: bool) {
         self.dirty.retain(|_, first_sync| *first_sync > sync.number);
+        self.truncations.retain(|_, first_sync| *first_sync > sync.number);
         if !is_written || sync.number < self.first_useful_sync {
             return;
         }
@@ -155,8 +160,13 @@ impl Content {
         self.end_sync(sync, true);
     }
 
-    /// `is_kept` decides on the new size, and on each sector that was not synced.
+    /// `is_kept` decides on the new size, and on each truncation and sector that was not synced.
     pub(super) fn lose_power(&mut self, is_kept: &dyn Fn() -> bool) {
+        for len in std::mem::take(&mut self.truncations).into_keys() {
+            if len < self.synced.len && is_kept() {
+                self.synced.set_len(len);
+            }
+        }
         for number in std::mem::take(&mut self.dirty).into_keys() {
             for start in (0..ZEROS.len()).step_by(SECTOR_BYTES) {
                 // what was cut off goes only together with the old size
@@ -168,7 +178,16 @@ impl Content {
                 }
             }
         }
-        self.synced.set_len(if is_kept() { self.cached.len } else { self.synced.len });
+        // the size on the disk grows with the pages that the kernel writes back
+        let between = self.synced.len / PAGE_BYTES + 1..self.cached.len.div_ceil(PAGE_BYTES);
+        let len = if !is_kept() {
+            self.synced.len
+        } else if between.is_empty() || is_kept() {
+            self.cached.len
+        } else {
+            random(between) * PAGE_BYTES
+        };
+        self.synced.set_len(len);
         self.cached = self.synced.clone();
         self.first_useful_sync = self.syncs_begun;
     }

@@ -65,6 +65,15 @@ fn loss_of_power_tears_unsynced_content_at_sectors() {
 }
 
 #[test]
+fn loss_of_power_may_leave_a_size_between_two_syncs() {
+    simulated!();
+    assert!(states_after(|| fs::write("/tmp/a", [b'1'; 1_024])).contains(&"a=".into()));
+    let states = states_after(|| overwrite(&[b'1'; 5_120]));
+    let sectors = BTreeSet::from_iter(states.iter().map(|state| state.len() - "a=".len()));
+    assert_eq!(sectors, [2, 8, 10].into());
+}
+
+#[test]
 fn names_need_the_sync_of_their_folder() {
     simulated!();
     fn create() -> io::Result<()> {
