@@ -266,6 +266,15 @@ unsafe extern "C" fn sched_getaffinity(id: pid_t, bytes: usize, set: *mut cpu_se
     0
 }
 
+/// Makes this thread, and those that it starts, wait for the core when they are woken. They would
+/// otherwise preempt the waker, which is about to sleep. A refusal only costs time.
+pub(crate) fn forgo_preemption() {
+    // SAFETY: the parameter is readable
+    unsafe {
+        libc::sched_setscheduler(0, libc::SCHED_BATCH, &libc::sched_param { sched_priority: 0 })
+    };
+}
+
 /// Ends the real process at once, without the destructors that `exit` would run.
 pub(crate) fn exit(code: c_int) -> ! {
     // SAFETY: it has no conditions

@@ -9,7 +9,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 use std::{env, thread};
 
-use crate::c_library::exit;
+use crate::c_library::{exit, forgo_preemption};
 use crate::process::Process;
 use crate::{affinity, chance, clock, scheduler, timers};
 
@@ -21,6 +21,12 @@ const TRACE_LINE: &str = "simulation ended: trace ";
 
 /// After this real time, a simulation has failed.
 const REAL_TIME_MAX: Duration = Duration::from_secs(600);
+
+/// Settings of glibc's allocator for a short process whose threads take turns: one heap in huge
+/// pages, which never shrinks.
+const ALLOCATOR_SETTINGS: &str = "glibc.malloc.arena_max=1:glibc.malloc.hugetlb=1:\
+    glibc.malloc.tcache_count=1000:glibc.malloc.top_pad=0x1000000:\
+    glibc.malloc.mmap_threshold=0x2000000:glibc.malloc.trim_threshold=0x40000000";
 
 /// As the first line of a test, runs the rest of it on the simulation: with seed 1, or with the
 /// given range of seeds, or with those of the environment (see [`seeds`]).
@@ -48,6 +54,7 @@ pub fn enter() -> Option<Simulation> {
     assert!(!scheduler::is_active(), "this test is simulated already");
     end_when_abandoned();
     affinity::stay_on_one_core();
+    forgo_preemption();
     chance::begin(seed);
     assert_eq!(Process::new("test", Ipv4Addr::LOCALHOST.into()), Process::TEST);
     scheduler::begin();
@@ -110,6 +117,7 @@ impl Run {
         command.args([&test_name(), "--exact", "--include-ignored", "--nocapture", "--quiet"]);
         // with two threads, the harness would print a warning after a minute
         command.arg("--test-threads=1").env(SEED_OF_CHILD, seed.to_string());
+        command.env("GLIBC_TUNABLES", ALLOCATOR_SETTINGS);
         // clap reads it from the real environment
         command.env_remove("JABIRU_SOCKET");
         Run { seed, command }
