@@ -1,12 +1,16 @@
 //! A cluster: the configurations of its nodes, and what concerns all of them.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use jabiru_host::fs;
 
 use super::{
     DOMAIN, Node, Placement, Ports, TempDir, ports, postgres, succeed, tempdir, tls, wait_for,
 };
+
+/// Added to the pause after a status in the simulation, where idle nodes cost less than a status.
+const SIMULATED_STATUS_PAUSE: Duration = Duration::from_millis(100);
 
 /// The nodes of a cluster.
 pub struct Nodes {
@@ -136,7 +140,11 @@ impl Nodes {
                 let Some(status) = node.status() else { return false };
                 let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
                 let is_serving = |node: &serde_json::Value| node["state"] == "serving";
-                status["verdict"] == *wanted && nodes.iter().all(is_serving)
+                let agrees = status["verdict"] == *wanted && nodes.iter().all(is_serving);
+                if !agrees && jabiru_simulator::is_active() {
+                    std::thread::sleep(SIMULATED_STATUS_PAUSE);
+                }
+                agrees
             });
         }
     }
