@@ -159,8 +159,9 @@ impl Wire {
     pub async fn next(&mut self) -> io::Result<Option<String>> {
         loop {
             if let Some(end) = element_end(&self.buffer) {
-                let element = self.buffer.drain(..end).collect::<Vec<u8>>();
-                return Ok(Some(String::from_utf8_lossy(&element).trim_start().to_owned()));
+                let element = String::from_utf8_lossy(&self.buffer[..end]).trim_start().to_owned();
+                self.buffer.drain(..end);
+                return Ok(Some(element));
             }
             if self.stream.read_buf(&mut self.buffer).await? == 0 {
                 return Ok(None);
@@ -193,10 +194,13 @@ pub fn element_end(bytes: &[u8]) -> Option<usize> {
 /// The end of a tag. A `>` in quotes does not end it.
 fn tag_end(tag: &[u8]) -> Option<usize> {
     let mut quote = None;
-    for (at, byte) in tag.iter().enumerate() {
-        match (quote, byte) {
-            (None, b'>') => return Some(at + 1),
-            (None, b'\'' | b'"') => quote = Some(byte),
+    let mut rest = tag;
+    // tests are not optimized, and an iterator would make several calls for each byte
+    while let [byte, later @ ..] = rest {
+        rest = later;
+        match (quote, *byte) {
+            (None, b'>') => return Some(tag.len() - rest.len()),
+            (None, b'\'' | b'"') => quote = Some(*byte),
             (Some(open), byte) if open == byte => quote = None,
             _ => {}
         }
