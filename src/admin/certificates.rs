@@ -63,6 +63,20 @@ pub struct CertificateWatch {
     /// longer in use, `update_metrics` sets the file's metric to NaN. A stale value could otherwise
     /// trigger an alert.
     files_in_metric: Mutex<BTreeSet<String>>,
+    /// The latest inspection of each file. Each report to another node has the faults, and
+    /// envelopes wait while it is made.
+    inspections: Mutex<BTreeMap<PathBuf, Arc<Inspection>>>,
+    /// For each domain, the latest certificate that was found to cover it.
+    covering: Mutex<BTreeMap<Domain, CertificateDer<'static>>>,
+}
+
+/// The properties of a chain that do not depend on the time.
+#[derive(Debug)]
+struct Inspection {
+    chain: Vec<CertificateDer<'static>>,
+    begin: SystemTime,
+    end: SystemTime,
+    lacks_intermediate: bool,
 }
 
 impl CertificateWatch {
@@ -76,12 +90,21 @@ impl CertificateWatch {
     /// certificates must cover.
     pub fn new(certificates: Arc<Certificates>, domains: Vec<Domain>) -> Self {
         let domains = Mutex::new(domains.into());
-        Self { certificates, domains, roots: OnceLock::new(), files_in_metric: Mutex::default() }
+        Self {
+            certificates,
+            domains,
+            roots: OnceLock::new(),
+            files_in_metric: Mutex::default(),
+            inspections: Mutex::default(),
+            covering: Mutex::default(),
+        }
     }
 
     /// Replaces the domains after a reload.
     pub fn set_domains(&self, domains: Vec<Domain>) {
         *self.domains.lock() = domains.into();
+        self.inspections.lock().clear();
+        self.covering.lock().clear();
     }
 
     fn domains(&self) -> Arc<[Domain]> {
@@ -112,16 +135,42 @@ impl CertificateWatch {
         faults
     }
 
+    /// Parses and verifies the chain of a file, unless it is unchanged. `None`: it cannot be parsed.
+    fn inspect(&self, path: &Path, chain: &[CertificateDer<'static>]) -> Option<Arc<Inspection>> {
+        if let Some(known) = self.inspections.lock().get(path).filter(|known| known.chain == chain)
+        {
+            return Some(Arc::clone(known));
+        }
+        let (begin, end) = validity(chain.first()?)?;
+        let lacks_intermediate = self.lacks_intermediate(chain, begin);
+        let inspection =
+            Arc::new(Inspection { chain: chain.to_vec(), begin, end, lacks_intermediate });
+        self.inspections.lock().insert(path.to_owned(), Arc::clone(&inspection));
+        Some(inspection)
+    }
+
+    fn covers(&self, certificate: CertificateDer<'static>, domain: &Domain) -> bool {
+        if self.covering.lock().get(domain) == Some(&certificate) {
+            return true;
+        }
+        let covers = names_domain(&certificate, domain);
+        if covers {
+            self.covering.lock().insert(domain.clone(), certificate);
+        }
+        covers
+    }
+
     /// Finds the faults of the certificate `chain`, which was read from the file `path`. Each fault
     /// is a pair `(message, has_expired)`. The message is for operators. `has_expired` is `true`
     /// only for the fault that reports an expired certificate.
     fn chain_faults(
         &self,
         path: &Path,
-        chain: &[CertificateDer<'_>],
+        chain: &[CertificateDer<'static>],
         now: SystemTime,
     ) -> Vec<(String, bool)> {
-        let Some((begin, end)) = chain.first().and_then(validity) else { return Vec::new() };
+        let Some(inspection) = self.inspect(path, chain) else { return Vec::new() };
+        let Inspection { begin, end, lacks_intermediate, .. } = *inspection;
         let (file, lifetime) = (path.display(), end.duration_since(begin).unwrap_or_default());
         let is_ordered = self.certificates.is_from_acme(path);
         let (cure, soon) = match is_ordered {
@@ -144,7 +193,7 @@ impl CertificateWatch {
             let date = date(begin);
             faults.push((format!("{file} is not valid before {date}: check the clock"), false));
         }
-        if self.lacks_intermediate(chain, begin) {
+        if lacks_intermediate {
             let cure = match is_ordered {
                 true => "does [acme] directory name an authority for tests?",
                 false => {
@@ -193,7 +242,7 @@ impl CertificateWatch {
         let mut uncovered: BTreeMap<PathBuf, Vec<&str>> = BTreeMap::new();
         for domain in domains.iter() {
             if let Some((path, certificate)) = self.certificates.certificate_for(domain.as_str())
-                && !names_domain(&certificate, domain)
+                && !self.covers(certificate, domain)
             {
                 uncovered.entry(path).or_default().push(domain.as_str());
             }
@@ -218,8 +267,8 @@ impl CertificateWatch {
         metrics::set(metrics::CERTIFICATE_FAULTS, self.faults(now).len());
         let mut measured = BTreeSet::new();
         for (path, chain) in self.certificates.chains() {
-            let Some((_, end)) = chain.first().and_then(validity) else { continue };
-            let left = match end.duration_since(now) {
+            let Some(inspection) = self.inspect(&path, &chain) else { continue };
+            let left = match inspection.end.duration_since(now) {
                 Ok(left) => left.as_secs_f64(),
                 Err(ended) => -ended.duration().as_secs_f64(),
             };
@@ -394,6 +443,18 @@ mod tests {
         check(&both, 60, true, &[("put the whole chain into the file", false)]);
         let all = [("expired", true), ("chain", false), ("valid for", false)];
         check(&["x.example"], -1, true, &all);
+    }
+
+    #[test]
+    fn replaced_certificate_is_checked_again() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let first = watch(&folder, &["im.example", "conference.im.example"], 60, false);
+        assert!(first.faults(SystemTime::now()).is_empty());
+        let second = watch(&folder, &["im.example"], -1, true);
+        first.certificates.reload().expect("a pair");
+        let faults = first.faults(SystemTime::now());
+        assert_eq!(faults.len(), 3);
+        assert_eq!(faults, second.faults(SystemTime::now()));
     }
 
     #[test]
