@@ -117,10 +117,11 @@ fn build_router(
     let state = Arc::new(ApiState { admin, node, rate_limiter, page_access });
     let mut routes = Router::new();
     for endpoint in endpoints {
-        let (state, has_fields) = (Arc::clone(&state), openapi::has_fields(endpoint));
+        let state = Arc::clone(&state);
+        let has_fields = Arc::new(LazyLock::new(move || openapi::has_fields(endpoint)));
         let handler = move |request: Request| async move {
             let reach = authorize(&state, endpoint.scope, &request)?;
-            reach.scope(operation::run(&state.node, endpoint, has_fields, request)).await
+            reach.scope(operation::run(&state.node, endpoint, **has_fields, request)).await
         };
         let method = MethodFilter::try_from(endpoint.method.clone()).expect("a standard method");
         routes = routes.route(&format!("{PREFIX}{}", endpoint.path), on(method, handler));
