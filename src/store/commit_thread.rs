@@ -67,7 +67,8 @@ type IntentResults = Vec<(u64, Result<IntentOutcome, StoreError>)>;
 /// Handle to the commit thread.
 #[derive(Debug)]
 pub(super) struct CommitHandle {
-    intents: SyncSender<(u64, Intent)>,
+    /// Boxed, because the channel takes the memory for its whole capacity at once.
+    intents: SyncSender<Box<(u64, Intent)>>,
     health: Arc<StoreHealth>,
     write_counters: Arc<WriteCounters>,
     /// The size of the rows in the intents that wait for the disk.
@@ -83,7 +84,7 @@ pub(super) struct CommitThread {
     pub(super) store: Arc<dyn Store>,
     pub(super) planner: CommitPlanner,
     pub(super) checksums: Arc<RwLock<BucketChecksums>>,
-    intents: Receiver<(u64, Intent)>,
+    intents: Receiver<Box<(u64, Intent)>>,
     queued_bytes: Arc<AtomicUsize>,
     health: Arc<StoreHealth>,
     write_counters: Arc<WriteCounters>,
@@ -144,7 +145,7 @@ impl CommitHandle {
         }
         // counted before the thread can take the intent
         self.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
-        if self.intents.try_send((number, intent)).is_err() {
+        if self.intents.try_send(Box::new((number, intent))).is_err() {
             self.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
             return Err(full());
         }
@@ -214,7 +215,7 @@ impl CommitThread {
                 };
                 match next {
                     Ok(first) => {
-                        let results = self.run_batch(first, &send_event);
+                        let results = self.run_batch(*first, &send_event);
                         let count = results.len() as u64;
                         self.finished.send_modify(|finished| *finished += count);
                         if !send_event(DurableEvent::Written(results)) {
@@ -241,7 +242,7 @@ impl CommitThread {
         while batch.len() < BATCH_INTENTS_MAX && bytes < BATCH_BYTES {
             let Ok(next) = self.intents.try_recv() else { break };
             bytes += intent_bytes(&next.1);
-            batch.push(next);
+            batch.push(*next);
         }
         self.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
         let (numbers, intents): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
@@ -513,7 +514,7 @@ mod tests {
         };
         assert_eq!((1..9).filter(|number| submit(*number).is_ok()).count(), 3);
         let first = commit_thread.intents.recv().expect("an intent");
-        let results = commit_thread.run_batch(first, &|_| true);
+        let results = commit_thread.run_batch(*first, &|_| true);
         assert_eq!(results.len(), 1);
         assert_eq!((1..9).filter(|number| submit(*number).is_ok()).count(), 1, "one is done");
     }
