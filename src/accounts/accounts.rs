@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use jabiru_host::thread::spawn_blocking;
 use jabiru_sasl::credentials::{Credentials, InvalidPassword, Iterations, SALT_BYTES};
 use jabiru_store::DurableTables;
 use jabiru_store::budget::Need;
@@ -327,8 +328,7 @@ impl AccountStore {
     ) -> Result<Credentials, HashError> {
         let password = zeroize::Zeroizing::new(password.to_owned());
         let iterations = self.iterations;
-        let hashed =
-            tokio::task::spawn_blocking(move || derive_keys(&password, iterations, with_sha512));
+        let hashed = spawn_blocking(move || derive_keys(&password, iterations, with_sha512));
         hashed.await.map_err(|_| HashError::Random)?
     }
 

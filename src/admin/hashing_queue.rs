@@ -5,6 +5,7 @@
 use std::collections::VecDeque;
 
 use jabiru_host::process::ProcessLocal;
+use jabiru_host::thread::spawn_blocking;
 use jabiru_util::supervision::catch_panic;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
@@ -39,7 +40,7 @@ pub(super) async fn run<T: Send + 'static>(hash: impl FnOnce() -> T + Send + 'st
         }
     });
     if add(job) {
-        tokio::task::spawn_blocking(work);
+        spawn_blocking(work);
     }
     receiver.await.ok()
 }

@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use jabiru_host::fs;
+use jabiru_host::thread::spawn_blocking;
 use jabiru_util::metrics;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 /// How long a caller waits for a measurement, so that an unresponsive disk does not delay the

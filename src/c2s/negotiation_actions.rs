@@ -7,6 +7,7 @@ use bytes::Bytes;
 use jabiru_accounts::accounts::login_tokens::IssuedLoginToken;
 use jabiru_accounts::guests::is_guest;
 use jabiru_features::guests::Guests;
+use jabiru_host::thread::spawn_blocking;
 use jabiru_sasl::failure::{SaslFailure, SaslRefusal};
 use jabiru_sasl::plain::PlainPasswordCheck;
 use jabiru_sasl::token::{FastTokenLogin, TokenMechanism};
@@ -140,7 +141,7 @@ impl PendingClient<'_> {
         if self.is_temporary_password(check.password()) {
             return true;
         }
-        let checked = tokio::task::spawn_blocking(|| match check.run() {
+        let checked = spawn_blocking(|| match check.run() {
             true => (true, check.into_upgrade()),
             false => (false, None),
         });

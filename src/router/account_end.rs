@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use jabiru_host::thread::spawn_blocking;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_store::table::{OwnerTable, RowValue};
@@ -88,7 +89,7 @@ impl EndedAccounts {
 pub async fn search<T: Send + 'static>(
     search: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, ChangeError> {
-    Ok(tokio::task::spawn_blocking(search).await.map_err(|_| aborted())??)
+    Ok(spawn_blocking(search).await.map_err(|_| aborted())??)
 }
 
 /// Returns the existing accounts that have a row whose key ends in an ended account, and for which

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use jabiru_cluster::services::{Codec, Service};
+use jabiru_host::thread::spawn_blocking;
 use jabiru_session_manager::all_nodes::{
     ADDRESSES, ANNOUNCE, Announcement, COUNT, KICK, KICK_WITH_REASON,
 };
@@ -40,9 +41,7 @@ impl Router {
             router.kick_here(address.as_bytes(), &reason)
         });
         cluster.serve(ANNOUNCE, self, |router, announcement, reply| {
-            tokio::task::spawn_blocking(move || {
-                reply.send(&router.send_announcement_here(&announcement))
-            });
+            spawn_blocking(move || reply.send(&router.send_announcement_here(&announcement)));
         });
         cluster.serve_now(ADDRESSES, &self.modules.sessions, |sessions, numbers| {
             let address = |number| Some((number, sessions.local(number)?.address));

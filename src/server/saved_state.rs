@@ -11,11 +11,11 @@ use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::history::{ClusterHistory, ClusterHistoryEntry, ENTRIES_MAX};
 use jabiru_host::fs;
 use jabiru_host::process::ProcessLocal;
+use jabiru_host::thread::spawn_blocking;
 use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::compact::CompactSort;
 use jabiru_util::folders::sync_name;
 use parking_lot::Mutex;
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::warn;
 

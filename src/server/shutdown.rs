@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jabiru_admin::Admin;
+use jabiru_host::thread::spawn_blocking;
 use jabiru_router::UnfinishedWork;
 use jabiru_util::drain::ShutdownResult;
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::{info, warn};
 

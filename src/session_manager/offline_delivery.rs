@@ -13,6 +13,7 @@ use bytes::Bytes;
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::services::{Codec, Reply, Service};
+use jabiru_host::thread::spawn_blocking;
 use jabiru_store::engine::StoreError;
 use jabiru_store::{key_of, owner_of};
 use jabiru_util::compact::CompactCollect;
@@ -208,7 +209,7 @@ impl OfflineStore {
         if !self.wait_for_sync().await {
             return reply.send(&OfflinePage { messages: Vec::new(), has_more: true });
         }
-        tokio::task::spawn_blocking(move || match self.hand_out(&request, is_connected) {
+        spawn_blocking(move || match self.hand_out(&request, is_connected) {
             Ok(page) => reply.send(&page),
             Err(error) => warn!(%error, "cannot read stored messages"),
         });

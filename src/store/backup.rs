@@ -21,6 +21,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use jabiru_host::fs::{self, File};
+use jabiru_host::thread::spawn_blocking;
 use jabiru_util::folders::sync_name;
 use jabiru_util::info;
 use serde::{Deserialize, Serialize};
@@ -238,7 +239,7 @@ impl DurableTables {
             info!(file = %path.display(), rows = summary.rows, "backup written");
             Ok(summary)
         };
-        tokio::task::spawn_blocking(write).await.unwrap_or(Err(BackupError::Stopping))
+        spawn_blocking(write).await.unwrap_or(Err(BackupError::Stopping))
     }
 }
 

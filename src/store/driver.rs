@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::services::Reply;
+use jabiru_host::thread::spawn_blocking;
 use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::supervision::spawn_on;
 use jabiru_util::unix_time::now_millis;
@@ -103,7 +104,7 @@ impl DurableTables {
         }
         let durable = Arc::clone(&self);
         // reading from the disk would block the async runtime
-        let reading = tokio::task::spawn_blocking(move || {
+        let reading = spawn_blocking(move || {
             let begin = Instant::now();
             durable.read_for_node(topic, &body, reply);
             begin.elapsed()

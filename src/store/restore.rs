@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use jabiru_host::fs::File;
+use jabiru_host::thread::spawn_blocking;
 use jabiru_util::info;
 use jabiru_util::task::TaskSet;
 
@@ -120,7 +121,7 @@ impl DurableTables {
         let mut unseen = options.accounts.clone();
         let (part_sender, mut part_receiver) = tokio::sync::mpsc::channel(2);
         let durable = Arc::clone(self);
-        let reader_task = tokio::task::spawn_blocking(move || {
+        let reader_task = spawn_blocking(move || {
             let failed = |source| BackupError::File { path: path.clone(), source };
             let file = file.map_or_else(|| File::open(&path), Ok).map_err(failed)?;
             // the first pass checks that the file is intact, the second restores its rows

@@ -3,6 +3,8 @@
 //! A position in a table is what the previous [`Page`] has returned, the name of an owner, or empty
 //! for the beginning.
 
+use jabiru_host::thread::spawn_blocking_on;
+
 use crate::engine::StoreError;
 use crate::owner_rows::Page;
 use crate::schema::TableSchema;
@@ -111,7 +113,7 @@ impl DurableTables {
         let stopping =
             || StoreError { place: "scan".into(), reason: "this node is stopping".into() };
         let durable = self.weak_self.upgrade().ok_or_else(stopping)?;
-        self.runtime.spawn_blocking(move || read(&durable)).await.map_err(|_| stopping())?
+        spawn_blocking_on(&self.runtime, move || read(&durable)).await.map_err(|_| stopping())?
     }
 }
 

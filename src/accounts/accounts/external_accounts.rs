@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use dashmap::DashMap;
 use jabiru_host::hash::DefaultHashBuilder;
+use jabiru_host::thread::spawn_blocking;
 use jabiru_sasl::credentials::{
     Credentials, InvalidPassword, PASSWORD_BYTES_MAX, check_password_length,
 };
@@ -531,7 +532,7 @@ fn unreadable(error: StoreError) -> SaslRefusal {
 async fn matches(keys: Credentials, password: &str) -> bool {
     let password = zeroize::Zeroizing::new(password.to_owned());
     // if the task panicked, the service is asked
-    tokio::task::spawn_blocking(move || keys.matches(&password)).await.unwrap_or(false)
+    spawn_blocking(move || keys.matches(&password)).await.unwrap_or(false)
 }
 
 /// Whether `time`, in seconds since 1970, is less than `age_max` ago. Returns `false` for a time in

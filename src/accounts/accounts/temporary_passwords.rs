@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use jabiru_host::thread::spawn_blocking;
 use jabiru_sasl::temporary_password::TemporaryPassword;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
@@ -59,8 +60,7 @@ impl AccountStore {
         let fingerprint = credentials.fingerprint();
         let text = format!("{PREFIX}{}", random_id(&mut rand::rng()));
         let secret = zeroize::Zeroizing::new(text.clone());
-        let derived =
-            tokio::task::spawn_blocking(move || TemporaryPassword::derive(&secret, &credentials));
+        let derived = spawn_blocking(move || TemporaryPassword::derive(&secret, &credentials));
         let password = derived.await.map_err(|error| ChangeError::Store(error.to_string()))?;
 
         let now = now_millis();

@@ -11,6 +11,7 @@ use jabiru_accounts::accounts::{AccountBan, AccountPage, AccountStore};
 use jabiru_accounts::auth::AuthOperation;
 use jabiru_accounts::last_activity::LastActivity;
 use jabiru_features::operator::{ActionError, parse_account};
+use jabiru_host::thread::spawn_blocking;
 use jabiru_router::extension::Modules;
 use jabiru_sasl::credentials::Credentials;
 use jabiru_sasl::failure::{SaslFailure, SaslRefusal};
@@ -142,7 +143,7 @@ async fn is_password_of(
         return Ok(false);
     };
     let password = zeroize::Zeroizing::new(password.to_owned());
-    let check = tokio::task::spawn_blocking(move || credentials.matches(&password));
+    let check = spawn_blocking(move || credentials.matches(&password));
     check.await.map_err(|error| ActionError::Unable(error.to_string()))
 }
 
@@ -285,7 +286,7 @@ async fn scan<T: Send + 'static>(
         }
         Ok(take(None, true).expect("`take` returns a value at the end"))
     };
-    let scanned = tokio::task::spawn_blocking(scanning).await;
+    let scanned = spawn_blocking(scanning).await;
     Ok(scanned.map_err(|error| ActionError::Unable(error.to_string()))??)
 }
 

@@ -32,6 +32,7 @@ use jabiru_accounts::contact::Contact;
 use jabiru_accounts::contacts::ContactStore;
 use jabiru_accounts::guests::is_guest;
 use jabiru_feature_base::setup::{Setup, SetupError, provided};
+use jabiru_host::thread::spawn_blocking;
 use jabiru_net::connections::address_limiter::BlockedAddresses;
 use jabiru_net::network::Network;
 use jabiru_router::domains::Administrators;
@@ -659,7 +660,7 @@ impl AbuseFilter {
                     filter.spammers.read_file(&rules.config.spammers_file, &rules.protected);
                 };
                 // an error means that `read` has panicked, which is logged
-                let _ = tokio::task::spawn_blocking(read).await;
+                let _ = spawn_blocking(read).await;
                 known_version = version;
             }
             let write_count = |list| {
@@ -677,7 +678,7 @@ impl AbuseFilter {
                     let (durable, lists) = (&filter.tables.durable, &rules.config.spammer_lists);
                     filter.spammers.read_feeds(durable, lists, &rules.protected)
                 };
-                match tokio::task::spawn_blocking(read).await {
+                match spawn_blocking(read).await {
                     Ok(Err(error)) => warn!(%error, "cannot read the lists of spammers"),
                     _ => known_changes = changes,
                 }

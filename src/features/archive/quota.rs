@@ -14,6 +14,7 @@ use std::time::Duration;
 use dashmap::{DashMap, DashSet};
 use jabiru_accounts::guests::is_guest;
 use jabiru_host::hash::DefaultHashBuilder;
+use jabiru_host::thread::spawn_blocking;
 use jabiru_router::account_end::{AccountEndFuture, AccountEndListener, EndedAccounts, search};
 use jabiru_router::archive::DISKS_BEHIND;
 use jabiru_router::archive::config::Config;
@@ -362,7 +363,7 @@ impl ArchiveQuota {
     async fn is_low(&self, folder: PathBuf) -> bool {
         let bytes_min = self.config.free_bytes_min.bytes() as u64;
         let check = move || free_bytes(&folder).unwrap_or(0) < bytes_min;
-        bytes_min > 0 && tokio::task::spawn_blocking(check).await.unwrap_or(true)
+        bytes_min > 0 && spawn_blocking(check).await.unwrap_or(true)
     }
 
     async fn read_rows(

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use jabiru_host::thread::spawn_blocking;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::{QueriedMessage, QueriedPage};
 use jabiru_util::{debug, warn};
@@ -95,7 +96,7 @@ async fn read_complete_page(
     let has_all = store.wait_until_complete(owner).await?;
     let mut overlaps = store.overlaps(owner.as_str()).await?;
     let (store, owner) = (Arc::clone(store), owner.clone());
-    let read = tokio::task::spawn_blocking(move || {
+    let read = spawn_blocking(move || {
         let mut finder = store.finder(&owner)?;
         let mut origin = QueryOrigin::default();
         let find = &mut |id: &str, named| find_place(&store, &mut finder, (id, named), &mut origin);

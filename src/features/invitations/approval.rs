@@ -5,6 +5,7 @@
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use jabiru_host::thread::spawn_blocking;
 use jabiru_sasl::credentials::Credentials;
 use jabiru_store::change::{ChangeError, DurableChange, Precondition};
 use jabiru_store::engine::StoreError;
@@ -125,7 +126,7 @@ impl Invites {
         // the password shows whether the client repeats its registration, or another person wants
         // the same username
         let password = zeroize::Zeroizing::new(password.to_owned());
-        let is_same = tokio::task::spawn_blocking(move || credentials.matches(&password)).await;
+        let is_same = spawn_blocking(move || credentials.matches(&password)).await;
         match decision {
             _ if !is_same.unwrap_or(false) => Err(RegisterError::Taken),
             _ if exists => Ok(RegistrationOutcome::Created),

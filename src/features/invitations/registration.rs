@@ -12,6 +12,7 @@ use jabiru_accounts::accounts::HashError;
 use jabiru_accounts::accounts::external_accounts::ForwardError;
 use jabiru_accounts::auth::AuthOperation;
 use jabiru_accounts::subscription::SubscriptionState;
+use jabiru_host::thread::spawn_blocking;
 use jabiru_sasl::credentials::{Credentials, InvalidPassword};
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
@@ -338,7 +339,7 @@ impl Invites {
         let credentials = stored.or_else(|| stored_use.content.credentials.clone());
         let credentials = credentials.ok_or(RegisterError::Invitation)?;
         let password = zeroize::Zeroizing::new(applicant.password.to_owned());
-        let is_same = tokio::task::spawn_blocking(move || credentials.matches(&password)).await;
+        let is_same = spawn_blocking(move || credentials.matches(&password)).await;
         if !is_same.unwrap_or(false) {
             return Err(RegisterError::Taken);
         }

@@ -14,6 +14,7 @@ use jabiru_accounts::contact::Contact;
 use jabiru_accounts::roster_summary::RosterSummary;
 use jabiru_accounts::shared_contacts::SharedContactView;
 use jabiru_cluster::services::{Codec, Service};
+use jabiru_host::thread::spawn_blocking;
 use jabiru_router::extension::{Modules, RouterHandle};
 use jabiru_router::im::{presence, roster};
 use jabiru_session_manager::session::{BoundSession, INTERESTED};
@@ -97,7 +98,7 @@ async fn announce_changes(router: Arc<dyn RouterHandle>, pushed: Arc<watch::Send
             continue;
         }
         let reader = Arc::clone(&groups);
-        let refreshed = tokio::task::spawn_blocking(move || reader.snapshot_with_accounts()).await;
+        let refreshed = spawn_blocking(move || reader.snapshot_with_accounts()).await;
         // an error means a panic, which has been logged, or the end of the process
         let Ok(now) = refreshed else { continue };
         if now.number() == before.number() {
@@ -109,7 +110,7 @@ async fn announce_changes(router: Arc<dyn RouterHandle>, pushed: Arc<watch::Send
         pushed.send_replace(fingerprint);
         wait_for_other_pushes(router.modules(), now.number(), fingerprint).await;
         let sender = Arc::clone(&router);
-        let _ = tokio::task::spawn_blocking(move || send_presence(&*sender, &update)).await;
+        let _ = spawn_blocking(move || send_presence(&*sender, &update)).await;
         groups.announced().set_known_to_all(now);
     }
 }

@@ -15,12 +15,12 @@ use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::{NodeId, NodeName, NodeState};
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{CallError, Codec, Service};
+use jabiru_host::thread::spawn_blocking;
 use jabiru_store::engine::StoreError;
 use jabiru_store::log::keepers::COPIES;
 use jabiru_store::log::replication::DISKS_MIN;
 use jabiru_util::compact::CompactCollect;
 use serde::{Deserialize, Serialize};
-use tokio::task::spawn_blocking;
 
 use crate::upload::files::{FileListing, StorageRoom};
 use crate::upload::slot::{FileId, FilePurpose};

@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use jabiru_host::fs;
+use jabiru_host::thread::spawn_blocking;
 use jabiru_util::log_rate_limiter::LogRateLimiter;
 use jabiru_util::warn;
 use parking_lot::Mutex;
-use tokio::task::spawn_blocking;
 
 use crate::upload::files::PartialFile;
 

@@ -8,12 +8,12 @@ use std::sync::Arc;
 
 use jabiru_host::fs::asynchronous::{File, unblock};
 use jabiru_host::fs::{self, DirBuilder, OpenOptions, Permissions};
+use jabiru_host::thread::spawn_blocking;
 use jabiru_store::metrics::ROWS_SEARCHED;
 use jabiru_util::folders::{create_synced_folder, sync_folder};
 use jabiru_util::{info, warn};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
-use tokio::task::spawn_blocking;
 
 use crate::upload::file_index::FileIndex;
 use crate::upload::file_records::{FileHasher, FileRecord};

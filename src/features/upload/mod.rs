@@ -45,6 +45,7 @@ use std::time::Duration;
 
 use jabiru_accounts::cluster_secret::ClusterSecret;
 use jabiru_cluster::handle::Cluster;
+use jabiru_host::thread::spawn_blocking;
 use jabiru_session_manager::per_domain::PerDomain;
 use jabiru_store::DurableTables;
 use jabiru_store::budget::{Payer, Purpose};
@@ -60,7 +61,6 @@ use jabiru_util::warn;
 use jabiru_xmpp::jid::Jid;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::task::spawn_blocking;
 
 use crate::upload::account_files::{
     AccountFile, AccountFiles, BATCH_ROWS_MAX, UPLOADS, check_quota,

@@ -7,6 +7,7 @@ use std::mem::take;
 use std::sync::Arc;
 use std::time::Instant;
 
+use jabiru_host::thread::spawn_blocking;
 use jabiru_router::extension::Modules;
 use jabiru_session_manager::server_events::EventKind;
 use jabiru_store::change::DurableChange;
@@ -15,7 +16,7 @@ use jabiru_store::schema::BackupPolicy;
 use jabiru_store::table::{OwnerTable, PostcardValue};
 use jabiru_util::unix_time::now_millis;
 use serde::{Deserialize, Serialize};
-use tokio::task::{spawn_blocking, yield_now};
+use tokio::task::yield_now;
 
 use crate::webhooks::event::{Event, SessionChange, account_of};
 use crate::webhooks::outbox;

@@ -5,10 +5,10 @@ use std::os::fd::AsFd;
 use std::path::Path;
 
 use tokio::io::{AsyncReadExt, AsyncSeekExt, AsyncWriteExt};
-use tokio::task::spawn_blocking;
 
 use self::Handle::{Real, Simulated};
 use super::{Metadata, OpenOptions};
+use crate::thread::spawn_blocking;
 
 /// Runs blocking calls, such as the functions of [`fs`](super).
 pub async fn unblock<T: Send + 'static>(

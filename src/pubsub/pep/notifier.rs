@@ -13,6 +13,7 @@ use std::sync::Arc;
 use dashmap::DashMap;
 use jabiru_accounts::access_model::AccessModel;
 use jabiru_accounts::row_cache::AccountRowCache;
+use jabiru_host::thread::spawn_blocking;
 use jabiru_router::extension::{Modules, RouterHandle, VisibleAccounts};
 use jabiru_session_manager::pep_interests::{PepInterests, PepNodeNames};
 use jabiru_session_manager::session::{BoundSession, SessionNumber};
@@ -149,7 +150,7 @@ impl PepNotifier {
             let read =
                 move || notifier.read_last_items(&*router, (number, &account), &nodes, accounts);
             // a panic has been logged
-            let _ = tokio::task::spawn_blocking(read).await;
+            let _ = spawn_blocking(read).await;
         });
     }
 

@@ -7,6 +7,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use jabiru_cluster::services::{Codec, Service};
+use jabiru_host::thread::spawn_blocking;
 use jabiru_store::DurableTables;
 use jabiru_store::engine::StoreError;
 use jabiru_util::compact::{CompactCollect, CompactSort};
@@ -100,8 +101,9 @@ impl MucService {
         }
         let (durable, end) = (Arc::clone(&self.modules.durable), end_of_page(&parts));
         let read = move || persistent_rooms(&durable, &request, end.as_deref());
-        let persistent = tokio::task::spawn_blocking(read).await.map_err(|error| {
-            StoreError { place: "rooms".into(), reason: error.to_string().into() }
+        let persistent = spawn_blocking(read).await.map_err(|error| StoreError {
+            place: "rooms".into(),
+            reason: error.to_string().into(),
         })??;
         parts.insert(0, persistent);
         silent.compact_sort();

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::replicated::{Job, LoadFailed, Replicas, Replicated, Unfinished};
+use jabiru_host::thread::spawn_blocking;
 use jabiru_router::im::presence;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::{BoundSession, CONTINUED, SessionRef};
@@ -193,7 +194,7 @@ impl MucService {
         let before = self.members.lock().replace(Arc::clone(&now));
         let before = before.filter(|before| before.iter().any(|one| !now.contains(one.node.id)));
         let (Some(before), Some(service)) = (before, self.this.upgrade()) else { return };
-        tokio::task::spawn_blocking(move || {
+        spawn_blocking(move || {
             for_each_caught(service.modules.sessions.all_local(), |session| {
                 service.probe_rooms(&session, &DeliveryToken::default(), |room| {
                     !now.contains(before.home_node(room.as_bytes()))

@@ -17,6 +17,7 @@ use jabiru_accounts::account_commands::AccountCommandError;
 use jabiru_accounts::accounts::removed_names::RemovedName;
 use jabiru_accounts::accounts::{ACCOUNTS, AccountStore};
 use jabiru_accounts::guests::is_guest;
+use jabiru_host::thread::spawn_blocking;
 use jabiru_session_manager::server_events::ServerEvent;
 use jabiru_session_manager::sessions::bound_at;
 use jabiru_store::change::{
@@ -517,7 +518,7 @@ impl AccountRemoval {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let this = Arc::clone(&self);
-            let check = tokio::task::spawn_blocking(move || {
+            let check = spawn_blocking(move || {
                 let sessions = this.modules.sessions.all_local();
                 let accounts: BTreeSet<BareJid> =
                     sessions.iter().map(|session| session.jid.bare()).collect_set();

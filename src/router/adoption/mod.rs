@@ -25,6 +25,7 @@ use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::events::{ClusterEvent, ClusterJob};
 use jabiru_cluster::node::{ClusterNode, NodeId};
 use jabiru_cluster::services::{CallError, Codec, Service};
+use jabiru_host::thread::spawn_blocking;
 use jabiru_session_manager::session::{BoundSession, DISCONNECTED, RESUMABLE, SessionNumber};
 use jabiru_session_manager::session_backups::SessionBackups;
 use jabiru_session_manager::session_copy::SessionCopy;
@@ -35,7 +36,6 @@ use jabiru_util::{info, metrics};
 use jabiru_xmpp::jid::FullJid;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
-use tokio::task::spawn_blocking;
 
 use self::absence::Absences;
 use crate::RouterRef;

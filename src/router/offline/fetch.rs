@@ -10,6 +10,7 @@ use bytes::Bytes;
 use jabiru_cluster::ephemeral_rows::{EphemeralRow, RowChange, SessionRow};
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::services::Reply;
+use jabiru_host::thread::spawn_blocking;
 use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
 use jabiru_session_manager::offline_delivery::{OfflinePage, OfflinePageRequest};
@@ -59,7 +60,7 @@ impl OfflineMessages {
     /// accounts whose home node is this node.
     pub(crate) fn handle_joined_node(&self, node: NodeId) {
         let this = Arc::clone(&self.router.offline);
-        tokio::task::spawn_blocking(move || {
+        spawn_blocking(move || {
             let sessions = &this.modules.cluster.tables().sessions;
             sessions.for_each_of(node, |entry| {
                 catch_panic(|| this.request_fetch_if_home(&entry.row));

@@ -11,6 +11,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use jabiru_accounts::contacts::PresenceContacts;
 use jabiru_cluster::node::NodeId;
+use jabiru_host::thread::spawn_blocking;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::{BoundSession, DIRECTED_MAX, SessionRef};
 use jabiru_session_manager::sessions::bound_at;
@@ -211,7 +212,7 @@ impl Presence {
         spawn(async move {
             // only then is it known which sessions go on
             this.router.adoption.absences.wait_for_reports().await;
-            tokio::task::spawn_blocking(move || {
+            spawn_blocking(move || {
                 for_each_caught(this.modules.sessions.all_local(), |session| {
                     this.resend_presence_of(&session, to);
                 });
@@ -267,7 +268,7 @@ impl Presence {
             });
         };
         // an error means a panic, which has been logged
-        let _ = tokio::task::spawn_blocking(send).await;
+        let _ = spawn_blocking(send).await;
     }
 
     /// Records who has sent directed presence to a session of this node. If the sender's node is

@@ -18,6 +18,7 @@ use std::time::Duration;
 use jabiru_accounts::contacts::PresenceContacts;
 use jabiru_cluster::node::NodeId;
 use jabiru_host::hash::HashSet;
+use jabiru_host::thread::spawn_blocking;
 use jabiru_session_manager::session::{BoundSession, SessionNumber};
 use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::supervision::spawn;
@@ -67,7 +68,7 @@ impl Presence {
             let name = account.clone();
             let read = move || reader.contacts(&name);
             // an error means a panic, which is logged, or the end of the process
-            let Ok(mut contacts) = tokio::task::spawn_blocking(read).await else { return };
+            let Ok(mut contacts) = spawn_blocking(read).await else { return };
             let mut checked_groups = None;
             for pause in [Duration::ZERO, RECORD_TIME] {
                 tokio::time::sleep(pause).await;

@@ -11,9 +11,9 @@ use std::time::Duration;
 use futures::future::join_all;
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
+use jabiru_host::thread::spawn_blocking;
 use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::supervision::spawn;
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use super::owner_copy::OwnerCopy;

@@ -7,11 +7,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use jabiru_cluster::members::ClusterMembers;
+use jabiru_host::thread::spawn_blocking;
 use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::supervision::{spawn, spawn_critical};
 use jabiru_util::{info, warn};
 use tokio::sync::{mpsc, oneshot};
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::items::DELETED_MAX;

@@ -15,6 +15,7 @@ use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::members::{ClusterMember, ClusterMembers};
 use jabiru_cluster::node::{NodeId, NodeName};
 use jabiru_cluster::services::{Codec, Reply, Service};
+use jabiru_host::thread::{spawn_blocking, spawn_blocking_on};
 use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::beat::Pace;
 use jabiru_util::supervision::{spawn_critical_thread, spawn_on};
@@ -614,7 +615,7 @@ impl ReplicatedLog {
             }
         };
         // reading from the disk would block the async runtime; a panic has been logged
-        let _ = tokio::task::spawn_blocking(read).await;
+        let _ = spawn_blocking(read).await;
     }
 
     async fn wait_until_caught_up(&self) -> bool {
@@ -703,7 +704,7 @@ impl ReplicatedLog {
             }
             ReplicationAction::Read { read, what } => {
                 let Some(log) = self.weak_self.upgrade() else { return };
-                self.runtime.spawn_blocking(move || {
+                spawn_blocking_on(&self.runtime, move || {
                     let result = log.read(what);
                     log.handle_event(ReplicationEvent::Read { read, result });
                 });
@@ -721,7 +722,7 @@ impl ReplicatedLog {
             }
             ReplicationAction::SaveMarks(marks) => {
                 let Some(log) = self.weak_self.upgrade() else { return };
-                self.runtime.spawn_blocking(move || {
+                spawn_blocking_on(&self.runtime, move || {
                     if let Err(error) = log.log.save_marks(marks_number, &marks) {
                         warn!(%error, "cannot store which archives were compared");
                     }

@@ -3,11 +3,11 @@
 
 use std::sync::Arc;
 
+use jabiru_host::thread::spawn_blocking;
 use jabiru_util::debug;
 use jabiru_util::task::TaskSet;
 use jabiru_xmpp::jid::BareJid;
 use tokio::sync::mpsc;
-use tokio::task::spawn_blocking;
 
 use super::ArchiveStore;
 

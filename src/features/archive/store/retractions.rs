@@ -8,6 +8,7 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
+use jabiru_host::thread::spawn_blocking;
 use jabiru_router::Router;
 use jabiru_router::archive::chat_retraction::{Retraction, RetractionSearch};
 use jabiru_router::archive::id::ArchiveId;
@@ -26,7 +27,6 @@ use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::stanza::Stanza;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use crate::archive::store::ArchiveStore;

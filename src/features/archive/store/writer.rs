@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jabiru_host::hash::HashMap;
+use jabiru_host::thread::spawn_blocking;
 use jabiru_store::DurableTables;
 use jabiru_store::log::requests::APPEND_BYTES_MAX;
 use jabiru_util::beat::Pace;
@@ -13,7 +14,6 @@ use jabiru_util::task::{TaskHandle, TaskSet};
 use jabiru_util::{debug, warn};
 use jabiru_xmpp::jid::BareJid;
 use tokio::sync::mpsc;
-use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use crate::archive::metrics;

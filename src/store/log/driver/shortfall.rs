@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 use jabiru_cluster::hash::stable_hash;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::services::{Codec, Service};
+use jabiru_host::thread::spawn_blocking;
 use jabiru_util::supervision::spawn;
 use parking_lot::Mutex;
-use tokio::task::spawn_blocking;
 
 use super::{ANSWER_TIME_MAX, ReplicatedLog, STORE_NAME, first_compared};
 use crate::copies::{

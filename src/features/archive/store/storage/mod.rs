@@ -23,6 +23,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use jabiru_host::fs;
+use jabiru_host::thread::spawn_blocking;
 use jabiru_router::extension::Modules;
 use jabiru_session_manager::offline::OfflineStore;
 use jabiru_store::DurableTables;
@@ -209,7 +210,7 @@ impl ArchiveStorage {
         read: impl FnOnce(&Self, &str) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
         let (storage, owner) = (Arc::clone(self), owner.to_owned());
-        tokio::task::spawn_blocking(move || read(&storage, &owner)).await.map_err(storage_error)?
+        spawn_blocking(move || read(&storage, &owner)).await.map_err(storage_error)?
     }
 
     pub(crate) fn is_home(&self, owner: &str) -> bool {
