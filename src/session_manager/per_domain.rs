@@ -41,9 +41,14 @@ struct SetContent {
 pub struct PerDomain<T>(Arc<TableContent<T>>);
 
 struct TableContent<T> {
-    /// The number in `values` for each domain.
-    names: NameIndex,
+    numbers: ValueNumbers,
     values: ValueList<T>,
+}
+
+/// Which entry of a [`ValueList`] holds where.
+struct ValueNumbers {
+    /// The number for each domain.
+    names: NameIndex,
     general: AtomicU32,
     has_overrides: AtomicBool,
     /// The numbers of the values that are in use. Writers hold the lock throughout.
@@ -214,15 +219,9 @@ impl fmt::Debug for DomainSet {
 impl<T> PerDomain<T> {
     /// Creates a table in which all domains have the value `general`.
     pub fn new(general: T) -> Self {
-        let values = ValueList { parts: Default::default(), last: AtomicU32::new(ABSENT) };
-        let general = values.push(general);
-        Self(Arc::new(TableContent {
-            names: NameIndex::default(),
-            values,
-            general: AtomicU32::new(general),
-            has_overrides: AtomicBool::new(false),
-            current: Mutex::new([general].into()),
-        }))
+        let values =
+            ValueList { parts: [const { OnceLock::new() }; _], last: AtomicU32::new(ABSENT) };
+        Self(Arc::new(TableContent { numbers: ValueNumbers::new(values.push(general)), values }))
     }
 
     /// The value for a domain of this server. A name that the table does not have, such as
@@ -232,7 +231,7 @@ impl<T> PerDomain<T> {
             return self.general();
         }
         let names = successors(Some(domain), |name| Some(name.split_once('.')?.1));
-        match names.map(|name| self.0.names.get(name)).find(|number| *number != ABSENT) {
+        match names.map(|name| self.0.numbers.names.get(name)).find(|number| *number != ABSENT) {
             Some(number) => self.0.values.get(number),
             None => self.general(),
         }
@@ -245,23 +244,23 @@ impl<T> PerDomain<T> {
 
     /// The value of domains that have none of their own.
     pub fn general(&self) -> &T {
-        self.0.values.get(self.0.general.load(Ordering::Acquire))
+        self.0.values.get(self.0.numbers.general.load(Ordering::Acquire))
     }
 
     /// Whether any domain has another value than the general one.
     pub fn has_overrides(&self) -> bool {
-        self.0.has_overrides.load(Ordering::Acquire)
+        self.0.numbers.has_overrides.load(Ordering::Acquire)
     }
 
     /// The general value and those of the domains. Unlike the other reads, this takes a lock.
     pub fn values(&self) -> impl Iterator<Item = &T> {
-        let numbers = Vec::from_iter(self.0.current.lock().iter().copied());
+        let numbers = Vec::from_iter(self.0.numbers.current.lock().iter().copied());
         numbers.into_iter().map(|number| self.0.values.get(number))
     }
 
     /// The names that do not get the value of their parent, with their values, in any order.
     pub fn named_values(&self) -> impl Iterator<Item = (&str, &T)> {
-        self.0.names.current().map(|entry| (&*entry.name, self.get(&entry.name)))
+        self.0.numbers.names.current().map(|entry| (&*entry.name, self.get(&entry.name)))
     }
 
     /// Replaces all values. `domains` has each name that must not get the value of its parent,
@@ -270,25 +269,44 @@ impl<T> PerDomain<T> {
     where
         T: PartialEq,
     {
-        let TableContent { names, values, has_overrides, .. } = &*self.0;
-        let mut current = self.0.current.lock();
-        let general = values.number_of(general, [self.0.general.load(Ordering::Acquire), ABSENT]);
-        let numbered = domains.into_iter().map(|(name, value)| {
-            let number = value.map(|value| values.number_of(value, [general, names.get(name)]));
-            (name, number.unwrap_or(general))
-        });
-        let mut numbered = Vec::from_iter(numbered);
-        *current = numbered.iter().map(|(_, number)| *number).chain([general]).collect();
+        let TableContent { numbers, values } = &*self.0;
+        let mut current = numbers.current.lock();
+        let general = values.number_of(general, [numbers.general.load(Ordering::Acquire), ABSENT]);
+        let mut numbered = Vec::new();
+        for (name, value) in domains {
+            let number =
+                value.map(|value| values.number_of(value, [general, numbers.names.get(name)]));
+            numbered.push((name, number.unwrap_or(general)));
+        }
+        *current = numbers.publish(general, numbered);
+    }
+}
+
+impl ValueNumbers {
+    fn new(general: u32) -> Self {
+        Self {
+            names: NameIndex::default(),
+            general: AtomicU32::new(general),
+            has_overrides: AtomicBool::new(false),
+            current: Mutex::new([general].into()),
+        }
+    }
+
+    /// Shows the numbers to readers, and returns those that are in use.
+    fn publish(&self, general: u32, mut numbered: Vec<(&str, u32)>) -> BTreeSet<u32> {
+        let current =
+            BTreeSet::from_iter(numbered.iter().map(|(_, number)| *number).chain([general]));
         if current.len() > 1 {
-            numbered.iter().for_each(|(name, number)| names.put(name, *number));
-            has_overrides.store(true, Ordering::Release);
-            self.0.general.store(general, Ordering::Release);
+            numbered.iter().for_each(|(name, number)| self.names.put(name, *number));
+            self.has_overrides.store(true, Ordering::Release);
+            self.general.store(general, Ordering::Release);
         } else {
-            self.0.general.store(general, Ordering::Release);
-            has_overrides.store(false, Ordering::Release);
+            self.general.store(general, Ordering::Release);
+            self.has_overrides.store(false, Ordering::Release);
             numbered.clear();
         }
-        names.retain(&numbered.iter().map(|(name, _)| *name).collect());
+        self.names.retain(&numbered.iter().map(|(name, _)| *name).collect());
+        current
     }
 }
 
