@@ -10,7 +10,7 @@
 //! ```
 
 use std::collections::BTreeMap;
-use std::future::ready;
+use std::marker::PhantomData;
 use std::sync::Arc;
 
 use axum::http::Method;
@@ -22,9 +22,13 @@ use utoipa::ToSchema;
 
 use crate::operator::ActionError;
 use crate::operator::ad_hoc::{AdHocCommand, RunAdHoc};
-use crate::operator::command::{ActionName, Command, CommandResult, Exit, Printed, Terminal};
-use crate::operator::endpoint::{Endpoint, HttpOutput, schemas_of};
-use crate::operator::function::{ActionFunction, ActionFuture, Handler, NodeParts};
+use crate::operator::command::{
+    ActionName, Command, CommandResult, Exit, Printed, Terminal, from_object,
+};
+use crate::operator::endpoint::{Endpoint, HttpOutput, HttpTypes};
+use crate::operator::function::{
+    ActionFunction, ActionFuture, AnyValue, Handler, NodeParts, typed, with_any_output,
+};
 use crate::operator::reach::Reach;
 use crate::operator::scope::Scope;
 
@@ -48,12 +52,20 @@ pub struct Catalog {
 
 /// An action with the input `I` and the output `O` that is being declared.
 pub struct Declaration<'a, I, O> {
+    action: UntypedAction<'a>,
+    types: PhantomData<fn(I) -> O>,
+}
+
+/// The part of a [`Declaration`] that is compiled once for all actions.
+struct UntypedAction<'a> {
     catalog: &'a mut Catalog,
-    handler: Handler<I, O>,
+    handler: Handler,
     name: Option<&'static str>,
     help: &'static str,
-    controlled: Option<fn(&I) -> &str>,
+    controlled: Option<AccountOfInput>,
 }
+
+type AccountOfInput = Box<dyn Fn(&AnyValue) -> &str + Send + Sync>;
 
 /// A response on the control socket.
 #[derive(Serialize)]
@@ -76,13 +88,15 @@ impl Catalog {
     ) -> Declaration<'_, I, O>
     where
         P: Send + Sync + 'static,
+        I: 'static,
         O: Send + 'static,
     {
-        let handler: Handler<I, O> = Arc::new(move |parts, input| match parts.get() {
-            Ok(part) => function.run(part, input),
-            Err(error) => Box::pin(ready(Err(error))),
+        let handler: Handler = Arc::new(move |parts, input| {
+            Ok(with_any_output(function.run(parts.get()?, typed(input))))
         });
-        Declaration { catalog: self, handler, name: None, help: "", controlled: None }
+        let action =
+            UntypedAction { catalog: self, handler, name: None, help: "", controlled: None };
+        Declaration { action, types: PhantomData }
     }
 
     /// Declares a command that only has subcommands.
@@ -138,33 +152,22 @@ impl<'a, I: DeserializeOwned + Send + 'static, O: Send + 'static> Declaration<'a
     where
         O: Printed,
     {
-        let (name, handler) = (name.into().0, Arc::clone(&self.handler));
-        let run: RunOnSocket = Box::new(move |parts, request| {
-            let input = serde_json::from_value(request).map_err(|error| ActionError::Input {
-                field: String::new(),
-                message: error.to_string(),
-            });
-            let output = input.map(|input| handler(parts, input));
-            Box::pin(async move {
-                let response = Tagged { is: O::TAG, output: output?.await? };
-                serde_json::to_vec(&response)
-                    .map_err(|error| ActionError::Unable(error.to_string()))
-            })
-        });
-        assert!(self.catalog.on_socket.insert(name, run).is_none(), "{name} is declared twice");
-        self.name = Some(name);
+        self.action.on_socket(name.into().0, read_request::<I>, write_response::<O>);
         self
     }
 
     /// Offers the action as the command with these words. Its arguments are the input's fields.
-    pub fn command(self, words: &'static str, help: &'static str) -> Self
+    pub fn command(mut self, words: &'static str, help: &'static str) -> Self
     where
         I: Args + Serialize,
         O: Printed,
     {
-        let name = self.name.unwrap_or(words);
-        let declaration = if self.name.is_some() { self } else { self.on_socket(words) };
-        declaration.catalog.commands.push(Command {
+        if self.action.name.is_none() {
+            self.action.on_socket(words, read_request::<I>, write_response::<O>);
+        }
+        let name = self.action.name.unwrap_or(words);
+        self.action.help = help;
+        self.action.catalog.commands.push(Command {
             words,
             help,
             add_arguments: I::augment_args,
@@ -173,13 +176,16 @@ impl<'a, I: DeserializeOwned + Send + 'static, O: Send + 'static> Declaration<'a
                 terminal.show::<I, O>(name.into(), &parse(terminal, matches)?, is_json)
             })),
         });
-        Self { help, ..declaration }
+        self
     }
 
     /// Declares that the action decides who can log in to the account that `account` takes from the
     /// input: see [`Reach::check_control`].
-    pub fn controls(self, account: fn(&I) -> &str) -> Self {
-        Self { controlled: Some(account), ..self }
+    pub fn controls(mut self, account: fn(&I) -> &str) -> Self {
+        self.action.controlled = Some(Box::new(move |input| {
+            account(input.downcast_ref().expect("the input has the declared type"))
+        }));
+        self
     }
 
     /// Offers the action in the HTTP API as the operation `id`. `request` is the method, a space
@@ -192,6 +198,39 @@ impl<'a, I: DeserializeOwned + Send + 'static, O: Send + 'static> Declaration<'a
         I: ToSchema,
         O: HttpOutput,
     {
+        self.action.http(id, request, scope, HttpTypes::of::<I, O>())
+    }
+}
+
+impl<'a> UntypedAction<'a> {
+    fn on_socket(
+        &mut self,
+        name: &'static str,
+        read: fn(Value) -> serde_json::Result<AnyValue>,
+        write: fn(AnyValue) -> serde_json::Result<Vec<u8>>,
+    ) {
+        let handler = Arc::clone(&self.handler);
+        let run: RunOnSocket = Box::new(move |parts, request| {
+            let input = read(request).map_err(|error| ActionError::Input {
+                field: String::new(),
+                message: error.to_string(),
+            });
+            let output = input.and_then(|input| handler(parts, input));
+            Box::pin(async move {
+                write(output?.await?).map_err(|error| ActionError::Unable(error.to_string()))
+            })
+        });
+        assert!(self.catalog.on_socket.insert(name, run).is_none(), "{name} is declared twice");
+        self.name = Some(name);
+    }
+
+    fn http(
+        self,
+        id: &'static str,
+        request: &'static str,
+        scope: Scope,
+        types: HttpTypes,
+    ) -> &'a mut Endpoint {
         let Self { catalog, handler, help, controlled, .. } = self;
         let (method, path) = request.split_once(' ').expect("a method and a path");
         let method: Method = method.parse().expect("a method");
@@ -208,19 +247,29 @@ impl<'a, I: DeserializeOwned + Send + 'static, O: Send + 'static> Declaration<'a
             checks_domains: false,
             header: None,
             refused_header: None,
-            input: schemas_of::<I>,
-            output: O::describe,
+            input: types.input,
+            output: types.output,
             run: Box::new(move |parts, request| {
-                let output = request.read().and_then(|input| {
-                    if let Some(account) = controlled {
+                let output = request.read(&types).and_then(|input| {
+                    if let Some(account) = &controlled {
                         Reach::current().check_control(account(&input))?;
                     }
-                    Ok(handler(parts, input))
+                    handler(parts, input)
                 });
-                Box::pin(async move { Ok(output?.await?.body()) })
+                Box::pin(async move { Ok((types.write_body)(output?.await?)) })
             }),
         })
     }
+}
+
+fn read_request<I: DeserializeOwned + Send + 'static>(
+    request: Value,
+) -> serde_json::Result<AnyValue> {
+    Ok(Box::new(from_object::<I>(request)?))
+}
+
+fn write_response<O: Printed + 'static>(output: AnyValue) -> serde_json::Result<Vec<u8>> {
+    serde_json::to_vec(&Tagged { is: O::TAG, output: typed::<O>(output) })
 }
 
 fn parse<A: Args>(terminal: &Terminal<'_>, matches: &ArgMatches) -> CommandResult<A> {

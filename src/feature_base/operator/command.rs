@@ -8,7 +8,8 @@ use std::marker::PhantomData;
 use std::process::ExitCode;
 
 use clap::ArgMatches;
-use serde::de::DeserializeOwned;
+use serde::de::value::MapDeserializer;
+use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -173,7 +174,11 @@ impl Terminal<'_> {
         input: &I,
         is_json: bool,
     ) -> CommandResult {
-        let output = self.call_for_all(name, input)?;
+        self.show_output::<O>(request(name.0, input), is_json)
+    }
+
+    fn show_output<O: Printed>(&self, request: Value, is_json: bool) -> CommandResult {
+        let output: O = self.read(self.join_pages(request)?)?;
         let text = match is_json && O::HAS_JSON {
             true => escape_json(&serde_json::to_string_pretty(&output.json()).unwrap_or_default()),
             false => output.text(),
@@ -200,14 +205,28 @@ impl Terminal<'_> {
     }
 
     fn read<O: Printed>(&self, response: Value) -> CommandResult<O> {
-        serde_json::from_value(response).map_err(|error| {
-            (self.fail)(&format!("unexpected answer from the node: {error}"), Exit::Failed)
-        })
+        from_object(response).map_err(|error| self.report_unexpected(&error))
+    }
+
+    fn report_unexpected(&self, error: &serde_json::Error) -> Exit {
+        (self.fail)(&format!("unexpected answer from the node: {error}"), Exit::Failed)
+    }
+}
+
+/// Reads a struct with named fields. `serde_json::from_value` would also generate code to read it
+/// from an array.
+pub(super) fn from_object<T: DeserializeOwned>(value: Value) -> serde_json::Result<T> {
+    match value {
+        Value::Object(fields) => T::deserialize(MapDeserializer::new(fields.into_iter())),
+        _ => Err(serde_json::Error::custom("expected an object")),
     }
 }
 
 fn request(name: &str, input: &impl Serialize) -> Value {
-    let mut request = serde_json::to_value(input).unwrap_or_default();
+    with_name(name, serde_json::to_value(input).unwrap_or_default())
+}
+
+fn with_name(name: &str, mut request: Value) -> Value {
     for (key, words) in ["do", "what"].into_iter().zip(name.splitn(2, ' ')) {
         request[key] = words.into();
     }

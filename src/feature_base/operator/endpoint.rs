@@ -7,15 +7,18 @@
 use std::{fmt, vec};
 
 use axum::http::Method;
+use serde::de::value::StrDeserializer;
 use serde::de::{
     DeserializeOwned, DeserializeSeed, Deserializer, IntoDeserializer, MapAccess, Visitor,
 };
 use serde::{Serialize, forward_to_deserialize_any};
+use serde_json::de::SliceRead;
 use serde_json::{Map, Value};
+use serde_path_to_error::Track;
 use utoipa::ToSchema;
 use utoipa::openapi::{RefOr, Schema};
 
-use crate::operator::function::{ActionFuture, NodeParts};
+use crate::operator::function::{ActionFuture, AnyValue, NodeParts, typed};
 use crate::operator::scope::Scope;
 use crate::operator::{ActionError, ActionResult, Done};
 
@@ -154,10 +157,41 @@ impl HttpOutput for Done {
     }
 }
 
-pub(super) fn schemas_of<T: ToSchema>() -> Schemas {
+fn schemas_of<T: ToSchema>() -> Schemas {
     let mut schemas = vec![(T::name().into_owned(), T::schema())];
     T::schemas(&mut schemas);
     schemas
+}
+
+/// The names and values of the fields in the path.
+type PathFields = vec::IntoIter<(String, String)>;
+
+type BodyReader<'a> = serde_json::Deserializer<SliceRead<'a>>;
+
+/// The functions of an operation that depend on the types of its input and output.
+#[derive(Clone, Copy)]
+pub(super) struct HttpTypes {
+    pub(super) input: fn() -> Schemas,
+    pub(super) output: fn() -> Schemas,
+    read_query: fn(PathFields, &str) -> ActionResult<AnyValue>,
+    read_body: fn(PathFields, &mut BodyReader<'_>) -> ActionResult<AnyValue>,
+    pub(super) write_body: fn(AnyValue) -> Option<Vec<u8>>,
+}
+
+impl HttpTypes {
+    pub(super) fn of<I: DeserializeOwned + ToSchema + Send + 'static, O: HttpOutput + 'static>()
+    -> Self {
+        Self {
+            input: schemas_of::<I>,
+            output: O::describe,
+            read_query: |path, query| {
+                let pairs = form_urlencoded::parse(query.as_bytes());
+                read_fields::<I>(path, serde_urlencoded::Deserializer::new(pairs))
+            },
+            read_body: |path, json| read_fields::<I>(path, json),
+            write_body: |output| typed::<O>(output).body(),
+        }
+    }
 }
 
 /// The parts of a request that hold the input of an action.
@@ -172,18 +206,17 @@ pub struct HttpInput {
 }
 
 impl HttpInput {
-    pub(super) fn read<I: DeserializeOwned>(self) -> ActionResult<I> {
+    pub(super) fn read(self, types: &HttpTypes) -> ActionResult<AnyValue> {
         let path = self.path.into_iter();
         let Some(body) = self.body else {
-            let pairs = form_urlencoded::parse(self.query.as_bytes());
-            return read_fields(path, serde_urlencoded::Deserializer::new(pairs));
+            return (types.read_query)(path, &self.query);
         };
         if body.trim_ascii_start().starts_with(b"[") {
             return Err(ActionError::argument("body", "expected an object"));
         }
         let read = |path, body: &[u8]| {
             let mut json = serde_json::Deserializer::from_slice(body);
-            let input = read_fields(path, &mut json)?;
+            let input = (types.read_body)(path, &mut json)?;
             json.end().map_err(|error| ActionError::argument("body", error))?;
             Ok(input)
         };
@@ -204,30 +237,38 @@ fn with_integers(body: &[u8]) -> Option<Vec<u8>> {
     serde_json::to_vec(&fields).ok().filter(|_| is_changed)
 }
 
-/// Reads the fields of the path and those of `inner`. An error names the invalid field. For one
-/// that is missing, unknown or repeated, only the text of serde's error has the name.
-fn read_fields<'de, I: DeserializeOwned>(
-    path: vec::IntoIter<(String, String)>,
+/// Reads the fields of the path and those of `inner`.
+fn read_fields<'de, I: DeserializeOwned + Send + 'static>(
+    path: PathFields,
     inner: impl Deserializer<'de>,
-) -> ActionResult<I> {
-    serde_path_to_error::deserialize(WithPath { inner, path, value: None }).map_err(|error| {
-        let (path, message) = (error.path().to_string(), error.inner().to_string());
-        let kinds = ["missing field", "unknown field", "duplicate field"];
-        let is_named = kinds.iter().any(|kind| message.starts_with(kind));
-        let field = match (message.split('`').nth(1).filter(|_| is_named), path.as_str()) {
-            (Some(name), _) => name,
-            (None, "." | "?") => "body",
-            (None, path) => path,
-        };
-        ActionError::Input { field: field.to_owned(), message }
-    })
+) -> ActionResult<AnyValue> {
+    let mut track = Track::new();
+    let fields = WithPath { inner, path, value: None };
+    match I::deserialize(serde_path_to_error::Deserializer::new(fields, &mut track)) {
+        Ok(input) => Ok(Box::new(input)),
+        Err(error) => Err(input_error(track, error.to_string())),
+    }
+}
+
+/// Names the invalid field. For one that is missing, unknown or repeated, only the text of serde's
+/// error has the name.
+fn input_error(track: Track, message: String) -> ActionError {
+    let path = track.path().to_string();
+    let kinds = ["missing field", "unknown field", "duplicate field"];
+    let is_named = kinds.iter().any(|kind| message.starts_with(kind));
+    let field = match (message.split('`').nth(1).filter(|_| is_named), path.as_str()) {
+        (Some(name), _) => name,
+        (None, "." | "?") => "body",
+        (None, path) => path,
+    };
+    ActionError::Input { field: field.to_owned(), message }
 }
 
 /// Puts the fields of the path before those of an object. `inner` is in turn the deserializer of
 /// that object, the visitor of the input, and the access to the object's fields.
 struct WithPath<T> {
     inner: T,
-    path: vec::IntoIter<(String, String)>,
+    path: PathFields,
     /// The value of the path's field whose name was just read.
     value: Option<String>,
 }
@@ -257,6 +298,14 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for WithPath<V> {
     }
 }
 
+impl<'de, A: MapAccess<'de>> WithPath<A> {
+    fn next_name(&mut self) -> Result<Option<String>, A::Error> {
+        let Some((name, value)) = self.path.next() else { return self.inner.next_key() };
+        self.value = Some(value);
+        Ok(Some(name))
+    }
+}
+
 impl<'de, A: MapAccess<'de>> MapAccess<'de> for WithPath<A> {
     type Error = A::Error;
 
@@ -264,9 +313,8 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for WithPath<A> {
         &mut self,
         seed: K,
     ) -> Result<Option<K::Value>, A::Error> {
-        let Some((name, value)) = self.path.next() else { return self.inner.next_key_seed(seed) };
-        self.value = Some(value);
-        seed.deserialize(name.into_deserializer()).map(Some)
+        let Some(name) = self.next_name()? else { return Ok(None) };
+        seed.deserialize(StrDeserializer::new(&name)).map(Some)
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, A::Error> {

@@ -1,6 +1,6 @@
 //! The function that carries out an action, and the parts of the node that it can ask for.
 
-use std::any::type_name;
+use std::any::{Any, type_name};
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -12,9 +12,26 @@ use crate::operator::{ActionError, ActionResult};
 /// The future of an action.
 pub type ActionFuture<'a, T> = Pin<Box<dyn Future<Output = ActionResult<T>> + Send + 'a>>;
 
-/// The function of an action, without the type of the part that it takes.
-pub(super) type Handler<I, O> =
-    Arc<dyn for<'a> Fn(&'a NodeParts, I) -> ActionFuture<'a, O> + Send + Sync>;
+/// The input or output of an action. Code that only passes it on is compiled once for all actions.
+pub(super) type AnyValue = Box<dyn Any + Send>;
+
+/// The function of an action, without its types.
+pub(super) type Handler = Arc<
+    dyn for<'a> Fn(&'a NodeParts, AnyValue) -> ActionResult<ActionFuture<'a, AnyValue>>
+        + Send
+        + Sync,
+>;
+
+/// Gives an input or output its type back.
+pub(super) fn typed<T: 'static>(value: AnyValue) -> T {
+    *value.downcast().expect("all parts of a declaration have the same types")
+}
+
+pub(super) fn with_any_output<O: Send + 'static>(
+    action: ActionFuture<'_, O>,
+) -> ActionFuture<'_, AnyValue> {
+    Box::pin(async move { Ok(Box::new(action.await?) as AnyValue) })
+}
 
 /// The parts of a running node, by their types.
 #[derive(Debug, Clone, Default)]

@@ -15,8 +15,12 @@ pub fn table<const N: usize>(
     head: [&str; N],
     rows: impl IntoIterator<Item = [String; N]>,
 ) -> String {
-    let rows = std::iter::once(head.map(str::to_owned)).chain(rows);
-    format_columns(&rows.map(Vec::from).collect::<Vec<_>>())
+    table_of(&head, &mut rows.into_iter().map(Vec::from))
+}
+
+fn table_of(head: &[&str], rows: &mut dyn Iterator<Item = Vec<String>>) -> String {
+    let head = head.iter().copied().map(str::to_owned).collect();
+    format_columns(&Vec::from_iter(std::iter::once(head).chain(rows)))
 }
 
 /// As [`table`], with a last line that counts the rows, each of which is a `noun`.
