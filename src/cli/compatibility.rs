@@ -62,7 +62,7 @@ fn released_short_flags_and_environment_variables_are_there() {
 
 #[test]
 fn every_released_configuration_key_is_read() {
-    let config: Config = toml::from_str(REFERENCE).expect("every key has its name and type");
+    let config = Config::from_text(REFERENCE).expect("every key has its name and type");
     assert_eq!(config.server.domains, ["example.org"]);
 }
 

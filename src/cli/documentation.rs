@@ -95,7 +95,7 @@ fn every_configuration_in_the_documentation_can_be_read() {
         // an example without a section header shows keys of a section that the text names
         for example in examples.filter(|example| example.starts_with('[')) {
             count += 1;
-            if let Err(error) = toml::from_str::<Config>(example) {
+            if let Err(error) = Config::from_text(example) {
                 panic!("{}: {error}", file.display());
             }
         }

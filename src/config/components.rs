@@ -160,7 +160,7 @@ mod tests {
 
     #[track_caller]
     fn check(text: &str, key: &str, expected: &str) {
-        let mut config: Config = toml::from_str(text).expect("TOML");
+        let mut config = Config::from_text(text).expect("TOML");
         config.server.domains = vec!["im".into()];
         let found = faults(&config);
         assert!(
@@ -172,7 +172,7 @@ mod tests {
     #[test]
     fn invalid_component_settings_are_reported() {
         let gw = "[component.domains.gw]\nsecret = 'x'\n";
-        let mut good: Config = toml::from_str(gw).expect("TOML");
+        let mut good = Config::from_text(gw).expect("TOML");
         good.server.domains = vec!["im".into()];
         assert_eq!(faults(&good), []);
         check("[component.domains.im]\nsecret = 'x'", "component.domains", "im is served by");

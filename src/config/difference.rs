@@ -57,7 +57,7 @@ mod tests {
 
     #[test]
     fn differing_keys_are_listed_without_secrets() {
-        let read = |text: &str| -> Config { toml::from_str(text).expect("TOML") };
+        let read = |text: &str| Config::from_text(text).expect("TOML");
         let check = |one: &str, other: &str, expected: &[&str]| {
             assert_eq!(differing_keys(&read(one), &read(other)), expected, "{one} | {other}");
         };

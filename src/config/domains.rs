@@ -400,7 +400,7 @@ mod tests {
     use super::*;
 
     fn read(text: &str) -> Config {
-        toml::from_str(text).expect("a configuration")
+        Config::from_text(text).expect("a configuration")
     }
 
     #[test]

@@ -78,7 +78,7 @@ mod tests {
 
     #[track_caller]
     fn check(text: &str, expected: &[&str]) {
-        let config: Config = toml::from_str(text).expect("TOML");
+        let config = Config::from_text(text).expect("TOML");
         let found: Vec<&str> = faults(&config).into_iter().map(|(key, _)| key).collect();
         assert_eq!(found, expected, "{text}");
     }

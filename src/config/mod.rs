@@ -12,6 +12,7 @@ mod features;
 mod listeners;
 mod muc_domains;
 mod pubsub_domains;
+mod reader;
 pub mod source;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -255,12 +256,12 @@ impl Config {
             merge(&mut keys, table);
             sources.push(source);
         }
-        let mut config: Config = keys.try_into().map_err(|error: toml::de::Error| {
+        let mut config = Self::from_text(&keys.to_string()).map_err(|error| {
             vec![ConfigError {
                 source_name: "config".into(),
                 line: None,
                 key: None,
-                message: error.message().to_owned(),
+                message: error.message,
             }]
         })?;
         let errors: Vec<_> =

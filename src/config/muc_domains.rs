@@ -65,7 +65,7 @@ mod tests {
 
     #[track_caller]
     fn check(text: &str, domains: &[&str], has_faults: bool) {
-        let mut config: Config = toml::from_str(text).expect("TOML");
+        let mut config = Config::from_text(text).expect("TOML");
         config.server.domains = vec!["im".into(), "example.org".into()];
         let found: Vec<String> =
             config.muc_domains().iter().map(|domain| domain.as_str().to_owned()).collect();

@@ -7,8 +7,11 @@ use std::path::Path;
 use jabiru_host::fs;
 use jabiru_util::units::utf8;
 use jabiru_xmpp::jid::Domain;
+use serde::Deserialize;
+use toml::de::{DeTable, Deserializer};
 
 use crate::config::Config;
+use crate::config::reader::ReadError;
 
 /// An error in the configuration, with its position.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -76,15 +79,20 @@ pub(super) fn read_file(file: &Path) -> Result<ConfigSourceText, ConfigError> {
 /// Parses one source into a table, and checks its keys and the types of its values. Each source is
 /// checked before the sources are merged, so that an error can name the source and the line.
 pub(super) fn parse(source: &ConfigSourceText) -> Result<toml::Table, ConfigError> {
-    let to_config_error = |error: toml::de::Error| {
-        let offset = error.span().map(|span| span.start);
+    let to_config_error = |error: Box<ReadError>| {
+        let ReadError { message, offset } = *error;
         let line = offset.and_then(|offset| source.line_at(offset));
         let key = offset.and_then(|offset| key_at(&source.text, offset));
-        let message = error.message().trim_end().replace('\n', "; ");
+        let message = message.trim_end().replace('\n', "; ");
         ConfigError { source_name: source.name.clone(), line, key, message }
     };
-    let table = toml::from_str::<toml::Table>(&source.text).map_err(to_config_error)?;
-    toml::from_str::<Config>(&source.text).map_err(to_config_error)?;
+    read_checked(&source.text).map_err(to_config_error)
+}
+
+fn read_checked(text: &str) -> Result<toml::Table, Box<ReadError>> {
+    let document = DeTable::parse(text)?;
+    let table = toml::Table::deserialize(Deserializer::from(document.clone()))?;
+    Config::from_document(document)?;
     Ok(table)
 }
 

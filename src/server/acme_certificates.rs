@@ -129,7 +129,7 @@ mod tests {
     #[test]
     fn acme_domains_are_all_names_of_the_tls_listeners() {
         let check = |keys: &str, expected: &[&str]| {
-            let config: Config = toml::from_str(keys).expect("a config");
+            let config = Config::from_text(keys).expect("a config");
             let found = acme_domains(&config);
             let found: Vec<&str> = found.iter().map(Domain::as_str).collect();
             assert_eq!(found, expected, "{keys}");

@@ -270,7 +270,7 @@ mod tests {
             ("muc.domains = ['c.b.org']\ndomain.'b.org'.muc.domains = ['c.b.org']", None),
         ] {
             let text = format!("server.domains = ['a.org', 'b.org']\n{keys}");
-            let config: Config = toml::from_str(&text).expect("a configuration");
+            let config = Config::from_text(&text).expect("a configuration");
             let table = PerDomain::default();
             DomainLayout::new(&config).fill_owners(&table);
             assert_eq!(table.get("c.b.org").name.as_deref(), expected, "{keys}");
@@ -281,7 +281,7 @@ mod tests {
     fn domain_lists_its_own_rooms_or_else_the_shared_ones() {
         let check = |keys: &str, expected: [&str; 2], owner_of_talk: Option<&str>| {
             let text = format!("server.domains = ['a.org', 'b.org']\n{keys}");
-            let config: Config = toml::from_str(&text).expect("a configuration");
+            let config = Config::from_text(&text).expect("a configuration");
             let table = PerDomain::default();
             DomainLayout::new(&config).fill_owners(&table);
             let listed = ["a.org", "b.org"].map(|name| table.get(name).muc_domains.join(" "));

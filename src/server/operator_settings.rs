@@ -149,7 +149,7 @@ mod tests {
             [component.domains.'upload.im']\nsecret = 'x'\n\
             [s2s_manager.hosts]\n'Files.example' = ['192.0.2.1:5269']\n\
             [s2s_manager.domains]\n'other.example' = {}\n";
-        let config: Config = toml::from_str(keys).expect("a config");
+        let config = Config::from_text(keys).expect("a config");
         let reserved = reserved_domains(&config);
         let reserved: Vec<&str> = reserved.iter().map(|domain| &**domain).collect();
         let expected = ["conference.im", "files.example", "im", "other.example", "upload.im"];
@@ -159,7 +159,7 @@ mod tests {
     #[test]
     fn upload_url_defaults_to_the_web_listener() {
         let check = |keys: &str, expected: Option<&str>| {
-            let config: Config = toml::from_str(keys).expect("a config");
+            let config = Config::from_text(keys).expect("a config");
             let url = upload_base_url(&config).map(|base_url| base_url.url("im.example"));
             assert_eq!(url.as_deref(), expected, "{keys}");
         };

@@ -245,7 +245,7 @@ mod tests {
 
     #[test]
     fn reload_message_lists_changes_and_keys_that_need_a_restart() {
-        let read = |text: &str| -> Config { toml::from_str(text).expect("TOML") };
+        let read = |text: &str| Config::from_text(text).expect("TOML");
         let check = |new: &str, expected: &str| {
             let message = ReloadSummary::between(&Config::default(), &read(new)).message();
             assert_eq!(message, format!("configuration read again, {expected}"), "{new}");
