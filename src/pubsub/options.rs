@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use jabiru_accounts::access_model::AccessModel;
+use jabiru_store::fields::creations::CreationRules;
 use jabiru_store::fields::{FieldValues, without_field_times};
 use jabiru_util::compact::CompactCollect;
 use jabiru_xml::element::Element;
@@ -446,6 +447,26 @@ impl NodeOptions {
         ];
         Some(parts.into_iter().map(|(name, value)| (name.to_vec(), value)).collect_map())
     }
+
+    /// The nodes of different creators need no standing: `creator_mark` keeps their rows apart.
+    pub(super) const CREATIONS: CreationRules = CreationRules {
+        creator: |parts| {
+            let origin = parts.get(&b"o"[..]).and_then(|part| postcard::from_bytes(part).ok()?);
+            origin.map(|origin: Origin| encode(&origin.payer)).unwrap_or_default()
+        },
+        keeps_earlier: |name, earlier, later| match name {
+            b"a" => {
+                later == encode(&(AccessModel::Open, false))
+                    || earlier == encode(&(AccessModel::Whitelist, false))
+            }
+            b"p" => {
+                earlier == encode(&PublishModel::Publishers) || later == encode(&PublishModel::Open)
+            }
+            b"d" | b"t" | b"y" => later == encode(&""),
+            _ => false,
+        },
+        standing: None,
+    };
 
     /// The parts of [`Self::split`] that a submitted form sets.
     pub(super) fn parts_named_in(form: &Element) -> Vec<Vec<u8>> {

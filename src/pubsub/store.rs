@@ -61,6 +61,7 @@ pub(crate) const OF_SERVICES: Tables = Tables {
     nodes: OwnerTable::of_names(158, "pubsub nodes")
         .with_need(Need::Optional)
         .merged_by_fields(NodeOptions::split, NodeOptions::join)
+        .merging_creations(&NodeOptions::CREATIONS)
         .indexed(node_terms),
     items: OwnerTable::of_names(159, "pubsub items").with_need(Need::Optional),
     subscribers: OwnerTable::of_names(160, "pubsub subscribers")

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use jabiru_cluster::hash::stable_hash;
 use jabiru_store::budget::Need;
 use jabiru_store::fields::FieldValues;
+use jabiru_store::fields::creations::{CreationRules, Standing};
 use jabiru_store::schema::{IndexTerms, IndexedRow};
 use jabiru_store::table::OwnerTable;
 use jabiru_util::compact::CompactSort;
@@ -21,6 +22,7 @@ use crate::settings::RoomSettings;
 pub const ROOMS: OwnerTable<(), Bytes> = OwnerTable::of_names(13, "rooms")
     .with_need(Need::Optional)
     .merged_by_fields(split, join)
+    .merging_creations(&CreationRules { creator: owners, keeps_earlier, standing: Some(standing) })
     .with_details(details)
     .with_account_entries(AFFILIATIONS)
     .indexed(terms);
@@ -155,13 +157,17 @@ fn split(stored: &[u8]) -> Option<FieldValues> {
     Some(parts)
 }
 
-fn join<'a>(parts: &'a FieldValues) -> Option<Vec<u8>> {
+fn settings_of(parts: &FieldValues) -> Option<RoomSettings> {
     macro_rules! settings {
         ($($field:ident = $name:literal,)*) => {
             RoomSettings { $($field: decode(parts.get(&$name[..])?)?),* }
         };
     }
-    let settings = with_settings!(settings);
+    Some(with_settings!(settings))
+}
+
+fn join<'a>(parts: &'a FieldValues) -> Option<Vec<u8>> {
+    let settings = settings_of(parts)?;
     let affiliations = parts.iter().filter(|(name, _)| name.len() == AFFILIATION_FIELD_BYTES);
     let with_account = |(_, part): (_, &'a Vec<u8>)| Some((decode::<RawEntry<'a>>(part)?.0, part));
     let mut affiliations = affiliations.map(with_account).collect::<Option<Vec<_>>>()?;
@@ -175,6 +181,35 @@ fn join<'a>(parts: &'a FieldValues) -> Option<Vec<u8>> {
     }
     stored.extend(parts.get(UNKNOWN_FIELDS).into_iter().flatten());
     Some(stored)
+}
+
+fn entry_in<'a>(name: &[u8], part: &'a [u8]) -> Option<RawEntry<'a>> {
+    (name.len() == AFFILIATION_FIELD_BYTES).then(|| decode(part))?
+}
+
+fn owners(parts: &FieldValues) -> Vec<u8> {
+    let entries = parts.iter().filter_map(|(name, part)| entry_in(name, part));
+    let owners = entries.filter(|(_, affiliation, ..)| *affiliation == Affiliation::Owner);
+    owners.flat_map(|(account, ..)| account.bytes().chain([0])).collect()
+}
+
+/// Of the values with which two sides have created a room, the stricter one stays, or the one that is set.
+fn keeps_earlier(name: &[u8], earlier: &[u8], later: &[u8]) -> bool {
+    // `false`, 0, an empty text, and `Whois::Moderators`
+    const UNSET: &[u8] = &[0];
+    match (name, entry_in(name, earlier)) {
+        (_, Some((_, affiliation, ..))) => affiliation == Affiliation::Outcast,
+        (b"l" | b"w" | b"i" | b"s", _) => earlier == UNSET,
+        _ => later == UNSET,
+    }
+}
+
+fn standing(parts: &FieldValues) -> Standing {
+    match settings_of(parts).filter(|settings| settings.is_persistent) {
+        None => Standing::Ended,
+        Some(settings) if settings.is_private() => Standing::Private,
+        Some(_) => Standing::Open,
+    }
 }
 
 #[cfg(test)]

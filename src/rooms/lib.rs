@@ -39,6 +39,7 @@ pub mod fields;
 pub mod fork;
 pub mod merge;
 mod missed_messages;
+mod namesakes;
 mod nickname;
 pub mod operator_actions;
 pub mod operator_commands;

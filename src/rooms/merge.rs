@@ -119,7 +119,7 @@ pub(super) fn where_row_has_base(
     otherwise: &StoredRoom,
 ) -> StoredRoom {
     let mut chosen = otherwise.clone();
-    // rows that the sides have created are not merged by fields
+    // the fields of rows that the sides have created have no times from before the split
     if !base.settings.is_persistent {
         return chosen;
     }
@@ -171,6 +171,9 @@ pub fn merge_row(
 ) -> RoomStep {
     let was_persistent = state.stored.settings.is_persistent;
     let mut step = RoomStep { dedup_id, ..RoomStep::default() };
+    if row.settings.password != known.settings.password {
+        remove_strangers(state, row, &mut step);
+    }
     let changes = merge_changes(known, &state.stored, row);
     apply_merged_changes(state, changes, &mut step);
     let step = finish_step(state, step, was_persistent);
@@ -184,6 +187,7 @@ pub fn merge_row(
 pub fn become_stored_room(state: &mut RoomState, row: &StoredRoom, dedup_id: DedupId) -> RoomStep {
     let was_persistent = state.stored.settings.is_persistent;
     let mut step = RoomStep { dedup_id, ..RoomStep::default() };
+    remove_strangers(state, row, &mut step);
     let mut changes = vec![RoomChange::Settings(row.settings.clone()), RoomChange::Locked(None)];
     if row.subject != state.stored.subject {
         changes.push(RoomChange::Subject(row.subject.clone()));
@@ -196,6 +200,22 @@ pub fn become_stored_room(state: &mut RoomState, row: &StoredRoom, dedup_id: Ded
     apply_merged_changes(state, changes, &mut step);
     // the row is there already
     RoomStep { row_action: RoomRowAction::Keep, ..finish_step(state, step, was_persistent) }
+}
+
+/// Removes the occupants who are unknown to `row`, if that is the room of other owners and has a
+/// password which they have not given.
+fn remove_strangers(state: &mut RoomState, row: &StoredRoom, step: &mut RoomStep) {
+    let password = &row.settings.password;
+    if password.is_empty()
+        || *password == state.stored.settings.password
+        || state.stored.owners().all(|owner| row.affiliations.contains_key(owner))
+    {
+        return;
+    }
+    let strangers = state.occupants().filter(|one| !row.affiliations.contains_key(&one.account));
+    for occupant in Vec::from_iter(strangers.cloned()) {
+        update_occupant(state, occupant, (Role::None, 321), step);
+    }
 }
 
 /// Returns `step` with an added write of the room's row, if that row is out of date.

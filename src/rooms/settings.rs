@@ -72,6 +72,11 @@ impl Default for RoomSettings {
 }
 
 impl RoomSettings {
+    /// Whether the room keeps strangers out.
+    pub(super) fn is_private(&self) -> bool {
+        self.is_members_only || !self.password.is_empty()
+    }
+
     /// Stands for the password in a registration.
     pub(super) fn password_hash(&self) -> u64 {
         stable_hash(self.password.as_bytes())

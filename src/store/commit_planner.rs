@@ -17,7 +17,6 @@ use crate::checksums::{BucketChecksums, ChecksumDelta, JournalExtent};
 use crate::commit_overlay::CommitOverlay;
 use crate::engine::{StoreError, StoreReader, StoreWrite, StoredRows};
 use crate::expiry::{discard_stale_rows, expire_tombstones};
-use crate::fields::FIELD_TIMES_KEPT_MIN;
 use crate::incarnation::change_id_tag;
 use crate::intent::{IncomingRows, Intent, IntentOutcome, MergeOutcome};
 use crate::layout::{
@@ -54,8 +53,8 @@ const RANGE_ROWS_MIN: usize = 16;
 pub struct CommitPlanner {
     me: NodeId,
     tables: Arc<TableRegistry>,
-    /// How long a row keeps the time of the last write to each field (`fields`).
-    field_times_kept: Duration,
+    /// How long a removal is remembered at least.
+    tombstones_kept: Duration,
     journal_extent: JournalExtent,
     /// Whether the store is empty or has an older on-disk format. If so, the next commit writes the
     /// number of the current format.
@@ -132,7 +131,7 @@ impl CommitPlanner {
             Self {
                 me,
                 tables: Arc::default(),
-                field_times_kept: FIELD_TIMES_KEPT_MIN,
+                tombstones_kept: Duration::ZERO,
                 journal_extent,
                 has_old_layout: version != Some(FORMAT),
                 sent_time_max: 0,
@@ -147,7 +146,7 @@ impl CommitPlanner {
         Self {
             me,
             tables: Arc::default(),
-            field_times_kept: FIELD_TIMES_KEPT_MIN,
+            tombstones_kept: Duration::ZERO,
             journal_extent: JournalExtent::default(),
             has_old_layout: false,
             sent_time_max: 0,
@@ -168,7 +167,7 @@ impl CommitPlanner {
     /// `FIELD_TIMES_KEPT_MIN`.
     #[must_use]
     pub fn with_tombstones_kept(self, tombstones_kept: Duration) -> Self {
-        Self { field_times_kept: tombstones_kept.max(FIELD_TIMES_KEPT_MIN), ..self }
+        Self { tombstones_kept, ..self }
     }
 
     /// Reads the planner's state and the checksums again after a failed write, because it is
@@ -183,7 +182,7 @@ impl CommitPlanner {
         *self = Self {
             time_min: self.time_min,
             tables: Arc::clone(&self.tables),
-            field_times_kept: self.field_times_kept,
+            tombstones_kept: self.tombstones_kept,
             ..planner
         };
         Ok(checksums)
@@ -323,7 +322,7 @@ impl CommitPlanner {
                     old.as_ref(),
                     new,
                     stamp.time,
-                    self.field_times_kept,
+                    self.tombstones_kept,
                 )
             };
             let value = change.value.as_ref().map(encode_value);

@@ -23,8 +23,10 @@
 //! rows write the same result, and older versions accept it as a later row.
 //!
 //! The **incarnation** of a row is the time when it was created; rows that were created by a
-//! version without field times have none. Fields of an earlier incarnation are never merged into a
-//! later one.
+//! version without field times have none. Fields of an earlier incarnation are not merged into a
+//! later one, unless both were created concurrently (`creations`).
+
+pub mod creations;
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,6 +38,7 @@ use jabiru_util::compact::CompactCollect;
 use serde::{Deserialize, Serialize};
 
 use crate::clock::hlc_after;
+use crate::fields::creations::CreationRules;
 use crate::incarnation::{change_id_tag, incarnation_tag};
 use crate::row::DurableRow;
 
@@ -82,6 +85,8 @@ pub struct FieldCodec {
     ///
     /// Returns `None` if the fields cannot be joined. A merge then keeps the later row as a whole.
     pub join: fn(&FieldValues) -> Option<Vec<u8>>,
+    /// How rows are merged that were created concurrently. `None`: the later one wins as a whole.
+    pub creations: Option<&'static CreationRules>,
 }
 
 /// When each field of a row was written, in the format of
@@ -238,11 +243,19 @@ impl LiveRow {
         Some(Self { times: times.no_later_than(time), field_values, has_no_times })
     }
 
-    fn field(&self, name: &[u8]) -> (u64, Option<&Vec<u8>>) {
+    pub(super) fn field(&self, name: &[u8]) -> (u64, Option<&Vec<u8>>) {
         (self.times.field_time(name), self.field_values.get(name))
     }
 
-    fn field_names(&self) -> impl Iterator<Item = &Vec<u8>> {
+    pub(super) fn set_field(&mut self, name: Vec<u8>, time: u64, value: Option<&Vec<u8>>) {
+        match value {
+            Some(value) => self.field_values.insert(name.clone(), value.clone()),
+            None => self.field_values.remove(&name),
+        };
+        self.times.fields.insert(name, time);
+    }
+
+    pub(super) fn field_names(&self) -> impl Iterator<Item = &Vec<u8>> {
         self.field_values.keys().chain(self.times.fields.keys())
     }
 
@@ -251,11 +264,15 @@ impl LiveRow {
     ///
     /// The result keeps at most [`TIMES_MAX`] separate field times. If there are more, the oldest
     /// times are replaced by one common time, the latest among them.
-    pub(super) fn merged(&self, other: &Self) -> Self {
+    pub(super) fn merged(&self, other: &Self, creations: Option<&CreationRules>) -> Self {
         let (one, other) = (self.with_incarnation_of(other), other.with_incarnation_of(self));
+        let succeed = |earlier: &Self, later: Self| {
+            let merged = creations.and_then(|rules| rules.merge(earlier, &later));
+            merged.unwrap_or(later).with_former_incarnation(earlier)
+        };
         match one.times.incarnation.cmp(&other.times.incarnation) {
-            Ordering::Greater => return one.with_former_incarnation(&other),
-            Ordering::Less => return other.with_former_incarnation(&one),
+            Ordering::Greater => return succeed(&other, one),
+            Ordering::Less => return succeed(&one, other),
             Ordering::Equal => {}
         }
         let names: BTreeSet<&Vec<u8>> = one.field_names().chain(other.field_names()).collect_set();
@@ -290,7 +307,7 @@ impl LiveRow {
         row
     }
 
-    fn with_former_incarnation(mut self, former: &Self) -> Self {
+    pub(super) fn with_former_incarnation(mut self, former: &Self) -> Self {
         self.times.former_tags.extend(&former.times.former_tags);
         self.times.add_former_incarnation(former.times.incarnation);
         self

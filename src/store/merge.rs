@@ -14,9 +14,10 @@ use jabiru_cluster::hash::stable_hash;
 use jabiru_cluster::node::NodeId;
 use jabiru_util::compact::CompactCollect;
 
+use crate::clock::hlc_after;
 use crate::fields::{
-    CHECKSUM_SALT, FieldCodec, FieldTimes, FieldValues, LiveRow, split_field_times,
-    without_field_times,
+    CHECKSUM_SALT, FIELD_TIMES_KEPT_MIN, FieldCodec, FieldTimes, FieldValues, LiveRow,
+    split_field_times, without_field_times,
 };
 use crate::incarnation::removed_incarnation;
 use crate::row::{DurableRow, RowTimestamp, hlc_from_millis, millis_from_hlc};
@@ -55,7 +56,7 @@ pub(super) fn merge(
         }
         (Some(_), Some(_)) => {
             let (later, earlier) = (LiveRow::of(codec, late)?, LiveRow::of(codec, early)?);
-            let merged = later.merged(&earlier);
+            let merged = later.merged(&earlier, codec.creations);
             let is_unchanged =
                 (&merged.times, &merged.field_values) == (&later.times, &later.field_values);
             let value = || merged.encode(codec);
@@ -234,17 +235,13 @@ pub(super) fn updated_value(
     old: Option<&DurableRow>,
     new: &Bytes,
     time: u64,
-    field_times_kept: Duration,
+    tombstones_kept: Duration,
 ) -> Option<Bytes> {
     let Some(codec) = codec else { return Some(new.clone()) };
     let (value, times) = split_field_times(new);
     let is_from_backup = times.as_ref().is_some_and(|times| times.edit_time == 0);
     let edit = times.filter(|times| times.edit_time > 0);
-    let Some(old) = old.filter(|old| old.value.is_some()) else {
-        if old.is_none() && is_from_backup {
-            return Some(new.clone());
-        }
-        let former = old.and_then(|removed| removed_incarnation(removed.change_id)).unwrap_or(0);
+    let create = |former: u64, ended_at: u64| {
         // the clock may have been ahead when the former incarnation was created
         let incarnation = time.max(hlc_from_millis(millis_from_hlc(former).saturating_add(1)));
         let mut times = FieldTimes {
@@ -254,11 +251,28 @@ pub(super) fn updated_value(
             ..FieldTimes::default()
         };
         times.add_former_incarnation(former);
-        return edit.is_none().then(|| times.append_to(value.to_vec()));
+        if let Some(rules) = codec.creations
+            && let Some(fields) = (codec.split)(value)
+        {
+            let forgotten_before = time.saturating_sub(hlc_after(0, tombstones_kept));
+            rules.mark(&mut times, &fields, ended_at.max(forgotten_before));
+        }
+        times.append_to(value.to_vec())
+    };
+    let Some(old) = old.filter(|old| old.value.is_some()) else {
+        if old.is_none() && is_from_backup {
+            return Some(new.clone());
+        }
+        let former = old.and_then(|removed| removed_incarnation(removed.change_id)).unwrap_or(0);
+        return edit.is_none().then(|| create(former, old.map_or(0, |removed| removed.stamp.time)));
     };
     let new_without_times = || Some(new.slice_ref(value));
     let Some(mut live) = LiveRow::of(codec, old) else { return new_without_times() };
     let Some(field_values) = (codec.split)(value) else { return new_without_times() };
+    let has_ended = |fields| codec.creations.is_some_and(|rules| rules.has_ended(fields));
+    if edit.is_none() && has_ended(&live.field_values) && !has_ended(&field_values) {
+        return Some(create(live.times.incarnation, old.stamp.time));
+    }
     let changed: Vec<Vec<u8>> = match &edit {
         Some(edit) if edit.incarnation < live.times.incarnation => return None,
         Some(edit) => {
@@ -268,13 +282,10 @@ pub(super) fn updated_value(
         None => differing_fields(&live.field_values, &field_values).cloned().collect(),
     };
     for name in changed {
-        match field_values.get(&name) {
-            Some(field) => live.field_values.insert(name.clone(), field.clone()),
-            None => live.field_values.remove(&name),
-        };
-        live.times.fields.insert(name, time);
+        let value = field_values.get(&name);
+        live.set_field(name, time, value);
     }
-    live.times = live.times.without_old_times(time, field_times_kept);
+    live.times = live.times.without_old_times(time, tombstones_kept.max(FIELD_TIMES_KEPT_MIN));
     live.encode(codec).or_else(new_without_times)
 }
 
@@ -292,12 +303,24 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::fields::{FIELD_TIMES_KEPT_MIN, TIMES_MAX};
+    use crate::fields::TIMES_MAX;
+    use crate::fields::creations::{CreationRules, Standing};
     use crate::incarnation::{change_id, removal_change_id};
 
     /// Codec for the values in the tests of this file, which are maps from a name to a text. Each
     /// name, mostly a letter, is a field.
-    const LETTERS: FieldCodec = FieldCodec { split, join };
+    const LETTERS: FieldCodec = FieldCodec { split, join, creations: None };
+
+    /// The field `a` names the creator, `b` makes a row private, and `c` with the text 3 ends it.
+    const CREATIONS: CreationRules = CreationRules {
+        creator: |fields| fields.get(&b"a"[..]).cloned().unwrap_or_default(),
+        keeps_earlier: |_, earlier, later| earlier < later,
+        standing: Some(|fields| match fields.get(&b"c"[..]).map(Vec::as_slice) {
+            Some([3]) => Standing::Ended,
+            _ if fields.contains_key(&b"b"[..]) => Standing::Private,
+            _ => Standing::Open,
+        }),
+    };
 
     fn split(value: &[u8]) -> Option<FieldValues> {
         postcard::take_from_bytes(value).ok().map(|(parts, _)| parts)
@@ -320,11 +343,13 @@ mod tests {
         /// Whether the node with this copy runs a version of the program without field times, where
         /// the later row wins.
         is_old: bool,
+        creations: Option<&'static CreationRules>,
     }
 
     impl RowCopy {
         fn put(&mut self, now: u64, new: &Bytes) {
-            let codec = (!self.is_old).then_some(&LETTERS);
+            let codec = FieldCodec { creations: self.creations, ..LETTERS };
+            let codec = (!self.is_old).then_some(&codec);
             let last = self.row.as_ref().map(|row| row.stamp);
             let stamp = RowTimestamp::after(last, hlc_from_millis(now), NodeId::new(self.node, 0));
             let value =
@@ -376,9 +401,10 @@ mod tests {
 
         fn merge_from(&mut self, other: &Self) {
             let Some(other_row) = &other.row else { return };
+            let codec = FieldCodec { creations: self.creations, ..LETTERS };
             let merged = self.row.as_ref().map(|own_row| match self.is_old {
                 true => if own_row.stamp >= other_row.stamp { own_row } else { other_row }.clone(),
-                false => merge(Some(&LETTERS), own_row, other_row),
+                false => merge(Some(&codec), own_row, other_row),
             });
             self.row = Some(merged.unwrap_or_else(|| other_row.clone()));
         }
@@ -407,7 +433,17 @@ mod tests {
     /// Runs the steps on four copies of a row, the first `old` of which are on nodes without field
     /// times. Returns the copies, and all versions of the row that existed on the way.
     fn run_steps(steps: &[CopyStep], old: usize) -> (Vec<RowCopy>, Vec<DurableRow>) {
-        let copy = |node| RowCopy { node, row: None, is_old: (node as usize) < old };
+        run_steps_on(steps, |node| RowCopy {
+            node,
+            is_old: (node as usize) < old,
+            ..RowCopy::default()
+        })
+    }
+
+    fn run_steps_on(
+        steps: &[CopyStep],
+        copy: impl Fn(u64) -> RowCopy,
+    ) -> (Vec<RowCopy>, Vec<DurableRow>) {
         let (mut copies, mut rows): (Vec<RowCopy>, _) = ((0..4).map(copy).collect(), Vec::new());
         for ((one, what, other, letter, text), now) in steps.iter().zip(100..) {
             match what {
@@ -443,16 +479,79 @@ mod tests {
 
         #[test]
         fn copies_converge_with_older_versions(steps in steps(), old in 0..4usize) {
-            let (mut copies, _) = run_steps(&steps, old);
-            let is_equal = |copies: &[RowCopy]| copies.iter().all(|one| one.row == copies[0].row);
-            for _ in 0..8 {
-                for (one, other) in (0..4).flat_map(|one| (0..4).map(move |other| (one, other))) {
-                    let other = copies[other].clone();
-                    copies[one].merge_from(&other);
-                }
-            }
-            prop_assert!(is_equal(&copies), "{copies:?}");
+            check_convergence(run_steps(&steps, old).0);
         }
+
+        #[test]
+        fn concurrent_creations_converge_with_nodes_that_lack_their_rules(
+            steps in steps(),
+            old in 0..4u64,
+        ) {
+            let creations = |node| (node >= old).then_some(&CREATIONS);
+            let copy = |node| RowCopy { node, creations: creations(node), ..RowCopy::default() };
+            check_convergence(run_steps_on(&steps, copy).0);
+        }
+    }
+
+    fn check_convergence(mut copies: Vec<RowCopy>) {
+        let is_equal = |copies: &[RowCopy]| copies.iter().all(|one| one.row == copies[0].row);
+        for _ in 0..8 {
+            for (one, other) in (0..4).flat_map(|one| (0..4).map(move |other| (one, other))) {
+                let other = copies[other].clone();
+                copies[one].merge_from(&other);
+            }
+        }
+        assert!(is_equal(&copies), "{copies:?}");
+    }
+
+    fn created(now: u64, fields: &[(&str, &str)]) -> RowCopy {
+        let mut copy = RowCopy { node: now, creations: Some(&CREATIONS), ..RowCopy::default() };
+        copy.put(now, &value(fields));
+        copy
+    }
+
+    #[test]
+    fn repeated_creation_undoes_no_change() {
+        let initial = [("a", "ann"), ("name", "first"), ("member", "eve")];
+        let changed = [("a", "ann"), ("name", "second"), ("ban", "eve")];
+        for creations in [Some(&CREATIONS), None] {
+            let mut one = created(10, &initial);
+            edit_fields(&mut one, 20, &changed);
+            let mut two = RowCopy { creations, ..created(30, &initial) };
+            assert_eq!(synchronize(&mut one, &mut two), split(&value(&changed)));
+        }
+    }
+
+    #[test]
+    fn creation_after_an_end_is_not_concurrent() {
+        type End = fn(&mut RowCopy);
+        let ends: [(End, u64); 3] = [
+            (|copy| copy.remove(20), 30),
+            (|copy| copy.edit(20, b'c', 3), 30),
+            // the tombstone has expired
+            (|copy| copy.row = None, 15 * 86_400_000),
+        ];
+        for (end, now) in ends {
+            for creator in ["ann", "bob"] {
+                let mut stale = created(10, &[("a", "ann"), ("b", "private")]);
+                let mut one = stale.clone();
+                end(&mut one);
+                let new = value(&[("a", creator)]);
+                one.put(now, &new);
+                stale.edit(now + 1, b'm', 1);
+                assert_eq!(synchronize(&mut one, &mut stale), split(&new));
+            }
+        }
+    }
+
+    #[test]
+    fn row_of_another_creator_that_has_lost_does_not_return() {
+        let mut stale = created(10, &[("a", "ann")]);
+        let private = [("a", "bob"), ("b", "private")];
+        let mut two = created(20, &private);
+        assert_eq!(synchronize(&mut stale.clone(), &mut two), split(&value(&private)));
+        two.edit(30, b'b', 0);
+        assert_eq!(synchronize(&mut stale, &mut two), split(&value(&[("a", "bob")])));
     }
 
     /// Two copies of a row on the two sides of a network split. `is_old`: the node of the second

@@ -18,6 +18,7 @@ use serde::de::DeserializeOwned;
 
 use crate::change::DurableChange;
 use crate::engine::StoreError;
+use crate::fields::creations::CreationRules;
 use crate::fields::{FieldCodec, FieldValues};
 use crate::schema::{
     AccountEntries, Arrivals, BackupPolicy, GrantTest, Indexer, Need, OwnerKind, Place, RowDetails,
@@ -164,7 +165,21 @@ impl<O, K: RowKey + ?Sized, V: RowValue> DeclaredTable<O, K, V> {
         split: fn(&[u8]) -> Option<FieldValues>,
         join: fn(&FieldValues) -> Option<Vec<u8>>,
     ) -> Self {
-        Self::of(TableSchema { fields: Some(FieldCodec { split, join }), ..self.schema })
+        Self::of(TableSchema {
+            fields: Some(FieldCodec { split, join, creations: None }),
+            ..self.schema
+        })
+    }
+
+    /// Says how rows are merged that both sides of a split have created.
+    ///
+    /// # Panics
+    /// Unless it follows [`Self::merged_by_fields`].
+    #[must_use]
+    pub const fn merging_creations(self, rules: &'static CreationRules) -> Self {
+        let codec = self.schema.fields.expect("the table is merged by fields");
+        let fields = Some(FieldCodec { creations: Some(rules), ..codec });
+        Self::of(TableSchema { fields, ..self.schema })
     }
 
     /// Makes the store report the rows that arrive from other nodes.

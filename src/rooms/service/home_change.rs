@@ -20,6 +20,7 @@ use crate::exit::remove_lost_sessions;
 use crate::handler::RoomInput;
 use crate::history::merge_history;
 use crate::missed_messages::missed_messages;
+use crate::namesakes::{must_stay_apart, turn_away};
 use crate::replica_merge::merge_replicas_by_row;
 use crate::service::MucService;
 use crate::service::archive::UnstoredMessages;
@@ -83,10 +84,23 @@ impl Replicated for MucService {
     }
 
     async fn merge(&self, room: &str, theirs: RoomState) {
-        let history = theirs.history.clone();
+        let mut history = theirs.history.clone();
         let row = self.read_merged_row(&theirs).await;
+        let stay_apart = self.read_room(&theirs.jid, |ours| must_stay_apart(ours, &theirs));
+        // without a common state, only the row says who may get the other side's messages
+        if row.is_some() && theirs.fork.is_none() {
+            self.replicas.update(room, |home| home.local.row.compare_with(&home.state.stored));
+            self.apply_stored_row(&theirs.jid).await;
+        }
         self.learn_occupants(&theirs).await;
         let merged = self.replicas.update(room, |home| {
+            if stay_apart == Some(true) {
+                history.clear();
+                if home.state.stored.settings.is_persistent {
+                    home.local.row.compare_with(&home.state.stored);
+                }
+                return (theirs.jid.clone(), turn_away(&mut home.state, &theirs, rand::random()));
+            }
             let missed = missed_messages(&home.state, &theirs, self.config_of(&theirs.jid));
             let differ = theirs.stored != home.state.stored;
             let rows = home.local.row.content.as_ref().zip(row.as_ref());

@@ -169,7 +169,6 @@ impl MucService {
         let durable = &self.modules.durable;
         let is_needed = |ours: &RoomState| {
             [ours, theirs].iter().all(|side| side.stored.settings.is_persistent)
-                && theirs.fork.is_some()
                 && ours.stored != theirs.stored
         };
         self.read_room(&theirs.jid, is_needed).filter(|is_needed| *is_needed)?;
