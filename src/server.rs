@@ -12,7 +12,6 @@ mod database_wait;
 mod domains;
 mod durable_settings;
 pub mod errors;
-mod feature_settings;
 mod federation;
 mod listeners;
 mod member;
@@ -143,7 +142,7 @@ impl Node {
 
         // create the modules, each of which registers its services for other nodes
         let layout = DomainLayout::new(&configured);
-        let domains = modules::publish_domains(&layout);
+        let mut domains = modules::publish_domains(&layout);
         let (modules, abandoned) =
             modules::create(&config, &member, &domains, keyring, auth_services, of_features)?;
         let sha1 = Sha1Accounts::new(Arc::clone(&modules.durable), Arc::clone(&modules.accounts));

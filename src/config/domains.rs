@@ -2,8 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
+use jabiru_feature_base::domain_keys;
+use jabiru_feature_base::domain_settings::DomainKey;
+use jabiru_features::REGISTERED;
 use jabiru_util::compact::CompactSort;
 use jabiru_xmpp::jid::{BareJid, Domain};
 use serde::de::{DeserializeSeed, Error as _, MapAccess, Visitor};
@@ -13,111 +16,31 @@ use toml::{Table, Value};
 use crate::config::source::merge;
 use crate::config::{Config, bounds};
 
-/// Lists the keys that may differ by domain. Each is the path of a field of [`Config`].
-macro_rules! domain_keys {
-    ($($section:ident $(.$field:ident)+,)*) => {
-        const KEYS: &[DomainKey] = &[$(DomainKey {
-            name: concat!(stringify!($section) $(, ".", stringify!($field))+),
-            set: |config, value| {
-                config.$section$(.$field)+ = value.try_into()?;
-                Ok(())
-            },
-            copy: |to, from| to.$section$(.$field)+.clone_from(&from.$section$(.$field)+),
-        },)*];
-    };
-}
+/// The order in which errors name the sections. Further ones follow.
+const SECTIONS: &str =
+    "register invitations archive upload muc storage guests pubsub abuse s2s_manager xep admin";
 
-// The code that reads one of these keys must do so through `Modules::settings`.
-domain_keys! {
-    register.enabled,
-    register.approval,
-    register.password_change,
-    register.removal,
-    register.password_characters_min,
-    register.reserved,
-    register.welcome,
-    invitations.accounts,
-    invitations.keep,
-    invitations.per_user_max,
-    invitations.url,
-    archive.enabled,
-    archive.rooms,
-    archive.default,
-    archive.keep,
-    archive.messages_max,
-    archive.sender_bytes_max,
-    archive.exempt,
-    upload.enabled,
-    upload.url,
-    upload.file_bytes_max,
-    upload.account_bytes_per_day_max,
-    muc.enabled,
-    muc.domains,
-    muc.creation_by_others,
-    muc.occupants_max,
-    muc.rooms_per_account_max,
-    muc.history_max,
-    muc.history_bytes_max,
-    muc.creation,
-    muc.creators,
-    muc.members_max,
-    muc.defaults.persistent,
-    muc.defaults.public,
-    muc.defaults.members_only,
-    muc.defaults.moderated,
-    muc.defaults.whois,
-    muc.defaults.members_invite,
-    muc.defaults.anyone_changes_subject,
-    muc.defaults.occupants_max,
-    muc.defaults.private_messages,
-    muc.defaults.language,
-    muc.defaults.slow_mode_seconds,
-    muc.flood.messages_per_minute_max,
-    muc.flood.presence_per_minute_max,
-    muc.flood.requests_per_minute_max,
-    storage.account_bytes_max,
-    storage.exempt,
-    storage.without_offline_store,
-    guests.enabled,
-    guests.sessions_max,
-    guests.stanza_bytes_max,
-    pubsub.enabled,
-    pubsub.creation,
-    pubsub.nodes_per_account_max,
-    pubsub.account_bytes_max,
-    abuse.messages_max,
-    abuse.accounts_max,
-    abuse.strangers_max,
-    abuse.links,
-    abuse.files,
-    abuse.own_accounts,
-    abuse.exempt,
-    s2s_manager.enabled,
-    s2s_manager.allow,
-    s2s_manager.block,
-    xep.contacts.abuse,
-    xep.contacts.admin,
-    xep.contacts.feedback,
-    xep.contacts.sales,
-    xep.contacts.security,
-    xep.contacts.status,
-    xep.contacts.support,
-    admin.admins,
-}
+/// The keys of the layers above the features.
+const UPPER_KEYS: [&[DomainKey]; 2] = [
+    domain_keys!("s2s_manager", jabiru_s2s::manager::config::Config: enabled, allow, block),
+    domain_keys!("admin", jabiru_admin::config::Config: admins),
+];
+
+/// The keys that may differ by domain.
+static KEYS: LazyLock<Vec<&DomainKey>> = LazyLock::new(|| {
+    let lists = REGISTERED.iter().map(|feature| feature.domain_keys).chain(UPPER_KEYS);
+    let mut keys = Vec::from_iter(lists.flatten());
+    keys.compact_sort_by_key(|key| {
+        SECTIONS.split(' ').take_while(|it| !key.name.starts_with(it)).count()
+    });
+    keys
+});
 
 /// Those of [`KEYS`] whose general value decides what a node starts, and so needs a restart.
 const STARTUP_KEYS: [&str; 3] = ["archive.enabled", "muc.enabled", "s2s_manager.enabled"];
 
 /// Maximum number of mistakes in the sections of domains that are reported at once.
 const FAULTS_MAX: usize = 20;
-
-/// A key that may differ by domain.
-#[derive(Debug)]
-struct DomainKey {
-    name: &'static str,
-    set: fn(&mut Config, Value) -> Result<(), toml::de::Error>,
-    copy: fn(&mut Config, &Config),
-}
 
 /// The sections of all domains that have one.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
@@ -160,7 +83,7 @@ impl DomainSections {
 
 impl DomainSection {
     fn values(&self) -> impl Iterator<Item = (&'static DomainKey, &Value)> {
-        self.0.iter().map(|(position, value)| (&KEYS[*position], value))
+        self.0.iter().map(|(position, value)| (KEYS[*position], value))
     }
 }
 
@@ -430,7 +353,7 @@ mod tests {
     #[test]
     fn docs_list_each_key_that_may_differ_by_domain() {
         let page = include_str!("../../docs/domains.md");
-        for DomainKey { name, .. } in KEYS {
+        for DomainKey { name, .. } in KEYS.iter() {
             let (section, key) = name.rsplit_once('.').expect("a section and a key");
             let row = page.lines().find(|line| line.starts_with(&format!("| `[{section}]` |")));
             assert!(row.is_some_and(|row| row.contains(&format!("`{key}`"))), "{name}");

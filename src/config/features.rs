@@ -22,7 +22,14 @@ macro_rules! sections {
 }
 
 impl Configuration for Config {
-    sections!(abuse, directory_groups, group, guests, pubsub, upload, webhooks);
+    sections! {
+        abuse, admin, archive, directory_groups, group, guests, invitations, muc, pubsub, register,
+        s2s_manager, storage, upload, webhooks, xep
+    }
+
+    fn for_each_domain(&self, visit: &mut dyn FnMut(&str, &dyn Configuration)) {
+        self.by_domain(|domain, own| visit(domain.as_str(), own));
+    }
 
     fn data_dir(&self) -> &Path {
         &self.server.data_dir

@@ -18,6 +18,7 @@ use jabiru_xml::element::Element;
 use jabiru_xmpp::error::StanzaError;
 use jabiru_xmpp::jid::{BareJid, Jid};
 
+use crate::domain_settings::{DomainKey, DomainSettings};
 use crate::operator::catalog::Catalog;
 use crate::operator::command::{CommandResult, Terminal};
 use crate::operator::import::NewImporter;
@@ -45,6 +46,10 @@ pub struct Feature {
     /// Reads the files and secrets that its configuration names: before a start or a reload, and
     /// for `jabiru check`. A start puts `opened` into [`Setup::shared`]: a pipe can be read only once.
     pub check: fn(&dyn Configuration, opened: &mut Extensions) -> Result<(), SetupError>,
+    /// Its keys that may differ by domain: see [`domain_keys!`](crate::domain_keys).
+    pub domain_keys: &'static [DomainKey],
+    /// Publishes its settings for each domain: before `create`, and at each reload.
+    pub publish: fn(&mut DomainSettings<'_>),
     /// Creates its state, and puts it into [`Setup::shared`].
     pub create: fn(&mut Setup<'_>) -> Result<(), SetupError>,
     /// Adds its domain service and its listeners to a router that does not route yet.
@@ -74,6 +79,8 @@ impl Feature {
         declare: |_| {},
         metrics: &[],
         check: |_, _| Ok(()),
+        domain_keys: &[],
+        publish: |_| {},
         create: |_| Ok(()),
         attach: |_, _| {},
         start: |_| {},

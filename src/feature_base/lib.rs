@@ -6,6 +6,7 @@
 pub mod account_tables;
 pub mod caps_hash;
 pub mod config;
+pub mod domain_settings;
 pub mod external_service;
 pub mod feature;
 pub mod listings;

@@ -28,6 +28,9 @@ pub trait Configuration {
     /// The same sections.
     fn sections_mut(&mut self) -> Vec<&mut dyn Any>;
 
+    /// Calls `visit` for each domain that has a section, with the configuration as it holds there.
+    fn for_each_domain(&self, visit: &mut dyn FnMut(&str, &dyn Configuration));
+
     /// `[server] data_dir`.
     fn data_dir(&self) -> &Path;
 
@@ -54,8 +57,13 @@ impl dyn Configuration + '_ {
 
     /// Replaces the section of the type `T`. Panics if there is none.
     pub fn set_section<T: Any>(&mut self, new: T) {
+        *self.section_mut() = new;
+    }
+
+    /// The section of the type `T`. Panics if there is none.
+    pub fn section_mut<T: Any>(&mut self) -> &mut T {
         let mut sections = self.sections_mut().into_iter();
-        *sections.find_map(|section| section.downcast_mut::<T>()).expect(IS_LISTED) = new;
+        sections.find_map(|section| section.downcast_mut()).expect(IS_LISTED)
     }
 }
 

@@ -1,5 +1,6 @@
 //! Contact addresses of this server (XEP-0157), in its service discovery information.
 
+use jabiru_feature_base::domain_keys;
 use jabiru_router::extension::{Extension, ExtensionInfo, Modules};
 use jabiru_xml::element::Element;
 use jabiru_xmpp::data_form::{Field, FieldType, Form};
@@ -7,6 +8,18 @@ use jabiru_xmpp::namespaces::SERVER_INFO;
 use serde::{Deserialize, Serialize};
 
 use crate::config::Setting;
+use crate::feature::Feature;
+
+pub(crate) const FEATURE: Feature = Feature {
+    domain_keys: domain_keys!("xep", crate::Config:
+        contacts.abuse, contacts.admin, contacts.feedback, contacts.sales, contacts.security,
+        contacts.status, contacts.support,
+    ),
+    publish: |settings| {
+        settings.publish(|config| config.section::<crate::Config>().contacts.clone())
+    },
+    ..Feature::NONE
+};
 
 /// The section `[xep.contacts]`: contact URIs by purpose (XEP-0157).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
+use jabiru_feature_base::domain_keys;
 use jabiru_net::connections::address_rate_limiter::AddressRateLimiter;
 use jabiru_net::rate_limit::TrafficRateLimit;
 use jabiru_router::domains::DomainOwner;
@@ -32,6 +33,8 @@ pub(crate) const FEATURE: Feature = Feature {
         setup.shared.insert(Guests::new(config, setup.config.component_domains()));
         Ok(())
     },
+    domain_keys: domain_keys!("guests", Config: enabled, sessions_max, stanza_bytes_max),
+    publish: |settings| settings.publish_section::<Config>(),
     ..Feature::NONE
 };
 

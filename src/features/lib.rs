@@ -52,6 +52,9 @@ use crate::feature::Feature;
 pub const REGISTERED: &[Feature] = &[
     jabiru_rooms::SERVICE,
     upload::registration::STORAGE,
+    archive::FEATURE,
+    contact_addresses::FEATURE,
+    register::FEATURE,
     guests::FEATURE,
     departed_guests::FEATURE,
     invitations::FEATURE,

@@ -6,6 +6,7 @@ use jabiru_accounts::account_commands::AccountCommandError;
 use jabiru_accounts::contacts::ROSTER;
 use jabiru_accounts::guests::is_guest;
 use jabiru_accounts::vcards::VCARDS;
+use jabiru_feature_base::domain_keys;
 use jabiru_pubsub::service::ledger::USAGE;
 use jabiru_pubsub::store::{PAID_OF_ACCOUNTS, PAID_OF_SERVICES};
 use jabiru_router::account_end::{AccountEndFuture, AccountEndListener, EndedAccounts};
@@ -36,6 +37,8 @@ pub(crate) const FEATURE: Feature = Feature {
         let durable = &router.modules.durable;
         durable.start_budgets(move |address| budget_of(&*modules.upgrade()?, address), holdings_of);
     },
+    domain_keys: domain_keys!("storage", Config: account_bytes_max, exempt, without_offline_store),
+    publish: |settings| settings.publish_section::<Config>(),
     ..Feature::NONE
 };
 

@@ -27,6 +27,7 @@ pub mod xml;
 
 use std::sync::Arc;
 
+use jabiru_feature_base::domain_keys;
 use jabiru_feature_base::feature::Feature;
 use jabiru_router::extension::{Extension, ExtensionInfo, PresenceHooks, RouterHandle};
 use jabiru_session_manager::session::BoundSession;
@@ -66,6 +67,10 @@ pub const FEATURE: Feature = Feature {
     start: |router| Pubsub::of(&router.modules).start_expiry(&router.handle()),
     importer: Some((transfer::ELEMENT, transfer::importer)),
     export: actions::export,
+    domain_keys: domain_keys!("pubsub", config::Config:
+        enabled, creation, nodes_per_account_max, account_bytes_max,
+    ),
+    publish: |settings| settings.publish_section::<config::Config>(),
     ..Feature::NONE
 };
 

@@ -81,6 +81,7 @@ mod tests;
 
 use std::sync::Arc;
 
+use jabiru_feature_base::domain_keys;
 use jabiru_feature_base::feature::Feature;
 use jabiru_feature_base::setup::provided;
 
@@ -95,5 +96,14 @@ pub const SERVICE: Feature = Feature {
         attachments.account_end_listeners.push(Arc::<MucService>::clone(&rooms));
         attachments.parts.insert(rooms);
     },
+    domain_keys: domain_keys!("muc", config::Config:
+        enabled, domains, creation_by_others, occupants_max, rooms_per_account_max, history_max,
+        history_bytes_max, creation, creators, members_max, defaults.persistent, defaults.public,
+        defaults.members_only, defaults.moderated, defaults.whois, defaults.members_invite,
+        defaults.anyone_changes_subject, defaults.occupants_max, defaults.private_messages,
+        defaults.language, defaults.slow_mode_seconds, flood.messages_per_minute_max,
+        flood.presence_per_minute_max, flood.requests_per_minute_max,
+    ),
+    publish: |settings| settings.publish_section::<config::Config>(),
     ..Feature::NONE
 };

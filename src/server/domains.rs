@@ -6,7 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::http::Extensions;
 use jabiru_admin::Admin;
-use jabiru_features::upload::config::UploadLimits;
+use jabiru_feature_base::domain_settings::DomainSettings;
+use jabiru_features::REGISTERED;
 use jabiru_net::stanza_limit;
 use jabiru_router::domains::{Administrators, DomainOwner};
 use jabiru_session_manager::per_domain::{DomainSet, PerDomain};
@@ -19,7 +20,7 @@ use tracing::warn;
 
 use crate::config::Config;
 use crate::server::acme_certificates::{acme_domains, certificate_domains};
-use crate::server::operator_settings::{admins, reserved_domains, upload_offer};
+use crate::server::operator_settings::{admins, reserved_domains, web_base_url};
 
 /// How long a reload waits for the sessions of a removed domain to end. Until then the domain is
 /// served, so that messages which its clients have not acknowledged are stored.
@@ -68,49 +69,6 @@ impl<'a> DomainLayout<'a> {
     /// Each name that has settings of its own, with the domain of accounts that they come from.
     fn names(&self) -> impl Iterator<Item = (&Domain, &Domain)> {
         self.domains.iter().map(|(domain, _)| (domain, domain)).chain(&self.own_rooms)
-    }
-
-    /// Fills `table` with what `read` takes from the configuration, as it holds for each domain.
-    fn fill<T: Clone + PartialEq>(&self, table: &PerDomain<T>, read: impl Fn(&Config) -> T) {
-        self.fill_for(table, [], |_, config| read(config));
-    }
-
-    /// Like [`Self::fill`]. `read` also gets the domain, which is empty for the general value. It is
-    /// called for the domains that have a section, and for those in `further`.
-    fn fill_for<'b, T: Clone + PartialEq>(
-        &self,
-        table: &PerDomain<T>,
-        further: impl IntoIterator<Item = &'b str>,
-        read: impl Fn(&str, &Config) -> T,
-    ) {
-        let further = BTreeSet::from_iter(further);
-        let own = self.config.by_domain(|domain, config| read(domain.as_str(), config));
-        let value = |owner: &Domain| {
-            let of_further = || further.get(owner.as_str()).map(|name| read(name, self.config));
-            own.get(owner).cloned().or_else(of_further)
-        };
-        let values = self.names().map(|(name, owner)| (name.as_str(), value(owner)));
-        table.replace(read("", self.config), values);
-    }
-
-    /// Like [`Self::fill`], for the table of the type `T` in `settings`. Adds it if there is none.
-    pub(super) fn publish<T: Clone + PartialEq + Send + Sync + 'static>(
-        &self,
-        settings: &mut Extensions,
-        read: impl Fn(&Config) -> T,
-    ) {
-        self.publish_for(settings, [], |_, config| read(config));
-    }
-
-    /// Like [`Self::publish`], with the arguments of [`Self::fill_for`].
-    pub(super) fn publish_for<'b, T: Clone + PartialEq + Send + Sync + 'static>(
-        &self,
-        settings: &mut Extensions,
-        further: impl IntoIterator<Item = &'b str>,
-        read: impl Fn(&str, &Config) -> T,
-    ) {
-        let table = settings.get_or_insert_with(|| PerDomain::new(read("", self.config)));
-        self.fill_for(table, further, &read);
     }
 
     fn fill_owners(&self, table: &PerDomain<DomainOwner>) {
@@ -172,34 +130,38 @@ impl ServedDomains {
     /// Publishes the settings that modules find through `Modules`. They come before the domains,
     /// so that a new domain is never served with the general ones.
     pub(super) fn publish_settings(&mut self, layout: &DomainLayout<'_>) {
-        let settings = &mut self.settings;
-        layout.fill_owners(settings.get_or_insert_default());
-        layout.publish(settings, |config| config.register.clone());
-        layout.publish(settings, |config| config.archive.clone());
-        layout.publish(settings, upload_offer);
-        layout.publish(settings, |config| config.muc.clone());
-        layout.publish(settings, |config| config.guests.clone());
-        layout.publish(settings, |config| config.storage.clone());
-        layout.publish(settings, |config| config.pubsub.clone());
-        layout.publish(settings, |config| config.s2s_manager.federation_rules());
-        layout.publish(settings, |config| config.xep.contacts.clone());
-        let of_server = Vec::from_iter(admins(layout.config));
-        let Administrators { by_domain, all } = &self.administrators;
-        layout.fill(by_domain, |config| {
-            let own = admins(config).filter(|admin| !of_server.contains(admin));
+        layout.fill_owners(self.settings.get_or_insert_default());
+        self.settings.insert(web_base_url(layout.config));
+        let mut settings = self.settings_for(layout);
+        settings.publish(|config| {
+            config.section::<jabiru_s2s::manager::config::Config>().federation_rules()
+        });
+        let of_server = Vec::from_iter(admins(&layout.config.admin));
+        let Administrators { by_domain, all } = settings.administrators;
+        settings.fill(by_domain, &[], |_, config| {
+            let own = admins(config.section()).filter(|admin| !of_server.contains(admin));
             of_server.iter().cloned().chain(own).collect()
         });
         all.replace(by_domain.values().flatten().map(BareJid::as_str));
+        REGISTERED.iter().for_each(|feature| (feature.publish)(&mut settings));
+    }
+
+    fn settings_for<'a>(&'a mut self, layout: &'a DomainLayout<'_>) -> DomainSettings<'a> {
+        DomainSettings {
+            config: layout.config,
+            names: layout.names().map(|(name, owner)| (name.as_str(), owner.as_str())).collect(),
+            administrators: &self.administrators,
+            tables: &mut self.settings,
+        }
     }
 
     /// Publishes the settings of the modules that are created after `Modules`.
-    pub(super) fn publish_to_services(&self, layout: &DomainLayout<'_>, admin: &Admin) {
+    pub(super) fn publish_to_services(&mut self, layout: &DomainLayout<'_>, admin: &Admin) {
         let config = layout.config;
-        let account_bytes_max = config.c2s.per_account.files_bytes_max.bytes() as u64;
-        layout.fill(&admin.uploads.limits, |own| UploadLimits::new(&own.upload, account_bytes_max));
         let extensions = admin.router.local_router.extensions();
         let limit = stanza_limit::write(config.c2s.stanza_bytes_max.bytes());
-        layout.fill_for(&self.stream_features, [], |domain, _| {
+        let stream_features = self.stream_features.clone();
+        self.settings_for(layout).fill(&stream_features, &[], |domain, _| {
             (jabiru_features::stream_features(extensions, &admin.modules, domain) + &limit).into()
         });
         admin.certificates.set_domains(certificate_domains(config));

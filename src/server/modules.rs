@@ -23,13 +23,11 @@ use jabiru_util::supervision::spawn_critical;
 use crate::config::Config;
 use crate::server::domains::{DomainLayout, ServedDomains};
 use crate::server::errors::ServerStartError;
-use crate::server::feature_settings;
 use crate::server::member::Member;
 
 pub(super) fn publish_domains(layout: &DomainLayout<'_>) -> ServedDomains {
     let mut domains = ServedDomains::default();
     domains.publish_settings(layout);
-    feature_settings::publish_settings(layout, &mut domains);
     domains.publish_domains(layout);
     domains
 }

@@ -11,7 +11,7 @@ use jabiru_features::register::Register;
 use jabiru_features::server_info::ServerInfo;
 use jabiru_features::upload::config::{DomainBaseUrl, HttpsBaseUrl};
 use jabiru_features::upload::disk_space::DiskSpace;
-use jabiru_features::upload::slot_requests::{Upload, UploadOffer};
+use jabiru_features::upload::slot_requests::Upload;
 use jabiru_host::net::{TcpListener, blocking};
 use jabiru_net::tls::Certificates;
 use jabiru_router::extension::Extension;
@@ -37,17 +37,6 @@ pub fn operator_extensions(
     ]
 }
 
-/// The settings for uploads; `None` if they are turned off, or if clients cannot reach this server
-/// by HTTPS.
-pub(super) fn upload_offer(config: &Config) -> Option<UploadOffer> {
-    let base_url = upload_base_url(config).filter(|_| config.upload.enabled)?;
-    let account_bytes_max = config.c2s.per_account.files_bytes_max.bytes() as u64;
-    let bytes_max = config.upload.file_bytes_max.bytes() as u64;
-    let bytes_max =
-        if account_bytes_max == 0 { bytes_max } else { bytes_max.min(account_bytes_max) };
-    Some(UploadOffer { base_url, bytes_max })
-}
-
 /// Returns the domains that the configuration assigns to accounts, chat rooms, components or other
 /// servers. An extension with its own subdomain, such as `upload.DOMAIN`, must not use any of them.
 pub(super) fn reserved_domains(config: &Config) -> BTreeSet<Box<str>> {
@@ -58,12 +47,6 @@ pub(super) fn reserved_domains(config: &Config) -> BTreeSet<Box<str>> {
     domains.extend(config.component.all_domains().map(|(domain, _)| domain.clone()));
     domains.extend(servers.filter_map(|name| Domain::parse(name).ok()));
     domain_names(&domains)
-}
-
-/// Returns the base URL for uploads and downloads. This is `[upload] url` if that is set, and
-/// otherwise the base URL for web clients. Returns `None` if neither is available.
-fn upload_base_url(config: &Config) -> Option<DomainBaseUrl> {
-    config.upload.url.clone().map(DomainBaseUrl::Fixed).or_else(|| web_base_url(config))
 }
 
 /// Returns the base URL for web clients, from the first of these that is configured:
@@ -88,8 +71,8 @@ pub(super) fn web_base_url(config: &Config) -> Option<DomainBaseUrl> {
 }
 
 /// The accounts in `[admin] admins`.
-pub(super) fn admins(config: &Config) -> impl Iterator<Item = BareJid> {
-    config.admin.admins.iter().filter_map(|text| BareJid::parse(text).ok())
+pub(super) fn admins(config: &jabiru_admin::config::Config) -> impl Iterator<Item = BareJid> {
+    config.admins.iter().filter_map(|text| BareJid::parse(text).ok())
 }
 
 /// Binds the ports of the HTTP API. Each listener is returned with a flag that is `true` if the
@@ -160,7 +143,8 @@ mod tests {
     fn upload_url_defaults_to_the_web_listener() {
         let check = |keys: &str, expected: Option<&str>| {
             let config = Config::from_text(keys).expect("a config");
-            let url = upload_base_url(&config).map(|base_url| base_url.url("im.example"));
+            let url = config.upload.base_url(web_base_url(&config).as_ref());
+            let url = url.map(|base_url| base_url.url("im.example"));
             assert_eq!(url.as_deref(), expected, "{keys}");
         };
         check("", Some("https://im.example:5443"));

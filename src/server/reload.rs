@@ -16,9 +16,9 @@ use tracing::{debug, error, info, warn};
 
 use crate::config::difference::differing_keys;
 use crate::config::{Config, domains};
+use crate::server::Node;
 use crate::server::domains::DomainLayout;
 use crate::server::startup_checks::check;
-use crate::server::{Node, feature_settings};
 
 /// The configuration keys that a reload applies without a restart, besides those of
 /// features and those that may differ by domain. All other keys need a restart.
@@ -188,7 +188,6 @@ impl Node {
             self.domains.accounts.iter().map(|name| (name.clone(), rules.get(name))),
         );
         self.domains.publish_settings(&layout);
-        feature_settings::publish_settings(&layout, &mut self.domains);
         self.domains.publish_to_services(&layout, &self.admin);
         self.domains.publish_domains(&layout);
         REGISTERED.iter().for_each(|feature| (feature.domains_changed)(&self.admin.modules));

@@ -31,6 +31,7 @@ use bytes::Bytes;
 use jabiru_accounts::contact::Contact;
 use jabiru_accounts::contacts::ContactStore;
 use jabiru_accounts::guests::is_guest;
+use jabiru_feature_base::domain_keys;
 use jabiru_feature_base::setup::{Setup, SetupError, provided};
 use jabiru_host::thread::spawn_blocking;
 use jabiru_net::connections::address_limiter::BlockedAddresses;
@@ -71,6 +72,10 @@ pub(crate) const FEATURE: Feature = Feature {
         effective.set_section(new.section::<Config>().clone())
     })),
     domains_changed: |modules| AbuseFilter::of(modules).apply_settings(),
+    domain_keys: domain_keys!("abuse", Config:
+        messages_max, accounts_max, strangers_max, links, files, own_accounts, exempt,
+    ),
+    publish: |settings| settings.publish(|config| StrangerRules::new(config.section())),
     ..Feature::NONE
 };
 

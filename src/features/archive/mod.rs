@@ -19,6 +19,7 @@ mod stored_notices;
 use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
 
+use jabiru_feature_base::domain_keys;
 use jabiru_router::archive::MessageArchive;
 use jabiru_router::archive::chat_retraction::{Retraction, TOMBSTONES};
 use jabiru_router::archive::config::Config;
@@ -43,6 +44,15 @@ use crate::archive::routing::ArchiveRouter;
 use crate::archive::store::ArchiveStore;
 use crate::archive::store::retractions::{Retractions, retract_offline_messages};
 use crate::archive::stored_notices::StoredNotices;
+use crate::feature::Feature;
+
+pub(crate) const FEATURE: Feature = Feature {
+    domain_keys: domain_keys!("archive", Config:
+        enabled, rooms, default, keep, messages_max, sender_bytes_max, exempt,
+    ),
+    publish: |settings| settings.publish_section::<Config>(),
+    ..Feature::NONE
+};
 
 /// The durable tables of this feature.
 pub const TABLES: &[TableSchema] = &[

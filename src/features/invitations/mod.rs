@@ -40,6 +40,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use jabiru_accounts::accounts::AccountStore;
+use jabiru_feature_base::domain_keys;
 use jabiru_feature_base::setup::{Setup, SetupError, provided};
 use jabiru_router::extension::{Modules, Preapprovals};
 use jabiru_session_manager::per_domain::{DomainSet, PerDomain};
@@ -82,6 +83,8 @@ pub(crate) const FEATURE: Feature = Feature {
     }),
     importer: Some(("invitation", import::importer)),
     login_obstacle,
+    domain_keys: domain_keys!("invitations", config::Config: accounts, keep, per_user_max, url),
+    publish: policy::publish,
     ..Feature::NONE
 };
 

@@ -14,6 +14,7 @@ mod page;
 mod redemption;
 
 use crate::feature::{Feature, WebPages};
+use crate::invitations::policy::pages_base_url;
 use crate::upload::config::DomainBaseUrl;
 
 pub(crate) const FEATURE: Feature = Feature {
@@ -24,6 +25,10 @@ pub(crate) const FEATURE: Feature = Feature {
         prefix: link::PATH,
         answer: |client, request| Box::pin(page::answer(client, request)),
     }),
+    publish: |settings| {
+        let web = DomainBaseUrl::of_web_clients(settings);
+        settings.publish(|config| ResetPages(pages_base_url(config, web.as_ref())));
+    },
     ..Feature::NONE
 };
 

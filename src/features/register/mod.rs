@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use jabiru_accounts::accounts::HashError;
 use jabiru_accounts::auth::AuthOperation;
+use jabiru_feature_base::domain_keys;
 use jabiru_router::extension::{
     Answer, Effect, Extension, ExtensionInfo, IqAddressee, IqContext, IqReply, RouterHandle,
 };
@@ -20,8 +21,17 @@ use jabiru_xmpp::kind::{Kind, MessageType};
 use jabiru_xmpp::namespaces::{CLIENT, REGISTER};
 use jabiru_xmpp::stanza::{ChildName, Stanza};
 
+use crate::feature::Feature;
 use crate::register::config::Config;
 use crate::register::request::{RegisterQuery, registered_fields};
+
+pub(crate) const FEATURE: Feature = Feature {
+    domain_keys: domain_keys!("register", Config:
+        enabled, approval, password_change, removal, password_characters_min, reserved, welcome,
+    ),
+    publish: |settings| settings.publish_section::<Config>(),
+    ..Feature::NONE
+};
 
 /// Answers registration requests of logged-in users, and welcomes new accounts.
 #[derive(Debug)]

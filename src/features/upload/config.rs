@@ -3,6 +3,8 @@
 use std::ops::RangeInclusive;
 
 use axum::http::Uri;
+use jabiru_feature_base::domain_settings::DomainSettings;
+use jabiru_feature_base::setup::provided;
 use jabiru_util::units::{Size, Span};
 use serde::{Deserialize, Serialize};
 
@@ -104,6 +106,11 @@ impl From<HttpsBaseUrl> for String {
 }
 
 impl DomainBaseUrl {
+    /// The base URL of the port of web clients, which the server puts among the settings.
+    pub(crate) fn of_web_clients(settings: &DomainSettings<'_>) -> Option<Self> {
+        provided(settings.tables)
+    }
+
     /// The base URL for users of `domain`, without a slash at its end.
     pub fn url(&self, domain: &str) -> String {
         let ascii = || idna::domain_to_ascii(domain).unwrap_or_else(|_| domain.to_owned());
@@ -116,6 +123,11 @@ impl DomainBaseUrl {
 }
 
 impl Config {
+    /// The base URL for uploads and downloads. `web` is that of the port of web clients.
+    pub fn base_url(&self, web: Option<&DomainBaseUrl>) -> Option<DomainBaseUrl> {
+        self.url.clone().map(DomainBaseUrl::Fixed).or_else(|| web.cloned())
+    }
+
     /// Returns the settings in the form that nodes compare to check that their configurations
     /// agree. The disk limits (`bytes_max` and `free_bytes_min`) may differ between nodes, so they
     /// are replaced by fixed values.

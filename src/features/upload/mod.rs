@@ -114,8 +114,7 @@ const UNUSED_AFTER: Range<u64> =
 /// Accepts, stores and serves uploaded files on this node.
 #[derive(Debug)]
 pub struct Uploads {
-    /// The limits of accounts. The server fills it.
-    pub limits: PerDomain<UploadLimits>,
+    limits: PerDomain<UploadLimits>,
     retention: Retention,
     cluster: Arc<Cluster>,
     durable: Arc<DurableTables>,
@@ -186,12 +185,10 @@ impl From<io::Error> for PutError {
 impl Uploads {
     /// Opens the file storage in `folder`, and serves other nodes. `bucket` is that of `[upload.s3]`.
     ///
-    /// `account_bytes_max` is as for [`UploadLimits::new`].
-    ///
     /// # Errors
     /// The folder cannot be used.
     pub fn new(
-        (config, account_bytes_max): (&Config, u64),
+        (config, limits): (&Config, PerDomain<UploadLimits>),
         (folder, bucket): (PathBuf, Option<Bucket>),
         (cluster, durable): (Arc<Cluster>, Arc<DurableTables>),
         cluster_secret: Arc<ClusterSecret>,
@@ -202,7 +199,7 @@ impl Uploads {
         let files = UploadFiles::new(folder, retention, config.bytes_max.bytes() as u64)?;
         files.remove_expired(durable.deletion_time_seconds())?;
         let uploads = Arc::new(Self {
-            limits: PerDomain::new(UploadLimits::new(config, account_bytes_max)),
+            limits,
             retention,
             cluster,
             durable: Arc::clone(&durable),

@@ -4,12 +4,15 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use jabiru_feature_base::domain_keys;
+use jabiru_feature_base::domain_settings::DomainSettings;
 use jabiru_feature_base::setup::{Setup, SetupError, provided};
 use jabiru_util::supervision::spawn_critical;
 
 use crate::feature::Feature;
 use crate::upload::bucket::Bucket;
-use crate::upload::config::Config;
+use crate::upload::config::{Config, DomainBaseUrl, UploadLimits};
+use crate::upload::slot_requests::UploadOffer;
 use crate::upload::{TABLES, Uploads};
 
 /// The folder of uploaded files, in the data directory.
@@ -28,6 +31,10 @@ pub(crate) const STORAGE: Feature = Feature {
         let uploads: Arc<Uploads> = provided(&router.modules.shared);
         attachments.account_end_listeners.push(uploads);
     },
+    domain_keys: domain_keys!("upload", Config:
+        enabled, url, file_bytes_max, account_bytes_per_day_max,
+    ),
+    publish,
     ..Feature::NONE
 };
 
@@ -50,13 +57,28 @@ struct FolderError {
     source: io::Error,
 }
 
+/// A domain has no offer if uploads are turned off, or if clients cannot reach this server by HTTPS.
+fn publish(settings: &mut DomainSettings<'_>) {
+    let web = DomainBaseUrl::of_web_clients(settings);
+    let account_bytes_max = settings.config.account_files_bytes_max();
+    settings.publish(|config| UploadLimits::new(config.section(), account_bytes_max));
+    settings.publish(|config| {
+        let config = config.section::<Config>();
+        let base_url = config.base_url(web.as_ref()).filter(|_| config.enabled)?;
+        let bytes_max = config.file_bytes_max.bytes() as u64;
+        let bytes_max =
+            if account_bytes_max == 0 { bytes_max } else { bytes_max.min(account_bytes_max) };
+        Some(UploadOffer { base_url, bytes_max })
+    });
+}
+
 fn create(setup: &mut Setup<'_>) -> Result<(), SetupError> {
     let config = setup.config;
     let path = config.data_dir().join(FOLDER);
     let bucket = setup.shared.remove::<Arc<Bucket>>();
     let bucket = bucket.map(|bucket| Arc::into_inner(bucket).expect("no other feature takes it"));
     let uploads = Uploads::new(
-        (config.section(), config.account_files_bytes_max()),
+        (config.section(), provided(&setup.shared)),
         (path.clone(), bucket),
         (Arc::clone(setup.cluster), Arc::clone(setup.durable)),
         provided(&setup.shared),
