@@ -20,6 +20,7 @@ mod links;
 mod load;
 mod long_partition;
 mod moves;
+mod namesakes;
 mod net;
 mod nodes;
 mod order;

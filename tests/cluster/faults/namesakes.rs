@@ -1,0 +1,150 @@
+//! Rooms and publish-subscribe nodes that both sides of a split create.
+
+use jabiru_simulator::simulated;
+
+use super::net::TestNetwork;
+use super::run_alone;
+use super::scenario::serving_node_count;
+use crate::support::raw::Raw;
+use crate::support::{Node, Nodes, wait_for};
+
+const MUC: &str = "http://jabber.org/protocol/muc";
+
+/// Runs commands, in which `NAME#` is a room and `NAME@` an account.
+#[track_caller]
+fn run(node: &Node, commands: &str) -> String {
+    let commands = commands.replace('@', "@localhost").replace('#', "@conference.localhost");
+    commands.lines().map(|line| node.jabiru(&Vec::from_iter(line.split_whitespace()), "")).collect()
+}
+
+/// Whether the settings and affiliations of a room have each of `words`, and none that follows a `!`.
+fn shows(node: &Node, room: &str, words: &str) -> bool {
+    let shown = run(node, &format!("room show {room}# --json\nroom members {room}#"));
+    let shown = shown.replace([' ', '"'], "");
+    words.split(' ').all(|it| shown.contains(it.trim_start_matches('!')) != it.starts_with('!'))
+}
+
+#[test]
+fn rows_that_both_sides_create_are_merged_after_restarts() {
+    simulated!();
+    let mut nodes = Nodes::start_with(2, "");
+    ["ann", "bob", "eve"].iter().for_each(|user| nodes.account(user, "secret"));
+    run(
+        &nodes.list[0],
+        "room create again# --owner ann@\nroom create reopened#\nroom close reopened#",
+    );
+    nodes.list[1].stop();
+    run(
+        &nodes.list[0],
+        "room create same# --owner ann@ --name First --members-only true
+         room set same# --name Second
+         room affiliate same# outcast eve@
+         room create reopened# --name First
+         room set reopened# --name Second
+         room create private# --owner ann@ --members-only true
+         room create open# --owner ann@
+         room create first# --owner ann@
+         room create closed# --owner ann@
+         pubsub add pubsub.localhost n --owner ann@ --option access_model=whitelist
+         pubsub set pubsub.localhost n --option title=Second",
+    );
+    nodes.list[0].stop();
+    nodes.list[1].start();
+    run(
+        &nodes.list[1],
+        "room create same# --owner ann@ --name First --description Later
+         room affiliate same# member bob@
+         room create reopened# --name First
+         room create private# --owner bob@
+         room affiliate private# owner ann@
+         room create open# --owner bob@ --members-only true
+         room create first# --owner bob@
+         room create closed# --owner bob@
+         room close closed#
+         room close again#
+         room create again# --owner ann@ --name Anew
+         pubsub add pubsub.localhost n --owner ann@ --option title=First",
+    );
+    nodes.list[1].stop();
+    nodes.list[0].start();
+    run(&nodes.list[0], "room affiliate again# admin eve@");
+    nodes.list[1].start();
+    nodes.wait_until_all_agree();
+    for node in &nodes.list {
+        wait_for("the rows have arrived", || shows(node, "again", "Anew"));
+        let listed = run(node, "room list");
+        let mut wrong = vec![
+            ("same", "Second Later members_only:true outcast eve@ bob@"),
+            ("reopened", "Second"),
+            ("private", "ann@ !bob@ members_only:true"),
+            ("open", "bob@ !ann@"),
+            ("first", "ann@ !bob@"),
+            ("closed", "ann@ !bob@"),
+            ("again", "ann@ !eve@"),
+        ];
+        wrong.retain(|(room, words)| !listed.contains(room) || !shows(node, room, words));
+        let options = run(node, "pubsub show pubsub.localhost n");
+        let is_merged = options.contains("whitelist") && options.contains("Second");
+        assert!(wrong.is_empty() && is_merged, "{wrong:?}\n{options}");
+    }
+}
+
+fn entry(user: &str, room: &str, password: &str) -> String {
+    let x = format!("<x xmlns='{MUC}'><password>{password}</password></x>");
+    format!("<presence to='{room}@conference.localhost/{user}'>{x}</presence>")
+}
+
+/// Enters a room, and writes `of-USER` there.
+fn occupant(node: &Node, user: &str, room: &str, password: &str) -> Raw {
+    let mut client = Raw::direct(node);
+    client.bind(user, "secret", room);
+    let body = format!("<body>of-{user}</body>");
+    let message =
+        format!("<message type='groupchat' to='{room}@conference.localhost'>{body}</message>");
+    client.send((entry(user, room, password) + &message).as_bytes());
+    client.read_until(&body);
+    client
+}
+
+#[test]
+fn occupants_of_a_namesake_do_not_get_into_a_room_that_keeps_them_out() {
+    simulated!();
+    run_alone(async {
+        let network = TestNetwork::build(2);
+        let mut nodes = Nodes::prepare_at(network.placements(), "[archive]\nenabled = true\n");
+        nodes.list.iter_mut().for_each(Node::spawn);
+        nodes.list.iter_mut().for_each(Node::wait_until_serving);
+        nodes.wait_until_all_agree();
+        ["ann", "eve"].iter().for_each(|user| nodes.account(user, "secret"));
+        network.cut(0, 1);
+        network.cut(1, 0);
+        wait_for("the split", || nodes.list.iter().all(|it| serving_node_count(it) == Some(1)));
+        let mut rooms = Vec::new();
+        // several of each kind, so that either side has the home node of some
+        for number in 0..4 {
+            for (command, later_owner, refusal) in [
+                ("affiliate ROOM# outcast eve@", "ann", "forbidden"),
+                ("set ROOM# --members-only true", "eve", "registration-required"),
+                ("set ROOM# --password word", "eve", "not-authorized"),
+            ] {
+                let room = format!("{refusal}{number}");
+                let [first, later] = [number, number + 1].map(|at| &nodes.list[at % 2]);
+                let command = command.replace("ROOM", &room);
+                run(first, &format!("room create {room}# --owner ann@\nroom {command}"));
+                let ann = occupant(first, "ann", &room, "word");
+                run(later, &format!("room create {room}# --owner {later_owner}@"));
+                let eve = occupant(later, "eve", &room, "");
+                rooms.push((room, refusal, ann, eve));
+            }
+        }
+        (0..2).for_each(|at| network.heal(at));
+        nodes.wait_until_all_agree();
+        for (room, refusal, _ann, mut eve) in rooms {
+            let received = eve.read_until("type='unavailable'");
+            eve.send(entry("eve", &room, "").as_bytes());
+            let received = eve.read_more_until(received, &format!("<{refusal} "));
+            assert!(!received.contains("of-ann"), "{received}");
+            assert!(shows(&nodes.list[0], &room, "ann@"), "{room}");
+        }
+    });
+}
