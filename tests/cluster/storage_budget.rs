@@ -329,6 +329,12 @@ fn tokens_slots_reports_registrations_and_subscriptions_count_and_end_at_the_bud
     ask(&mut client, &report).expect("the block holds without its report");
     assert_eq!(node.jabiru(&["reports", "--json"], "").matches("spam@localhost").count(), 1);
     assert!(is_refused(&mut client, &second_room));
+    let never_blocked = (0..99).map(|at| format!("<item jid='{at:01000}@localhost'/>"));
+    let items = String::from_iter(never_blocked) + "<item jid='spam@localhost'/>";
+    let unblock = set("", &format!("<unblock xmlns='urn:xmpp:blocking'>{items}</unblock>"));
+    ask(&mut client, &unblock).expect("unblocking needs no budget");
+    let list = set("", "<blocklist xmlns='urn:xmpp:blocking'/>").replace("'set'", "'get'");
+    assert!(!ask(&mut client, &list).unwrap().contains("spam@"));
     // only available sessions get the error
     client.send(b"<presence/>");
     client.read_until("<presence");

@@ -228,7 +228,14 @@ impl Blocking {
         if items.len() <= self.blocked_max || modules.durable.may_be_stale() {
             written.extend(items.iter().filter(|item| !before.has(item)).cloned());
         }
-        self.change(modules, account, &before, &written, BlockListChange::Unblock).await?;
+        let unblock = |all| self.change(modules, account, &before, all, BlockListChange::Unblock);
+        match unblock(&written).await {
+            // without such a sign, the request does not depend on those tombstones
+            Err(ChangeError::OverBudget) if !modules.durable.may_be_stale() => {
+                unblock(&old).await?
+            }
+            result => result?,
+        }
         let after = self.block_lists.of(&modules.durable, account.as_str())?;
         let mut effects_after =
             pushes(modules, account, &item_list("unblock", items.iter().map(Jid::as_str)));
