@@ -316,6 +316,7 @@ pub async fn publish_from_vcard(
         Some((photo, Ok(bytes))) if !bytes.is_empty() => {
             let id = hash_of(&bytes);
             if matches!(&before, PublishedAvatar::Picture { id: known, .. } if *known == id) {
+                restate(cx, &store).await?;
                 return Ok(Vec::new());
             }
             let data = Element::new("data", AVATAR_DATA).text(STANDARD.encode(&bytes));
@@ -327,6 +328,9 @@ pub async fn publish_from_vcard(
         // the picture is external, or its data is unreadable
         Some(_) => return Ok(Vec::new()),
         None if matches!(before, PublishedAvatar::Picture { .. }) => ("none".into(), metadata),
+        None if before == PublishedAvatar::Disabled => {
+            return restate(cx, &store).await.map(|()| Vec::new());
+        }
         None => return Ok(Vec::new()),
     };
     let payload = metadata.to_bytes("");
@@ -336,6 +340,23 @@ pub async fn publish_from_vcard(
     let access = store.node(AVATAR_METADATA)?.unwrap_or_default().access;
     let event = xml::event(account, AVATAR_METADATA, NodeEvent::Published(&id, &payload));
     Ok(vec![Effect::SendPepEvent { node: AVATAR_METADATA.into(), access, event }])
+}
+
+/// Stores the published avatar again if the other side of a split may have replaced it.
+async fn restate(cx: &IqContext<'_>, store: &PepStore<'_>) -> Result<(), StanzaError> {
+    if !store.durable.may_be_stale() {
+        return Ok(());
+    }
+    let mut items = Vec::new();
+    if let PublishedAvatar::Picture { id, .. } = published_avatar(store)? {
+        items.extend(store.item(AVATAR_DATA, &id)?.map(|item| (AVATAR_DATA, (id, item))));
+    }
+    items.extend(store.items(AVATAR_METADATA)?.into_iter().next().map(|it| (AVATAR_METADATA, it)));
+    for (node, (id, item)) in items {
+        let item = Item { time: micros(cx.now).max(item.time), ..item };
+        store.apply_changes(vec![store.put_item(node, &id, &item)], node, &[]).await?;
+    }
+    Ok(())
 }
 
 /// Publishes an item at a PEP node, and removes all other items of the node, because an account has

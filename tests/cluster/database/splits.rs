@@ -103,6 +103,17 @@ fn entries() -> Vec<Entry> {
     all.push(Entry::text(own, &bookmarks(""), "Feast", |name| {
         bookmarks(&format!("<conference jid='{ROOM}' name='{name}'/>"))
     }));
+    let vcard = |xml: &str| format!("<vCard xmlns='vcard-temp'>{xml}</vCard>");
+    let [earlier, later] =
+        ["Mask", "Face"].map(|data| vcard(&format!("<PHOTO><BINVAL>{data}</BINVAL></PHOTO>")));
+    all.push(Entry {
+        to: own,
+        earlier,
+        later,
+        query: vcard(""),
+        mark: "Face".into(),
+        is_set: true,
+    });
     let owner = |name: &str, xml: &str| {
         format!("<pubsub xmlns='{PUBSUB}#owner'><{name} node='n'>{xml}</{name}></pubsub>")
     };
