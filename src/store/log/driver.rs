@@ -646,10 +646,14 @@ impl ReplicatedLog {
     /// replication state machine, which fetches the records from other nodes.
     fn report_loss(&self) {
         if self.log.take_loss() {
-            metrics::DAMAGED.add(1);
-            warn!(
-                "a file of the archives is damaged: missing messages are fetched from other nodes"
-            );
+            if self.log.is_only_torn() {
+                info!("the last write to the archives was interrupted: comparing with other nodes");
+            } else {
+                metrics::DAMAGED.add(1);
+                warn!(
+                    "a file of the archives is damaged: missing messages are fetched from other nodes"
+                );
+            }
             self.handle_event(ReplicationEvent::RecordsLost);
         }
     }

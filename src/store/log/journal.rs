@@ -71,6 +71,8 @@ pub(super) struct JournalFile {
     index: RwLock<JournalIndex>,
     /// The most serious damage that was found when the file was read.
     damage: Mutex<Damage>,
+    /// Whether the file had damage when it was opened, and only after its last record.
+    pub(super) has_torn_end: bool,
 }
 
 #[derive(Debug, Default)]
@@ -161,7 +163,16 @@ impl JournalFile {
         let mut options = fs::OpenOptions::new();
         let file = options.read(true).write(true).create_new(true).mode(0o600).open(&path)?;
         let (bytes, index) = (AtomicU64::new(0), RwLock::default());
-        Ok(Self { number, path, salt, file, bytes, index, damage: Mutex::default() })
+        Ok(Self {
+            number,
+            path,
+            salt,
+            file,
+            bytes,
+            index,
+            damage: Mutex::default(),
+            has_torn_end: false,
+        })
     }
 
     /// Opens a journal that this node wrote before it restarted. `number` and `salt` come from the
@@ -170,6 +181,7 @@ impl JournalFile {
         let file = File::open(&path)?;
         let mut index = JournalIndex::default();
         let (mut end, mut has_malformed) = (0, false);
+        let mut has_gap = false;
         let damage = scan_frames(&file, salt, |kind, offset, payload| {
             if kind != FrameKind::Records {
                 return;
@@ -181,13 +193,24 @@ impl JournalFile {
                 index.insert(owner, RecordPlace::new(id, value));
             };
             has_malformed |= for_each_record(payload, on_record).is_none();
+            has_gap |= offset != end + HEADER_BYTES as u64;
             end = offset + payload.len() as u64;
         })?;
         // a killed process may have left its last records unsynced, and here they count as stored
         let is_synced = file.sync_data().is_ok();
+        let has_torn_end = damage == Damage::Content && !has_gap && !has_malformed && is_synced;
         let damage = if has_malformed || !is_synced { damage.max(Damage::Content) } else { damage };
         let (bytes, index) = (AtomicU64::new(end), RwLock::new(index));
-        Ok(Self { number, path, salt, file, bytes, index, damage: Mutex::new(damage) })
+        Ok(Self {
+            number,
+            path,
+            salt,
+            file,
+            bytes,
+            index,
+            damage: Mutex::new(damage),
+            has_torn_end,
+        })
     }
 
     /// The size in bytes, without the padding.

@@ -32,11 +32,21 @@ impl Manifest {
         Self { path: folder.join(MANIFEST_FILE), saved: Mutex::default() }
     }
 
+    fn read(&self) -> io::Result<FileList> {
+        let stored = read_state_file(&self.path)?.unwrap_or_default();
+        Ok(postcard::from_bytes(&stored).unwrap_or_default())
+    }
+
+    /// How much of a file the saved list shows as synced.
+    pub(super) fn synced_bytes(&self, path: &Path) -> io::Result<u64> {
+        let listed = self.read()?.into_iter().find(|(name, _)| path.ends_with(name));
+        Ok(listed.map_or(0, |(_, bytes)| bytes))
+    }
+
     /// The files of the saved list that are missing or shorter than they were.
     pub(super) fn lost_files(&self) -> io::Result<Vec<PathBuf>> {
-        let stored = read_state_file(&self.path)?.unwrap_or_default();
         let mut lost = Vec::new();
-        for (name, bytes) in postcard::from_bytes::<FileList>(&stored).unwrap_or_default() {
+        for (name, bytes) in self.read()? {
             let path = self.path.with_file_name(name);
             if size_of_file(&path)?.is_none_or(|size| size < bytes) {
                 lost.push(path);

@@ -163,6 +163,7 @@ pub struct LocalLog {
     /// only one thread rewrites at a time.
     maintenance: Mutex<JournalMemory>,
     has_loss: AtomicBool,
+    is_only_torn: AtomicBool,
     marks: Mutex<MarksState>,
     /// Files that were set aside because the disk could not read them, and are due for another
     /// attempt.
@@ -467,11 +468,13 @@ impl LocalLog {
             };
             files.segments.extend(segment.map(Arc::new));
         }
+        let mut is_only_torn = !has_loss;
         for (number, salt) in journal_names {
             let path = folder.join(journal_name(number, salt));
             let journal = JournalFile::open(path.clone(), number, salt)?;
             if journal.damage() != Damage::None {
                 has_loss = true;
+                is_only_torn &= integrity.is_torn(&journal)?;
                 create_loss_file(folder)?;
             }
             match journal.count() {
@@ -496,6 +499,7 @@ impl LocalLog {
             files: RwLock::new(Arc::new(files)),
             maintenance: Mutex::default(),
             has_loss: AtomicBool::new(has_loss),
+            is_only_torn: AtomicBool::new(has_loss && is_only_torn),
             marks: Mutex::new(MarksState { first_number: 0, loss }),
             unreadable: Mutex::default(),
         })
@@ -557,6 +561,11 @@ impl LocalLog {
         self.has_loss.swap(false, Ordering::Relaxed)
     }
 
+    /// Whether the only loss so far is the end of a journal that is not known to have been synced.
+    pub fn is_only_torn(&self) -> bool {
+        self.is_only_torn.load(Ordering::Relaxed)
+    }
+
     /// Reads the most recently saved marks. Returns `None` if there are none or their file is
     /// damaged.
     ///
@@ -606,6 +615,7 @@ impl LocalLog {
     /// Call this before replacing a damaged file. Otherwise the loss would be forgotten after a
     /// crash.
     fn begin_loss(&self) -> io::Result<()> {
+        self.is_only_torn.store(false, Ordering::Relaxed);
         self.marks.lock().loss = LossState::Unreported;
         create_loss_file(&self.folder)
     }
@@ -1486,6 +1496,32 @@ mod tests {
         while log.maintain(&retention).expect("maintained") {}
         assert!(log.size().files < 12, "{:?}", log.size());
         assert_eq!(texts(&log, "a").len(), 200);
+    }
+
+    #[test]
+    fn archive_log_tells_a_torn_end_from_damage() {
+        use std::os::unix::fs::FileExt;
+        for (batch, is_listed, is_torn) in [(1, false, true), (1, true, false), (0, false, false)] {
+            let folder = tempfile::tempdir().expect("a folder");
+            let log = open(folder.path());
+            let ends = [0, 1].map(|number| {
+                log.append(&[record("a", NOW + number, "text")]).expect("stored");
+                log.position().bytes
+            });
+            if is_listed {
+                log.save_file_list().expect("written");
+            }
+            drop(log);
+            let file =
+                fs::OpenOptions::new().write(true).open(file_with(folder.path(), ".journal"));
+            file.expect("a journal").write_all_at(b"?", ends[batch] - 1).expect("written");
+            let log = open(folder.path());
+            assert_eq!(
+                (log.take_loss(), log.is_only_torn()),
+                (true, is_torn),
+                "{batch} {is_listed}"
+            );
+        }
     }
 
     #[test]

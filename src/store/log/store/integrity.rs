@@ -126,6 +126,11 @@ impl Integrity {
         self.lost_count.load(Ordering::Relaxed) > 0
     }
 
+    /// Whether an interrupted write explains the damage of a journal that was just opened.
+    pub(super) fn is_torn(&self, journal: &JournalFile) -> io::Result<bool> {
+        Ok(journal.has_torn_end && journal.bytes() >= self.manifest.synced_bytes(&journal.path)?)
+    }
+
     /// Takes note of the files that the log begins with.
     pub(super) fn opened(mut self, folder: &Path, files: &LogFiles) -> io::Result<Self> {
         let partial = files.journals.iter().filter(|file| file.damage() == Damage::Unreadable);
