@@ -12,15 +12,8 @@ use crate::stanzas::{self, PresenceDetails};
 use crate::state::RoomState;
 use crate::step::{HistoryRequest, RoomChange, RoomOutput, RoomRecipients, RoomStep};
 
-/// Merges `other`, the copy of the room from the other side of a network split, into `state`.
-///
-/// The occupants of `other` enter the room, and each side's occupants receive the presence of the
-/// other side's occupants. If an occupant of `other` has a nickname that another account uses in
-/// `state`, that occupant is removed, and may enter again under another nickname.
-///
-/// Settings, affiliations and the subject are merged only if their values before the split are
-/// known. If they are not known, for example because each side created the room independently,
-/// `state` keeps its own values. The histories are merged in a step of their own (`history`).
+/// Merges copies of a room that has no row and no moved sessions.
+#[cfg(test)]
 pub(crate) fn merge_replicas(
     state: &mut RoomState,
     other: RoomState,
@@ -57,7 +50,17 @@ fn follow_moved_sessions(
     changes
 }
 
-/// As [`merge_replicas`]. `rows` are the room's row as `state` last knew it, and as it is with the
+/// Merges `other`, the copy of the room from the other side of a network split, into `state`.
+///
+/// The occupants of `other` enter the room, and each side's occupants receive the presence of the
+/// other side's occupants. If an occupant of `other` has a nickname that another account uses in
+/// `state`, that occupant is removed, and may enter again under another nickname.
+///
+/// Settings, affiliations and the subject are merged only if their values before the split are
+/// known. If they are not known, for example because each side created the room independently,
+/// `state` keeps its own values. The histories are merged in a step of their own (`history`).
+///
+/// `rows` are the room's row as `state` last knew it, and as it is with the
 /// changes of both sides. For `is_replaced`, see [`follow_moved_sessions`].
 pub(super) fn merge_replicas_by_row(
     state: &mut RoomState,
