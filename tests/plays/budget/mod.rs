@@ -5,8 +5,8 @@
 //! rooms, rosters and archives (`world`). It measures the node's CPU time and memory (`meter`).
 //!
 //! By default it sends the requests that strain the parsers, and a sample of the others that
-//! `JABIRU_SEED` selects. `JABIRU_BUDGET=all` sends all of them, and `JABIRU_BUDGET='Tcp,roster'`
-//! those whose description contains each of these texts. A `|` separates alternatives.
+//! `JABIRU_SEED` selects. `JABIRU_BUDGET=all` sends all of them, `2/4` the second quarter, and
+//! `Tcp,roster` those whose description contains each of these texts. A `|` separates alternatives.
 
 mod http;
 mod inflation;
@@ -217,6 +217,14 @@ fn select(mut cases: Vec<Case>) -> Vec<Case> {
     println!("seed {seed}; there are {} requests", cases.len());
     match std::env::var("JABIRU_BUDGET").as_deref() {
         Ok("all") => {}
+        Ok(share)
+            if share.starts_with(|first: char| first.is_ascii_digit()) && share.contains('/') =>
+        {
+            let numbers = Vec::from_iter(share.split('/').map(str::parse::<usize>));
+            let [Ok(number @ 1..), Ok(count)] = numbers[..] else { panic!("{share} is no share") };
+            assert!(number <= count, "{share} is no share");
+            cases = cases.into_iter().skip(number - 1).step_by(count).collect();
+        }
         Ok(wanted) => {
             cases.retain(|case| wanted.split('|').any(|texts| matches(&case.name, texts)))
         }
