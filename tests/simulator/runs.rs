@@ -185,7 +185,10 @@ pub fn pass_seeds(seeds: Range<u64>) {
 /// The seeds that the environment asks for (`JABIRU_SEED=7`, `JABIRU_SEEDS=100` or
 /// `JABIRU_SEEDS=3..9`), or else `default`.
 pub fn seeds(default: Range<u64>) -> Range<u64> {
-    let number = |text: &str| text.parse::<u64>().expect("seeds are numbers");
+    let number = |text: &str| {
+        let forms = "JABIRU_SEED=7, JABIRU_SEEDS=100 or JABIRU_SEEDS=3..9";
+        text.parse::<u64>().unwrap_or_else(|_| panic!("{text:?} is no seed: write {forms}"))
+    };
     if let Ok(seed) = env::var("JABIRU_SEED") {
         return number(&seed)..number(&seed) + 1;
     }

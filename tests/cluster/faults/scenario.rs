@@ -365,7 +365,8 @@ impl Scenario {
         };
         let baseline = baseline.map_or(Duration::ZERO, |baseline| p90(self, baseline));
         let p90 = p90(self, span);
-        if p90 > limit.max(2 * baseline) {
+        // a message that has not arrived counts as `Duration::MAX`
+        if baseline == Duration::MAX || p90 > limit.max(2 * baseline) {
             let violation =
                 format!("messages among {among:?} took {p90:?}, baseline {baseline:?} (p90)");
             self.violations.push(violation);

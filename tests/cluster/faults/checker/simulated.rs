@@ -76,8 +76,9 @@ fn try_all(generate: Generator, seeds: impl IntoIterator<Item = u64>, without: &
         let violations = lines.clone().filter_map(|line| line.strip_prefix(VIOLATION));
         let mut violations = Vec::from_iter(violations.map(str::to_owned));
         if lines.any(|line| line.contains("panicked at")) || !outcome.has_passed {
-            violations
-                .push(format!("Panic: {}", lines.next().unwrap_or("the simulation has crashed")));
+            let end = || outcome.output.lines().find(|line| line.starts_with("the simulation "));
+            let why = lines.next().or_else(end).unwrap_or("the simulation has crashed");
+            violations.push(format!("Panic: {why}"));
         }
         Trial {
             schedule: generate(outcome.seed).without(without),
@@ -155,6 +156,11 @@ fn check_quarter(quarter: u64) {
     run_if_child(Schedule::overlapping);
     let all = seeds(SEEDS);
     let without = env::var(WITHOUT).ok();
+    for part in without.iter().flat_map(|parts| parts.split_terminator(',')) {
+        let parts =
+            BTreeSet::from_iter(all.clone().flat_map(|it| Schedule::overlapping(it).parts()));
+        assert!(parts.contains(part), "{WITHOUT}: {part:?} is not one of {parts:?}");
+    }
     let own = all.clone().filter(|seed| seed % 4 == quarter);
     let mut trials = try_all(Schedule::overlapping, own, without.as_deref().unwrap_or_default());
     for trial in &trials {
