@@ -53,6 +53,7 @@ fn session_limit_ends_the_oldest_session() {
 
 #[test]
 fn client_that_does_not_read_is_disconnected_without_message_loss() {
+    simulated!();
     const COUNT: usize = 6_000;
     // the queue can hold a thousand errors for a client that reads
     let nodes = start_with("outbox_bytes_max = '512KiB'", NO_RATE_LIMITS);
