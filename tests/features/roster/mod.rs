@@ -243,6 +243,13 @@ fn random_subscription_changes_follow_rfc_6121() {
                 remove_each_other(&mut pair_clients);
                 [clients[at[0]], clients[at[1]]] = pair_clients.map(Some);
             }
+            // a pair that had finished before the kill has not noticed it
+            for client in clients.iter_mut().flatten() {
+                if client.roster().is_err() {
+                    println!("round {round}: {} was idle at the kill", client.jid);
+                    client.reconnect(&nodes.list[victim]);
+                }
+            }
             println!("round {round}: n{victim} was killed after {kill_after} changes");
         }
     }
