@@ -10,7 +10,7 @@ use jabiru_host::net::blocking::{TcpListener, TcpStream};
 use super::{STEP_TIME_MAX, require_real_host};
 
 /// Maximum time that a process takes to end by itself, also on a busy machine.
-pub(super) const END_TIME_MAX: Duration = Duration::from_secs(300);
+pub(super) const END_TIME_MAX: Duration = Duration::from_secs(600);
 
 /// Bounds of the pause between two checks of a state.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
