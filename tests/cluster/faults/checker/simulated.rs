@@ -207,19 +207,26 @@ fn written_schedule(seed: u64) -> Schedule {
     known.expect("a known failure").schedule.clone()
 }
 
-/// Each written schedule shows its failure with most timings, so the first one usually does.
+/// Each written schedule shows its failure with many timings. It is run unless an earlier run has
+/// shown that failure too.
 #[test]
 fn known_failures_are_still_found() {
     LazyLock::force(&KNOWN);
     run_if_child(written_schedule);
     let mut missing = Vec::new();
+    let mut trials = Vec::new();
     for (place, (name, known)) in (0..).zip(&KNOWN.failures) {
-        let found = (0..SEARCH_TIMINGS).find_map(|timing| {
-            let trial = try_all(written_schedule, [place + timing * Schedule::COUNT], "").remove(0);
+        let show = |trial: &Trial| {
             let violation =
                 trial.violations.iter().find(|one| known.explains(&trial.schedule, one))?;
             let timeline = timeline::excerpt(&trial.outcome.output, violation);
-            Some(format!("{name}, with timing {timing}: {violation}\n{timeline}\n"))
+            Some(format!("{name}, in run {}: {violation}\n{timeline}\n", trial.outcome.seed))
+        };
+        let found = trials.iter().find_map(show).or_else(|| {
+            (0..SEARCH_TIMINGS).find_map(|timing| {
+                trials.extend(try_all(written_schedule, [place + timing * Schedule::COUNT], ""));
+                trials.last().and_then(show)
+            })
         });
         match found {
             Some(report) => println!("{report}"),

@@ -183,7 +183,13 @@ fn unstable_ids(history: &History) -> Vec<String> {
     // ids sort by time
     let remark = |seen: &Seen| {
         let mut archive = history.archives.get(&seen.archive).into_iter().flatten();
-        if archive.all(|stored| stored.id > seen.id) { ", and older than its archive" } else { "" }
+        if archive.all(|stored| {
+            stored.id >= seen.id || stored.id.as_ref() >= Some(&history.first_fault_id)
+        }) {
+            ", with no older message from before the faults"
+        } else {
+            ""
+        }
     };
     for device in &history.devices {
         for id in &device.void_ids {
