@@ -115,6 +115,16 @@ fn blocked_deliveries_are_reported() {
     simulate("lost envelopes", |seed| Run::of_lost_envelopes(seed).run_and_check());
 }
 
+#[test]
+fn nodes_stay_members_after_a_common_standstill() {
+    simulate_one_in(10, "standstills", |seed| Run::of_a_standstill(seed).run_and_check());
+}
+
+#[test]
+fn last_envelopes_are_repeated_on_a_new_path() {
+    simulate_one_in(10, "resets", |seed| Run::of_a_reset_before_a_rest(seed).run_and_check());
+}
+
 /// Number of nodes of a large cluster if `JABIRU_NODES` is not set. Twice as many nodes take four
 /// times as long.
 const NODES: u64 = 25;
@@ -128,6 +138,11 @@ fn invariants_hold_with_many_nodes() {
 #[test]
 fn durable_rows_survive_and_converge() {
     simulate("durable rows", |seed| durable::Run::new(seed).run_and_check());
+}
+
+#[test]
+fn durable_removals_hold_after_a_long_absence() {
+    simulate_one_in(20, "absences", durable::absence::run_and_check);
 }
 
 #[test]

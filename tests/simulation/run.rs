@@ -27,6 +27,8 @@ enum Kind {
     FaultsOnSlowPaths,
     LongFreeze,
     LostEnvelopes,
+    Standstill,
+    ResetBeforeRest,
     Many,
 }
 
@@ -61,6 +63,14 @@ impl Run {
 
     pub fn of_lost_envelopes(seed: u64) -> Run {
         Run::new(seed, Kind::LostEnvelopes, 2)
+    }
+
+    pub fn of_a_standstill(seed: u64) -> Run {
+        Run::new(seed, Kind::Standstill, 2)
+    }
+
+    pub fn of_a_reset_before_a_rest(seed: u64) -> Run {
+        Run::new(seed, Kind::ResetBeforeRest, 2)
     }
 
     /// A cluster of `slots` nodes, at least 5.
@@ -117,6 +127,8 @@ impl Run {
                 self.world.run_until(until + SECOND);
             }
             Kind::LostEnvelopes => self.lost_envelopes(),
+            Kind::Standstill => self.standstill(),
+            Kind::ResetBeforeRest => self.reset_before_a_rest(),
             Kind::Many => self.large_cluster_faults(),
         }
         self.world.is_busy = false;
@@ -131,7 +143,7 @@ impl Run {
                 self.world.record.check_no_false_alarm();
                 self.world.record.check_detected_within(KILL_DETECTION_MAX);
             }
-            Kind::FalseAlarms => {
+            Kind::FalseAlarms | Kind::Standstill | Kind::ResetBeforeRest => {
                 self.world.record.check_no_false_alarm();
                 self.world.record.check_outcomes_are_known();
             }
@@ -172,6 +184,33 @@ impl Run {
         self.world.loses_envelopes = false;
         // later envelopes show the receivers that some are missing
         self.world.run_until(begin + 14 * SECOND);
+    }
+
+    /// A node receives nothing for a moment. Then all stand still, as when their host is paused.
+    fn standstill(&mut self) {
+        let slots = 0..self.world.incarnations.len();
+        let stalled = self.world.now + 350 * MILLISECOND;
+        for from in slots.clone() {
+            self.cut(from, 0, stalled + SECOND, true, true);
+        }
+        self.world.run_until(stalled);
+        for slot in slots {
+            self.freeze(slot, stalled + 3 * SECOND);
+        }
+        self.world.run_until(stalled + 4 * SECOND);
+    }
+
+    /// The links of a node lose its last envelopes, and no later one shows the gap.
+    fn reset_before_a_rest(&mut self) {
+        let slots = 0..self.world.incarnations.len();
+        let end = self.world.now + 90 * MILLISECOND;
+        for to in slots.clone() {
+            self.cut(0, to, end + 1, false, true);
+        }
+        self.world.run_until(end);
+        for other in slots {
+            self.reset(0, other);
+        }
     }
 
     /// In a large cluster one node dies, two others cannot reach each other for a while, and the

@@ -327,7 +327,7 @@ impl Record {
     }
 }
 
-fn rows_of(disk: &Disk) -> BTreeMap<Key, DurableRow> {
+pub fn rows_of(disk: &Disk) -> BTreeMap<Key, DurableRow> {
     let rows = disk.rows.iter().filter(|(key, _)| is_row(key));
     rows.map(|(key, row)| (key.clone(), DurableRow::decode(row).expect("a valid row"))).collect()
 }

@@ -3,6 +3,7 @@
 //! frozen, split or away for long, while all of them change rows. The connections between nodes are
 //! not simulated here: in `world`, two nodes see each other or not.
 
+pub mod absence;
 mod checks;
 mod disk;
 mod edits;

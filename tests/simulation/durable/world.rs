@@ -31,7 +31,7 @@ use super::edits::{self, Edits};
 use crate::events::Events;
 
 /// The key space of the changed rows. No node has a table for it, so they only keep and pass them on.
-const UNKNOWN_TABLE: KeySpace = KeySpace(64);
+pub const UNKNOWN_TABLE: KeySpace = KeySpace(64);
 
 /// Milliseconds since the beginning of the run.
 pub type Time = u64;
@@ -505,6 +505,15 @@ impl World {
             let soon = self.random.random_range(0..60);
             self.schedule(soon, Event::ConcurrentChange(key));
         }
+        self.record.begun(self.now, number, change_id, slot, &changes);
+        self.step_core(slot, DurableEvent::Change { number, change_id, changes });
+    }
+
+    /// Makes one change at a node that runs.
+    pub fn change_row(&mut self, slot: Slot, change: DurableChange) {
+        let change_id = self.random.random();
+        let number = self.record.next_change();
+        let changes = vec![change];
         self.record.begun(self.now, number, change_id, slot, &changes);
         self.step_core(slot, DurableEvent::Change { number, change_id, changes });
     }
