@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use jabiru_accounts::guests::is_guest;
 use jabiru_cluster::events::{ClusterEvent, ClusterJob};
+use jabiru_cluster::protocol::Protocol;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
 use jabiru_session_manager::recovery::ReplyDuty;
 use jabiru_session_manager::session::{BoundSession, INTERESTED};
@@ -24,10 +25,10 @@ use tokio::sync::oneshot;
 
 use crate::Router;
 use crate::dispatch::HOPS_MAX;
-use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
+use crate::envelope::{EnvelopeCommand, EnvelopeHeader, StanzaEnvelopeToken};
 use crate::extension::{Effect, IqAddressee, IqResult};
-use crate::im::roster_admin;
 use crate::im::subscriptions::{self, SubscriptionAttempt};
+use crate::im::{roster, roster_admin};
 use crate::route_context::RouteContext;
 use jabiru_util::account_queues::AccountQueueFull;
 
@@ -48,6 +49,37 @@ fn is_from_unknown_session(router: &Router, stanza: &Stanza) -> bool {
 fn is_pushed_change(stanza: &Stanza) -> bool {
     stanza.kind == Kind::Iq(IqType::Set)
         && stanza.child.as_ref().is_some_and(|child| matches!(&*child.ns, ROSTER | BLOCKING))
+}
+
+/// What the effects of a change take over from the stanza that has asked for it.
+#[derive(Debug, Default)]
+struct Cause {
+    /// Keeps that stanza unacknowledged, so that it is handled again if this node is lost before
+    /// the effects have left it.
+    transit: Transit,
+    is_repeated: bool,
+}
+
+impl Cause {
+    fn of(context: &RouteContext) -> Self {
+        Self { transit: Transit::delaying(&context.token), is_repeated: context.is_repeated }
+    }
+
+    fn attempt(&self) -> SubscriptionAttempt {
+        match self.is_repeated {
+            true => SubscriptionAttempt::Repeated,
+            false => SubscriptionAttempt::First,
+        }
+    }
+
+    fn context_for(&self, effect: &Stanza) -> RouteContext {
+        RouteContext {
+            transit: self.transit.clone(),
+            // the lost node may have been the contact's home node too
+            is_repeated: self.is_repeated && effect.kind.is_subscription(),
+            ..RouteContext::default()
+        }
+    }
 }
 
 impl Router {
@@ -91,7 +123,7 @@ impl Router {
             RouteContext::default(),
             |router, stanza| async move {
                 let answer = router.local_router.answer(&stanza, IqAddressee::Host).await;
-                router.send_answer(&stanza, answer);
+                router.send_answer(&stanza, answer, &Cause::default());
             },
         );
     }
@@ -113,7 +145,7 @@ impl Router {
         };
         self.run_in_account_queue(account.as_str(), stanza, context, |router, stanza| async move {
             let answer = router.local_router.answer(&stanza, IqAddressee::Host).await;
-            router.send_answer(&stanza, answer);
+            router.send_answer(&stanza, answer, &Cause::default());
         });
     }
 
@@ -135,7 +167,12 @@ impl Router {
         };
         let home = self.home_node_of(&account);
         if home != self.me() && context.hops < HOPS_MAX {
-            let header = EnvelopeHeader::new(EnvelopeCommand::SenderHomeNode, context.hops + 1);
+            let protocol = self.modules.cluster.members().protocol_of(home);
+            let command = match context.is_repeated && protocol >= Some(Protocol::V5) {
+                true => EnvelopeCommand::SenderHomeNodeRepeated,
+                false => EnvelopeCommand::SenderHomeNode,
+            };
+            let header = EnvelopeHeader::new(command, context.hops + 1);
             self.send_envelope(home, &header, &stanza.write(), context.token);
             return None;
         }
@@ -150,7 +187,9 @@ impl Router {
         mut context: RouteContext,
     ) {
         // later stanzas do not wait until the server has answered
-        context.transit = Transit::default();
+        if !stanza.kind.is_subscription() {
+            context.transit = Transit::default();
+        }
         let stanza = match stanza.kind.is_request() {
             true => match self.delegate(stanza) {
                 Some(stanza) => stanza,
@@ -170,33 +209,53 @@ impl Router {
             let home = self.home_node_of(to);
             if home != self.me() && context.hops < HOPS_MAX {
                 let header = EnvelopeHeader::new(
-                    EnvelopeCommand::HomeNode { time: 0, is_repeated: false },
+                    EnvelopeCommand::HomeNode { time: 0, is_repeated: context.is_repeated },
                     context.hops + 1,
                 );
-                return self.send_envelope(home, &header, &stanza.write(), context.token);
+                let token = StanzaEnvelopeToken::with_time(context.token, 0, context.transit);
+                self.modules.cluster.deliver_with_token(home, header.pack(&stanza.write()), token);
+                return;
             }
         }
         match stanza.kind {
-            Kind::Iq(_) => self.run_in_account_queue(
-                to.as_str(),
-                stanza,
-                context,
-                |router, stanza| async move {
-                    let answer = router.local_router.answer(&stanza, IqAddressee::Account).await;
-                    router.send_answer(&stanza, answer);
-                },
-            ),
-            kind if kind.is_subscription() => {
-                let transit = Transit::delaying(&context.token);
+            Kind::Iq(_) => {
+                let cause = match is_pushed_change(&stanza) {
+                    true => Cause::of(&context),
+                    false => Cause::default(),
+                };
                 self.run_in_account_queue(
                     to.as_str(),
                     stanza,
                     context,
                     |router, stanza| async move {
-                        let config = &router.config;
-                        let result =
-                            subscriptions::receive_request(&router.modules, config, &stanza).await;
-                        router.finish_subscription_change(&stanza, result, &transit);
+                        let mut answer =
+                            router.local_router.answer(&stanza, IqAddressee::Account).await;
+                        if cause.is_repeated {
+                            answer = answer.or_else(|error| {
+                                roster::finish_removal(&router.modules, &stanza, error)
+                            });
+                        }
+                        router.send_answer(&stanza, answer, &cause);
+                    },
+                );
+            }
+            kind if kind.is_subscription() => {
+                context.token = context.token.with_transit(std::mem::take(&mut context.transit));
+                let cause = Cause::of(&context);
+                self.run_in_account_queue(
+                    to.as_str(),
+                    stanza,
+                    context,
+                    |router, stanza| async move {
+                        let (modules, config) = (&router.modules, &router.config);
+                        let result = subscriptions::receive_request(
+                            modules,
+                            config,
+                            &stanza,
+                            cause.attempt(),
+                        )
+                        .await;
+                        router.finish_subscription_change(&stanza, result, &cause);
                     },
                 );
             }
@@ -213,18 +272,15 @@ impl Router {
         let Some((account, stanza, context)) = self.forward_to_senders_home(stanza, context) else {
             return;
         };
-        let attempt = match context.is_repeated {
-            true => SubscriptionAttempt::Repeated,
-            false => SubscriptionAttempt::First,
-        };
-        let transit = Transit::delaying(&context.token);
+        let cause = Cause::of(&context);
         self.run_in_account_queue(
             account.as_str(),
             stanza,
             context,
             move |router, stanza| async move {
-                let result = subscriptions::send_request(&router.modules, &stanza, attempt).await;
-                router.finish_subscription_change(&stanza, result, &transit);
+                let result =
+                    subscriptions::send_request(&router.modules, &stanza, cause.attempt()).await;
+                router.finish_subscription_change(&stanza, result, &cause);
             },
         );
     }
@@ -250,6 +306,7 @@ impl Router {
         }
         if is_pushed_change(&stanza) {
             context.token = context.token.with_transit(session.hold_latest_stanza());
+            context.is_repeated = session.is_resending();
         }
         let pair = self.order.own_requests_of(&stanza);
         self.order.send_after_subscriptions(pair, stanza, context, Self::route_with);
@@ -307,8 +364,8 @@ impl Router {
                     router.modules.cluster.barrier().await;
                 }
                 let payer = stanza.from.as_ref().map(|from| Payer::new(from, Purpose::Accounts));
-                let backups =
-                    is_pushed_change(&stanza).then(|| Arc::clone(&router.adoption.backups));
+                let is_pushed = is_pushed_change(&stanza) || stanza.kind.is_subscription();
+                let backups = is_pushed.then(|| Arc::clone(&router.adoption.backups));
                 Payer::scope(payer, job(router, stanza)).await;
                 reply_duty.into_iter().for_each(ReplyDuty::done);
                 match backups {
@@ -332,26 +389,26 @@ impl Router {
         }
     }
 
-    fn send_answer(&self, request: &Stanza, answer: IqResult) {
+    fn send_answer(&self, request: &Stanza, answer: IqResult, cause: &Cause) {
         match answer {
             Ok(reply) => {
-                self.apply_effects(reply.effects_before);
+                self.apply_effects_of(cause, reply.effects_before);
                 if let Some(result) = request.result(reply.payload) {
                     self.route_with(result, RouteContext::default());
                 }
-                self.apply_effects(reply.effects_after);
+                self.apply_effects_of(cause, reply.effects_after);
             }
             Err(error) => self.bounce(request, error),
         }
     }
 
-    /// Carries out the effects of a subscription stanza. `transit` is kept until the stanza has
+    /// Carries out the effects of a subscription stanza. It is in transit until it has
     /// reached the nodes of its recipient's sessions, or has left for another domain.
     fn finish_subscription_change(
         &self,
         stanza: &Stanza,
         result: Result<Vec<Effect>, StanzaError>,
-        transit: &Transit,
+        cause: &Cause,
     ) {
         let effects = match result {
             Ok(effects) => effects,
@@ -364,31 +421,32 @@ impl Router {
         for effect in effects {
             match effect {
                 Effect::Route(routed) if is_same(&routed) => {
-                    let token = DeliveryToken::default().with_transit(transit.clone());
-                    self.route_with(routed, RouteContext { token, ..RouteContext::default() });
+                    let mut context = cause.context_for(&routed);
+                    context.token =
+                        context.token.with_transit(std::mem::take(&mut context.transit));
+                    self.route_with(routed, context);
                 }
-                Effect::Write(session_refs, written) if is_same(&written) => {
-                    let context =
-                        RouteContext { transit: transit.clone(), ..RouteContext::default() };
-                    self.deliver(&written, session_refs.into_iter().collect(), context);
-                }
-                other => self.apply_effects(vec![other]),
+                other => self.apply_effects_of(cause, vec![other]),
             }
         }
     }
 
     /// Carries out the effects that an extension has returned, in their order.
     pub fn apply_effects(&self, effects: Vec<Effect>) {
+        self.apply_effects_of(&Cause::default(), effects);
+    }
+
+    fn apply_effects_of(&self, cause: &Cause, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
-                Effect::Route(stanza) => self.route_with(stanza, RouteContext::default()),
+                Effect::Route(stanza) => {
+                    let context = cause.context_for(&stanza);
+                    self.route_with(stanza, context);
+                }
                 Effect::SendMessage(message) => self.route(message),
                 Effect::Write(session_refs, stanza) => {
-                    self.deliver(
-                        &stanza,
-                        session_refs.into_iter().collect(),
-                        RouteContext::default(),
-                    );
+                    let context = cause.context_for(&stanza);
+                    self.deliver(&stanza, session_refs.into_iter().collect(), context);
                 }
                 Effect::SendPresence { account, viewer } => self.presence.show(&account, &viewer),
                 Effect::SendPepEvent { node, access, event } => {

@@ -45,17 +45,22 @@ impl Router {
                 self.presence.handle_directed(session, stanza);
             }
             kind if kind.is_subscription() => {
-                let token = self.begin_account_change(session);
+                let mut token = self.begin_account_change(session);
+                // the client's acknowledgements must not wait for another server
+                if self.modules.serves(to.domain()) {
+                    token = token.with_transit(session.hold_latest_stanza());
+                }
+                let is_repeated = session.is_resending();
+                let context = RouteContext { token, is_repeated, ..RouteContext::default() };
                 // it must not overtake stanzas that wait for the contact's rows
                 let awaited = self.loading.awaited(stanza.to.as_ref());
                 let Some(account) = awaited.filter(|account| self.loading.has_waiting(account))
                 else {
-                    return self.order.send_subscription_in_order(stanza, token);
+                    return self.order.send_subscription_in_order(stanza, context);
                 };
                 let own_requests = self.order.hold_own_requests(&stanza);
-                let waiting = (stanza, RouteContext { token, ..RouteContext::default() });
-                self.loading.wait(account, waiting, |router, stanza, context| {
-                    router.order.send_subscription_in_order(stanza, context.token);
+                self.loading.wait(account, (stanza, context), |router, stanza, context| {
+                    router.order.send_subscription_in_order(stanza, context);
                     drop(own_requests);
                 });
             }

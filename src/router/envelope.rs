@@ -122,6 +122,9 @@ pub enum EnvelopeCommand {
     /// The content is an envelope that this lost node has not acknowledged. Handle it for the
     /// sessions that the receiving node has adopted from it.
     ForAdopted(NodeId),
+    /// Like [`Self::SenderHomeNode`], but a former home node may already have stored the change.
+    /// Only for nodes of protocol 5 or later.
+    SenderHomeNodeRepeated,
 }
 
 impl EnvelopeCommand {
@@ -134,6 +137,7 @@ impl EnvelopeCommand {
             Self::Sessions(_)
                 | Self::HomeNode { .. }
                 | Self::SenderHomeNode
+                | Self::SenderHomeNodeRepeated
                 | Self::RemoteServer
                 | Self::AccountQueue
                 | Self::ComponentInstance(_)
@@ -378,6 +382,7 @@ mod tests {
             ("occupants", EnvelopeCommand::Occupants),
             ("copies of sessions", EnvelopeCommand::SessionCopies),
             ("for adopted", EnvelopeCommand::ForAdopted(session_ref.owner)),
+            ("sender's home, repeated", EnvelopeCommand::SenderHomeNodeRepeated),
         ] {
             let envelope = (
                 EnvelopeHeader { command, hops: 1, dedup_id: 300 },

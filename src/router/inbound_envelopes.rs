@@ -65,7 +65,10 @@ impl Router {
                     }
                 });
             }
-            EnvelopeCommand::SenderHomeNode => {
+            command @ (EnvelopeCommand::SenderHomeNode
+            | EnvelopeCommand::SenderHomeNodeRepeated) => {
+                let is_repeated = command == EnvelopeCommand::SenderHomeNodeRepeated;
+                let context = RouteContext { is_repeated, ..context };
                 self.parse_for_routing(stanza, context, |stanza, context| {
                     self.handle_change_of_sender(stanza, context)
                 });
@@ -151,6 +154,7 @@ impl Router {
             EnvelopeCommand::Sessions(_)
             | EnvelopeCommand::HomeNode { .. }
             | EnvelopeCommand::SenderHomeNode
+            | EnvelopeCommand::SenderHomeNodeRepeated
             | EnvelopeCommand::ComponentInstance(_)
             | EnvelopeCommand::RemoteServer
             | EnvelopeCommand::AccountQueue
@@ -245,7 +249,10 @@ impl Router {
                 let is_repeated = is_repeated || was_repeated || time != 0;
                 self.reroute(stanza, RouteContext { time, is_repeated, ..context });
             }
-            EnvelopeCommand::SenderHomeNode => {
+            command @ (EnvelopeCommand::SenderHomeNode
+            | EnvelopeCommand::SenderHomeNodeRepeated) => {
+                let is_repeated = is_repeated || command == EnvelopeCommand::SenderHomeNodeRepeated;
+                let context = RouteContext { is_repeated, ..context };
                 self.parse_for_routing(stanza, context, |stanza, context| {
                     self.handle_change_of_sender(stanza, context)
                 });

@@ -90,13 +90,12 @@ impl OrderedRouting {
 
     /// Sends a subscription stanza of a client to the home node of its account, in the order of its
     /// pair.
-    pub(super) fn send_subscription_in_order(&self, stanza: Stanza, token: DeliveryToken) {
+    pub(super) fn send_subscription_in_order(&self, stanza: Stanza, context: RouteContext) {
         let (pair, way) = (self.pair_of(&stanza), Way::AccountQueues);
         let begun = match self.pairs.has_detour(pair) {
             true => Err(self.pairs.begin_waiting(pair, way)),
             false => self.pairs.begin(pair, way),
         };
-        let context = RouteContext { token, ..RouteContext::default() };
         let next = Router::send_subscription_stanza;
         let mut waiting = WaitingStanza { stanza, context, way, next, own_requests: None };
         match begun {

@@ -273,6 +273,11 @@ impl ClientTokens {
         self.lock().resending_since.is_some()
     }
 
+    /// Whether a stanza that arrives now, and is not a message, may have been handled before.
+    pub fn is_resending(&self) -> bool {
+        self.lock().resending_since.is_some_and(|since| since.elapsed() <= RESEND_TIME)
+    }
+
     fn report_count(&self, has_grown: bool) {
         if has_grown && let Some(mirror) = self.mirror.get().and_then(Weak::upgrade) {
             mirror.count_changed();

@@ -227,6 +227,11 @@ impl BoundSession {
         self.mirror().map(|mirror| mirror.client_tokens.hold_latest()).unwrap_or_default()
     }
 
+    /// See [`ClientTokens::is_resending`].
+    pub fn is_resending(&self) -> bool {
+        self.mirror().is_some_and(|mirror| mirror.client_tokens.is_resending())
+    }
+
     /// Deletes the copy of the session.
     pub fn end_mirror(&self) {
         self.mirror().into_iter().for_each(|mirror| mirror.end());

@@ -77,7 +77,8 @@ impl ContactsListener {
         for kind in [PresenceType::Unsubscribe, PresenceType::Unsubscribed] {
             let (from, to) = (contact.clone().into(), account.clone().into());
             let stanza = presence::empty_presence(kind, from, Some(to));
-            let effects = subscriptions::receive_request(modules, &self.0, &stanza).await;
+            let attempt = subscriptions::SubscriptionAttempt::First;
+            let effects = subscriptions::receive_request(modules, &self.0, &stanza, attempt).await;
             let mut effects = effects.map_err(failed)?;
             // the account may have blocked the contact
             effects.retain(|effect| match effect {

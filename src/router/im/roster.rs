@@ -8,14 +8,14 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use jabiru_accounts::contact::{Contact, ContactSubscription, RosterItem};
-use jabiru_accounts::contacts::ContactParts;
+use jabiru_accounts::contacts::{self, ContactParts};
 use jabiru_accounts::roster_summary::text_bytes;
 use jabiru_session_manager::session::INTERESTED;
 use jabiru_store::engine::StoreError;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
-use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::kind::{IqType, Kind, PresenceType};
 use jabiru_xmpp::namespaces::{CLIENT, ROSTER};
 use jabiru_xmpp::stanza::{ChildName, Stanza};
 
@@ -240,6 +240,30 @@ async fn remove(modules: &Modules, account: &BareJid, jid: &BareJid) -> IqResult
     modules.contacts.remove(account, &before).await?;
     let effects_before = push(modules, account, &after)?;
     let effects_after = presence::end_subscriptions(modules, account, &before);
+    Ok(IqReply { effects_before, effects_after, ..IqReply::default() })
+}
+
+/// Answers a repeated request that has failed with `error`. If it removes a contact that has a tombstone,
+/// a lost node may have stored the removal and told nobody. The former state is unknown, so both
+/// subscriptions are cancelled: the contact's server ignores what changes nothing (§A.3).
+pub(crate) fn finish_removal(modules: &Modules, request: &Stanza, error: StanzaError) -> IqResult {
+    let query = Element::parse(&request.payload, CLIENT).map_err(|_| error)?;
+    if !matches!(error.condition, StanzaCondition::ItemNotFound) || !query.is("query", ROSTER) {
+        return Err(error);
+    }
+    let account = request.to.as_ref().ok_or(error)?.bare();
+    let (jid, _) = only_item(&query)?;
+    let rows = modules.durable.loaded(account.as_str())?;
+    rows.removed_millis(&contacts::ROSTER, &jid)?.ok_or(error)?;
+    let contact = modules.contacts.own_contact(&account, &jid)?;
+    let effects_before = push(modules, &account, &contact)?;
+    let state = modules.contacts.merge_shared(&account, contact).subscription.state;
+    let mut kinds = vec![PresenceType::Unsubscribe];
+    kinds.extend((!state.has_from() && jid != account).then_some(PresenceType::Unavailable));
+    // a request that the contact has made since then stays open
+    kinds.extend((!state.is_pending_in()).then_some(PresenceType::Unsubscribed));
+    let effects_after =
+        kinds.into_iter().map(|kind| presence::of_account(kind, &account, &jid)).collect();
     Ok(IqReply { effects_before, effects_after, ..IqReply::default() })
 }
 

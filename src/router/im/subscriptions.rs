@@ -107,19 +107,24 @@ pub async fn send_request(
         }
         saved => saved?,
     };
-    let pushes = push_if_changed(modules, &account, &before, &after)?;
+    let repeats =
+        |kind: SubscriptionStanza| attempt == SubscriptionAttempt::Repeated && request == kind;
+    let pushes = push_for_attempt(modules, &account, (&before, &after), attempt)?;
     let (before, after) = merged(modules, &account, before, after);
     let mut effects = Vec::new();
     let loses_presence = before.is_subscriber() && !after.is_subscriber();
     if loses_presence {
         effects.extend(presence::unavailable_presence(modules, &account, &contact));
+    } else if repeats(SubscriptionStanza::Unsubscribed) && !after.is_subscriber() {
+        effects.push(presence::of_account(PresenceType::Unavailable, &account, &contact));
     }
     if sent.is_routed {
         let to = Some(contact.clone().into());
         effects.push(Effect::Route(Stanza { to, ..stanza.clone() }));
     }
     effects.extend(pushes);
-    if !before.is_subscriber() && after.is_subscriber() && !modules.serves(contact.domain()) {
+    let may_lack_presence = !before.is_subscriber() || repeats(SubscriptionStanza::Subscribed);
+    if may_lack_presence && after.is_subscriber() && !modules.serves(contact.domain()) {
         effects.push(Effect::SendPresence { account, viewer: contact.into() });
     }
     Ok(effects)
@@ -136,6 +141,7 @@ pub async fn receive_request(
     modules: &Modules,
     config: &Config,
     stanza: &Stanza,
+    attempt: SubscriptionAttempt,
 ) -> Result<Vec<Effect>, StanzaError> {
     let Some((contact, account, request)) = parties(stanza) else { return Ok(Vec::new()) };
     modules.durable.refresh(account.as_str()).await?;
@@ -173,20 +179,28 @@ pub async fn receive_request(
     trace!(%account, %contact, ?request, ?old, ?new, "request received");
     match modules.contacts.save_computed(&account, &before, &after, ContactParts::NONE).await {
         Err(ChangeError::Conflict) => {
-            return Box::pin(receive_request(modules, config, stanza)).await;
+            return Box::pin(receive_request(modules, config, stanza, attempt)).await;
         }
         saved => saved?,
     };
     let mut effects = Vec::new();
-    if received.is_delivered {
+    let repeats =
+        |kind: SubscriptionStanza| attempt == SubscriptionAttempt::Repeated && request == kind;
+    let asks_again = repeats(SubscriptionStanza::Subscribe);
+    // no roster push shows a request
+    if received.is_delivered || (asks_again && new.is_pending_in()) {
         effects.push(Effect::Write(recipient_sessions(modules, &account, request), stanza.clone()));
     }
-    effects.extend(push_if_changed(modules, &account, &before, &after)?);
+    effects.extend(push_for_attempt(modules, &account, (&before, &after), attempt)?);
     let (before, after) = merged(modules, &account, before, after);
     if before.is_subscriber() && !after.is_subscriber() {
         effects.extend(presence::unavailable_presence(modules, &account, &contact));
+    } else if repeats(SubscriptionStanza::Unsubscribe) && !after.is_subscriber() {
+        effects.push(presence::of_account(PresenceType::Unavailable, &account, &contact));
     }
-    let own_request = subscribes_back.then_some(SubscriptionStanza::Subscribe);
+    // the lost home node may have accepted an invitation
+    let may_owe_request = asks_again && new == SubscriptionState::FromPendingOut;
+    let own_request = (subscribes_back || may_owe_request).then_some(SubscriptionStanza::Subscribe);
     for answer in received.reply.into_iter().chain(own_request) {
         let kind = presence::presence_type(answer);
         let (from, to) = (account.clone().into(), Some(contact.clone().into()));
@@ -196,7 +210,7 @@ pub async fn receive_request(
     // its request because it has lost its state
     if received.reply == Some(SubscriptionStanza::Subscribed) && !modules.serves(contact.domain()) {
         effects.push(Effect::SendPresence { account, viewer: contact.into() });
-    } else if !before.is_subscribed_to()
+    } else if (!before.is_subscribed_to() || repeats(SubscriptionStanza::Subscribed))
         && after.is_subscribed_to()
         && modules.serves(contact.domain())
     {
@@ -315,6 +329,19 @@ fn recipient_sessions(
     };
     let recipients = entries.iter().filter(|entry| is_recipient(&entry.row));
     recipients.map(|entry| SessionRef { owner: entry.owner, number: entry.number }).collect()
+}
+
+/// The pushes for a request. A repeated one may find its change stored, but not pushed.
+fn push_for_attempt(
+    modules: &Modules,
+    account: &BareJid,
+    (before, after): (&Contact, &Contact),
+    attempt: SubscriptionAttempt,
+) -> Result<Vec<Effect>, StanzaError> {
+    match attempt == SubscriptionAttempt::Repeated && after.item.is_some() {
+        true => Ok(roster::push(modules, account, after)?),
+        false => push_if_changed(modules, account, before, after),
+    }
 }
 
 pub(super) fn push_if_changed(

@@ -6,6 +6,7 @@
 //! `JABIRU_CHANGES=n` makes about n changes, `JABIRU_KILLS=n` kills a node in n of ten rounds, and
 //! `JABIRU_SEED=n` makes other random choices.
 
+mod kills;
 mod model;
 mod person;
 mod size;
