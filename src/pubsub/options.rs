@@ -383,13 +383,22 @@ impl NodeOptions {
     /// Encodes the configuration as the value of a row. The fields that serde skips follow
     /// only if one of them is set.
     pub fn encode(&self) -> Vec<u8> {
+        self.encode_with(true)
+    }
+
+    /// Omits no defaults, so that 0.2.0 does not read the field times that follow as options.
+    pub(super) fn encode_whole(&self) -> Vec<u8> {
+        self.encode_with(false)
+    }
+
+    fn encode_with(&self, omits_defaults: bool) -> Vec<u8> {
         let later: LaterOptions =
             (self.item_seconds, self.names_publisher, self.notify_sub, self.description.clone());
         let sharing: SharingOptions =
             (self.needs_approval, self.publish_model, self.delivery, self.origin.clone());
         match (
             later == LaterOptions::default(),
-            sharing == SharingOptions::default() && self.lapse.is_none(),
+            omits_defaults && sharing == SharingOptions::default() && self.lapse.is_none(),
         ) {
             (true, true) => encode(self),
             (false, true) => encode(&(self, later)),
@@ -405,8 +414,8 @@ impl NodeOptions {
 
     /// Decodes the value of a row; `None` if it is invalid.
     pub fn decode(row: &[u8]) -> Option<Self> {
-        let (options, rest) = Self::decode_start(row)?;
-        let (words, _) = without_field_times(rest).as_chunks::<8>();
+        let (options, rest) = Self::decode_start(without_field_times(row))?;
+        let (words, _) = rest.as_chunks::<8>();
         // one word for the creator, and two for the lapse
         let creator = words.first().copied().filter(|_| words.len() != 2).map(CreatorMark);
         let times = words.last_chunk::<2>().map(|times| times.map(u64::from_le_bytes));
@@ -427,7 +436,7 @@ impl NodeOptions {
         Some((it, rest))
     }
 
-    /// Splits the row of a service's node into the parts that are merged separately, so that a new
+    /// Splits the row of a node into the parts that are merged separately, so that a new
     /// title on one side of a network split does not open a node that the other side has closed.
     pub(super) fn split(row: &[u8]) -> Option<FieldValues> {
         let (it, rest) = Self::decode_start(row)?;
@@ -455,9 +464,10 @@ impl NodeOptions {
             origin.map(|origin: Origin| encode(&origin.payer)).unwrap_or_default()
         },
         keeps_earlier: |name, earlier, later| match name {
-            b"a" => {
-                later == encode(&(AccessModel::Open, false))
-                    || earlier == encode(&(AccessModel::Whitelist, false))
+            b"a" => strictness(earlier) > strictness(later),
+            b"i" => {
+                let default = Self::default();
+                later == encode(&(default.items_max, default.is_persistent, default.item_seconds))
             }
             b"p" => {
                 earlier == encode(&PublishModel::Publishers) || later == encode(&PublishModel::Open)
@@ -500,7 +510,7 @@ impl NodeOptions {
         (it.description, it.names_publisher) = (part(parts, b"d")?, part(parts, b"n")?);
         (it.origin, it.publish_model) = (part(parts, b"o")?, part(parts, b"p")?);
         (it.title, it.payload_type) = (part(parts, b"t")?, part(parts, b"y")?);
-        let mut row = it.encode();
+        let mut row = it.encode_whole();
         row.extend(parts.get(b"z".as_slice()).into_iter().flatten());
         Some(row)
     }
@@ -530,6 +540,17 @@ impl NodeOptions {
             .map_or(server_max, |wanted| usize::try_from(wanted).unwrap_or(server_max));
         if self.is_persistent { wanted.min(server_max) } else { 0 }
     }
+}
+
+/// Ranks the part of a row that has the access model.
+fn strictness(part: &[u8]) -> Option<u8> {
+    Some(match postcard::from_bytes::<(AccessModel, bool)>(part).ok()? {
+        (AccessModel::Open, _) => 0,
+        (AccessModel::Presence, _) => 1,
+        (AccessModel::Roster(_), _) => 2,
+        (AccessModel::Whitelist, true) => 3,
+        (AccessModel::Whitelist, false) => 4,
+    })
 }
 
 fn encode(value: &impl Serialize) -> Vec<u8> {

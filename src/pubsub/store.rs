@@ -41,6 +41,8 @@ pub(crate) const OF_ACCOUNTS: Tables = Tables {
     nodes: OwnerTable::of_accounts(11, "PEP nodes")
         .with_need(Need::Optional)
         .stored_at(Place::shared(11, b"n\0"))
+        .merged_by_fields(NodeOptions::split, NodeOptions::join)
+        .merging_creations(&NodeOptions::CREATIONS)
         .indexed(node_terms),
     items: OwnerTable::of_accounts(21, "PEP items")
         .with_need(Need::Optional)
@@ -171,7 +173,7 @@ impl PostcardValue for Affiliation {}
 
 impl RowValue for NodeOptions {
     fn to_row(&self) -> Bytes {
-        self.encode().into()
+        self.encode_whole().into()
     }
 
     fn from_row(stored: Bytes) -> Option<Self> {
@@ -578,7 +580,7 @@ impl<'a> NodeStore<'a> {
     ) -> Result<DurableChange, StoreError> {
         let change = self.put_node(node, options);
         let stored = self.rows()?.stored_row(&self.tables().nodes, node)?.and_then(|row| row.value);
-        Ok(match stored.filter(|_| !self.is_account()) {
+        Ok(match stored {
             Some(stored) => change.based_on(stored),
             None => change,
         })

@@ -22,7 +22,7 @@ use crate::DurableTables;
 use crate::backup::{BackupError, BackupRow, read_backup_file};
 use crate::change::{ChangeConfirmation, ChangeError, DurableChange, Precondition};
 use crate::engine::StoreError;
-use crate::fields::without_field_times;
+use crate::fields::{split_field_times, without_field_times};
 use crate::layout::{KeySpace, owner_in, row_key};
 use crate::merge::restored_value;
 pub use crate::restored_accounts::{AccountLikeness, CompareAccounts};
@@ -197,7 +197,11 @@ impl DurableTables {
                 }
                 let precondition =
                     if options.overwrite { Precondition::Any } else { Precondition::Absent };
-                let value = match table.is_some_and(|table| table.fields.is_some()) {
+                // 0.2.0 stored an account's further rows without times, and may misread added ones
+                let has_times = table.is_some_and(|table| table.fields.is_some())
+                    && (!space.belongs_to_accounts()
+                        || split_field_times(&backup_row.value).1.is_some());
+                let value = match has_times {
                     true => restored_value(backup_row.value, hlc_from_millis(backup_row.time)),
                     false => backup_row.value,
                 };

@@ -124,8 +124,9 @@ impl DurableTables {
         let random = rand::random();
         let Some(first) = changes.first() else { return random };
         let space = first.space();
-        let has_fields = self.tables.field_codec(&first.stored_key).is_some();
-        let key = match has_fields {
+        let is_main_row =
+            !space.belongs_to_accounts() && self.tables.field_codec(&first.stored_key).is_some();
+        let key = match is_main_row {
             true => first.stored_key.clone(),
             false if space.belongs_to_accounts() => row_key(KeySpace::ACCOUNTS, first.owner()),
             false => return random,
@@ -137,7 +138,7 @@ impl DurableTables {
         };
         let incarnation =
             account_times(Some(row.encode())).map_or(0, |account| account.incarnation);
-        match has_fields && first.value.is_none() && changes.len() == 1 {
+        match is_main_row && first.value.is_none() && changes.len() == 1 {
             true => removal_change_id(incarnation),
             false => change_id(incarnation, random),
         }
