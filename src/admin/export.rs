@@ -14,6 +14,8 @@ use jabiru_pubsub::pep::store::PepStore;
 use jabiru_pubsub::transfer;
 use jabiru_rooms::closed_room;
 use jabiru_rooms::fields::ROOMS as ROOM_ROWS;
+use jabiru_rooms::granted::Granted;
+use jabiru_rooms::namesakes::stored_founder;
 use jabiru_rooms::row_access::RowAccess;
 use jabiru_rooms::row_cache::RowCache;
 use jabiru_rooms::tables::MEMBERS;
@@ -101,10 +103,12 @@ async fn export_page(
                 return Ok(None);
             };
             let archive_choice = admin.router.archive().room_choice(jid);
-            for (account, entry) in rows.all(&MEMBERS)? {
+            let founder = stored_founder(&rows)?;
+            for (account, entry) in Granted::all_by(rows.all(&MEMBERS)?, founder) {
                 room.affiliations.entry(account).or_insert(entry);
             }
-            let room = room.export(archive_choice, &RowCache::read(RowAccess::of(&rows))?.options);
+            let room = room
+                .export(archive_choice, &RowCache::read(RowAccess::of(&rows), founder)?.options);
             let elements = std::iter::once(room).chain(vcard(admin, jid)?);
             (elements.collect(), Some(ExportCursor::Archive(Vec::new())))
         }

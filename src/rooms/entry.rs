@@ -128,6 +128,7 @@ impl RoomHandler<'_> {
         }
         self.state.home.rows.options = options;
         changes.into_iter().for_each(|change| self.apply_change(change));
+        self.state.home.rows.founder = self.state.founder;
         Ok(true)
     }
 

@@ -62,7 +62,7 @@ fn details(_: &[u8], stored: &[u8]) -> Option<serde_json::Value> {
 const SUBJECT: &[u8] = b"subject";
 
 /// Name of the field that holds all bytes after the [`StoredRoom`] in a row. These bytes say when
-/// and why the room was closed (`ClosedRoom`), or were added by a newer version of the server.
+/// and why the room was closed (`ClosedRoom`), name its `Founder`, or were added by a newer version.
 const UNKNOWN_FIELDS: &[u8] = b"more";
 
 /// Length in bytes of the name of a field that holds an affiliation. The name is a truncated hash

@@ -11,6 +11,7 @@ use jabiru_xmpp::namespaces::{CLIENT, MUC_ADMIN, MUC_USER};
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::affiliation::Affiliation;
+use crate::granted::Granted;
 use crate::handler::RoomHandler;
 use crate::limits::LIST_BYTES_MAX;
 use crate::pages::{PAGE_MAX, PagePlace, PageRequest, answer_set};
@@ -56,7 +57,8 @@ impl RoomState {
                 true => rows.page_back(&MEMBERS, position.as_deref(), count)?,
                 false => rows.page(&MEMBERS, &position.unwrap_or_default(), count)?,
             };
-            entries.extend(page.rows.into_iter().filter(|(jid, _)| !inline.contains_key(jid)));
+            let members = Granted::all_by(page.rows, self.founder);
+            entries.extend(members.filter(|(jid, _)| !inline.contains_key(jid)));
             position = page.next;
             if position.is_none() {
                 break;

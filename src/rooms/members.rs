@@ -1,10 +1,11 @@
 //! Where an affiliation is stored. Owners, admins, bans, domains and the first members are in the
 //! room's own row. Each further member of a persistent room is a row
-//! of [`MEMBERS`], so that a change costs the same in a room of any size.
+//! of `MEMBERS`, so that a change costs the same in a room of any size.
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
 
+use jabiru_router::archive::rooms::Founder;
 use jabiru_store::change::DurableChange;
 use jabiru_store::engine::StoreError;
 use jabiru_util::compact::CompactSort;
@@ -14,6 +15,7 @@ use jabiru_xmpp::jid::BareJid;
 
 use crate::affiliation::Affiliation;
 use crate::fields::affiliation_field;
+use crate::granted::Granted;
 use crate::handler::RoomHandler;
 use crate::limits::ROW_BYTES_MAX;
 use crate::nickname::FoldedNick;
@@ -23,14 +25,14 @@ use crate::sizes;
 use crate::state::RoomState;
 use crate::step::RoomChange;
 use crate::tables::{
-    Counted, FORMER_OWNERS, FormerOwner, INDEXED, MEMBERS, NICKS, NickHolder, REGISTRATIONS,
+    Counted, FORMER_OWNERS, FormerOwner, INDEXED, NICKS, NickHolder, REGISTRATIONS,
 };
 
 /// The number of members that stay in the room's own row. Most groups have fewer, and need no
 /// other rows. This is an unmeasured default.
 pub(super) const INLINE_MEMBERS_MAX: usize = 64;
 
-/// The maximum size of a row of [`MEMBERS`]. A member with a longer address, nickname and reason
+/// The maximum size of a row of `MEMBERS`. A member with a longer address, nickname and reason
 /// stays in the room's own row, whose size is limited.
 const MEMBER_BYTES_MAX: usize = 512;
 
@@ -51,12 +53,18 @@ impl StoredRoom {
     pub(super) fn surplus_members(
         &self,
         room: &BareJid,
+        founder: Founder,
         access: RowAccess<'_>,
     ) -> Result<(Vec<BareJid>, Vec<DurableChange>), StoreError> {
         let (mut accounts, mut changes) = (Vec::new(), RowChanges::new(room, access));
         let members = self.affiliations.iter().filter(|(jid, entry)| can_be_row(jid, entry));
         for (account, entry) in members.skip(INLINE_MEMBERS_MAX) {
-            changes.set_member(account, access.get(&MEMBERS, account)?.as_ref(), Some(entry))?;
+            changes.set_member(
+                founder,
+                account,
+                access.member(founder, account)?.as_ref(),
+                Some(entry),
+            )?;
             accounts.push(account.clone());
         }
         Ok((accounts, changes.finish()?))
@@ -71,7 +79,8 @@ impl StoredRoom {
         if sizes::row_bytes(self) <= ROW_BYTES_MAX {
             return Ok(Vec::new());
         }
-        let (accounts, mut rows) = self.surplus_members(room, RowAccess::default())?;
+        let (accounts, mut rows) =
+            self.surplus_members(room, Founder::ANY, RowAccess::default())?;
         accounts.iter().for_each(|account| drop(self.affiliations.remove(account)));
         // last, so that the members are indexed when all are there
         rows.push(INDEXED.remove(room.as_str(), &()));
@@ -120,6 +129,7 @@ impl RoomHandler<'_> {
         let (stored, rows) = (&self.state.stored, &self.state.home.rows);
         let is_persistent = stored.settings.is_persistent;
         let has_more = rows.may_have(Counted::Registrations) || rows.may_have(Counted::Wearers);
+        let founder = self.state.founder;
         let members_before = self.state.sizes().members;
         let (mut members, mut inline, mut in_rows) = (members_before, Vec::new(), HashSet::new());
         for &(account, entry) in entries {
@@ -129,7 +139,8 @@ impl RoomHandler<'_> {
                 && can_be_row(account, entry)
                 && (row.is_some() || is_persistent && members >= INLINE_MEMBERS_MAX)
             {
-                changes.stating(|changes| changes.set_member(account, row, Some(entry)))?;
+                changes
+                    .stating(|changes| changes.set_member(founder, account, row, Some(entry)))?;
                 in_rows.insert(account.clone());
                 continue;
             }
@@ -142,7 +153,7 @@ impl RoomHandler<'_> {
             }
             if entry.affiliation < Affiliation::Member {
                 if stored.settings.is_persistent || row.is_some() {
-                    changes.stating(|changes| changes.set_member(account, row, None))?;
+                    changes.stating(|changes| changes.set_member(founder, account, row, None))?;
                 }
                 let is_lowered =
                     is_inline || row.is_some() || entry.affiliation == Affiliation::Outcast;
@@ -192,8 +203,14 @@ impl RoomHandler<'_> {
         let accounts: HashSet<&BareJid> = before.iter().chain(&after).map(|(jid, _)| jid).collect();
         for account in accounts {
             let [old, new] = [before, &after].map(|all| all.iter().find(|(jid, _)| jid == account));
-            let [old, new] = [old, new].map(|found| found.map(|(_, record)| record));
-            changes.set((&FORMER_OWNERS, Counted::FormerOwners), account, old, new);
+            let [old, new] = [old, new]
+                .map(|found| found.map(|(_, record)| Granted(record.clone(), self.state.founder)));
+            changes.set(
+                (&FORMER_OWNERS, Counted::FormerOwners),
+                account,
+                old.as_ref(),
+                new.as_ref(),
+            );
         }
     }
 
@@ -229,7 +246,7 @@ impl RoomHandler<'_> {
     pub(super) fn reserved_nick(&self, account: &BareJid) -> Result<Box<str>, StoreError> {
         let rows = &self.state.home.rows;
         let entry = match self.state.stored.affiliations.get(account) {
-            None if rows.may_have(Counted::Members) => self.access.get(&MEMBERS, account)?,
+            None if rows.may_have(Counted::Members) => self.access.member(rows.founder, account)?,
             inline => inline.cloned(),
         };
         if entry.is_none() && self.state.stored.of_domain(account) == Affiliation::Outcast {

@@ -1,12 +1,62 @@
 //! Rooms of one name that both sides of a network split have created. Those of the same owners become
-//! one room. Otherwise one stays: a private one, because it gets the archive of both, or else the first.
+//! one room. Otherwise one stays: a private one, or else the first. The members and the private
+//! messages of the other have the same keys in the store, and are hidden by their [`Founder`].
 
+use jabiru_router::archive::rooms::Founder;
 use jabiru_session_manager::dedup::DedupId;
+use jabiru_store::engine::StoreError;
+use jabiru_store::fields::without_field_times;
+use jabiru_store::owner_rows::OwnerRows;
 
+use crate::fields::ROOMS;
 use crate::handler::finish_step;
+use crate::merge::become_stored_room;
+use crate::room_parts::StoredRoom;
 use crate::stanzas;
 use crate::state::RoomState;
-use crate::step::{RoomOutput, RoomRecipients, RoomStep};
+use crate::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
+
+/// The founder in a row of [`ROOMS`].
+pub fn founder_in(row: &[u8]) -> Founder {
+    Founder::split_off(without_field_times(row)).1
+}
+
+/// The founder of a persistent room.
+///
+/// # Errors
+/// [`StoreError`].
+pub fn stored_founder(rows: &OwnerRows<'_>) -> Result<Founder, StoreError> {
+    Ok(rows.get(&ROOMS, &())?.map_or(Founder::ANY, |row| founder_in(&row)))
+}
+
+/// Gives a running room the founder of its row. If that is a namesake's row and one of the two is
+/// private, returns the step that replaces the room: its history ends, and its occupants leave.
+pub(super) fn follow_founder(
+    state: &mut RoomState,
+    (row, founder): (&StoredRoom, Founder),
+    dedup_id: DedupId,
+) -> Option<RoomStep> {
+    let former = std::mem::replace(&mut state.founder, founder);
+    let is_private = row.settings.is_private() || state.stored.settings.is_private();
+    if !former.differs_from(founder) || !is_private {
+        return None;
+    }
+    let mut changes = Vec::new();
+    let mut outputs = Vec::new();
+    for occupant in state.occupants() {
+        let left = stanzas::not_in_room(occupant.address.as_jid(), &[110, 332, 333]);
+        outputs.push(RoomOutput::Stanza(RoomRecipients::Addresses(occupant.jids()), left.write()));
+        changes.push(RoomChange::Left(occupant.address.resource().into()));
+    }
+    changes.iter().for_each(|change| state.apply(change));
+    // A backup node keeps the history, but also the former founder, so it would replace the room too.
+    state.history.clear();
+    state.rebuild_indexes();
+    state.fork = None;
+    let mut step = become_stored_room(state, row, dedup_id);
+    changes.append(&mut step.changes);
+    Some(RoomStep { changes, outputs, ..step })
+}
 
 /// Whether two running rooms are those of different owners, and one is private. Neither may then get
 /// the occupants or the messages of the other.
@@ -16,6 +66,9 @@ pub(super) fn must_stay_apart(ours: &RoomState, theirs: &RoomState) -> bool {
         || !sides.iter().any(|side| side.stored.settings.is_private())
     {
         return false;
+    }
+    if ours.founder.differs_from(theirs.founder) {
+        return true;
     }
     if sides.iter().all(|side| side.fork.is_none()) {
         return !ours.stored.owners().eq(theirs.stored.owners());

@@ -6,12 +6,14 @@
 
 use std::collections::BTreeMap;
 
+use jabiru_router::archive::rooms::Founder;
 use jabiru_store::change::DurableChange;
 use jabiru_store::engine::StoreError;
 use jabiru_store::owner_rows::{OwnerRows, Rows};
 use jabiru_store::table::{OwnerTable, RowKey, RowValue};
 use jabiru_xmpp::jid::BareJid;
 
+use crate::granted::Granted;
 use crate::nickname::FoldedNick;
 use crate::options::{OPTION_FIELDS, RoomOptions};
 use crate::room_parts::AffiliationEntry;
@@ -50,6 +52,15 @@ impl<'a> RowAccess<'a> {
         key: &K,
     ) -> Result<Option<V>, StoreError> {
         self.rows.map_or(Ok(None), |rows| rows.get(table, key))
+    }
+
+    /// An account's row in [`MEMBERS`], unless a namesake of the room has written it.
+    pub(super) fn member(
+        self,
+        founder: Founder,
+        account: &BareJid,
+    ) -> Result<Option<AffiliationEntry>, StoreError> {
+        Ok(self.get(&MEMBERS, account)?.and_then(|row| row.by(founder)))
     }
 
     pub(super) fn all<K: RowKey + ?Sized, V: RowValue>(
@@ -126,11 +137,14 @@ impl<'a> RowChanges<'a> {
 
     pub(super) fn set_member(
         &mut self,
+        founder: Founder,
         account: &BareJid,
         before: Option<&AffiliationEntry>,
         after: Option<&AffiliationEntry>,
     ) -> Result<(), StoreError> {
-        self.set((&MEMBERS, Counted::Members), account, before, after);
+        let [old, new] =
+            [before, after].map(|entry| entry.map(|one| Granted(one.clone(), founder)));
+        self.set((&MEMBERS, Counted::Members), account, old.as_ref(), new.as_ref());
         self.set_nick(account, [before, after].map(|entry| entry.map_or("", |one| &*one.nick)))
     }
 

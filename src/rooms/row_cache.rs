@@ -3,17 +3,17 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use jabiru_router::archive::rooms::Founder;
 use jabiru_store::engine::StoreError;
 use jabiru_util::compact::CompactCollect;
 use jabiru_xmpp::jid::BareJid;
 
+use crate::granted::Granted;
 use crate::options::RoomOptions;
 use crate::rates::Rates;
 use crate::room_parts::AffiliationEntry;
 use crate::row_access::RowAccess;
-use crate::tables::{
-    Counted, DETAILS, Detail, FORMER_OWNERS, FormerOwner, HATS, Hat, MEMBERS, WORN_HATS,
-};
+use crate::tables::{Counted, DETAILS, Detail, FORMER_OWNERS, FormerOwner, HATS, Hat, WORN_HATS};
 
 /// The rows of one account in a room.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -27,13 +27,15 @@ pub(super) struct AccountRows {
 pub struct RowCache {
     /// The room's options.
     pub options: RoomOptions,
+    /// Of the room for which the rows were read.
+    pub(super) founder: Founder,
     details: BTreeMap<String, Detail>,
     pub(super) hats: BTreeMap<String, Hat>,
     pub(super) former_owners: Vec<(BareJid, FormerOwner)>,
     pub(super) accounts: HashMap<BareJid, AccountRows>,
     /// The sum of the tables' write counters when they were read, or `None` before that.
     pub(super) write_count: Option<u64>,
-    /// Differs after each change of the room's rows in [`MEMBERS`].
+    /// Differs after each change of the room's rows in `MEMBERS`.
     pub(super) members_mark: u64,
 }
 
@@ -65,9 +67,12 @@ impl RowCache {
     ///
     /// # Errors
     /// [`StoreError`].
-    pub fn read(access: RowAccess<'_>) -> Result<Self, StoreError> {
-        let mut cache =
-            Self { details: access.all(&DETAILS)?.into_iter().collect_map(), ..Self::default() };
+    pub fn read(access: RowAccess<'_>, founder: Founder) -> Result<Self, StoreError> {
+        let mut cache = Self {
+            founder,
+            details: access.all(&DETAILS)?.into_iter().collect_map(),
+            ..Self::default()
+        };
         for (name, Detail(value)) in &cache.details {
             // a value that only a newer version knows leaves the default
             let _ = cache.options.set(name, value);
@@ -76,7 +81,7 @@ impl RowCache {
             cache.hats = access.all(&HATS)?.into_iter().collect_map();
         }
         if cache.may_have(Counted::FormerOwners) {
-            cache.former_owners = access.all(&FORMER_OWNERS)?;
+            cache.former_owners = Granted::all_by(access.all(&FORMER_OWNERS)?, founder).collect();
         }
         Ok(cache)
     }
@@ -105,7 +110,7 @@ impl RowCache {
         }
         let mut rows = AccountRows::default();
         if self.may_have(Counted::Members) {
-            rows.member = access.get(&MEMBERS, account)?;
+            rows.member = access.member(self.founder, account)?;
         }
         if self.may_have(Counted::Wearers) {
             rows.hats = access.get(&WORN_HATS, account)?.unwrap_or_default().0;
@@ -114,7 +119,7 @@ impl RowCache {
         Ok(())
     }
 
-    /// The row in [`MEMBERS`] of an account that was learnt.
+    /// The row in `MEMBERS` of an account that was learnt.
     pub(super) fn member(&self, account: &BareJid) -> Option<&AffiliationEntry> {
         self.accounts.get(account)?.member.as_ref()
     }

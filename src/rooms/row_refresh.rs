@@ -18,7 +18,7 @@ use crate::tables::Counted;
 impl RoomState {
     /// Reads the rows of the room and of its occupants.
     pub(super) fn read_rows(&self, access: RowAccess<'_>) -> Result<RowCache, StoreError> {
-        let mut rows = RowCache::read(access)?;
+        let mut rows = RowCache::read(access, self.founder)?;
         if rows.may_have_account_rows() {
             self.occupants().try_for_each(|occupant| rows.learn(access, &occupant.account))?;
         }

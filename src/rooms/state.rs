@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Arc, OnceLock};
 
 use jabiru_cluster::replicated::ReplicatedState;
+use jabiru_router::archive::rooms::Founder;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::session::SessionRef;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
@@ -95,6 +96,9 @@ pub struct RoomState {
     /// any. If a network split caused the loss, the later merge of the two copies needs this state.
     #[serde(skip)]
     pub fork: Option<Fork>,
+    /// Tells the room from its namesakes. It is stored after [`Self::stored`], and sent after the fork.
+    #[serde(skip)]
+    pub(super) founder: Founder,
     /// The former value of each setting, affiliation or subject that has changed since the last
     /// replication. A merge after a network split needs these values to find what both copies of
     /// the room had in common.
@@ -143,6 +147,7 @@ impl RoomState {
             sizes,
             closed: None,
             fork: None,
+            founder: Founder::ANY,
             unreplicated: PreviousValues::default(),
             unreplicated_until: 0,
             home: HomeState::default(),
@@ -350,7 +355,13 @@ impl RoomState {
                 self.sizes.row -= sizes::settings_bytes(&self.stored.settings);
                 self.stored.settings = settings;
             }
-            RoomChange::Locked(since) => self.locked_since = since,
+            RoomChange::Locked(since) => {
+                self.locked_since = since;
+                // only its creation locks a room
+                if since.is_some() {
+                    self.founder = Founder::of(&self.jid, self.stored.owners().next());
+                }
+            }
             RoomChange::Subject(message) => {
                 self.sizes.row += message.len();
                 self.sizes.row -= self.stored.subject.len();
@@ -448,10 +459,12 @@ impl ReplicatedState for RoomState {
     }
 
     fn encode_fork(&self) -> Vec<u8> {
-        self.fork.as_ref().map(Fork::encode).unwrap_or_default()
+        self.founder.append_to(self.fork.as_ref().map(Fork::encode).unwrap_or_default())
     }
 
     fn restore(&mut self, fork: &[u8]) {
+        let (fork, founder) = Founder::split_off(fork);
+        self.founder = founder;
         self.fork = Fork::decode(fork);
         self.rebuild_indexes();
     }

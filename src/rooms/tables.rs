@@ -8,10 +8,11 @@ use jabiru_store::table::{OwnerTable, PostcardValue};
 use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
 
+use crate::granted::Granted;
 use crate::room_parts::AffiliationEntry;
 
 /// Members of a large room, by account. An entry in the room's own row takes precedence.
-pub const MEMBERS: OwnerTable<BareJid, AffiliationEntry> =
+pub const MEMBERS: OwnerTable<BareJid, Granted<AffiliationEntry>> =
     OwnerTable::of_names(150, "members of rooms")
         .with_need(Need::Optional)
         .granting(key_names_account);
@@ -42,7 +43,7 @@ pub const WORN_HATS: OwnerTable<BareJid, WornHats> =
     OwnerTable::of_names(156, "worn hats").with_need(Need::Optional).granting(key_names_account);
 
 /// The accounts that were last removed as owners of a room.
-pub const FORMER_OWNERS: OwnerTable<BareJid, FormerOwner> =
+pub const FORMER_OWNERS: OwnerTable<BareJid, Granted<FormerOwner>> =
     OwnerTable::of_names(157, "former owners of rooms").with_backup(BackupPolicy::Excluded);
 
 /// The rooms on other servers with which an account has registered.

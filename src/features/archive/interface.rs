@@ -9,7 +9,9 @@ use jabiru_router::archive::QueriedPage;
 use jabiru_router::archive::config::ArchivePolicy;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::preferences::{ArchivePreferences, PREFERENCES};
-use jabiru_router::archive::rooms::{ArchivedRoomMessage, RoomArchiveState, SenderVisibility};
+use jabiru_router::archive::rooms::{
+    ArchivedRoomMessage, Founder, RoomArchiveState, SenderVisibility,
+};
 use jabiru_router::archive::{
     AccountArchive, ArchiveExport, ArchiveFuture, ArchivePosition, MessageArchive, MessageOrigin,
     OldMessageCounts,
@@ -96,11 +98,12 @@ impl MessageArchive for ArchiveStore {
     fn archive_room_message(
         &self,
         room: &BareJid,
+        founder: Founder,
         dedup_id: DedupId,
         message: &ArchivedRoomMessage,
         token: DeliveryToken,
     ) {
-        self.archive_room_message(room, dedup_id, message, token);
+        self.archive_room_message(room, founder, dedup_id, message, token);
     }
 
     fn find_room_message<'a>(
@@ -114,9 +117,10 @@ impl MessageArchive for ArchiveStore {
     fn latest_room_messages<'a>(
         &'a self,
         room: &'a BareJid,
+        founder: Founder,
         count: usize,
     ) -> ArchiveFuture<'a, Result<Vec<(u64, Bytes)>, StoreError>> {
-        Box::pin(self.latest_room_messages(room, count))
+        Box::pin(self.latest_room_messages(room, founder, count))
     }
 
     fn replace_room_message<'a>(
@@ -148,10 +152,11 @@ impl MessageArchive for ArchiveStore {
     fn answer_room_request<'a>(
         self: Arc<Self>,
         room: &'a BareJid,
+        founder: Founder,
         request: &'a Stanza,
         visibility: SenderVisibility,
     ) -> ArchiveFuture<'a, Result<Vec<Stanza>, StanzaError>> {
-        Box::pin(room_requests::answer(self, room, request, visibility))
+        Box::pin(room_requests::answer(self, room, founder, request, visibility))
     }
 
     fn query<'a>(

@@ -23,6 +23,7 @@ use jabiru_feature_base::domain_keys;
 use jabiru_router::archive::MessageArchive;
 use jabiru_router::archive::chat_retraction::{Retraction, TOMBSTONES};
 use jabiru_router::archive::config::Config;
+use jabiru_router::archive::rooms::Founder;
 use jabiru_router::archive::routing::ArchiveRouting;
 use jabiru_router::extension::{
     AccountEndListener, Answer, Effect, Extension, ExtensionInfo, IqContext, IqReply, IqResult,
@@ -163,7 +164,7 @@ impl Extension for MessageArchiveManagement {
                     Ok(store.preferences(&account).await?.to_element().to_bytes(CLIENT).into())
                 }
                 (Kind::Iq(IqType::Get), child) => {
-                    Ok(reader::form_or_metadata(store, &account, child).await?.into())
+                    Ok(reader::form_or_metadata(store, &account, Founder::ANY, child).await?.into())
                 }
                 (Kind::Iq(IqType::Set), "prefs") => {
                     let preferences = mam_request::parse_preferences(&element)?;
@@ -243,7 +244,7 @@ async fn answer_query(
         session_ref.map(|entry| SessionRef { owner: entry.owner, number: entry.number });
     let session_ref = session_ref.ok_or(StanzaCondition::ServiceUnavailable)?;
     let (MamQuery { id, is_flipped, .. }, page) =
-        reader::read_page(store, account, element, Ok).await?;
+        reader::read_page(store, account, Founder::ANY, element, Ok).await?;
     let results = reader::results(&page, (account, from), id.as_deref(), is_flipped);
     let effects_before =
         results.into_iter().map(|result| Effect::Write(vec![session_ref], result)).collect();

@@ -27,6 +27,7 @@ use tokio::task::yield_now;
 use tokio::time::sleep;
 
 use crate::affiliation::Affiliation;
+use crate::granted::Granted;
 use crate::room_parts::StoredRoom;
 use crate::service::MucService;
 use crate::service::bookmark::Bookmark;
@@ -246,6 +247,7 @@ impl MucService {
         stored: &StoredRoom,
     ) -> Result<BTreeMap<BareJid, Option<Subscription>>, StoreError> {
         let (durable, is_group) = (&self.modules.durable, stored.settings.is_members_only);
+        let founder = self.founder_of(room).await?;
         let mut readers = BTreeMap::new();
         if is_group {
             let accounts = stored.affiliated().filter(|account| account.local().is_some());
@@ -254,7 +256,7 @@ impl MucService {
         let mut next = is_group.then(Vec::new);
         while let Some(from) = next {
             let page = durable.load(room.as_str()).await?.page(&MEMBERS, &from, 4 * SLICE)?;
-            let accounts = page.rows.into_iter().map(|(account, _)| (account, None));
+            let accounts = Granted::all_by(page.rows, founder).map(|(account, _)| (account, None));
             readers
                 .extend(accounts.filter(|(account, _)| !stored.affiliations.contains_key(account)));
             next = page.next;
@@ -269,7 +271,7 @@ impl MucService {
                     readers.remove(&account);
                 } else if registration.is_subscribed(&stored.settings) {
                     let entry = match stored.affiliations.get(&account) {
-                        None => rows.get(&MEMBERS, &account)?,
+                        None => rows.get(&MEMBERS, &account)?.and_then(|row| row.by(founder)),
                         inline => inline.cloned(),
                     };
                     let own =

@@ -21,6 +21,7 @@ use jabiru_xmpp::stanza::Stanza;
 use crate::actions::{self, RoomError};
 use crate::affiliation::{Affiliation, Role};
 use crate::fields::ROOMS;
+use crate::granted::Granted;
 use crate::handler::{finish_step, stanza_output};
 use crate::merge::apply_merged_changes;
 use crate::room_parts::StoredRoom;
@@ -144,7 +145,9 @@ impl MucService {
         for account in ended.unused(&self.modules, &named_in_rows(&self.modules, room, ended)?)? {
             let (member, former) =
                 (rows.get(&MEMBERS, &account)?, rows.get(&FORMER_OWNERS, &account)?);
-            changes.set_member(&account, member.as_ref(), None)?;
+            if let Some(Granted(entry, founder)) = &member {
+                changes.set_member(*founder, &account, Some(entry), None)?;
+            }
             changes.set((&FORMER_OWNERS, Counted::FormerOwners), &account, former.as_ref(), None);
             changes.forget(&account)?;
             members.extend(member.map(|_| account));

@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use jabiru_router::archive::content::is_archivable_in_room;
 use jabiru_router::archive::id::ArchiveId;
-use jabiru_router::archive::rooms::{RoomArchiveState, SenderVisibility};
+use jabiru_router::archive::rooms::{Founder, RoomArchiveState, SenderVisibility};
 use jabiru_session_manager::server_events::{EventKind, EventQueueFull};
 use jabiru_store::change::ChangeError;
 use jabiru_util::supervision::spawn;
@@ -191,7 +191,9 @@ impl MucService {
         tombstone: &Bytes,
     ) -> Result<(), ChangeError> {
         let archive = self.router.archive();
-        for (_, message) in archive.latest_room_messages(name, CORRECTIONS_AMONG).await? {
+        for (_, message) in
+            archive.latest_room_messages(name, Founder::ANY, CORRECTIONS_AMONG).await?
+        {
             let correction = retraction::tombstone_of_correction(&message, name, tombstone);
             if let Some((id, tombstone)) = correction {
                 archive.replace_room_message(name, &id, tombstone).await?;
@@ -247,6 +249,7 @@ impl MucService {
     pub(super) fn answer_archive_request(
         &self,
         name: BareJid,
+        founder: Founder,
         request: Stanza,
         visibility: SenderVisibility,
     ) {
@@ -263,7 +266,7 @@ impl MucService {
                 service.router.wait_for_lost_node_changes().await;
             }
             let archive = Arc::clone(service.router.archive());
-            match archive.answer_room_request(&name, &request, visibility).await {
+            match archive.answer_room_request(&name, founder, &request, visibility).await {
                 Ok(stanzas) => service.answer_occupant(&request, stanzas),
                 Err(error) => service.refuse(&request, error),
             }

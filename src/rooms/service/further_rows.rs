@@ -73,7 +73,7 @@ impl MucService {
                     + rows.write_count(&HATS)
                     + rows.write_count(&WORN_HATS)
                     + rows.write_count(&FORMER_OWNERS);
-                if known == Some(count) {
+                if known == Some(count) && state.home.rows.founder == state.founder {
                     return Ok(None);
                 }
                 let mut cache = state.read_rows(RowAccess::of(&rows))?;

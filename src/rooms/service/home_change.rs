@@ -69,7 +69,7 @@ impl Replicated for MucService {
     /// Deduplication ensures that no session gets a stanza twice, and no message is archived twice.
     fn replay(&self, state: &RoomState, (number, step): (u64, &RoomStep), unfinished: Unfinished) {
         let stanzas = self.stanzas_to_replay(state, number, step);
-        let effect = RoomEffect::new(&state.jid, step, stanzas, DeliveryToken::default());
+        let effect = RoomEffect::new(state, step, stanzas);
         self.deliver_effect(effect, unfinished);
     }
 
@@ -88,7 +88,7 @@ impl Replicated for MucService {
         let row = self.read_merged_row(&theirs).await;
         let stay_apart = self.read_room(&theirs.jid, |ours| must_stay_apart(ours, &theirs));
         // without a common state, only the row says who may get the other side's messages
-        if row.is_some() && theirs.fork.is_none() {
+        if row.is_some() && theirs.fork.is_none() && stay_apart != Some(true) {
             self.replicas.update(room, |home| home.local.row.compare_with(&home.state.stored));
             self.apply_stored_row(&theirs.jid).await;
         }
@@ -122,6 +122,10 @@ impl Replicated for MucService {
             });
             if let Some(step) = step.flatten() {
                 self.carry_out_step(&name, step).await;
+            }
+            if stay_apart == Some(true) {
+                // last, because a room that is replaced is unloaded
+                self.apply_stored_row(&name).await;
             }
         }
     }

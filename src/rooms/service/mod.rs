@@ -588,13 +588,14 @@ impl MucService {
             if state.sizes().departed > 0 || is_written && self.has_surplus_members(state) {
                 self.plan_upkeep(name);
             }
-            (StepStanzas::of_latest(state, &step), is_unused(state))
+            let stanzas = StepStanzas::of_latest(state, &step);
+            (RoomEffect::new(state, &step, stanzas), is_unused(state))
         };
-        let Some((stanzas, is_unused)) = self.update_room(name, latest) else {
+        let Some((mut effect, is_unused)) = self.update_room(name, latest) else {
             token.returned();
             return is_stored;
         };
-        let mut effect = RoomEffect::new(name, &step, stanzas, token);
+        effect.token = token;
         let (on_stored, stored) = step.archived_message().map(|_| oneshot::channel()).unzip();
         (effect.archive_query, effect.on_stored) = (archive_query, on_stored);
         let bytes = effect.stanzas.bytes;

@@ -16,7 +16,7 @@ use jabiru_cluster::node::NodeId;
 use jabiru_cluster::replicated::Unfinished;
 use jabiru_net::outbox::OutboxItem;
 use jabiru_router::adoption::AdoptedSessions;
-use jabiru_router::archive::rooms::{ArchivedRoomMessage, SenderVisibility};
+use jabiru_router::archive::rooms::{ArchivedRoomMessage, Founder, SenderVisibility};
 use jabiru_router::envelope::{EnvelopeCommand, EnvelopeHeader};
 use jabiru_router::extension::HookVerdict;
 use jabiru_router::session_ref;
@@ -38,6 +38,7 @@ use tokio::sync::oneshot;
 use crate::messages::is_text;
 use crate::service::MucService;
 use crate::stanzas::without_recipient;
+use crate::state::RoomState;
 use crate::step::{RoomRecipients, RoomStep, SaidMessage};
 use crate::step_stanzas::StepStanzas;
 
@@ -64,6 +65,8 @@ static OWN_PRESENCE: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new("c
 #[derive(Debug)]
 pub struct RoomEffect {
     room: BareJid,
+    founder: Founder,
+    is_private: bool,
     dedup_id: DedupId,
     pub(super) stanzas: StepStanzas,
     archived_message: Option<ArchivedRoomMessage>,
@@ -77,19 +80,14 @@ pub struct RoomEffect {
     /// A query of the archive, whose answer must include the messages of all earlier steps.
     pub(super) archive_query: Option<(Stanza, SenderVisibility)>,
     /// The token of the stanza that has caused the step.
-    token: DeliveryToken,
+    pub(super) token: DeliveryToken,
     /// Whether `token` ends only with the delivery. If this node dies, a request without an answer
     /// is then sent again, and so is a message that is not on disk yet.
     is_token_kept: bool,
 }
 
 impl RoomEffect {
-    pub(super) fn new(
-        room: &BareJid,
-        step: &RoomStep,
-        stanzas: StepStanzas,
-        token: DeliveryToken,
-    ) -> Self {
+    pub(super) fn new(state: &RoomState, step: &RoomStep, stanzas: StepStanzas) -> Self {
         let archived_message = step.archived_message().cloned();
         let said = step.said.clone().or_else(|| {
             let ArchivedRoomMessage { sender, message, .. } = archived_message.clone()?;
@@ -98,7 +96,9 @@ impl RoomEffect {
             Some(SaidMessage { author: sender, message, is_user_content })
         });
         Self {
-            room: room.clone(),
+            room: state.jid.clone(),
+            founder: state.founder,
+            is_private: state.stored.settings.is_private(),
             dedup_id: step.dedup_id,
             stanzas,
             is_token_kept: !step.is_replicated() || archived_message.is_some(),
@@ -109,7 +109,7 @@ impl RoomEffect {
             retracted: step.retracted.clone(),
             admitted: step.admitted.clone(),
             archive_query: None,
-            token,
+            token: DeliveryToken::default(),
         }
     }
 }
@@ -204,7 +204,9 @@ impl MucService {
         let delivery_token = kept.with_transit(Transit::of(unfinished));
         if let Some(message) = &effect.archived_message {
             let token = delivery_token.share().with_transit(Transit::of(effect.on_stored));
-            self.router.archive().archive_room_message(&room, dedup_id, message, token);
+            // open rooms are merged with their messages
+            let founder = if effect.is_private { effect.founder } else { Founder::ANY };
+            self.router.archive().archive_room_message(&room, founder, dedup_id, message, token);
         }
         if let Some(said) = &effect.said {
             let (sender, message) = (&said.author, &said.message);
@@ -241,7 +243,7 @@ impl MucService {
         token.delivered();
         delivery_token.forwarded();
         if let Some((query, visibility)) = effect.archive_query {
-            self.answer_archive_request(room, query, visibility);
+            self.answer_archive_request(room, effect.founder, query, visibility);
         }
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use jabiru_feature_base::operator::check_text;
 use jabiru_router::archive::id::ArchiveId;
-use jabiru_router::archive::rooms::SenderVisibility;
+use jabiru_router::archive::rooms::{Founder, SenderVisibility};
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_store::change::ChangeError;
@@ -32,6 +32,7 @@ use crate::fan_out::STANZAS_MAX;
 use crate::fields::ROOMS;
 use crate::form::{archive_choice, parse_configuration};
 use crate::handler::{Origin, RoomInput};
+use crate::namesakes::stored_founder;
 use crate::options::RoomOptions;
 use crate::pages::{PAGE_MAX, PagePlace};
 use crate::requests::{
@@ -43,7 +44,6 @@ use crate::row_access::{RowAccess, RowChanges};
 use crate::service::{MucService, passing};
 use crate::settings::{RoomSettings, Whois};
 use crate::state::RoomState;
-use crate::tables::MEMBERS;
 
 type Answer = Result<RoomAnswer, RoomError>;
 
@@ -280,7 +280,8 @@ impl MucService {
             owner.iter().map(|one| (one.clone(), AffiliationEntry::of(Affiliation::Owner)));
         let stored =
             StoredRoom { settings, affiliations: owners.collect_map(), subject: Bytes::new() };
-        rows.push(ROOMS.put(room.as_str(), &(), &stored.encode().into()));
+        let row = Founder::of(room, owner.as_ref()).append_to(stored.encode());
+        rows.push(ROOMS.put(room.as_str(), &(), &row.into()));
         self.clear_for_creation(room).await?;
         self.modules.durable.change(rows).await?;
         self.update_index(room, owner.into_iter().collect(), Vec::new()).await;
@@ -403,12 +404,15 @@ impl MucService {
         }
         let request = request_to(room, IqType::Get, &Element::new("metadata", MAM));
         let archive = Arc::clone(self.router.archive());
-        let answer =
-            match archive.answer_room_request(room, &request, SenderVisibility::Nicknames).await {
-                Ok(mut stanzas) => stanzas.pop(),
-                Err(error) if error.condition == StanzaCondition::ServiceUnavailable => None,
-                Err(_) => return Err(RoomError::Unable("the archive cannot be read".into())),
-            };
+        let founder = self.founder_of(room).await?;
+        let answer = match archive
+            .answer_room_request(room, founder, &request, SenderVisibility::Nicknames)
+            .await
+        {
+            Ok(mut stanzas) => stanzas.pop(),
+            Err(error) if error.condition == StanzaCondition::ServiceUnavailable => None,
+            Err(_) => return Err(RoomError::Unable("the archive cannot be read".into())),
+        };
         let metadata = answer.and_then(|answer| Element::parse(&answer.payload, CLIENT).ok());
         Ok(metadata.and_then(|metadata| metadata.find("end", MAM)?.attribute("id")?.parse().ok()))
     }
@@ -422,7 +426,10 @@ impl MucService {
         self.modules.durable.flush().await;
         let Some(stored) = self.read_stored_room(room).await? else { return Ok(None) };
         let entry = match stored.affiliations.get(account) {
-            None => self.modules.durable.load(room.as_str()).await?.get(&MEMBERS, account)?,
+            None => {
+                let rows = self.modules.durable.load(room.as_str()).await?;
+                RowAccess::of(&rows).member(stored_founder(&rows)?, account)?
+            }
             inline => inline.cloned(),
         };
         let affiliation = entry.map_or(Affiliation::None, |entry| entry.affiliation);

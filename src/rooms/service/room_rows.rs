@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use jabiru_cluster::replicated::LoadFailed;
+use jabiru_router::archive::rooms::Founder;
 use jabiru_store::DurableTables;
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
@@ -21,6 +22,7 @@ use crate::closed_room::{self, ClosedRoom};
 use crate::fields::ROOMS;
 use crate::history::restore_history;
 use crate::merge::{become_stored_room, close_room, merge_row, where_row_has_base};
+use crate::namesakes::{follow_founder, founder_in, stored_founder};
 use crate::room_parts::StoredRoom;
 use crate::service::MucService;
 use crate::state::RoomState;
@@ -154,6 +156,14 @@ impl MucService {
         Ok(row.and_then(|row| Some((row.stamp, row.value?))))
     }
 
+    /// The founder of a room that is running here or persistent.
+    pub(super) async fn founder_of(&self, name: &BareJid) -> Result<Founder, StoreError> {
+        match self.read_room(name, |state| state.founder) {
+            Some(founder) => Ok(founder),
+            None => stored_founder(&self.modules.durable.load(name.as_str()).await?),
+        }
+    }
+
     /// Reads a persistent room from this node's disk.
     pub(super) async fn read_stored_room(
         &self,
@@ -187,12 +197,19 @@ impl MucService {
             warn!(%error, room = %name, "cannot read a room's row");
             LoadFailed
         })?;
+        let founder = row.as_ref().map_or(Founder::ANY, |(_, row)| founder_in(row));
         let (closed, stored) = row.map(|(_, row)| decode_row(&row)).unwrap_or_default();
         let mut state = RoomState::new(name, stored.unwrap_or_default());
         state.closed = closed;
+        state.founder = founder;
         if state.stored.settings.is_persistent {
             let config = self.config_of(&state.jid);
-            match self.router.archive().latest_room_messages(&state.jid, config.history_max).await {
+            match self
+                .router
+                .archive()
+                .latest_room_messages(&state.jid, founder, config.history_max)
+                .await
+            {
                 Ok(archived) => restore_history(&mut state, config, archived),
                 Err(error) => warn!(%error, room = %state.jid, "cannot read a room's history"),
             }
@@ -257,10 +274,20 @@ impl MucService {
             RowContent::Ended(Some(closed)) => (put(closed.encode()), None),
             RowContent::Ended(None) => (ROOMS.remove(name.as_str(), &()), None),
             RowContent::Room { room, before, stated } => {
-                let known = self.replicas.read(name.as_str(), |home| {
-                    before.or(home.local.row.content.as_ref()).map(StoredRoom::encode)
+                // the row of a room that is persistent from the start precedes its first step
+                let founder = self.read_room(name, |state| {
+                    if state.exists() {
+                        state.founder
+                    } else {
+                        Founder::of(name, room.owners().next())
+                    }
                 });
-                (put(room.encode()).stating(stated.to_vec()), known.flatten())
+                let encode =
+                    |room: &StoredRoom| founder.unwrap_or_default().append_to(room.encode());
+                let known = self.replicas.read(name.as_str(), |home| {
+                    before.or(home.local.row.content.as_ref()).map(encode)
+                });
+                (put(encode(room)).stating(stated.to_vec()), known.flatten())
             }
         };
         let further = &further;
@@ -352,6 +379,9 @@ impl MucService {
                 (Some(closed), _) => is_persistent.then(|| close_room(state, &closed, dedup_id)),
                 (None, Some(room)) => {
                     let known = home.local.row.update_from_disk(stamp, &room)?;
+                    if let Some(step) = follow_founder(state, (&room, founder_in(&row)), dedup_id) {
+                        return Some(step);
+                    }
                     if state.stored == room {
                         state.home.affiliations_mark = Some(stamp.time);
                     }
@@ -369,16 +399,19 @@ impl MucService {
                 (None, None) => None,
             }
         });
-        let Some(step) = step.flatten() else { return };
-        if step.is_replicated() || step.has_room_ended {
-            if step.closed.is_some() {
-                // a write that was reported as failed may have closed the room
-                self.plan_clearing(name);
+        if let Some(step) = step.flatten() {
+            if step.is_replicated() || step.has_room_ended {
+                if step.closed.is_some() {
+                    // a write that was reported as failed may have closed the room
+                    self.plan_clearing(name);
+                }
+                self.carry_out_step(name, step).await;
+            } else {
+                self.store_room_row(name, &step).await;
             }
-            self.carry_out_step(name, step).await;
-        } else {
-            self.store_room_row(name, &step).await;
         }
+        // another founder has other members; a failure is logged, and the next stanza reads again
+        let _ = self.refresh_rows(name).await;
     }
 }
 

@@ -99,11 +99,13 @@ impl MucService {
     /// Writes the rows of a room's surplus members. Returns the step that takes them out of the
     /// room's own row.
     async fn move_members(&self, name: &BareJid) -> Option<RoomStep> {
-        let surplus =
-            |state: &RoomState| self.has_surplus_members(state).then(|| state.stored.clone());
-        let stored = self.read_room(name, surplus)??;
+        let surplus = |state: &RoomState| {
+            self.has_surplus_members(state).then(|| (state.stored.clone(), state.founder))
+        };
+        let (stored, founder) = self.read_room(name, surplus)??;
         let rows = self.modules.durable.load(name.as_str()).await.ok()?;
-        let (accounts, changes) = stored.surplus_members(name, RowAccess::of(&rows)).ok()?;
+        let (accounts, changes) =
+            stored.surplus_members(name, founder, RowAccess::of(&rows)).ok()?;
         if accounts.is_empty() {
             return None;
         }

@@ -9,7 +9,7 @@ use jabiru_cluster::node::NodeId;
 use jabiru_cluster::replicated::ReplicatedState;
 use jabiru_cluster::replicated::message::{HandedOver, PartRequest, ReplicaMessage, Snapshot};
 use jabiru_router::archive::ArchivePosition;
-use jabiru_router::archive::rooms::ArchivedRoomMessage;
+use jabiru_router::archive::rooms::{ArchivedRoomMessage, Founder};
 use jabiru_session_manager::session::SessionRef;
 use jabiru_util::wire_format::WireFormatTest;
 use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
@@ -150,6 +150,7 @@ fn wire_format_of_room_messages_is_stable() {
     let step = RoomStep { dedup_id: 300, changes, outputs, ..RoomStep::default() };
     let mut state = RoomState::new(room(), stored_room());
     apply_all_changes(&mut state);
+    state.founder = Founder::ANY;
     let snapshot = Snapshot { epoch: 300, state, recent_steps: vec![(300, step.clone())] };
     for (name, message) in [
         ("whole", ReplicaMessage::Snapshot(snapshot.clone())),
@@ -185,6 +186,21 @@ fn wire_format_of_room_messages_is_stable() {
     let fork = forked.fork.expect("a node was lost");
     wire_format.check_codec("fork", &fork, Fork::encode, Fork::decode);
     wire_format.finish();
+}
+
+#[test]
+fn founder_follows_the_fork_where_released_versions_ignore_it() {
+    let mut state = RoomState::new(room(), stored_room());
+    state.founder = Founder(0x0403_0201);
+    for _ in 0..2 {
+        let sent = state.encode_fork();
+        assert!(sent.ends_with(&[1, 2, 3, 4, 0xff]));
+        assert_eq!(Fork::decode(&sent), state.fork);
+        let mut copy = RoomState::new(room(), stored_room());
+        copy.restore(&sent);
+        assert_eq!(copy, state);
+        state.begin_fork("n1");
+    }
 }
 
 /// Applies all kinds of changes to a room.

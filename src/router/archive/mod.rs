@@ -34,7 +34,7 @@ use jabiru_xmpp::stanza::Stanza;
 use serde::{Deserialize, Serialize};
 
 use crate::archive::id::ArchiveId;
-use crate::archive::rooms::{ArchivedRoomMessage, RoomArchiveState, SenderVisibility};
+use crate::archive::rooms::{ArchivedRoomMessage, Founder, RoomArchiveState, SenderVisibility};
 
 /// Error text used when the server has no archives.
 const NO_ARCHIVES: &str = "this server has no archives";
@@ -211,11 +211,12 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
     fn archive_room_message(
         &self,
         room: &BareJid,
+        founder: Founder,
         dedup_id: DedupId,
         message: &ArchivedRoomMessage,
         token: DeliveryToken,
     ) {
-        let _ = (room, dedup_id, message);
+        let _ = (room, founder, dedup_id, message);
         token.returned();
     }
 
@@ -235,9 +236,10 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
     fn latest_room_messages<'a>(
         &'a self,
         room: &'a BareJid,
+        founder: Founder,
         count: usize,
     ) -> ArchiveFuture<'a, Result<Vec<(u64, Bytes)>, StoreError>> {
-        let _ = (room, count);
+        let _ = (room, founder, count);
         Box::pin(ready(Ok(Vec::new())))
     }
 
@@ -286,10 +288,11 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
     fn answer_room_request<'a>(
         self: Arc<Self>,
         room: &'a BareJid,
+        founder: Founder,
         request: &'a Stanza,
         visibility: SenderVisibility,
     ) -> ArchiveFuture<'a, Result<Vec<Stanza>, StanzaError>> {
-        let _ = (room, request, visibility);
+        let _ = (room, founder, request, visibility);
         Box::pin(ready(Err(StanzaCondition::ServiceUnavailable.into())))
     }
 

@@ -2,7 +2,8 @@
 //! `rooms::archive_access`.
 
 use bytes::Bytes;
-use jabiru_xmpp::jid::Jid;
+use jabiru_cluster::hash::stable_hash;
+use jabiru_xmpp::jid::{BareJid, Jid};
 use serde::{Deserialize, Serialize};
 
 use crate::archive::ArchivePosition;
@@ -47,4 +48,43 @@ pub enum SenderVisibility {
     Nicknames,
     /// The senders' nicknames and real addresses.
     Addresses,
+}
+
+/// Stands for the first owner of a room. It tells the members and the private messages of a room
+/// from those of a namesake, which another user has created on the other side of a network split.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Founder(pub u32);
+
+impl Founder {
+    /// Of what was imported, written by 0.2.0, or said in an open room. It differs from no founder.
+    pub const ANY: Self = Self(0);
+
+    /// The last byte of a value with a founder. It is neither UTF-8 nor the end of a number in postcard.
+    const END: u8 = 0xff;
+
+    /// The founder of a new room. It has 31 bits, as the tag of an archived message has.
+    pub fn of(room: &BareJid, owner: Option<&BareJid>) -> Self {
+        let names = format!("{room} {}", owner.map_or("", |owner| owner.as_str()));
+        Self(u32::try_from(stable_hash(names.as_bytes()) >> 33).unwrap_or(1).max(1))
+    }
+
+    /// Whether the two are known to be of different rooms.
+    pub fn differs_from(self, other: Self) -> bool {
+        self != other && self != Self::ANY && other != Self::ANY
+    }
+
+    /// Appends the founder to a value in postcard, where 0.2.0 ignores it.
+    pub fn append_to(self, mut value: Vec<u8>) -> Vec<u8> {
+        if self != Self::ANY {
+            value.extend(self.0.to_le_bytes());
+            value.push(Self::END);
+        }
+        value
+    }
+
+    /// The reverse of [`Self::append_to`].
+    pub fn split_off(stored: &[u8]) -> (&[u8], Self) {
+        let parts = stored.strip_suffix(&[Self::END]).and_then(|rest| rest.split_last_chunk::<4>());
+        parts.map_or((stored, Self::ANY), |(value, tag)| (value, Self(u32::from_le_bytes(*tag))))
+    }
 }

@@ -45,6 +45,8 @@ pub struct ArchiveEntry {
 pub struct LoggedMessage {
     /// A number that identifies the account's incarnation (`AccountIncarnation::tag`). It is 0 for
     /// a chat room, and for an account of an older server version, which recorded no incarnations.
+    ///
+    /// A message of a private room has the room's `Founder` here.
     pub incarnation: u32,
     /// Whether the message keeps its place in the archive, because it was imported or restored.
     /// Its number says nothing about the order in which messages arrived (`late_messages`).
@@ -68,7 +70,7 @@ pub(super) const DISPLACED_MICROS_MIN: u64 = 10_000_000;
 const RESENT_MARK: char = '\0';
 
 /// The bit for [`LoggedMessage::keeps_place`]. It is stored in the same `u32` as the field
-/// `incarnation`, which needs only 24 of the bits.
+/// `incarnation`, which needs at most 31 of the bits.
 const KEEPS_PLACE: u32 = 1 << 31;
 
 /// Maximum encoding overhead of a message in the log, in bytes. It covers the incarnation, the

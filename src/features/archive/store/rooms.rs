@@ -12,7 +12,7 @@ use jabiru_router::archive::ArchivePosition;
 use jabiru_router::archive::config::ArchivePolicy;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::preferences::PREFERENCES;
-use jabiru_router::archive::rooms::{ArchivedRoomMessage, RoomArchiveState};
+use jabiru_router::archive::rooms::{ArchivedRoomMessage, Founder, RoomArchiveState};
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_store::change::ChangeError;
@@ -89,6 +89,7 @@ impl ArchiveStore {
     pub fn archive_room_message(
         &self,
         room: &BareJid,
+        founder: Founder,
         dedup_id: DedupId,
         room_message: &ArchivedRoomMessage,
         token: DeliveryToken,
@@ -108,7 +109,7 @@ impl ArchiveStore {
                 message: message.clone(),
                 imported_id: None,
             },
-            incarnation: 0,
+            incarnation: founder.0,
             token,
         };
         self.with_tail(room, |tail| {
@@ -141,6 +142,7 @@ impl ArchiveStore {
     pub async fn latest_room_messages(
         &self,
         room: &BareJid,
+        founder: Founder,
         count: usize,
     ) -> Result<Vec<(u64, Bytes)>, StoreError> {
         if !self.is_on_for(room) || count == 0 || !self.is_room_archived(room) {
@@ -148,6 +150,7 @@ impl ArchiveStore {
         }
         self.wait_until_complete(room).await?;
         let read = move |reader: &ArchiveReader<'_>| {
+            let reader = reader.of_room(founder);
             let mut latest: Vec<ArchiveEntry> = Vec::new();
             while latest.len() < count {
                 let before = latest.last().map(|oldest| oldest.id);

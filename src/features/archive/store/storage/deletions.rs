@@ -17,6 +17,7 @@ use jabiru_accounts::accounts::ACCOUNTS;
 use jabiru_router::archive::config::Config;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::preferences::BACKUP;
+use jabiru_router::archive::rooms::Founder;
 use jabiru_router::extension::Modules;
 use jabiru_session_manager::per_domain::PerDomain;
 use jabiru_store::DurableTables;
@@ -75,6 +76,8 @@ pub(super) struct DeletionMarks {
 pub(super) struct ArchiveView {
     /// `None` for a room, for a removed account, and for an account without an incarnation.
     pub(super) account: Option<AccountIncarnation>,
+    /// Of the room for which the messages are read.
+    pub(super) founder: Founder,
     /// If the owner is a removed account, the first id after its removal.
     pub(super) removed_at: Option<RecordId>,
     /// The id in the owner's mark, or [`RecordId::MIN`] if it has none.
@@ -105,11 +108,12 @@ impl ArchiveView {
         self.account.map_or(0, AccountIncarnation::tag)
     }
 
-    /// The message in a record, unless it was deleted or belongs to a former account.
+    /// The message in a record, unless it was deleted or belongs to a former account or another room.
     pub(super) fn entry(&self, record: &LogRecord) -> Option<ArchiveEntry> {
         let (id, message) = (record.id, LoggedMessage::decode(record.value.as_ref()?)?);
         let is_visible = id >= self.first_id()
             && (id >= self.mark || message.restored_below == Some(self.mark))
+            && !self.founder.differs_from(Founder(message.incarnation))
             && message.belongs_to(self.account, id);
         is_visible.then(|| ArchiveEntry { id: archive_id(id), record: message.record })
     }

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use jabiru_rooms::namesakes::stored_founder;
 use jabiru_router::archive::OldMessageCounts;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_store::backup::{BackupRow, FurtherBackupRows};
@@ -15,6 +16,7 @@ use tokio::sync::mpsc;
 
 use crate::archive::store::record::{ArchiveEntry, record_id};
 use crate::archive::store::storage::ArchiveStorage;
+use crate::archive::store::storage::deletions::ArchiveView;
 use crate::archive::store::storage::message_rows::{MESSAGE_ROWS, OWNERS_PAGE, message_row};
 
 /// Maximum number of pages of messages that wait to be written to a backup. While the queue is
@@ -37,7 +39,7 @@ impl ArchiveStorage {
                 .await;
         }
         self.move_rows(owner).await?;
-        let view = self.deletions.view(owner)?;
+        let view = self.exported_view(owner)?;
         let mut from = after.map_or(Some(RecordId::MIN), |after| record_id(after).next());
         from = from.map(|from| from.max(self.deletions.first_unexpired_of(owner)));
         while let Some(start) = from {
@@ -98,11 +100,17 @@ impl ArchiveStorage {
         }
     }
 
+    /// Exported messages name no founder, so those of a room's namesakes are left out.
+    fn exported_view(&self, owner: &str) -> Result<ArchiveView, StoreError> {
+        let founder = stored_founder(&self.durable.loaded(owner)?)?;
+        Ok(ArchiveView { founder, ..self.deletions.view(owner)? })
+    }
+
     fn to_backup_rows(&self, records: &[OwnedRecord]) -> Result<Vec<BackupRow>, StoreError> {
         let mut rows = Vec::with_capacity(records.len());
         for of_owner in records.chunk_by(|record, next| record.owner == next.owner) {
             let Some(OwnedRecord { owner, .. }) = of_owner.first() else { continue };
-            let view = self.deletions.view(owner)?;
+            let view = self.exported_view(owner)?;
             // with an earlier time, a row would count as one of a former account of this name
             let created = view.account.map_or(0, |account| account.created_millis() + 1);
             for entry in of_owner.iter().filter_map(|owned| view.entry(&owned.record)) {

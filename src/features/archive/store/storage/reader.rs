@@ -3,8 +3,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use jabiru_rooms::namesakes::stored_founder;
 use jabiru_router::archive::ArchivePosition;
 use jabiru_router::archive::id::ArchiveId;
+use jabiru_router::archive::rooms::Founder;
 use jabiru_store::DurableTables;
 use jabiru_store::database::Records;
 use jabiru_store::engine::StoreError;
@@ -31,6 +33,11 @@ pub(crate) struct ArchiveReader<'a> {
 }
 
 impl ArchiveStorage {
+    /// The founder of `owner`, if that is a persistent room.
+    pub(crate) async fn founder(&self, owner: &str) -> Result<Founder, StoreError> {
+        stored_founder(&self.durable.load(owner).await?)
+    }
+
     /// Returns a reader, whose methods may block.
     pub(crate) fn reader<'a>(&'a self, owner: &'a str) -> Result<ArchiveReader<'a>, StoreError> {
         let (log, view) = (self.records()?, self.deletions.view(owner)?);
@@ -65,6 +72,11 @@ impl ArchiveStorage {
 }
 
 impl ArchiveReader<'_> {
+    /// A reader that skips the private messages of a room's namesakes.
+    pub(crate) fn of_room(&self, founder: Founder) -> Self {
+        Self { view: ArchiveView { founder, ..self.view }, ..*self }
+    }
+
     /// The size of the messages from `first` on, without reading them. It may be too large.
     pub(crate) fn bytes_from(&self, first: ArchiveId) -> Result<u64, StoreError> {
         self.log.bytes_from(self.owner, record_id(first))

@@ -1,0 +1,32 @@
+//! Rows that grant rights in a room, and count only for the room that has written them.
+
+use bytes::Bytes;
+use jabiru_router::archive::rooms::Founder;
+use jabiru_store::table::RowValue;
+
+/// The value of a row that grants rights, with the founder of the room that has written it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Granted<V>(pub V, pub Founder);
+
+impl<V> Granted<V> {
+    /// The value, unless a namesake of this founder's room has written it.
+    pub fn by(self, founder: Founder) -> Option<V> {
+        (!self.1.differs_from(founder)).then_some(self.0)
+    }
+
+    /// [`Self::by`] for a list of rows.
+    pub fn all_by<K>(rows: Vec<(K, Self)>, founder: Founder) -> impl Iterator<Item = (K, V)> {
+        rows.into_iter().filter_map(move |(key, row)| Some((key, row.by(founder)?)))
+    }
+}
+
+impl<V: RowValue> RowValue for Granted<V> {
+    fn to_row(&self) -> Bytes {
+        self.1.append_to(self.0.to_row().to_vec()).into()
+    }
+
+    fn from_row(stored: Bytes) -> Option<Self> {
+        let (value, founder) = Founder::split_off(&stored);
+        Some(Self(V::from_row(stored.slice(..value.len()))?, founder))
+    }
+}
