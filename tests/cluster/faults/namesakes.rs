@@ -106,19 +106,24 @@ fn occupant(node: &Node, user: &str, room: &str, password: &str) -> Raw {
     client
 }
 
+fn split_cluster() -> (TestNetwork, Nodes) {
+    let network = TestNetwork::build(2);
+    let mut nodes = Nodes::prepare_at(network.placements(), "[archive]\nenabled = true\n");
+    nodes.list.iter_mut().for_each(Node::spawn);
+    nodes.list.iter_mut().for_each(Node::wait_until_serving);
+    nodes.wait_until_all_agree();
+    ["ann", "eve"].iter().for_each(|user| nodes.account(user, "secret"));
+    network.cut(0, 1);
+    network.cut(1, 0);
+    wait_for("the split", || nodes.list.iter().all(|it| serving_node_count(it) == Some(1)));
+    (network, nodes)
+}
+
 #[test]
 fn occupants_of_a_namesake_do_not_get_into_a_room_that_keeps_them_out() {
     simulated!();
     run_alone(async {
-        let network = TestNetwork::build(2);
-        let mut nodes = Nodes::prepare_at(network.placements(), "[archive]\nenabled = true\n");
-        nodes.list.iter_mut().for_each(Node::spawn);
-        nodes.list.iter_mut().for_each(Node::wait_until_serving);
-        nodes.wait_until_all_agree();
-        ["ann", "eve"].iter().for_each(|user| nodes.account(user, "secret"));
-        network.cut(0, 1);
-        network.cut(1, 0);
-        wait_for("the split", || nodes.list.iter().all(|it| serving_node_count(it) == Some(1)));
+        let (network, nodes) = split_cluster();
         let mut rooms = Vec::new();
         // several of each kind, so that either side has the home node of some
         for number in 0..4 {
@@ -145,6 +150,128 @@ fn occupants_of_a_namesake_do_not_get_into_a_room_that_keeps_them_out() {
             let received = eve.read_more_until(received, &format!("<{refusal} "));
             assert!(!received.contains("of-ann"), "{received}");
             assert!(shows(&nodes.list[0], &room, "ann@"), "{room}");
+        }
+    });
+}
+
+/// Sends a request, and returns all that arrives until it is answered.
+fn ask(client: &mut Raw, kind: &str, to: &str, payload: &str) -> String {
+    client.send(format!("<iq type='{kind}' id='asked' to='{to}'>{payload}</iq>").as_bytes());
+    client.read_until("id='asked'")
+}
+
+fn login(node: &Node, user: &str, resource: &str) -> Raw {
+    let mut client = Raw::direct(node);
+    client.bind(user, "secret", resource);
+    client
+}
+
+fn form(name: &str, value: &str) -> String {
+    let field = format!("<field var='{name}'><value>{value}</value></field>");
+    format!("<x xmlns='jabber:x:data' type='submit'>{field}</x>")
+}
+
+/// Creates a private room with 65 members, the last of which is `USER64`, and writes `of-USER` there.
+fn found(node: &Node, user: &str, room: &str, is_persistent: bool) -> Raw {
+    let mut client = login(node, user, room);
+    let to = format!("{room}@conference.localhost");
+    client.send(entry(user, room, "").as_bytes());
+    client.read_until("<subject");
+    for (name, is_on) in [("membersonly", true), ("persistentroom", is_persistent)] {
+        let form = form(&format!("muc#roomconfig_{name}"), &is_on.to_string());
+        ask(&mut client, "set", &to, &format!("<query xmlns='{MUC}#owner'>{form}</query>"));
+    }
+    let item = |number| format!("<item affiliation='member' jid='{user}{number}@example.org'/>");
+    let items: String = (0..64).map(item).collect();
+    let last = format!("<item affiliation='member' jid='{user}64@localhost'/>");
+    ask(&mut client, "set", &to, &format!("<query xmlns='{MUC}#admin'>{items}{last}</query>"));
+    let body = format!("<body>of-{user}</body>");
+    client.send(format!("<message type='groupchat' to='{to}'>{body}</message>").as_bytes());
+    client.read_until(&body);
+    client
+}
+
+#[test]
+fn private_room_gets_neither_members_nor_messages_of_its_namesake() {
+    simulated!();
+    run_alone(async {
+        let (network, mut nodes) = split_cluster();
+        let mut rooms = Vec::new();
+        // both persistent, one, or none; several of each, so that either side has some home nodes
+        for number in 0..9 {
+            let room = format!("room{number}");
+            let ann = found(&nodes.list[number % 2], "ann", &room, number < 7);
+            let eve = found(&nodes.list[1 - number % 2], "eve", &room, number < 4);
+            rooms.push((room, ann, eve));
+        }
+        (0..2).for_each(|at| network.heal(at));
+        nodes.wait_until_all_agree();
+        ["ann64", "eve64"].iter().for_each(|user| nodes.account(user, "secret"));
+        for (room, _, eve) in &mut rooms[..7] {
+            wait_for("the first room stays", || shows(&nodes.list[0], room, "ann@ !eve@"));
+            let received = eve.read_until("type='unavailable'");
+            assert!(!received.contains("of-ann"), "{received}");
+        }
+        let check = |node: &Node, room: &str| {
+            let to = format!("{room}@conference.localhost");
+            let seen = ["ann64", "eve64"].map(|user| {
+                let mut client = login(node, user, room);
+                client.send(entry(user, room, "").as_bytes());
+                let received = ask(&mut client, "set", &to, "<query xmlns='urn:xmpp:mam:2'/>");
+                let words = ["of-ann", "of-eve", "<forwarded", "registration-required"];
+                Vec::from_iter(words.into_iter().filter(|word| received.contains(word))).join(" ")
+            });
+            let members = if seen[0].contains("of-ann") {
+                assert_eq!(seen, ["of-ann <forwarded", "registration-required"], "{room}");
+                "ann64@ !eve64@"
+            } else {
+                assert_eq!(seen, ["registration-required", "of-eve <forwarded"], "{room}");
+                "eve64@ !ann64@"
+            };
+            assert!(shows(node, room, members), "{room}");
+        };
+        rooms.iter().for_each(|(room, ..)| check(&nodes.list[0], room));
+        nodes.list[1].stop();
+        rooms[..7].iter().for_each(|(room, ..)| check(&nodes.list[0], room));
+    });
+}
+
+#[test]
+fn publication_on_the_other_side_does_not_open_a_pep_node() {
+    const PUBSUB: &str = "http://jabber.org/protocol/pubsub";
+    simulated!();
+    run_alone(async {
+        let (network, nodes) = split_cluster();
+        let mut devices = [0, 1].map(|at| login(&nodes.list[at], "ann", &at.to_string()));
+        let cases =
+            [("a", ["whitelist", "open"]), ("b", ["open", "whitelist"]), ("c", ["whitelist", ""])];
+        for (node, models) in cases {
+            for (device, model) in devices.iter_mut().zip(models) {
+                let item = format!("<item id='is-{model}'><x xmlns='urn:x'/></item>");
+                let mut request = format!("<publish node='{node}'>{item}</publish>");
+                if !model.is_empty() {
+                    let form = form("pubsub#access_model", model);
+                    request = format!("{request}<publish-options>{form}</publish-options>");
+                }
+                let request = format!("<pubsub xmlns='{PUBSUB}'>{request}</pubsub>");
+                let answer = ask(device, "set", "ann@localhost", &request);
+                assert!(!answer.contains("error"), "{answer}");
+            }
+        }
+        (0..2).for_each(|at| network.heal(at));
+        nodes.wait_until_all_agree();
+        for server in &nodes.list {
+            let mut eve = login(server, "eve", "phone");
+            for (node, _) in cases {
+                let request = format!("<pubsub xmlns='{PUBSUB}'><items node='{node}'/></pubsub>");
+                wait_for("the node has a whitelist", || {
+                    server
+                        .jabiru(&["pubsub", "show", "ann@localhost", node], "")
+                        .contains("whitelist")
+                });
+                let answer = ask(&mut eve, "get", "ann@localhost", &request);
+                assert!(answer.contains("type='error'"), "{answer}");
+            }
         }
     });
 }
