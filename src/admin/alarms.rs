@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use jabiru_cluster::proof::AdmissionVerdict;
+use jabiru_cluster::seeds::silent_seed_cure;
 use jabiru_util::compact::CompactSort;
 use jabiru_util::shell::shell_operand;
 use jabiru_util::warn;
@@ -173,7 +174,7 @@ pub(super) fn seed_alarms(report: &NodeReport) -> Vec<Alarm> {
     let name = &report.name;
     let alarm = |(seed, why): &(String, String)| {
         let words = format!("no node answers at {seed}, a seed of {name} ({why})");
-        Alarm::new(name, words, "start it, or correct `[cluster] seeds` there")
+        Alarm::new(name, words, format!("{} there", silent_seed_cure(why)))
     };
     report.silent_seeds.iter().map(alarm).collect()
 }

@@ -625,6 +625,12 @@ impl Cluster {
         registry.map(|registry| registry.addresses()).unwrap_or_default()
     }
 
+    /// The last addresses of the nodes that were removed from the cluster.
+    pub(super) fn removed_addresses(&self) -> Vec<SocketAddr> {
+        let registry = self.registry.get().and_then(Weak::upgrade);
+        registry.map(|registry| registry.removed_addresses()).unwrap_or_default()
+    }
+
     pub(super) fn update_from_gossip(self: &Arc<Self>, mut peers: Vec<GossipPeer>) {
         peers.retain(|peer| !self.is_removed(&peer.node.name));
         // otherwise such a node would become a member through a neighbour that has a link with it

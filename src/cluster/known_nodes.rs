@@ -19,6 +19,9 @@ pub trait KnownNodes: fmt::Debug + Send + Sync {
     /// cluster are left out.
     fn addresses(&self) -> Vec<(NodeName, SocketAddr)>;
 
+    /// The last addresses of the nodes that were removed from the cluster.
+    fn removed_addresses(&self) -> Vec<SocketAddr>;
+
     /// Records on disk that a removed node belongs to the cluster again.
     fn readmit<'a>(&'a self, name: &'a NodeName) -> NodeChange<'a>;
 }

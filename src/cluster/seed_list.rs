@@ -11,6 +11,17 @@ use tokio::sync::Notify;
 
 use crate::node::NodeName;
 
+/// The reason of a silent seed whose node has left for good.
+pub(super) const NODE_REMOVED: &str = "its node was removed from the cluster";
+
+/// What an operator does about a seed that is silent for this reason.
+pub fn silent_seed_cure(reason: &str) -> &'static str {
+    match reason {
+        NODE_REMOVED => "for the next start, name another node in `[cluster] seeds` or `--seed`",
+        _ => "start it, or correct `[cluster] seeds`",
+    }
+}
+
 /// Addresses where other nodes may run. The list contains addresses from the configuration,
 /// addresses that operators have added, and addresses of previously known nodes.
 #[derive(Debug, Default)]
@@ -83,7 +94,8 @@ impl Seeds {
                 warn!(
                     %seed,
                     reason = %found.reason,
-                    "no node answers at a seed: start it, or correct `[cluster] seeds`"
+                    "no node answers at a seed: {}",
+                    silent_seed_cure(&found.reason)
                 );
             }
             silent.insert(seed, SilentSeed { checks, ..found });

@@ -22,7 +22,8 @@ use crate::gossip::Gossip;
 use crate::handle::Cluster;
 use crate::node::NodeName;
 use crate::proof::{HandshakeError, HandshakeRequest};
-use crate::seed_list::{Seeds, SilentSeed};
+pub use crate::seed_list::silent_seed_cure;
+use crate::seed_list::{NODE_REMOVED, Seeds, SilentSeed};
 
 /// Pause between attempts to contact the seeds and known nodes while this node is the only member
 /// of the cluster. This is an unmeasured default.
@@ -224,10 +225,22 @@ async fn check_configured(
         match status {
             SeedStatus::Known => {}
             SeedStatus::Open => drop(open.insert(seed, Instant::now())),
-            SeedStatus::Silent(silent_seed) => silent.push((seed, silent_seed)),
+            SeedStatus::Silent(mut found) => {
+                if found.addresses.iter().any(|address| is_of_removed_node(cluster, *address)) {
+                    found.reason = NODE_REMOVED.into();
+                }
+                silent.push((seed, found));
+            }
         }
     }
     cluster.seeds.set_silent(silent);
+}
+
+fn is_of_removed_node(cluster: &Cluster, seed: SocketAddr) -> bool {
+    // a node on this host announces the host's address, also if the seed names loopback
+    let on_this_host = SocketAddr::new(cluster.address().ip(), seed.port());
+    let removed = cluster.removed_addresses();
+    removed.contains(&seed) || seed.ip().is_loopback() && removed.contains(&on_this_host)
 }
 
 /// Result of checking a seed.

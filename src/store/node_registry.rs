@@ -104,6 +104,12 @@ impl KnownNodes for NodeRegistry {
         others.filter_map(address).collect()
     }
 
+    fn removed_addresses(&self) -> Vec<SocketAddr> {
+        let rows = self.cached_rows();
+        let removed = rows.values().filter(|row| row.removed.is_some());
+        removed.filter_map(|row| row.address.parse().ok()).collect()
+    }
+
     fn readmit<'a>(&'a self, name: &'a NodeName) -> NodeChange<'a> {
         Box::pin(async { self.revoke_removal(name).await.map_err(|error| error.to_string()) })
     }
