@@ -46,11 +46,32 @@ pub(super) fn read_source(
         }
         return prosody_files::read(path, sink);
     }
-    match first_character(path).map_err(ImportFileError::file(path))? {
+    let first = first_character(path).map_err(ImportFileError::file(path))?;
+    if let Some(advice) = advice_for_configuration(path) {
+        return Err(ImportFileError::file(path)(io::Error::other(advice)));
+    }
+    match first {
         Some(b'<') => pie::read(path, sink),
         Some(b'[') => prosody_groups::read(path, sink),
         Some(_) => read_dump(path, options, sink),
         None => Err(ImportFileError::file(path)(io::Error::other("is empty"))),
+    }
+}
+
+/// What to do instead, if the file's name is that of a server's configuration.
+fn advice_for_configuration(path: &Path) -> Option<&'static str> {
+    let name = path.file_name()?.to_str()?.to_lowercase();
+    let mut endings = name.rsplit('.');
+    match endings.find(|ending| !["example", "bak", "orig", "old"].contains(ending))? {
+        "yml" | "yaml" => Some(
+            "this is a configuration, which `jabiru init FOLDER --from-ejabberd FILE` converts; \
+             accounts come from a SQL dump or from `ejabberdctl export2sql`",
+        ),
+        "lua" | "toml" => Some(
+            "this is a configuration; accounts come from a SQL dump, from an export (XEP-0227) or \
+             from the data folder of Prosody",
+        ),
+        _ => None,
     }
 }
 
