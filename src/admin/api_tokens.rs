@@ -67,6 +67,30 @@ const DOMAIN_PREFIX: &str = "domain=";
 /// scope, and so grants nothing.
 const LIMITED_PREFIX: &str = "limited=";
 
+/// The scopes that the help desk page needs. On the monitoring port, a token has no others.
+pub(super) const HELP_DESK_SCOPES: &[Scope] = &[
+    Scope::AccountsRead,
+    Scope::AccountsWrite,
+    Scope::SessionsRead,
+    Scope::SessionsWrite,
+    Scope::InvitationsRead,
+    Scope::InvitationsWrite,
+    Scope::RoomsRead,
+    Scope::GroupsRead,
+    Scope::ReportsRead,
+    Scope::ReportsWrite,
+    Scope::AnnouncementsRead,
+    Scope::AnnouncementsWrite,
+];
+
+/// A job for which a token gets all the scopes that it needs.
+#[derive(Clone, Copy, Serialize, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+enum TokenRole {
+    /// All that the help desk page does.
+    HelpDesk,
+}
+
 /// Stored form of a token. New fields are only ever added at the end.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct StoredApiToken {
@@ -169,8 +193,12 @@ struct NewToken {
     /// A name that says what the token is for.
     name: String,
     /// What the token allows; can be given several times.
-    #[arg(long = "scope", value_name = "SCOPE", required = true, value_enum)]
+    #[arg(long = "scope", value_name = "SCOPE", required_unless_present = "role", value_enum)]
     scopes: Vec<Scope>,
+    /// Give the token the scopes for this job, in addition to those of --scope.
+    #[arg(long, value_enum)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    role: Option<TokenRole>,
     /// Limit the token to the accounts and rooms of this domain; can be given several times.
     #[arg(long = "domain", value_name = "DOMAIN")]
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -182,7 +210,11 @@ struct NewToken {
 
 /// Creates a token, and returns the string that clients must send with their requests. This string
 /// cannot be retrieved later, because only a hash of the token's secret is stored.
-async fn add(admin: &Admin, NewToken { name, scopes, domains, life }: NewToken) -> ActionResult {
+async fn add(admin: &Admin, token: NewToken) -> ActionResult {
+    let NewToken { name, mut scopes, role, domains, life } = token;
+    if let Some(TokenRole::HelpDesk) = role {
+        scopes.extend(HELP_DESK_SCOPES);
+    }
     let scopes = stored_scopes(admin, scopes, &domains)?;
     if name.is_empty() || name.len() > NAME_BYTES_MAX {
         return Err(ActionError::argument(

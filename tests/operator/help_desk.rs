@@ -255,6 +255,23 @@ fn token_of_one_domain_announces_only_there() {
 }
 
 #[test]
+fn role_gives_a_token_the_scopes_of_the_help_desk() {
+    simulated!();
+    let (nodes, ports) = http_api::nodes(1, "");
+    let node = &nodes.list[0];
+    let add = ["api", "token", "add", "maria", "--role=help-desk", "--scope=blocks:read"];
+    let maria = node.jabiru(&add, "");
+    for path in "accounts sessions invitations rooms groups reports announcements blocks".split(' ')
+    {
+        check(ports[0], &format!("GET /{path}"), maria.trim(), None, 200);
+    }
+    let romeo = r#"{"account": "romeo@localhost", "password": "long enough"}"#;
+    check(ports[0], "POST /accounts", maria.trim(), Some(romeo), 201);
+    check(ports[0], "GET /accounts/romeo@localhost/messages", maria.trim(), None, 403);
+    assert_eq!(node.run(&add[..4], "").status.code(), Some(2), "a token needs a role or a scope");
+}
+
+#[test]
 fn help_desk_needs_a_token_and_has_only_its_scopes() {
     simulated!();
     let (nodes, ports) = http_api::nodes(1, "");

@@ -17,6 +17,7 @@ use hyper_util::service::TowerToHyperService;
 
 use crate::Admin;
 use crate::api::{self, PageScopes};
+use crate::api_tokens::HELP_DESK_SCOPES;
 use crate::page::document::{HEADERS, PageDocument};
 use crate::page_access::{self, PageAccess};
 
@@ -84,7 +85,7 @@ impl StatusPage {
                 Ok(admin) => {
                     let api =
                         self.desk_api.get_or_init(|| api::page_routes(admin, PageAccess::Token));
-                    request.extensions_mut().insert(PageScopes(desk::SCOPES));
+                    request.extensions_mut().insert(PageScopes(HELP_DESK_SCOPES));
                     answer_data(request, desk::PREFIX, api).await
                 }
                 Err(why) => api::not_started(&why),

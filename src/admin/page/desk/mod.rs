@@ -3,8 +3,6 @@
 
 use std::sync::LazyLock;
 
-use jabiru_features::operator::scope::Scope;
-
 use crate::page::document::PageDocument;
 
 /// The URL path of the page.
@@ -12,22 +10,6 @@ pub(super) const PATH: &str = "/desk";
 
 /// On the monitoring port, the start of the paths at which the page finds the API.
 pub(super) const PREFIX: &str = "/desk/";
-
-/// The scopes that the page needs. On the monitoring port, a token has no others.
-pub(super) const SCOPES: &[Scope] = &[
-    Scope::AccountsRead,
-    Scope::AccountsWrite,
-    Scope::SessionsRead,
-    Scope::SessionsWrite,
-    Scope::InvitationsRead,
-    Scope::InvitationsWrite,
-    Scope::RoomsRead,
-    Scope::GroupsRead,
-    Scope::ReportsRead,
-    Scope::ReportsWrite,
-    Scope::AnnouncementsRead,
-    Scope::AnnouncementsWrite,
-];
 
 /// The page on the monitoring port.
 pub(super) static FOR_MONITORING: LazyLock<PageDocument> = LazyLock::new(|| document("desk/"));
@@ -37,11 +19,7 @@ pub(super) static FOR_API: LazyLock<PageDocument> = LazyLock::new(|| document("a
 
 /// `api` is the URL of the API. It is relative, so that a proxy can add a prefix.
 fn document(api: &str) -> PageDocument {
-    let scopes = SCOPES.chunks(2).map(|pair| {
-        String::from_iter(pair.iter().map(|scope| format!(" --scope {}", scope.word())))
-    });
-    let scopes = Vec::from_iter(scopes).join(" \\\n ");
-    let html = include_str!("desk.html").replace("{api}", api).replace("{scopes}", &scopes);
+    let html = include_str!("desk.html").replace("{api}", api);
     let script = [
         include_str!("elements.js"),
         include_str!("api.js"),
