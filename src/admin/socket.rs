@@ -11,10 +11,11 @@ use jabiru_host::net::{UnixListener, UnixStream};
 use jabiru_store::restore::RestoreOptions;
 use jabiru_util::supervision::spawn;
 use jabiru_util::{debug, warn};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::time::timeout;
 
+use crate::action_log::{self, ActionRecord, DONE, Request};
 use crate::control_protocol::{
     ControlRequest, ControlResponse, LINE_BYTES_MAX, LINE_TOO_LONG, NO_SUCH_COMMAND, done, failed,
 };
@@ -172,6 +173,7 @@ async fn write_line(writing: &mut UnixStream, mut text: Vec<u8>) -> io::Result<(
 
 /// Carries out a command, and returns the response as JSON.
 async fn run(admin: &Arc<Admin>, request: ControlRequest, file: Option<File>) -> Vec<u8> {
+    let record = begin_record(&request);
     let response = match request {
         ControlRequest::Status => {
             ControlResponse::Status(Box::new(ClusterStatus::collect(admin).await))
@@ -217,17 +219,54 @@ async fn run(admin: &Arc<Admin>, request: ControlRequest, file: Option<File>) ->
         ControlRequest::Ctl { words } => ctl::run(admin, &words).await,
         ControlRequest::Action { name, input } => return run_action(admin, &name, input).await,
     };
+    match (record, &response) {
+        (Some(record), ControlResponse::Failed { message }) => {
+            record.finish(format!("failed: {message}"));
+        }
+        (Some(record), _) => record.finish(DONE),
+        (None, _) => {}
+    }
     serde_json::to_vec(&response).unwrap_or_default()
 }
 
+/// The record for the log, if the request moves data in or out, or changes the cluster.
+fn begin_record(request: &ControlRequest) -> Option<ActionRecord> {
+    let (name, object) = match request {
+        ControlRequest::Export { account, from: None } => ("export", json!({ "account": account })),
+        ControlRequest::Backup { file, .. } => ("backup", json!({ "file": file.to_str() })),
+        ControlRequest::Restore { file, accounts, .. } => {
+            ("restore", json!({ "file": file.to_str(), "account": accounts }))
+        }
+        ControlRequest::Import { parts, is_dry: false } => {
+            let accounts = Vec::from_iter(parts.iter().map(|part| &part.account));
+            ("import", json!({ "account": accounts }))
+        }
+        // the name of a file is part of its secret link
+        ControlRequest::ImportFile { is_dry: false, .. } => ("import-files", Value::Null),
+        ControlRequest::Join { seed } => ("join", json!({ "seed": seed })),
+        ControlRequest::Leave { node } => ("leave", json!({ "node": node })),
+        ControlRequest::Bootstrap => ("bootstrap", Value::Null),
+        ControlRequest::Drain { .. } => ("drain", Value::Null),
+        ControlRequest::Undrain => ("undrain", Value::Null),
+        _ => return None,
+    };
+    let mut record = ActionRecord::new(Request::Command(name.into()));
+    record.note_object(&object);
+    Some(record)
+}
+
 async fn run_action(admin: &Arc<Admin>, name: &str, input: Value) -> Vec<u8> {
-    let refusal = match crate::catalog().on_socket.get(name) {
-        Some(run) => match run(&admin.parts(), input).await {
-            Ok(response) => return response,
-            Err(ActionError::Input { message, .. }) => format!("{NO_SUCH_COMMAND}: {message}"),
-            Err(error) => error.to_string(),
-        },
-        None => NO_SUCH_COMMAND.into(),
+    let mut record = ActionRecord::new(Request::Command(name.into()));
+    record.note_object(&input);
+    let result = match crate::catalog().on_socket.get(name) {
+        Some(run) => run(&admin.parts(), input).await,
+        None => Err(ActionError::Missing(NO_SUCH_COMMAND.into())),
+    };
+    record.finish(result.as_ref().map_or_else(action_log::failure, |_| DONE.into()));
+    let refusal = match result {
+        Ok(response) => return response,
+        Err(ActionError::Input { message, .. }) => format!("{NO_SUCH_COMMAND}: {message}"),
+        Err(error) => error.to_string(),
     };
     serde_json::to_vec(&failed(refusal)).unwrap_or_default()
 }

@@ -14,7 +14,6 @@ use jabiru_features::operator::form::{self, FormValues};
 use jabiru_router::extension::{
     Answer, Extension, ExtensionInfo, IqAddressee, IqContext, IqResult,
 };
-use jabiru_util::info;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::Jid;
@@ -22,6 +21,7 @@ use jabiru_xmpp::kind::{IqType, Kind};
 use jabiru_xmpp::namespaces::{CLIENT, COMMANDS, DATA, DISCO_INFO, DISCO_ITEMS};
 use jabiru_xmpp::stanza::{ChildName, Stanza};
 
+use crate::action_log::{ActionRecord, DONE, Request};
 use crate::ad_hoc_commands::sessions::{AdHocSessionError, AdHocSessions};
 
 /// Answers ad-hoc commands.
@@ -69,9 +69,12 @@ impl Commands {
     ) -> IqResult {
         let domain = request.to.as_ref().map_or("", Jid::domain);
         let from = request.from.as_ref().map_or("", Jid::as_str);
-        if user.is_admin {
-            info!(jid = %from, command = command.node, "ad-hoc command of an administrator");
-        }
+        let record = user.is_admin.then(|| {
+            let request = Request::AdHoc { jid: from.to_owned(), command: command.node };
+            let mut record = ActionRecord::new(request);
+            record.note_object(&serde_json::json!(values));
+            record
+        });
         let (modules, archive, values) = (cx.modules, cx.archive, &values);
         let call = AdHocRequest { modules, archive, domain, user, values };
         let outcome = (command.run)(call).await.or_else(|error| match error {
@@ -80,6 +83,14 @@ impl Commands {
                 Ok(AdHocOutcome { note_type: NoteType::Error, ..AdHocOutcome::note(note) })
             }
         });
+        if let Some(record) = record {
+            // the note may have a secret link
+            record.finish(match outcome.as_ref().map(|outcome| outcome.note_type) {
+                Ok(NoteType::Info) => DONE,
+                Ok(NoteType::Warn) => "done in part",
+                Ok(NoteType::Error) | Err(_) => "failed",
+            });
+        }
         if let Ok(AdHocOutcome { next_values: Some(values), note, .. }) = &outcome {
             self.sessions.set_next_values(&id, values.clone(), Instant::now());
             let title = command.form.as_ref().map_or(command.name, |form| form.title);

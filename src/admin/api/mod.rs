@@ -16,17 +16,17 @@ use std::time::Instant;
 
 use axum::Router;
 use axum::extract::Request;
+use axum::http::StatusCode;
 use axum::http::header::{AUTHORIZATION, CONTENT_TYPE};
-use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use axum::routing::{MethodFilter, get, on};
 use jabiru_features::operator::function::NodeParts;
 use jabiru_features::operator::reach::Reach;
 use jabiru_features::operator::scope::Scope;
 use jabiru_net::network;
-use jabiru_util::info;
 
 use crate::Admin;
+use crate::action_log::{self, ActionRecord};
 use crate::api::config::Config;
 use crate::api::problem::Problem;
 use crate::api::rate_limiter::{ApiClientKey, ApiRateLimiter};
@@ -120,8 +120,12 @@ fn build_router(
         let state = Arc::clone(&state);
         let has_fields = Arc::new(LazyLock::new(move || openapi::has_fields(endpoint)));
         let handler = move |request: Request| async move {
-            let reach = authorize(&state, endpoint.scope, &request)?;
-            reach.scope(operation::run(&state.node, endpoint, **has_fields, request)).await
+            let (reach, mut record) = authorize(&state, endpoint.scope, &request)?;
+            let running = operation::run(&state.node, endpoint, **has_fields, request, &mut record);
+            let result = reach.scope(running).await;
+            let status = result.as_ref().map_or_else(|problem| problem.status, Response::status);
+            record.finish(status.to_string());
+            result
         };
         let method = MethodFilter::try_from(endpoint.method.clone()).expect("a standard method");
         routes = routes.route(&format!("{PREFIX}{}", endpoint.path), on(method, handler));
@@ -138,8 +142,12 @@ fn build_router(
 }
 
 /// Refuses a request if its client exceeds the rate limit, or if its token is missing, invalid or
-/// lacks `scope`. Returns the reach of the token.
-fn authorize(state: &ApiState, scope: Scope, request: &Request) -> Result<Reach, Problem> {
+/// lacks `scope`. Returns the reach of the token, and the record for the log.
+fn authorize(
+    state: &ApiState,
+    scope: Scope,
+    request: &Request,
+) -> Result<(Reach, ActionRecord), Problem> {
     let token = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
     let token = token.and_then(|value| value.split_once(' '));
     let token = token.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
@@ -189,13 +197,11 @@ fn authorize(state: &ApiState, scope: Scope, request: &Request) -> Result<Reach,
             }
         });
     }
-    // messages would flood the log
-    if ![Method::GET, Method::HEAD].contains(request.method()) && scope != Scope::MessagesSend {
-        let (method, path) = (request.method(), request.uri().path());
-        info!(token = %holder.id, %method, %path, "API request that changes data");
-    }
-    if scope == Scope::MessagesRead {
-        info!(token = %holder.id, path = %request.uri().path(), "API request that reads messages");
-    }
-    Ok(Reach::of_token(&state.admin.modules, holder.domains))
+    let record = ActionRecord::new(action_log::Request::Api {
+        token: holder.id,
+        method: request.method().clone(),
+        path: request.uri().path().to_owned(),
+        scope,
+    });
+    Ok((Reach::of_token(&state.admin.modules, holder.domains), record))
 }

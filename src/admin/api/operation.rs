@@ -16,6 +16,7 @@ use jabiru_features::operator::function::NodeParts;
 use jabiru_features::operator::reach::Reach;
 use tokio::time::timeout;
 
+use crate::action_log::ActionRecord;
 use crate::api::problem::Problem;
 
 /// Maximum size of a request body in bytes. No field is longer than a few thousand bytes.
@@ -32,6 +33,7 @@ pub(super) async fn run(
     endpoint: &Endpoint,
     has_fields: bool,
     request: Request,
+    record: &mut ActionRecord,
 ) -> Result<Response, Problem> {
     let (mut head, body) = request.into_parts();
     // a name that is not UTF-8 cannot be the name of anything that exists
@@ -53,7 +55,9 @@ pub(super) async fn run(
             return Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, message));
         }
         let late = |_| Problem::new(StatusCode::REQUEST_TIMEOUT, "the body did not arrive in time");
-        input.body = Some(timeout(BODY_TIME_MAX, read_body(body)).await.map_err(late)??);
+        let body = timeout(BODY_TIME_MAX, read_body(body)).await.map_err(late)??;
+        record.note_object(&serde_json::from_slice(&body).unwrap_or_default());
+        input.body = Some(body);
     } else if has_fields {
         head.uri.query().unwrap_or_default().clone_into(&mut input.query);
     }
