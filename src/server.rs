@@ -19,6 +19,7 @@ mod modules;
 pub mod operator_settings;
 mod ports;
 pub mod reload;
+mod resources;
 mod routing;
 mod saved_state;
 mod secret_changes;
@@ -36,7 +37,6 @@ use jabiru_accounts::sha1_accounts::Sha1Accounts;
 use jabiru_admin::Admin;
 use jabiru_cluster::driver::ClusterThread;
 use jabiru_cluster::handle::Cluster;
-use jabiru_cluster::node::ClusterNode;
 use jabiru_features::REGISTERED;
 use jabiru_host::fs;
 use jabiru_host::process::{Signal, SignalKind, signal};
@@ -44,7 +44,6 @@ use jabiru_net::tls::Certificates;
 use jabiru_router::extension::Extension;
 use jabiru_session_manager::sessions::SessionRegistry;
 use jabiru_store::database;
-use jabiru_store::engine::embedded::EmbeddedStore;
 use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::drain::ShutdownTrigger;
 use jabiru_util::metrics::Metric;
@@ -58,22 +57,18 @@ use crate::config::{Config, ConfigOrigin};
 use crate::server::admission::{AdmittedStartup, StartupContext};
 use crate::server::cluster_events::ProcessExitReason;
 use crate::server::credentials::{Credentials, NodeKeys};
-use crate::server::data_directory::{create_data_directory, next_node_id};
 use crate::server::domains::{DomainLayout, ServedDomains};
 use crate::server::errors::ServerStartError;
 use crate::server::member::Member;
 use crate::server::ports::{Handlers, OperatorPorts};
 use crate::server::reload::SetLogLevel;
+use crate::server::resources::Resources;
 use crate::server::routing::Routing;
 use crate::server::secret_changes::KnownSecrets;
-use crate::server::startup_checks::node_name;
 
 /// How often the TLS certificate files and the cookie file are checked for changes. The cookie file
 /// holds the secrets that all nodes of the cluster share.
 const CERTIFICATE_INTERVAL: Duration = Duration::from_secs(2);
-
-/// The file with the database of the durable tables, in the data directory.
-const STORE_FILE: &str = "store.redb";
 
 /// A running node, with the modules that are needed to reload its configuration and to stop it.
 pub struct Node {
@@ -121,14 +116,10 @@ impl Node {
         let secrets = KnownSecrets::read(&config);
         let extensions = jabiru_features::all(&config.xep, &config.node_archive());
         describe_metrics(&extensions);
-        let Credentials { keys, component_secrets, auth_services, of_features } =
-            Credentials::read(&mut config)?;
+        let Resources { credentials, store, me, listeners, ports } =
+            Resources::acquire(&mut config, &metrics).await?;
+        let Credentials { keys, component_secrets, auth_services, of_features } = credentials;
         let NodeKeys { keyring, certificates } = &keys;
-        let (store, me) = open_data_directory(&config)?;
-
-        // bind all ports first: if one is taken, the node must not start and join the cluster
-        let listeners = listeners::bind(&config)?;
-        let ports = OperatorPorts::bind(&config, &metrics).await?;
         let OperatorPorts { control, health, machine, .. } = &ports;
 
         // join the cluster
@@ -184,6 +175,11 @@ impl Node {
             mesh,
             hang_up,
         }))
+    }
+
+    /// The name of the node.
+    pub fn name(&self) -> &str {
+        self.cluster.me().name.as_str()
     }
 
     /// Runs until the server has to stop, and then shuts it down. While running, it reloads the
@@ -243,16 +239,6 @@ fn describe_metrics(extensions: &[Box<dyn Extension>]) {
     REGISTERED.iter().flat_map(|feature| feature.metrics).for_each(Metric::describe);
     jabiru_store::metrics::ROWS_SEARCHED.describe();
     database::metrics::ALL.iter().for_each(Metric::describe);
-}
-
-/// Opens the store, and gives this run of the node its id.
-fn open_data_directory(config: &Config) -> Result<(EmbeddedStore, ClusterNode), ServerStartError> {
-    let data_dir = &config.server.data_dir;
-    create_data_directory(data_dir)?;
-    let store = EmbeddedStore::open(&data_dir.join(STORE_FILE))?;
-    let me = ClusterNode { id: next_node_id(data_dir)?, name: node_name(config)? };
-    info!(node = %me.name, id = %me.id, version = env!("CARGO_PKG_VERSION"), "starting");
-    Ok((store, me))
 }
 
 fn domain_names(domains: &[Domain]) -> BTreeSet<Box<str>> {

@@ -2,6 +2,7 @@
 //! numbers of accounts and sessions, and certificates.
 
 use jabiru_features::operator::catalog::Catalog;
+use jabiru_features::operator::command::{ActionName, Printed};
 use jabiru_features::operator::scope::Scope;
 use jabiru_features::operator::{ActionError, ActionResult, NoInput, done, parse_limit};
 use jabiru_router::extension::Modules;
@@ -16,6 +17,12 @@ use crate::membership::{self, MergedEvent};
 use crate::report::ClusterStatus;
 use crate::session_history::SessionHistory;
 
+/// Begins the drain of any node, and does not wait for its deadline.
+pub const DRAIN_NODE: ActionName<DrainQuery, DrainResult> = ActionName::new("node-drain");
+
+/// Ends the drain of any node.
+pub const UNDRAIN_NODE: ActionName<OfNode, DrainResult> = ActionName::new("node-undrain");
+
 pub(super) fn declare(catalog: &mut Catalog) {
     catalog.subject("cluster");
     catalog
@@ -29,7 +36,7 @@ pub(super) fn declare(catalog: &mut Catalog) {
         .summary("Shows what happened to the nodes, and why.")
         .status(200, "the newest events");
     catalog
-        .action(drain)
+        .action(drain).on_socket(DRAIN_NODE)
         .http("drain_node", "PUT /nodes/{node}/drain", Scope::ClusterWrite)
         .with_query()
         .summary("Drains a node: sends new clients to other nodes. The response does not wait until the clients have left.")
@@ -38,6 +45,7 @@ pub(super) fn declare(catalog: &mut Catalog) {
         .status(409, "the node starts or stops at the moment");
     catalog
         .action(undrain)
+        .on_socket(UNDRAIN_NODE)
         .http("undrain_node", "DELETE /nodes/{node}/drain", Scope::ClusterWrite)
         .summary("Ends the drain of a node: it accepts new clients again.")
         .status(200, "the node serves, also if it did not drain")
@@ -91,21 +99,27 @@ async fn events(admin: &Admin, EventQuery { limit }: EventQuery) -> ActionResult
 }
 
 /// Query parameters of a drain.
-#[derive(Deserialize, ToSchema)]
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct DrainQuery {
+pub struct DrainQuery {
     /// The name of the node.
-    node: String,
+    pub node: String,
     /// Seconds until the node tells its remaining clients to reconnect. If this parameter is
     /// omitted, they stay connected.
     #[schema(minimum = 0, maximum = 604800)]
-    deadline_seconds: Option<u64>,
+    pub deadline_seconds: Option<u64>,
 }
 
 /// Result of starting or stopping the draining of a node, as a text for operators.
-#[derive(Serialize, ToSchema)]
-struct DrainResult {
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct DrainResult {
     detail: String,
+}
+
+impl Printed for DrainResult {
+    fn text(&self) -> String {
+        self.detail.clone()
+    }
 }
 
 async fn drain(admin: &Admin, query: DrainQuery) -> ActionResult<DrainResult> {
@@ -118,10 +132,11 @@ async fn drain(admin: &Admin, query: DrainQuery) -> ActionResult<DrainResult> {
     Ok(DrainResult { detail })
 }
 
-#[derive(Deserialize, ToSchema)]
-struct OfNode {
+/// The input of an action that needs only a node.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct OfNode {
     /// The name of the node.
-    node: String,
+    pub node: String,
 }
 
 async fn undrain(admin: &Admin, OfNode { node }: OfNode) -> ActionResult<DrainResult> {

@@ -54,7 +54,7 @@ pub struct ClusterStatus {
     pub from: String,
     /// The nodes that run.
     pub nodes: Vec<NodeStatus>,
-    /// Summary in one line.
+    /// Summary of the nodes that run, in one line. It does not cover those in `gone`.
     pub verdict: String,
     /// Whether the cluster is healthy. True if all nodes run, none is stuck at startup, their
     /// reports show no cluster-wide fault, no certificate has expired, and the database, the bucket
@@ -176,6 +176,16 @@ impl ClusterStatus {
         }
         join_all(comparisons).await;
         Self::from_reports(own, &received, admin)
+    }
+
+    /// Whether any node takes new clients without draining.
+    pub fn has_serving_node(&self) -> bool {
+        self.nodes.iter().any(|node| node.state == "serving")
+    }
+
+    /// Whether the drain of a node is complete: it has no clients, and new ones go elsewhere.
+    pub fn is_drained(&self, node: &NodeStatus) -> bool {
+        node.state == "draining" && node.sessions == Some(0) && self.has_serving_node()
     }
 
     fn from_reports(own: &NodeReport, received: &[ReceivedReport], admin: &Admin) -> Self {

@@ -12,20 +12,11 @@ const JSON: &str = "json";
 
 /// The order in which `--help` lists the subcommands of a command, where they come from several
 /// modules. Others follow them.
-const HELP_ORDER: [(&str, &str); 2] = [
-    (
-        "",
-        "serve check init cookie cert status top sessions domains user invite kick backup restore \
-         store import import-files export ban unban block unblock reports roster group room purge offline \
-         vcard send message announce announcements components component s2s api ctl nodes events join bootstrap leave \
-         ready drain undrain stop reload acme completions man",
-    ),
-    (
-        "user",
-        "add remove password reset-link status list requests count show accept refuse check reset-identity \
+const HELP_ORDER: [(&str, &str); 1] = [(
+    "user",
+    "add remove password reset-link status list requests count show accept refuse check reset-identity \
          presence login-token upload-slot",
-    ),
-];
+)];
 
 /// Adds the declared commands below `parent`, the command with these words.
 pub(super) fn add_commands(mut parent: clap::Command, words: &str) -> clap::Command {

@@ -52,7 +52,7 @@ fn read_domain(text: &str) -> Result<Domain, String> {
     Domain::parse(text.trim()).map_err(|error| error.to_string())
 }
 
-fn read_seed(text: &str) -> Result<String, String> {
+pub(super) fn read_seed(text: &str) -> Result<String, String> {
     let with_port = || seeds::parse_seed(&format!("{}:{CLUSTER_PORT}", text.trim()));
     seeds::parse_seed(text).or_else(|_| with_port()).map_err(|error| error.to_string())
 }

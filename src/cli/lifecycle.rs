@@ -4,12 +4,16 @@ use std::io::{self, Read, Write};
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use jabiru_admin::cluster_actions::{DRAIN_NODE, DrainQuery, OfNode, UNDRAIN_NODE};
 use jabiru_admin::cluster_reload::RELOAD_ALL;
 use jabiru_admin::control_client::{
     LONG_REQUEST_TIME_MAX, SocketArgs, print_response, send_request, send_request_within,
 };
-use jabiru_admin::control_protocol::{ControlRequest, ControlResponse, NO_SUCH_COMMAND};
+use jabiru_admin::control_protocol::{
+    ControlRequest, ControlResponse, NO_SUCH_COMMAND, done, failed,
+};
 use jabiru_features::operator::NoInput;
+use jabiru_features::operator::command::{CommandResult, Printed};
 use jabiru_host::net::blocking::TcpStream;
 use jabiru_util::units::Span;
 
@@ -30,11 +34,29 @@ const READY_BYTES_MAX: u64 = 64 << 10;
 /// Interval at which the command checks whether the process of the stopped node has ended.
 const END_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
+/// Interval at which the command checks whether a node that it has named is drained.
+const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How long after the deadline that node may keep its sessions without losing one, before the
+/// command fails. This is an unmeasured default.
+const DRAIN_STALL_MAX: Duration = Duration::from_secs(60);
+
+/// Arguments of `jabiru undrain`.
+#[derive(Debug, Args)]
+pub struct UndrainArgs {
+    #[command(flatten)]
+    socket: SocketArgs,
+    /// The name of the node. Default: the node that this command connects to.
+    node: Option<String>,
+}
+
 /// Arguments of `jabiru drain`.
 #[derive(Debug, Args)]
 pub struct DrainArgs {
     #[command(flatten)]
     socket: SocketArgs,
+    /// The name of the node. Default: the node that this command connects to.
+    node: Option<String>,
     /// After this time (10m, 30s), tell the remaining clients to reconnect to other nodes. The
     /// command returns when none is left; if it is interrupted, the drain continues. Without a
     /// deadline the command returns at once, and connected clients stay.
@@ -104,23 +126,71 @@ pub fn drain(args: &DrainArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit 
     if let Some(time_max) = args.wait_for_copies {
         wait_for_copies(&args.socket, &load, time_max);
     }
-    let wait = args.deadline.map_or(Duration::ZERO, Span::get);
-    let request = ControlRequest::Drain { deadline: args.deadline };
-    let drained = send_request_within(
-        &args.socket,
-        &load,
-        &request,
-        LONG_REQUEST_TIME_MAX.saturating_add(wait),
-    );
+    let drained = match &args.node {
+        Some(node) => drain_by_name(args, node, &load),
+        None => {
+            let wait = args.deadline.map_or(Duration::ZERO, Span::get);
+            let request = ControlRequest::Drain { deadline: args.deadline };
+            let time_max = LONG_REQUEST_TIME_MAX.saturating_add(wait);
+            send_request_within(&args.socket, &load, &request, time_max)
+        }
+    };
     if let Some(time_max) = args.wait_for_copies.filter(|_| drained.is_ok()) {
         wait_for_spools(&args.socket, &load, time_max.get().saturating_sub(begun.elapsed()));
     }
     drained.map_or_else(|exit| exit, print_response)
 }
 
+/// Drains any node. A call between nodes cannot last until a deadline, so this follows the status.
+fn drain_by_name(
+    args: &DrainArgs,
+    name: &str,
+    load: LoadConfig<'_>,
+) -> CommandResult<ControlResponse> {
+    let deadline_seconds = args.deadline.map(|deadline| deadline.get().as_secs());
+    let query = DrainQuery { node: name.to_owned(), deadline_seconds };
+    let begun = args.socket.terminal(load).call(DRAIN_NODE, &query)?;
+    let Some(deadline) = args.deadline else { return Ok(done(begun.text())) };
+    let due = Instant::now() + deadline.get();
+    let mut fewest = u64::MAX;
+    let mut last_progress = due;
+    loop {
+        let status = match send_request(&args.socket, load, &ControlRequest::Status)? {
+            ControlResponse::Status(status) => status,
+            other => return Ok(other),
+        };
+        let node = status.nodes.iter().find(|node| node.node == name);
+        let Some(node) = node.filter(|node| ["draining", "silent"].contains(&&*node.state)) else {
+            let state = node.map_or("gone", |node| &node.state);
+            return Ok(failed(format!("{name} no longer drains: it is {state}")));
+        };
+        if status.is_drained(node) {
+            return Ok(done(format!("{name} is drained: 0 left")));
+        }
+        if Instant::now() >= due && !status.has_serving_node() {
+            return Ok(failed(format!("{name} drains, but no other node serves")));
+        }
+        if let Some(sessions) = node.sessions.filter(|sessions| *sessions < fewest) {
+            fewest = sessions;
+            last_progress = due.max(Instant::now());
+        }
+        if last_progress.elapsed() > DRAIN_STALL_MAX {
+            return Ok(failed(format!(
+                "{name} is not drained after the deadline: see `jabiru status`"
+            )));
+        }
+        std::thread::sleep(DRAIN_CHECK_INTERVAL);
+    }
+}
+
 /// Ends the drain of the node, so that it accepts new clients again.
-pub fn undrain(args: &SocketArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit {
-    send_request(args, &load, &ControlRequest::Undrain).map_or_else(|exit| exit, print_response)
+pub fn undrain(args: &UndrainArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit {
+    if let Some(node) = args.node.clone() {
+        let shown = args.socket.terminal(&load).show(UNDRAIN_NODE, &OfNode { node }, false);
+        return shown.err().unwrap_or(Exit::Done);
+    }
+    send_request(&args.socket, &load, &ControlRequest::Undrain)
+        .map_or_else(|exit| exit, print_response)
 }
 
 /// Arguments of `jabiru reload`.

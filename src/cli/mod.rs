@@ -14,6 +14,7 @@ mod declared;
 #[cfg(test)]
 mod documentation;
 pub mod export;
+mod help;
 pub mod init;
 pub mod keys;
 pub mod lifecycle;
@@ -25,37 +26,32 @@ pub mod node;
 pub mod purge;
 mod safe_to_stop;
 pub mod send;
+mod serve;
 pub mod table;
 pub mod top;
 
+use std::cell::Cell;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::LazyLock;
-use std::time::Duration;
 
+use clap::error::ErrorKind;
 use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use jabiru_admin::control_client::{LoadSocket, NamesSocket, SocketArgs};
-use jabiru_admin::http;
 use jabiru_features::operator::command::CommandResult;
 pub use jabiru_features::operator::command::Exit;
 use jabiru_host::fs;
 use jabiru_host::process;
 pub use jabiru_import as import;
 use jabiru_util::error_chain::error_chain;
-use jabiru_util::supervision::spawn_critical;
 use parking_lot::Mutex;
-use tracing::{Dispatch, Level};
-use tracing_subscriber::EnvFilter;
-use tracing_subscriber::layer::SubscriberExt;
-use tracing_subscriber::reload::Handle;
-use tracing_subscriber::util::SubscriberInitExt;
+use tracing::Level;
 
-use crate::cli::log_filter::log_filter;
-use crate::cli::log_limiter::LogLimitLayer;
-use crate::cli::log_output::{LogOutput, SingleLineFields, level_prefix};
-use crate::config::{Config, ConfigOrigin, LogFormat};
+use crate::cli::log_output::level_prefix;
+use crate::config::instance::Instance;
+use crate::config::source::ConfigError;
+use crate::config::{Config, ConfigOrigin, NO_DOMAIN};
 use crate::server;
-use crate::server::reload::SetLogLevel;
 
 /// Function that loads the configuration. Commands call it only if they need the configuration.
 pub type LoadConfig<'a> = LoadSocket<'a, Config>;
@@ -68,9 +64,6 @@ impl NamesSocket for Config {
 
 /// If `--config` names no configuration file, the first of these that exists is used.
 const CONFIG_FILES: [&str; 2] = ["jabiru.toml", "/etc/jabiru/jabiru.toml"];
-
-/// How long the exiting process waits for threads that are still reading or writing files.
-const THREADS_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Help texts are hard to read if they are wider.
 const HELP_COLUMNS_MAX: usize = 100;
@@ -95,6 +88,8 @@ struct ConfigArgs {
     /// environment variables.
     #[arg(long = "set", global = true, value_name = "SECTION.KEY=VALUE")]
     set: Vec<String>,
+    #[command(flatten)]
+    instance: Instance,
 }
 
 // The commands that are no declared actions: they work without a node, are about its life, or read
@@ -102,7 +97,7 @@ struct ConfigArgs {
 #[derive(Debug, Subcommand)]
 enum CliCommand {
     /// Run a node with this configuration. The process ends when the node stops.
-    Serve,
+    Serve(serve::ServeArgs),
     /// Check the configuration and all files that it names, or check the connection to another
     /// server.
     Check(check::CheckArgs),
@@ -162,7 +157,7 @@ enum CliCommand {
     /// deadline. A restart ends the drain.
     Drain(lifecycle::DrainArgs),
     /// Cancel the drain: accept new clients again.
-    Undrain(SocketArgs),
+    Undrain(lifecycle::UndrainArgs),
     /// Stop the node without losing messages, and wait until its process has ended.
     Stop(SocketArgs),
     /// Reload the configuration of the running node, and show what has changed and what needs a
@@ -181,8 +176,13 @@ enum CliCommand {
 }
 
 /// The whole command line: the commands of this module, and the declared ones.
-fn command_line() -> clap::Command {
+fn all_commands() -> clap::Command {
     declared::add_commands(Cli::command(), "")
+}
+
+/// The same, as `--help` presents it.
+fn command_line() -> clap::Command {
+    help::arrange(all_commands())
 }
 
 /// Runs the command line of this process.
@@ -221,14 +221,23 @@ fn parse_arguments() -> Result<ArgMatches, clap::Error> {
 fn parse_and_run() -> Result<Exit, clap::Error> {
     let matches = parse_arguments()?;
     let origin = config_origin(&ConfigArgs::from_arg_matches(&matches)?);
-    let load = || load_config(&origin);
+    if origin.instance != Instance::default() {
+        check_instance_applies(&matches)?;
+    }
+    // a command may ask several times, and the errors are printed once
+    let failure = Cell::new(None);
+    let load = || match failure.get() {
+        Some(exit) => Err(exit),
+        None => load_config(&origin).inspect_err(|exit| failure.set(Some(*exit))),
+    };
     let exit = |result: CommandResult| result.err().unwrap_or(Exit::Done);
     if let Some(result) = declared::run(&matches, &load) {
         return Ok(exit(result));
     }
     Ok(match CliCommand::from_arg_matches(&matches)? {
-        CliCommand::Serve => {
-            load().map_or_else(|exit| exit, |config| serve(config, origin.clone()))
+        CliCommand::Serve(args) => {
+            let origin = args.add_to(origin.clone());
+            load_config(&origin).map_or_else(|exit| exit, |config| serve::serve(config, origin))
         }
         CliCommand::Check(args) => load().map_or_else(
             |exit| exit,
@@ -273,7 +282,7 @@ fn parse_and_run() -> Result<Exit, clap::Error> {
             Exit::Done
         }
         CliCommand::Man { folder } => {
-            let mut command = command_line().disable_help_subcommand(true);
+            let mut command = all_commands().disable_help_subcommand(true);
             command.build();
             match fs::create_dir_all(&folder).and_then(|()| write_manual(&command, &folder)) {
                 Ok(()) => Exit::Done,
@@ -286,6 +295,19 @@ fn parse_and_run() -> Result<Exit, clap::Error> {
     })
 }
 
+/// Refuses `--port-offset` and `--data-dir` where they would have no effect.
+fn check_instance_applies(matches: &ArgMatches) -> Result<(), clap::Error> {
+    let obstacle = match matches.subcommand() {
+        Some((name @ ("init" | "cookie" | "cert" | "completions" | "man"), _)) => name,
+        Some((_, below)) if matches!(below.try_get_one::<PathBuf>("socket"), Ok(Some(_))) => {
+            "--socket or JABIRU_SOCKET"
+        }
+        _ => return Ok(()),
+    };
+    let message = format!("--port-offset and --data-dir cannot be used with {obstacle}\n");
+    Err(clap::Error::raw(ErrorKind::ArgumentConflict, message))
+}
+
 /// Returns the configuration files and `--set` flags given on the command line. If there is no
 /// `--config`, the first existing file in [`CONFIG_FILES`] is used.
 fn config_origin(cli: &ConfigArgs) -> ConfigOrigin {
@@ -293,18 +315,28 @@ fn config_origin(cli: &ConfigArgs) -> ConfigOrigin {
     if files.is_empty() {
         files.extend(CONFIG_FILES.iter().map(PathBuf::from).find(|file| fs::exists(file)));
     }
-    ConfigOrigin { files, flags: cli.set.clone() }
+    ConfigOrigin { files, flags: cli.set.clone(), instance: cli.instance.clone() }
 }
 
 fn load_config(origin: &ConfigOrigin) -> Result<Config, Exit> {
     origin.load().map_err(|errors| {
         // if systemd has started this process, these lines go to the journal
         let level = level_prefix(Level::ERROR);
-        for error in errors {
-            eprintln!("{level}{error}");
+        let lacks_domains = |error: &ConfigError| {
+            error.key.as_deref() == Some("server.domains") && error.message == NO_DOMAIN
+        };
+        // without any configuration, the other errors are only consequences
+        if !origin.files.is_empty() || !errors.iter().any(lacks_domains) {
+            for error in errors {
+                eprintln!("{level}{error}");
+            }
         }
         if origin.files.is_empty() {
-            eprintln!("{level}no configuration file found: name one with `--config FILE`");
+            eprintln!(
+                "{level}jabiru: no configuration file found at {}: `jabiru init` writes one, and \
+                 `--config FILE` names another",
+                CONFIG_FILES.join(" or ")
+            );
         }
         Exit::Usage
     })
@@ -344,75 +376,6 @@ fn check_config(config: &Config) -> Exit {
             Exit::Usage
         }
     }
-}
-
-/// Starts logging, and uses `level` as the log filter. The returned function replaces the filter
-/// while the process runs.
-fn start_log(level: &str, format: LogFormat, limiter: LogLimitLayer) -> SetLogLevel {
-    let log = tracing_subscriber::fmt()
-        .with_env_filter(log_filter(level).unwrap_or_default())
-        .with_writer(LogOutput)
-        .with_ansi(process::stderr().is_terminal());
-    fn change<S: 'static>(handle: Handle<EnvFilter, S>) -> SetLogLevel {
-        Box::new(move |level| {
-            let filter = log_filter(level).map_err(|error| error.to_string())?;
-            handle.reload(filter).map_err(|error| error.to_string())
-        })
-    }
-    match format {
-        LogFormat::Text => {
-            let log = log.fmt_fields(SingleLineFields).with_filter_reloading();
-            let handle = log.reload_handle();
-            process::set_global(Dispatch::new(log.finish().with(limiter)), Dispatch::init);
-            change(handle)
-        }
-        LogFormat::Json => {
-            let log = log.json().with_filter_reloading();
-            let handle = log.reload_handle();
-            process::set_global(Dispatch::new(log.finish().with(limiter)), Dispatch::init);
-            change(handle)
-        }
-    }
-}
-
-fn serve(config: Config, origin: ConfigOrigin) -> Exit {
-    let log_limiter = LogLimitLayer::default();
-    let set_log_level = start_log(&config.log.level, config.log.format, log_limiter.clone());
-    for note in config.warnings() {
-        tracing::warn!("{note}");
-    }
-    jabiru_util::supervision::log_panics();
-    // each session is an open file; raise the soft limit to the hard one
-    match process::raise_open_files_max() {
-        Ok(files) => tracing::info!(files, "open files allowed"),
-        Err(error) => tracing::warn!(%error, "cannot raise the limit of open files"),
-    }
-    let metrics = match http::install_metrics_recorder() {
-        Ok(metrics) => metrics,
-        Err(error) => return report_failure(&error),
-    };
-    let runtime = match jabiru_host::runtime::multi_thread().build() {
-        Ok(runtime) => runtime,
-        Err(error) => return report_failure(&error),
-    };
-    let result = runtime.block_on(async {
-        spawn_critical("log", log_limiter.run());
-        match server::Node::start(config, origin, metrics, set_log_level).await? {
-            Some(node) => node.run().await,
-            None => Ok(()),
-        }
-    });
-    // a thread that waits for a disk must not keep the process alive
-    runtime.shutdown_timeout(THREADS_TIME_MAX);
-    match result {
-        Ok(()) => Exit::Done,
-        Err(error) => report_failure(&error),
-    }
-}
-
-fn report_failure(error: &dyn std::error::Error) -> Exit {
-    eprintln!("{}jabiru: {}", level_prefix(Level::ERROR), error_chain(error));
-    Exit::Failed
 }
 
 /// Writes the manual pages of a command and of those below it.

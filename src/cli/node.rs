@@ -36,7 +36,7 @@ const STANDARD_OUTPUT: &str = "/dev/stdout/-";
 const STATUS_COLUMNS: &str = "\
 Columns:
   NODE        the name of the node; * is the one that answers
-  STATE       joining, serving, draining or leaving; silent: the node does not answer;
+  STATE       joining, serving, draining, drained or leaving; silent: the node does not answer;
               gone: the node does not run, or cannot be reached
   ADDRESS     its address for other nodes
   VERSION     the version of its program

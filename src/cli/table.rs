@@ -32,7 +32,7 @@ pub fn status(status: &ClusterStatus) -> String {
         "LAG",
     ];
     let mut rows = vec![head.map(str::to_owned).to_vec()];
-    rows.extend(status.nodes.iter().map(|node| status_row(node, &status.from)));
+    rows.extend(status.nodes.iter().map(|node| status_row(node, status)));
     // the column for late changes is shown only if there are any
     if status.nodes.iter().any(|node| node.durable_late > 0) {
         let late = status.nodes.iter().map(|node| node.durable_late.to_string());
@@ -44,7 +44,7 @@ pub fn status(status: &ClusterStatus) -> String {
         let rest = std::iter::repeat_n("-".to_owned(), head.len() - cells.len());
         rows.push(cells.into_iter().chain(rest).collect());
     }
-    let verdict = std::iter::once(status.verdict.clone());
+    let verdict = std::iter::once(summary(status));
     // the verdict contains the faults without their cures, so each cure follows once
     let cures = status.alarms.iter().filter(|alarm| status.verdict.contains(&alarm.words));
     let cures = cures.filter(|alarm| !alarm.cure.is_empty());
@@ -54,6 +54,18 @@ pub fn status(status: &ClusterStatus) -> String {
     let lines = verdict.chain(cures).chain(status.gone.iter().map(gone_node)).chain(certificates);
     let lines = lines.chain(acme_certificates(&status.acme)).chain(notes(status));
     format!("{}\n{}", format_columns(&rows), join_lines(lines))
+}
+
+/// The verdict on the running nodes, unless others are gone: their agreement must not read as health.
+fn summary(status: &ClusterStatus) -> String {
+    if status.gone.is_empty() {
+        return status.verdict.clone();
+    }
+    let running = status.nodes.len();
+    let all = running + status.gone.len();
+    let gone = status.gone.iter().map(|gone| format!("{} is gone", gone.node));
+    let faults = status.verdict.split_once(": ").map(|(_, faults)| faults.to_owned());
+    format!("{running} of {all} nodes: {}", Vec::from_iter(gone.chain(faults)).join("; "))
 }
 
 /// Returns one line for each entry of `status.notes`. If `status.alarms` has advice for the
@@ -105,13 +117,13 @@ fn gone_node(gone: &GoneNode) -> String {
     )
 }
 
-fn status_row(node: &NodeStatus, from: &str) -> Vec<String> {
+fn status_row(node: &NodeStatus, status: &ClusterStatus) -> Vec<String> {
     let number = |number: Option<u64>| number.map_or("-".into(), |number| number.to_string());
     let millis = |number: Option<u64>| number.map_or("-".into(), |number| format!("{number} ms"));
-    let here = if node.node == from { "*" } else { "" };
+    let here = if node.node == status.from { "*" } else { "" };
     vec![
         format!("{}{here}", node.node),
-        node_state(node),
+        if status.is_drained(node) { "drained".into() } else { node_state(node) },
         node.address.clone(),
         node.version.clone(),
         node.uptime.map_or("-".into(), |seconds| format_duration(Duration::from_secs(seconds))),

@@ -156,7 +156,10 @@ pub fn start(
 }
 
 /// Binds TCP and UDP to the same port.
-fn bind(address: SocketAddr) -> Result<(UdpSocket, StdListener), ClusterStartError> {
+///
+/// # Errors
+/// [`ClusterStartError::Bind`].
+pub fn bind(address: SocketAddr) -> Result<(UdpSocket, StdListener), ClusterStartError> {
     let bind_error = |protocol| move |source| ClusterStartError::Bind { address, protocol, source };
     let tcp = StdListener::bind(address).map_err(bind_error("TCP"))?;
     let port = tcp.local_addr().map_err(bind_error("TCP"))?.port();

@@ -1,5 +1,4 @@
-//! Finds listeners that are configured with the same port, which would prevent the node from
-//! starting.
+//! The listeners of a configuration: their list, their offset, and ports that two of them share.
 
 use std::net::SocketAddr;
 
@@ -7,54 +6,71 @@ use jabiru_net::listen_address::overlap;
 
 use crate::config::Config;
 
-/// Returns the addresses of all TCP listeners that this configuration opens, each with the
-/// configuration key that sets it.
-fn configured_listeners(config: &Config) -> Vec<(&'static str, SocketAddr)> {
-    let (c2s, web, admin) = (&config.c2s, &config.c2s.websocket, &config.admin);
-    let (s2s, component) = (&config.s2s, &config.component);
-    let mut keys = vec![
-        ("cluster.listen", std::slice::from_ref(&config.cluster.listen)),
-        ("c2s.listen", &c2s.listen),
-        ("c2s.direct_tls_listen", &c2s.direct_tls_listen),
-        ("c2s.proxy_protocol.listen", &c2s.proxy_protocol.listen),
-        ("c2s.proxy_protocol.direct_tls_listen", &c2s.proxy_protocol.direct_tls_listen),
-        ("c2s.websocket.listen", &web.listen),
-        ("c2s.websocket.proxy_protocol_listen", &web.proxy_protocol_listen),
-        ("c2s.websocket.plain_listen", &web.plain_listen),
-        ("admin.http_listen", &admin.http_listen),
-        ("acme.listen", config.acme.listen_addresses()),
-    ];
-    if config.has_federation() {
-        keys.extend([
-            ("s2s.listen", &s2s.listen[..]),
-            ("s2s.direct_tls_listen", &s2s.direct_tls_listen),
-            ("s2s.proxy_protocol.listen", &s2s.proxy_protocol.listen),
-            ("s2s.proxy_protocol.direct_tls_listen", &s2s.proxy_protocol.direct_tls_listen),
-        ]);
-    }
-    if config.api.enabled {
-        keys.extend([
-            ("api.listen", &config.api.listen[..]),
-            ("api.tls_listen", &config.api.tls_listen),
-        ]);
-    }
-    if component.has_components() {
-        let proxy_protocol = &component.proxy_protocol;
-        keys.extend([
-            ("component.listen", &component.listen[..]),
-            ("component.direct_tls_listen", &component.direct_tls_listen),
-            ("component.proxy_protocol.listen", &proxy_protocol.listen),
-            ("component.proxy_protocol.direct_tls_listen", &proxy_protocol.direct_tls_listen),
-        ]);
-    }
-    let one_for_each_address = |(key, addresses): (&'static str, &[SocketAddr])| {
-        addresses.iter().map(move |address| (key, *address)).collect::<Vec<_>>()
+/// The keys that are lists of addresses, each with its value as `$borrow` returns it.
+macro_rules! address_lists {
+    ($config:ident.$borrow:ident) => {
+        address_lists!($config.$borrow:
+            c2s.listen, c2s.direct_tls_listen,
+            c2s.proxy_protocol.listen, c2s.proxy_protocol.direct_tls_listen,
+            c2s.websocket.listen, c2s.websocket.proxy_protocol_listen, c2s.websocket.plain_listen,
+            admin.http_listen, acme.listen,
+            s2s.listen, s2s.direct_tls_listen,
+            s2s.proxy_protocol.listen, s2s.proxy_protocol.direct_tls_listen,
+            api.listen, api.tls_listen,
+            component.listen, component.direct_tls_listen,
+            component.proxy_protocol.listen, component.proxy_protocol.direct_tls_listen
+        )
     };
-    keys.into_iter().flat_map(one_for_each_address).collect()
+    ($config:ident.$borrow:ident: $($section:ident $(.$field:ident)+),+) => {
+        [$((
+            concat!(stringify!($section) $(, ".", stringify!($field))+),
+            $config.$section$(.$field)+.$borrow(),
+        )),+]
+    };
+}
+
+impl Config {
+    /// The addresses of all TCP listeners that the node opens, each with the key that sets it. The
+    /// first is the one for other nodes.
+    pub fn listeners(&self) -> Vec<(&'static str, SocketAddr)> {
+        let mut listeners = vec![("cluster.listen", self.cluster.listen)];
+        for (key, addresses) in address_lists!(self.as_slice) {
+            let is_open = match key.split('.').next() {
+                Some("acme") => !self.acme.listen_addresses().is_empty(),
+                Some("s2s") => self.has_federation(),
+                Some("api") => self.api.enabled,
+                Some("component") => self.component.has_components(),
+                _ => true,
+            };
+            if is_open {
+                listeners.extend(addresses.iter().map(|address| (key, *address)));
+            }
+        }
+        listeners
+    }
+}
+
+/// Adds `offset` to all ports but 0. Returns a fault for each port that would be too high.
+pub(super) fn shift_ports(config: &mut Config, offset: u16) -> Vec<(&'static str, String)> {
+    let of_cluster = [
+        ("cluster.listen", std::slice::from_mut(&mut config.cluster.listen)),
+        ("cluster.advertise", config.cluster.advertise.as_mut_slice()),
+    ];
+    let mut faults = Vec::new();
+    for (key, addresses) in of_cluster.into_iter().chain(address_lists!(config.as_mut_slice)) {
+        for address in addresses.iter_mut().filter(|address| address.port() != 0) {
+            let port = address.port();
+            match port.checked_add(offset) {
+                Some(shifted) => address.set_port(shifted),
+                None => faults.push((key, format!("port {port} plus {offset} is above 65535"))),
+            }
+        }
+    }
+    faults
 }
 
 pub(super) fn faults(config: &Config) -> Vec<(&'static str, String)> {
-    let listeners = configured_listeners(config);
+    let listeners = config.listeners();
     let mut faults = Vec::new();
     for (index, (key, address)) in listeners.iter().enumerate() {
         let earlier = listeners.iter().take(index).find(|(_, other)| overlap(*address, *other));

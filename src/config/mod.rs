@@ -9,6 +9,7 @@ mod components;
 pub mod difference;
 pub mod domains;
 mod features;
+pub mod instance;
 mod listeners;
 mod muc_domains;
 mod pubsub_domains;
@@ -43,6 +44,9 @@ use crate::config::source::{
 /// the section `c2s`.
 const VARIABLE_PREFIX: &str = "JABIRU_";
 const VARIABLE_DIVIDER: &str = "__";
+
+/// The message of the error for a configuration without domains.
+pub(crate) const NO_DOMAIN: &str = "at least one domain must be served";
 
 /// The configuration of a node, with all sections.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -120,6 +124,8 @@ pub struct ConfigOrigin {
     pub files: Vec<PathBuf>,
     /// The flags (`section.key=value`).
     pub flags: Vec<String>,
+    /// The offset and the data directory, which apply last.
+    pub instance: instance::Instance,
 }
 
 impl ConfigOrigin {
@@ -129,7 +135,9 @@ impl ConfigOrigin {
     /// # Errors
     /// As [`Config::load`].
     pub fn load(&self) -> Result<Config, Vec<ConfigError>> {
-        let config = Config::load(&self.files, process::vars(), &self.flags)?;
+        let mut config = Config::load(&self.files, process::vars(), &self.flags)?;
+        let names_socket = self.flags.iter().any(|flag| flag.starts_with("admin.socket="));
+        self.instance.apply(&mut config, names_socket)?;
         let components = config.component.domains.values();
         child_process::hide_variables(components.filter_map(|one| one.secret_env.clone()));
         Ok(config)
@@ -224,8 +232,8 @@ impl Config {
     /// of the last file.
     ///
     /// # Errors
-    /// If a value has the wrong syntax or type, returns only the first such error. Otherwise
-    /// returns an error for each value that is not allowed.
+    /// One for each unknown key and each value of the wrong type. If there are none, one for each
+    /// value that is not allowed.
     pub fn load(
         files: &[PathBuf],
         environment: impl IntoIterator<Item = (String, String)>,
@@ -233,11 +241,12 @@ impl Config {
     ) -> Result<Self, Vec<ConfigError>> {
         let mut keys = toml::Table::new();
         let mut sources = Vec::new();
+        let mut errors = Vec::new();
         for file in files {
-            let source = read_file(file).map_err(|error| vec![error])?;
-            let table = parse(&source).map_err(|error| vec![error])?;
-            merge(&mut keys, table);
-            sources.push(source);
+            match read_file(file) {
+                Ok(source) => sources.push(source),
+                Err(error) => errors.push(error),
+            }
         }
         let variables = environment.into_iter().filter_map(|(name, value)| {
             let key = name.strip_prefix(VARIABLE_PREFIX)?;
@@ -251,10 +260,16 @@ impl Config {
         });
         for (source_name, key, value) in variables.chain(flags) {
             let text = key_as_toml(&key, &value);
-            let source = ConfigSourceText { name: source_name, text, is_file: false };
-            let table = parse(&source).map_err(|error| vec![error])?;
-            merge(&mut keys, table);
-            sources.push(source);
+            sources.push(ConfigSourceText { name: source_name, text, is_file: false });
+        }
+        for source in &sources {
+            match parse(source) {
+                Ok(table) => merge(&mut keys, table),
+                Err(mistakes) => errors.extend(mistakes),
+            }
+        }
+        if !errors.is_empty() {
+            return Err(errors);
         }
         let mut config = Self::from_text(&keys.to_string()).map_err(|error| {
             vec![ConfigError {
@@ -368,7 +383,7 @@ impl Config {
     fn faults(&self) -> impl Iterator<Item = (&'static str, String)> + use<> {
         let mut faults = Vec::new();
         if self.server.domains.is_empty() {
-            faults.push(("server.domains", "at least one domain must be served".into()));
+            faults.push(("server.domains", NO_DOMAIN.into()));
         }
         for domain in &self.server.domains {
             if Domain::parse(domain).is_err() {

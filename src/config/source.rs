@@ -5,13 +5,18 @@ use std::fmt;
 use std::path::Path;
 
 use jabiru_host::fs;
+use jabiru_util::compact::CompactSort;
 use jabiru_util::units::utf8;
 use jabiru_xmpp::jid::Domain;
 use serde::Deserialize;
-use toml::de::{DeTable, Deserializer};
+use toml::de::{DeTable, DeValue, Deserializer};
 
 use crate::config::Config;
 use crate::config::reader::ReadError;
+
+/// Maximum number of mistakes that are named for one source, which is read again for each. This is
+/// an unmeasured default.
+const MISTAKES_MAX: usize = 50;
 
 /// An error in the configuration, with its position.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -78,7 +83,7 @@ pub(super) fn read_file(file: &Path) -> Result<ConfigSourceText, ConfigError> {
 
 /// Parses one source into a table, and checks its keys and the types of its values. Each source is
 /// checked before the sources are merged, so that an error can name the source and the line.
-pub(super) fn parse(source: &ConfigSourceText) -> Result<toml::Table, ConfigError> {
+pub(super) fn parse(source: &ConfigSourceText) -> Result<toml::Table, Vec<ConfigError>> {
     let to_config_error = |error: Box<ReadError>| {
         let ReadError { message, offset } = *error;
         let line = offset.and_then(|offset| source.line_at(offset));
@@ -86,14 +91,45 @@ pub(super) fn parse(source: &ConfigSourceText) -> Result<toml::Table, ConfigErro
         let message = message.trim_end().replace('\n', "; ");
         ConfigError { source_name: source.name.clone(), line, key, message }
     };
-    read_checked(&source.text).map_err(to_config_error)
+    let syntax_error = |error: toml::de::Error| vec![to_config_error(error.into())];
+    let mut document = DeTable::parse(&source.text).map_err(syntax_error)?;
+    let table =
+        toml::Table::deserialize(Deserializer::from(document.clone())).map_err(syntax_error)?;
+    let mut errors = Vec::new();
+    // serde stops at the first mistake, so each one is taken out to find the next
+    while errors.len() < MISTAKES_MAX
+        && let Err(error) = Config::from_document(document.clone())
+    {
+        let offset = error.offset;
+        // a required key may be missing only because it was taken out
+        if errors.is_empty() || !error.message.starts_with("missing field") {
+            errors.push(to_config_error(error));
+        }
+        if !offset.is_some_and(|offset| remove_key_at(document.get_mut(), offset)) {
+            break;
+        }
+    }
+    errors.compact_sort_by(|one, other| one.line.cmp(&other.line));
+    if errors.is_empty() { Ok(table) } else { Err(errors) }
 }
 
-fn read_checked(text: &str) -> Result<toml::Table, Box<ReadError>> {
-    let document = DeTable::parse(text)?;
-    let table = toml::Table::deserialize(Deserializer::from(document.clone()))?;
-    Config::from_document(document)?;
-    Ok(table)
+/// Removes the innermost key whose name or value is at `offset`. Returns whether there is one.
+fn remove_key_at(table: &mut DeTable<'_>, offset: usize) -> bool {
+    fn remove_within(value: &mut DeValue<'_>, offset: usize) -> bool {
+        match value {
+            DeValue::Table(table) => remove_key_at(table, offset),
+            DeValue::Array(all) => all.iter_mut().any(|one| remove_within(one.get_mut(), offset)),
+            _ => false,
+        }
+    }
+    if table.iter_mut().any(|(_, value)| remove_within(value.get_mut(), offset)) {
+        return true;
+    }
+    let found = table
+        .iter()
+        .find(|(key, value)| key.span().contains(&offset) || value.span().contains(&offset));
+    let key = found.map(|(key, _)| key.clone());
+    key.is_some_and(|key| table.remove(&key).is_some())
 }
 
 /// Formats a key and its value as a line of TOML. A value that is not valid TOML becomes a string.

@@ -3,21 +3,33 @@
 
 use std::path::PathBuf;
 
-use jabiru_cluster::cookie::CookieError;
+use jabiru_cluster::cookie::{COOKIE_VARIABLE, CookieError};
 use jabiru_cluster::driver;
 use jabiru_cluster::node::NodeNameError;
 use jabiru_cluster::proof::AdmissionVerdict;
+use jabiru_host::process;
 
 use crate::server::cluster_events;
 
 /// An error that prevents the server from starting or forces it to stop.
 #[derive(Debug, thiserror::Error)]
 pub enum ServerStartError {
+    /// All that keeps the node from starting, a line for each problem.
+    #[error("{}", .0.join("; "))]
+    Problems(Vec<String>),
+    /// A running node answers at the control socket.
+    #[error(
+        "admin.socket: a node runs at {0} already; with `--name b --port-offset 100`, a second one gets its own ports, data directory and socket"
+    )]
+    SocketInUse(PathBuf),
+    /// The control socket cannot be bound.
+    #[error("admin.socket: cannot listen on {0}")]
+    Socket(PathBuf, #[source] std::io::Error),
     /// There is no valid cookie, the secret that all nodes of the cluster share.
-    #[error(transparent)]
+    #[error("{}", cookie_key())]
     Cookie(#[from] CookieError),
     /// A certificate cannot be used.
-    #[error(transparent)]
+    #[error("tls")]
     Tls(#[from] jabiru_net::pem::TlsError),
     /// A file named in the `[acme]` section cannot be used.
     #[error("{0}")]
@@ -39,12 +51,12 @@ pub enum ServerStartError {
     ClientAuthorities(#[from] jabiru_c2s::client_certificates::ClientAuthoritiesError),
     /// The DNS resolver for finding other servers cannot be set up: the system has no DNS servers
     /// configured, or the file in `[s2s_manager] dane_anchors` cannot be read.
-    #[error("cannot set up the DNS resolver for other servers")]
+    #[error("s2s_manager: cannot set up the DNS resolver for other servers")]
     Resolver(#[source] hickory_resolver::net::NetError),
-    /// A port for HTTP, or the control socket, cannot be bound.
+    /// A port for HTTP cannot be bound.
     #[error("cannot listen on {address}")]
     Bind {
-        /// The address of the port, or the path of the control socket.
+        /// The address of the port.
         address: String,
         /// The error that the operating system has returned.
         source: std::io::Error,
@@ -53,16 +65,16 @@ pub enum ServerStartError {
     #[error(transparent)]
     Cluster(#[from] driver::ClusterStartError),
     /// The database cannot be opened.
-    #[error(transparent)]
+    #[error("server.data_dir")]
     Store(#[from] jabiru_store::engine::embedded::StoreOpenError),
     /// The durable tables, the replicated data on this node's disk, cannot be read.
     #[error(transparent)]
     Durable(#[from] jabiru_store::DurableError),
     /// The database of `[database]` cannot be used.
-    #[error("cannot use the database")]
+    #[error("database: cannot use the database")]
     Database(#[from] jabiru_store::database::DatabaseError),
     /// The data directory cannot be used.
-    #[error("cannot use the data directory {path}")]
+    #[error("server.data_dir: cannot use the data directory {path}")]
     DataDirectory {
         /// The path of the data directory.
         path: PathBuf,
@@ -70,7 +82,7 @@ pub enum ServerStartError {
         source: std::io::Error,
     },
     /// The host name is not a valid node name.
-    #[error("the host name is not a valid node name; set `[cluster] name`")]
+    #[error("cluster.name: it is not set, and the host name is not a valid node name")]
     NodeName(#[source] NodeNameError),
     /// Another node refuses to let this node into the cluster.
     #[error("{by} does not admit this node: {verdict}{}", advice(*verdict))]
@@ -103,12 +115,17 @@ pub enum ServerStartError {
     Signal(#[source] std::io::Error),
 }
 
+/// The setting from which the cookie comes.
+fn cookie_key() -> &'static str {
+    if process::var(COOKIE_VARIABLE).is_ok() { COOKIE_VARIABLE } else { "cluster.cookie_file" }
+}
+
 /// Returns advice for the operator when another node refuses to let this node into the cluster. The
 /// text is appended to the error message. It is empty if there is no advice for `verdict`.
 fn advice(verdict: AdmissionVerdict) -> &'static str {
     match verdict {
         AdmissionVerdict::NameTaken => {
-            "; `[cluster] name` gives this node another name, and if its data directory is a copy, it needs an empty one"
+            "; `--name` or `[cluster] name` gives this node another name, and if its data directory is a copy, it needs an empty one"
         }
         AdmissionVerdict::Admitted
         | AdmissionVerdict::Removed

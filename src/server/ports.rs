@@ -1,5 +1,6 @@
 //! The ports of a node: they are bound before it joins the cluster, and served when it is complete.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use jabiru_admin::http::{self, ProcessHealth};
@@ -7,7 +8,7 @@ use jabiru_admin::machine::MachineMonitor;
 use jabiru_admin::{Admin, socket};
 use jabiru_c2s::listener::C2sListener;
 use jabiru_component::ComponentListener;
-use jabiru_host::net::{TcpListener, UnixListener};
+use jabiru_host::net::{TcpListener, UnixListener, UnixStream};
 use jabiru_net::tls::Certificates;
 use jabiru_s2s::S2sListener;
 use jabiru_util::drain::{self, ShutdownTrigger};
@@ -29,21 +30,26 @@ pub(super) struct OperatorPorts {
 }
 
 impl OperatorPorts {
-    /// Binds the ports. Those for monitoring answer at once.
+    /// Binds the ports. Those for monitoring answer at once. After an error, none is bound.
     pub(super) async fn bind(
         config: &Config,
         metrics: &PrometheusHandle,
     ) -> Result<Self, ServerStartError> {
-        let control = socket::bind(&config.admin.socket)
-            .map_err(|source| bind_error(config.admin.socket.display(), source))?;
         let api = operator_settings::bind_api(config)?;
         let challenge_ports = acme_certificates::bind_challenge_ports(config)?;
+        let mut monitoring = Vec::new();
+        for address in &config.admin.http_listen {
+            let failed = |source| ServerStartError::Bind { address: address.to_string(), source };
+            monitoring.push(TcpListener::bind(address).await.map_err(failed)?);
+        }
+        let path = &config.admin.socket;
+        check_socket_is_free(path).await?;
+        let control =
+            socket::bind(path).map_err(|source| ServerStartError::Socket(path.clone(), source))?;
         let machine = Arc::new(MachineMonitor::new(config.server.data_dir.clone()));
         let health = Arc::new(ProcessHealth::new(Arc::clone(&machine), config.admin.page));
         spawn_critical("metrics", http::run_metrics_upkeep(metrics.clone()));
-        for address in &config.admin.http_listen {
-            let listener =
-                TcpListener::bind(address).await.map_err(|source| bind_error(address, source))?;
+        for listener in monitoring {
             spawn_critical("HTTP", http::serve(Arc::clone(&health), metrics.clone(), listener));
         }
         Ok(Self { control, api, challenge_ports, machine, health })
@@ -86,6 +92,10 @@ impl Handlers {
     }
 }
 
-fn bind_error(address: impl ToString, source: std::io::Error) -> ServerStartError {
-    ServerStartError::Bind { address: address.to_string(), source }
+/// A new socket replaces the file, which would leave a running node without its commands.
+pub(super) async fn check_socket_is_free(path: &Path) -> Result<(), ServerStartError> {
+    match UnixStream::connect(path).await {
+        Ok(_) => Err(ServerStartError::SocketInUse(path.to_owned())),
+        Err(_) => Ok(()),
+    }
 }

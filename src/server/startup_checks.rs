@@ -18,6 +18,7 @@ use jabiru_features::REGISTERED;
 use jabiru_host::process;
 use jabiru_net::peer_certificate::Roots;
 use jabiru_net::secret_file::{SecretFile, parse_secrets};
+use jabiru_net::tls::Certificates;
 use jabiru_s2s::manager;
 use jabiru_s2s::manager::resolver::S2sResolver;
 use jabiru_session_manager::node_drain::ClientEndpoint;
@@ -36,17 +37,32 @@ pub fn check(config: &Config) -> Result<(), Vec<ServerStartError>> {
     let mut errors = Vec::new();
     errors.extend(read_keyring(config).err().map(ServerStartError::from));
     errors.extend(node_name(config).err());
-    errors.extend(read_component_secrets(config).err());
+    errors.extend(component_secrets(config).filter_map(Result::err));
     errors.extend(feature_errors(config));
     errors.extend(check_data_directory(&config.server.data_dir).err());
-    errors.extend(acme_certificates::read_certificates(config).err().map(ServerStartError::from));
+    errors.extend(certificate_errors(config));
     #[cfg(feature = "acme")]
     errors.extend(acme::check(&config.acme).err().map(ServerStartError::Acme));
     let services = AuthServices::new(&config.auth, &config.domains());
     errors.extend(services.err().map(ServerStartError::from));
+    errors.extend(trust_errors(config));
+    if errors.is_empty() { Ok(()) } else { Err(errors) }
+}
+
+/// An error for each `[[tls]]` that cannot be used.
+fn certificate_errors(config: &Config) -> Vec<ServerStartError> {
+    let Err(first) = acme_certificates::read_certificates(config) else { return Vec::new() };
+    let read = |files| Certificates::read_with_acme(vec![files], None).err();
+    let errors = Vec::from_iter(config.tls.iter().cloned().filter_map(read).map(Into::into));
+    if errors.is_empty() { vec![first.into()] } else { errors }
+}
+
+/// What is wrong with the files of trusted authorities and DNS keys.
+pub(super) fn trust_errors(config: &Config) -> Vec<ServerStartError> {
+    let mut errors = Vec::new();
     let authorities = ClientAuthorities::read(&config.c2s.client_certificate_authorities);
     errors.extend(authorities.err().map(ServerStartError::from));
-    if config.has_federation() {
+    if config.has_federation() && !config.s2s_manager.roots.as_os_str().is_empty() {
         errors.extend(Roots::read(&config.s2s_manager.roots).err().map(ServerStartError::from));
     }
     // only with DANE does the resolver read a file that the configuration names
@@ -57,7 +73,7 @@ pub fn check(config: &Config) -> Result<(), Vec<ServerStartError>> {
         });
         errors.extend(resolver.err().map(ServerStartError::Resolver));
     }
-    if errors.is_empty() { Ok(()) } else { Err(errors) }
+    errors
 }
 
 /// What would keep features from starting.
@@ -89,8 +105,13 @@ pub fn describe_acme_certificates(config: &Config) -> Vec<String> {
 pub(super) fn read_component_secrets(
     config: &Config,
 ) -> Result<BTreeMap<Domain, Vec<ComponentSecret>>, ServerStartError> {
-    let mut secrets_by_domain = BTreeMap::new();
-    for (domain, component) in &config.component.domains {
+    component_secrets(config).collect()
+}
+
+fn component_secrets(
+    config: &Config,
+) -> impl Iterator<Item = Result<(Domain, Vec<ComponentSecret>), ServerStartError>> {
+    config.component.domains.iter().map(|(domain, component)| {
         let to_error = |what: String| ServerStartError::Secret { domain: domain.to_string(), what };
         let text = match (&component.secret, &component.secret_file, &component.secret_env) {
             (Some(secret), _, _) => secret.0.clone(),
@@ -98,8 +119,7 @@ pub(super) fn read_component_secrets(
                 let file = SecretFile::open(path).map_err(|error| {
                     to_error(format!("cannot be read from {}: {error}", path.display()))
                 })?;
-                secrets_by_domain.insert(domain.clone(), vec![ComponentSecret::File(file)]);
-                continue;
+                return Ok((domain.clone(), vec![ComponentSecret::File(file)]));
             }
             (_, _, Some(name)) => process::var(name)
                 .map_err(|_| to_error(format!("is not in the environment as {name}")))?,
@@ -110,9 +130,8 @@ pub(super) fn read_component_secrets(
         if secrets.is_empty() {
             return Err(to_error("is empty".into()));
         }
-        secrets_by_domain.insert(domain.clone(), secrets);
-    }
-    Ok(secrets_by_domain)
+        Ok((domain.clone(), secrets))
+    })
 }
 
 /// Returns the public address and WebSocket URL at which clients can reach this particular node.

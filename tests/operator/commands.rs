@@ -26,6 +26,39 @@ fn invalid_commands_are_explained() {
 }
 
 #[test]
+fn help_groups_commands_by_task_and_shows_one_of_near_twins() {
+    simulated!();
+    let lists = |help: &str, name: &str| help.contains(&format!("\n  {name} "));
+    let help = succeed(&["--help"], "");
+    for (heading, name) in [("Set up:", "serve"), ("Accounts:", "user"), ("Data:", "backup")] {
+        let group = help.split("\n\n").find(|group| group.starts_with(heading));
+        assert!(group.is_some_and(|group| lists(group, name)), "{heading} {help}");
+    }
+    assert!(!help.contains("Other:"), "a command has no group: {help}");
+    assert!(lists(&succeed(&["message", "--help"], ""), "send"));
+    for (above, name) in [(&[][..], "send"), (&["room"], "send"), (&["s2s"], "block")] {
+        assert!(!lists(&succeed(&[above, &["--help"]].concat(), ""), name), "{above:?} {name}");
+        check(&[above, &[name, "--help"]].concat(), 0, "See also: jabiru ");
+    }
+}
+
+#[test]
+fn import_of_a_configuration_names_the_right_command() {
+    simulated!();
+    let nodes = Nodes::start(1);
+    let socket = format!("--socket={}", nodes.list[0].socket());
+    for (name, text, advice) in [
+        ("ejabberd.yml", "hosts:\n  - localhost\n", "--from-ejabberd"),
+        ("ejabberd.yml.example", "hosts:\n  - localhost\n", "--from-ejabberd"),
+        ("prosody.cfg.lua", "VirtualHost 'localhost'\n", "this is a configuration"),
+    ] {
+        let file = nodes.folder.path().join(name);
+        fs::write(&file, text).expect("writable");
+        check(&["import", &socket, file.to_str().expect("text")], 1, advice);
+    }
+}
+
+#[test]
 fn check_reads_the_configuration_and_its_files() {
     simulated!();
     let nodes = Nodes::prepare(1, "");

@@ -108,9 +108,47 @@ fn assert_counts(output: &str, expected: &[(&str, usize)]) {
 fn readme_starts_breaks_and_mends_a_cluster() {
     let Some(machine) = Machine::new() else { return };
     machine.link("scripts", ROOT);
-    let commands = blocks(&page("README.md"), "sh").concat();
+    let commands = blocks(&section("README.md", "Try it"), "sh").concat();
     let output = machine.run(&format!("export JABIRU_PROGRAM={JABIRU:?}\n{commands}"));
     assert_counts(&output, &[("3 nodes, all agree", 3), ("node b was killed", 1)]);
+}
+
+#[test]
+fn readme_makes_a_cluster_of_three_processes_behind_a_balancer() {
+    let Some(machine) = Machine::new() else { return };
+    machine.link("config", ROOT);
+    let text = section("README.md", "Three processes");
+    let [init, servers, commands] = blocks(&text, "sh")[..] else { panic!("three blocks") };
+    let in_terminal = |(at, line)| format!("({line}\n) > {at}.out 2> {at}.log &\n");
+    let servers = String::from_iter(servers.lines().enumerate().map(in_terminal));
+    let output = machine.run(&format!(
+        "PATH=$PATH:/usr/sbin\n{init}{servers}
+         agrees() {{ jabiru status --port-offset $1 | grep '3 nodes, all agree'; }}
+         for n in 0 100 200; do await jabiru ready --port-offset $n; done
+         for n in 0 100 200; do await agrees $n; done
+         {{ {commands} }} <<< secret
+         jabiru reload --port-offset 200
+         jabiru stop
+         await openssl s_client -connect 127.0.0.1:6222 -starttls xmpp -xmpphost localhost \\
+             -CAfile tls/ca.pem -verify_return_error
+         await openssl s_client -connect 127.0.0.1:6223 -CAfile tls/ca.pem -verify_return_error
+         echo has $(jabiru user list --data-dir data-200)
+         cat *.out"
+    ));
+    for text in [
+        "\na* ",
+        "\nb* ",
+        "has romeo@localhost",
+        "nothing has changed",
+        "node c has started",
+        "[::]:5222 ",
+        "[::]:5322 ",
+        "0.0.0.0:4569 ",
+        "data-100/control.sock",
+    ] {
+        assert_counts(&output, &[(text, 1)]);
+    }
+    assert_counts(&output, &[("3 nodes, all agree", 2)]);
 }
 
 #[test]

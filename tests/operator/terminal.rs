@@ -146,11 +146,14 @@ fn check_warns_of_minutes_that_may_be_meant_as_months() {
 fn every_command_for_a_node_takes_its_socket() {
     let without_node = ["serve", "check", "init", "cookie", "cert", "completions", "man", "help"];
     let help = succeed(&["--help"], "");
-    let lines = help.lines().skip_while(|line| *line != "Commands:").skip(1);
-    let lines = lines.take_while(|line| !line.is_empty()).filter(|line| !line.starts_with("   "));
+    let lines = help.lines().skip_while(|line| !line.starts_with("Usage:")).skip(1);
+    let lines = lines.take_while(|line| *line != "Options:");
+    let lines = lines.filter(|line| line.starts_with("  ") && !line.starts_with("   "));
     let commands: Vec<&str> = lines.filter_map(|line| line.split_whitespace().next()).collect();
     assert!(commands.len() > 30, "{help}");
-    for command in commands.into_iter().filter(|command| !without_node.contains(command)) {
+    for command in
+        commands.into_iter().chain(["send"]).filter(|command| !without_node.contains(command))
+    {
         let help = succeed(&[command, "--help"], "");
         assert!(help.contains("--socket <FILE>") && help.contains("JABIRU_SOCKET"), "{command}");
     }
