@@ -197,16 +197,11 @@ impl Config {
     /// server, and `all` lists all `[[auth]]` sections. A section with an empty `domains` list
     /// applies to every served domain that no other section names.
     pub fn domains<'a>(&self, served: &'a [Domain], all: &[Self]) -> Vec<&'a Domain> {
-        let names = |section: &Self, domain: &Domain| {
-            section.domains.iter().any(|name| Domain::parse(name).as_ref() == Ok(domain))
-        };
-        let served = served.iter();
-        match self.domains.is_empty() {
-            true => {
-                served.filter(|domain| !all.iter().any(|section| names(section, domain))).collect()
-            }
-            false => served.filter(|domain| names(self, domain)).collect(),
-        }
+        let is_default = self.domains.is_empty();
+        let sections = if is_default { all } else { std::slice::from_ref(self) };
+        let names = sections.iter().flat_map(|section| &section.domains);
+        let named = BTreeSet::from_iter(names.filter_map(|name| Domain::parse(name).ok()));
+        served.iter().filter(|domain| named.contains(*domain) != is_default).collect()
     }
 
     /// Returns the file paths in this section, except those in a program's `command`. They are
