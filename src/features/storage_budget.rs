@@ -37,7 +37,9 @@ pub(crate) const FEATURE: Feature = Feature {
         let durable = &router.modules.durable;
         durable.start_budgets(move |address| budget_of(&*modules.upgrade()?, address), holdings_of);
     },
-    domain_keys: domain_keys!("storage", Config: account_bytes_max, exempt, without_offline_store),
+    domain_keys: domain_keys!(
+        "storage", Config: account_bytes_max, exempt, without_offline_store, never_purged
+    ),
     publish: |settings| settings.publish_section::<Config>(),
     ..Feature::NONE
 };

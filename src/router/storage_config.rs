@@ -14,6 +14,8 @@ pub struct Config {
     pub exempt: Vec<BareJid>,
     /// Accounts and domains for which no messages wait while they have no session.
     pub without_offline_store: Vec<BareJid>,
+    /// Accounts and domains that are not deleted for being unused.
+    pub never_purged: Vec<BareJid>,
 }
 
 impl Default for Config {
@@ -23,6 +25,7 @@ impl Default for Config {
             account_bytes_max: Size::kibibytes(512 << 10),
             exempt: Vec::new(),
             without_offline_store: Vec::new(),
+            never_purged: Vec::new(),
         }
     }
 }

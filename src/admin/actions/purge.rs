@@ -135,11 +135,13 @@ pub async fn purge_accounts(
     Ok(purged)
 }
 
-/// Whether the configuration names the account as an administrator, or as one that receives messages
-/// without logging in.
+/// Whether the configuration names the account as an administrator, as one to keep, or as one that
+/// receives messages without logging in.
 fn is_spared(modules: &Modules, account: &str) -> bool {
     let storage = modules.per_domain::<StorageConfig>().of_address(account);
+    let domain = account.split_once('@').map_or(account, |(_, domain)| domain);
     modules.administrators.all.contains(account)
+        || storage.never_purged.iter().any(|named| [account, domain].contains(&named.as_str()))
         || storage.without_offline_store.iter().any(|named| named.as_str() == account)
 }
 
