@@ -13,10 +13,14 @@ use jabiru_host::fs::{self, Permissions};
 use jabiru_host::process;
 use jabiru_util::folders::create_synced_folder;
 use jabiru_util::shell::shell_word;
+use jabiru_util::terminal::single_line;
 use jabiru_xmpp::jid::Domain;
 use toml::Value;
 
 use crate::cli::{Exit, keys};
+use crate::config::Config;
+use crate::config::ejabberd::{FILES_FOLDER, Translation};
+use crate::config::source::ConfigError;
 
 /// The configuration folder of the service that the packages install.
 const SYSTEM_FOLDER: &str = "/etc/jabiru";
@@ -46,6 +50,10 @@ pub struct InitArgs {
     /// times. Give every node the same list, even a node that is itself in the list.
     #[arg(long = "seed", value_name = "HOST", value_parser = read_seed)]
     seeds: Vec<String>,
+    /// Translate this ejabberd.yml: hosts, certificates, listeners, components, administrators,
+    /// authentication and modules. A report says what has become of each key.
+    #[arg(long, value_name = "FILE", conflicts_with = "domains")]
+    from_ejabberd: Option<PathBuf>,
 }
 
 fn read_domain(text: &str) -> Result<Domain, String> {
@@ -65,13 +73,16 @@ pub fn init(mut args: InitArgs) -> Exit {
         eprintln!("jabiru: {} already exists; nothing was changed", path.display());
         return Exit::Failed;
     }
+    if let Some(source) = args.from_ejabberd.take() {
+        return init_from_ejabberd(args, &source, &path);
+    }
     if args.domains.is_empty() && !ask_for_domains(&mut args) {
         eprintln!(
             "jabiru: name the domain of the service, as in `jabiru init --domain example.org`"
         );
         return Exit::Usage;
     }
-    match write_files(&args, &path) {
+    match write_files(&args, &path, None) {
         Ok(()) => {
             println!("\n{}", NextSteps::from_args(&args));
             Exit::Done
@@ -81,6 +92,41 @@ pub fn init(mut args: InitArgs) -> Exit {
             Exit::Failed
         }
     }
+}
+
+fn init_from_ejabberd(mut args: InitArgs, source: &Path, path: &Path) -> Exit {
+    let refuse = |errors: Vec<ConfigError>, advice: &str| {
+        errors.iter().for_each(|error| eprintln!("{}", single_line(&error.to_string())));
+        eprintln!("jabiru: {advice}");
+        Exit::Usage
+    };
+    let copies = args.folder.join(FILES_FOLDER);
+    if fs::exists(&copies) {
+        eprintln!("jabiru: {} already exists; nothing was changed", copies.display());
+        return Exit::Failed;
+    }
+    let translation = match Translation::read(source) {
+        Ok(translation) => translation,
+        Err(errors) => return refuse(errors, "nothing was written"),
+    };
+    args.domains.clone_from(&translation.domains);
+    if let Err(failed) = write_files(&args, path, Some(&translation)) {
+        eprintln!("jabiru: {failed}");
+        return Exit::Failed;
+    }
+    println!("\n{}\n", translation.report.summary());
+    if let Err(errors) = Config::load(&[path.to_owned()], [], &[]) {
+        return refuse(errors, "the files are written, but these values need to be corrected");
+    }
+    if translation.has_certificate() {
+        println!("The certificates are copies: let [[tls]] name the files that are renewed.");
+    } else {
+        println!("No certificate was taken over: replace the one for testing, or use [acme].");
+    }
+    println!("Read the keys that are left out, then:");
+    println!("    jabiru check --config {}", shell_word(path.display()));
+    println!("Start the node, and bring the accounts with `jabiru import`: docs/moving.md");
+    Exit::Done
 }
 
 /// Asks the operator for the domains, and also for the seeds if `args` has none. Stores the answers
@@ -117,7 +163,11 @@ fn prompt<T>(question: &str, read: fn(&str) -> Result<T, String>) -> Vec<T> {
     }
 }
 
-fn write_files(args: &InitArgs, path: &Path) -> Result<(), String> {
+fn write_files(
+    args: &InitArgs,
+    path: &Path,
+    translation: Option<&Translation>,
+) -> Result<(), String> {
     let with_path = |path: &Path, error: &dyn Display| format!("{}: {error}", path.display());
     let (folder, tls) = (&args.folder, args.folder.join("tls"));
     let owner = is_system(args).then(service_user).flatten();
@@ -144,6 +194,7 @@ fn write_files(args: &InitArgs, path: &Path) -> Result<(), String> {
         }
     }
     match fs::exists(&tls) {
+        _ if translation.is_some_and(Translation::has_certificate) => {}
         true => println!("{}: stays as it is", tls.display()),
         false => {
             let muc_domains =
@@ -157,10 +208,28 @@ fn write_files(args: &InitArgs, path: &Path) -> Result<(), String> {
             println!("{}: a certificate for testing", tls.display());
         }
     }
+    let (text, user, mode) = match translation {
+        None => (configuration(args), None, 0o640),
+        Some(translation) => {
+            let copies = folder.join(FILES_FOLDER);
+            create_synced_folder(&copies, 0o777).map_err(|error| with_path(&copies, &error))?;
+            set_owner_and_mode(&copies, None, 0o755)?;
+            let report = copies.join("report.txt");
+            let files = translation.files.iter().map(|(name, text)| (folder.join(name), text));
+            for (path, text) in files.chain([(report.clone(), &translation.report.to_string())]) {
+                keys::write_new_file(&path, text.as_bytes(), 0o600)
+                    .map_err(|error| with_path(&path, &error))?;
+                set_owner_and_mode(&path, user, 0o600)?;
+            }
+            println!("{}: what has become of each key", report.display());
+            let base = configuration(args).parse().expect("its values are written as TOML");
+            // it may have the secret of a TURN server, or one in the command of a program
+            (translation.configuration(base), user, 0o600)
+        }
+    };
     // written last: an interrupted `init` can be repeated only while this file does not exist
-    keys::write_new_file(path, configuration(args).as_bytes(), 0o640)
-        .map_err(|error| with_path(path, &error))?;
-    set_owner_and_mode(path, None, 0o640)?;
+    keys::write_new_file(path, text.as_bytes(), mode).map_err(|error| with_path(path, &error))?;
+    set_owner_and_mode(path, user, mode)?;
     println!("{}: the configuration", path.display());
     Ok(())
 }
@@ -291,7 +360,6 @@ impl Display for NextSteps {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Config;
     use crate::server::startup_checks;
 
     fn args(folder: &Path, seeds: &[&str]) -> InitArgs {
@@ -299,6 +367,7 @@ mod tests {
             folder: folder.to_owned(),
             domains: vec![read_domain("example.org").expect("a domain")],
             name: None,
+            from_ejabberd: None,
             seeds: seeds.iter().map(|seed| read_seed(seed).expect("a seed")).collect(),
         }
     }

@@ -8,6 +8,7 @@ mod bounds;
 mod components;
 pub mod difference;
 pub mod domains;
+pub(crate) mod ejabberd;
 mod features;
 pub mod instance;
 mod listeners;
