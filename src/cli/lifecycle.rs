@@ -35,7 +35,7 @@ const READY_BYTES_MAX: u64 = 64 << 10;
 const END_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Interval at which the command checks whether a node that it has named is drained.
-const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const DRAIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long after the deadline that node may keep its sessions without losing one, before the
 /// command fails. This is an unmeasured default.
@@ -164,10 +164,12 @@ fn drain_by_name(
             let state = node.map_or("gone", |node| &node.state);
             return Ok(failed(format!("{name} no longer drains: it is {state}")));
         };
-        if status.is_drained(node) {
+        // also a node without clients gives load balancers the time to notice
+        let is_due = Instant::now() >= due;
+        if is_due && status.is_drained(node) {
             return Ok(done(format!("{name} is drained: 0 left")));
         }
-        if Instant::now() >= due && !status.has_serving_node() {
+        if is_due && !status.has_serving_node() {
             return Ok(failed(format!("{name} drains, but no other node serves")));
         }
         if let Some(sessions) = node.sessions.filter(|sessions| *sessions < fewest) {

@@ -1,5 +1,7 @@
 //! What `jabiru status` says of nodes that drain, have died or have left.
 
+use std::time::{Duration, Instant};
+
 use jabiru_simulator::simulated;
 
 use crate::check;
@@ -22,6 +24,9 @@ fn node_is_drained_by_its_name_from_another_one() {
     assert_eq!(n0.jabiru(&["drain", "n1", "--deadline=20s"], ""), "n1 is drained: 0 left\n");
     has(&status(n0), &[" drained "], &["draining"]);
     romeo.read_until("</stream:stream>");
+    let begin = Instant::now();
+    n0.jabiru(&["drain", "n1", "--deadline=5s"], "");
+    assert!(begin.elapsed() >= Duration::from_secs(5), "a balancer has the time to notice");
 
     let socket = format!("--socket={}", n0.socket());
     check(&["drain", "n0", "--deadline=1s", &socket], 1, "no other node serves");
