@@ -17,6 +17,9 @@ const OBJECT_FIELDS: &str = "account accounts accountjid accountjids user jid co
     node group member members nick affiliation domain domains host target instance name id ids \
     role scopes file seed from to";
 
+/// The fields with which an action only reports what it would do.
+const DRY_RUN_FIELDS: [&str; 3] = ["is_dry", "is_dry_run", "dry_run"];
+
 /// An object or a result is cut after this many bytes. This is an unmeasured default.
 const TEXT_BYTES_MAX: usize = 1_024;
 
@@ -80,6 +83,9 @@ impl ActionRecord {
                     nested => self.note_object(nested),
                 }
             }
+        }
+        if DRY_RUN_FIELDS.iter().any(|field| input.get(*field) == Some(&Value::Bool(true))) {
+            self.object.insert_str(0, "(dry run)");
         }
         if let Some(text) = input.get("stanza").and_then(Value::as_str)
             && let Ok(stanza) = Stanza::parse_bytes(text.trim().to_owned().into())

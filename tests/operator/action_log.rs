@@ -27,6 +27,7 @@ fn commands_are_logged_with_object_and_result() {
     node.jabiru(&["send", "--stanza", "-"], &stanza);
     node.jabiru(&["message", "list", romeo], "");
     node.jabiru(&["export", romeo], "");
+    node.jabiru(&["purge", "accounts", "--older-than=1d", "--domain=localhost", "--dry-run"], "");
     let link = node.jabiru(&["user", "reset-link", romeo], "");
 
     let account = "account=romeo@localhost";
@@ -37,6 +38,7 @@ fn commands_are_logged_with_object_and_result() {
         ("message send", pair, "done"),
         ("send-stanza", pair, "done"),
         ("message list", account, "done"),
+        ("purge", "(dry run) domain=localhost", "done"),
         ("export", account, "done"),
         ("user-reset-link", account, "done"),
     ] {
