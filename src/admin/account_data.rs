@@ -34,7 +34,7 @@ use crate::actions::accounts::{parse_existing, parse_for_change, send_command};
 
 /// Maximum size of a vCard in bytes, including its photo. The limit ensures that the vCard fits
 /// into one request between nodes.
-const VCARD_BYTES_MAX: usize = 256 << 10;
+pub(super) const VCARD_BYTES_MAX: usize = 256 << 10;
 
 const ROSTER: ActionName<OfAccount, Roster> = ActionName::new("roster");
 const ROSTER_ADD: ActionName<NewContact, Done> = ActionName::new("roster-add");
@@ -266,7 +266,7 @@ pub(super) fn check_roster_item(limits: &Config, item: &RosterItem) -> Result<()
     texts.into_iter().try_for_each(|text| check_text(text)).map_err(|error| error.to_string())
 }
 
-fn parse_subscription(word: &str) -> ActionResult<SubscriptionState> {
+pub(super) fn parse_subscription(word: &str) -> ActionResult<SubscriptionState> {
     match word {
         "none" => Ok(SubscriptionState::None),
         "to" => Ok(SubscriptionState::To),
@@ -393,10 +393,7 @@ pub struct NewVcard {
     pub vcard: String,
 }
 
-pub(super) async fn set_vcard(
-    modules: &Modules,
-    NewVcard { account, vcard }: NewVcard,
-) -> ActionResult {
+async fn set_vcard(modules: &Modules, NewVcard { account, vcard }: NewVcard) -> ActionResult {
     look_up(modules, &account).await?;
     let jid = parse_account(&account)?;
     let parsed = Element::parse(vcard.trim().as_bytes(), "").ok();

@@ -15,7 +15,7 @@ use serde_json::Value;
 /// The fields of inputs and forms that say on what an action works.
 const OBJECT_FIELDS: &str = "account accounts accountjid accountjids user jid contact room service \
     node group member members nick affiliation domain domains host target instance name id ids \
-    role scopes file seed from to";
+    role scopes file seed from to with username server localuser localhost localserver grouphost";
 
 /// The fields with which an action only reports what it would do.
 const DRY_RUN_FIELDS: [&str; 3] = ["is_dry", "is_dry_run", "dry_run"];
@@ -49,7 +49,8 @@ impl Request {
                 let last = name.rsplit([' ', '-']).next().unwrap_or_default();
                 name.starts_with("message ") || !LOOKUPS.split(' ').any(|word| word == last)
             }
-            Self::Api { method, scope, .. } => !method.is_safe() || *scope == Scope::MessagesRead,
+            Self::Api { scope: Scope::MessagesRead | Scope::PasswordsCheck, .. } => true,
+            Self::Api { method, scope, .. } => !method.is_safe() && !scope.only_reads(),
             Self::AdHoc { .. } => true,
         }
     }

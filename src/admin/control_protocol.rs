@@ -138,7 +138,31 @@ pub enum ControlRequest {
     Ctl {
         /// Name of the command, then its arguments.
         words: Vec<String>,
+        /// Serialised only if one is set.
+        #[serde(default, skip_serializing_if = "CtlOptions::is_default")]
+        options: CtlOptions,
     },
+}
+
+/// The options before a command of `ejabberdctl`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, clap::Args, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct CtlOptions {
+    /// Behave as when the program is called by the name ejabberdctl.
+    #[arg(long = "as-ejabberdctl")]
+    pub is_ejabberdctl: bool,
+    /// The version of ejabberd's API, 0 to 3.
+    #[arg(long, value_name = "NUMBER")]
+    pub version: Option<u8>,
+    /// Fail unless the command reaches this node.
+    #[arg(short, long, value_name = "NAME")]
+    pub node: Option<String>,
+}
+
+impl CtlOptions {
+    fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// Response to a command.

@@ -28,6 +28,7 @@ pub mod control_protocol;
 pub mod copy_status;
 pub mod ctl;
 mod domains;
+mod error_status;
 pub mod export;
 pub mod gone_nodes;
 mod hand_over;
@@ -46,6 +47,7 @@ pub mod node_report;
 pub mod output;
 pub mod page;
 pub mod page_access;
+mod private_xml;
 pub mod purge;
 pub mod reload;
 pub mod report;
@@ -59,6 +61,7 @@ pub mod sessions;
 pub mod socket;
 pub mod store_actions;
 mod stored_data;
+mod vcard_fields;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
@@ -171,6 +174,8 @@ pub struct Admin {
     pub leave_lock: tokio::sync::Mutex<()>,
     /// Limits for rosters (`[im]`).
     pub roster_limits: im::config::Config,
+    /// The version of ejabberd's API for callers that name none.
+    pub ejabberd_version: u8,
     /// The files that people have uploaded.
     pub uploads: Arc<Uploads>,
     /// When the process of this node started.
@@ -225,6 +230,8 @@ impl Admin {
         components::serve(self);
         servers::serve(self);
         chat::serve(self);
+        vcard_fields::serve(self);
+        ctl::node_commands::serve(self);
     }
 
     /// The parts of this node that the functions of actions can ask for.
@@ -235,12 +242,17 @@ impl Admin {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+    use jabiru_xmpp::jid::BareJid;
     use serde::Serialize;
     use serde::de::DeserializeOwned;
     use serde_json::Value;
 
+    use crate::chat::{archives, presence};
     use crate::components::{ComponentInstanceDetails, ComponentInstanceInfo};
+    use crate::ctl::node_commands::TASKS;
     use crate::servers::S2sStreamInfo;
+    use crate::vcard_fields::{self, VcardField};
 
     /// Checks that the fields of `released`, the output of a released version, are still read and
     /// written. There may be further fields.
@@ -252,6 +264,29 @@ mod tests {
         for (name, value) in released.as_object().expect("an object") {
             assert_eq!(written.get(name), Some(value), "{name}");
         }
+    }
+
+    #[test]
+    fn services_of_ejabberds_commands_keep_their_wire_format() {
+        let account = || BareJid::parse("a@b").expect("an address");
+        let field = VcardField { name: "N".into(), part: Some("G".into()) };
+        let mut wire_format = WireFormatTest::load("admin", "commands of ejabberd");
+        for (name, sample) in [
+            (
+                "field of a vCard",
+                vcard_fields::SET.sample(&(account(), field, vec!["x".into()]), &Ok(())),
+            ),
+            ("presence of a domain", presence::OF_DOMAIN.sample(&Some("b".into()), &Vec::new())),
+            ("new presence", presence::SET.sample(&(7, "p".into()), &true)),
+            (
+                "removal of a conversation",
+                archives::REMOVE.sample(&(account(), account()), &Ok(())),
+            ),
+            ("count of tasks", TASKS.sample(&(), &5)),
+        ] {
+            wire_format.check_encoding(name, &sample);
+        }
+        wire_format.finish();
     }
 
     // `tests/operator/released_json.rs` checks the output of the other commands with `--json`

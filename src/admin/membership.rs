@@ -160,7 +160,7 @@ pub async fn leave(admin: &Arc<Admin>, name: Option<&str>) -> ControlResponse {
 
 /// Hands over the data of this node to the other nodes, and marks this node as removed. The caller
 /// must stop the process afterwards. Returns a message for the operator.
-async fn leave_local(admin: &Arc<Admin>) -> Result<String, String> {
+pub(super) async fn leave_local(admin: &Arc<Admin>) -> Result<String, String> {
     // a second command waits for the first and returns the same result
     let _guard = admin.leave_lock.lock().await;
     let cluster = &admin.cluster;

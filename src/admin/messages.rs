@@ -82,11 +82,26 @@ pub struct TextMessage {
     pub text: String,
 }
 
+/// Sends a message as if the client `from` had sent it.
 async fn send_text(admin: &Admin, message: TextMessage) -> ActionResult {
-    send(admin, (&message.from, &message.to), message.kind, "", &message.text).await
+    let from = parse_jid("from", &message.from)?;
+    let to = parse_jid("to", &message.to)?;
+    let payload = text_payload("", &message.text)?;
+    let stanza = Stanza::new(
+        Kind::Message(message.kind.into()),
+        Some(from.clone()),
+        Some(to.clone()),
+        payload,
+    );
+    if !admin.modules.muc_domains.contains(to.domain()) {
+        return route(admin, stanza).await;
+    }
+    check_local(admin, &from).await?;
+    admin.modules.uses.note(from.bare_str());
+    send_to_room(admin, (&from, &to), stanza).await
 }
 
-fn parse_jid(name: &'static str, text: &str) -> ActionResult<Jid> {
+pub(super) fn parse_jid(name: &'static str, text: &str) -> ActionResult<Jid> {
     Jid::parse(text).map_err(|_| ActionError::argument(name, format!("{text:?} is not an address")))
 }
 
@@ -94,31 +109,26 @@ fn refused<T>(message: impl ToString) -> ActionResult<T> {
     Err(ActionError::Refused(message.to_string()))
 }
 
-/// Sends a message as if the client `from` had sent it. If `to` is a chat room of this server, the
-/// room says it. If `subject` is empty, the message has no subject.
-pub(super) async fn send(
-    admin: &Admin,
-    (from, to): (&str, &str),
-    kind: TextMessageType,
-    subject: &str,
-    text: &str,
-) -> ActionResult {
-    let (from, to) = (parse_jid("from", from)?, parse_jid("to", to)?);
-    check_text(text)?;
-    let kind = MessageType::from(kind);
+/// The children of a message. One of the texts may be empty.
+pub(super) fn text_payload(subject: &str, text: &str) -> ActionResult<Bytes> {
+    if subject.is_empty() || !text.is_empty() {
+        check_text(text)?;
+    }
     let mut payload = Vec::new();
     if !subject.is_empty() {
         check_text(subject)?;
         Element::new("subject", CLIENT).text(subject).write(CLIENT, &mut payload);
     }
     Element::new("body", CLIENT).text(text).write(CLIENT, &mut payload);
-    let message =
-        Stanza::new(Kind::Message(kind), Some(from.clone()), Some(to.clone()), payload.into());
-    if !admin.modules.muc_domains.contains(to.domain()) {
-        return route(admin, message).await;
-    }
-    check_local(admin, &from).await?;
-    admin.modules.uses.note(from.bare_str());
+    Ok(payload.into())
+}
+
+/// Lets a chat room of this server say a message, or routes it to an occupant.
+pub(super) async fn send_to_room(
+    admin: &Admin,
+    (from, to): (&Jid, &Jid),
+    message: Stanza,
+) -> ActionResult {
     match (from.resource(), to.resource()) {
         (_, None) => match operator_message::send(&admin.modules, &to.bare(), &message).await {
             Ok(()) => done(format!("message sent: {to} has said it")),
@@ -155,10 +165,19 @@ async fn route(admin: &Admin, stanza: Stanza) -> ActionResult {
     };
     check_local(admin, &from).await?;
     admin.modules.uses.note(from.bare_str());
+    route_from_any(admin, (&from, &to), stanza).await
+}
+
+/// Routes a stanza with these addresses. Only the recipient is checked.
+pub(super) async fn route_from_any(
+    admin: &Admin,
+    (from, to): (&Jid, &Jid),
+    stanza: Stanza,
+) -> ActionResult {
     // accounts are checked only on domains of this server: it does not know those of components and
     // other servers
     match to.domain() {
-        domain if admin.modules.serves(domain) => check_local(admin, &to).await,
+        domain if admin.modules.serves(domain) => check_local(admin, to).await,
         domain if Pubsub::of(&admin.modules).serves(&admin.modules, domain) => Ok(()),
         domain if admin.modules.muc_domains.contains(domain) => {
             let is_groupchat = stanza.kind == Kind::Message(MessageType::Groupchat);
@@ -168,8 +187,8 @@ async fn route(admin: &Admin, stanza: Stanza) -> ActionResult {
             }
         }
         domain if admin.components.serves(domain) => Ok(()),
-        _ if admin.router.serves_subdomain(&to) => Ok(()),
-        _ => check_remote(admin, &to),
+        _ if admin.router.serves_subdomain(to) => Ok(()),
+        _ => check_remote(admin, to),
     }?;
     let what = format!("{} from {from} to {to}", stanza.kind.name());
     match admin.router.operator_stanzas.send(stanza).await {

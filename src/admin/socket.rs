@@ -216,7 +216,7 @@ async fn run(admin: &Arc<Admin>, request: ControlRequest, file: Option<File>) ->
         ControlRequest::ImportFile { file: imported, is_dry, pending_bytes } => {
             import_files::import_file(admin, &imported, file, (is_dry, pending_bytes)).await
         }
-        ControlRequest::Ctl { words } => ctl::run(admin, &words).await,
+        ControlRequest::Ctl { words, options } => ctl::shell::run(admin, &words, options).await,
         ControlRequest::Action { name, input } => return run_action(admin, &name, input).await,
     };
     match (record, &response) {

@@ -19,7 +19,7 @@ use crate::config::Config;
 const JOIN_TIME_MAX: Duration = Duration::from_secs(180);
 
 /// `leave` takes as long as the data needs; a socket's time limit cannot be left out.
-const LEAVE_TIME_MAX: Duration = Duration::from_secs(3_650 * 86_400);
+pub(super) const LEAVE_TIME_MAX: Duration = Duration::from_secs(3_650 * 86_400);
 
 /// Time between two lines of progress, and the time limit for the status that they come from.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
@@ -80,10 +80,18 @@ pub struct EventsArgs {
 
 /// Adds the node to a cluster.
 pub fn join(args: &JoinArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit {
-    let request = ControlRequest::Join { seed: args.seed.clone() };
+    join_seed(&args.socket, &args.seed, load)
+}
+
+pub(super) fn join_seed(
+    socket: &SocketArgs,
+    seed: &str,
+    load: impl Fn() -> Result<Config, Exit>,
+) -> Exit {
+    let request = ControlRequest::Join { seed: seed.to_owned() };
     let mut started: Option<Instant> = None;
     loop {
-        let path = match args.socket.path(&load) {
+        let path = match socket.path(&load) {
             Ok(path) => path,
             Err(exit) => return exit,
         };
@@ -93,7 +101,7 @@ pub fn join(args: &JoinArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit {
             std::thread::sleep(RETRY_INTERVAL);
             continue;
         }
-        match send_request_within(&args.socket, &load, &request, JOIN_TIME_MAX) {
+        match send_request_within(socket, &load, &request, JOIN_TIME_MAX) {
             Ok(ControlResponse::Again { message }) => {
                 println!("{message}");
                 started = Some(Instant::now());

@@ -41,7 +41,6 @@ use jabiru_admin::control_client::{LoadSocket, NamesSocket, SocketArgs};
 use jabiru_features::operator::command::CommandResult;
 pub use jabiru_features::operator::command::Exit;
 use jabiru_host::fs;
-use jabiru_host::process;
 pub use jabiru_import as import;
 use jabiru_util::error_chain::error_chain;
 use parking_lot::Mutex;
@@ -208,18 +207,18 @@ fn print_usage(error: &clap::Error) {
     }
 }
 
-fn parse_arguments() -> Result<ArgMatches, clap::Error> {
+fn parse_arguments(arguments: &[std::ffi::OsString]) -> Result<ArgMatches, clap::Error> {
     /// Building it takes longer than most commands, of which a simulation runs thousands.
     static SHARED: LazyLock<Mutex<clap::Command>> =
         LazyLock::new(|| Mutex::new(command_line().term_width(HELP_COLUMNS_MAX)));
     if jabiru_host::is_simulated() {
-        return SHARED.lock().try_get_matches_from_mut(process::args_os());
+        return SHARED.lock().try_get_matches_from_mut(arguments);
     }
-    command_line().try_get_matches_from(process::args_os())
+    command_line().try_get_matches_from(arguments)
 }
 
 fn parse_and_run() -> Result<Exit, clap::Error> {
-    let matches = parse_arguments()?;
+    let matches = ctl::parse_with(parse_arguments)?;
     let origin = config_origin(&ConfigArgs::from_arg_matches(&matches)?);
     if origin.instance != Instance::default() {
         check_instance_applies(&matches)?;
@@ -263,7 +262,7 @@ fn parse_and_run() -> Result<Exit, clap::Error> {
         CliCommand::Offline(args) => exit(account_data::offline(args, &load)),
         CliCommand::Vcard(args) => exit(account_data::vcard(args, &load)),
         CliCommand::Send(args) => exit(send::send(args, &load)),
-        CliCommand::Ctl(args) => ctl::ctl(&args, load),
+        CliCommand::Ctl(args) => exit(ctl::ctl(&args, &load)),
         CliCommand::Nodes(args) => membership::nodes(&args, load),
         CliCommand::Events(args) => membership::events(&args, load),
         CliCommand::Join(args) => membership::join(&args, load),

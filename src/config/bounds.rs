@@ -3,6 +3,7 @@
 
 use std::ops::RangeInclusive;
 
+use jabiru_admin::ctl::table::VERSION_MAX;
 use jabiru_features::config::Setting as _;
 use jabiru_net::connections::config::STANZA_BYTES_MAX;
 use jabiru_util::units::Span;
@@ -52,6 +53,7 @@ pub(super) fn faults(config: &Config) -> Vec<(&'static str, String)> {
     let time = millis(config.cluster.tombstones_kept);
     bounds("cluster.tombstones_kept", time, 1_000..=366 * 86_400_000);
     bounds("cluster.gossip_interval", millis(config.cluster.gossip_interval), 20..=10_000);
+    bounds("api.ejabberd_version", config.api.ejabberd_version.into(), 0..=VERSION_MAX.into());
     bounds("cluster.phi", u64::from(config.cluster.phi), 2..=32);
     bounds("cluster.nodes_max", config.cluster.nodes_max as u64, 1..=1_000);
     let time = millis(config.cluster.dead_nodes_kept);

@@ -39,7 +39,10 @@ pub(super) fn served_domains(
     load: LoadSocket<'_>,
     domain: Option<&Domain>,
 ) -> Result<Vec<String>, Exit> {
-    let request = ControlRequest::Ctl { words: vec!["registered_vhosts".into()] };
+    let request = ControlRequest::Ctl {
+        options: Default::default(),
+        words: vec!["registered_vhosts".into()],
+    };
     let served: Vec<String> = match send_request(socket, load, &request)? {
         ControlResponse::Ctl { output, is_done: true, .. } => {
             output.lines().map(Into::into).collect()

@@ -32,6 +32,18 @@ pub(super) enum ErlangTerm {
     Tuple(Vec<ErlangTerm>),
 }
 
+/// Reads a file with one list of tuples of texts. `None` if it has anything else but comments on
+/// lines of their own.
+pub fn parse_tuples(file: &str) -> Option<Vec<Vec<String>>> {
+    let lines = Vec::from_iter(file.lines().filter(|line| !line.trim_start().starts_with('%')));
+    let term = ErlangTerm::parse(lines.join("\n").trim().strip_suffix('.')?)?;
+    let ErlangTerm::List(tuples) = &term else { return None };
+    let texts = |tuple: &ErlangTerm| {
+        tuple.parts().iter().map(|part| part.text().map(str::to_owned)).collect::<Option<_>>()
+    };
+    tuples.iter().map(texts).collect()
+}
+
 impl ErlangTerm {
     /// The text of a string, a binary, an atom or a number; `None` for a list or a tuple.
     pub(super) fn text(&self) -> Option<&str> {

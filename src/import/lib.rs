@@ -20,7 +20,7 @@ mod compressed_message;
 mod dispatcher;
 mod ejabberd;
 mod entries;
-mod erlang;
+pub mod erlang;
 pub mod files;
 mod format;
 pub mod fuzzing;

@@ -153,6 +153,7 @@ impl Routing {
             protocol: config.cluster.protocol(),
             settings_hashes: RwLock::new(config.shared_hashes()),
             leave_lock: tokio::sync::Mutex::default(),
+            ejabberd_version: config.api.ejabberd_version,
             roster_limits: config.im.clone(),
             uploads: provided(&modules.shared),
             started,

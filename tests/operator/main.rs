@@ -20,6 +20,7 @@ mod commands;
 mod configuration;
 mod documentation;
 mod domains;
+mod ejabberd_api;
 mod ejabberd_configuration;
 mod ejabberdctl;
 mod external_accounts;

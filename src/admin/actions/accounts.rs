@@ -50,6 +50,8 @@ pub struct AccountFilter {
     pub inactive_since: Option<SystemTime>,
     /// Only accounts without keys for SCRAM-SHA-512.
     pub lacks_sha512_keys: bool,
+    /// Only banned accounts.
+    pub is_banned: bool,
     /// Only accounts whose address contains this text, in upper or lower case.
     pub search: Option<String>,
 }
@@ -241,6 +243,14 @@ pub async fn list(
     next.await
 }
 
+/// All accounts that `filter` selects.
+pub(crate) async fn all(
+    modules: &Modules,
+    filter: AccountFilter,
+) -> Result<Vec<String>, ActionError> {
+    Ok(list(modules, filter, String::new(), usize::MAX).await?.0)
+}
+
 /// Counts the accounts that `filter` selects.
 ///
 /// # Errors
@@ -323,6 +333,12 @@ impl AccountFilter {
         if self.lacks_sha512_keys
             && let Ok(jid) = BareJid::parse(account)
             && !accounts.lacks_sha512_keys(&jid)?
+        {
+            return Ok(false);
+        }
+        if self.is_banned
+            && let Ok(jid) = BareJid::parse(account)
+            && accounts.ban(&jid)?.is_none()
         {
             return Ok(false);
         }

@@ -5,3 +5,4 @@ pub mod accounts;
 pub mod messages;
 pub mod purge;
 pub mod sessions;
+pub(crate) mod stanzas;

@@ -5,6 +5,7 @@ use std::collections::HashSet;
 use jabiru_features::operator::{ActionError, check_text};
 use jabiru_router::extension::Modules;
 use jabiru_session_manager::all_nodes::{self, AllNodesResult};
+use jabiru_session_manager::session::SessionRef;
 use jabiru_xmpp::jid::Jid;
 
 /// Closes the sessions of a bare JID, or the session of a full JID.
@@ -32,6 +33,16 @@ pub async fn kick_with_reason(
     let message = || format!("{address:?} is not an address");
     let jid = Jid::parse(address).map_err(|_| ActionError::argument("address", message()))?;
     Ok(all_nodes::kick_with_reason(&modules.cluster, &jid, reason).await)
+}
+
+/// The latest session with a full JID.
+pub(crate) fn find(modules: &Modules, address: &str) -> Option<SessionRef> {
+    let jid = Jid::parse(address).ok()?;
+    let entries = modules.sessions.of(jid.bare_str()).into_iter();
+    let entry = entries
+        .filter(|entry| *entry.row.jid == *jid.as_str())
+        .max_by_key(|entry| entry.row.bound)?;
+    Some(SessionRef { owner: entry.owner, number: entry.number })
 }
 
 /// Bare JIDs of a domain's accounts that have an available session.

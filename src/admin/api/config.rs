@@ -4,6 +4,8 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::ctl::table::VERSION_MAX;
+
 /// The section `[api]`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -19,6 +21,8 @@ pub struct Config {
     /// Maximum number of requests per second that each node accepts for each token. The value 0
     /// means no limit.
     pub requests_per_second_max: u32,
+    /// The version of ejabberd's API for `/api/COMMAND` and `ejabberdctl`, if the caller names none.
+    pub ejabberd_version: u8,
 }
 
 impl Default for Config {
@@ -30,6 +34,7 @@ impl Default for Config {
             // this is an unmeasured default; at this rate, a script can process thousands of
             // accounts in a minute
             requests_per_second_max: 100,
+            ejabberd_version: VERSION_MAX,
         }
     }
 }

@@ -4,12 +4,14 @@
 
 pub mod config;
 
+mod ejabberd;
 mod field_forms;
 mod openapi;
 mod operation;
 mod problem;
 mod rate_limiter;
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, LazyLock};
 use std::time::Instant;
@@ -120,7 +122,7 @@ fn build_router(
         let state = Arc::clone(&state);
         let has_fields = Arc::new(LazyLock::new(move || openapi::has_fields(endpoint)));
         let handler = move |request: Request| async move {
-            let (reach, mut record) = authorize(&state, endpoint.scope, &request)?;
+            let (reach, _, mut record) = authorize(&state, endpoint.scope, &request)?;
             let running = operation::run(&state.node, endpoint, **has_fields, request, &mut record);
             let result = reach.scope(running).await;
             let status = result.as_ref().map_or_else(|problem| problem.status, Response::status);
@@ -132,9 +134,14 @@ fn build_router(
     }
     routes
         .route(OPENAPI_PATH, get(serve_document))
-        .fallback(async || {
+        .fallback(move |request: Request| async move {
+            if page_access.is_none()
+                && let Some(path) = ejabberd::CommandPath::parse(request.uri().path())
+            {
+                return Ok(ejabberd::answer(&state, path, request).await);
+            }
             let message = format!("no such path; {OPENAPI_PATH} lists all");
-            Problem::new(StatusCode::NOT_FOUND, message)
+            Err(Problem::new(StatusCode::NOT_FOUND, message))
         })
         .method_not_allowed_fallback(async || {
             Problem::new(StatusCode::METHOD_NOT_ALLOWED, "the path does not support this method")
@@ -142,12 +149,12 @@ fn build_router(
 }
 
 /// Refuses a request if its client exceeds the rate limit, or if its token is missing, invalid or
-/// lacks `scope`. Returns the reach of the token, and the record for the log.
+/// lacks `scope`. Returns the reach and the scopes of the token, and the record for the log.
 fn authorize(
     state: &ApiState,
     scope: Scope,
     request: &Request,
-) -> Result<(Reach, ActionRecord), Problem> {
+) -> Result<(Reach, BTreeSet<Scope>, ActionRecord), Problem> {
     let token = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
     let token = token.and_then(|value| value.split_once(' '));
     let token = token.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
@@ -203,5 +210,5 @@ fn authorize(
         path: request.uri().path().to_owned(),
         scope,
     });
-    Ok((Reach::of_token(&state.admin.modules, holder.domains), record))
+    Ok((Reach::of_token(&state.admin.modules, holder.domains), holder.scopes, record))
 }

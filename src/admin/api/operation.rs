@@ -54,8 +54,7 @@ pub(super) async fn run(
             let message = "the body must be JSON, with Content-Type: application/json";
             return Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, message));
         }
-        let late = |_| Problem::new(StatusCode::REQUEST_TIMEOUT, "the body did not arrive in time");
-        let body = timeout(BODY_TIME_MAX, read_body(body)).await.map_err(late)??;
+        let body = read_body(body, BODY_BYTES_MAX).await?;
         record.note_object(&serde_json::from_slice(&body).unwrap_or_default());
         input.body = Some(body);
     } else if has_fields {
@@ -105,12 +104,17 @@ fn is_json(kind: &HeaderValue) -> bool {
     kind.trim().eq_ignore_ascii_case("application/json")
 }
 
-async fn read_body(mut body: Body) -> Result<Vec<u8>, Problem> {
+pub(super) async fn read_body(body: Body, bytes_max: usize) -> Result<Vec<u8>, Problem> {
+    let late = |_| Problem::new(StatusCode::REQUEST_TIMEOUT, "the body did not arrive in time");
+    timeout(BODY_TIME_MAX, collect_body(body, bytes_max)).await.map_err(late)?
+}
+
+async fn collect_body(mut body: Body, bytes_max: usize) -> Result<Vec<u8>, Problem> {
     let too_large = || {
-        let message = format!("a body has at most {BODY_BYTES_MAX} bytes");
+        let message = format!("a body has at most {bytes_max} bytes");
         Problem::new(StatusCode::PAYLOAD_TOO_LARGE, message)
     };
-    if body.size_hint().lower() > BODY_BYTES_MAX as u64 {
+    if body.size_hint().lower() > bytes_max as u64 {
         return Err(too_large());
     }
     let mut bytes = Vec::new();
@@ -119,7 +123,7 @@ async fn read_body(mut body: Body) -> Result<Vec<u8>, Problem> {
             Problem::new(StatusCode::BAD_REQUEST, "the connection ended within the body")
         })?;
         let more = frame.data_ref().map_or(&[][..], |more| more);
-        if bytes.len() + more.len() > BODY_BYTES_MAX {
+        if bytes.len() + more.len() > bytes_max {
             return Err(too_large());
         }
         bytes.extend_from_slice(more);

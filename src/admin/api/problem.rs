@@ -5,10 +5,11 @@ use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use jabiru_accounts::account_commands::AccountCommandError;
 use jabiru_features::operator::ActionError;
-use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_util::warn;
 use serde::Serialize;
+
+use crate::error_status::status_of;
 
 /// Why a request failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
@@ -73,31 +74,14 @@ impl Problem {
 
 impl From<ActionError> for Problem {
     fn from(error: ActionError) -> Self {
-        let status = match &error {
-            ActionError::Argument { name, message } => return Self::invalid_field(name, message),
-            ActionError::Input { field, message } => return Self::invalid_field(field, message),
-            ActionError::Forbidden(_) => StatusCode::FORBIDDEN,
-            ActionError::Missing(_) => StatusCode::NOT_FOUND,
-            ActionError::Refused(_) => StatusCode::CONFLICT,
-            ActionError::Unable(_) => StatusCode::SERVICE_UNAVAILABLE,
-            ActionError::Account { reason, .. } => match reason {
-                AccountCommandError::Change(ChangeError::Exists | ChangeError::OverBudget) => {
-                    StatusCode::CONFLICT
-                }
-                AccountCommandError::Change(ChangeError::Missing)
-                | AccountCommandError::NoAccount
-                | AccountCommandError::NoContact => StatusCode::NOT_FOUND,
-                AccountCommandError::DomainNotServed => {
-                    return Self::invalid_field("account", &error);
-                }
-                AccountCommandError::RosterFull | AccountCommandError::SelfContact => {
-                    StatusCode::CONFLICT
-                }
-                AccountCommandError::Change(ChangeError::Store(_) | ChangeError::Conflict)
-                | AccountCommandError::NoAnswer => StatusCode::SERVICE_UNAVAILABLE,
-            },
-        };
-        Self::new(status, error)
+        match &error {
+            ActionError::Argument { name, message } => Self::invalid_field(name, message),
+            ActionError::Input { field, message } => Self::invalid_field(field, message),
+            ActionError::Account { reason: AccountCommandError::DomainNotServed, .. } => {
+                Self::invalid_field("account", &error)
+            }
+            _ => Self::new(status_of(&error), &error),
+        }
     }
 }
 

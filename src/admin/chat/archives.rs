@@ -1,20 +1,24 @@
-//! Actions that read the archive of an account or a room, in pages.
+//! Actions that read the archive of an account or a room, in pages, and delete from it.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use clap::Args;
+use jabiru_accounts::account_commands::AccountCommand;
+use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_features::operator::catalog::Catalog;
 use jabiru_features::operator::command::Printed;
 use jabiru_features::operator::scope::Scope;
 use jabiru_features::operator::text::counted_table;
-use jabiru_features::operator::{ActionError, ActionResult, parse_limit};
+use jabiru_features::operator::{ActionError, ActionResult, LIST_LIMIT_MAX, parse_limit};
 use jabiru_router::archive::chat_retraction::Retraction;
 use jabiru_router::archive::config::Config;
 use jabiru_router::archive::content::retracted_id;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::{QueriedMessage, QueriedPage};
+use jabiru_store::change::ChangeError;
 use jabiru_util::unix_time::system_time;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::date::{self, utc_millis};
@@ -26,6 +30,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::Admin;
+use crate::actions::accounts::send_command;
 use crate::chat::{refusal, use_account};
 
 /// Reads a page at the home node of the archive.
@@ -33,6 +38,13 @@ const READ: Service<(BareJid, Selection), Result<QueriedPage, ReadFailure>> =
     Service::new(174, "page of an archive", Codec::POSTCARD, Codec::POSTCARD)
         .long_answer()
         .deadline(Duration::from_secs(20));
+
+/// Removes the messages with the second address from the archive of the first. The deadline is an
+/// unmeasured default; the removal goes on after it.
+pub(crate) const REMOVE: Service<(BareJid, BareJid), Result<(), ChangeError>> =
+    Service::new(179, "removal of a conversation", Codec::POSTCARD, Codec::POSTCARD)
+        .deadline(Duration::from_secs(120))
+        .since(Protocol::V5);
 
 /// A random id can have the form of an archive's. The time in a real one is below this (year 2255).
 const ID_MICROS_MAX: u64 = 1 << 53;
@@ -58,6 +70,10 @@ pub(super) fn declare(catalog: &mut Catalog) {
 }
 
 pub(super) fn serve(admin: &Arc<Admin>) {
+    admin.cluster.serve_async(REMOVE, admin, async |admin, (owner, with)| {
+        admin.router.wait_for_lost_node_changes().await;
+        Arc::clone(admin.router.archive()).remove_conversation(&owner, &with).await
+    });
     admin.cluster.serve_async(READ, admin, async |admin, (owner, selection)| {
         admin.router.wait_for_lost_node_changes().await;
         let page = Arc::clone(admin.router.archive()).query(&owner, selection.query()).await;
@@ -330,4 +346,40 @@ async fn read(admin: &Admin, owner: BareJid, selection: Selection) -> ActionResu
     let last = messages.last().map(|last| last.archive_id.clone());
     let next = page.cursor.or(last).filter(|_| !page.is_last);
     Ok(MessageList { messages, next })
+}
+
+/// Reads a whole archive. `convert` gets the time and the XML of each message.
+pub(crate) async fn read_all<T>(
+    admin: &Admin,
+    owner: &BareJid,
+    convert: fn(&str, Bytes) -> T,
+) -> ActionResult<Vec<T>> {
+    let mut all = Vec::new();
+    let mut from = None;
+    loop {
+        let selection = Selection { from, limit: LIST_LIMIT_MAX, ..Selection::default() };
+        let page = read(admin, owner.clone(), selection).await?;
+        all.extend(page.messages.into_iter().map(|one| convert(&one.time, one.stanza.into())));
+        if page.next.is_none() {
+            return Ok(all);
+        }
+        from = page.next;
+    }
+}
+
+/// Deletes all messages of an archive.
+pub(crate) async fn clear(admin: &Admin, owner: BareJid) -> ActionResult<()> {
+    let command = AccountCommand::DeleteOldMessages { is_archive: true, before: ID_MICROS_MAX };
+    send_command(&admin.modules, owner, command).await.map(drop)
+}
+
+/// Deletes the messages from and to `with` from an archive.
+pub(crate) async fn remove_conversation(
+    admin: &Admin,
+    owner: BareJid,
+    with: BareJid,
+) -> ActionResult<()> {
+    let request = (owner, with);
+    let answer = admin.cluster.call_home(REMOVE, request.0.as_str(), &request).await;
+    Ok(answer.map_err(|error| ActionError::Unable(error.to_string()))??)
 }

@@ -44,7 +44,7 @@ pub(super) struct Message {
 
 /// Why a message was not sent. Part of the protocol between nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Failure {
+pub(crate) enum Failure {
     /// It is not known whether the message was sent.
     Unable(String),
     /// The home node has changed while the message was sent.

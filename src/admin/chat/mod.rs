@@ -1,11 +1,11 @@
 //! Actions with which an application chats: it sends messages and reads archives in the name of
 //! accounts, and gets what their clients need.
 
-mod archives;
+pub(crate) mod archives;
 mod delivery;
 mod idempotency;
 mod login_tokens;
-mod presence;
+pub(crate) mod presence;
 mod send;
 mod upload_slots;
 
@@ -21,6 +21,8 @@ use jabiru_xmpp::jid::BareJid;
 use crate::Admin;
 use crate::actions::account_lookup::look_up;
 use crate::actions::accounts::parse_existing;
+pub(crate) use crate::chat::delivery::Failure;
+pub(crate) use crate::chat::send::send_stanza;
 
 /// The durable tables of these actions.
 pub(super) const TABLES: &[TableSchema] = &[idempotency::KEYS.schema()];
@@ -47,7 +49,7 @@ pub(super) fn serve(admin: &Arc<Admin>) {
 }
 
 /// Parses the address of an account that exists here or in its directory, and loads its rows.
-async fn load_account(modules: &Modules, address: &str) -> ActionResult<BareJid> {
+pub(crate) async fn load_account(modules: &Modules, address: &str) -> ActionResult<BareJid> {
     let account = parse_account(address)?;
     modules.durable.load(account.as_str()).await?;
     look_up(modules, account.as_str()).await?;
@@ -60,7 +62,7 @@ async fn use_account(modules: &Modules, address: &str) -> ActionResult<BareJid> 
 }
 
 /// The error of an action for what a client would get as `error`.
-fn refusal(what: &str, error: StanzaError) -> ActionError {
+pub(crate) fn refusal(what: &str, error: StanzaError) -> ActionError {
     let text = error.text.map(|text| format!(" ({text})")).unwrap_or_default();
     let message = format!("{what} was refused: {}{text}", error.condition.word());
     match error.kind {

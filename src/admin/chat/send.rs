@@ -1,6 +1,5 @@
 //! The action that sends a message in the name of an account: reads and checks the request.
 
-use bytes::BytesMut;
 use clap::Args;
 use data_encoding::HEXLOWER;
 use jabiru_accounts::guests::is_guest;
@@ -13,8 +12,6 @@ use jabiru_features::operator::{ActionError, ActionResult, check_text};
 use jabiru_pubsub::service::Pubsub;
 use jabiru_sasl::hash::HashFunction;
 use jabiru_xml::element::Element;
-use jabiru_xml::framer::{Frame, Framer};
-use jabiru_xml::limits::Limits;
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{Kind, MessageType};
 use jabiru_xmpp::namespaces::CLIENT;
@@ -23,6 +20,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::Admin;
+use crate::actions::stanzas::read_element;
 use crate::chat::archives::{check_retraction, has_target};
 use crate::chat::delivery::{self, Message};
 use crate::chat::idempotency::{self, KeyedMessage};
@@ -49,7 +47,7 @@ pub(super) fn declare(catalog: &mut Catalog) {
 }
 
 /// A message: `from`, `to` and `body`, or `stanza`.
-#[derive(Debug, Args, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Default, Args, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct NewMessage {
     /// The sender: an account, or a domain of this server.
@@ -145,6 +143,12 @@ async fn send(admin: &Admin, mut input: NewMessage) -> ActionResult<SentMessage>
     Ok(SentMessage { id, archive_id, archive: name, target_found })
 }
 
+/// Runs the action for a message that has its addresses.
+pub(crate) async fn send_stanza(admin: &Admin, message: &Stanza) -> ActionResult<()> {
+    let stanza = Some(String::from_utf8_lossy(&message.write()).into_owned());
+    send(admin, NewMessage { stanza, ..NewMessage::default() }).await.map(drop)
+}
+
 /// 128 bits of a hash of the value.
 fn digest(value: &impl Serialize) -> Vec<u8> {
     let mut digest = HashFunction::Sha256.digest(&serde_json::to_vec(value).unwrap_or_default());
@@ -195,12 +199,7 @@ fn address(name: &'static str, field: &Option<String>, own: Option<Jid>) -> Acti
 /// Reads one `<message/>`, with the limits that hold for a client by default.
 fn parse_message(xml: &str) -> ActionResult<Stanza> {
     let invalid = |message: String| ActionError::argument("stanza", message);
-    let mut buffer = BytesMut::from(xml.trim());
-    let frame = Framer::inside(Limits::client()).next(&mut buffer);
-    let stanza = match frame.map_err(|error| invalid(format!("the XML is refused: {error}")))? {
-        Some(Frame::Element(raw)) if buffer.is_empty() => Stanza::read(&raw, CLIENT).ok(),
-        _ => None,
-    };
+    let stanza = read_element("stanza", xml)?.and_then(|raw| Stanza::read(&raw, CLIENT).ok());
     let is_message =
         |stanza: &Stanza| matches!(stanza.kind, Kind::Message(kind) if kind != MessageType::Error);
     let expected = "expected one whole <message/> with valid addresses, not of the type error";

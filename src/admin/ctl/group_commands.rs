@@ -1,58 +1,232 @@
-//! The commands of `jabiru ctl` for shared groups.
+//! ejabberd's commands for shared groups.
 
+use std::collections::BTreeSet;
+
+use jabiru_features::operator::ActionError;
+use jabiru_features::operator::scope::Scope;
 use jabiru_features::shared_groups::of_domain::DomainGroups;
 use jabiru_features::shared_groups::operations::{add_members, remove_members};
-use jabiru_util::terminal::single_line;
 use jabiru_xmpp::jid::BareJid;
 
-use super::{
-    CtlResult, account_address, check_served, error_text, ignore_missing, output_lines, parse_list,
-    without_output,
-};
-use crate::Admin;
+use super::argument::{Argument, HOST, USER, split_list};
+use super::call::{Call, Interface};
+use super::outcome::{Failure, Outcome, Shape, Value, if_found, record};
+use super::table::{Table, Target};
 
-pub(super) async fn run(admin: &Admin, name: &str, arguments: &[&str]) -> CtlResult {
-    let of = |host| {
-        check_served(admin, host)?;
-        DomainGroups::read(&admin.modules, host).map_err(error_text)
-    };
-    match (name, arguments) {
-        ("srg_list", &[host]) => Ok(output_lines(of(host)?.names().into_iter())),
-        ("srg_create", &[group, host, label, description, display]) => {
-            // older versions of ejabberd separate the names by `\n`
-            let display = parse_list(&display.replace("\\n", ";").replace('\n', ";"));
-            without_output(of(host)?.set(group, label, description, &display).await)
-        }
-        ("srg_delete", &[group, host]) => ignore_missing(of(host)?.remove(group).await),
-        ("srg_get_info", &[group, host]) => Ok(info(&of(host)?, group)),
-        ("srg_get_members", &[group, host]) => {
-            let groups = of(host)?;
-            let accounts = groups.get(group).into_iter().flat_map(|group| group.accounts.keys());
-            Ok(output_lines(accounts.map(BareJid::as_str)))
-        }
-        ("srg_user_add", &[user, host, group, group_host]) => {
-            let group = of(group_host)?.full_name(group);
-            without_output(add_members(&admin.modules, &group, &[member(user, host)]).await)
-        }
-        ("srg_user_del", &[user, host, group, group_host]) => {
-            let group = of(group_host)?.full_name(group);
-            ignore_missing(remove_members(&admin.modules, &group, &[member(user, host)]).await)
-        }
-        _ => Err(format!("Error: unknown command '{name}'.\n")),
+const GROUP: Argument = Argument::text("group");
+const MEMBER: &[Argument] = &[USER, HOST, GROUP, Argument::domain("grouphost")];
+
+// A group may have members of any domain, so all commands concern the whole server.
+pub(super) fn declare(table: &mut Table) {
+    table.subject("Shared groups");
+    let label = Argument::text("label").or("name");
+    let [description, key, value] = ["description", "key", "value"].map(Argument::text);
+    for (version, display) in [(0, Argument::text("display")), (1, Argument::list("display"))] {
+        table.command("srg_create", &[GROUP, HOST, label, description, display], create).since(version).needs(Scope::GroupsWrite, Target::Server).summary("make a shared group; display: the groups that its members see, with , or ; between them");
+    }
+    table
+        .command("srg_add", &[GROUP, HOST], add)
+        .needs(Scope::GroupsWrite, Target::Server)
+        .summary("make a shared group without settings");
+    table
+        .command("srg_delete", &[GROUP, HOST], delete)
+        .needs(Scope::GroupsWrite, Target::Server)
+        .summary("remove a shared group");
+    table
+        .command("srg_list", &[HOST], list)
+        .returns(Shape::List)
+        .needs(Scope::GroupsRead, Target::Server)
+        .summary("list the shared groups of a domain");
+    table
+        .command("srg_get_info", &[GROUP, HOST], get_info)
+        .returns(Shape::Records(&["key", "value"]))
+        .needs(Scope::GroupsRead, Target::Server)
+        .summary("show the label, the displayed groups and the description");
+    table
+        .command("srg_set_info", &[GROUP, HOST, key, value], set_info)
+        .needs(Scope::GroupsWrite, Target::Server)
+        .summary("set the label, the description or all_users");
+    table
+        .command("srg_get_displayed", &[GROUP, HOST], get_displayed)
+        .returns(Shape::List)
+        .needs(Scope::GroupsRead, Target::Server)
+        .summary("list the groups that the members see");
+    table
+        .command("srg_add_displayed", &[GROUP, HOST, Argument::text("add")], add_displayed)
+        .needs(Scope::GroupsWrite, Target::Server)
+        .summary("let the members see a further group");
+    table
+        .command("srg_del_displayed", &[GROUP, HOST, Argument::text("del")], remove_displayed)
+        .needs(Scope::GroupsWrite, Target::Server)
+        .summary("hide a group from the members");
+    table
+        .command("srg_get_members", &[GROUP, HOST], members)
+        .returns(Shape::List)
+        .needs(Scope::GroupsRead, Target::Server)
+        .summary("list the accounts in a shared group");
+    table
+        .command("srg_user_add", MEMBER, add_member)
+        .needs(Scope::GroupsWrite, Target::Server)
+        .summary("add an account to a shared group; @all@: all accounts of the domain");
+    table
+        .command("srg_user_del", MEMBER, remove_member)
+        .needs(Scope::GroupsWrite, Target::Server)
+        .summary("remove an account from a shared group");
+}
+
+/// The settings of the group that a command names.
+#[derive(Default)]
+struct Settings {
+    label: String,
+    description: String,
+    display: BTreeSet<String>,
+}
+
+impl Settings {
+    fn read(call: &Call) -> Outcome<Option<Self>> {
+        let groups = groups(call)?;
+        let name = call.text("group");
+        Ok(groups.get(name).map(|group| Self {
+            label: group.label.clone(),
+            description: group.description.clone(),
+            display: match &group.sees {
+                Some(sees) => sees.iter().map(|seen| groups.short_name(seen).to_owned()).collect(),
+                None => BTreeSet::from([name.to_owned()]),
+            },
+        }))
+    }
+
+    fn existing(call: &Call) -> Outcome<Self> {
+        let missing =
+            || ActionError::Missing(format!("there is no group {:?}", call.text("group")));
+        Ok(Self::read(call)?.ok_or_else(missing)?)
+    }
+
+    async fn write(self, call: &Call) -> Outcome {
+        groups(call)?
+            .set(call.text("group"), &self.label, &self.description, &self.display)
+            .await?;
+        Ok(Value::Done)
     }
 }
 
-fn info(groups: &DomainGroups<'_>, name: &str) -> String {
-    let Some(group) = groups.get(name) else { return String::new() };
-    let seen = match &group.sees {
-        Some(sees) => Vec::from_iter(sees.iter().map(|seen| groups.short_name(seen))).join(","),
-        None => name.to_owned(),
-    };
-    let description = single_line(&group.description);
-    format!("label\t{}\ndisplayed_groups\t{seen}\ndescription\t{description}\n", group.label)
+fn groups(call: &Call) -> Outcome<DomainGroups<'_>> {
+    let argument = if call.optional("grouphost").is_some() { "grouphost" } else { "host" };
+    Ok(DomainGroups::read(call.modules(), call.served(argument)?)?)
 }
 
-/// The account `user@host`, or the whole domain `host` if `user` is `@all@`.
-fn member(user: &str, host: &str) -> String {
-    if user == "@all@" { host.to_owned() } else { account_address(user, host) }
+fn full_name(call: &Call) -> Outcome<String> {
+    Ok(groups(call)?.full_name(call.text("group")))
+}
+
+async fn create(call: &Call) -> Outcome {
+    // older versions of ejabberd separate the names by `\n`
+    let split = |text: &str| split_list(&text.replace("\\n", ";").replace('\n', ";"));
+    let display = match call.optional("display") {
+        Some(text) => split(text).into_iter().collect(),
+        None => call.list("display").iter().flat_map(|name| split(&format!("{name};"))).collect(),
+    };
+    let label = call.text("label").to_owned();
+    Settings { label, description: call.text("description").to_owned(), display }.write(call).await
+}
+
+async fn add(call: &Call) -> Outcome {
+    Settings::default().write(call).await
+}
+
+async fn delete(call: &Call) -> Outcome {
+    if_found(groups(call)?.remove(call.text("group")).await).map(|_| Value::Done)
+}
+
+async fn list(call: &Call) -> Outcome {
+    Ok(Value::list(groups(call)?.names()))
+}
+
+async fn get_info(call: &Call) -> Outcome {
+    let Some(Settings { label, description, display }) = Settings::read(call)? else {
+        return Ok(Value::List(Vec::new()));
+    };
+    let display = Vec::from_iter(display);
+    // `ejabberdctl` prints lists and empty texts as Erlang terms
+    let display = match call.interface {
+        Interface::JabiruCtl => display.join(","),
+        Interface::Ejabberdctl if !display.is_empty() => {
+            format!("[\"{}\"]", display.join("\",\", \",\""))
+        }
+        Interface::Ejabberdctl | Interface::Http => display.join(", "),
+    };
+    let mut rows =
+        vec![("label", label), ("displayed_groups", display), ("description", description)];
+    let has_all =
+        groups(call)?.get(call.text("group")).is_some_and(|group| !group.domains.is_empty());
+    if has_all && !call.is_jabiru_ctl() {
+        rows.push(("all_users", "true".into()));
+    }
+    let empty = if call.interface == Interface::Ejabberdctl { "[]" } else { "" };
+    Ok(Value::list(
+        rows.iter().map(|(key, value)| {
+            record![*key, if value.is_empty() { empty } else { value.as_str() }]
+        }),
+    ))
+}
+
+async fn set_info(call: &Call) -> Outcome {
+    let settings = Settings::existing(call)?;
+    match (call.text("key"), call.text("value")) {
+        ("label", label) => Settings { label: label.into(), ..settings }.write(call).await,
+        ("description", text) => {
+            Settings { description: text.into(), ..settings }.write(call).await
+        }
+        ("all_users", "true") => add_member(call).await,
+        ("all_users", _) => remove_member(call).await,
+        ("online_users", "false") => Ok(Value::Done),
+        (key, _) => Err(Failure::other(format!("'{key}' is not label, description or all_users"))),
+    }
+}
+
+async fn get_displayed(call: &Call) -> Outcome {
+    Ok(Value::list(Settings::read(call)?.unwrap_or_default().display))
+}
+
+async fn add_displayed(call: &Call) -> Outcome {
+    let mut settings = Settings::existing(call)?;
+    let name = call.text("add");
+    if !name.contains('@') && groups(call)?.get(name).is_none() {
+        return Err(Failure::no(&format!("{{wrong_displayed_groups,[<<\"{name}\">>]}}")));
+    }
+    settings.display.insert(name.to_owned());
+    settings.write(call).await
+}
+
+async fn remove_displayed(call: &Call) -> Outcome {
+    let mut settings = Settings::existing(call)?;
+    let name = call.text("del");
+    if !settings.display.remove(name) {
+        return Err(Failure::no(&format!("{{inexistent_displayed_groups,<<\"{name}\">>}}")));
+    }
+    settings.write(call).await
+}
+
+async fn members(call: &Call) -> Outcome {
+    let groups = groups(call)?;
+    let accounts = groups.get(call.text("group")).into_iter().flat_map(|one| one.accounts.keys());
+    Ok(Value::list(accounts.map(BareJid::as_str)))
+}
+
+/// The account that the command names, or else the whole domain.
+fn member(call: &Call) -> String {
+    match call.optional("user") {
+        None | Some("@all@") => call.text("host").to_owned(),
+        Some(_) => call.account(),
+    }
+}
+
+async fn add_member(call: &Call) -> Outcome {
+    add_members(call.modules(), &full_name(call)?, &[member(call)]).await?;
+    Ok(Value::Done)
+}
+
+async fn remove_member(call: &Call) -> Outcome {
+    if_found(remove_members(call.modules(), &full_name(call)?, &[member(call)]).await)?;
+    Ok(Value::Done)
 }

@@ -1,20 +1,22 @@
-//! The commands of `jabiru ctl` that look into a chat room, change its settings or find unused rooms.
+//! ejabberd's commands for chat rooms.
 
-use std::fmt::Write as _;
-
-use jabiru_features::operator::LIST_LIMIT_MAX;
-use jabiru_rooms::actions::{RoomAffiliation, RoomError};
+use jabiru_features::operator::scope::Scope;
+use jabiru_features::operator::{ActionError, LIST_LIMIT_MAX, parse_account};
+use jabiru_rooms::actions::{self as rooms, RoomAffiliation, RoomError};
 use jabiru_rooms::operator_commands::{RoomPurge, form_field, purge};
 use jabiru_rooms::requests::{self, FormFields, RoomAnswer, RoomOccupant, RoomRequest};
-use jabiru_util::terminal::single_line;
-use jabiru_util::units::Span;
+use jabiru_rooms::service::admin::PAGE_MAX;
 use jabiru_xmpp::jid::BareJid;
 
-use super::{
-    CtlResult, check_served, error_text, output_line, output_lines, parse_days, parse_room,
-    room_result,
-};
-use crate::Admin;
+use super::argument::{Argument, DAYS, HOST, USER};
+use super::call::Call;
+use super::outcome::{Failure, Outcome, Shape, Value, record};
+use super::table::{Table, Target};
+
+const NAME: Argument = Argument::text("name").or("room");
+const SERVICE: Argument = Argument::domain("service").or("host");
+const ROOM: Target = Target::Address("name", "service");
+const PASSWORD: &str = "password_protected has no effect: the option password alone decides";
 
 /// ejabberd's names of options, and the names of the same settings here.
 const OPTIONS: [(&str, &str); 13] = [
@@ -44,85 +46,152 @@ const FIXED_OPTIONS: [(&str, &str); 7] = [
     ("logging", "false"),
 ];
 
-pub(super) async fn run(admin: &Admin, name: &str, arguments: &[&str]) -> CtlResult {
-    match (name, arguments) {
-        ("create_room_with_opts", [name, service, host, options]) => {
-            check_served(admin, host)?;
-            create(admin, &parse_room(admin, name, service)?, options).await
-        }
-        ("change_room_option", [name, service, option, value]) => {
-            let fields = FormFields::from_iter(form_field_of(option, value)?);
-            let room = parse_room(admin, name, service)?;
-            ask(admin, &room, RoomRequest::Configure(fields)).await.map(|_| String::new())
-        }
-        ("get_room_occupants", [name, service]) => {
-            let mut output = String::new();
-            for RoomOccupant { nick, role, sessions, .. } in occupants(admin, name, service).await?
-            {
-                for session in sessions {
-                    let _ = writeln!(
-                        output,
-                        "{}\t{}\t{role}",
-                        single_line(&session),
-                        single_line(&nick)
-                    );
-                }
-            }
-            Ok(output)
-        }
-        ("get_room_occupants_number", [name, service]) => {
-            let occupants = occupants(admin, name, service).await?;
-            Ok(output_line(occupants.iter().map(|one| one.sessions.len()).sum::<usize>()))
-        }
-        ("get_room_affiliations", [name, service]) => {
-            affiliations(admin, &parse_room(admin, name, service)?).await
-        }
-        ("rooms_unused_list", [service, days]) => unused(admin, service, days, true).await,
-        ("rooms_unused_destroy", [service, days]) => unused(admin, service, days, false).await,
-        _ => Err(format!("Error: unknown command '{name}'.\n")),
+pub(super) fn declare(table: &mut Table) {
+    table.subject("Rooms");
+    let [option, value, jid, affiliation] =
+        ["option", "value", "jid", "affiliation"].map(Argument::text);
+    let service = Target::Domain("service");
+    table
+        .command("create_room", &[NAME, SERVICE, HOST], create_plain)
+        .needs(Scope::RoomsWrite, ROOM)
+        .summary("make a persistent chat room");
+    table
+        .command(
+            "create_room_with_opts",
+            &[NAME, SERVICE, HOST, Argument::options("options")],
+            create,
+        )
+        .needs(Scope::RoomsWrite, ROOM)
+        .summary("the same with settings, such as title:Hall,members_only:true");
+    table
+        .command("destroy_room", &[NAME, SERVICE], destroy)
+        .needs(Scope::RoomsWrite, ROOM)
+        .summary("close a chat room");
+    table
+        .command("change_room_option", &[NAME, SERVICE, option, value], change)
+        .needs(Scope::RoomsWrite, ROOM)
+        .summary("change a setting of a chat room");
+    for (version, arguments) in [
+        (0, &[NAME, SERVICE, jid, affiliation][..]),
+        (3, &[NAME, SERVICE, USER, HOST, affiliation]),
+    ] {
+        table
+            .command("set_room_affiliation", arguments, affiliate)
+            .since(version)
+            .needs(Scope::RoomsWrite, ROOM)
+            .summary("make an account the owner, admin, member or outcast of a chat room, or none");
+    }
+    table
+        .command("get_room_affiliations", &[NAME, SERVICE], affiliations)
+        .returns(Shape::Records(&["username", "domain", "affiliation", "reason"]))
+        .needs(Scope::RoomsRead, ROOM)
+        .summary("list the owners, admins, members and bans of a room");
+    table
+        .command("get_room_occupants", &[NAME, SERVICE], list_occupants)
+        .returns(Shape::Records(&["jid", "nick", "role"]))
+        .needs(Scope::RoomsRead, ROOM)
+        .summary("list who is in a chat room");
+    table
+        .command("get_room_occupants_number", &[NAME, SERVICE], count_occupants)
+        .returns(Shape::Number("occupants"))
+        .needs(Scope::RoomsRead, ROOM)
+        .summary("count who is in a chat room");
+    table
+        .command("muc_online_rooms", &[SERVICE], list)
+        .returns(Shape::List)
+        .needs(Scope::RoomsRead, service)
+        .summary("list the chat rooms of a domain, or of all: global");
+    table
+        .command("rooms_unused_list", &[SERVICE, DAYS], list_unused)
+        .returns(Shape::List)
+        .needs(Scope::RoomsRead, service)
+        .summary("list the chat rooms not used for this many days");
+    table
+        .command("rooms_unused_destroy", &[SERVICE, DAYS], destroy_unused)
+        .returns(Shape::List)
+        .needs(Scope::RoomsWrite, service)
+        .summary("close the chat rooms not used for this many days");
+}
+
+fn service(call: &Call) -> Outcome<&str> {
+    Some(call.text("service"))
+        .filter(|name| call.modules().muc_domains.contains(name))
+        .ok_or_else(|| Failure::invalid("Invalid 'service'"))
+}
+
+fn room(call: &Call) -> Outcome<String> {
+    service(call)?;
+    let room = parse_account(&call.address("name", "service"));
+    room.map(|room| room.to_string()).map_err(|_| Failure::invalid("Invalid 'name'"))
+}
+
+fn failure(error: RoomError) -> Failure {
+    match error {
+        RoomError::Exists => Failure::invalid("Room already exists"),
+        RoomError::Missing => Failure::invalid("Room doesn't exists"),
+        error => ActionError::from(error).into(),
     }
 }
 
-/// Names the arguments of a command that have no effect here. Scripts pass them, so they are no
-/// errors.
-pub(super) fn without_effect(admin: &Admin, words: &[String]) -> Option<String> {
-    const PASSWORD: &str = "password_protected has no effect: the option password alone decides";
-    let mut notes = Vec::new();
-    match Vec::from_iter(words.iter().map(String::as_str))[..] {
-        ["create_room" | "create_room_with_opts", _, service, host, ref options @ ..] => {
-            let has = |start| {
-                options.iter().flat_map(|all| all.split(',')).any(|one| one.starts_with(start))
-            };
-            if !admin.modules.is_service_of(service, host) {
-                notes.push("the host has no effect: the room belongs to the domain of its service");
-            }
-            if has("persistent:false") {
-                notes.push("persistent:false has no effect: an empty room must be persistent");
-            }
-            if has("password_protected:true") && !has("password:") {
-                notes.push(PASSWORD);
-            }
-        }
-        ["change_room_option", _, _, "password_protected", "true"] => notes.push(PASSWORD),
-        ["send_message", _, _, to, ..]
-            if !to.contains('/')
-                && BareJid::parse(to)
-                    .is_ok_and(|to| admin.modules.muc_domains.contains(to.domain())) =>
-        {
-            notes.push("type and sender have no effect: the room has said it; see `jabiru room send --from`");
-        }
-        _ => {}
-    }
-    (!notes.is_empty()).then(|| notes.join("; "))
+async fn ask(call: &Call, request: RoomRequest) -> Outcome<RoomAnswer> {
+    requests::send(call.modules(), &room(call)?, request).await.map_err(failure)
 }
 
-async fn ask(admin: &Admin, room: &str, request: RoomRequest) -> Result<RoomAnswer, String> {
-    let answer = requests::send(&admin.modules, room, request).await;
-    answer.map_err(|error| room_result(Err(error)).err().unwrap_or_default())
+fn check_host(call: &Call) -> Outcome<()> {
+    let host = call.served("host")?;
+    if !call.modules().is_service_of(service(call)?, host) {
+        call.warn("the host has no effect: the room belongs to the domain of its service");
+    }
+    Ok(())
+}
+
+async fn create_plain(call: &Call) -> Outcome {
+    check_host(call)?;
+    rooms::create(call.modules(), &room(call)?, None).await.map(|()| Value::Done).map_err(failure)
+}
+
+async fn destroy(call: &Call) -> Outcome {
+    rooms::close(call.modules(), &room(call)?, "").await.map(|()| Value::Done).map_err(failure)
+}
+
+async fn change(call: &Call) -> Outcome {
+    if call.text("option") == "password_protected" && call.text("value") == "true" {
+        call.warn(PASSWORD);
+    }
+    let fields = FormFields::from_iter(form_field_of(call.text("option"), call.text("value"))?);
+    ask(call, RoomRequest::Configure(fields)).await.map(|_| Value::Done)
+}
+
+async fn affiliate(call: &Call) -> Outcome {
+    let affiliation = RoomAffiliation::read(call.text("affiliation"))
+        .ok_or_else(|| Failure::invalid("Invalid affiliation"))?;
+    let room = room(call)?;
+    let account = parse_account(&call.optional("jid").map_or_else(|| call.account(), Into::into))?;
+    rooms::set_affiliation(call.modules(), &room, account, affiliation)
+        .await
+        .map(|()| Value::Done)
+        .map_err(failure)
+}
+
+async fn list(call: &Call) -> Outcome {
+    let domain = if call.text("service") == "global" { None } else { Some(service(call)?) };
+    let mut rooms = Vec::new();
+    let mut from = Some(String::new());
+    while let Some(at) = from {
+        let page = call
+            .admin
+            .rooms
+            .list_all_rooms(domain, &at, PAGE_MAX)
+            .await
+            .map_err(|error| ActionError::Unable(error.to_string()))?;
+        rooms.extend(page.rooms.iter().map(|room| Value::from(room.room.as_str())));
+        from = page.next;
+    }
+    Ok(Value::List(rooms))
 }
 
 /// The field of a room's form for an option, or `None` if the option changes nothing.
-fn form_field_of(option: &str, value: &str) -> Result<Option<(String, String)>, String> {
+fn form_field_of(option: &str, value: &str) -> Outcome<Option<(String, String)>> {
     let (field, value) = match (option, value) {
         _ if FIXED_OPTIONS.contains(&(option, value)) => return Ok(None),
         // the password alone decides here
@@ -137,17 +206,19 @@ fn form_field_of(option: &str, value: &str) -> Result<Option<(String, String)>, 
             (known.and_then(|(_, setting)| form_field(setting)), value)
         }
     };
-    let unknown = || error_text(format_args!("the option {option}:{value} is not supported"));
+    let unknown = || Failure::other(format!("the option {option}:{value} is not supported"));
     Ok(Some((field.ok_or_else(unknown)?.to_owned(), value.to_owned())))
 }
 
 /// Creates a room. `options` is `name:value,name:value`, and the value of `affiliations` is
 /// `owner=ann@example.org;member=bob@example.org`.
-async fn create(admin: &Admin, room: &str, options: &str) -> CtlResult {
-    let invalid = |text: &str| error_text(format_args!("'{text}' is not a valid option"));
+async fn create(call: &Call) -> Outcome {
+    check_host(call)?;
+    let options = call.options("options");
+    let invalid = |text: &str| Failure::other(format!("'{text}' is not a valid option"));
     let (mut fields, mut affiliated) = (FormFields::new(), Vec::new());
-    for option in options.split(',').filter(|option| !option.is_empty()) {
-        match option.split_once(':').ok_or_else(|| invalid(option))? {
+    for (name, value) in options {
+        match (name.as_str(), value.as_str()) {
             ("affiliations", list) => {
                 for entry in list.split(';').filter(|entry| !entry.is_empty()) {
                     let parsed = entry.split_once(['=', ':']).and_then(|(word, account)| {
@@ -157,7 +228,14 @@ async fn create(admin: &Admin, room: &str, options: &str) -> CtlResult {
                 }
             }
             // a room without occupants exists only if it is persistent
-            ("persistent", "false") => {}
+            ("persistent", "false") => {
+                call.warn("persistent:false has no effect: an empty room must be persistent")
+            }
+            ("password_protected", "true")
+                if options.iter().all(|(name, _)| name != "password") =>
+            {
+                call.warn(PASSWORD)
+            }
             (name, value) => {
                 let field = form_field_of(name, value)?;
                 fields.retain(|(known, _)| field.as_ref().is_none_or(|(new, _)| new != known));
@@ -165,51 +243,70 @@ async fn create(admin: &Admin, room: &str, options: &str) -> CtlResult {
             }
         }
     }
-    ask(admin, room, RoomRequest::Create { owner: None, fields }).await?;
+    ask(call, RoomRequest::Create { owner: None, fields }).await?;
     for affiliation in RoomAffiliation::ALL {
         let accounts = affiliated.iter().filter(|(own, _)| *own == affiliation);
         let accounts: Vec<BareJid> = accounts.map(|(_, account)| account.clone()).collect();
         if !accounts.is_empty() {
             let reason = String::new();
-            ask(admin, room, RoomRequest::Affiliate { accounts, affiliation, reason }).await?;
+            ask(call, RoomRequest::Affiliate { accounts, affiliation, reason }).await?;
         }
     }
-    Ok(String::new())
+    Ok(Value::Done)
 }
 
-async fn occupants(admin: &Admin, name: &str, service: &str) -> Result<Vec<RoomOccupant>, String> {
-    match ask(admin, &parse_room(admin, name, service)?, RoomRequest::Occupants).await? {
-        RoomAnswer::Occupants(occupants) => Ok(occupants),
-        _ => Err(error_text(RoomError::Silent)),
+async fn occupants(call: &Call) -> Outcome<Vec<Value>> {
+    let RoomAnswer::Occupants(occupants) = ask(call, RoomRequest::Occupants).await? else {
+        return Err(failure(RoomError::Silent));
+    };
+    let mut rows = Vec::new();
+    for RoomOccupant { nick, role, sessions, .. } in occupants {
+        rows.extend(sessions.into_iter().map(|jid| record![jid, nick.as_str(), role.as_str()]));
     }
+    Ok(rows)
 }
 
-async fn affiliations(admin: &Admin, room: &str) -> CtlResult {
-    let (mut output, mut next) = (String::new(), Some(String::new()));
+async fn list_occupants(call: &Call) -> Outcome {
+    occupants(call).await.map(Value::List)
+}
+
+async fn count_occupants(call: &Call) -> Outcome {
+    Ok(occupants(call).await?.len().into())
+}
+
+async fn list_unused(call: &Call) -> Outcome {
+    unused(call, true).await
+}
+
+async fn destroy_unused(call: &Call) -> Outcome {
+    unused(call, false).await
+}
+
+async fn affiliations(call: &Call) -> Outcome {
+    let (mut output, mut next) = (Vec::new(), Some(String::new()));
     while let Some(from) = next {
         let request = RoomRequest::Members { affiliation: None, from, limit: LIST_LIMIT_MAX };
-        let RoomAnswer::Members(page) = ask(admin, room, request).await? else {
-            return Err(error_text(RoomError::Silent));
+        let RoomAnswer::Members(page) = ask(call, request).await? else {
+            return Err(failure(RoomError::Silent));
         };
         for member in page.members {
             let (user, domain) = member.account.split_once('@').unwrap_or(("", &member.account));
-            let (affiliation, reason) = (member.affiliation.word(), single_line(&member.reason));
-            let _ = writeln!(output, "{user}\t{domain}\t{affiliation}\t{reason}");
+            output.push(record![user, domain, member.affiliation.word(), member.reason]);
         }
         next = page.next;
     }
-    Ok(output)
+    Ok(Value::list(output))
 }
 
-async fn unused(admin: &Admin, service: &str, days: &str, dry_run: bool) -> CtlResult {
-    let domain = Some(service.to_owned()).filter(|service| service != "global");
-    let older_than = Span::seconds(parse_days(days)?.as_secs());
-    let (mut output, mut from) = (String::new(), Some(String::new()));
+async fn unused(call: &Call, dry_run: bool) -> Outcome {
+    let domain = Some(call.text("service").to_owned()).filter(|service| service != "global");
+    let older_than = call.days()?;
+    let (mut output, mut from) = (Vec::new(), Some(String::new()));
     while from.is_some() {
         let request = RoomPurge { older_than, domain: domain.clone(), dry_run, from };
-        let page = purge(&admin.rooms, request).await.map_err(error_text)?;
-        output += &output_lines(page.rooms.iter().map(String::as_str));
+        let page = purge(&call.admin.rooms, request).await?;
+        output.extend(page.rooms);
         from = page.next;
     }
-    Ok(output)
+    Ok(Value::list(output))
 }

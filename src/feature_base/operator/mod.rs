@@ -177,13 +177,22 @@ pub fn parse_account(text: &str) -> Result<BareJid, ActionError> {
 ///
 /// [`ActionError::Argument`].
 pub fn check_text(text: &str) -> Result<(), ActionError> {
+    check_text_within(text, TEXT_BYTES_MAX)
+}
+
+/// As [`check_text`], with another limit.
+///
+/// # Errors
+///
+/// [`ActionError::Argument`].
+pub fn check_text_within(text: &str, bytes_max: usize) -> Result<(), ActionError> {
     let is_allowed = |c: char| {
         c >= ' ' && !matches!(c, '\u{fffe}' | '\u{ffff}') || matches!(c, '\n' | '\t' | '\r')
     };
     let message = match text {
         "" => "there is no text".to_owned(),
-        text if text.len() > TEXT_BYTES_MAX => {
-            format!("a text may have at most {TEXT_BYTES_MAX} bytes")
+        text if text.len() > bytes_max => {
+            format!("a text may have at most {bytes_max} bytes")
         }
         text if !text.chars().all(is_allowed) => "the text has control characters".to_owned(),
         _ => return Ok(()),

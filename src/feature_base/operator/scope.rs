@@ -41,10 +41,20 @@ scopes! {
     LoginsWrite = "logins:write",
     /// Read rosters.
     RostersRead = "rosters:read",
+    /// Change rosters.
+    RostersWrite = "rosters:write",
     /// Read vCards.
     VcardsRead = "vcards:read",
+    /// Change vCards.
+    VcardsWrite = "vcards:write",
+    /// Read the private XML of accounts.
+    PrivateRead = "private:read",
+    /// Change the private XML of accounts.
+    PrivateWrite = "private:write",
     /// Read the presence of accounts.
     PresenceRead = "presence:read",
+    /// Change the presence of sessions.
+    PresenceWrite = "presence:write",
     /// Get slots for uploads in the name of accounts.
     UploadsWrite = "uploads:write",
     /// List sessions.
@@ -93,9 +103,16 @@ scopes! {
     ClusterRead = "cluster:read",
     /// Drain nodes.
     ClusterWrite = "cluster:write",
+    /// Add nodes to the cluster, remove and stop them.
+    NodesWrite = "nodes:write",
 }
 
 impl Scope {
+    /// Whether the operations of this scope change nothing.
+    pub fn only_reads(self) -> bool {
+        self.word().ends_with(":read") || self == Self::PasswordsCheck
+    }
+
     /// Whether the operations of this scope neither change an account nor read its private data.
     pub fn only_looks_up(self) -> bool {
         matches!(self, Self::AccountsRead | Self::VcardsRead | Self::PresenceRead)

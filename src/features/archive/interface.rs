@@ -187,6 +187,14 @@ impl MessageArchive for ArchiveStore {
         Box::pin(ArchiveStore::remove_before(self, owner, before))
     }
 
+    fn remove_conversation<'a>(
+        self: Arc<Self>,
+        owner: &'a BareJid,
+        with: &'a BareJid,
+    ) -> ArchiveFuture<'a, Result<(), ChangeError>> {
+        Box::pin(ArchiveStore::remove_conversation(self, owner, with))
+    }
+
     fn old_messages<'a>(
         &'a self,
         before: u64,

@@ -217,9 +217,28 @@ async fn set_motd(request: AdHocRequest<'_>) -> AdHocResult {
 }
 
 async fn delete_motd(AdHocRequest { modules, domain, .. }: AdHocRequest<'_>) -> AdHocResult {
+    let count = withdraw_all(modules, domain).await?;
+    Ok(AdHocOutcome::note(format!("{} withdrawn", counted(count, "announcement"))))
+}
+
+/// Withdraws the announcements of a domain, and counts them.
+///
+/// # Errors
+/// [`ActionError::Unable`].
+pub async fn withdraw_all(modules: &Modules, domain: &str) -> ActionResult<u64> {
     let ids = ids_of(modules, domain)?;
     for id in &ids {
-        modules.durable.change([ANNOUNCEMENTS.remove(id)]).await.map_err(ActionError::from)?;
+        modules.durable.change([ANNOUNCEMENTS.remove(id)]).await?;
     }
-    Ok(AdHocOutcome::note(format!("{} withdrawn", counted(ids.len() as u64, "announcement"))))
+    Ok(ids.len() as u64)
+}
+
+/// The subject and the text of the latest announcement of a domain.
+///
+/// # Errors
+/// [`ActionError::Unable`].
+pub fn latest(modules: &Modules, domain: &str) -> ActionResult<Option<(String, String)>> {
+    let latest =
+        waiting(modules)?.into_iter().rfind(|(_, one)| one.domain.as_deref() == Some(domain));
+    Ok(latest.map(|(_, one)| (one.subject, one.text)))
 }

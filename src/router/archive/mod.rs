@@ -328,6 +328,16 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         Box::pin(ready(Err(ChangeError::Store(NO_ARCHIVES.into()))))
     }
 
+    /// Removes the messages that an account has exchanged with `with` from its archive.
+    fn remove_conversation<'a>(
+        self: Arc<Self>,
+        owner: &'a BareJid,
+        with: &'a BareJid,
+    ) -> ArchiveFuture<'a, Result<(), ChangeError>> {
+        let _ = (owner, with);
+        Box::pin(ready(Err(ChangeError::Store(NO_ARCHIVES.into()))))
+    }
+
     /// Counts the old messages of accounts and rooms, and returns one page of the counts. `from`
     /// names the page's first account or room, and is empty for the first page. A message is old if
     /// it was archived earlier than `before`, in microseconds since 1970. May be called at any

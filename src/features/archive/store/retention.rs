@@ -247,6 +247,30 @@ impl ArchiveStore {
         self.storage.erase_marked(owner.as_str()).await?;
         Ok(rows.max(count))
     }
+
+    /// Implements `MessageArchive::remove_conversation`.
+    ///
+    /// # Errors
+    /// [`ChangeError`].
+    pub async fn remove_conversation(
+        self: Arc<Self>,
+        owner: &BareJid,
+        with: &BareJid,
+    ) -> Result<(), ChangeError> {
+        self.complete(owner).await?;
+        let mut after = None;
+        loop {
+            let mut entries = self
+                .storage
+                .page(owner.as_str(), move |reader| reader.after(after, LARGE_BATCH))
+                .await?;
+            let Some(last) = entries.last() else { return Ok(()) };
+            after = Some(last.id);
+            entries.retain(|entry| entry.record.with.split('/').next() == Some(with.as_str()));
+            let ids = Vec::from_iter(entries.iter().map(|entry| entry.id));
+            self.storage.remove_and_erase(owner.as_str(), &ids).await?;
+        }
+    }
 }
 
 #[cfg(test)]

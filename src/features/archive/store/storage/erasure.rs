@@ -30,7 +30,7 @@ use crate::archive::store::storage::ArchiveStorage;
 use crate::archive::store::storage::message_rows::message_row;
 
 /// The ranges of ids in which deleted messages are erased. A row has only a key: the last and the
-/// first id of a range. A range of one id is a retracted message.
+/// first id of a range. A range of one id is a retracted or removed message.
 pub(crate) const ERASURES: OwnerTable<[u8], ()> = OwnerTable::of_accounts(67, "erased messages")
     .with_need(Need::Required)
     .indexed(IndexTerms::written);
@@ -85,6 +85,21 @@ impl ArchiveStorage {
         }
         self.durable.flush().await;
         Ok(self.complete(owner).await.map(drop)?)
+    }
+
+    /// Removes single messages, and makes all nodes erase them.
+    pub(crate) async fn remove_and_erase(
+        &self,
+        owner: &str,
+        ids: &[ArchiveId],
+    ) -> Result<(), ChangeError> {
+        if ids.is_empty() {
+            return Ok(());
+        }
+        let erasure =
+            |id: &ArchiveId| ERASURES.put(owner, &key_of(&(record_id(*id)..=record_id(*id))), &());
+        self.durable.change(Vec::from_iter(ids.iter().map(erasure))).await?;
+        Ok(self.remove(owner, ids).await?)
     }
 
     async fn note_erasure(

@@ -1,0 +1,154 @@
+//! One call of a command: its arguments, its caller's interface, and its warnings.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use jabiru_features::operator::ActionError;
+use jabiru_features::operator::scope::Scope;
+use jabiru_router::extension::Modules;
+use jabiru_util::units::Span;
+use parking_lot::Mutex;
+
+use super::argument::{DAYS, Input};
+use super::outcome::{Failure, Outcome};
+use crate::Admin;
+
+/// How a command was called.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Interface {
+    /// `jabiru ctl`, which keeps its released output where that differs from ejabberd's.
+    JabiruCtl,
+    /// The program under the name `ejabberdctl`.
+    Ejabberdctl,
+    /// `POST /api/COMMAND`.
+    Http,
+}
+
+/// The values of arguments, by their declared names.
+pub(crate) type Inputs = Vec<(&'static str, Input)>;
+
+/// What the function of a command gets. Its methods panic for an argument that is not declared with
+/// that type.
+pub(crate) struct Call {
+    pub(super) admin: Arc<Admin>,
+    pub(super) interface: Interface,
+    /// The version of ejabberd's API that the caller expects.
+    pub(super) version: u8,
+    /// The scopes of the caller's token. Without one, the caller may do everything.
+    pub(crate) scopes: Option<BTreeSet<Scope>>,
+    inputs: Inputs,
+    warnings: Mutex<Vec<String>>,
+}
+
+impl Call {
+    pub(crate) fn new(
+        admin: &Arc<Admin>,
+        interface: Interface,
+        version: u8,
+        inputs: Inputs,
+    ) -> Self {
+        Self {
+            admin: Arc::clone(admin),
+            interface,
+            version,
+            scopes: None,
+            inputs,
+            warnings: Mutex::default(),
+        }
+    }
+
+    pub(super) fn modules(&self) -> &Modules {
+        &self.admin.modules
+    }
+
+    pub(super) fn is_jabiru_ctl(&self) -> bool {
+        self.interface == Interface::JabiruCtl
+    }
+
+    fn input(&self, name: &str) -> Option<&Input> {
+        self.inputs.iter().find(|(own, _)| *own == name).map(|(_, input)| input)
+    }
+
+    /// A text that only some of the commands with this function have.
+    pub(super) fn optional(&self, name: &str) -> Option<&str> {
+        if let Input::Text(text) = self.input(name)? { Some(text) } else { None }
+    }
+
+    pub(super) fn text(&self, name: &str) -> &str {
+        self.optional(name).expect("the text is declared")
+    }
+
+    pub(super) fn number(&self, name: &str) -> i64 {
+        let Some(Input::Number(number)) = self.input(name) else {
+            unreachable!("no number {name}")
+        };
+        *number
+    }
+
+    pub(super) fn list(&self, name: &str) -> &[String] {
+        let Some(Input::List(list)) = self.input(name) else { unreachable!("no list {name}") };
+        list
+    }
+
+    pub(super) fn options(&self, name: &str) -> &[(String, String)] {
+        let Some(Input::Options(all)) = self.input(name) else { unreachable!("no options {name}") };
+        all
+    }
+
+    /// Two arguments with `@` between them. The result may be no valid address.
+    pub(super) fn address(&self, local: &str, domain: &str) -> String {
+        format!("{}@{}", self.text(local), self.text(domain))
+    }
+
+    /// The address in `user` and `host`.
+    pub(super) fn account(&self) -> String {
+        self.address("user", "host")
+    }
+
+    /// An argument that must be a domain of this server's accounts.
+    pub(super) fn served(&self, name: &str) -> Outcome<&str> {
+        Some(self.text(name)).filter(|host| self.modules().serves(host)).ok_or_else(|| {
+            let failure = Failure::invalid("Unknown virtual host");
+            failure.printed("Error: error\nError: \"Unknown virtual host\"")
+        })
+    }
+
+    /// The served domain in `host`, or `None` for the word `all`.
+    pub(super) fn host_or_all(&self) -> Outcome<Option<&str>> {
+        let is_all = self.text("host") == "all" && !self.modules().serves("all");
+        if is_all { Ok(None) } else { self.served("host").map(Some) }
+    }
+
+    /// The address in `user`, `host` and `resource`.
+    pub(super) fn session(&self) -> String {
+        format!("{}/{}", self.account(), self.text("resource"))
+    }
+
+    /// Refuses a token that lacks `scope`.
+    pub(super) fn require(&self, scope: Scope) -> Outcome<()> {
+        if self.scopes.as_ref().is_none_or(|scopes| scopes.contains(&scope)) {
+            return Ok(());
+        }
+        Err(ActionError::Forbidden(format!("the token needs the scope {}", scope.word())).into())
+    }
+
+    /// The argument [`DAYS`].
+    pub(super) fn days(&self) -> Outcome<Span> {
+        let days = self.number(DAYS.name);
+        let invalid = |_| Failure::other(format!("'{days}' is not a number of days"));
+        Ok(Span::seconds(u64::from(u32::try_from(days).map_err(invalid)?) * 86_400))
+    }
+
+    /// Tells the caller something beside the result, also if the command then fails.
+    pub(super) fn warn(&self, warning: impl Into<String>) {
+        let warning = warning.into();
+        let mut warnings = self.warnings.lock();
+        if !warnings.contains(&warning) {
+            warnings.push(warning);
+        }
+    }
+
+    pub(crate) fn warning(&self) -> Option<String> {
+        Some(self.warnings.lock().join("; ")).filter(|all| !all.is_empty())
+    }
+}
