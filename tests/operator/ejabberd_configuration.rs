@@ -214,10 +214,23 @@ listen: [{port: 5269, module: ejabberd_s2s_in}]";
 }
 
 #[test]
+fn terminal_shows_closed_rules_last() {
+    let output =
+        translate("modules: {mod_register: {captcha_protected: true}}\ninvented: 1").output;
+    let last = output.lines().take_while(|line| !line.starts_with("Keys:")).last();
+    assert!(
+        last.is_some_and(|line| line.contains("captcha_protected: left out: CLOSED")),
+        "{output}"
+    );
+}
+
+#[test]
 fn nothing_is_deleted_sooner_than_by_ejabberd() {
     translate("modules: {mod_mam: {}, mod_offline: {}}")
         .has("archive = {keep = '100y', messages_max = 10000000, default = 'never'}")
         .has("upload = {keep = '3660d', bytes_max = '1048576GiB'}");
+    translate("modules: {mod_offline_odbc: {}}")
+        .has("session_manager.offline_messages_max = 1000000");
     let quota = |days| format!("modules: {{mod_http_upload_quota: {{max_days: {days}}}}}");
     translate(&quota(0)).has("upload.keep = '3660d'");
     translate(&format!("{}\nhosts: [b]\nhost_config: {{b: {{{}}}}}", quota(10), quota(90)))

@@ -42,7 +42,9 @@ impl<'a> Host<'a> {
 
     /// The options of a module, if the host has it. They go into the section `target`.
     pub(super) fn module(&self, name: &str, target: &str) -> Option<Options<'a>> {
-        let module = self.modules.last(name)?;
+        // ejabberd still accepts the former names of modules that use SQL
+        let module =
+            self.modules.last(name).or_else(|| self.modules.last(&format!("{name}_odbc")))?;
         module.take(target);
         Some(module.options())
     }

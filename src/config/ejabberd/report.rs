@@ -29,7 +29,12 @@ const UNREAD: &[(Outcome, &str, &str)] = &[
     ),
     (Needless, "the log goes to standard error", "log_*"),
     (Needless, "passwords are stored as SCRAM keys", "auth_password_format auth_scram_hash"),
-    (Needless, "built in", "versioning resend_on_timeout plugins"),
+    (
+        Needless,
+        "built in",
+        "versioning resend_on_timeout plugins mod_last_odbc mod_private_odbc mod_roster_odbc \
+         mod_vcard_odbc",
+    ),
     (Needless, "TLS uses elliptic curves, without compression", "*dhfile *tls_compression"),
     (LeftOut, "TLS is always 1.2 or 1.3, with AEAD ciphers", "*ciphers *protocol_options"),
     (LeftOut, "each call needs a token of `jabiru api token add`", "api_permissions oauth_*"),
@@ -47,6 +52,7 @@ const UNREAD: &[(Outcome, &str, &str)] = &[
     ),
     (LeftOut, "see [c2s.per_account] files_bytes_max", "access_soft_quota access_hard_quota"),
     (LeftOut, "a room's archive is always deleted with it", "clear_archive_on_room_destroy"),
+    (LeftOut, "NOT ENFORCED: each node has the options that its owner sets", "*_node_config"),
     (LeftOut, "NOT ENFORCED: Jabiru has no key that restricts or closes this", "access access_*"),
 ];
 
@@ -101,10 +107,13 @@ impl Report {
         self.0.iter().filter(move |line| line.outcome == outcome)
     }
 
-    /// The keys that are left out, without those below them, and the counts.
+    /// The keys that are left out, without those below them, and the counts. What is closed comes
+    /// last, where it stays on the screen.
     pub(crate) fn summary(&self) -> String {
         let lines = self.with(LeftOut).filter(|line| !line.reason.is_empty());
-        let lines = String::from_iter(lines.map(ToString::to_string));
+        let (closed, others): (Vec<_>, Vec<_>) =
+            lines.partition(|line| line.reason.starts_with("CLOSED"));
+        let lines = String::from_iter(others.iter().chain(&closed).map(ToString::to_string));
         let [taken, needless, left] =
             [TakenOver, Needless, LeftOut].map(|it| self.with(it).count());
         format!("{lines}Keys: {taken} taken over, {needless} needless, {left} left out")
