@@ -5,7 +5,7 @@
 //! other after a longer split, even if the configured seeds are gone for good.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv6Addr, SocketAddr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -205,7 +205,7 @@ async fn check_configured(
     let mut known = cluster.visible_addresses();
     known.extend(absent);
     known.insert(cluster.address());
-    let known = Arc::new(known);
+    let known = Arc::new(with_loopback(cluster, known));
     let mut probes = TaskSet::new();
     for seed in seeds.into_iter().filter(|seed| !open.contains_key(seed)) {
         let known = Arc::clone(&known);
@@ -226,7 +226,9 @@ async fn check_configured(
             SeedStatus::Known => {}
             SeedStatus::Open => drop(open.insert(seed, Instant::now())),
             SeedStatus::Silent(mut found) => {
-                if found.addresses.iter().any(|address| is_of_removed_node(cluster, *address)) {
+                let removed = cluster.removed_addresses().into_iter().collect_set();
+                let removed = with_loopback(cluster, removed);
+                if found.addresses.iter().any(|address| removed.contains(address)) {
                     found.reason = NODE_REMOVED.into();
                 }
                 silent.push((seed, found));
@@ -236,11 +238,13 @@ async fn check_configured(
     cluster.seeds.set_silent(silent);
 }
 
-fn is_of_removed_node(cluster: &Cluster, seed: SocketAddr) -> bool {
-    // a node on this host announces the host's address, also if the seed names loopback
-    let on_this_host = SocketAddr::new(cluster.address().ip(), seed.port());
-    let removed = cluster.removed_addresses();
-    removed.contains(&seed) || seed.ip().is_loopback() && removed.contains(&on_this_host)
+/// Adds the loopback address of each node on this host. Such a node announces the host's address,
+/// while a seed may name it by the other one.
+fn with_loopback(cluster: &Cluster, mut nodes: BTreeSet<SocketAddr>) -> BTreeSet<SocketAddr> {
+    let host = cluster.address().ip();
+    let ports = Vec::from_iter(nodes.iter().filter(|node| node.ip() == host).map(SocketAddr::port));
+    nodes.extend(ports.into_iter().map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port))));
+    nodes
 }
 
 /// Result of checking a seed.

@@ -152,6 +152,21 @@ fn readme_makes_a_cluster_of_three_processes_behind_a_balancer() {
 }
 
 #[test]
+fn seed_on_loopback_is_known_as_the_node_that_announces_the_address_of_the_host() {
+    let Some(machine) = Machine::new() else { return };
+    // the second seed is silent, and shows when the seeds have been checked twice
+    let output = machine.run(
+        "ip address add 10.9.0.1/32 dev lo
+         export JABIRU_CLUSTER__ADVERTISE=10.9.0.1:4369
+         jabiru init . --domain localhost > /dev/null
+         jabiru serve --name a --seed 127.0.0.1 --seed 127.0.0.1:9 2> a.log &
+         await grep 'no node answers at a seed' a.log
+         cat a.log",
+    );
+    assert_counts(&output, &[("seed=127.0.0.1:9 ", 1), ("tls handshake eof", 0)]);
+}
+
+#[test]
 fn installed_program_serves_from_a_folder() {
     let Some(machine) = Machine::new() else { return };
     let commands = blocks(&section("docs/installing.md", "From source"), "sh").concat();
