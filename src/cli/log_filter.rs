@@ -147,6 +147,7 @@ mod tests {
         for &(former, present) in FORMER_MODULES {
             let module = match present {
                 "jabiru::login" => "c2s::logins",
+                "jabiru::admin::ad_hoc_commands" => "admin::action_log",
                 _ => present.trim_start_matches("jabiru::"),
             };
             let path = source_of(module);

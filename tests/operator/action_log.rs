@@ -77,5 +77,6 @@ fn requests_of_tokens_and_administrators_are_logged_with_object_and_result() {
     let fields = [("accountjid", "juliet@localhost"), ("password", "unlogged too")];
     command(&mut romeo, "localhost", change, &fields);
     assert_logged_once(node, &["jid=romeo@localhost/a", "=juliet@localhost", "result=\"done"]);
-    has(&node.log(), &[], &["unlogged", "method=GET", &shop]);
+    let targets = ["admin::api: ", "admin::api::messages: ", "admin::ad_hoc_commands: "];
+    has(&node.log(), &targets, &["unlogged", "method=GET", &shop]);
 }
