@@ -140,8 +140,8 @@ impl RoomDefaults {
         RoomOptions {
             private_messages: self.private_messages,
             language: self.language.clone(),
-            history_max: None,
             slow_mode_seconds: self.slow_mode_seconds,
+            ..RoomOptions::default()
         }
     }
 }

@@ -148,6 +148,7 @@ impl RoomHandler<'_> {
         }
         let before = self.state.occupant_by_nick(address.resource()).cloned();
         match is_new {
+            true if self.context.is_nick_taken => return Err(StanzaCondition::Conflict.into()),
             true => drop(FoldedNick::of_new(address.resource())?),
             false => self.may_enter(&account, &address, x)?,
         }

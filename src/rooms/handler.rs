@@ -42,6 +42,8 @@ pub struct RoomContext<'a> {
     pub is_admin: bool,
     /// Whether the sender is of this server.
     pub is_local: bool,
+    /// Whether a presence asks for a nickname that another account holds in the whole domain.
+    pub is_nick_taken: bool,
     /// Whether the room is archived.
     pub archive: RoomArchiveState,
     /// The archive setting that the room service has just stored: on (`true`) or off (`false`).

@@ -70,10 +70,12 @@ impl RoomHandler<'_> {
         Ok(())
     }
 
-    /// Replies with the list of occupants. Users who are not in the room get an empty list.
+    /// Replies with the list of occupants. Users who are not in the room get an empty list,
+    /// unless it is public.
     fn reply_occupants(&mut self) -> Result<(), StanzaError> {
-        let is_occupant = self.state.occupant_by_jid(&self.from).is_some();
-        let occupants = self.state.occupants().filter(|_| is_occupant);
+        let is_shown = self.state.occupant_by_jid(&self.from).is_some()
+            || self.state.home.rows.options.lists_occupants && self.may_read_room();
+        let occupants = self.state.occupants().filter(|_| is_shown);
         let items = occupants.map(|occupant| {
             Element::new("item", DISCO_ITEMS).attr("jid", occupant.address.as_str())
         });

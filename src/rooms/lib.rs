@@ -18,6 +18,7 @@ pub mod affiliation;
 
 pub mod options;
 pub mod settings;
+pub mod voice;
 
 mod limits;
 pub mod room_parts;

@@ -275,6 +275,9 @@ impl RoomHandler<'_> {
     /// all tables.
     pub(super) fn check_nick(&self, account: &BareJid, nick: &str) -> Result<(), StanzaError> {
         self.state.check_nick(account, nick)?;
+        if self.context.is_nick_taken {
+            return Err(StanzaCondition::Conflict.into());
+        }
         let is_own = self.state.occupant_by_nick(nick).is_some()
             || self.state.entry(account).is_some_and(|entry| *entry.nick == *nick);
         match self.nick_holder(&FoldedNick::of(nick))? {

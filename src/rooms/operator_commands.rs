@@ -533,7 +533,8 @@ async fn rooms_of(modules: &Modules, query: AccountRoomQuery) -> ActionResult<Ac
     Ok(AccountRoomList { rooms, next })
 }
 
-async fn ask_each(
+/// Sends a request to each of `rooms`, several at a time.
+pub async fn ask_each(
     modules: &Modules,
     rooms: Vec<BareJid>,
     request: RoomRequest,

@@ -8,14 +8,19 @@ use jabiru_xmpp::namespaces::VALIDATE;
 use serde::{Deserialize, Serialize};
 
 use crate::affiliation::Role;
+use crate::voice::{VOICE_REASON, VoiceReason};
 
 const PRIVATE_MESSAGES: &str = "muc#roomconfig_allowpm";
 const LANGUAGE: &str = "muc#roomconfig_lang";
 const HISTORY: &str = "muc#maxhistoryfetch";
 const SLOW_MODE: &str = "muc#roomconfig_slow_mode_duration";
 
+/// The field of [`RoomOptions::lists_occupants`], under the name that it has in ejabberd.
+pub const PUBLIC_LIST: &str = "public_list";
+
 /// The fields of the options in the configuration form. They are also the keys of their rows.
-pub const OPTION_FIELDS: [&str; 4] = [PRIVATE_MESSAGES, LANGUAGE, HISTORY, SLOW_MODE];
+pub const OPTION_FIELDS: [&str; 6] =
+    [PRIVATE_MESSAGES, LANGUAGE, HISTORY, SLOW_MODE, PUBLIC_LIST, VOICE_REASON];
 
 /// The maximum length of a language tag. RFC 5646 §4.4.1 asks for at least 35.
 const LANGUAGE_BYTES_MAX: usize = 64;
@@ -82,6 +87,10 @@ pub struct RoomOptions {
     pub history_max: Option<u32>,
     /// The pause between two messages of an account (XEP-0500), or 0.
     pub slow_mode_seconds: u32,
+    /// Whether users who may enter see the nicknames of the occupants from outside.
+    pub lists_occupants: bool,
+    /// Matters only to ejabberd's commands.
+    pub voice_reason: VoiceReason,
 }
 
 /// Whether `text` is empty or has the form of a language tag.
@@ -119,13 +128,24 @@ impl RoomOptions {
                 let seconds = seconds.filter(|seconds| *seconds <= SLOW_MODE_SECONDS_MAX);
                 self.slow_mode_seconds = seconds.ok_or_else(|| invalid_form(text))?;
             }
+            PUBLIC_LIST => {
+                self.lists_occupants = match value {
+                    "1" | "true" => true,
+                    "" | "0" | "false" => false,
+                    _ => return Err(invalid_form("public_list must be true or false")),
+                };
+            }
+            VOICE_REASON => {
+                self.voice_reason = VoiceReason::read(value)
+                    .ok_or_else(|| invalid_form("voice must be unmoderated, both or empty"))?;
+            }
             _ => {}
         }
         Ok(())
     }
 
     /// The values of [`OPTION_FIELDS`]. That of an option with its default is empty.
-    pub(super) fn values(&self) -> [String; 4] {
+    pub(super) fn values(&self) -> [String; 6] {
         let private = Some(self.private_messages).filter(|who| *who != PrivateMessages::Anyone);
         let slow_mode = Some(self.slow_mode_seconds).filter(|seconds| *seconds > 0);
         let text = |number: Option<u32>| number.map(|one| one.to_string()).unwrap_or_default();
@@ -134,6 +154,8 @@ impl RoomOptions {
             self.language.clone(),
             text(self.history_max),
             text(slow_mode),
+            text(self.lists_occupants.then_some(1)),
+            self.voice_reason.word().to_owned(),
         ]
     }
 
@@ -178,6 +200,9 @@ impl RoomOptions {
             Field::text(LANGUAGE, &*self.language).label("Language, such as en"),
             number(HISTORY, "Messages shown on entering", history.to_string()),
             number(SLOW_MODE, "Seconds between two messages of a person", pause.to_string()),
+            Field::new(PUBLIC_LIST, FieldType::Boolean)
+                .label("Show the occupants to people outside")
+                .value(if self.lists_occupants { "1" } else { "0" }),
         ]
     }
 

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_router::extension::Modules;
 use jabiru_xmpp::jid::BareJid;
@@ -91,6 +92,15 @@ pub enum RoomRequest {
     },
     /// Say what it is to an account.
     Membership(BareJid),
+    /// List the options that [`Self::Show`] lacks. Needs protocol 5, as do the following requests.
+    FurtherOptions,
+    /// List the messages that a user gets on entering.
+    History,
+    /// Close it, if it is archived and has neither messages nor occupants.
+    CloseIfEmpty {
+        /// Only say whether it would be closed.
+        is_dry: bool,
+    },
 }
 
 /// The answer to a [`RoomRequest`].
@@ -113,6 +123,10 @@ pub enum RoomAnswer {
     Unused(bool),
     /// `None` if the account is not at least a member.
     Membership(Option<AccountRoom>),
+    /// Options, by the names of their fields.
+    FurtherOptions(Vec<(String, bool)>),
+    /// The time and the XML of each message.
+    History(Vec<(String, String)>),
 }
 
 /// A chat room.
@@ -224,6 +238,17 @@ pub struct AccountRoom {
     pub newest_time: Option<String>,
 }
 
+/// Refuses what nodes before protocol 5 would not understand.
+///
+/// # Errors
+/// [`RoomError::Unable`] while the cluster has such a node.
+pub fn check_upgraded(modules: &Modules) -> Result<(), RoomError> {
+    if modules.cluster.members().version() < Protocol::V5 {
+        return Err(RoomError::Unable("this works when all nodes have been upgraded".into()));
+    }
+    Ok(())
+}
+
 /// Sends a request to the home node of `room`.
 ///
 /// # Errors
@@ -233,6 +258,11 @@ pub async fn send(
     room: &str,
     request: RoomRequest,
 ) -> Result<RoomAnswer, RoomError> {
+    if let RoomRequest::FurtherOptions | RoomRequest::History | RoomRequest::CloseIfEmpty { .. } =
+        request
+    {
+        check_upgraded(modules)?;
+    }
     let request = (parse_room(modules, room)?, request);
     let answer = modules.cluster.call_home(ROOM_REQUEST, request.0.as_str(), &request).await;
     answer.unwrap_or(Err(RoomError::Silent))

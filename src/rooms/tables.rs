@@ -64,6 +64,14 @@ pub const CREATED_ROOMS: OwnerTable<BareJid, ()> = OwnerTable::of_accounts(84, "
 /// The hash of the account that has created a persistent room, which so keeps no name of it.
 pub const CREATOR: OwnerTable<(), u64> = OwnerTable::of_accounts(85, "creators of rooms");
 
+/// For each domain of rooms, the nicknames that accounts have in all of them.
+pub const DOMAIN_NICKS: OwnerTable<BareJid, Detail> =
+    OwnerTable::of_names(176, "nicknames for all rooms").granting(key_names_account);
+
+/// Finds the nicknames of [`DOMAIN_NICKS`] by a hash. An entry may be outdated.
+pub const DOMAIN_NICK_HOLDERS: OwnerTable<[u8], NickHolder> =
+    OwnerTable::of_names(177, "holders of nicknames");
+
 pub(crate) const ROOM_TABLES: &[TableSchema] = &[
     MEMBERS.schema(),
     REGISTRATIONS.schema(),
@@ -78,6 +86,8 @@ pub(crate) const ROOM_TABLES: &[TableSchema] = &[
     LAST_USE.schema(),
     CREATED_ROOMS.schema(),
     CREATOR.schema(),
+    DOMAIN_NICKS.schema(),
+    DOMAIN_NICK_HOLDERS.schema(),
 ];
 
 /// A kind of row whose number is in [`DETAILS`]. The entry exists from the first such row on. The
@@ -124,7 +134,7 @@ pub struct Registration {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NickHolder(pub BareJid);
 
-/// The value of an option, or a number, as text.
+/// The value of an option, a nickname or a number, as text.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Detail(pub String);
 

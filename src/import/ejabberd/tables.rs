@@ -115,7 +115,7 @@ pub(super) fn table_use(table: &str) -> Option<TableUse> {
         "auth_fast_tokens" | "auth_token" | "fast_auth_token" | "oauth_client" | "oauth_token" => {
             LeftOut("clients log in with their passwords, and programs need new tokens")
         }
-        "muc_registered" => LeftOut("nicknames registered with the service are not supported"),
+        "muc_registered" => LeftOut("register them again with `jabiru ctl muc_register_nick`"),
         "muc_room_subscribers" => LeftOut("subscriptions to chat rooms are not supported"),
         "domain_admins" | "domain_settings" => LeftOut("domains are set in the configuration"),
         "motd" => LeftOut("the message of the day is not imported"),

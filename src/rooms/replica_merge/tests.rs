@@ -75,6 +75,7 @@ fn handle(
         is_admin: false,
         is_local: true,
         archive: RoomArchiveState::Unavailable,
+        is_nick_taken: false,
         stored_archive_choice: None,
         archived_message: None,
         vcard: None,

@@ -42,6 +42,7 @@ impl AccountEndListener for MucService {
         ended: Arc<EndedAccounts>,
     ) -> AccountEndFuture<Vec<BareJid>> {
         Box::pin(async move {
+            self.release_nicks(&ended).await?;
             // members move from the room's own row into rows of their own, so these are read last
             let naming = modules.durable.find_by_label(&ROOMS, &ended.names()).await?.owners();
             let mut rooms = rooms_with_rows_of(&modules, &ended).await?;

@@ -2,10 +2,11 @@
 //! `rooms::actions`. An action runs on the room's home node, the node that makes all
 //! changes to the room. There it waits in the room's queue, which runs jobs one at a time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_host::thread::spawn_blocking;
 use jabiru_store::DurableTables;
@@ -20,6 +21,7 @@ use crate::actions::{RoomAdminAction, RoomAdminCommand, RoomAdminOutcome, RoomEr
 use crate::closed_room::ClosedRoom;
 use crate::merge::close_room;
 use crate::operator_message;
+use crate::requests::check_upgraded;
 use crate::room_parts::StoredRoom;
 use crate::service::MucService;
 use crate::service::room_rows::{RowContent, scan_rooms};
@@ -37,6 +39,10 @@ const PAGE_BYTES_MAX: usize = 256 << 10;
 /// Asks a node for a page of the rooms that it runs, public or not.
 pub(super) const ROOM_PAGE: Service<RoomPageRequest, RoomPagePart> =
     Service::new(43, "page of rooms", Codec::JSON, Codec::JSON);
+
+/// Asks a node in which of its rooms an account is an occupant.
+pub(super) const OCCUPIED_ROOMS: Service<BareJid, Vec<String>> =
+    Service::new(49, "rooms of an occupant", Codec::JSON, Codec::JSON).since(Protocol::V5);
 
 /// A chat room in a list.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -111,6 +117,29 @@ impl MucService {
         Ok(RoomPage { rooms, next, silent })
     }
 
+    /// The rooms in which `account` is an occupant.
+    ///
+    /// # Errors
+    /// [`RoomError::Unable`] if a node does not answer.
+    pub async fn occupied_rooms(&self, account: &BareJid) -> Result<BTreeSet<String>, RoomError> {
+        check_upgraded(&self.modules)?;
+        let mut rooms = BTreeSet::new();
+        for (node, answer) in self.modules.cluster.call_all(OCCUPIED_ROOMS, account).await {
+            rooms.extend(answer.map_err(|why| RoomError::Unable(format!("{}: {why}", node.name)))?);
+        }
+        Ok(rooms)
+    }
+
+    pub(super) fn occupied_rooms_here(&self, account: BareJid) -> Vec<String> {
+        let mut rooms = Vec::new();
+        self.replicas.for_each(|state| {
+            if state.occupants().any(|occupant| occupant.account == account) {
+                rooms.push(state.jid.to_string());
+            }
+        });
+        rooms
+    }
+
     /// Carries out an operator's command. Must run in the room's queue.
     pub(super) async fn execute_room_command(
         self: Arc<Self>,
@@ -127,7 +156,7 @@ impl MucService {
             (RoomAdminAction::Make { .. }, true) => Err(RoomError::Exists),
             (RoomAdminAction::Make { owner }, false) => {
                 let owner = owner.and_then(|owner| BareJid::parse(&owner).ok());
-                self.create_room_here(room, owner, &Vec::new()).await
+                self.create_room_here(room, owner, Vec::new()).await
             }
             (RoomAdminAction::Close { reason }, true) => self.close_room_here(room, reason).await,
             (RoomAdminAction::Affiliate { account, affiliation }, true) => {

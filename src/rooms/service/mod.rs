@@ -22,6 +22,7 @@ mod occupant_delivery;
 mod operator_requests;
 mod passing;
 mod planned_writes;
+mod registered_nicks;
 mod remote_rooms;
 mod room_limits;
 mod room_rows;
@@ -187,16 +188,22 @@ impl MucService {
             planned_upkeep: Mutex::default(),
         });
         network.serve(&service);
-        service
-            .modules
-            .durable
-            .keep_loaded(&service, |service, room| service.replicas.contains(room));
+        service.modules.durable.keep_loaded(&service, |service, name| {
+            service.replicas.contains(name) || service.serves(name)
+        });
         cluster.serve_now(disco::PUBLIC_PAGE, &service, Self::public_page_here);
         cluster.serve_async(ROOM_REQUEST, &service, Self::answer_operator);
         cluster.serve_async(WAKE, &service, |service: Arc<Self>, request| async move {
             service.wake_here(request).await;
         });
         cluster.serve_now(admin::ROOM_PAGE, &service, Self::rooms_in_memory);
+        cluster.serve_now(admin::OCCUPIED_ROOMS, &service, Self::occupied_rooms_here);
+        cluster.serve_in_queue(
+            registered_nicks::REGISTER_NICK,
+            (&service, &router.account_queues),
+            |request| request.domain.as_str(),
+            Self::register_nick_here,
+        );
         cluster.serve_in_queue(
             actions::ROOM_COMMAND,
             (&service, &router.account_queues),
@@ -477,6 +484,7 @@ impl MucService {
             None => None,
         };
         let vcard = if needs_vcard(&input.stanza) { self.read_vcard(name).await? } else { None };
+        let is_nick_taken = is_entering && self.is_nick_of_another(name, &input.stanza).await?;
         let secret = self.occupant_id_key();
         let context = RoomContext {
             config: self.config_of(name),
@@ -485,6 +493,7 @@ impl MucService {
             creation_error,
             is_admin,
             is_local: input.stanza.from.iter().all(|from| self.modules.serves(from.domain())),
+            is_nick_taken,
             archive: RoomArchiveState::Unavailable,
             stored_archive_choice: None,
             archived_message: archived_message.as_ref(),

@@ -33,7 +33,7 @@ use crate::fields::ROOMS;
 use crate::form::{archive_choice, parse_configuration};
 use crate::handler::{Origin, RoomInput};
 use crate::namesakes::stored_founder;
-use crate::options::RoomOptions;
+use crate::options::{PUBLIC_LIST, RoomOptions};
 use crate::pages::{PAGE_MAX, PagePlace};
 use crate::requests::{
     AccountRoom, FormFields, RoomAnswer, RoomDetails, RoomMember, RoomMemberList, RoomOccupant,
@@ -44,6 +44,7 @@ use crate::row_access::{RowAccess, RowChanges};
 use crate::service::{MucService, passing};
 use crate::settings::{RoomSettings, Whois};
 use crate::state::RoomState;
+use crate::voice::VoiceReason;
 
 type Answer = Result<RoomAnswer, RoomError>;
 
@@ -136,7 +137,7 @@ impl MucService {
         let answer = match (request, self.room_exists_here(room)) {
             (RoomRequest::Create { .. }, true) => Err(RoomError::Exists),
             (RoomRequest::Create { owner, fields }, false) => {
-                self.create_room_here(room, owner, &fields).await.map(|()| RoomAnswer::Done)
+                self.create_room_here(room, owner, fields).await.map(|()| RoomAnswer::Done)
             }
             (request, true) => self.execute_in_room(room, request).await,
             (_, false) => Err(RoomError::Missing),
@@ -151,7 +152,11 @@ impl MucService {
 
     async fn execute_in_room(&self, room: &BareJid, request: RoomRequest) -> Answer {
         match request {
-            RoomRequest::Configure(fields) => {
+            RoomRequest::Configure(mut fields) => {
+                self.read_room(room, |state| {
+                    let reason = state.home.rows.options.voice_reason;
+                    reason.resolve(state.stored.settings.is_moderated, &mut fields);
+                });
                 let form = self.submitted_form(&fields)?;
                 let would_end = |state: &RoomState| {
                     let settings = parse_configuration(&state.stored.settings, &form);
@@ -207,6 +212,22 @@ impl MucService {
                 }
                 return Ok(RoomAnswer::Unused(is_unused));
             }
+            RoomRequest::CloseIfEmpty { is_dry } => {
+                let is_idle =
+                    |state: &RoomState| state.session_count() == 0 && state.history.is_empty();
+                let is_empty = self.read_room(room, is_idle) == Some(true)
+                    && !self.may_room_exist_elsewhere(room)
+                    && self.has_archive(room)
+                    && self.newest_message(room).await?.is_none();
+                if is_empty && !is_dry {
+                    self.close_room_here(room, "The room had no messages.".into()).await?;
+                }
+                return Ok(RoomAnswer::Unused(is_empty));
+            }
+            RoomRequest::FurtherOptions => {
+                return self.read_room(room, further_options).ok_or(RoomError::Missing);
+            }
+            RoomRequest::History => return self.read_room(room, history).ok_or(RoomError::Missing),
             RoomRequest::Create { .. } | RoomRequest::Membership(_) => {}
         }
         Ok(RoomAnswer::Done)
@@ -256,13 +277,15 @@ impl MucService {
         &self,
         room: &BareJid,
         owner: Option<BareJid>,
-        fields: &FormFields,
+        mut fields: FormFields,
     ) -> Result<(), RoomError> {
         if self.may_room_exist_elsewhere(room) {
             let text = "a node that may have this room does not answer; try again in a minute";
             return Err(RoomError::Unable(text.into()));
         }
-        let (config, form) = (self.config_of(room), self.submitted_form(fields)?);
+        let config = self.config_of(room);
+        VoiceReason::default().resolve(config.defaults.moderated, &mut fields);
+        let form = self.submitted_form(&fields)?;
         let defaults = RoomSettings { is_persistent: true, ..config.defaults.settings() };
         let settings = parse_configuration(&defaults, &form)?;
         if !settings.is_persistent {
@@ -345,12 +368,18 @@ impl MucService {
         self.give_to_room_as(room, message, dedup_id, origin).await
     }
 
-    async fn details(&self, room: &BareJid) -> Result<RoomDetails, RoomError> {
-        let (last_used, mut is_archived) = (format_seconds(self.last_use(room).await?), false);
+    fn has_archive(&self, room: &BareJid) -> bool {
+        let mut is_archived = false;
         self.router.archive().with_room_archive(room, &mut |archive| {
             is_archived = archive.is_on() == Some(true);
             None
         });
+        is_archived
+    }
+
+    async fn details(&self, room: &BareJid) -> Result<RoomDetails, RoomError> {
+        let last_used = format_seconds(self.last_use(room).await?);
+        let is_archived = self.has_archive(room);
         let history_max = self.config_of(room).history_max;
         let details = self.read_room(room, |state| RoomDetails {
             room: room.to_string(),
@@ -469,6 +498,21 @@ fn shown_settings(state: &RoomState, archive: bool, history_max: usize) -> Shown
         history_max: options.history_length(history_max),
         slow_mode_seconds: options.slow_mode_seconds,
     }
+}
+
+fn further_options(state: &RoomState) -> RoomAnswer {
+    let options = &state.home.rows.options;
+    let voice = options.voice_reason.options(state.stored.settings.is_moderated);
+    let all = voice.into_iter().chain([(PUBLIC_LIST, options.lists_occupants)]);
+    RoomAnswer::FurtherOptions(all.map(|(name, is_on)| (name.to_owned(), is_on)).collect())
+}
+
+fn history(state: &RoomState) -> RoomAnswer {
+    let messages = state
+        .history
+        .iter()
+        .map(|past| (format_seconds(past.at), String::from_utf8_lossy(&past.message).into_owned()));
+    RoomAnswer::History(messages.collect())
 }
 
 fn occupants(state: &RoomState) -> Vec<RoomOccupant> {

@@ -23,15 +23,19 @@ use crate::pages::PagePlace;
 use crate::requests::RoomRequest;
 use crate::room_parts::{AffiliationEntry, HistoryMessage, Occupant, OccupantSession, StoredRoom};
 use crate::service::absent_members::{AbsentMember, WakeRequest};
+use crate::service::admin::OCCUPIED_ROOMS;
 use crate::service::disco::{PublicPage, RoomNames};
 use crate::service::occupant_delivery::OccupantStanza;
+use crate::service::registered_nicks::{NickRegistration, REGISTER_NICK};
 use crate::service::{REPLICA, REPLICA_PART};
 use crate::settings::{RoomSettings, Whois};
 use crate::state::RoomState;
 use crate::step::{
     HistoryRequest, RemovedOccupant, RoomChange, RoomOutput, RoomRecipients, RoomStep,
 };
-use crate::tables::{CREATED_ROOMS, Detail, FormerOwner, Hat, NickHolder, Registration, WornHats};
+use crate::tables::{
+    CREATED_ROOMS, DOMAIN_NICKS, Detail, FormerOwner, Hat, NickHolder, Registration, WornHats,
+};
 
 const NODE: NodeId = NodeId { generation: 300, random: 2 };
 const MESSAGE: Bytes = Bytes::from_static(b"<message/>");
@@ -252,5 +256,17 @@ fn formats_of_groups_are_stable() {
     check_postcard(&mut wire_format, "page of public rooms", &page);
     let request = (room(), RoomRequest::Kick { nick: "romeo".into(), reason: "love".into() });
     wire_format.check_encoding("request", &serde_json::to_vec(&request).expect("plain"));
+    wire_format.finish();
+}
+
+#[test]
+fn formats_of_nicknames_for_all_rooms_are_stable() {
+    let mut wire_format = WireFormatTest::load("router", "occupants of all rooms");
+    let account = romeo().bare();
+    let row = DOMAIN_NICKS.put("c", &account, &Detail("R".into()));
+    wire_format.check_encoding("key", row.stored_key());
+    wire_format.check_encoding("rooms", &OCCUPIED_ROOMS.sample(&account, &vec!["r@c".into()]));
+    let request = NickRegistration { domain: "c".into(), account, nick: "R".into() };
+    wire_format.check_encoding("registration", &REGISTER_NICK.sample(&request, &Ok(())));
     wire_format.finish();
 }

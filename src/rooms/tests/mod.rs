@@ -127,6 +127,7 @@ impl RoomScenario {
             (self.creation_error, self.is_admin, self.archive);
         let (archived_message, vcard) = (self.archived_message.as_ref(), self.vcard.as_ref());
         let context = RoomContext {
+            is_nick_taken: false,
             config,
             secret: b"secret",
             now,

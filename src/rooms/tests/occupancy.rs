@@ -65,6 +65,7 @@ fn sessions_of_a_lost_node_leave_once_and_others_stay() {
         is_admin,
         is_local: true,
         archive,
+        is_nick_taken: false,
         stored_archive_choice: None,
         archived_message: None,
         vcard: None,

@@ -1,0 +1,61 @@
+//! ejabberd's options `moderated` and `members_by_default`. Its newcomers have no voice only if the
+//! first is on and the second off, which is a moderated room here. Scripts set them one at a time, so
+//! a room that is not moderated remembers which of the other three combinations it has.
+
+/// The field of an operator's request for ejabberd's `moderated`.
+pub const MODERATED: &str = "moderated";
+/// The field of an operator's request for ejabberd's `members_by_default`.
+pub const MEMBERS_BY_DEFAULT: &str = "members_by_default";
+/// The option that stores a [`VoiceReason`].
+pub(crate) const VOICE_REASON: &str = "{urn:jabiru:muc}voice";
+
+/// Why newcomers have voice in a room that is not moderated.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum VoiceReason {
+    /// Both options are on, as they are in a new room of ejabberd.
+    #[default]
+    MembersByDefault,
+    /// Both are off.
+    Unmoderated,
+    /// `moderated` is off, and `members_by_default` on.
+    Both,
+}
+
+impl VoiceReason {
+    pub(crate) fn word(self) -> &'static str {
+        match self {
+            Self::MembersByDefault => "",
+            Self::Unmoderated => "unmoderated",
+            Self::Both => "both",
+        }
+    }
+
+    pub(crate) fn read(word: &str) -> Option<Self> {
+        let all = [Self::MembersByDefault, Self::Unmoderated, Self::Both];
+        all.into_iter().find(|reason| reason.word() == word)
+    }
+
+    /// The two options of a room that has this reason.
+    pub(crate) fn options(self, is_moderated: bool) -> [(&'static str, bool); 2] {
+        [
+            (MODERATED, is_moderated || self == Self::MembersByDefault),
+            (MEMBERS_BY_DEFAULT, !is_moderated && self != Self::Unmoderated),
+        ]
+    }
+
+    /// Adds to an operator's `fields` what follows from the two options, if it has one of them.
+    pub(crate) fn resolve(self, is_moderated: bool, fields: &mut Vec<(String, String)>) {
+        let given = |name| fields.iter().find(|(own, _)| own == name).map(|(_, is)| is == "true");
+        if given(MODERATED).or(given(MEMBERS_BY_DEFAULT)).is_none() {
+            return;
+        }
+        let reason = match self.options(is_moderated).map(|(name, is)| given(name).unwrap_or(is)) {
+            [true, false] => None,
+            [true, true] => Some(Self::MembersByDefault),
+            [false, false] => Some(Self::Unmoderated),
+            [false, true] => Some(Self::Both),
+        };
+        fields.push(("muc#roomconfig_moderatedroom".into(), reason.is_none().to_string()));
+        fields.push((VOICE_REASON.into(), reason.unwrap_or_default().word().into()));
+    }
+}
