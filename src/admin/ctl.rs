@@ -16,6 +16,8 @@ pub mod node_commands;
 mod profile_commands;
 pub mod purge_commands;
 mod room_commands;
+mod room_options;
+mod room_service_commands;
 mod roster_commands;
 mod session_commands;
 mod unsupported;
@@ -35,6 +37,7 @@ pub fn commands() -> &'static Table {
         profile_commands::declare(&mut table);
         group_commands::declare(&mut table);
         room_commands::declare(&mut table);
+        room_service_commands::declare(&mut table);
         message_commands::declare(&mut table);
         purge_commands::declare(&mut table);
         unsupported::declare(&mut table);

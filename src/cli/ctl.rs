@@ -116,6 +116,10 @@ pub(super) fn ctl(args: &CtlArgs, load: LoadConfig<'_>) -> CommandResult {
     let mut seed = None;
     match (name.as_str(), arguments) {
         ("started" | "stopped", []) => return wait_until(&name, &args.socket.path(load)?),
+        // the node has another working folder
+        ("create_rooms_file" | "destroy_rooms_file", [file]) => {
+            *file = fs::absolute(&*file).unwrap_or_default().to_string_lossy().into_owned();
+        }
         ("push_roster", [file, _, _]) | ("push_roster_all", [file]) => *file = read_contacts(file)?,
         ("join_cluster", [node]) => seed = Some(seed_of(node)),
         _ => {}

@@ -150,6 +150,10 @@ async fn get_info(call: &Call) -> Outcome {
     // `ejabberdctl` prints lists and empty texts as Erlang terms
     let display = match call.interface {
         Interface::JabiruCtl => display.join(","),
+        Interface::Http if call.version == 0 => display.join("\n"),
+        Interface::Ejabberdctl if call.version == 0 && !display.is_empty() => {
+            format!("[\"{}\"]", display.join("\",\""))
+        }
         Interface::Ejabberdctl if !display.is_empty() => {
             format!("[\"{}\"]", display.join("\",\", \",\""))
         }

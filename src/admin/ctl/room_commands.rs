@@ -1,312 +1,382 @@
-//! ejabberd's commands for chat rooms.
+//! ejabberd's commands for one chat room.
 
-use jabiru_features::operator::scope::Scope;
-use jabiru_features::operator::{ActionError, LIST_LIMIT_MAX, parse_account};
-use jabiru_rooms::actions::{self as rooms, RoomAffiliation, RoomError};
-use jabiru_rooms::operator_commands::{RoomPurge, form_field, purge};
-use jabiru_rooms::requests::{self, FormFields, RoomAnswer, RoomOccupant, RoomRequest};
-use jabiru_rooms::service::admin::PAGE_MAX;
-use jabiru_xmpp::jid::BareJid;
+use jabiru_features::operator::reach::Reach;
+use jabiru_features::operator::scope::Scope::{MessagesRead, RoomsRead, RoomsWrite};
+use jabiru_features::operator::{ActionError, LIST_LIMIT_MAX, check_text};
+use jabiru_rooms::actions::{self, RoomAffiliation, RoomError};
+use jabiru_rooms::config::Config;
+use jabiru_rooms::operator_message;
+use jabiru_rooms::requests::{
+    self, FormFields, RoomAnswer, RoomMemberList, RoomOccupant, RoomRequest,
+};
+use jabiru_xml::element::Element;
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::kind::{Kind, MessageType};
+use jabiru_xmpp::namespaces::{CLIENT, CONFERENCE};
+use jabiru_xmpp::stanza::Stanza;
 
-use super::argument::{Argument, DAYS, HOST, USER};
+use super::argument::{Argument, HOST, USER};
 use super::call::Call;
 use super::outcome::{Failure, Outcome, Shape, Value, record};
+use super::room_options;
 use super::table::{Table, Target};
 
-const NAME: Argument = Argument::text("name").or("room");
-const SERVICE: Argument = Argument::domain("service").or("host");
-const ROOM: Target = Target::Address("name", "service");
-const PASSWORD: &str = "password_protected has no effect: the option password alone decides";
+const ROOM: Argument = Argument::text("room").or("name");
+pub(super) const SERVICE: Argument = Argument::domain("service");
+pub(super) const JID: Argument = Argument::text("jid");
+const AFFILIATION: Argument = Argument::text("affiliation");
+const THE_ROOM: Target = Target::Address("room", "service");
 
-/// ejabberd's names of options, and the names of the same settings here.
-const OPTIONS: [(&str, &str); 13] = [
-    ("allow_change_subj", "anyone_changes_subject"),
-    ("allow_user_invites", "members_invite"),
-    ("allowpm", "private_messages"),
-    ("description", "description"),
-    ("lang", "language"),
-    ("mam", "archive"),
-    ("max_users", "occupants_max"),
-    ("members_only", "members_only"),
-    ("moderated", "moderated"),
-    ("password", "password"),
-    ("persistent", "persistent"),
-    ("public", "public"),
-    ("title", "name"),
-];
+/// The maximum size of a new room's subject as XML. The room adds an id with its address, and
+/// takes 8 KiB in all.
+const SUBJECT_BYTES_MAX: usize = 6_000;
 
-/// Options that are no settings here, each with the value that describes what all rooms do.
-const FIXED_OPTIONS: [(&str, &str); 7] = [
-    ("allow_query_users", "true"),
-    ("allow_subscription", "false"),
-    ("allow_visitor_nickchange", "true"),
-    ("allow_visitor_status", "false"),
-    ("allow_voice_requests", "true"),
-    ("captcha_protected", "false"),
-    ("logging", "false"),
-];
+/// ejabberd's texts for a missing room, which differ by command.
+const NO_ROOM: &str = "Room doesn't exists";
+const NO_ROOM_TO_CHANGE: &str = "Room not found";
+const NO_ROOM_TO_READ: &str = "The room does not exist.";
+const NO_ROOM_ATOM: &str = "room_not_found";
 
 pub(super) fn declare(table: &mut Table) {
-    table.subject("Rooms");
-    let [option, value, jid, affiliation] =
-        ["option", "value", "jid", "affiliation"].map(Argument::text);
-    let service = Target::Domain("service");
+    table.subject("Chat rooms");
     table
-        .command("create_room", &[NAME, SERVICE, HOST], create_plain)
-        .needs(Scope::RoomsWrite, ROOM)
+        .command("create_room", &[ROOM, SERVICE, HOST], create)
+        .needs(RoomsWrite, THE_ROOM)
         .summary("make a persistent chat room");
+    let arguments = [ROOM, SERVICE, HOST, Argument::options("options")];
     table
-        .command(
-            "create_room_with_opts",
-            &[NAME, SERVICE, HOST, Argument::options("options")],
-            create,
-        )
-        .needs(Scope::RoomsWrite, ROOM)
-        .summary("the same with settings, such as title:Hall,members_only:true");
+        .command("create_room_with_opts", &arguments, create_with_options)
+        .needs(RoomsWrite, THE_ROOM)
+        .summary("make a chat room with options: name:value,name:value");
     table
-        .command("destroy_room", &[NAME, SERVICE], destroy)
-        .needs(Scope::RoomsWrite, ROOM)
+        .command("destroy_room", &[ROOM, SERVICE], destroy)
+        .needs(RoomsWrite, THE_ROOM)
         .summary("close a chat room");
+    let arguments = [ROOM, SERVICE, Argument::text("option"), Argument::text("value")];
     table
-        .command("change_room_option", &[NAME, SERVICE, option, value], change)
-        .needs(Scope::RoomsWrite, ROOM)
-        .summary("change a setting of a chat room");
-    for (version, arguments) in [
-        (0, &[NAME, SERVICE, jid, affiliation][..]),
-        (3, &[NAME, SERVICE, USER, HOST, affiliation]),
-    ] {
-        table
-            .command("set_room_affiliation", arguments, affiliate)
-            .since(version)
-            .needs(Scope::RoomsWrite, ROOM)
-            .summary("make an account the owner, admin, member or outcast of a chat room, or none");
-    }
+        .command("change_room_option", &arguments, change_option)
+        .needs(RoomsWrite, THE_ROOM)
+        .summary("change an option of a chat room");
     table
-        .command("get_room_affiliations", &[NAME, SERVICE], affiliations)
-        .returns(Shape::Records(&["username", "domain", "affiliation", "reason"]))
-        .needs(Scope::RoomsRead, ROOM)
-        .summary("list the owners, admins, members and bans of a room");
+        .command("get_room_options", &[ROOM, SERVICE], list_options)
+        .returns(Shape::Options)
+        .needs(RoomsRead, THE_ROOM)
+        .summary("list the options of a chat room");
     table
-        .command("get_room_occupants", &[NAME, SERVICE], list_occupants)
+        .command("get_room_history", &[ROOM, SERVICE], history)
+        .returns(Shape::Records(&["timestamp", "message"]))
+        .needs(MessagesRead, THE_ROOM)
+        .summary("list the messages that a user gets on entering");
+    declare_people(table);
+    table.unsupported("webadmin_muc", "internal to ejabberd's web pages");
+    table.unsupported(
+        "subscribe_room subscribe_room_many unsubscribe_room get_subscribers get_user_subscriptions",
+        "there is no MUC/Sub; members who are away get push notifications and read the archive",
+    );
+}
+
+fn declare_people(table: &mut Table) {
+    table
+        .command("get_room_occupants", &[ROOM, SERVICE], list_occupants)
         .returns(Shape::Records(&["jid", "nick", "role"]))
-        .needs(Scope::RoomsRead, ROOM)
+        .needs(RoomsRead, THE_ROOM)
         .summary("list who is in a chat room");
     table
-        .command("get_room_occupants_number", &[NAME, SERVICE], count_occupants)
+        .command("get_room_occupants_number", &[ROOM, SERVICE], count_occupants)
         .returns(Shape::Number("occupants"))
-        .needs(Scope::RoomsRead, ROOM)
+        .needs(RoomsRead, THE_ROOM)
         .summary("count who is in a chat room");
+    for (version, account) in [(0, &[JID][..]), (3, &[USER, HOST])] {
+        let arguments = [&[ROOM, SERVICE], account, &[AFFILIATION]].concat();
+        table
+            .command("set_room_affiliation", &arguments, set_affiliation)
+            .since(version)
+            .needs(RoomsWrite, THE_ROOM)
+            .summary("make an account or a domain owner, admin, member, outcast or none");
+    }
     table
-        .command("muc_online_rooms", &[SERVICE], list)
-        .returns(Shape::List)
-        .needs(Scope::RoomsRead, service)
-        .summary("list the chat rooms of a domain, or of all: global");
+        .command("get_room_affiliation", &[ROOM, SERVICE, JID], affiliation)
+        .returns(Shape::Text("affiliation"))
+        .needs(RoomsRead, THE_ROOM)
+        .summary("show the affiliation of an account with a chat room");
+    for (version, shape) in [
+        (0, Shape::Records(&["username", "domain", "affiliation", "reason"])),
+        (3, Shape::Records(&["jid", "affiliation", "reason"])),
+    ] {
+        table
+            .command("get_room_affiliations", &[ROOM, SERVICE], list_affiliations)
+            .since(version)
+            .returns(shape)
+            .needs(RoomsRead, THE_ROOM)
+            .summary("list the owners, admins, members and bans of a room");
+    }
+    let arguments = [
+        ROOM,
+        SERVICE,
+        Argument::text("password"),
+        Argument::text("reason"),
+        Argument::list("users"),
+    ];
     table
-        .command("rooms_unused_list", &[SERVICE, DAYS], list_unused)
-        .returns(Shape::List)
-        .needs(Scope::RoomsRead, service)
-        .summary("list the chat rooms not used for this many days");
-    table
-        .command("rooms_unused_destroy", &[SERVICE, DAYS], destroy_unused)
-        .returns(Shape::List)
-        .needs(Scope::RoomsWrite, service)
-        .summary("close the chat rooms not used for this many days");
+        .command("send_direct_invitation", &arguments, invite)
+        .needs(RoomsWrite, THE_ROOM)
+        .summary("invite accounts; password and reason may be none");
 }
 
-fn service(call: &Call) -> Outcome<&str> {
-    Some(call.text("service"))
-        .filter(|name| call.modules().muc_domains.contains(name))
-        .ok_or_else(|| Failure::invalid("Invalid 'service'"))
-}
-
-fn room(call: &Call) -> Outcome<String> {
-    service(call)?;
-    let room = parse_account(&call.address("name", "service"));
-    room.map(|room| room.to_string()).map_err(|_| Failure::invalid("Invalid 'name'"))
-}
-
-fn failure(error: RoomError) -> Failure {
-    match error {
-        RoomError::Exists => Failure::invalid("Room already exists"),
-        RoomError::Missing => Failure::invalid("Room doesn't exists"),
-        error => ActionError::from(error).into(),
+impl From<RoomError> for Failure {
+    fn from(error: RoomError) -> Self {
+        let text = format!("Error: {error}");
+        match error {
+            RoomError::Exists => Self::invalid("Room already exists"),
+            RoomError::Missing => Self::invalid(NO_ROOM),
+            RoomError::Silent | RoomError::Unable(_) => {
+                Self::from(ActionError::from(error)).printed(text)
+            }
+            _ => Self::other(error),
+        }
     }
 }
 
-async fn ask(call: &Call, request: RoomRequest) -> Outcome<RoomAnswer> {
-    requests::send(call.modules(), &room(call)?, request).await.map_err(failure)
+/// The argument `service`, which must be a domain of chat rooms.
+pub(super) fn parse_service(call: &Call) -> Outcome<&str> {
+    let service = Some(call.text("service")).filter(|it| call.modules().muc_domains.contains(it));
+    service.ok_or_else(|| Failure::invalid("Invalid 'service'"))
 }
 
-fn check_host(call: &Call) -> Outcome<()> {
+fn parse_room(call: &Call) -> Outcome<BareJid> {
+    parse_service(call)?;
+    let room = BareJid::parse(&call.address("room", "service")).ok();
+    room.filter(|room| room.local().is_some()).ok_or_else(|| Failure::invalid("Invalid 'name'"))
+}
+
+/// The account or domain in `jid`, or in `user` and `host`.
+pub(super) fn parse_jid(call: &Call) -> Outcome<BareJid> {
+    let jid = match call.optional("jid") {
+        Some(jid) => Jid::parse(jid).ok().map(|jid| jid.bare()),
+        None if call.text("user").is_empty() => BareJid::parse(call.text("host")).ok(),
+        None => BareJid::parse(&call.account()).ok(),
+    };
+    jid.ok_or_else(|| Failure::invalid("Invalid 'jid'"))
+}
+
+async fn ask(call: &Call, request: RoomRequest, if_missing: &str) -> Outcome<RoomAnswer> {
+    match requests::send(call.modules(), parse_room(call)?.as_str(), request).await {
+        Err(RoomError::Missing) if !call.is_jabiru_ctl() => Err(match if_missing {
+            NO_ROOM_ATOM => Failure::other(if_missing).printed(format!("{{error,{if_missing}}}")),
+            _ => Failure::invalid(if_missing),
+        }),
+        answer => Ok(answer?),
+    }
+}
+
+fn new_room(call: &Call) -> Outcome<BareJid> {
     let host = call.served("host")?;
-    if !call.modules().is_service_of(service(call)?, host) {
+    let room = parse_room(call)?;
+    if !call.modules().is_service_of(room.domain(), host) {
         call.warn("the host has no effect: the room belongs to the domain of its service");
     }
-    Ok(())
+    Ok(room)
 }
 
-async fn create_plain(call: &Call) -> Outcome {
-    check_host(call)?;
-    rooms::create(call.modules(), &room(call)?, None).await.map(|()| Value::Done).map_err(failure)
-}
-
-async fn destroy(call: &Call) -> Outcome {
-    rooms::close(call.modules(), &room(call)?, "").await.map(|()| Value::Done).map_err(failure)
-}
-
-async fn change(call: &Call) -> Outcome {
-    if call.text("option") == "password_protected" && call.text("value") == "true" {
-        call.warn(PASSWORD);
-    }
-    let fields = FormFields::from_iter(form_field_of(call.text("option"), call.text("value"))?);
-    ask(call, RoomRequest::Configure(fields)).await.map(|_| Value::Done)
-}
-
-async fn affiliate(call: &Call) -> Outcome {
-    let affiliation = RoomAffiliation::read(call.text("affiliation"))
-        .ok_or_else(|| Failure::invalid("Invalid affiliation"))?;
-    let room = room(call)?;
-    let account = parse_account(&call.optional("jid").map_or_else(|| call.account(), Into::into))?;
-    rooms::set_affiliation(call.modules(), &room, account, affiliation)
-        .await
-        .map(|()| Value::Done)
-        .map_err(failure)
-}
-
-async fn list(call: &Call) -> Outcome {
-    let domain = if call.text("service") == "global" { None } else { Some(service(call)?) };
-    let mut rooms = Vec::new();
-    let mut from = Some(String::new());
-    while let Some(at) = from {
-        let page = call
-            .admin
-            .rooms
-            .list_all_rooms(domain, &at, PAGE_MAX)
-            .await
-            .map_err(|error| ActionError::Unable(error.to_string()))?;
-        rooms.extend(page.rooms.iter().map(|room| Value::from(room.room.as_str())));
-        from = page.next;
-    }
-    Ok(Value::List(rooms))
-}
-
-/// The field of a room's form for an option, or `None` if the option changes nothing.
-fn form_field_of(option: &str, value: &str) -> Outcome<Option<(String, String)>> {
-    let (field, value) = match (option, value) {
-        _ if FIXED_OPTIONS.contains(&(option, value)) => return Ok(None),
-        // the password alone decides here
-        ("password_protected", "true") => return Ok(None),
-        ("password_protected", "false") => (form_field("password"), ""),
-        ("anonymous", "true") => (form_field("whois"), "moderators"),
-        ("anonymous", "false") => (form_field("whois"), "anyone"),
-        ("allow_private_messages", "true") => (form_field("private_messages"), "anyone"),
-        ("allow_private_messages", "false") => (form_field("private_messages"), "none"),
-        _ => {
-            let known = OPTIONS.iter().find(|(own, _)| *own == option);
-            (known.and_then(|(_, setting)| form_field(setting)), value)
-        }
-    };
-    let unknown = || Failure::other(format!("the option {option}:{value} is not supported"));
-    Ok(Some((field.ok_or_else(unknown)?.to_owned(), value.to_owned())))
-}
-
-/// Creates a room. `options` is `name:value,name:value`, and the value of `affiliations` is
-/// `owner=ann@example.org;member=bob@example.org`.
 async fn create(call: &Call) -> Outcome {
-    check_host(call)?;
-    let options = call.options("options");
-    let invalid = |text: &str| Failure::other(format!("'{text}' is not a valid option"));
-    let (mut fields, mut affiliated) = (FormFields::new(), Vec::new());
-    for (name, value) in options {
+    actions::create(call.modules(), new_room(call)?.as_str(), None).await?;
+    Ok(Value::Done)
+}
+
+/// Reads `owner=ann@example.org;member=bob@example.org`, or the older form with `:` and `,`.
+fn parse_affiliations(list: &str) -> Outcome<Vec<(RoomAffiliation, BareJid)>> {
+    let parse = |entry: &str| {
+        let (word, account) = entry.split_once(['=', ':']).unwrap_or_default();
+        let parsed = RoomAffiliation::read(word).zip(BareJid::parse(account).ok());
+        parsed.ok_or_else(|| Failure::other(format!("'{entry}' is not a valid option")))
+    };
+    list.split([';', ',']).filter(|entry| !entry.is_empty()).map(parse).collect()
+}
+
+fn message_of(room: &BareJid, to: Option<Jid>, content: &Element) -> Stanza {
+    let kind = Kind::Message(MessageType::Normal);
+    Stanza::new(kind, Some(room.clone().into()), to, content.to_bytes(CLIENT))
+}
+
+async fn create_with_options(call: &Call) -> Outcome {
+    let room = new_room(call)?;
+    let mut fields = FormFields::new();
+    let mut affiliated = Vec::new();
+    let mut subject = None;
+    for (name, value) in call.options("options") {
         match (name.as_str(), value.as_str()) {
-            ("affiliations", list) => {
-                for entry in list.split(';').filter(|entry| !entry.is_empty()) {
-                    let parsed = entry.split_once(['=', ':']).and_then(|(word, account)| {
-                        RoomAffiliation::read(word).zip(BareJid::parse(account).ok())
-                    });
-                    affiliated.push(parsed.ok_or_else(|| invalid(entry))?);
+            ("affiliations", list) => affiliated.extend(parse_affiliations(list)?),
+            ("subject" | "subscribers", "") => {}
+            ("subject", text) => {
+                check_text(text)?;
+                let message = message_of(&room, None, &Element::new("subject", CLIENT).text(text));
+                if message.payload.len() > SUBJECT_BYTES_MAX {
+                    return Err(Failure::other(format!(
+                        "a subject has at most {SUBJECT_BYTES_MAX} bytes"
+                    )));
                 }
+                subject = Some(message);
             }
-            // a room without occupants exists only if it is persistent
             ("persistent", "false") => {
-                call.warn("persistent:false has no effect: an empty room must be persistent")
-            }
-            ("password_protected", "true")
-                if options.iter().all(|(name, _)| name != "password") =>
-            {
-                call.warn(PASSWORD)
+                call.warn("persistent:false has no effect: an empty room must be persistent");
             }
             (name, value) => {
-                let field = form_field_of(name, value)?;
+                let field = room_options::field_of(call, name, value)?;
                 fields.retain(|(known, _)| field.as_ref().is_none_or(|(new, _)| new != known));
                 fields.extend(field);
             }
         }
     }
-    ask(call, RoomRequest::Create { owner: None, fields }).await?;
+    ask(call, RoomRequest::Create { owner: None, fields }, NO_ROOM).await?;
     for affiliation in RoomAffiliation::ALL {
         let accounts = affiliated.iter().filter(|(own, _)| *own == affiliation);
         let accounts: Vec<BareJid> = accounts.map(|(_, account)| account.clone()).collect();
         if !accounts.is_empty() {
             let reason = String::new();
-            ask(call, RoomRequest::Affiliate { accounts, affiliation, reason }).await?;
+            ask(call, RoomRequest::Affiliate { accounts, affiliation, reason }, NO_ROOM).await?;
         }
     }
+    if let Some(subject) = subject {
+        operator_message::send(call.modules(), &room, &subject).await?;
+    }
+    room_options::warn(call, call.options("options"));
     Ok(Value::Done)
 }
 
-async fn occupants(call: &Call) -> Outcome<Vec<Value>> {
-    let RoomAnswer::Occupants(occupants) = ask(call, RoomRequest::Occupants).await? else {
-        return Err(failure(RoomError::Silent));
+async fn destroy(call: &Call) -> Outcome {
+    actions::close(call.modules(), parse_room(call)?.as_str(), "").await?;
+    Ok(Value::Done)
+}
+
+async fn change_option(call: &Call) -> Outcome {
+    let [option, value] = ["option", "value"].map(|name| call.text(name));
+    let fields = FormFields::from_iter(room_options::field_of(call, option, value)?);
+    ask(call, RoomRequest::Configure(fields), NO_ROOM_TO_CHANGE).await?;
+    room_options::warn(call, &[(option.to_owned(), value.to_owned())]);
+    Ok(Value::Done)
+}
+
+async fn list_options(call: &Call) -> Outcome {
+    let room = parse_room(call)?;
+    let shown = match requests::send(call.modules(), room.as_str(), RoomRequest::Show).await {
+        // by this, scripts find out whether a room exists
+        Err(RoomError::Missing) => return Ok(Value::List(Vec::new())),
+        shown => shown?,
     };
-    let mut rows = Vec::new();
-    for RoomOccupant { nick, role, sessions, .. } in occupants {
-        rows.extend(sessions.into_iter().map(|jid| record![jid, nick.as_str(), role.as_str()]));
+    let further = ask(call, RoomRequest::FurtherOptions, NO_ROOM).await?;
+    let (RoomAnswer::Shown(mut shown), RoomAnswer::FurtherOptions(further)) = (shown, further)
+    else {
+        return Err(RoomError::Silent.into());
+    };
+    if shown.settings.occupants_max == 0 {
+        let config: &Config = call.modules().settings(room.domain());
+        shown.settings.occupants_max = config.occupants_max;
     }
-    Ok(rows)
+    Ok(room_options::list(&shown, &further))
+}
+
+async fn history(call: &Call) -> Outcome {
+    let RoomAnswer::History(all) = ask(call, RoomRequest::History, NO_ROOM_TO_READ).await? else {
+        return Err(RoomError::Silent.into());
+    };
+    Ok(Value::list(all.into_iter().map(|(time, message)| record![time, Value::Xml(message)])))
+}
+
+async fn occupants(call: &Call) -> Outcome<Vec<RoomOccupant>> {
+    match ask(call, RoomRequest::Occupants, NO_ROOM_ATOM).await? {
+        RoomAnswer::Occupants(occupants) => Ok(occupants),
+        _ => Err(RoomError::Silent.into()),
+    }
 }
 
 async fn list_occupants(call: &Call) -> Outcome {
-    occupants(call).await.map(Value::List)
+    let mut records = Vec::new();
+    for RoomOccupant { nick, role, sessions, .. } in occupants(call).await? {
+        records.extend(sessions.into_iter().map(|session| record![session, &*nick, &*role]));
+    }
+    Ok(Value::List(records))
 }
 
 async fn count_occupants(call: &Call) -> Outcome {
-    Ok(occupants(call).await?.len().into())
+    Ok(occupants(call).await?.iter().map(|one| one.sessions.len()).sum::<usize>().into())
 }
 
-async fn list_unused(call: &Call) -> Outcome {
-    unused(call, true).await
+async fn set_affiliation(call: &Call) -> Outcome {
+    let affiliation = RoomAffiliation::read(call.text("affiliation"));
+    let affiliation = affiliation.ok_or_else(|| Failure::invalid("Invalid affiliation"))?;
+    let room = parse_room(call)?;
+    actions::set_affiliation(call.modules(), room.as_str(), parse_jid(call)?, affiliation).await?;
+    Ok(Value::Done)
 }
 
-async fn destroy_unused(call: &Call) -> Outcome {
-    unused(call, false).await
+async fn affiliations(call: &Call, from: String, limit: usize) -> Outcome<RoomMemberList> {
+    let request = RoomRequest::Members { affiliation: None, from, limit };
+    match ask(call, request, NO_ROOM_TO_READ).await? {
+        RoomAnswer::Members(page) => Ok(page),
+        _ => Err(RoomError::Silent.into()),
+    }
 }
 
-async fn affiliations(call: &Call) -> Outcome {
-    let (mut output, mut next) = (Vec::new(), Some(String::new()));
+async fn affiliation(call: &Call) -> Outcome {
+    let account = parse_jid(call)?;
+    for address in [account.as_str(), account.domain()] {
+        let page = affiliations(call, address.to_owned(), 1).await?;
+        if let Some(entry) = page.members.first().filter(|entry| entry.account == address) {
+            return Ok(entry.affiliation.word().into());
+        }
+    }
+    Ok(RoomAffiliation::None.word().into())
+}
+
+async fn list_affiliations(call: &Call) -> Outcome {
+    let mut records = Vec::new();
+    let mut next = Some(String::new());
     while let Some(from) = next {
-        let request = RoomRequest::Members { affiliation: None, from, limit: LIST_LIMIT_MAX };
-        let RoomAnswer::Members(page) = ask(call, request).await? else {
-            return Err(failure(RoomError::Silent));
-        };
-        for member in page.members {
-            let (user, domain) = member.account.split_once('@').unwrap_or(("", &member.account));
-            output.push(record![user, domain, member.affiliation.word(), member.reason]);
+        let page = affiliations(call, from, LIST_LIMIT_MAX).await?;
+        for entry in page.members {
+            let (user, domain) = entry.account.split_once('@').unwrap_or(("", &entry.account));
+            records.push(if call.version < 3 {
+                record![user, domain, entry.affiliation.word(), entry.reason]
+            } else {
+                record![entry.account, entry.affiliation.word(), entry.reason]
+            });
         }
         next = page.next;
     }
-    Ok(Value::list(output))
+    Ok(Value::List(records))
 }
 
-async fn unused(call: &Call, dry_run: bool) -> Outcome {
-    let domain = Some(call.text("service").to_owned()).filter(|service| service != "global");
-    let older_than = call.days()?;
-    let (mut output, mut from) = (Vec::new(), Some(String::new()));
-    while from.is_some() {
-        let request = RoomPurge { older_than, domain: domain.clone(), dry_run, from };
-        let page = purge(&call.admin.rooms, request).await?;
-        output.extend(page.rooms);
-        from = page.next;
+/// Sends an invitation of XEP-0249 to those who are not in the room. It grants nothing.
+async fn invite(call: &Call) -> Outcome {
+    let room = parse_room(call)?;
+    let mut invitation = Element::new("x", CONFERENCE).attr("jid", room.as_str());
+    for name in ["password", "reason"] {
+        if !matches!(call.text(name), "" | "none") {
+            check_text(call.text(name))?;
+            invitation = invitation.attr(name, call.text(name));
+        }
     }
-    Ok(Value::list(output))
+    let parse = |user: &str| {
+        let jid = Jid::parse(user).ok().filter(|jid| jid.local().is_some());
+        jid.ok_or_else(|| Failure::invalid("Malformed JID of invited user"))
+    };
+    // version 0 has one text with `:` between the addresses
+    let users = call.list("users").iter().flat_map(|users| users.split(':')).map(parse);
+    let mut users = users.collect::<Outcome<Vec<Jid>>>()?;
+    if users.len() > LIST_LIMIT_MAX {
+        return Err(Failure::other(format!("a call invites at most {LIST_LIMIT_MAX} accounts")));
+    }
+    let present = occupants(call).await?;
+    users.retain(|user| present.iter().all(|occupant| occupant.account != user.bare_str()));
+    for user in users {
+        let message = message_of(&room, Some(user.clone()), &invitation);
+        let sent = call.admin.router.operator_stanzas.send(message).await;
+        // the reason would show which accounts another domain has
+        if let Err(why) = sent
+            && Reach::current().has(user.as_str())
+        {
+            call.warn(format!("{user} was not invited: {why}"));
+        }
+    }
+    Ok(Value::Done)
 }
