@@ -332,6 +332,9 @@ impl Config {
         let sasl = sasl.replace(",\"prepare_scram_sha_512\":false", "");
         let im = serde_json::to_string(&self.im).unwrap_or_default();
         let im = im.replace(",\"iq_needs_subscription\":false", "");
+        let im = im.replace(",\"roster_changes\":true", "");
+        let abuse = serde_json::to_string(&self.abuse.shared()).unwrap_or_default();
+        let abuse = abuse.replace(",\"messages\":true", "");
         let xep = serde_json::to_string(&self.xep).unwrap_or_default();
         let xep = xep.replace(",\"server_info\":false", "");
         let xep = xep.replace(",\"outage_status_urls\":[]", "");
@@ -356,7 +359,7 @@ impl Config {
             ("directory_groups", hash(&self.directory_groups)),
             ("muc", stable_hash(self.muc.shared_json().as_bytes())),
             ("pubsub", hash(&self.pubsub)),
-            ("abuse", hash(&self.abuse.shared())),
+            ("abuse", stable_hash(abuse.as_bytes())),
             ("xep", stable_hash(xep.as_bytes())),
             ("upload", hash(&self.upload.shared())),
             ("register", stable_hash(register.as_bytes())),

@@ -42,6 +42,8 @@ pub struct Config {
     pub creators: Vec<BareJid>,
     /// The maximum number of members of a room. One more is refused with `resource-constraint`.
     pub members_max: usize,
+    /// Whether users may register with rooms.
+    pub registration: bool,
     /// The settings of new rooms.
     pub defaults: RoomDefaults,
     /// Limits against floods.
@@ -192,6 +194,7 @@ impl Default for Config {
             creation: Creation::Accounts,
             creators: Vec::new(),
             members_max: 200_000,
+            registration: true,
             defaults: RoomDefaults::default(),
             flood: FloodLimits::default(),
         }

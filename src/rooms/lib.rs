@@ -100,7 +100,8 @@ pub const SERVICE: Feature = Feature {
     },
     domain_keys: domain_keys!("muc", config::Config:
         enabled, domains, creation_by_others, occupants_max, rooms_per_account_max, history_max,
-        history_bytes_max, creation, creators, members_max, defaults.persistent, defaults.public,
+        history_bytes_max, creation, creators, members_max, registration,
+        defaults.persistent, defaults.public,
         defaults.members_only, defaults.moderated, defaults.whois, defaults.members_invite,
         defaults.anyone_changes_subject, defaults.occupants_max, defaults.private_messages,
         defaults.language, defaults.slow_mode_seconds, flood.messages_per_minute_max,

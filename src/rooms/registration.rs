@@ -49,6 +49,9 @@ impl RoomHandler<'_> {
         if !is_get && query.find("remove", REGISTER).is_some() {
             return self.unregister(&account);
         }
+        if !self.context.config.registration {
+            return Err(StanzaCondition::Forbidden.into());
+        }
         // nothing would remove the row when the guest leaves
         if is_guest(account.as_str()) {
             return Err(StanzaCondition::ServiceUnavailable.into());

@@ -27,6 +27,8 @@ pub struct Config {
     pub accounts_max: u32,
     /// Maximum number of strangers per hour that may write to one account. 0 means no limit.
     pub strangers_max: u32,
+    /// Whether strangers may send messages and invitations at all.
+    pub messages: bool,
     /// Whether strangers may send links.
     pub links: bool,
     /// Whether strangers may send files.
@@ -66,6 +68,7 @@ impl Default for Config {
             messages_max: 0,
             accounts_max: 200,
             strangers_max: 1_000,
+            messages: true,
             links: true,
             files: true,
             own_accounts: false,
@@ -82,13 +85,12 @@ impl Config {
         self.messages_max > 0
             || self.accounts_max > 0
             || self.strangers_max > 0
-            || !self.links
-            || !self.files
+            || self.forbids_content()
     }
 
-    /// Whether strangers may not send links, or may not send files.
+    /// Whether strangers may not send messages, links or files.
     pub fn forbids_content(&self) -> bool {
-        !self.links || !self.files
+        !self.messages || !self.links || !self.files
     }
 
     /// Whether the server must record the addresses that each account writes to. This is so if a

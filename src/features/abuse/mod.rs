@@ -51,7 +51,7 @@ use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError, StreamCondition, StreamError};
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{IqType, Kind, MessageType, PresenceType};
-use jabiru_xmpp::namespaces::MUC_USER;
+use jabiru_xmpp::namespaces::{CLIENT, MUC_USER};
 use jabiru_xmpp::stanza::Stanza;
 use parking_lot::RwLock;
 
@@ -73,7 +73,7 @@ pub(crate) const FEATURE: Feature = Feature {
     })),
     domains_changed: |modules| AbuseFilter::of(modules).apply_settings(),
     domain_keys: domain_keys!("abuse", Config:
-        messages_max, accounts_max, strangers_max, links, files, own_accounts, exempt,
+        messages_max, accounts_max, strangers_max, messages, links, files, own_accounts, exempt,
     ),
     publish: |settings| settings.publish(|config| StrangerRules::new(config.section())),
     ..Feature::NONE
@@ -193,6 +193,8 @@ pub enum AbuseRefusal {
     /// The sender is a stranger who has reached the daily limit of messages to this recipient, and
     /// the recipient has not answered.
     Unanswered,
+    /// Strangers may not send messages.
+    Messages,
     /// Strangers may not send links.
     Links,
     /// Strangers may not send files.
@@ -213,7 +215,7 @@ impl AbuseRefusal {
         match self {
             Self::Blocked => "blocked",
             Self::Listed => "listed",
-            Self::Unanswered => "unanswered",
+            Self::Unanswered | Self::Messages => "unanswered",
             Self::Links | Self::GuestInRoom => "links",
             Self::Files => "files",
             Self::Accounts => "accounts",
@@ -237,6 +239,9 @@ impl AbuseRefusal {
             }
             Self::Unanswered => {
                 (ErrorType::Wait, "the recipient does not know you: wait for an answer")
+            }
+            Self::Messages => {
+                (ErrorType::Cancel, "the recipient does not know you: ask to become a contact")
             }
             Self::Links => (
                 ErrorType::Modify,
@@ -572,7 +577,15 @@ impl AbuseFilter {
         from: &Jid,
         to: &Jid,
     ) -> Option<AbuseRefusal> {
-        let refusal = content::check(&self.limits_between(from, to)?, elements).err()?;
+        let limits = self.limits_between(from, to)?;
+        let is_message = |it: &Element| {
+            it.is("body", CLIENT) || it.is("subject", CLIENT) || it.is("invite", MUC_USER)
+        };
+        let refusal = if !limits.messages && elements.iter().any(is_message) {
+            AbuseRefusal::Messages
+        } else {
+            content::check(&limits, elements).err()?
+        };
         if from.bare_str() == to.bare_str() {
             return None;
         }

@@ -42,6 +42,7 @@ pub(super) fn strictest(one: &Config, other: &Config) -> Config {
         messages_max: lower(one.messages_max, other.messages_max),
         accounts_max: lower(one.accounts_max, other.accounts_max),
         strangers_max: lower(one.strangers_max, other.strangers_max),
+        messages: one.messages && other.messages,
         links: one.links && other.links,
         files: one.files && other.files,
         ..Config::default()

@@ -128,7 +128,7 @@ impl StrangerLimits {
         let is_new = pair.until <= seconds;
         let pair = if is_new { StrangerCounter::default() } else { pair };
         let is_over = rules.messages_max > 0 && pair.messages >= rules.messages_max;
-        let is_over = is_recipient_local && is_message && is_over;
+        let is_over = is_recipient_local && is_message && (is_over || !rules.messages);
         if !(is_new
             || is_over
             || is_message && is_recipient_local && rules.forbids_content()
@@ -158,7 +158,11 @@ impl StrangerLimits {
                 return Ok(());
             }
             if is_over {
-                return Err(AbuseRefusal::Unanswered);
+                return Err(if rules.messages {
+                    AbuseRefusal::Unanswered
+                } else {
+                    AbuseRefusal::Messages
+                });
             }
         }
         if is_new {

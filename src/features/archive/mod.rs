@@ -49,7 +49,7 @@ use crate::feature::Feature;
 
 pub(crate) const FEATURE: Feature = Feature {
     domain_keys: domain_keys!("archive", Config:
-        enabled, rooms, default, keep, messages_max, sender_bytes_max, exempt,
+        enabled, rooms, default, keep, messages_max, sender_bytes_max, exempt, preference_changes,
     ),
     publish: |settings| settings.publish_section::<Config>(),
     ..Feature::NONE
@@ -167,6 +167,9 @@ impl Extension for MessageArchiveManagement {
                     Ok(reader::form_or_metadata(store, &account, Founder::ANY, child).await?.into())
                 }
                 (Kind::Iq(IqType::Set), "prefs") => {
+                    if !cx.modules.settings::<Config>(account.domain()).preference_changes {
+                        return Err(StanzaCondition::Forbidden.into());
+                    }
                     let preferences = mam_request::parse_preferences(&element)?;
                     store.set_preferences(&account, &preferences).await?;
                     Ok(preferences.to_element().to_bytes(CLIENT).into())

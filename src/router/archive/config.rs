@@ -26,6 +26,8 @@ pub struct Config {
     /// While this node's disk has less free space, all nodes accept only a little for archives. 0
     /// means no limit.
     pub free_bytes_min: Size,
+    /// Whether accounts may change their preferences (XEP-0441).
+    pub preference_changes: bool,
 }
 
 /// Which conversations of an account are archived. The lists `always` and `never` in the account's
@@ -55,6 +57,7 @@ impl Default for Config {
             sender_bytes_max: Size::kibibytes(1 << 20),
             exempt: Vec::new(),
             free_bytes_min: Size::kibibytes(256 << 10),
+            preference_changes: true,
         }
     }
 }
@@ -69,7 +72,12 @@ impl Config {
     /// older versions lack are left out while they have their defaults.
     pub fn shared_json(&self) -> String {
         let Self { sender_bytes_max, exempt, free_bytes_min, .. } = Self::default();
-        let usual = serde_json::json!({ "exempt": exempt, "sender_bytes_max": sender_bytes_max, "free_bytes_min": free_bytes_min });
+        let usual = serde_json::json!({
+            "exempt": exempt,
+            "sender_bytes_max": sender_bytes_max,
+            "free_bytes_min": free_bytes_min,
+            "preference_changes": true,
+        });
         let json = serde_json::to_string(&Self { free_bytes_min, ..self.clone() });
         let defaults = usual.as_object().into_iter().flatten();
         defaults.fold(json.unwrap_or_default(), |json, (key, value)| {

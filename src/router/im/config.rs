@@ -19,6 +19,8 @@ pub struct Config {
     /// Whether IQ requests to a client are delivered only if the sender is subscribed to the
     /// presence of the client's account, as RFC 6121 §8.5.3.1 advises.
     pub iq_needs_subscription: bool,
+    /// Whether clients may add, change and remove roster items. Subscriptions work in any case.
+    pub roster_changes: bool,
 }
 
 impl Default for Config {
@@ -32,6 +34,7 @@ impl Default for Config {
             // off, because calls, file transfers and bots use requests between users who are not
             // contacts
             iq_needs_subscription: false,
+            roster_changes: true,
         }
     }
 }

@@ -108,6 +108,10 @@ fn get(modules: &Modules, account: &BareJid, known: Option<&str>) -> IqResult {
 impl Roster {
     async fn set(&self, modules: &Modules, account: &BareJid, query: &Element) -> IqResult {
         let (jid, item) = only_item(query)?;
+        if !self.config.roster_changes {
+            return Err(StanzaError::from(StanzaCondition::NotAllowed)
+                .with_text("only operators change rosters on this server"));
+        }
         modules.durable.refresh(account.as_str()).await?;
         if item.attribute("subscription") == Some("remove") {
             return remove(modules, account, &jid).await;
