@@ -206,11 +206,122 @@ listen: [{port: 5269, module: ejabberd_s2s_in}]";
         ("modules: {mod_muc: {}}", "muc = {creation = 'accounts', defaults.moderated = false}"),
         ("modules: {mod_http_upload: {access: staff}}", "upload.enabled = false"),
         ("modules: {mod_pubsub: {access_createnode: good}}", "pubsub.creation = 'operators'"),
+        ("modules: {mod_roster_odbc: {access: staff}}", "im.roster_changes = false"),
+        ("modules: {mod_roster: {access: all}}", "im.roster_changes = true"),
+        ("modules: {mod_mam: {access_preferences: good}}", "archive.preference_changes = false"),
+        ("modules: {mod_muc: {access_register: staff}}", "muc.registration = false"),
+        ("modules: {mod_muc: {regexp_room_id: '^a'}}", "muc.creation = 'admins'"),
+        (
+            "modules: {mod_pubsub: {append_module_config: {p: {access_createnode: none}}}}",
+            "pubsub.creation = 'operators'",
+        ),
+        (
+            "modules: {mod_block_strangers: {access: [{allow: staff}, {allow: {server: b}}]}}",
+            "abuse = {messages = false, exempt = ['b']}",
+        ),
+        (
+            "modules: {mod_muc_rtbl: {rtbl_server: list.test}}",
+            "abuse.spammer_lists = [{service = 'list.test', node = 'muc_bans_sha256'}]",
+        ),
         // all conditions of a clause must match
         ("access_rules: {configure: {allow: {acl: staff, ip: '::1'}}}", "admin.admins = []"),
     ] {
         translate(&format!("{rules}\n{yaml}")).has(keys);
     }
+}
+
+#[test]
+fn rules_that_no_key_can_close_keep_clients_out() {
+    let ports = "listen: [{port: 1, module: ejabberd_c2s},
+  {port: 2, module: ejabberd_http, tls: true, request_handlers: {/ws: ejabberd_http_ws}}]";
+    for module in [
+        "mod_pubsub: {force_node_config: {'urn:x:*': {access_model: whitelist}}}",
+        "mod_pubsub: {force_node_config: {'urn:x:*': {max_items: 50}}}",
+        "mod_pubsub: {default_node_config: {access_model: authorize}}",
+        "mod_pubsub: {plugins: [flat, pep], access_createnode: none}",
+        "mod_mam: {clear_archive_on_room_destroy: false}",
+        "mod_block_strangers: {captcha: true}",
+        "mod_filter: {}",
+    ] {
+        translate(&format!("{ports}\nmodules: {{{module}}}"))
+            .has("c2s = {listen = [], websocket.listen = []}")
+            .reports("so no port of clients is open")
+            .reports("add \"0.0.0.0:1\" to c2s.listen");
+    }
+    let usual = "modules: {mod_pubsub: {plugins: [flat, pep], force_node_config:
+  {'eu.siacs.*': {access_model: open}, 'storage:bookmarks': {access_model: whitelist}}}}";
+    translate(&format!("{ports}\n{usual}"))
+        .has("c2s = {listen = ['0.0.0.0:1'], websocket.listen = ['0.0.0.0:2']}");
+}
+
+#[test]
+fn web_ports_admit_no_further_logins() {
+    for (clients, handler, open) in [
+        ("port: 1", "/upload: mod_http_upload", "'0.0.0.0:2'"),
+        ("port: 1, ip: 127.0.0.1", "/upload: mod_http_upload", ""),
+        ("port: 'unix:c2s', access: none", "/ws: ejabberd_http_ws", ""),
+    ] {
+        let web =
+            format!("port: 2, module: ejabberd_http, tls: true, request_handlers: {{{handler}}}");
+        translate(&format!("listen: [{{module: ejabberd_c2s, {clients}}}, {{{web}}}]"))
+            .has(&format!("c2s.websocket.listen = [{open}]"));
+    }
+}
+
+#[test]
+fn api_version_and_unlimited_sessions_are_taken_over() {
+    translate("").has("session_manager.sessions_per_user_max = 1000");
+    for (text, version) in [("1", 1), ("'23.01'", 0), ("'24.02'", 1), ("'24.10'", 2)] {
+        translate(&format!("modules: {{mod_http_api: {{default_version: {text}}}}}"))
+            .has(&format!("api.ejabberd_version = {version}"));
+    }
+}
+
+#[test]
+fn node_enforces_the_keys_that_rules_turn_off() {
+    simulated!();
+    let keys = "[im]\nroster_changes = false\n[domain.localhost]\nmuc.registration = false
+archive.preference_changes = false\nabuse = {messages = false, own_accounts = true}";
+    let mut nodes = Nodes::prepare(1, keys);
+    nodes.list[0].start();
+    let node = &nodes.list[0];
+    let [mut romeo, mut juliet] = ["romeo", "juliet"].map(|user| {
+        nodes.account(user, "secret");
+        let mut raw = Raw::direct(node);
+        raw.bind(user, "secret", "a");
+        raw
+    });
+    node.jabiru(&["ctl", "create_room", "r", "conference.localhost", "localhost"], "");
+    for (to, query, error) in [
+        (
+            "romeo@localhost",
+            "<query xmlns='jabber:iq:roster'><item jid='a@b'/></query>",
+            "<not-allowed",
+        ),
+        ("romeo@localhost", "<prefs xmlns='urn:xmpp:mam:2' default='never'/>", "<forbidden"),
+        ("r@conference.localhost", "<query xmlns='jabber:iq:register'/>", "<forbidden"),
+    ] {
+        romeo.send(format!("<iq type='set' id='1' to='{to}'>{query}</iq>").as_bytes());
+        let answer = romeo.read_until("</iq>");
+        assert!(answer.contains(error), "{answer}");
+    }
+    let chat = "<message to='juliet@localhost/a' type='chat'><body>hello</body></message>";
+    let invitation = "<message to='r@conference.localhost'>\
+        <x xmlns='http://jabber.org/protocol/muc#user'><invite to='juliet@localhost'/></x></message>";
+    for message in [chat, invitation] {
+        romeo.send(message.as_bytes());
+        romeo.read_until("ask to become a contact");
+    }
+    for client in [&mut romeo, &mut juliet] {
+        client.send(b"<presence/>");
+        client.read_until("<presence");
+    }
+    romeo.send(b"<presence to='juliet@localhost' type='subscribe'/>");
+    juliet.read_until("subscribe");
+    juliet.send(b"<presence to='romeo@localhost' type='subscribed'/>");
+    romeo.read_until("juliet@localhost/a");
+    romeo.send(chat.as_bytes());
+    juliet.read_until("hello");
 }
 
 #[test]

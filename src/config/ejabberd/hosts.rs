@@ -42,11 +42,19 @@ impl<'a> Host<'a> {
 
     /// The options of a module, if the host has it. They go into the section `target`.
     pub(super) fn module(&self, name: &str, target: &str) -> Option<Options<'a>> {
-        // ejabberd still accepts the former names of modules that use SQL
-        let module =
-            self.modules.last(name).or_else(|| self.modules.last(&format!("{name}_odbc")))?;
+        let module = self.find_module(name)?;
         module.take(target);
         Some(module.options())
+    }
+
+    /// One option of a module, without a verdict on either.
+    pub(super) fn option(&self, module: &str, key: &str) -> Option<&'a Entry> {
+        self.find_module(module)?.options().get(key)
+    }
+
+    fn find_module(&self, name: &str) -> Option<&'a Entry> {
+        // ejabberd still accepts the former names of modules that use SQL
+        self.modules.last(name).or_else(|| self.modules.last(&format!("{name}_odbc")))
     }
 
     /// A text with `@HOST@` replaced.

@@ -6,10 +6,10 @@ use jabiru_net::connections::config::STANZA_BYTES_MAX;
 use jabiru_net::listen_address::overlap;
 
 use super::access::Rules;
-use super::certificates;
 use super::hosts::Host;
 use super::output::{Limit, Output, Unit};
 use super::tree::{Entry, Options};
+use super::{certificates, restrictions};
 
 /// The keys whose default is an open port.
 const OPEN_BY_DEFAULT: &str = "c2s.listen c2s.direct_tls_listen c2s.websocket.listen s2s.listen \
@@ -25,6 +25,8 @@ pub(super) struct Listeners<'a> {
     has_api: bool,
     /// Whether the ports of clients stay closed, because `access` keeps some accounts out.
     restricts_clients: bool,
+    /// Whether all of them do, because of a rule that no key can close.
+    has_inexpressible_rule: bool,
     /// The ports on which clients may stay without TLS, and whether there are others.
     optional_tls: Vec<&'a Entry>,
     requires_tls: bool,
@@ -98,7 +100,8 @@ impl<'a> Listeners<'a> {
         hosts: &[Host<'a>],
         output: &mut Output<'a>,
     ) -> Self {
-        let mut all = Self::default();
+        let has_inexpressible_rule = restrictions::close_clients(hosts);
+        let mut all = Self { has_inexpressible_rule, ..Self::default() };
         let mut web = Vec::new();
         for list in general.all("listen") {
             list.take("");
@@ -127,6 +130,12 @@ impl<'a> Listeners<'a> {
     fn open(&mut self, listener: &Listener<'a>, key: &str) {
         let Listener { entry, address, .. } = *listener;
         self.certificates.extend(certificates::named_in(&listener.options));
+        if self.has_inexpressible_rule && key.starts_with("c2s.") {
+            return entry.leave_out(&format!(
+                "CLOSED: to do without the rules that close all ports of clients, add \
+                 \"{address}\" to {key}"
+            ));
+        }
         entry.take(key);
         match self.ports.iter_mut().find(|(_, other)| overlap(address, *other)) {
             None => self.ports.push((key.to_owned(), address)),
@@ -145,6 +154,11 @@ impl<'a> Listeners<'a> {
         hosts: &[Host<'a>],
         output: &mut Output<'a>,
     ) {
+        // web clients have this rule even if the port itself is left out
+        let access = entry.options().take("access", "all accounts may log in");
+        let is_open = |host: &Host<'a>| host.rules.grant(access, "all").allows_all_of(host.name);
+        let restriction = access.filter(|_| !hosts.iter().all(is_open));
+        self.restricts_clients |= restriction.is_some();
         let Some(listener) = Listener::read(entry) else { return };
         let options = &listener.options;
         listener.limit_stanzas("c2s.stanza_bytes_max", output);
@@ -159,12 +173,7 @@ impl<'a> Listeners<'a> {
             self.optional_tls.extend((!is_required).then_some(entry));
         }
         let key = listener.key_in("c2s");
-        let access = options.take("access", "all accounts may log in");
-        let is_open = |host: &Host<'a>| host.rules.grant(access, "all").allows_all_of(host.name);
-        let Some(access) = access.filter(|_| !hosts.iter().all(is_open)) else {
-            return self.open(&listener, &key);
-        };
-        self.restricts_clients = true;
+        let Some(access) = restriction else { return self.open(&listener, &key) };
         access.leave_out(&format!(
             "CLOSED: a port admits all accounts. Keep the others out with `jabiru ban` or a \
              firewall, then add \"{}\" to {key}",
@@ -191,6 +200,7 @@ impl<'a> Listeners<'a> {
     fn add_web(&mut self, listener: &Listener<'a>) {
         let mut has_clients = listener.options.is_on("http_bind", "[c2s.bosh]");
         self.has_bosh |= has_clients;
+        let mut has_logins = has_clients;
         let mut api = Vec::new();
         for handler in listener.options.joined("request_handlers").0 {
             let path = handler.key.trim_matches('/');
@@ -214,6 +224,7 @@ impl<'a> Listeners<'a> {
                 }
             };
             has_clients = true;
+            has_logins |= matches!(paths, ["ws" | "bosh", ..]);
             handler.take("[c2s.websocket]");
             if !paths.contains(&path) {
                 handler.leave_out(&format!("it is served at /{}", paths.join(" and /")));
@@ -232,6 +243,9 @@ impl<'a> Listeners<'a> {
             (true, ..) if self.restricts_clients => {
                 Err("CLOSED: `access` of ejabberd_c2s applies here too; see [c2s.websocket]")
             }
+            (true, ..) if !has_logins && !self.admits_logins_like(listener) => {
+                Err("CLOSED: clients could also log in at this port; see [c2s.websocket]")
+            }
             (true, true, false) => Ok("c2s.websocket.listen"),
             (true, true, true) => Ok("c2s.websocket.proxy_protocol_listen"),
             (true, false, false) => Ok("c2s.websocket.plain_listen"),
@@ -247,6 +261,15 @@ impl<'a> Listeners<'a> {
                 listener.options.0.iter().for_each(|option| option.leave_out(""));
             }
         }
+    }
+
+    /// Whether clients can log in anyway at the IP address of `listener`, and with as little TLS.
+    fn admits_logins_like(&self, listener: &Listener<'a>) -> bool {
+        let ip = listener.address.ip();
+        let mut clients = self.ports.iter().filter(|(key, _)| key.starts_with("c2s."));
+        let allows_plain = ip.is_loopback() || !self.requires_tls && !self.optional_tls.is_empty();
+        (listener.has_tls || allows_plain)
+            && clients.any(|(_, other)| other.ip() == ip || other.ip().is_unspecified())
     }
 
     /// Opens the first free port of the loopback address from `first` on.

@@ -14,6 +14,7 @@ mod listeners;
 mod output;
 mod registration;
 mod report;
+mod restrictions;
 mod retention;
 mod rooms;
 mod services;
@@ -102,11 +103,14 @@ fn translate<'a>(general: &Options<'a>, served: &'a BTreeSet<String>, output: &m
         services::built_in(host);
         services::sessions(host, output);
         services::strangers(host, output);
+        services::spammer_list(host, output);
         services::discovery(host, output);
         services::call_relays(host, output);
         listeners.certificates.extend(certificates::named_in(&host.options));
     }
     services::administrators(&hosts, output);
+    services::rosters(&hosts, output);
+    services::api_version(&hosts, output);
     services::server_trust(&hosts, output);
     services::pubsub(&hosts, &taken, output);
     certificates::translate(listeners.certificates, output);

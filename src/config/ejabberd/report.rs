@@ -42,7 +42,7 @@ const UNREAD: &[(Outcome, &str, &str)] = &[
     (LeftOut, "`jabiru import-files` brings the files", "docroot"),
     (LeftOut, "[c2s.per_address] slows guessing; Jabiru ships a fail2ban filter", "mod_fail2ban"),
     (LeftOut, "clients block addresses by XEP-0191", "mod_privacy"),
-    (LeftOut, "see [abuse]", "mod_pres_counter mod_antispam mod_spam_filter mod_muc_rtbl"),
+    (LeftOut, "see [abuse]", "mod_pres_counter mod_antispam mod_spam_filter"),
     (LeftOut, "see [directory_groups]", "mod_shared_roster_ldap"),
     (LeftOut, "see [c2s] client_certificate_authorities", "tls_verify c2s_cafile cafile"),
     (
@@ -51,9 +51,7 @@ const UNREAD: &[(Outcome, &str, &str)] = &[
         "ca_file s2s_cafile",
     ),
     (LeftOut, "see [c2s.per_account] files_bytes_max", "access_soft_quota access_hard_quota"),
-    (LeftOut, "a room's archive is always deleted with it", "clear_archive_on_room_destroy"),
-    (LeftOut, "NOT ENFORCED: each node has the options that its owner sets", "*_node_config"),
-    (LeftOut, "NOT ENFORCED: Jabiru has no key that restricts or closes this", "access access_*"),
+    (LeftOut, "what it guards is off, or ejabberd has no such rule", "access access_*"),
 ];
 
 /// What has become of each key. It shows no values, so it has no secrets.

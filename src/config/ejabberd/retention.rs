@@ -31,6 +31,8 @@ fn archives<'a>(host: &Host<'a>, output: &mut Output<'a>) {
     let module = host.module("mod_mam", "[archive]");
     output.set_for(host.name, "archive.enabled", module.is_some());
     let module = module.unwrap_or_default();
+    let key = "archive.preference_changes";
+    output.set_for(host.name, key, host.switch(module.get("access_preferences"), "all", key));
     let default = module.take("default", "archive.default");
     let default = default.and_then(|entry| entry.one_of(&["always", "never", "roster"]));
     output.set_for(host.name, "archive.default", default.unwrap_or("never"));

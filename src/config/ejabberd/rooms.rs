@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::access::{Grant, domain_of};
-use super::hosts::{Host, note_rule};
+use super::hosts::{Host, is_nobody, note_rule};
 use super::output::{Limit, Output, Unit};
 use super::tree::{Entry, Options};
 
@@ -29,7 +29,9 @@ pub(super) fn translate<'a>(
     };
     let access = module.get("access");
     let grant = host.rules.grant(access, "all");
-    let mut is_on = allows_hosts(host, &grant) && (!has_federation || grant.allows_everyone());
+    let allows_all =
+        |grant: &Grant| allows_hosts(host, grant) && (!has_federation || grant.allows_everyone());
+    let mut is_on = allows_all(&grant);
     note_rule(access, is_on, "muc.enabled");
     let by_service = module.get("append_module_config");
     note_rule(by_service, false, "muc.enabled");
@@ -50,6 +52,10 @@ pub(super) fn translate<'a>(
         output.set_for(host.name, "muc.domains", names);
     }
     creation(host, &module, output);
+    let access = module.get("access_register");
+    let grant = host.rules.grant(access, "all");
+    note_rule(access, allows_all(&grant) || is_nobody(&grant), "muc.registration");
+    output.set_for(host.name, "muc.registration", allows_all(&grant));
     let occupants = Limit("muc.occupants_max", Unit::Count, 1..=5_000);
     output.copy_for(host.name, module.get("max_users"), occupants);
     let history = Limit("muc.history_max", Unit::Count, 0..=1_000);
@@ -101,6 +107,10 @@ fn creation<'a>(host: &Host<'a>, module: &Options<'a>, output: &mut Output<'a>) 
             .all(|it| creators.contains(it));
     for (option, grant) in options.into_iter().zip(&grants) {
         note_rule(option, grant.allows_everyone() || is_exact && !grant.is_inexact, "muc.creation");
+    }
+    if let Some(names) = module.take("regexp_room_id", "muc.creation").filter(|it| !it.is("")) {
+        note_rule(Some(names), false, "muc.creation");
+        return output.set_for(host.name, "muc.creation", "admins");
     }
     output.set_for(host.name, "muc.creation", if is_local { "accounts" } else { "admins" });
     output.set_for(host.name, "muc.creation_by_others", is_public);

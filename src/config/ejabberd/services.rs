@@ -8,7 +8,7 @@ use super::hosts::{Host, is_nobody, note_rule};
 use super::output::Unit::{Count, Seconds};
 use super::output::{Limit, Output, table};
 use super::rooms::allows_hosts;
-use super::tree::Entry;
+use super::tree::{Entry, UNLIMITED};
 
 const BUILT_IN: &str = "mod_adhoc mod_admin_extra mod_announce mod_auth_fast mod_avatar \
     mod_blocking mod_bosh mod_caps mod_carboncopy mod_client_state mod_configure mod_host_meta \
@@ -40,7 +40,7 @@ pub(super) fn built_in(host: &Host<'_>) {
 pub(super) fn administrators<'a>(hosts: &[Host<'a>], output: &mut Output<'a>) {
     let mut grants = Vec::new();
     for host in hosts {
-        let option = |module, key| host.modules.last(module)?.options().get(key);
+        let option = |module, key| host.option(module, key);
         let access = option("mod_configure", "access");
         let admins = match access {
             Some(_) => host.rules.grant(access, "none"),
@@ -138,10 +138,9 @@ pub(super) fn federation<'a>(host: &Host<'a>, has_port: bool, output: &mut Outpu
 }
 
 pub(super) fn sessions<'a>(host: &Host<'a>, output: &mut Output<'a>) {
-    if let Some(count) = host.rules.largest(None, "max_user_sessions") {
-        let limit = Limit("session_manager.sessions_per_user_max", Count, 1..=1_000);
-        output.raise(count, host.rules.definition("max_user_sessions"), limit);
-    }
+    let count = host.rules.largest(None, "max_user_sessions").unwrap_or(UNLIMITED);
+    let limit = Limit("session_manager.sessions_per_user_max", Count, 1..=1_000);
+    output.raise(count, host.rules.definition("max_user_sessions"), limit);
     let streams = host.module("mod_stream_mgmt", "[c2s]").unwrap_or_default();
     let push = host.module("mod_push_keepalive", "[c2s]").unwrap_or_default();
     for (source, key, seconds) in [
@@ -160,15 +159,59 @@ pub(super) fn strangers<'a>(host: &Host<'a>, output: &mut Output<'a>) {
     if module.take("drop", "[abuse]").is_some_and(|drop| !drop.is_on()) {
         return entry.needless("it drops nothing");
     }
-    entry.leave_out("NOT ENFORCED in full: [abuse] lets a stranger send one message a day");
+    entry.take("abuse.messages");
     let spares_local = module.take("allow_local_users", "[abuse]").is_none_or(Entry::is_on);
-    let exempt = host.rules.grant(module.take("access", "abuse.exempt"), "none");
-    let exempt = Vec::from_iter(exempt.allowed_accounts().chain(exempt.allowed_domains()));
+    let access = module.get("access");
+    let grant = host.rules.grant(access, "none");
+    // an exempt address of this server would also receive from all strangers
+    let named = grant.allowed_accounts().chain(grant.allowed_domains());
+    let (own, exempt): (Vec<_>, Vec<_>) =
+        named.partition(|name| host.served.contains(domain_of(name)));
+    let has_wildcard = grant.domains.keys().any(|name| name.starts_with('*'));
+    let is_listed = !(grant.remote || grant.is_inexact || has_wildcard);
+    note_rule(
+        access,
+        is_listed && (spares_local || own.is_empty() && !grant.local),
+        "abuse.exempt",
+    );
     output.set_for(host.name, "abuse.exempt", exempt);
     output.set_for(host.name, "abuse.own_accounts", !spares_local);
-    output.set_for(host.name, "abuse.messages_max", 1);
-    output.set_for(host.name, "abuse.links", false);
-    output.set_for(host.name, "abuse.files", false);
+    output.set_for(host.name, "abuse.messages", false);
+}
+
+pub(super) fn spammer_list<'a>(host: &Host<'a>, output: &mut Output<'a>) {
+    const KEY: &str = "abuse.spammer_lists";
+    let Some(module) = host.module("mod_muc_rtbl", KEY) else { return };
+    let text = |key| module.take(key, KEY).and_then(Entry::text);
+    let service = text("rtbl_server").unwrap_or("xmppbl.org");
+    let node = text("rtbl_node").unwrap_or("muc_bans_sha256");
+    output.push(KEY, table([("service", service.into()), ("node", node.into())]));
+}
+
+/// Whether clients may change rosters. The strictest host decides.
+pub(super) fn rosters<'a>(hosts: &[Host<'a>], output: &mut Output<'a>) {
+    const KEY: &str = "im.roster_changes";
+    let access = |host: &Host<'a>| host.option("mod_roster", "access");
+    let (open, closed): (Vec<_>, Vec<_>) =
+        hosts.iter().partition(|host| host.switch(access(host), "all", KEY));
+    for host in &closed {
+        note_rule(access(host), open.is_empty(), KEY);
+    }
+    output.set(KEY, closed.is_empty());
+}
+
+pub(super) fn api_version<'a>(hosts: &[Host<'a>], output: &mut Output<'a>) {
+    // a release stands for the number that `mod_http_api` gives it
+    let parse = |text: &str| match text {
+        _ if !text.contains('.') => text.parse().ok(),
+        _ if text >= "24.06" => Some(2),
+        _ => Some(u64::from(text > "23.10")),
+    };
+    for entry in hosts.iter().filter_map(|host| host.option("mod_http_api", "default_version")) {
+        if let Some(version) = entry.parse("a number or a release", parse) {
+            output.raise(version, Some(entry), Limit("api.ejabberd_version", Count, 0..=3));
+        }
+    }
 }
 
 /// `taken` has the domains of hosts, components and rooms.
@@ -181,7 +224,11 @@ pub(super) fn pubsub<'a>(hosts: &[Host<'a>], taken: &BTreeSet<String>, output: &
         let access = module.get("access_createnode");
         let grant = host.rules.grant(access, "all");
         let admins = host.rules.administrators();
-        let (creation, is_exact) = if grant.allows_everyone() {
+        let by_service = module.get("append_module_config");
+        note_rule(by_service, false, "pubsub.creation");
+        let (creation, is_exact) = if by_service.is_some() {
+            ((0, "operators"), false)
+        } else if grant.allows_everyone() {
             ((2, "all"), true)
         } else if allows_hosts(host, &grant) {
             ((1, "local"), !grant.remote && !grant.is_inexact)
