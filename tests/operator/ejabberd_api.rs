@@ -462,3 +462,31 @@ fn program_answers_to_the_name_ejabberdctl_and_takes_flags_behind_the_command() 
         assert_eq!((output.status.code(), &*printed), (Some(code), expected), "{line}");
     }
 }
+
+#[test]
+fn vcard_is_changed_at_a_home_node_of_the_older_protocol() {
+    simulated!();
+    let mut nodes = Nodes::prepare(2, "");
+    nodes.list[1].configure("[cluster]\n", "[cluster]\nprotocol_max = 4\n");
+    nodes.list.iter_mut().for_each(Node::start);
+    nodes.wait_until_all_agree();
+    let node = &nodes.list[0];
+    for user in 'a'..='h' {
+        add_account(node, &format!("{user}@localhost"));
+        shell(node, &format!("set_vcard|{user}|localhost|FN|Name"));
+        shell(node, &format!("set_nickname|{user}|localhost|Nick"));
+        assert_eq!(shell(node, &format!("get_vcard|{user}|localhost|FN")), "Name\n");
+    }
+    let _client = log_in(node, "a@localhost", "desk");
+    check(node, &["ctl", "status_num", "all"], 1, "upgrade it first");
+}
+
+// real threads decide whether the answer or the end of the process comes first
+#[test]
+fn process_answers_the_request_that_ends_it() {
+    let (mut nodes, clients) = start(2);
+    for (at, line) in [(1, "leave_cluster|n1"), (0, "stop")] {
+        assert_eq!(clients[at].call(line, 200), 0);
+        assert_eq!(nodes.list[at].wait(), Some(0));
+    }
+}
