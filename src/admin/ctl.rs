@@ -10,7 +10,7 @@ pub mod shell;
 pub mod table;
 
 mod account_commands;
-mod group_commands;
+pub(crate) mod group_commands;
 mod message_commands;
 pub mod node_commands;
 mod profile_commands;

@@ -231,6 +231,7 @@ impl Admin {
         servers::serve(self);
         chat::serve(self);
         vcard_fields::serve(self);
+        ctl::group_commands::serve(self);
         ctl::node_commands::serve(self);
     }
 
@@ -250,6 +251,7 @@ mod tests {
 
     use crate::chat::{archives, presence};
     use crate::components::{ComponentInstanceDetails, ComponentInstanceInfo};
+    use crate::ctl::group_commands::{EDIT, GroupEdit};
     use crate::ctl::node_commands::TASKS;
     use crate::servers::S2sStreamInfo;
     use crate::vcard_fields::{self, VcardField};
@@ -281,6 +283,10 @@ mod tests {
             (
                 "removal of a conversation",
                 archives::REMOVE.sample(&(account(), account()), &Ok(())),
+            ),
+            (
+                "setting of a group",
+                EDIT.sample(&("b".into(), "g".into(), GroupEdit::Hide("h".into())), &Ok(())),
             ),
             ("count of tasks", TASKS.sample(&(), &5)),
         ] {

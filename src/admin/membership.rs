@@ -28,6 +28,9 @@ use crate::hand_over::hand_over;
 use crate::report::ClusterStatus;
 use crate::{Admin, lifecycle};
 
+/// How the answer of [`leave`] ends if the node has handed nothing over.
+pub(super) const DATA_LOST: &str = "Data that only it had is lost";
+
 /// Time limit for replicating all durable rows when a node joins the cluster. This is an
 /// unmeasured default, chosen because a million rows take only seconds.
 const ROWS_TIME_MAX: Duration = Duration::from_secs(60);
@@ -91,6 +94,11 @@ pub async fn join(admin: &Arc<Admin>, seed: &str) -> ControlResponse {
     cluster.history.note(ClusterHistoryEvent::Said { words: format!("asked to join {seed}") });
     cluster.add_seed(&by.to_string());
     while begin.elapsed() < ROWS_TIME_MAX {
+        if cluster.members().get(cluster.me().id).is_some_and(|me| me.state == NodeState::Leaving) {
+            return failed(
+                "this node is leaving the cluster: start it again, then repeat the command",
+            );
+        }
         let peers = cluster.peers();
         let visible = peers.iter().filter(|peer| peer.is_visible);
         let mut matching_peers = visible.filter(|peer| peer.node.name == name);
@@ -275,7 +283,7 @@ async fn leave_remote(admin: &Arc<Admin>, name: &NodeName) -> Result<String, Str
             info!(node = %name, "a missing node is removed from the cluster");
             wait_for_copies(admin).await;
             Ok(format!(
-                "{name} was gone, and is removed: it is refused until `jabiru join` is run there. Data that only it had is lost"
+                "{name} was gone, and is removed: it is refused until `jabiru join` is run there. {DATA_LOST}"
             ))
         }
     }

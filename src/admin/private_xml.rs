@@ -23,7 +23,11 @@ pub(crate) async fn get(
 
 /// Stores an element, which must have a namespace.
 pub(crate) async fn set(admin: &Admin, account: &str, element: &str) -> ActionResult<()> {
-    request(admin, account, "set", element).await.map(drop)
+    match request(admin, account, "set", element).await {
+        // the home node may have been lost, and storing the same element again does no harm
+        Err(ActionError::Unable(_)) => request(admin, account, "set", element).await.map(drop),
+        result => result.map(drop),
+    }
 }
 
 async fn request(admin: &Admin, account: &str, kind: &str, element: &str) -> ActionResult<String> {

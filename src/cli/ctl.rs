@@ -14,7 +14,7 @@ use jabiru_admin::ctl::node_commands::seed_of;
 use jabiru_admin::ctl::purge_commands::purge_request;
 use jabiru_admin::ctl::shell::{has_password, takes};
 use jabiru_features::operator::command::CommandResult;
-use jabiru_features::operator::confirmation::ConfirmationArgs;
+use jabiru_features::operator::confirmation::{ConfirmationArgs, confirm_deletion};
 use jabiru_host::net::blocking::UnixStream;
 use jabiru_host::{fs, process};
 use jabiru_import::erlang::parse_tuples;
@@ -50,7 +50,11 @@ pub struct CtlArgs {
     #[arg(long, num_args = 3, hide = true)]
     auth: Vec<String>,
     /// The command and its arguments, as for `ejabberdctl`. The command `help` lists all commands.
-    #[arg(trailing_var_arg = true, allow_hyphen_values = true, required = true)]
+    #[arg(
+        trailing_var_arg = true,
+        allow_hyphen_values = true,
+        required_unless_present = "is_ejabberdctl"
+    )]
     words: Vec<String>,
 }
 
@@ -84,8 +88,7 @@ fn take_flags(words: &mut Vec<String>) -> Vec<String> {
             break;
         }
         let count = match words[at].as_str() {
-            "-y" | "--yes" | "--no-timeout" => 1,
-            word if word.split_once('=').is_some_and(|(flag, _)| FLAGS.contains(&flag)) => 1,
+            word if word == "-y" || is_whole_flag(word) => 1,
             word if FLAGS.contains(&word) && at + 1 < words.len() => 2,
             _ => 0,
         };
@@ -94,9 +97,15 @@ fn take_flags(words: &mut Vec<String>) -> Vec<String> {
     flags
 }
 
+fn is_whole_flag(word: &str) -> bool {
+    matches!(word, "--yes" | "--no-timeout")
+        || word.split_once('=').is_some_and(|(flag, _)| FLAGS.contains(&flag))
+}
+
 /// Sends the command to the node, and prints the command's output.
 pub(super) fn ctl(args: &CtlArgs, load: LoadConfig<'_>) -> CommandResult {
-    let mut words = args.words.clone();
+    let mut words =
+        if args.words.is_empty() { vec!["help".to_owned()] } else { args.words.clone() };
     let Some((name, arguments)) = words.split_first_mut() else { return Err(Exit::Usage) };
     let name = name.replace('-', "_");
     if !args.config_dir.is_empty() || !args.auth.is_empty() {
@@ -110,6 +119,12 @@ pub(super) fn ctl(args: &CtlArgs, load: LoadConfig<'_>) -> CommandResult {
              `jabiru user` reads it from a file, a pipe or the keyboard"
         );
     }
+    if has_password(&name) && arguments.last().is_some_and(|word| is_whole_flag(word)) {
+        eprintln!("jabiru: a flag stands in the place of the password");
+        if args.options.is_ejabberdctl {
+            return Err(Exit::Failed);
+        }
+    }
     if let Some(purge) = purge_request(&name, arguments).filter(|_| args.confirmation.is_needed()) {
         confirm_purge(&args.socket, load, &purge)?;
     }
@@ -121,6 +136,12 @@ pub(super) fn ctl(args: &CtlArgs, load: LoadConfig<'_>) -> CommandResult {
             *file = fs::absolute(&*file).unwrap_or_default().to_string_lossy().into_owned();
         }
         ("push_roster", [file, _, _]) | ("push_roster_all", [file]) => *file = read_contacts(file)?,
+        ("delete_old_messages_batch", [host, days, _, _])
+        | ("delete_old_mam_messages_batch", [host, _, days, _, _])
+            if args.confirmation.is_needed() =>
+        {
+            confirm_deletion(&format!("these messages of {host} if older than {days} days"))?;
+        }
         ("join_cluster", [node]) => seed = Some(seed_of(node)),
         _ => {}
     }

@@ -141,7 +141,8 @@ enum CliCommand {
     /// Show what happened to the nodes, and why.
     Events(membership::EventsArgs),
     /// Add this running node to the cluster of another node. The data of both is merged. Also
-    /// brings back a node that was removed.
+    /// brings back a node that was removed. Of two accounts with the same name, the older one is
+    /// deleted with its data.
     Join(membership::JoinArgs),
     /// Make this node the first member of a new cluster, without waiting for its seed nodes. Needed
     /// only if `jabiru status` says so.

@@ -254,6 +254,9 @@ fn token_that_sends_messages_can_do_nothing_else() {
         "send_message|chat|noreply@localhost|ann@other.localhost||x",
         "send_message|groupchat|localhost|hall@conference.other.localhost||x",
         "send_message|chat|bob@localhost|ann@localhost||x",
+        "send_message|groupchat|root@localhost|hall@conference.localhost|subject|",
+        "send_message|groupchat|noreply@localhost|hall@conference.localhost|subject|",
+        "send_message|normal|hall@conference.localhost|ann@localhost||x",
     ] {
         sender.call(line, 403);
     }
@@ -266,6 +269,8 @@ fn token_that_sends_messages_can_do_nothing_else() {
         assert_eq!(sender.call(line, 200), 0);
         ann.read_until(seen);
     }
+    clients[0].call("send_message|normal|hall@conference.localhost|ann@localhost||come", 200);
+    ann.read_until("come");
 }
 
 #[test]
@@ -406,6 +411,15 @@ fn sessions_rosters_and_groups_are_managed_from_another_node() {
         shell(node, "get_roster_count|ann|localhost") == "3\n"
     });
     assert_eq!(clients[1].call("get_ban_details|bob|localhost", 200)["reason"], "spam");
+    for (version, banned) in [(2, 1), (1, 0)] {
+        clients[0].call(&format!("change_password/v{version}|bob|localhost|fresh"), 200);
+        assert_eq!(clients[0].call("count_banned|localhost", 200), banned);
+    }
+    shell(node, "add_rosteritem|ann|localhost|eve|far.example|||remove");
+    has(&shell(node, "get_roster|ann|localhost"), &[], &["eve"]);
+    for filter in ["[", &"*a".repeat(1_000)] {
+        clients[0].call(&format!("process_rosteritems|list|any|any|{filter}|any"), 400);
+    }
 }
 
 #[test]
@@ -434,6 +448,7 @@ fn nodes_leave_and_join_by_ejabberds_names() {
     }
     wait_for("one node runs", || shell(&nodes.list[0], "list_cluster") == "n0\n");
     has(&shell(&nodes.list[0], "list_cluster_detailed"), &["n0\ttrue", "n2\tfalse"], &["n1"]);
+    check(&nodes.list[0], &["ctl", "leave_cluster", "n2"], 0, "only it had is lost");
 }
 
 #[test]
@@ -449,6 +464,7 @@ fn program_answers_to_the_name_ejabberdctl_and_takes_flags_behind_the_command() 
     for (line, code, expected) in [
         ("--no-timeout registered-users LOCALHOST", 0, "ann\n"),
         ("check_password ann localhost -y", 0, ""),
+        ("register bob localhost --yes", 1, "jabiru: a flag stands in the place of the password\n"),
         ("kick_user ann localhost", 0, "Kicked sessions: 0\n"),
         (
             "get_master",
@@ -489,4 +505,34 @@ fn process_answers_the_request_that_ends_it() {
         assert_eq!(clients[at].call(line, 200), 0);
         assert_eq!(nodes.list[at].wait(), Some(0));
     }
+}
+
+#[test]
+fn parallel_changes_of_a_group_keep_all_settings() {
+    simulated!();
+    let (_nodes, clients) = start(3);
+    let groups = ["a", "b", "c", "d", "e", "f"];
+    for group in groups {
+        clients[0].call(&format!("srg_add|{group}|localhost"), 200);
+    }
+    for (verb, expected) in [("add", json!(groups)), ("del", json!([]))] {
+        let calls = groups.iter().zip(clients.iter().cycle()).map(|(group, api)| {
+            api.begin_call(&format!("srg_{verb}_displayed|a|localhost|{group}"))
+        });
+        for call in Vec::from_iter(calls) {
+            assert_eq!(finish(call).1, 0);
+        }
+        assert_eq!(clients[0].call("srg_get_displayed|a|localhost", 200), expected);
+    }
+}
+
+#[test]
+fn node_with_accounts_does_not_join_another_cluster() {
+    simulated!();
+    let [cluster, lone] = [(); 2].map(|()| Nodes::start(1));
+    let status = cluster.list[0].status().unwrap();
+    let seed = status["nodes"][0]["address"].as_str().unwrap();
+    add_account(&lone.list[0], "admin@localhost");
+    check(&lone.list[0], &["ctl", "join_cluster", seed], 1, "such as admin@localhost");
+    check(&lone.list[0], &["ctl", "--as-ejabberdctl"], 0, "join_cluster node");
 }

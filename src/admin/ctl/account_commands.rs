@@ -164,7 +164,17 @@ fn yes_or_no(checked: ActionResult<bool>) -> Outcome {
 
 async fn change_password(call: &Call) -> Outcome {
     match accounts::set_password(call.modules(), &call.account(), call.text("newpass")).await {
-        Ok(_) => Ok(Value::Done),
+        Ok(_) => {
+            // before version 2, a ban is a random password, and this is the way to lift it
+            if call.version < 2
+                && !call.is_jabiru_ctl()
+                && details(call).await?.is_some_and(|one| one.ban.is_some())
+            {
+                accounts::unban(call.modules(), &call.account()).await?;
+                call.warn("the new password has lifted the ban");
+            }
+            Ok(Value::Done)
+        }
         Err(error) if is_missing(&error) => {
             let failure = Failure::other("unknown_user").printed("{not_found,\"unknown_user\"}");
             Err(Failure { status: StatusCode::NOT_FOUND, ..failure })

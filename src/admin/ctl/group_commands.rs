@@ -1,17 +1,29 @@
 //! ejabberd's commands for shared groups.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use jabiru_features::operator::ActionError;
+use jabiru_accounts::account_commands::time_max;
+use jabiru_cluster::protocol::Protocol;
+use jabiru_cluster::services::{CallError, Codec, Service};
 use jabiru_features::operator::scope::Scope;
+use jabiru_features::operator::{ActionError, ActionResult};
 use jabiru_features::shared_groups::of_domain::DomainGroups;
 use jabiru_features::shared_groups::operations::{add_members, remove_members};
 use jabiru_xmpp::jid::BareJid;
+use serde::{Deserialize, Serialize};
 
 use super::argument::{Argument, HOST, USER, split_list};
 use super::call::{Call, Interface};
 use super::outcome::{Failure, Outcome, Shape, Value, if_found, record};
 use super::table::{Table, Target};
+use crate::{Admin, chat};
+
+/// Changes one setting of a domain's group. All settings are one row, so the home node of the
+/// domain makes these changes one after the other.
+pub(crate) const EDIT: Service<(String, String, GroupEdit), Result<(), chat::Failure>> =
+    Service::new(181, "setting of a shared group", Codec::POSTCARD, Codec::POSTCARD)
+        .since(Protocol::V5);
 
 const GROUP: Argument = Argument::text("group");
 const MEMBER: &[Argument] = &[USER, HOST, GROUP, Argument::domain("grouphost")];
@@ -84,22 +96,18 @@ struct Settings {
 
 impl Settings {
     fn read(call: &Call) -> Outcome<Option<Self>> {
-        let groups = groups(call)?;
-        let name = call.text("group");
-        Ok(groups.get(name).map(|group| Self {
+        Ok(Self::of(&groups(call)?, call.text("group")))
+    }
+
+    fn of(groups: &DomainGroups<'_>, name: &str) -> Option<Self> {
+        groups.get(name).map(|group| Self {
             label: group.label.clone(),
             description: group.description.clone(),
             display: match &group.sees {
                 Some(sees) => sees.iter().map(|seen| groups.short_name(seen).to_owned()).collect(),
                 None => BTreeSet::from([name.to_owned()]),
             },
-        }))
-    }
-
-    fn existing(call: &Call) -> Outcome<Self> {
-        let missing =
-            || ActionError::Missing(format!("there is no group {:?}", call.text("group")));
-        Ok(Self::read(call)?.ok_or_else(missing)?)
+        })
     }
 
     async fn write(self, call: &Call) -> Outcome {
@@ -108,6 +116,51 @@ impl Settings {
             .await?;
         Ok(Value::Done)
     }
+}
+
+/// A change of one setting. Part of the protocol between nodes.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum GroupEdit {
+    Label(String),
+    Description(String),
+    Show(String),
+    Hide(String),
+}
+
+pub(crate) fn serve(admin: &Arc<Admin>) {
+    admin.cluster.serve_in_queue(EDIT, (admin, &admin.router.account_queues), |(host, ..)| host.as_str(),
+        |admin, request| async move { edit_here(&admin, request).await.map_err(chat::Failure::from) });
+}
+
+async fn edit(call: &Call, edit: GroupEdit) -> Outcome {
+    let admin = &call.admin;
+    let host = call.served("host")?;
+    let request = (host.to_owned(), call.text("group").to_owned(), edit);
+    let answer =
+        admin.cluster.call_home(EDIT.deadline(time_max(&admin.durable)), host, &request).await;
+    match answer {
+        Ok(result) => result.map_err(ActionError::from),
+        Err(CallError::OlderVersion) => edit_here(admin, request).await,
+        Err(error) => Err(ActionError::Unable(error.to_string())),
+    }?;
+    Ok(Value::Done)
+}
+
+async fn edit_here(
+    admin: &Admin,
+    (host, name, edit): (String, String, GroupEdit),
+) -> ActionResult<()> {
+    admin.router.wait_for_lost_node_changes().await;
+    let groups = DomainGroups::read(&admin.modules, &host)?;
+    let missing = || ActionError::Missing(format!("there is no group {name:?}"));
+    let mut settings = Settings::of(&groups, &name).ok_or_else(missing)?;
+    match edit {
+        GroupEdit::Label(text) => settings.label = text,
+        GroupEdit::Description(text) => settings.description = text,
+        GroupEdit::Show(group) => settings.display.extend([group]),
+        GroupEdit::Hide(group) => settings.display.retain(|seen| *seen != group),
+    }
+    groups.set(&name, &settings.label, &settings.description, &settings.display).await
 }
 
 fn groups(call: &Call) -> Outcome<DomainGroups<'_>> {
@@ -175,12 +228,9 @@ async fn get_info(call: &Call) -> Outcome {
 }
 
 async fn set_info(call: &Call) -> Outcome {
-    let settings = Settings::existing(call)?;
     match (call.text("key"), call.text("value")) {
-        ("label", label) => Settings { label: label.into(), ..settings }.write(call).await,
-        ("description", text) => {
-            Settings { description: text.into(), ..settings }.write(call).await
-        }
+        ("label", text) => edit(call, GroupEdit::Label(text.into())).await,
+        ("description", text) => edit(call, GroupEdit::Description(text.into())).await,
         ("all_users", "true") => add_member(call).await,
         ("all_users", _) => remove_member(call).await,
         ("online_users", "false") => Ok(Value::Done),
@@ -193,22 +243,19 @@ async fn get_displayed(call: &Call) -> Outcome {
 }
 
 async fn add_displayed(call: &Call) -> Outcome {
-    let mut settings = Settings::existing(call)?;
     let name = call.text("add");
     if !name.contains('@') && groups(call)?.get(name).is_none() {
         return Err(Failure::no(&format!("{{wrong_displayed_groups,[<<\"{name}\">>]}}")));
     }
-    settings.display.insert(name.to_owned());
-    settings.write(call).await
+    edit(call, GroupEdit::Show(name.into())).await
 }
 
 async fn remove_displayed(call: &Call) -> Outcome {
-    let mut settings = Settings::existing(call)?;
     let name = call.text("del");
-    if !settings.display.remove(name) {
+    if !Settings::read(call)?.unwrap_or_default().display.contains(name) {
         return Err(Failure::no(&format!("{{inexistent_displayed_groups,<<\"{name}\">>}}")));
     }
-    settings.write(call).await
+    edit(call, GroupEdit::Hide(name.into())).await
 }
 
 async fn members(call: &Call) -> Outcome {
@@ -226,6 +273,9 @@ fn member(call: &Call) -> String {
 }
 
 async fn add_member(call: &Call) -> Outcome {
+    if call.optional("user") == Some("@online@") {
+        return Err(Failure::other("no group depends on who is online: use @all@"));
+    }
     add_members(call.modules(), &full_name(call)?, &[member(call)]).await?;
     Ok(Value::Done)
 }

@@ -7,12 +7,14 @@ use jabiru_features::operator::reach::Reach;
 use jabiru_features::operator::scope::Scope;
 use jabiru_features::operator::{ActionError, parse_account};
 use jabiru_features::stored_announcements::actions::{self as announcements, NewAnnouncement};
+use jabiru_pubsub::service::Pubsub;
 use jabiru_router::extension::Effect;
 use jabiru_session_manager::offline::time_of;
 use jabiru_util::unix_time::system_time;
 use jabiru_xmpp::date::utc;
 use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::kind::{Kind, MessageType};
+use jabiru_xmpp::namespaces::CLIENT;
 use jabiru_xmpp::stanza::Stanza;
 
 use super::argument::{Argument, HOST, RESOURCE, USER};
@@ -138,12 +140,18 @@ fn read_stanza(call: &Call) -> Outcome<Stanza> {
 async fn submit(call: &Call, from: &Jid, to: &Jid, stanza: Stanza) -> Outcome {
     let modules = call.modules();
     let stanza = Stanza { from: Some(from.clone()), to: Some(to.clone()), ..stanza };
-    if !modules.serves(from.domain()) {
+    if modules.muc_domains.contains(from.domain()) {
+        call.require(Scope::RoomsWrite)?;
+    } else if Pubsub::of(modules).serves(modules, from.domain()) {
+        call.require(Scope::PubsubWrite)?;
+    } else if !modules.serves(from.domain()) {
         return Err(Failure::other(format!("{from}: its domain is not served here")));
     }
     let account = match from.local() {
-        Some(_) => if_found(load_account(modules, from.bare_str()).await)?,
-        None => None,
+        Some(_) if modules.serves(from.domain()) => {
+            if_found(load_account(modules, from.bare_str()).await)?
+        }
+        _ => None,
     };
     let is_for_room = modules.muc_domains.contains(to.domain());
     // a message that no service takes as a request
@@ -154,12 +162,18 @@ async fn submit(call: &Call, from: &Jid, to: &Jid, stanza: Stanza) -> Outcome {
             Kind::Message(_) => !is_for_room,
             _ => false,
         };
+    let reach = Reach::current();
+    if is_for_room && may_change_room(&stanza) {
+        reach.check_control(from.as_str())?;
+        if account.is_none() {
+            call.require(Scope::RoomsWrite)?;
+        }
+    }
     let is_released = call.is_jabiru_ctl() && call.optional("body").is_some();
     if is_chat && account.is_some() && !is_released {
         chat::send_stanza(&call.admin, &stanza).await?;
         return Ok(Value::Done);
     }
-    let reach = Reach::current();
     if !is_chat {
         reach.check_control(from.as_str())?;
     }
@@ -180,6 +194,16 @@ async fn submit(call: &Call, from: &Jid, to: &Jid, stanza: Stanza) -> Outcome {
         messages::route_from_any(&call.admin, (from, to), stanza).await?;
     }
     Ok(Value::Done)
+}
+
+/// Whether a message may set the subject or retract a message.
+fn may_change_room(message: &Stanza) -> bool {
+    let children = message.elements().unwrap_or_default();
+    let has = |name: &str| children.iter().any(|child| child.name == name);
+    let has_text = children
+        .iter()
+        .any(|child| child.is("body", CLIENT) && !child.own_text().trim().is_empty());
+    has("subject") && !has_text || has("retract") || has("apply-to")
 }
 
 async fn write_to_session(call: &Call) -> Outcome {

@@ -61,7 +61,7 @@ pub(super) fn declare(table: &mut Table) {
     table
         .command("join_cluster", &[NODE], join)
         .needs(Scope::NodesWrite, Target::Server)
-        .summary("join the cluster of ejabberd@HOST or HOST:PORT; the data of both is merged");
+        .summary("join the cluster of ejabberd@HOST or HOST:PORT; this node must have no accounts");
     table
         .command("join_cluster", &[NODE], join)
         .since(2)
@@ -89,6 +89,12 @@ pub(super) fn declare(table: &mut Table) {
         .returns(Shape::List)
         .needs(Scope::AccountsRead, Target::Filtered)
         .summary("list the domains");
+    for name in ["reopen_log", "rotate_log", "clear_cache", "delete_expired_messages"] {
+        table
+            .command(name, &[], without_effect)
+            .needs(Scope::ClusterWrite, Target::Server)
+            .summary("has no effect; succeeds, so that regular jobs go on");
+    }
 
     table.subject("Statistics");
     table
@@ -217,7 +223,19 @@ fn message_of(response: ControlResponse) -> Outcome<String> {
 }
 
 async fn join(call: &Call) -> Outcome {
-    let message = message_of(membership::join(&call.admin, &seed_of(call.text("node"))).await)?;
+    let seed = seed_of(call.text("node"));
+    // ejabberd discards the data of the node that joins, so its scripts expect no harm from it
+    let (own, _) =
+        accounts::list(call.modules(), AccountFilter::default(), String::new(), 1).await?;
+    if let Some(account) = own.first()
+        && find_node(&call.admin, &seed).await.is_err()
+    {
+        return Err(Failure::other(format!(
+            "this node has accounts, such as {account}, which could replace those of the cluster \
+             with all their data; start it with an empty data folder, or merge with `jabiru join`"
+        )));
+    }
+    let message = message_of(membership::join(&call.admin, &seed).await)?;
     Ok(if call.version < 2 { Value::Done } else { message.into() })
 }
 
@@ -234,7 +252,11 @@ async fn leave(call: &Call) -> Outcome {
         let left = membership::leave_local(&admin).await;
         left.inspect(|_| admin.process_stop.request()).map_or_else(failed, done)
     });
-    message_of(leaving.await.unwrap_or_else(failed)).map(|_| Value::Done)
+    let message = message_of(leaving.await.unwrap_or_else(failed))?;
+    if message.ends_with(membership::DATA_LOST) {
+        call.warn(message);
+    }
+    Ok(Value::Done)
 }
 
 async fn stop(call: &Call) -> Outcome {
@@ -252,6 +274,11 @@ async fn reload(call: &Call) -> Outcome {
     if message.contains(NEEDS_RESTART) {
         call.warn(message);
     }
+    Ok(Value::Done)
+}
+
+async fn without_effect(call: &Call) -> Outcome {
+    call.warn("no effect: Jabiru has no log file, no cache to clear, and no expiry by XEP-0023");
     Ok(Value::Done)
 }
 

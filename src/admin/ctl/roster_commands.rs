@@ -1,5 +1,6 @@
 //! ejabberd's commands for rosters.
 
+use glob::Pattern;
 use jabiru_accounts::account_commands::AccountCommand;
 use jabiru_accounts::contact::{Contact, RosterItem};
 use jabiru_accounts::subscription::SubscriptionState;
@@ -7,6 +8,7 @@ use jabiru_features::operator::reach::Reach;
 use jabiru_features::operator::scope::Scope;
 use jabiru_features::operator::{ActionResult, parse_account};
 use jabiru_xmpp::jid::BareJid;
+use tokio::task::coop::consume_budget;
 
 use super::argument::{Argument, HOST, USER, split_list};
 use super::call::Call;
@@ -15,6 +17,9 @@ use super::table::{ACCOUNT, Table, Target};
 use crate::account_data::{check_roster_item, parse_subscription};
 use crate::actions::accounts::{self, AccountFilter, parse_for_change, send_command};
 use crate::chat::load_account;
+
+/// Maximum size of a filter of `process_rosteritems`. This is an unmeasured default.
+const FILTER_BYTES_MAX: usize = 1_024;
 
 const OWNER: Target = Target::Address("localuser", "localhost");
 const LOCAL_USER: Argument = Argument::text("localuser");
@@ -96,6 +101,9 @@ fn split_groups(call: &Call, text: &str) -> Vec<String> {
 
 async fn add(call: &Call) -> Outcome {
     let word = call.text("subs");
+    if word == "remove" && !call.is_jabiru_ctl() {
+        return delete(call).await;
+    }
     let state = parse_subscription(word)
         .map_err(|_| Failure::other(format!("unknown subscription '{word}'")))?;
     let groups = match call.optional("group") {
@@ -175,14 +183,19 @@ async fn process(call: &Call) -> Outcome {
     check("action", "list, delete")?;
     check("subs", "any, none, from, to, both")?;
     check("asks", "any, none, out, in, both")?;
+    for name in ["subs", "asks", "users", "contacts"] {
+        check_filter(name, call.text(name))?;
+    }
     let selects = |name: &str, text: &str| call.text(name).split(':').any(|one| fits(one, text));
     let mut rows = Vec::new();
     for account in accounts::all(modules, AccountFilter::default()).await? {
+        consume_budget().await;
         if !selects("users", &account) {
             continue;
         }
         let Some(owner) = if_found(parse_for_change(modules, &account).await)? else { continue };
         for Contact { jid, .. } in modules.contacts.all(&owner)? {
+            consume_budget().await;
             // members of shared groups are no stored contacts
             let own = modules.contacts.own_contact(&owner, &jid)?;
             let state = own.subscription.state;
@@ -194,7 +207,6 @@ async fn process(call: &Call) -> Outcome {
                 rows.push((account.clone(), jid));
             }
         }
-        tokio::task::yield_now().await;
     }
     // afterwards, because a removal changes the subscription in the contact's roster
     if call.text("action") == "delete" {
@@ -208,47 +220,27 @@ async fn process(call: &Call) -> Outcome {
 /// Whether `pattern` is `any`, or fits both the local part and the domain. `!` negates a part.
 fn fits(pattern: &str, address: &str) -> bool {
     let pattern = pattern.to_lowercase();
-    let fits_part = |(pattern, text): (&str, &str)| match pattern.strip_prefix('!') {
-        Some(pattern) => !fits_glob(pattern, text),
-        None => fits_glob(pattern, text),
+    let fits_part = |(pattern, text): (&str, &str)| {
+        let negated = pattern.strip_prefix('!');
+        Pattern::new(negated.unwrap_or(pattern))
+            .is_ok_and(|glob| glob.matches(text) == negated.is_none())
     };
     pattern == "any"
         || pattern.contains('@') == address.contains('@')
             && pattern.splitn(2, '@').zip(address.splitn(2, '@')).all(fits_part)
 }
 
-/// Matches with `*`, `?` and classes such as `[a-c]` and `[!0-9]`, without backtracking.
-fn fits_glob(pattern: &str, text: &str) -> bool {
-    // what may be left of the text, the longest first
-    let mut rests = vec![text];
-    let mut pattern = pattern.chars();
-    while let Some((symbol, &longest)) = pattern.next().zip(rests.first()) {
-        if symbol == '*' {
-            rests = (0..=longest.len()).filter_map(|start| longest.get(start..)).collect();
-            continue;
-        }
-        let mut class = Vec::new();
-        if symbol == '[' {
-            class.extend(pattern.by_ref().take_while(|one| *one != ']'));
-        }
-        let accepts = |found: char| match (symbol, &class[..]) {
-            ('[', ['!' | '^', class @ ..]) => !is_in_class(class, found),
-            ('[', class) => is_in_class(class, found),
-            _ => symbol == '?' || symbol == found,
-        };
-        rests = rests.iter().filter_map(|rest| rest.strip_prefix(accepts)).collect();
+fn check_filter(name: &str, text: &str) -> Outcome<()> {
+    if text.len() > FILTER_BYTES_MAX {
+        return Err(Failure::other(format!(
+            "{name}: a filter has at most {FILTER_BYTES_MAX} bytes"
+        )));
     }
-    rests.contains(&"")
-}
-
-fn is_in_class(mut class: &[char], found: char) -> bool {
-    while let [first, '-', last, rest @ ..] | [first @ last, rest @ ..] = class {
-        if (*first..=*last).contains(&found) {
-            return true;
-        }
-        class = rest;
+    for part in text.split([':', '@']) {
+        Pattern::new(part.strip_prefix('!').unwrap_or(part))
+            .map_err(|error| Failure::other(format!("{name}: {error}")))?;
     }
-    false
+    Ok(())
 }
 
 /// Adds each of `contacts` to the roster of each of `owners`, after it has checked all of them.

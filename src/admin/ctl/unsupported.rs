@@ -16,7 +16,6 @@ const COMMANDS: &[(&str, &str)] = &[
     ("get_master set_master", "the cluster has no master"),
     ("ping", "`jabiru nodes` shows which nodes answer"),
     ("get_cookie", "no command shows the cookie; it is in the file `[cluster] cookie_file`"),
-    ("reopen_log rotate_log", "the log goes to standard error, so there is no file"),
     ("get_loglevel set_loglevel", "set `[log] level`, then run `reload_config`"),
     (
         "convert_to_yaml dump_config",
@@ -51,7 +50,6 @@ const COMMANDS: &[(&str, &str)] = &[
         "debug iexdebug iexlive etop gc compile update update_list",
         "there is no Erlang runtime; `jabiru top` shows the load",
     ),
-    ("clear_cache", "changes take effect without it"),
     (
         "restart_module module_check module_install module_uninstall module_upgrade \
          modules_available modules_installed modules_update_specs",
@@ -98,10 +96,6 @@ const COMMANDS: &[(&str, &str)] = &[
         "announce_motd_update",
         "an announcement always reaches those who are online too; use \
          `announce_motd_set_online`",
-    ),
-    (
-        "delete_expired_messages",
-        "messages have no expiry of their own (XEP-0023); use `delete_old_messages`",
     ),
     (
         "delete_old_messages_status delete_old_mam_messages_status abort_delete_old_messages \
