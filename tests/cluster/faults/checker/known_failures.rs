@@ -18,6 +18,8 @@ pub static KNOWN: LazyLock<KnownFailures> = LazyLock::new(|| {
 pub struct KnownFailures {
     groups: BTreeMap<String, Vec<String>>,
     pub failures: BTreeMap<String, KnownFailure>,
+    #[serde(default)]
+    pub mended: BTreeMap<String, KnownFailure>,
 }
 
 /// The file explains the fields.
@@ -25,6 +27,7 @@ pub struct KnownFailures {
 #[serde(deny_unknown_fields)]
 pub struct KnownFailure {
     violations: Vec<String>,
+    #[serde(default)]
     causes: Vec<Vec<String>>,
     pub schedule: Schedule,
 }
@@ -37,13 +40,17 @@ impl KnownFailures {
 
 impl KnownFailure {
     pub fn explains(&self, schedule: &Schedule, violation: &str) -> bool {
+        self.names(violation) && self.is_possible_in(schedule)
+    }
+
+    pub fn names(&self, violation: &str) -> bool {
         let fits = |pattern: &String| {
             let (kind, words) = pattern.split_once(": ").unwrap_or((pattern, ""));
             violation
                 .split_once(": ")
                 .is_some_and(|(other, text)| other == kind && text.contains(words))
         };
-        self.violations.iter().any(fits) && self.is_possible_in(schedule)
+        self.violations.iter().any(fits)
     }
 
     fn is_possible_in(&self, schedule: &Schedule) -> bool {

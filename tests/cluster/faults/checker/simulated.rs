@@ -42,6 +42,9 @@ const SHRINK_TIMINGS: u64 = 2;
 /// Number of timings of its schedule after which a known failure counts as mended.
 const SEARCH_TIMINGS: u64 = 40;
 
+/// Number of timings with which the schedule of a mended failure is run.
+const MENDED_TIMINGS: u64 = 3;
+
 type Generator = fn(u64) -> Schedule;
 
 /// A finished run of a schedule.
@@ -234,6 +237,28 @@ fn known_failures_are_still_found() {
         }
     }
     assert!(missing.is_empty(), "not found; remove from the list what is mended: {missing:?}");
+}
+
+#[test]
+fn mended_failures_stay_away() {
+    LazyLock::force(&KNOWN);
+    let generate: Generator = |seed| {
+        let mended = KNOWN.mended.values().nth((seed % Schedule::COUNT) as usize);
+        mended.expect("a mended failure").schedule.clone()
+    };
+    run_if_child(generate);
+    let mut found = Vec::new();
+    for (place, (name, mended)) in (0..).zip(&KNOWN.mended) {
+        let timings = (0..MENDED_TIMINGS).map(|timing| place + timing * Schedule::COUNT);
+        for Trial { violations, outcome, .. } in try_all(generate, timings, "") {
+            let is_back = |one: &&String| mended.names(one) || kind(one) == "Panic";
+            if let Some(violation) = violations.iter().find(is_back) {
+                println!("{}\n", timeline::excerpt(&outcome.output, violation));
+                found.push(format!("{name}, in run {}: {violation}", outcome.seed));
+            }
+        }
+    }
+    assert!(found.is_empty(), "{found:#?}");
 }
 
 #[test]
