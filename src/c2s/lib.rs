@@ -21,5 +21,6 @@ mod stream_adoption;
 mod stream_contest;
 mod stream_expiry;
 mod stream_search;
+mod stream_whereabouts;
 mod suspended_stream;
 pub mod web;

@@ -11,6 +11,7 @@ use jabiru_accounts::failed_logins::FAILED_LOGINS;
 use jabiru_accounts::sha1_accounts::Sha1Accounts;
 use jabiru_cluster::handle::Cluster;
 use jabiru_features::upload::Uploads;
+use jabiru_host::thread::spawn_blocking;
 use jabiru_net::connections::address_limiter::AddressLimiter;
 use jabiru_net::connections::refused_connections::RefusedConnections;
 use jabiru_net::connections::resumption_table::ResumptionTable;
@@ -20,8 +21,10 @@ use jabiru_net::traffic_meters::TrafficMeters;
 use jabiru_router::Router;
 use jabiru_session_manager::node_drain::NodeDrain;
 use jabiru_session_manager::sessions::SessionRegistry;
+use jabiru_session_manager::stream_orders::StreamOrder;
 use jabiru_util::drain::ShutdownWatch;
 use jabiru_util::metrics;
+use jabiru_util::supervision::{spawn, spawn_critical};
 use jabiru_xml::limits::Limits;
 use jabiru_xmpp::jid::BareJid;
 use parking_lot::Mutex;
@@ -35,7 +38,8 @@ use crate::client_certificates::ClientAuthorities;
 use crate::config::Config;
 use crate::logins::Logins;
 use crate::negotiation::ClientStreamSettings;
-use crate::suspended_stream::{ArrivingStreams, EndedStreams, MovedStreams, SuspendedC2sStream};
+use crate::stream_whereabouts::Whereabouts;
+use crate::suspended_stream::SuspendedC2sStream;
 
 /// How many resumable streams a node keeps for each connection that it may have. Most phones sleep
 /// most of the time, and a node also takes the streams of others. This is an unmeasured default.
@@ -78,10 +82,7 @@ pub struct C2sListener {
     /// Streams that can be resumed (XEP-0198). If a stream has lost its connection, the table also
     /// holds its saved state.
     pub(super) resumption_table: Arc<ResumptionTable<BareJid, SuspendedC2sStream>>,
-    /// Streams of this node that were recently resumed at other nodes.
-    pub(super) moved_streams: MovedStreams,
-    pub(super) arriving_streams: ArrivingStreams,
-    pub(super) ended_streams: EndedStreams,
+    pub(super) whereabouts: Whereabouts,
     /// For streams that come without a connection. `None` once the node shuts down.
     shutdown: Mutex<Option<ShutdownWatch>>,
     this: OnceLock<Weak<Self>>,
@@ -172,9 +173,7 @@ impl C2sListener {
             resumption_table: ResumptionTable::new(
                 config.connections_max.saturating_mul(STREAMS_PER_CONNECTION_MAX),
             ),
-            moved_streams: MovedStreams::default(),
-            arriving_streams: ArrivingStreams::default(),
-            ended_streams: EndedStreams::default(),
+            whereabouts: Whereabouts::default(),
             shutdown: Mutex::default(),
             this: OnceLock::new(),
             bosh: BoshSessions::new(config.connections_max),
@@ -231,6 +230,7 @@ impl C2sListener {
     /// Registers the services for other nodes: resumption, BOSH and the list of failed logins.
     pub fn serve_other_nodes(self: &Arc<Self>) {
         self.this.get_or_init(|| Arc::downgrade(self));
+        spawn_critical("orders for streams", Arc::clone(self).carry_out_orders());
         self.serve_stream_search();
         self.serve_stream_adoption();
         self.serve_stream_contest();
@@ -238,6 +238,25 @@ impl C2sListener {
         self.cluster.serve_now(FAILED_LOGINS, self, |listener, account| {
             listener.logins.by_account.of(&account)
         });
+    }
+
+    /// Each order gets a task, because none may be cancelled half way.
+    async fn carry_out_orders(self: Arc<Self>) {
+        loop {
+            let order = self.sessions.orders.next().await;
+            let this = Arc::clone(&self);
+            match order {
+                StreamOrder::Contest(session, rival) => {
+                    spawn(async move { this.contest(&session, rival).await });
+                }
+                StreamOrder::Move(session, error, answer) => {
+                    spawn(async move { answer.send(this.hand_over(&session, *error).await) });
+                }
+                StreamOrder::Adopt(lost, sessions, answer) => {
+                    spawn_blocking(move || drop(answer.send(this.adopt_all(lost, sessions))));
+                }
+            }
+        }
     }
 
     /// Accepts streams of other nodes until this one shuts down.

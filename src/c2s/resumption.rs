@@ -19,7 +19,7 @@ use jabiru_session_manager::session_backups::send_marker;
 use jabiru_session_manager::session_copy::SessionCopy;
 use jabiru_session_manager::session_mirror::SessionMirror;
 use jabiru_session_manager::sessions::STAMP_STEP;
-use jabiru_session_manager::stream_facts::{Since, StreamFacts, Suspension};
+use jabiru_session_manager::stream_life::{Epoch, Since, StreamEvent};
 use jabiru_util::drain::ShutdownWatch;
 use jabiru_util::{debug, info};
 use jabiru_xmpp::jid::BareJid;
@@ -56,13 +56,8 @@ pub(super) struct ResumedSession {
 }
 
 impl StreamClaim {
-    fn search(&self, resumptions: Option<u32>) -> StreamSearch {
-        StreamSearch {
-            account: self.account.clone(),
-            id: self.id.clone(),
-            h: Some(self.h),
-            resumptions,
-        }
+    fn search(&self, epoch: Option<Epoch>) -> StreamSearch {
+        StreamSearch { account: self.account.clone(), id: self.id.clone(), h: Some(self.h), epoch }
     }
 
     fn taking(&self, from: SessionRef, to: SessionRef) -> StreamTaking {
@@ -87,13 +82,11 @@ impl C2sStream<'_> {
         };
         // the session may have been removed from the session table
         let listener = self.listener.sessions.local(session.number).and(self.listener.shared());
-        let (Some(listener), Some(mirror)) = (listener, session.mirror()) else { return false };
+        let Some(listener) = listener else { return false };
         let silence = connection.time_without_ack();
         let window = connection.take_window().unwrap_or_default();
         session.put_back(connection.take_unwritten());
-        let (sent, lost) = (window.sent_count(), Since::now());
-        let suspension = Suspension { sent, is_exact: true, lost, pushed: None };
-        mirror.change_facts(|facts| facts.suspension = Some(suspension));
+        session.apply(StreamEvent::Suspend { sent: window.sent_count(), now: Since::now() });
         debug!(session = session.number, "a client lost its connection and can resume its session");
         listener.keep_suspended(
             entry,
@@ -117,9 +110,9 @@ impl C2sListener {
         connection: (SocketAddr, &Arc<Outbox<DeliveryToken>>),
     ) -> Result<ResumedSession, Bytes> {
         let ClientResumeRequest { id, h } = previous;
-        let (claim, mut resumptions) = (StreamClaim { account, id: id.into(), h }, None);
+        let (claim, mut epoch) = (StreamClaim { account, id: id.into(), h }, None);
         for _ in 0..TRIES_MAX {
-            let found = match self.find_stream(&claim.search(resumptions)).await {
+            let found = match self.find_stream(&claim.search(epoch)).await {
                 StreamAnswer::Found(found) => found,
                 StreamAnswer::Ended(handled) => return Err(ack::failed_after(handled)),
                 StreamAnswer::WrongCount { handled, sent } => {
@@ -128,9 +121,9 @@ impl C2sListener {
                 StreamAnswer::Unknown | StreamAnswer::Moved(_) | StreamAnswer::Taken => break,
             };
             // of two resumptions at once, the one that comes second to take the stream gives up
-            resumptions = Some(found.description.facts.resumptions);
+            epoch = Some(found.description.facts.epoch);
             // the adoption of many sessions can take longer than a handover may
-            if let Some(from) = found.description.facts.adoption
+            if let Some(from) = found.description.facts.adoption()
                 && self.router.adoption.wait_if_adopting(from.node).await
             {
                 continue;
@@ -150,33 +143,24 @@ impl C2sListener {
         FoundStream { from, description, handled, may_repeat, .. }: FoundStream,
         (address, outbox): (SocketAddr, &Arc<Outbox<DeliveryToken>>),
     ) -> Option<ResumedSession> {
-        let _arriving = self.arriving_streams.begin(&claim.id)?;
+        let _arriving = self.whereabouts.begin_arrival(&claim.id)?;
         let bound = self.sessions.next_bind_stamp(&claim.account);
         let bound = bound.max(description.bound.saturating_add(STAMP_STEP));
         let session =
             self.sessions.resume(description.state.clone(), bound, address, Arc::clone(outbox));
         self.sessions.restore_interests(&session, &description);
-        let facts = StreamFacts {
-            resumptions: description.facts.resumptions.saturating_add(1),
-            may_repeat: false,
-            suspension: None,
-            adoption: None,
-            ..description.facts
-        };
+        let adoption = description.facts.adoption();
+        let facts = description.facts.resumed();
         let client = self.counted_client(&session, None);
         let client_tokens = ClientTokens::with_seed(handled, facts.seed, outbox, client);
         if may_repeat {
             client_tokens.expect_repetitions();
         }
         let copy = SessionCopy { handled, acknowledged: claim.h, ..SessionCopy::default() };
-        session.set_mirror(
-            SessionMirror::new(session.number, facts, copy, Arc::clone(&client_tokens)),
-            None,
-        );
+        let mirror = SessionMirror::new(session.number, copy, Arc::clone(&client_tokens));
+        session.begin_stream(facts, mirror, None);
         self.router.resumption.wait_for_predecessor(&session, from.owner);
         let to = SessionRef { owner: self.cluster.me().id, number: session.number };
-        // must happen before the node that hands over the state redirects requests to this node
-        self.moved_streams.remove(&claim.id);
         if !self.take_stream(from.owner, &claim.taking(from, to)).await
             || self.accounts.may_be_used(&claim.account) != Ok(true)
         {
@@ -187,7 +171,7 @@ impl C2sListener {
         if let Some(entry) = &entry {
             outbox.set_resumable(Arc::clone(&entry.takeover));
         }
-        if description.facts.adoption.is_some_and(|from| from.is_silent) {
+        if adoption.is_some_and(|from| from.is_silent) {
             send_marker(&session);
         }
         self.router.resumption.note_handed_over(&session);

@@ -439,9 +439,9 @@ impl C2sStream<'_> {
     }
 
     fn route_stanza(&self, stanza: Stanza, token: DeliveryToken) {
-        if self.session.is_moving()
-            && matches!(stanza.kind, Kind::Presence(_))
+        if matches!(stanza.kind, Kind::Presence(_))
             && !stanza.kind.is_subscription()
+            && self.session.is_moving()
         {
             // the session was announced as unavailable already
             return;

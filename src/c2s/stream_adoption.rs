@@ -7,16 +7,16 @@ use std::time::Duration;
 use jabiru_cluster::node::{NodeId, NodeState};
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_net::outbox::{Outbox, OutboxItem};
-use jabiru_router::adoption::StreamAdopter;
 use jabiru_router::resumption::SETTLE_TIME_MAX;
 use jabiru_session_manager::client_tokens::ClientTokens;
 use jabiru_session_manager::delivery_token::DeliveryToken;
-use jabiru_session_manager::node_drain::{Handover, SessionMover};
 use jabiru_session_manager::session::{BoundSession, DISCONNECTED, SessionRef};
 use jabiru_session_manager::session_copy::SessionCopy;
 use jabiru_session_manager::session_description::SessionDescription;
 use jabiru_session_manager::session_mirror::SessionMirror;
-use jabiru_session_manager::stream_facts::{AdoptedFrom, Suspension};
+use jabiru_session_manager::stream_life::{AdoptedFrom, Since};
+use jabiru_session_manager::stream_orders::{AdoptedSessions, LostSessions};
+use jabiru_util::supervision::catch_panic;
 use jabiru_xmpp::error::StreamError;
 use jabiru_xmpp::jid::BareJid;
 
@@ -37,8 +37,6 @@ const UNNOTICED_LOSS_TIME: Duration = Duration::from_secs(3);
 
 impl C2sListener {
     pub(super) fn serve_stream_adoption(self: &Arc<Self>) {
-        self.router.adoption.set_adopter(Arc::<Self>::downgrade(self));
-        self.draining.set_mover(Arc::<Self>::downgrade(self));
         self.cluster.serve(KEEP, self, |listener, (account, id), reply| {
             jabiru_util::supervision::spawn(async move {
                 let is_kept = listener.keep_stream(reply.from(), account, id).await;
@@ -71,7 +69,7 @@ impl C2sListener {
             )
         });
         copy.keep_only_window();
-        session.set_mirror(SessionMirror::new(session.number, facts, copy, tokens), None);
+        session.begin_stream(facts, SessionMirror::new(session.number, copy, tokens), None);
         SuspendedC2sStream { session, window, silence: Duration::ZERO }
     }
 
@@ -109,7 +107,7 @@ impl C2sListener {
         if members.get(members.me()).is_none_or(|me| me.state == NodeState::Leaving) {
             return false;
         }
-        let search = StreamSearch { account, id, h: None, resumptions: None };
+        let search = StreamSearch { account, id, h: None, epoch: None };
         // if the stream has moved, its client has resumed it
         let StreamAnswer::Found(found) = self.find_only_at(owner, &search).await else {
             return false;
@@ -126,7 +124,7 @@ impl C2sListener {
             return false;
         }
         let StreamSearch { account, id, .. } = search;
-        let Some(_arriving) = self.arriving_streams.begin(&id) else { return false };
+        let Some(_arriving) = self.whereabouts.begin_arrival(&id) else { return false };
         if self.resumption_table.contains(&id) || self.shutdown_watch().is_none() {
             return false;
         }
@@ -137,7 +135,6 @@ impl C2sListener {
         let session = Arc::clone(&suspended.session);
         self.router.resumption.wait_for_predecessor(&session, owner);
         let to = SessionRef { owner: members.me(), number: session.number };
-        self.moved_streams.remove(&id);
         let taking = StreamTaking { account, id, from: from.number, to, purpose: Purpose::Move };
         if !self.take_stream(owner, &taking).await {
             suspended.window.take_all().into_iter().for_each(|item| item.token.stored());
@@ -146,26 +143,38 @@ impl C2sListener {
         }
         self.keep_revived(suspended, &taking.id)
     }
-}
 
-impl StreamAdopter for C2sListener {
-    fn adopt(self: Arc<Self>, lost: NodeId, mut copy: SessionCopy) -> Option<Arc<BoundSession>> {
+    pub(super) fn adopt_all(
+        self: &Arc<Self>,
+        lost: NodeId,
+        sessions: LostSessions,
+    ) -> AdoptedSessions {
+        let mut adopted = AdoptedSessions::new();
+        for (entry, copy) in sessions {
+            if !self.sessions.has_outlived_successor(&entry)
+                && let Some(Some(session)) = catch_panic(|| self.adopt(lost, *copy))
+            {
+                adopted.insert(entry.number, session);
+            }
+        }
+        adopted
+    }
+
+    /// Returns `None` if the session must not go on.
+    fn adopt(self: &Arc<Self>, lost: NodeId, mut copy: SessionCopy) -> Option<Arc<BoundSession>> {
         let mut description = SessionDescription::in_copy(&copy)?;
-        let facts = &mut description.facts;
+        let facts = &description.facts;
         // a client that is resuming at this moment has failed to take the stream from the lost node
-        let _arriving = self.arriving_streams.begin(&facts.id);
+        let _arriving = self.whereabouts.begin_arrival(&facts.id);
         if self.resumption_table.contains(&facts.id) {
             return self.merge_copy(&description, &copy);
         }
         let queued = u32::try_from(copy.ready.len()).ok()?;
-        let silence = if facts.suspension.is_none() { UNNOTICED_LOSS_TIME } else { Duration::ZERO };
+        let silence =
+            if facts.suspension().is_none() { UNNOTICED_LOSS_TIME } else { Duration::ZERO };
         let is_silent = self.cluster.members().is_silent(lost);
-        let suspension = Suspension::of_lost_node(copy.acknowledged, queued);
-        facts.suspension.get_or_insert(suspension).is_exact |= is_silent;
-        if is_silent || facts.adoption.is_none() {
-            facts.adoption = Some(AdoptedFrom { node: lost, known_count: queued, is_silent });
-        }
-        facts.may_repeat = true;
+        let from = AdoptedFrom { node: lost, known_count: queued, is_silent };
+        description.facts = description.facts.adopted(from, copy.acknowledged, Since::now());
         if !self.may_continue(&description) {
             return None;
         }
@@ -184,9 +193,7 @@ impl StreamAdopter for C2sListener {
         }
         self.keep_revived(suspended, &description.facts.id).then_some(session)
     }
-}
 
-impl C2sListener {
     /// Gives the messages of a copy to the session of this node that continues the same stream: its
     /// client has resumed it here, or it was adopted at an earlier loss of the same node.
     fn merge_copy(
@@ -208,32 +215,29 @@ impl C2sListener {
         }
         Some(session)
     }
-}
 
-impl SessionMover for C2sListener {
-    fn hand_over(self: Arc<Self>, session: Arc<BoundSession>, error: StreamError) -> Handover {
-        Box::pin(async move {
-            let Some(mirror) = session.mirror() else { return false };
-            mirror.set_farewell(error);
-            let request = (session.jid.bare(), mirror.facts(|facts| facts.id.clone()));
-            let mut members = (*self.cluster.members()).clone();
-            members = members.with_others(|member| {
-                matches!(member.state, NodeState::Serving | NodeState::Draining)
-            });
-            if members.others().any(|member| member.state == NodeState::Serving) {
-                members = members.with_others(|member| member.state == NodeState::Serving);
+    /// Makes another node keep `session` for its client. Returns whether one does.
+    pub(super) async fn hand_over(&self, session: &BoundSession, error: StreamError) -> bool {
+        let Some(id) = session.facts(|facts| facts.id.clone()) else { return false };
+        let Some(mirror) = session.mirror() else { return false };
+        mirror.set_farewell(error);
+        let request = (session.jid.bare(), id);
+        let mut members = (*self.cluster.members()).clone();
+        members = members
+            .with_others(|member| matches!(member.state, NodeState::Serving | NodeState::Draining));
+        if members.others().any(|member| member.state == NodeState::Serving) {
+            members = members.with_others(|member| member.state == NodeState::Serving);
+        }
+        while !session.is_handed_over()
+            && self.sessions.local(session.number).is_some()
+            && let Some(node) = members.backup_node(request.0.as_str().as_bytes(), members.me())
+        {
+            if self.cluster.call(KEEP, node, &request).await == Ok(true) {
+                return true;
             }
-            while !session.is_handed_over()
-                && self.sessions.local(session.number).is_some()
-                && let Some(node) = members.backup_node(request.0.as_str().as_bytes(), members.me())
-            {
-                if self.cluster.call(KEEP, node, &request).await == Ok(true) {
-                    return true;
-                }
-                members = members.with_others(|member| member.node.id != node);
-            }
-            // the client may have been faster
-            session.is_handed_over()
-        })
+            members = members.with_others(|member| member.node.id != node);
+        }
+        // the client may have been faster
+        session.is_handed_over()
     }
 }

@@ -8,10 +8,8 @@ use std::time::Duration;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_router::resumption::SETTLE_TIME_MAX;
 use jabiru_session_manager::session::{BoundSession, SessionNumber, SessionRef};
-use jabiru_session_manager::sessions::StreamArbiter;
-use jabiru_session_manager::stream_facts::StreamRank;
+use jabiru_session_manager::stream_life::{StreamEvent, StreamFacts, StreamRank};
 use jabiru_util::debug;
-use jabiru_util::supervision::spawn;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
@@ -48,7 +46,6 @@ enum Verdict {
 
 impl C2sListener {
     pub(super) fn serve_stream_contest(self: &Arc<Self>) {
-        self.sessions.set_arbiter(Arc::<Self>::downgrade(self));
         self.cluster.serve_in_queue(
             CONTEST,
             (self, &self.router.account_queues),
@@ -59,15 +56,15 @@ impl C2sListener {
 
     async fn judge(&self, Challenge { id, challenger, rank, rival }: Challenge) -> Verdict {
         let Some(session) = self.sessions.local(rival) else { return Verdict::Done };
-        let Some(mirror) = session.mirror().filter(|mirror| mirror.facts(|facts| facts.id == id))
-        else {
+        if session.facts(|facts| facts.id == id) != Some(true) {
             return Verdict::OtherStream;
-        };
+        }
+        session.apply(StreamEvent::Offer);
         self.router.resumption.wait_until_settled(rival).await;
         if session.is_handed_over() || self.sessions.local(rival).is_none() {
             return Verdict::Done;
         }
-        if rank > mirror.facts(|facts| facts.rank()) {
+        if Some(rank) > session.facts(StreamFacts::rank) {
             return Verdict::ChallengerStays(session.row().bound);
         }
         self.take_queue(&session, id, challenger, 0).await;
@@ -91,47 +88,42 @@ impl C2sListener {
             return resumption.end_predecessor_wait(session.number);
         }
         debug!(jid = %session.jid, "merged two sessions of one stream");
-        self.moved_streams.remove(&taking.id);
+        self.whereabouts.forget_move(&taking.id);
         self.sessions.renew(session, after);
         resumption.report_resumed_session(session);
         self.router.adoption.absences.note_merged(session.number);
-        session
-            .mirror()
-            .into_iter()
-            .for_each(|mirror| mirror.change_facts(|facts| facts.fork = None));
+        session.apply(StreamEvent::Merge);
         self.router.presence.exchange_again(session);
     }
-}
 
-impl StreamArbiter for C2sListener {
-    fn contest(self: Arc<Self>, session: Arc<BoundSession>, rival: SessionRef) {
-        spawn(async move {
-            let Some(mirror) = session.mirror() else { return };
-            self.router.resumption.wait_until_settled(session.number).await;
-            let (id, rank) = mirror.facts(|facts| (facts.id.clone(), facts.rank()));
-            let challenger = SessionRef { owner: self.cluster.me().id, number: session.number };
-            let challenge = Challenge { id, challenger, rank, rival: rival.number };
-            let is_current =
-                || !session.is_handed_over() && self.sessions.local(session.number).is_some();
-            let verdict = self.cluster.call(CONTEST, rival.owner, &challenge).await;
-            match verdict {
-                Ok(Verdict::OtherStream) if is_current() => self.sessions.close_replaced(&session),
-                Ok(Verdict::ChallengerStays(stamp)) if is_current() => {
-                    self.take_queue(&session, challenge.id, rival, stamp).await;
-                }
-                _ => {}
+    /// Finds out whether `rival` continues the stream of `session`, and merges the two if it does.
+    pub(super) async fn contest(&self, session: &Arc<BoundSession>, rival: SessionRef) {
+        self.router.resumption.wait_until_settled(session.number).await;
+        let Some((id, rank)) = session.facts(|facts| (facts.id.clone(), facts.rank())) else {
+            return;
+        };
+        let challenger = SessionRef { owner: self.cluster.me().id, number: session.number };
+        let challenge = Challenge { id, challenger, rank, rival: rival.number };
+        let is_current =
+            || !session.is_handed_over() && self.sessions.local(session.number).is_some();
+        let verdict = self.cluster.call(CONTEST, rival.owner, &challenge).await;
+        match verdict {
+            Ok(Verdict::OtherStream) if is_current() => self.sessions.close_replaced(session),
+            Ok(Verdict::ChallengerStays(stamp)) if is_current() => {
+                self.take_queue(session, challenge.id, rival, stamp).await;
             }
-            sleep(RETRY_PAUSE).await;
-            // the client has resumed the stream elsewhere, and has ended it before the merge
-            if session.adoption().is_some()
-                && !matches!(verdict, Ok(Verdict::ChallengerStays(_)))
-                && is_current()
-                && self.sessions.successor_of(&session).is_none()
-            {
-                self.sessions.close_replaced(&session);
-            }
-            session.set_contested(false);
-            self.sessions.close_conflicting(&session.jid.bare());
-        });
+            _ => {}
+        }
+        sleep(RETRY_PAUSE).await;
+        // the client has resumed the stream elsewhere, and has ended it before the merge
+        if session.adoption().is_some()
+            && !matches!(verdict, Ok(Verdict::ChallengerStays(_)))
+            && is_current()
+            && self.sessions.successor_of(session).is_none()
+        {
+            self.sessions.close_replaced(session);
+        }
+        session.apply(StreamEvent::EndContest);
+        self.sessions.close_conflicting(&session.jid.bare());
     }
 }

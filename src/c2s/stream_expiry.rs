@@ -13,6 +13,7 @@ use jabiru_router::resumption::DISCONNECTED_AFTER;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::BoundSession;
 use jabiru_session_manager::session_mirror::SessionMirror;
+use jabiru_session_manager::stream_life::StreamEvent;
 use jabiru_util::drain::ShutdownWatch;
 use jabiru_util::supervision::catch_panic;
 use jabiru_xmpp::jid::BareJid;
@@ -22,6 +23,7 @@ use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 use crate::listener::C2sListener;
+use crate::stream_whereabouts::StreamExit;
 use crate::suspended_stream::SuspendedC2sStream;
 
 /// How long a session sleeps before it forgets the ids of delivered messages: far longer than any
@@ -77,7 +79,7 @@ impl C2sListener {
         Box::pin(self.fall_asleep(session, mirror)).await;
         let mut interval = FORGET_AFTER;
         loop {
-            let pause = self.time_left(session, mirror).min(interval);
+            let pause = self.time_left(session).min(interval);
             if pause.is_zero() {
                 return;
             }
@@ -88,13 +90,13 @@ impl C2sListener {
         }
     }
 
-    fn time_left(&self, session: &BoundSession, mirror: &SessionMirror) -> Duration {
+    fn time_left(&self, session: &BoundSession) -> Duration {
         let usual = self.config.resume_time_max.get();
         let longest = match self.router.hooks.can_wake(&session.jid) {
             true => self.config.resume_time_with_push_max.get(),
             false => usual,
         };
-        mirror.facts(|facts| facts.time_left(usual, longest))
+        session.facts(|facts| facts.time_left(usual, longest)).unwrap_or_default()
     }
 
     async fn fall_asleep(&self, session: &BoundSession, mirror: &SessionMirror) {
@@ -105,14 +107,14 @@ impl C2sListener {
         if !was_asleep {
             self.wait_for_return(session, mirror).await;
         }
-        let facts = mirror.facts(Clone::clone);
+        let Some(facts) = session.facts(Clone::clone) else { return };
         let only_here = self.resumption_table.change_state(&facts.id, |suspended| {
             // an adopted session may lack messages for longer than other sessions have existed
-            let since = facts.adoption.and(lost_at(session).checked_sub(suspended.silence));
+            let since = facts.adoption().and(lost_at(session).checked_sub(suspended.silence));
             resumption.handle_lost_connection(&suspended.session, &mut suspended.window, since)
         });
         let Some(only_here) = only_here else { return };
-        if facts.suspension.is_some_and(|suspension| suspension.pushed.is_none()) {
+        if facts.suspension().is_some_and(|suspension| suspension.pushed.is_none()) {
             // the task that runs this must survive a panic
             catch_panic(|| match was_asleep {
                 // it has come from another node: a notification that is due must not be cancelled
@@ -121,9 +123,7 @@ impl C2sListener {
             });
         }
         if hooks.can_wake(&session.jid) {
-            if !facts.is_recorded {
-                mirror.change_facts(|facts| facts.is_recorded = true);
-            }
+            session.apply(StreamEvent::Record);
             hooks.report_sleeping_stream(&session.jid);
         }
     }
@@ -141,7 +141,7 @@ impl C2sListener {
             && has_siblings()
         {
             // senders do not wait that long
-            let id = mirror.facts(|facts| facts.id.clone());
+            let Some(id) = session.facts(|facts| facts.id.clone()) else { return };
             self.resumption_table.change_state(&id, |suspended| {
                 let mut queued = suspended.session.take_queued();
                 mirror.add_dedup_ids(queued.iter_mut());
@@ -177,10 +177,11 @@ impl C2sListener {
     /// if it is the server that ends the stream.
     pub(super) fn note_stream_end(&self, session: &BoundSession, was_suspended: bool) {
         let Some(mirror) = session.mirror() else { return };
-        let (id, is_recorded) = mirror.facts(|facts| (facts.id.clone(), facts.is_recorded));
+        let Some(facts) = session.facts(Clone::clone) else { return };
         // a silent node may have acknowledged more
         if !session.adoption().is_some_and(|from| from.is_silent) {
-            self.ended_streams.insert(id, session.jid.bare(), &mirror.client_tokens);
+            let exit = StreamExit::ended(&mirror.client_tokens);
+            self.whereabouts.note_exit(&facts.id, session.jid.bare(), exit);
         }
         // a client that has a session is not woken
         self.sessions.release(session);
@@ -193,7 +194,7 @@ impl C2sListener {
                 let end = if was_suspended { StreamEnd::Expired } else { StreamEnd::Lost };
                 hooks.report_stream_end(client, end);
             }
-        } else if is_recorded {
+        } else if facts.is_recorded {
             hooks.report_stream_end(client, StreamEnd::Known);
         }
     }
@@ -201,7 +202,7 @@ impl C2sListener {
 
 /// When the connection of a suspended session was found to be lost.
 pub(super) fn lost_at(session: &BoundSession) -> SystemTime {
-    let suspension = session.mirror().and_then(|mirror| mirror.facts(|facts| facts.suspension));
+    let suspension = session.suspension();
     let now = SystemTime::now();
     suspension.and_then(|suspension| now.checked_sub(suspension.lost.elapsed())).unwrap_or(now)
 }

@@ -15,6 +15,7 @@ use jabiru_session_manager::session::{
 };
 use jabiru_session_manager::session_copy::{CopiedStanza, SessionStep};
 use jabiru_session_manager::session_description::SessionDescription;
+use jabiru_session_manager::stream_life::{Epoch, StreamEvent, Successor};
 use jabiru_util::compact::CompactSort;
 use jabiru_util::supervision::spawn;
 use jabiru_xmpp::jid::BareJid;
@@ -23,6 +24,7 @@ use tokio::time::timeout;
 
 use crate::listener::C2sListener;
 use crate::stream_expiry::lost_at;
+use crate::stream_whereabouts::StreamExit;
 use crate::suspended_stream::SuspendedC2sStream;
 
 /// Asks a node for the description of a stream. That closes the stream's connection.
@@ -56,8 +58,8 @@ pub(super) struct StreamSearch {
     pub(super) id: Box<str>,
     /// The client's count. `None` if a node, not the client, wants the stream.
     pub(super) h: Option<u32>,
-    /// If set, the stream is not found once it was resumed more often than this.
-    pub(super) resumptions: Option<u32>,
+    /// If set, the stream is not found once it has a higher epoch.
+    pub(super) epoch: Option<Epoch>,
 }
 
 /// What a node knows of a stream.
@@ -205,8 +207,7 @@ impl C2sListener {
         id: &str,
     ) -> Option<Arc<BoundSession>> {
         self.sessions.local_sessions(account).into_iter().find(|session| {
-            !session.is_handed_over()
-                && session.mirror().is_some_and(|mirror| mirror.facts(|facts| *facts.id == *id))
+            !session.is_handed_over() && session.facts(|facts| *facts.id == *id) == Some(true)
         })
     }
 
@@ -214,9 +215,9 @@ impl C2sListener {
         let StreamSearch { account, id, .. } = search;
         for _ in 0..HOPS_MAX {
             self.router.adoption.absences.wait_for_reports().await;
-            self.arriving_streams.wait_for(id).await;
+            self.whereabouts.wait_for_arrival(id).await;
             let Some(session) = self.session_of_stream(account, id) else {
-                if self.arriving_streams.contains(id) {
+                if self.whereabouts.is_arriving(id) {
                     continue;
                 }
                 break;
@@ -225,10 +226,11 @@ impl C2sListener {
                 return answer;
             }
         }
-        match (self.moved_streams.find(id), self.ended_streams.find(id, account)) {
-            (_, Some(handled)) => StreamAnswer::Ended(handled),
-            (Some(node), None) => StreamAnswer::Moved(node),
-            (None, None) => StreamAnswer::Unknown,
+        match self.whereabouts.exit_of(id, account) {
+            Some(StreamExit::Moved(node, _)) => StreamAnswer::Moved(node),
+            Some(StreamExit::Ended(handled)) => StreamAnswer::Ended(handled),
+            Some(StreamExit::Ending(tokens)) => StreamAnswer::Ended(tokens.safe_count()),
+            None => StreamAnswer::Unknown,
         }
     }
 
@@ -239,11 +241,13 @@ impl C2sListener {
         search: &StreamSearch,
     ) -> Option<StreamAnswer> {
         let mirror = session.mirror()?;
-        let (tokens, facts) = (&mirror.client_tokens, mirror.facts(Clone::clone));
-        if search.resumptions.is_some_and(|known| facts.resumptions > known) {
+        session.apply(StreamEvent::Offer);
+        let tokens = &mirror.client_tokens;
+        let facts = session.facts(Clone::clone)?;
+        if search.epoch.is_some_and(|known| facts.epoch > known) {
             return Some(StreamAnswer::Taken);
         }
-        if let Some(from) = facts.adoption.filter(|_| search.h.is_some())
+        if let Some(from) = facts.adoption().filter(|_| search.h.is_some())
             && self.cluster.members().contains(from.node)
         {
             // that node is back, and knows what the client was told last
@@ -258,7 +262,7 @@ impl C2sListener {
         if search.h.zip(facts.fork).is_some_and(|(h, fork)| fork.is_possible(acknowledged, h)) {
             return Some(StreamAnswer::Unknown);
         }
-        if let (Some(h), None) = (search.h, facts.suspension)
+        if let (Some(h), None) = (search.h, facts.suspension())
             && h.wrapping_sub(acknowledged) as usize > queued
         {
             let sent = acknowledged.wrapping_add(queued as u32);
@@ -270,12 +274,12 @@ impl C2sListener {
         self.router.resumption.wait_until_resumable(number).await;
         let _ = timeout(SAFE_TIME_MAX, tokens.wait_until_safe()).await;
         let mut description = SessionDescription::of(session)?;
-        let (suspension, handled) = (description.facts.suspension?, tokens.safe_count());
+        let (suspension, handled) = (description.facts.suspension()?, tokens.safe_count());
         let (acknowledged, ready) = mirror.copy(|copy| (copy.acknowledged, copy.ready.clone()));
         let Some(count) =
             suspension.received_count(acknowledged, search.h.unwrap_or(suspension.sent))
         else {
-            return Some(match facts.adoption.is_some_and(|from| from.is_silent) {
+            return Some(match facts.adoption().is_some_and(|from| from.is_silent) {
                 // the stream has gone on without this copy, so its counts are outdated
                 true => StreamAnswer::Unknown,
                 false => StreamAnswer::WrongCount { handled, sent: suspension.sent },
@@ -323,14 +327,20 @@ impl C2sListener {
         else {
             return false;
         };
-        if to.owner != self.cluster.me().id {
-            self.moved_streams.insert(id, to.owner, Instant::now());
-        }
-        session.note_handed_over();
+        let successor = if to.owner == self.cluster.me().id {
+            Successor::Local
+        } else {
+            self.whereabouts.note_exit(
+                id,
+                account.clone(),
+                StreamExit::Moved(to.owner, Instant::now()),
+            );
+            Successor::Remote
+        };
+        session.apply(StreamEvent::HandOver(successor));
         let (acknowledged, mut items) = (window.acknowledged(), window.take_all());
-        let facts = session.mirror().map(|mirror| mirror.facts(Clone::clone));
-        let (suspension, adoption) =
-            facts.map(|facts| (facts.suspension, facts.adoption)).unwrap_or_default();
+        let suspension = session.suspension();
+        let adoption = session.adoption();
         let mut described = Vec::new();
         match *purpose {
             Purpose::Resume(h) => {

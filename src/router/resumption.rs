@@ -37,6 +37,7 @@ use jabiru_session_manager::session::{
 };
 use jabiru_session_manager::session_mirror::written_attribute;
 use jabiru_session_manager::sessions::{SessionEntries, bound_at};
+use jabiru_session_manager::stream_life::StreamEvent;
 use jabiru_util::compact::CompactSort;
 use jabiru_util::supervision::spawn;
 use jabiru_util::unix_time::since_1970;
@@ -366,11 +367,6 @@ impl Resumption {
         // This is checked before the waiting messages are taken. If all stanzas of this session's
         // own predecessor have arrived, no later stanza belongs before the waiting messages.
         let has_all = !self.awaits_predecessor(session.number);
-        session.begin_handover();
-        if to.owner != self.router.me() {
-            // a third node may learn of the row's removal before it learns of the successor
-            session.keep_row();
-        }
         let [first, mut waiting] = session.take_split();
         // nothing may stay behind in the buffer for inactive clients, which has just been emptied
         if let Err(SessionWriteError::Overflow(unwritten)) = session.set_csi_state(CsiState::Active)
@@ -615,13 +611,12 @@ impl Resumption {
             self.router.hooks.report_sent_presence(&session, &last, false);
         }
         let (hold, number) = (session.hold_messages(), session.number);
-        session.begin_handover();
+        session.apply(StreamEvent::OpenGap);
         let ((handover, mut ended), (announcement, announced)) =
             (watch::channel(()), watch::channel(()));
         self.awaiting_predecessor
             .insert(number, Successor { handover, announcement: Some(announcement), announced });
-        let has_client =
-            session.mirror().is_none_or(|mirror| mirror.facts(|facts| facts.suspension.is_none()));
+        let has_client = session.suspension().is_none();
         self.unsettled
             .insert(number, Unsettled { expects_stored: !has_client, ..Unsettled::default() });
         spawn(async move {
@@ -642,7 +637,7 @@ impl Resumption {
                 Some(_) if has_client => this.router.offline.fetch(&session, None, first_batch),
                 _ => drop(first_batch),
             }
-            session.end_handover();
+            session.apply(StreamEvent::CloseGap);
             drop(hold);
             let _ = queued.await;
             this.unsettled.remove(&number);
@@ -709,10 +704,7 @@ impl Resumption {
         let announcement = successor.and_then(|mut successor| successor.announcement.take());
         let token = DeliveryToken::default().with_transit(Transit::of(announcement));
         self.router.services().for_each(|service| service.session_resumed(session, &token));
-        match session
-            .mirror()
-            .is_some_and(|mirror| mirror.facts(|facts| facts.suspension.is_some()))
-        {
+        match session.suspension().is_some() {
             true => session.forward_when_mirrored(token),
             false => token.forwarded(),
         }

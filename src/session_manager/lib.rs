@@ -36,7 +36,8 @@ pub mod session_handover;
 pub mod session_mirror;
 mod session_ref;
 pub mod sessions;
-pub mod stream_facts;
+pub mod stream_life;
+pub mod stream_orders;
 pub mod submission;
 mod sync_wait;
 #[cfg(test)]

@@ -9,8 +9,7 @@
 //! accepts clients again.
 
 use std::fmt;
-use std::pin::Pin;
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use jabiru_cluster::handle::Cluster;
@@ -28,6 +27,7 @@ use tokio::time::{Instant, interval, sleep, sleep_until, timeout};
 
 use crate::session::BoundSession;
 use crate::sessions::SessionRegistry;
+use crate::stream_orders::StreamOrder;
 
 /// Asks a node where clients reach it: for its URL with the request [`WEBSOCKET`], and for its address
 /// with an empty request.
@@ -66,16 +66,6 @@ const MOVE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Maximum number of sessions that are being handed over at a time. This is an unmeasured default.
 const HANDOVERS_MAX: usize = 256;
-
-/// Says whether a session goes on at another node.
-pub type Handover = Pin<Box<dyn Future<Output = bool> + Send>>;
-
-/// Hands resumable sessions over to other nodes.
-pub trait SessionMover: Send + Sync {
-    /// Closes the connection of `session`, if it has one, with `error`, and makes another node keep
-    /// the session for its client.
-    fn hand_over(self: Arc<Self>, session: Arc<BoundSession>, error: StreamError) -> Handover;
-}
 
 /// What has become of the sessions of a node that drains or stops.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -165,7 +155,6 @@ pub struct NodeDrain {
     /// The cached result of [`Self::wait_for_slow_join`]: whether new clients can be sent to
     /// another node while this one is joining the cluster.
     can_redirect: OnceCell<bool>,
-    mover: OnceLock<Weak<dyn SessionMover>>,
 }
 
 /// Where clients reach a node directly, bypassing load balancers. A field is empty if the node has
@@ -241,7 +230,6 @@ impl NodeDrain {
             state: Mutex::default(),
             listeners_closed: watch::Sender::new(false),
             can_redirect: OnceCell::new(),
-            mover: OnceLock::new(),
         });
         drain.cluster.serve_now(ENDPOINT, &drain, |drain, request| match request == WEBSOCKET {
             true => drain.endpoint.url.clone(),
@@ -314,12 +302,6 @@ impl NodeDrain {
         self.cluster.set_state(NodeState::Leaving);
     }
 
-    /// Sets what hands sessions over.
-    pub fn set_mover(&self, mover: Weak<dyn SessionMover>) {
-        // there is one listener for clients
-        let _ = self.mover.set(mover);
-    }
-
     /// Notes the sessions of this node, which stops or leaves.
     pub fn departure(&self) -> Departure<'_> {
         let mut sessions = self.sessions.all_local();
@@ -346,18 +328,18 @@ impl NodeDrain {
         let has_taker = members
             .others()
             .any(|member| member.state != NodeState::Leaving && member.state != NodeState::Joining);
-        let mover = self.mover.get().and_then(Weak::upgrade).filter(|_| has_taker);
         let mut handovers = TaskSet::new();
         loop {
             while handovers.len() < HANDOVERS_MAX
                 && let Some(session) = sessions.next()
             {
-                let Some(mover) = mover.clone().filter(|_| session.mirror().is_some()) else {
+                if !has_taker || session.mirror().is_none() {
                     report(&session, false);
                     continue;
-                };
-                // in a task of its own, because a handover must not be cancelled half way
-                let handover = spawn(mover.hand_over(Arc::clone(&session), error()));
+                }
+                let (answer, handover) = oneshot::channel();
+                let order = StreamOrder::Move(Arc::clone(&session), Box::new(error()), answer);
+                self.sessions.orders.send(order);
                 handovers.spawn(async move { (session, handover.await.unwrap_or(false)) });
             }
             match handovers.join_next().await {

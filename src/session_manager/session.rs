@@ -10,7 +10,7 @@ use std::collections::{BTreeSet, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -35,7 +35,9 @@ use crate::pep_interests::PepInterests;
 use crate::session_copy::{QueuePart, SessionStep};
 use crate::session_mirror::{SessionMirror, written_attribute};
 pub use crate::session_ref::{SessionNumber, SessionRef};
-use crate::stream_facts::AdoptedFrom;
+use crate::stream_life::{
+    AdoptedFrom, Change, Role, StreamEvent, StreamFacts, StreamLife, Successor, Suspension,
+};
 pub use crate::write_outcome::{SessionWriteError, SessionWriteOutcome};
 
 /// Flag of a session row: the client has requested the roster and gets roster pushes (RFC 6121
@@ -117,16 +119,10 @@ pub struct BoundSession {
     bound: Instant,
     /// Number of the client's changes of its account that this node's disk may not have yet.
     pending_changes: AtomicU32,
-    /// Number of handovers that the session takes part in: from its predecessor, to its successor.
-    handovers: AtomicU8,
-    /// Whether the session's row stays in the session table when the session is released.
-    keeps_row: AtomicBool,
-    is_moving: AtomicBool,
+    /// No other lock is taken while this one is held.
+    life: Mutex<StreamLife>,
     /// Set if the stream can be resumed.
     mirror: OnceLock<Arc<SessionMirror>>,
-    is_handed_over: AtomicBool,
-    is_contested: AtomicBool,
-    is_dismissed: AtomicBool,
 }
 
 /// A locked part of a session's description. The backup node learns of changes to it.
@@ -190,19 +186,20 @@ impl BoundSession {
             unmanaged_tokens: OnceLock::new(),
             bound: Instant::now(),
             pending_changes: AtomicU32::new(0),
-            handovers: AtomicU8::new(0),
-            keeps_row: AtomicBool::new(false),
-            is_moving: AtomicBool::new(false),
+            life: Mutex::default(),
             mirror: OnceLock::new(),
-            is_handed_over: AtomicBool::new(false),
-            is_contested: AtomicBool::new(false),
-            is_dismissed: AtomicBool::new(false),
         }
     }
 
-    /// Makes `mirror` follow the session. `enabled` is the element from which on the client counts
-    /// stanzas, unless it counts all that wait.
-    pub fn set_mirror(&self, mirror: Arc<SessionMirror>, enabled: Option<Bytes>) {
+    /// Gives the session a resumable stream, and makes `mirror` follow it. `enabled` is the element from
+    /// which on the client counts stanzas, unless it counts all that wait.
+    pub fn begin_stream(
+        &self,
+        facts: StreamFacts,
+        mirror: Arc<SessionMirror>,
+        enabled: Option<Bytes>,
+    ) {
+        self.apply(StreamEvent::Begin(Box::new(facts)));
         let first = enabled.map(|bytes| OutboxItem { bytes, token: DeliveryToken::default() });
         self.outbox.set_tap(Arc::<SessionMirror>::clone(self.mirror.get_or_init(|| mirror)), first);
     }
@@ -217,9 +214,33 @@ impl BoundSession {
         self.mirror.get()
     }
 
+    /// Carries out an event in the life of the stream. Returns `false` if it does not apply.
+    pub fn apply(&self, event: StreamEvent) -> bool {
+        let change = self.life.lock().apply(event);
+        if let (Change::Facts, Some(mirror)) = (change, self.mirror()) {
+            mirror.note_description_changed();
+        }
+        change != Change::Refused
+    }
+
+    /// What the session may do with its stream.
+    pub fn role(&self) -> Role {
+        self.life.lock().role()
+    }
+
+    /// Reads the facts of the stream. `None` if it cannot be resumed. `read` must take no lock.
+    pub fn facts<T>(&self, read: impl FnOnce(&StreamFacts) -> T) -> Option<T> {
+        self.life.lock().facts().map(read)
+    }
+
+    /// `None` while the client is connected.
+    pub fn suspension(&self) -> Option<Suspension> {
+        self.facts(StreamFacts::suspension)?
+    }
+
     /// Where the session was adopted from, unless its client has resumed it since.
     pub fn adoption(&self) -> Option<AdoptedFrom> {
-        self.mirror()?.facts(|facts| facts.adoption)
+        self.facts(StreamFacts::adoption)?
     }
 
     /// See [`ClientTokens::hold_latest`]. A session that cannot be resumed holds nothing.
@@ -245,32 +266,21 @@ impl BoundSession {
         DescribedPart { guard: part.lock(), mirror: self.mirror() }
     }
 
-    /// Notes that the session passes its stanzas to a successor, whose row will end it.
-    pub fn note_handed_over(&self) {
-        self.is_handed_over.store(true, Ordering::SeqCst);
-    }
-
-    /// Whether [`Self::note_handed_over`] was called.
+    /// Whether a successor has taken the stream.
     pub fn is_handed_over(&self) -> bool {
-        self.is_handed_over.load(Ordering::SeqCst)
-    }
-
-    /// Sets whether this node is finding out if a later session continues the same stream. Returns
-    /// the value before.
-    pub fn set_contested(&self, is_contested: bool) -> bool {
-        self.is_contested.swap(is_contested, Ordering::SeqCst)
+        self.role().successor().is_some()
     }
 
     /// Like [`Self::end`], for a client that is not to be called back: it was replaced, kicked or
     /// banned.
     pub fn dismiss(&self, error: &StreamError) {
-        self.is_dismissed.store(true, Ordering::SeqCst);
+        self.apply(StreamEvent::Dismiss);
         self.end(error);
     }
 
     /// Whether [`Self::dismiss`] was called.
     pub fn is_dismissed(&self) -> bool {
-        self.is_dismissed.load(Ordering::SeqCst)
+        matches!(self.role(), Role::Dismissed | Role::Succeeded(_))
     }
 
     /// Whether the session is marked as disconnected.
@@ -397,32 +407,16 @@ impl BoundSession {
         self.pending_changes.load(Ordering::Acquire) > 0
     }
 
-    /// Records that earlier stanzas for the client may be in another session, which this one resumes
-    /// or which resumes this one. Until [`Self::end_handover`], a [`MessageHold`] holds back
+    /// Whether earlier stanzas for the client may still be elsewhere. A [`MessageHold`] then holds back
     /// presence and IQs too.
-    pub fn begin_handover(&self) {
-        self.handovers.fetch_add(1, Ordering::SeqCst);
-    }
-
-    /// Ends one call of [`Self::begin_handover`].
-    pub fn end_handover(&self) {
-        self.handovers.fetch_sub(1, Ordering::SeqCst);
-    }
-
-    /// Whether earlier stanzas for the client may still be elsewhere.
     pub fn is_in_handover(&self) -> bool {
-        self.handovers.load(Ordering::SeqCst) > 0
+        self.life.lock().has_gap()
     }
 
-    /// Leaves the session's row in the session table when the session is released. The caller must
-    /// remove the row.
-    pub fn keep_row(&self) {
-        self.keeps_row.store(true, Ordering::SeqCst);
-    }
-
-    /// Whether [`Self::keep_row`] was called.
+    /// Whether the row stays until the handover ends, although the session is released: a third node
+    /// may learn of its removal before it learns of the successor.
     pub(super) fn keeps_row(&self) -> bool {
-        self.keeps_row.load(Ordering::SeqCst)
+        self.role().successor() == Some(Successor::Remote)
     }
 
     /// Queues a stanza for the client. If the session has already received a message with the same
@@ -572,8 +566,7 @@ impl BoundSession {
         from.split(|byte| *byte == b'/').next().hash(&mut flow);
         let is_of_account = from.is_empty() || from == self.jid.as_jid().bare_str().as_bytes();
         let is_of_server = is_of_account || from == self.jid.domain().as_bytes();
-        let may_overtake =
-            self.handovers.load(Ordering::SeqCst) > 0 && (!is_of_server || is_iq_set(stanza));
+        let may_overtake = self.is_in_handover() && (!is_of_server || is_iq_set(stanza));
         if may_overtake || (stanza.starts_with(b"<message") && !is_archive_result(stanza)) {
             HoldRule::Always(flow.finish())
         } else if is_of_account {
@@ -724,13 +717,13 @@ impl BoundSession {
     /// stream, as [`BoundSession::end`] does. Stanzas that the client sends before it receives the
     /// error are still handled (RFC 6120 §4.4).
     pub fn ask_to_move(&self, error: &StreamError) {
-        self.is_moving.store(true, Ordering::Release);
+        self.apply(StreamEvent::Redirect);
         self.end(error);
     }
 
     /// Whether the client was asked to reconnect to another node.
     pub fn is_moving(&self) -> bool {
-        self.is_moving.load(Ordering::Acquire)
+        self.role() == Role::Redirected
     }
 
     /// Writes the queued stanzas and then the error to the client, and closes the stream.

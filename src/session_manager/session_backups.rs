@@ -7,7 +7,7 @@
 //! A backup node that falls silent may adopt its copies, which become outdated. It refuses a client
 //! that has received more stanzas than the copy has. So before this node acknowledges anything more
 //! to the client, it sends a stanza that no such copy has. Until the client has acknowledged that, it
-//! may have resumed the copy, and is refused here ([`Fork`]).
+//! may have resumed the copy, and is refused here ([`Fork`](crate::stream_life::Fork)).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -39,7 +39,7 @@ use crate::session_copy::SessionCopy;
 use crate::session_description::SessionDescription;
 use crate::session_mirror::BackupLink;
 use crate::sessions::SessionRegistry;
-use crate::stream_facts::Fork;
+use crate::stream_life::StreamEvent;
 
 /// Tells a node that the copies of its link with this epoch are gone.
 const COPIES_LOST: Service<u64, ()> =
@@ -101,8 +101,8 @@ impl SessionBackups {
 
     /// Begins a copy of a resumable session, unless it has one or no other node can keep it.
     pub fn fill(self: &Arc<Self>, session: &BoundSession) {
-        if let Some(mirror) = session.mirror() {
-            mirror.fill(self.link_for(session));
+        if session.mirror().is_some() {
+            begin_copy(session, self.link_for(session));
         }
     }
 
@@ -221,16 +221,20 @@ impl SessionBackups {
                         mirror.copy(|copy| (copy.acknowledged, copy.ready.len() as u32));
                     let (marker, is_asleep) =
                         (acknowledged.wrapping_add(queued), session.is_asleep());
-                    mirror.change_facts(|facts| {
-                        let asleep = facts.suspension.filter(|_| is_asleep);
-                        let common = asleep.map_or(acknowledged, |suspension| suspension.sent);
-                        facts.fork = Some(Fork { common, marker });
-                    });
+                    session.apply(StreamEvent::Fork { acknowledged, marker, is_asleep });
                 }
-                mirror.fill(link);
+                begin_copy(&session, link);
             }
         })
     }
+}
+
+fn begin_copy(session: &BoundSession, link: Option<Arc<BackupLink>>) {
+    let Some(mirror) = session.mirror() else { return };
+    if link.is_some() && !mirror.has_backup() {
+        session.apply(StreamEvent::Copy);
+    }
+    mirror.fill(link);
 }
 
 /// Sends the client a stanza that a silent node lacks. The client's answer is ignored.

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::session::{BoundSession, DISCONNECTED};
 use crate::session_copy::SessionCopy;
 use crate::session_handover::SessionHandover;
-use crate::stream_facts::StreamFacts;
+use crate::stream_life::StreamFacts;
 
 /// Maximum size of a description that is sent to a backup node, which keeps a batch below the size
 /// of an envelope. Only a client with hundreds of the longest addresses in its directed presence
@@ -38,7 +38,7 @@ pub struct SessionDescription {
 impl SessionDescription {
     /// Describes a session, without its deduplication ids. `None` if it cannot be resumed.
     pub fn of(session: &BoundSession) -> Option<Self> {
-        let mut facts = session.mirror()?.facts(StreamFacts::clone);
+        let mut facts = session.facts(StreamFacts::clone)?;
         facts.add_age(Duration::ZERO);
         let (row, interests) = (session.row(), session.pep_interests().clone());
         Some(Self {

@@ -22,7 +22,6 @@ use crate::delay_stamp::stamped;
 use crate::delivery_token::DeliveryToken;
 use crate::session_copy::{QueuePart, SessionCopy, SessionStep};
 use crate::session_ref::SessionNumber;
-use crate::stream_facts::StreamFacts;
 
 /// Maximum number of a client's unanswered requests that are followed. Beyond it, the oldest is
 /// forgotten. This is an unmeasured default.
@@ -56,7 +55,6 @@ struct State {
     copy: SessionCopy,
     /// When the latest messages were queued. No longer than the queue of `copy`.
     queued_at: VecDeque<(DedupId, SystemTime)>,
-    facts: StreamFacts,
     link: Option<Arc<BackupLink>>,
     /// Whether the link knows that the session has changes without a step.
     is_touched: bool,
@@ -84,14 +82,12 @@ impl SessionMirror {
     /// Creates a mirror without a backup node. `copy` has the stanzas that are not in the outbox.
     pub fn new(
         number: SessionNumber,
-        facts: StreamFacts,
         copy: SessionCopy,
         client_tokens: Arc<ClientTokens>,
     ) -> Arc<Self> {
         let state = Mutex::new(State {
             copy,
             queued_at: VecDeque::new(),
-            facts,
             link: None,
             is_touched: false,
             is_described: false,
@@ -103,18 +99,6 @@ impl SessionMirror {
         let mirror = Arc::new(Self { number, client_tokens, pushed: Notify::new(), state });
         mirror.client_tokens.set_mirror(Arc::<Self>::downgrade(&mirror));
         mirror
-    }
-
-    /// Reads the facts of the stream.
-    pub fn facts<T>(&self, read: impl FnOnce(&StreamFacts) -> T) -> T {
-        read(&self.state.lock().facts)
-    }
-
-    /// Changes the facts of the stream.
-    pub fn change_facts<T>(&self, change: impl FnOnce(&mut StreamFacts) -> T) -> T {
-        let result = change(&mut self.state.lock().facts);
-        self.note_description_changed();
-        result
     }
 
     /// Reads what a backup node has, or would get.
@@ -158,7 +142,6 @@ impl SessionMirror {
                     link.push(self.number, CopyChange::Step(step), payload);
                 });
                 link.touch(self.number);
-                state.facts.copies += 1;
             }
             (state.link, state.is_touched) = (link, has_link);
             (state.is_described, state.is_complete) = (false, false);

@@ -42,7 +42,8 @@ use crate::session::{
 };
 use crate::session_description::SessionDescription;
 use crate::session_handover::SessionHandover;
-use crate::stream_facts::Since;
+use crate::stream_life::{Since, StreamEvent};
+use crate::stream_orders::{StreamOrder, StreamOrders};
 
 /// Number of random bits in a resource that the server generates. This is enough to make collisions
 /// practically impossible.
@@ -98,13 +99,6 @@ impl ReplacedSessions {
 pub const PUSH_SENT: Service<SessionNumber, ()> =
     Service::new(124, "push for a sleeping session", Codec::POSTCARD, Codec::POSTCARD);
 
-/// Decides between two sessions with the same full JID that may continue the same stream.
-pub trait StreamArbiter: Send + Sync {
-    /// Finds out whether `rival` continues the stream of `session`, and merges the two if it does.
-    /// Otherwise calls [`SessionRegistry::close_replaced`].
-    fn contest(self: Arc<Self>, session: Arc<BoundSession>, rival: SessionRef);
-}
-
 /// Learns of roster pushes, which sessions of absent nodes miss.
 pub trait RosterObserver: Send + Sync {
     /// The roster of `account` has changed.
@@ -124,7 +118,8 @@ pub struct SessionRegistry {
     local: DashMap<SessionNumber, Arc<BoundSession>, DefaultHashBuilder>,
     next: AtomicU64,
     config: Config,
-    arbiter: OnceLock<Weak<dyn StreamArbiter>>,
+    /// Work on resumable streams, which the listener for clients carries out.
+    pub orders: StreamOrders,
     roster_observer: OnceLock<Weak<dyn RosterObserver>>,
     shared_interests: Mutex<HashSet<PepNodeNames>>,
     replaced: Mutex<ReplacedSessions>,
@@ -150,7 +145,7 @@ impl SessionRegistry {
             local: DashMap::default(),
             next: AtomicU64::new(1),
             config,
-            arbiter: OnceLock::new(),
+            orders: StreamOrders::default(),
             roster_observer: OnceLock::new(),
             shared_interests: Mutex::default(),
             replaced: Mutex::new(ReplacedSessions {
@@ -224,12 +219,6 @@ impl SessionRegistry {
         *session.pep_interests() = PepInterests { caps_hash: caps_hash.clone(), nodes };
     }
 
-    /// Sets who decides between sessions that continue the same stream.
-    pub fn set_arbiter(&self, arbiter: Weak<dyn StreamArbiter>) {
-        // there is one listener for clients
-        let _ = self.arbiter.set(arbiter);
-    }
-
     /// Sets who learns of [`Self::note_roster_change`].
     pub fn set_roster_observer(&self, observer: Weak<dyn RosterObserver>) {
         // there is one router
@@ -279,13 +268,10 @@ impl SessionRegistry {
 
     /// Handles [`PUSH_SENT`].
     pub fn note_push_here(&self, number: SessionNumber) {
-        let Some(mirror) = self.local(number).and_then(|session| session.mirror().cloned()) else {
-            return;
-        };
-        if mirror.facts(|facts| facts.suspension.is_some_and(|state| state.pushed.is_none())) {
-            mirror.change_facts(|facts| {
-                facts.suspension.iter_mut().for_each(|state| state.pushed = Some(Since::now()));
-            });
+        if let Some(session) = self.local(number)
+            && let Some(mirror) = session.mirror()
+            && session.apply(StreamEvent::Push(Since::now()))
+        {
             mirror.pushed.notify_one();
         }
     }
@@ -523,11 +509,10 @@ impl SessionRegistry {
                 && may_be_continued
                 && rival.row.flags & CONTINUED != 0
                 && rival.owner != self.me()
-                && let Some(arbiter) = self.arbiter.get().and_then(Weak::upgrade)
             {
-                if !session.set_contested(true) {
-                    arbiter
-                        .contest(session, SessionRef { owner: rival.owner, number: rival.number });
+                if session.apply(StreamEvent::Contest) {
+                    let rival = SessionRef { owner: rival.owner, number: rival.number };
+                    self.orders.send(StreamOrder::Contest(session, rival));
                 }
                 continue;
             }

@@ -21,7 +21,7 @@ use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
 use jabiru_session_manager::session::{BoundSession, RESUMABLE};
 use jabiru_session_manager::session_copy::{SessionCopy, SessionStep};
 use jabiru_session_manager::session_mirror::SessionMirror;
-use jabiru_session_manager::stream_facts::StreamFacts;
+use jabiru_session_manager::stream_life::StreamFacts;
 use jabiru_util::random_id::random_id;
 use jabiru_xml::head::Raw;
 use jabiru_xmpp::error::{StreamCondition, StreamError};
@@ -231,20 +231,20 @@ impl C2sListener {
             );
         };
         outbox.set_resumable(Arc::clone(&entry.takeover));
-        let facts = StreamFacts::new(entry.id().into(), request.seconds_max.filter(|max| *max > 0));
+        let facts = StreamFacts::new(
+            entry.id().into(),
+            rand::random(),
+            request.seconds_max.filter(|max| *max > 0),
+        );
         let longest = match self.router.hooks.can_wake(&session.jid) {
             true => self.config.resume_time_with_push_max.get().max(usual),
             false => usual,
         };
         let enabled = ack::enabled(Some((entry.id(), facts.granted(longest).as_secs())));
         let client_tokens = ClientTokens::with_seed(0, facts.seed, outbox, client);
-        let mirror = SessionMirror::new(
-            session.number,
-            facts,
-            SessionCopy::default(),
-            Arc::clone(&client_tokens),
-        );
-        session.set_mirror(mirror, (!request.is_inline).then(|| enabled.clone()));
+        let mirror =
+            SessionMirror::new(session.number, SessionCopy::default(), Arc::clone(&client_tokens));
+        session.begin_stream(facts, mirror, (!request.is_inline).then(|| enabled.clone()));
         self.sessions.set_flag(session, RESUMABLE, true);
         self.router.adoption.backups.fill(session);
         (StreamManagementState::new(client_tokens, Some(entry)), enabled)

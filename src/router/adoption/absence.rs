@@ -29,6 +29,7 @@ use jabiru_session_manager::offline_rules::{OfflineDecision, decide_offline};
 use jabiru_session_manager::session::{BoundSession, INTERESTED, MessageHold, SessionNumber};
 use jabiru_session_manager::session_backups::SessionBackups;
 use jabiru_session_manager::sessions::RosterObserver;
+use jabiru_session_manager::stream_life::StreamEvent;
 use jabiru_util::info;
 use jabiru_util::supervision::{for_each_caught, spawn};
 use jabiru_xmpp::error::{StreamCondition, StreamError};
@@ -83,14 +84,14 @@ struct GapHold {
 
 impl GapHold {
     fn new(session: Arc<BoundSession>) -> Self {
-        session.begin_handover();
+        session.apply(StreamEvent::OpenGap);
         Self { _messages: session.hold_messages(), session }
     }
 }
 
 impl Drop for GapHold {
     fn drop(&mut self) {
-        self.session.end_handover();
+        self.session.apply(StreamEvent::CloseGap);
     }
 }
 

@@ -15,7 +15,7 @@ mod missed;
 pub(crate) mod report;
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -26,12 +26,14 @@ use jabiru_cluster::events::{ClusterEvent, ClusterJob};
 use jabiru_cluster::node::{ClusterNode, NodeId};
 use jabiru_cluster::services::{CallError, Codec, Service};
 use jabiru_host::thread::spawn_blocking;
-use jabiru_session_manager::session::{BoundSession, DISCONNECTED, RESUMABLE, SessionNumber};
+use jabiru_session_manager::session::{DISCONNECTED, RESUMABLE, SessionNumber};
 use jabiru_session_manager::session_backups::SessionBackups;
 use jabiru_session_manager::session_copy::SessionCopy;
 use jabiru_session_manager::sessions::{PUSH_SENT, SessionRegistry};
+pub use jabiru_session_manager::stream_orders::AdoptedSessions;
+use jabiru_session_manager::stream_orders::{LostSessions, StreamOrder};
 use jabiru_util::compact::CompactSort;
-use jabiru_util::supervision::{catch_panic, for_each_caught, is_fault_wanted, spawn};
+use jabiru_util::supervision::{for_each_caught, is_fault_wanted, spawn};
 use jabiru_util::{info, metrics};
 use jabiru_xmpp::jid::FullJid;
 use parking_lot::Mutex;
@@ -74,18 +76,6 @@ const STEP_TRIES_MAX: usize = 8;
 /// Further ones are handled as if no session had been adopted.
 const PARKED_MAX: usize = 262_144;
 
-/// Turns copies into sessions whose clients can resume them.
-pub trait StreamAdopter: Send + Sync {
-    /// Creates and publishes a session that waits for [`Resumption::end_predecessor_wait`]. Returns
-    /// `None` if the session must not go on.
-    ///
-    /// [`Resumption::end_predecessor_wait`]: crate::resumption::Resumption::end_predecessor_wait
-    fn adopt(self: Arc<Self>, lost: NodeId, copy: SessionCopy) -> Option<Arc<BoundSession>>;
-}
-
-/// The sessions that this node has adopted from a lost one, by their numbers there.
-pub type AdoptedSessions = HashMap<SessionNumber, Arc<BoundSession>>;
-
 /// See the top of this file.
 #[derive(Debug)]
 pub struct Adoption {
@@ -95,7 +85,6 @@ pub struct Adoption {
     pub backups: Arc<SessionBackups>,
     /// What the sessions of lost nodes miss.
     pub absences: Arc<Absences>,
-    adopter: OnceLock<Weak<dyn StreamAdopter>>,
     losses: Mutex<HashMap<NodeId, Arc<Loss>>>,
 }
 
@@ -141,7 +130,6 @@ impl Adoption {
             modules: Arc::clone(modules),
             absences: Absences::new(router, modules, &backups),
             backups,
-            adopter: OnceLock::new(),
             losses: Mutex::default(),
         })
     }
@@ -166,12 +154,6 @@ impl Adoption {
         });
         cluster.serve_now(PUSH_SENT, &self.modules.sessions, SessionRegistry::note_push_here);
         self.absences.serve();
-    }
-
-    /// Sets what creates adopted sessions.
-    pub fn set_adopter(&self, adopter: Weak<dyn StreamAdopter>) {
-        // there is one listener for clients
-        let _ = self.adopter.set(adopter);
     }
 
     /// For a node that joins: waits until it has the rows of the sessions that other nodes are
@@ -268,9 +250,8 @@ impl Adoption {
         loss: &Arc<Loss>,
         copies: HashMap<SessionNumber, Box<SessionCopy>>,
     ) {
-        let (cluster, this, own_loss) = (&self.modules.cluster, Arc::clone(self), Arc::clone(loss));
-        let resumable = spawn_blocking(move || this.adopt_here(node, &own_loss, copies));
-        let resumable = resumable.await.unwrap_or_default();
+        let cluster = &self.modules.cluster;
+        let resumable = self.adopt_here(node, loss, copies).await;
         while is_fault_wanted("adoption", b"slow") {
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
@@ -319,29 +300,26 @@ impl Adoption {
 
     /// Adopts the copies, and reports the sessions of the lost node that cannot be resumed. Returns
     /// the rows of those that can.
-    fn adopt_here(
-        &self,
+    async fn adopt_here(
+        self: &Arc<Self>,
         node: NodeId,
         loss: &Loss,
         mut copies: HashMap<SessionNumber, Box<SessionCopy>>,
     ) -> Vec<TableEntry<SessionRow>> {
-        let (cluster, mut rows) = (&self.modules.cluster, Vec::new());
-        cluster.tables().sessions.for_each_of(node, |entry| rows.push(entry));
-        self.absences.note_rows(node, &rows);
-        // of a session and its successor, the successor goes on
-        rows.compact_sort_by_key(|entry| std::cmp::Reverse(entry.row.bound));
+        let this = Arc::clone(self);
+        let rows = spawn_blocking(move || this.rows_of(node)).await.unwrap_or_default();
         let (resumable, others): (Vec<_>, Vec<_>) =
             rows.into_iter().partition(|entry| entry.row.flags & RESUMABLE != 0);
-        let mut adopted = AdoptedSessions::new();
-        let adopter = self.adopter.get().and_then(Weak::upgrade);
         // a session without a row has ended, even if its copy has not heard of that
-        for entry in &resumable {
-            if let (Some(adopter), Some(copy)) = (&adopter, copies.remove(&entry.number))
-                && !self.modules.sessions.has_outlived_successor(entry)
-                && let Some(Some(session)) = catch_panic(|| Arc::clone(adopter).adopt(node, *copy))
-            {
-                adopted.insert(entry.number, session);
-            }
+        let with_copy = |entry: &TableEntry<SessionRow>| {
+            copies.remove(&entry.number).map(|copy| (entry.clone(), copy))
+        };
+        let lost: LostSessions = resumable.iter().filter_map(with_copy).collect();
+        let mut adopted = AdoptedSessions::new();
+        if !lost.is_empty() {
+            let (answer, answered) = oneshot::channel();
+            self.modules.sessions.orders.send(StreamOrder::Adopt(node, lost, answer));
+            adopted = answered.await.unwrap_or_default();
         }
         if !adopted.is_empty() {
             info!(%node, sessions = adopted.len(), "adopted sessions of a lost node");
@@ -351,6 +329,16 @@ impl Adoption {
         let presence = Arc::clone(&self.router.presence);
         spawn_blocking(move || presence.report_lost_sessions(node, &others));
         resumable
+    }
+
+    /// The session rows of the lost `node`, the latest first.
+    fn rows_of(&self, node: NodeId) -> Vec<TableEntry<SessionRow>> {
+        let (cluster, mut rows) = (&self.modules.cluster, Vec::new());
+        cluster.tables().sessions.for_each_of(node, |entry| rows.push(entry));
+        self.absences.note_rows(node, &rows);
+        // of a session and its successor, the successor goes on
+        rows.compact_sort_by_key(|entry| std::cmp::Reverse(entry.row.bound));
+        rows
     }
 
     fn report_unadopted(&self, node: NodeId, lost: &[TableEntry<SessionRow>]) {

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 const UNMIRRORED_MAX: u32 = 8_192;
 
 /// A past moment. Other nodes get its age, because their clocks may differ.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Since {
     /// The age at the time `at`.
     millis: u64,
@@ -38,7 +38,7 @@ impl Since {
 }
 
 /// The state of a stream without a connection.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Suspension {
     /// Number of stanzas that were written to the client.
     pub sent: u32,
@@ -52,12 +52,6 @@ pub struct Suspension {
 }
 
 impl Suspension {
-    /// The state of a stream whose node was lost, with `queued` stanzas behind the acknowledged ones.
-    pub fn of_lost_node(acknowledged: u32, queued: u32) -> Self {
-        let sent = acknowledged.wrapping_add(queued);
-        Self { sent, is_exact: false, lost: Since::now(), pushed: None }
-    }
-
     /// How many stanzas of the queue a client has that resumes with the count `h`, after it had
     /// acknowledged `acknowledged`. `None` if `h` is impossible.
     pub fn received_count(&self, acknowledged: u32, h: u32) -> Option<u32> {
@@ -80,7 +74,7 @@ pub struct AdoptedFrom {
 
 /// A silent node may continue the stream too. If the client comes from there, its count is of other
 /// stanzas than those that this node has sent.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fork {
     /// A count up to which both nodes have sent the same stanzas.
     pub common: u32,
@@ -97,15 +91,29 @@ impl Fork {
     }
 }
 
+/// How often the client has resumed its stream. Of two sessions, the one with the higher epoch owns it.
+pub type Epoch = u32;
+
+/// Whether a stream has its client.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Attachment {
+    /// It has a connection.
+    Connected,
+    /// It waits to be resumed.
+    Suspended(Suspension),
+    /// It was made from the copy of a lost node, and yields to that node's until the client resumes it.
+    Adopted(Suspension, AdoptedFrom),
+}
+
 /// See the top of this file.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StreamFacts {
     /// The id with which the client resumes the stream.
     pub id: Box<str>,
     /// The number from which the deduplication ids of the client's messages are derived.
     pub seed: u64,
-    /// How often the client has resumed the stream.
-    pub resumptions: u32,
+    /// See [`Epoch`].
+    pub epoch: Epoch,
     /// How many copies of the session were begun. Of two adopted copies, the later one is valid.
     pub copies: u32,
     /// The time for resumption that the client has asked for.
@@ -114,42 +122,82 @@ pub struct StreamFacts {
     pub is_recorded: bool,
     /// Whether stanzas of the client may have been handled that the server's `h` does not count.
     pub may_repeat: bool,
-    /// `None` while the client is connected.
-    pub suspension: Option<Suspension>,
-    /// See [`AdoptedFrom`].
-    pub adoption: Option<AdoptedFrom>,
+    pub(super) attachment: Attachment,
     /// See [`Fork`].
     pub fork: Option<Fork>,
 }
 
 /// Orders two sessions that continue the same stream: the greater one stays.
-pub type StreamRank = (u32, bool, bool, u32);
+pub type StreamRank = (Epoch, bool, bool, u32);
 
 impl StreamFacts {
     /// The facts of a new stream.
-    pub fn new(id: Box<str>, seconds_max: Option<u32>) -> Self {
+    pub fn new(id: Box<str>, seed: u64, seconds_max: Option<u32>) -> Self {
         Self {
             id,
-            seed: rand::random(),
-            resumptions: 0,
+            seed,
+            epoch: 0,
             copies: 0,
             seconds_max,
             is_recorded: false,
             may_repeat: false,
-            suspension: None,
-            adoption: None,
+            attachment: Attachment::Connected,
             fork: None,
+        }
+    }
+
+    /// The facts after the client has resumed the stream.
+    pub fn resumed(self) -> Self {
+        let epoch = self.epoch.saturating_add(1);
+        Self { epoch, may_repeat: false, attachment: Attachment::Connected, ..self }
+    }
+
+    /// The facts after the adoption of a copy in which the client's count is `acknowledged`.
+    pub fn adopted(self, from: AdoptedFrom, acknowledged: u32, now: Since) -> Self {
+        let sent = acknowledged.wrapping_add(from.known_count);
+        let unknown = Suspension { sent, is_exact: false, lost: now, pushed: None };
+        let mut suspension = self.suspension().unwrap_or(unknown);
+        suspension.is_exact |= from.is_silent;
+        // a killed node does not come back, but the one that it has adopted the stream from may
+        let from = self.adoption().filter(|_| !from.is_silent).unwrap_or(from);
+        Self { may_repeat: true, attachment: Attachment::Adopted(suspension, from), ..self }
+    }
+
+    /// `None` while the client is connected.
+    pub fn suspension(&self) -> Option<Suspension> {
+        match self.attachment {
+            Attachment::Connected => None,
+            Attachment::Suspended(suspension) | Attachment::Adopted(suspension, _) => {
+                Some(suspension)
+            }
+        }
+    }
+
+    pub(super) fn suspension_mut(&mut self) -> Option<&mut Suspension> {
+        match &mut self.attachment {
+            Attachment::Connected => None,
+            Attachment::Suspended(suspension) | Attachment::Adopted(suspension, _) => {
+                Some(suspension)
+            }
+        }
+    }
+
+    /// See [`AdoptedFrom`].
+    pub fn adoption(&self) -> Option<AdoptedFrom> {
+        match self.attachment {
+            Attachment::Adopted(_, from) => Some(from),
+            Attachment::Connected | Attachment::Suspended(_) => None,
         }
     }
 
     /// The session that the client has used last has the counts that agree with the client's.
     pub fn rank(&self) -> StreamRank {
-        (self.resumptions, self.adoption.is_none(), self.suspension.is_none(), self.copies)
+        (self.epoch, self.adoption().is_none(), self.suspension().is_none(), self.copies)
     }
 
     /// Brings the ages up to date for encoding, and adds `time` to them.
     pub fn add_age(&mut self, time: Duration) {
-        if let Some(suspension) = &mut self.suspension {
+        if let Some(suspension) = self.suspension_mut() {
             suspension.lost = suspension.lost.older_by(time);
             suspension.pushed = suspension.pushed.map(|pushed| pushed.older_by(time));
         }
@@ -158,7 +206,7 @@ impl StreamFacts {
     /// How much longer the suspended stream may be resumed. `usual` is the time for any client, and
     /// `longest` that for this one as long as no push notification was sent to it.
     pub fn time_left(&self, usual: Duration, longest: Duration) -> Duration {
-        let Some(Suspension { lost, pushed, .. }) = self.suspension else { return usual };
+        let Some(Suspension { lost, pushed, .. }) = self.suspension() else { return usual };
         let after_push = pushed.map(|pushed| usual.saturating_sub(pushed.elapsed()));
         let left = self.granted(longest.max(usual)).saturating_sub(lost.elapsed());
         after_push.map_or(left, |after_push| after_push.min(left))
@@ -195,8 +243,9 @@ mod tests {
         let left = |seconds_max, asleep, pushed: Option<u64>| {
             let ago = |count| Since::now().older_by(minutes(count));
             let (lost, pushed) = (ago(asleep), pushed.map(ago));
-            let suspension = Some(Suspension { sent: 0, is_exact: true, lost, pushed });
-            let facts = StreamFacts { suspension, ..StreamFacts::new("id".into(), seconds_max) };
+            let attachment =
+                Attachment::Suspended(Suspension { sent: 0, is_exact: true, lost, pushed });
+            let facts = StreamFacts { attachment, ..StreamFacts::new("id".into(), 0, seconds_max) };
             (facts.time_left(minutes(5), minutes(72 * 60)).as_secs() + 30) / 60
         };
         assert_eq!(left(None, 60, None), 71 * 60);

@@ -1,0 +1,142 @@
+//! What a node knows of the streams that none of its sessions has: those that are arriving, and
+//! those that have last moved away or ended.
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use jabiru_cluster::node::NodeId;
+use jabiru_session_manager::client_tokens::ClientTokens;
+use jabiru_xmpp::jid::BareJid;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+/// A node remembers at least this many of the streams that have last left it, and at most twice as
+/// many. This is an unmeasured default.
+const DEPARTED_HALF_MAX: usize = 16_384;
+
+/// How long a node says where a stream has moved. Until other nodes learn of the move, they may still
+/// ask this node for the stream. This is an unmeasured default, far longer than that delay.
+const MOVED_STREAM_TIME: Duration = Duration::from_secs(10);
+
+/// How a stream has left this node.
+#[derive(Debug, Clone)]
+pub(super) enum StreamExit {
+    Moved(NodeId, Instant),
+    /// With the number of the client's stanzas that it need not send again.
+    Ended(u32),
+    /// Ended while messages of the client were not safe, so that number may still grow.
+    Ending(Arc<ClientTokens>),
+}
+
+impl StreamExit {
+    pub(super) fn ended(tokens: &Arc<ClientTokens>) -> Self {
+        let handled = tokens.safe_count();
+        if handled == tokens.received_count() {
+            Self::Ended(handled)
+        } else {
+            Self::Ending(Arc::clone(tokens))
+        }
+    }
+}
+
+/// See the top of this file.
+#[derive(Debug, Default)]
+pub(super) struct Whereabouts(Mutex<StreamsById>);
+
+#[derive(Debug, Default)]
+struct StreamsById {
+    arriving: HashMap<Box<str>, watch::Sender<()>>,
+    /// The recent half, and the older one.
+    departed: [HashMap<Box<str>, (BareJid, StreamExit)>; 2],
+}
+
+/// The stream has arrived, or will not, when this is dropped.
+pub(super) struct Arrival<'a>(&'a Whereabouts, Box<str>);
+
+impl Whereabouts {
+    /// Notes that this node takes a stream from another one, or from an earlier connection. Returns
+    /// `None` if it is doing so already.
+    pub(super) fn begin_arrival(&self, id: &str) -> Option<Arrival<'_>> {
+        match self.0.lock().arriving.entry(id.into()) {
+            Entry::Occupied(_) => return None,
+            Entry::Vacant(entry) => entry.insert(watch::Sender::new(())),
+        };
+        self.forget_move(id);
+        Some(Arrival(self, id.into()))
+    }
+
+    /// For a stream that returns. Two nodes must not send requests for it to each other.
+    pub(super) fn forget_move(&self, id: &str) {
+        for half in &mut self.0.lock().departed {
+            if matches!(half.get(id), Some((_, StreamExit::Moved(..)))) {
+                half.remove(id);
+            }
+        }
+    }
+
+    pub(super) fn is_arriving(&self, id: &str) -> bool {
+        self.0.lock().arriving.contains_key(id)
+    }
+
+    pub(super) async fn wait_for_arrival(&self, id: &str) {
+        let arrival = self.0.lock().arriving.get(id).map(watch::Sender::subscribe);
+        if let Some(mut arrival) = arrival {
+            let _ = arrival.changed().await;
+        }
+    }
+
+    pub(super) fn note_exit(&self, id: &str, account: BareJid, exit: StreamExit) {
+        let [recent, older] = &mut self.0.lock().departed;
+        if recent.len() >= DEPARTED_HALF_MAX {
+            *older = std::mem::take(recent);
+        }
+        older.remove(id);
+        recent.insert(id.into(), (account, exit));
+    }
+
+    /// How a stream of `account` has last left this node.
+    pub(super) fn exit_of(&self, id: &str, account: &BareJid) -> Option<StreamExit> {
+        let streams = self.0.lock();
+        let (owner, exit) = streams.departed.iter().find_map(|half| half.get(id))?;
+        let is_outdated =
+            matches!(exit, StreamExit::Moved(_, at) if at.elapsed() >= MOVED_STREAM_TIME);
+        (owner == account && !is_outdated).then(|| exit.clone())
+    }
+}
+
+impl Drop for Arrival<'_> {
+    fn drop(&mut self) {
+        self.0.0.lock().arriving.remove(&self.1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn last_exit_of_a_stream_is_told_only_to_its_account() {
+        let [romeo, juliet] =
+            ["romeo@im", "juliet@im"].map(|jid| BareJid::parse(jid).expect("a JID"));
+        let streams = Whereabouts::default();
+        streams.note_exit("id", romeo.clone(), StreamExit::Ended(3));
+        assert!(matches!(streams.exit_of("id", &romeo), Some(StreamExit::Ended(3))));
+        assert!(streams.exit_of("id", &juliet).is_none());
+        streams.note_exit(
+            "id",
+            romeo.clone(),
+            StreamExit::Moved(NodeId::new(1, 1), Instant::now()),
+        );
+        assert!(matches!(streams.exit_of("id", &romeo), Some(StreamExit::Moved(..))));
+        let arrival = streams.begin_arrival("id");
+        assert!(arrival.is_some() && streams.begin_arrival("id").is_none());
+        assert!(streams.exit_of("id", &romeo).is_none());
+        for number in 0..=2 * DEPARTED_HALF_MAX {
+            streams.note_exit(&number.to_string(), romeo.clone(), StreamExit::Ended(0));
+        }
+        assert!(streams.exit_of("0", &romeo).is_none(), "the table has a limit");
+        assert!(streams.exit_of(&DEPARTED_HALF_MAX.to_string(), &romeo).is_some());
+    }
+}

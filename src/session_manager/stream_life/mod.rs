@@ -1,0 +1,212 @@
+//! The life of a client's stream in one session, as a state machine without I/O.
+//!
+//! A resumable stream (XEP-0198 §5) can pass through several sessions on several nodes. Its
+//! [`StreamFacts`] go with it, and the [`Role`] says what one session may do with it. Only
+//! [`StreamLife::apply`] changes either. `docs/streams.md` has the table of states.
+
+mod facts;
+#[cfg(test)]
+mod tests;
+mod wire;
+
+pub use self::facts::{
+    AdoptedFrom, Attachment, Epoch, Fork, Since, StreamFacts, StreamRank, Suspension,
+};
+
+/// What a session may do with its stream.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Role {
+    /// The session has the stream, and no other session is about to take it.
+    #[default]
+    Owner,
+    /// The session has the stream, but its counts were told to another one, or have come from one.
+    /// Only a successor can serve a further connection.
+    Offered,
+    /// This node is finding out whether a later session continues the same stream.
+    Contested,
+    /// The session passes its stanzas to a successor, whose row will end it.
+    HandedOver(Successor),
+    /// The session was handed over, and then closed.
+    Succeeded(Successor),
+    /// The session has ended, and its client was asked to log in at another node.
+    Redirected,
+    /// The session was replaced, kicked or banned. Its client is not to be called back.
+    Dismissed,
+}
+
+/// Where the successor of a session is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Successor {
+    /// On this node.
+    Local,
+    /// On another node.
+    Remote,
+}
+
+/// What happens to a stream.
+#[derive(Debug, Clone)]
+pub enum StreamEvent {
+    /// The session gets a resumable stream: a new one, or that of its predecessor.
+    Begin(Box<StreamFacts>),
+    /// The connection has ended.
+    Suspend {
+        /// Number of stanzas that were written to the client.
+        sent: u32,
+        /// The present moment.
+        now: Since,
+    },
+    /// The client, whose stream had this epoch, goes on in the same session.
+    Resume(Epoch),
+    /// A push notification was sent to the client.
+    Push(Since),
+    /// It is on record that the client must be woken if the stream is lost.
+    Record,
+    /// A backup node gets a new copy.
+    Copy,
+    /// The backup node has fallen silent, and may adopt its copy.
+    Fork {
+        /// The client's last count.
+        acknowledged: u32,
+        /// The count of the first stanza that the copy cannot have.
+        marker: u32,
+        /// Whether the session is marked as disconnected.
+        is_asleep: bool,
+    },
+    /// The session has taken the queue of another one of its stream.
+    Merge,
+    /// The counts or the rank of the stream are told to a session that may take it.
+    Offer,
+    /// A later session with the same full JID may continue the stream.
+    Contest,
+    /// The node of that session has answered, or has failed to.
+    EndContest,
+    /// Another session takes the stream.
+    HandOver(Successor),
+    /// The client is asked to log in at another node.
+    Redirect,
+    /// The server closes the session.
+    Dismiss,
+    /// Earlier stanzas for the client may be in another session.
+    OpenGap,
+    /// Ends one [`Self::OpenGap`].
+    CloseGap,
+}
+
+/// What an event has changed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Change {
+    /// Nothing: the event does not apply in this state.
+    Refused,
+    /// State that only this node has.
+    Local,
+    /// The facts, which the backup node must get.
+    Facts,
+}
+
+/// The state of a stream in one session.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct StreamLife {
+    role: Role,
+    /// `None` if the stream cannot be resumed.
+    facts: Option<Box<StreamFacts>>,
+    gap_count: u16,
+}
+
+impl Role {
+    /// Whether the session still has its stream.
+    pub fn has_stream(self) -> bool {
+        matches!(self, Self::Owner | Self::Offered | Self::Contested)
+    }
+
+    /// The session that has taken the stream.
+    pub fn successor(self) -> Option<Successor> {
+        match self {
+            Self::HandedOver(successor) | Self::Succeeded(successor) => Some(successor),
+            _ => None,
+        }
+    }
+}
+
+impl StreamLife {
+    /// What the session may do with the stream.
+    pub fn role(&self) -> Role {
+        self.role
+    }
+
+    /// `None` if the stream cannot be resumed.
+    pub fn facts(&self) -> Option<&StreamFacts> {
+        self.facts.as_deref()
+    }
+
+    /// Whether earlier stanzas for the client may be in another session.
+    pub fn has_gap(&self) -> bool {
+        self.gap_count > 0 || self.role.successor().is_some()
+    }
+
+    /// The epoch for [`StreamEvent::Resume`]. `None` if a resumption needs a successor, because another
+    /// session may have, or be about to take, a part of the stream.
+    pub fn undisputed_epoch(&self) -> Option<Epoch> {
+        let facts = self.facts()?;
+        (self.role == Role::Owner && !self.has_gap() && facts.fork.is_none()).then_some(facts.epoch)
+    }
+
+    /// Carries out an event.
+    pub fn apply(&mut self, event: StreamEvent) -> Change {
+        use {Role as R, StreamEvent as E};
+        let undisputed_epoch = self.undisputed_epoch();
+        let change = match event {
+            E::Begin(_) | E::Suspend { .. } | E::Resume(_) | E::Push(_) => Change::Facts,
+            E::Record | E::Copy | E::Fork { .. } | E::Merge => Change::Facts,
+            E::Offer | E::Contest | E::EndContest | E::HandOver(_) => Change::Local,
+            E::Redirect | E::Dismiss | E::OpenGap | E::CloseGap => Change::Local,
+        };
+        match (event, self.role, self.facts.as_deref_mut()) {
+            (E::Begin(facts), role, None) => {
+                if role == R::Owner && facts.suspension().is_some() {
+                    self.role = R::Offered;
+                }
+                self.facts = Some(facts);
+            }
+            (E::Suspend { sent, now }, _, Some(facts)) if facts.suspension().is_none() => {
+                let suspension = Suspension { sent, is_exact: true, lost: now, pushed: None };
+                facts.attachment = Attachment::Suspended(suspension);
+            }
+            (E::Resume(epoch), _, Some(facts))
+                if undisputed_epoch == Some(epoch) && facts.suspension().is_some() =>
+            {
+                *facts = facts.clone().resumed();
+            }
+            (E::Push(now), _, Some(facts)) => match facts.suspension_mut() {
+                Some(Suspension { pushed: pushed @ None, .. }) => *pushed = Some(now),
+                _ => return Change::Refused,
+            },
+            (E::Record, _, Some(facts)) if !facts.is_recorded => facts.is_recorded = true,
+            (E::Copy, _, Some(facts)) => facts.copies = facts.copies.saturating_add(1),
+            (E::Fork { acknowledged, marker, is_asleep }, _, Some(facts)) => {
+                let asleep = facts.suspension().filter(|_| is_asleep);
+                let common = asleep.map_or(acknowledged, |suspension| suspension.sent);
+                facts.fork = Some(Fork { common, marker });
+            }
+            (E::Merge, _, Some(facts)) => facts.fork = None,
+            (E::Offer, R::Owner, Some(_)) | (E::EndContest, R::Contested, _) => {
+                self.role = R::Offered
+            }
+            (E::Contest, R::Owner | R::Offered, Some(_)) => self.role = R::Contested,
+            // another thread can end the session after its queue was taken
+            (E::HandOver(to), R::Dismissed, Some(_)) | (E::Dismiss, R::HandedOver(to), _) => {
+                self.role = R::Succeeded(to);
+            }
+            (E::HandOver(to), role, Some(_)) if role.successor().is_none() => {
+                self.role = R::HandedOver(to);
+            }
+            (E::Redirect, role, _) if role.has_stream() => self.role = R::Redirected,
+            (E::Dismiss, R::Owner | R::Offered | R::Contested | R::Redirected, _) => {
+                self.role = R::Dismissed;
+            }
+            (E::OpenGap, ..) => self.gap_count = self.gap_count.saturating_add(1),
+            (E::CloseGap, ..) if self.gap_count > 0 => self.gap_count -= 1,
+            _ => return Change::Refused,
+        }
+        change
+    }
+}

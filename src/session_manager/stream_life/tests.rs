@@ -1,0 +1,174 @@
+//! The table of states, and what holds after any sequence of events.
+
+use jabiru_cluster::node::NodeId;
+use proptest::prelude::*;
+
+use super::StreamEvent as E;
+use super::*;
+
+const LOST: NodeId = NodeId { generation: 1, random: 2 };
+
+fn new_facts() -> StreamFacts {
+    StreamFacts::new("id".into(), 7, None)
+}
+
+fn life_with(facts: StreamFacts) -> StreamLife {
+    let mut life = StreamLife::default();
+    assert_eq!(life.apply(E::Begin(Box::new(facts))), Change::Facts);
+    life
+}
+
+fn facts_of(life: &StreamLife) -> StreamFacts {
+    life.facts().expect("it is resumable").clone()
+}
+
+fn suspend() -> StreamEvent {
+    E::Suspend { sent: 3, now: Since::now() }
+}
+
+fn adopted(facts: StreamFacts, is_silent: bool) -> StreamFacts {
+    facts.adopted(AdoptedFrom { node: LOST, known_count: 2, is_silent }, 1, Since::now())
+}
+
+fn events() -> impl Strategy<Value = Vec<StreamEvent>> {
+    let event = prop_oneof![
+        4 => Just(suspend()),
+        4 => (0..3_u32).prop_map(E::Resume),
+        8 => prop::sample::select(vec![
+            E::Begin(Box::new(new_facts())),
+            E::Push(Since::now()),
+            E::Record,
+            E::Copy,
+            E::Fork { acknowledged: 1, marker: 4, is_asleep: true },
+            E::Merge,
+            E::OpenGap,
+            E::CloseGap,
+        ]),
+        3 => prop::sample::select(role_events().to_vec()),
+    ];
+    prop::collection::vec(event, 0..40)
+}
+
+fn role_events() -> [StreamEvent; 6] {
+    [E::Offer, E::Contest, E::EndContest, E::HandOver(Successor::Remote), E::Redirect, E::Dismiss]
+}
+
+#[test]
+fn stream_roles_follow_the_table_in_the_documentation() {
+    let documentation = include_str!("../../../docs/streams.md");
+    let name = |role: Role| format!("{role:?}").replace("(Remote)", "");
+    for role in [
+        Role::Owner,
+        Role::Offered,
+        Role::Contested,
+        Role::HandedOver(Successor::Remote),
+        Role::Succeeded(Successor::Remote),
+        Role::Redirected,
+        Role::Dismissed,
+    ] {
+        let cells = role_events().map(|event| {
+            let mut life = StreamLife { role, ..life_with(new_facts()) };
+            if life.apply(event) == Change::Refused { "-".into() } else { name(life.role) }
+        });
+        let row = format!("| {} | {} |", name(role), cells.join(" | "));
+        assert!(documentation.contains(&row), "{row}");
+    }
+}
+
+#[test]
+fn stream_is_resumed_in_its_session_once_for_each_epoch() {
+    let mut life = life_with(new_facts());
+    assert_eq!(life.apply(E::Resume(0)), Change::Refused, "it has a connection");
+    life.apply(suspend());
+    assert_eq!(life.apply(E::Resume(0)), Change::Facts);
+    life.apply(suspend());
+    assert_eq!(life.apply(E::Resume(0)), Change::Refused);
+    let fork = E::Fork { acknowledged: 1, marker: 4, is_asleep: false };
+    for obstacle in [E::Offer, E::Contest, E::OpenGap, E::Dismiss, fork] {
+        let mut life = life.clone();
+        life.apply(obstacle);
+        assert_eq!(life.apply(E::Resume(1)), Change::Refused, "{life:?}");
+    }
+    assert_eq!(life.apply(E::Resume(1)), Change::Facts);
+}
+
+#[test]
+fn stream_of_a_silent_node_is_adopted_with_an_exact_count() {
+    for (is_silent, expected) in [(true, None), (false, Some(2))] {
+        let suspension = adopted(new_facts(), is_silent).suspension().expect("no connection");
+        assert_eq!(suspension.received_count(1, 4), expected);
+    }
+    let twice = adopted(adopted(new_facts(), true), false);
+    assert!(twice.adoption().is_some_and(|from| from.is_silent), "the first node may come back");
+}
+
+#[test]
+fn stream_facts_have_the_fields_of_release_0_2() {
+    let mut life = life_with(new_facts());
+    life.apply(suspend());
+    for facts in [new_facts().resumed(), facts_of(&life), adopted(new_facts(), true)] {
+        let counts = ("id", 7_u64, facts.epoch, 0_u32, None::<u32>, false, facts.may_repeat);
+        let fields = (counts, facts.suspension(), facts.adoption(), None::<Fork>);
+        let released = postcard::to_stdvec(&fields).expect("plain fields");
+        let decoded: StreamFacts = postcard::from_bytes(&released).expect("readable");
+        for facts in [facts, decoded] {
+            assert_eq!(postcard::to_stdvec(&facts).as_ref(), Ok(&released));
+        }
+    }
+}
+
+proptest! {
+    #[test]
+    fn stream_reports_each_change_for_the_backup_node(events in events()) {
+        let mut life = StreamLife::default();
+        for event in events {
+            let before = life.clone();
+            match life.apply(event) {
+                Change::Refused => prop_assert_eq!(&life, &before),
+                Change::Local => prop_assert_eq!(life.facts(), before.facts()),
+                Change::Facts => prop_assert!(life.facts().is_some()),
+            }
+        }
+    }
+
+    #[test]
+    fn stream_never_returns_to_a_session_that_has_lost_it(events in events()) {
+        let mut life = life_with(new_facts());
+        for event in events {
+            let before = life.clone();
+            let is_handover = matches!(event, E::HandOver(_));
+            let change = life.apply(event);
+            prop_assert!(before.role.has_stream() || !life.role.has_stream());
+            if before.role.successor().is_some() {
+                prop_assert!(life.has_gap() && (!is_handover || change == Change::Refused));
+            }
+            // a session that was told the counts must find them unchanged
+            if before.role != Role::Owner {
+                prop_assert_ne!(life.role, Role::Owner);
+                prop_assert_eq!(facts_of(&life).epoch, facts_of(&before).epoch);
+            }
+        }
+    }
+
+    #[test]
+    fn stream_belongs_to_its_owner_until_the_client_resumes_an_adoption(
+        before in events(),
+        at_owner in events(),
+        at_backup in events(),
+        is_silent: bool,
+    ) {
+        let run = |mut life: StreamLife, events: Vec<StreamEvent>| {
+            for event in events {
+                life.apply(event);
+            }
+            life
+        };
+        let copied = run(life_with(new_facts()), before);
+        let stand_in = facts_of(&run(life_with(adopted(facts_of(&copied), is_silent)), at_backup));
+        let owner = facts_of(&run(copied, at_owner));
+        prop_assert!(owner.rank() > stand_in.rank());
+        if owner.epoch == stand_in.epoch {
+            prop_assert!(stand_in.resumed().rank() > owner.rank());
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! Work on resumable streams that lower layers leave to `c2s`, which has their connections and
+//! their unacknowledged stanzas.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use jabiru_cluster::ephemeral_rows::SessionRow;
+use jabiru_cluster::ephemeral_table::TableEntry;
+use jabiru_cluster::node::NodeId;
+use jabiru_xmpp::error::StreamError;
+use tokio::sync::{Mutex, mpsc, oneshot};
+
+use crate::session::{BoundSession, SessionNumber, SessionRef};
+use crate::session_copy::SessionCopy;
+
+/// The sessions that this node has adopted from a lost one, by their numbers there.
+pub type AdoptedSessions = HashMap<SessionNumber, Arc<BoundSession>>;
+
+/// The rows and the copies of sessions of a lost node.
+pub type LostSessions = Vec<(TableEntry<SessionRow>, Box<SessionCopy>)>;
+
+/// One piece of work.
+#[derive(Debug)]
+pub enum StreamOrder {
+    /// Find out whether the later session continues the stream of this node's, and merge the two if
+    /// it does. Otherwise close this node's.
+    Contest(Arc<BoundSession>, SessionRef),
+    /// Close the connection of the session with this error, and make another node keep the session
+    /// for its client. The answer says whether one does.
+    Move(Arc<BoundSession>, Box<StreamError>, oneshot::Sender<bool>),
+    /// Turn the copies into published sessions that hold back new stanzas.
+    Adopt(NodeId, LostSessions, oneshot::Sender<AdoptedSessions>),
+}
+
+/// The queue of orders. It needs no limit: it holds at most a contest and a move for each session,
+/// and an adoption for each lost node.
+#[derive(Debug)]
+pub struct StreamOrders {
+    sender: mpsc::UnboundedSender<StreamOrder>,
+    receiver: Mutex<mpsc::UnboundedReceiver<StreamOrder>>,
+}
+
+impl Default for StreamOrders {
+    fn default() -> Self {
+        let (sender, receiver) = mpsc::unbounded_channel();
+        Self { sender, receiver: Mutex::new(receiver) }
+    }
+}
+
+impl StreamOrders {
+    /// Queues an order.
+    pub fn send(&self, order: StreamOrder) {
+        self.sender.send(order).expect("the queue has both ends");
+    }
+
+    /// Waits for the next order.
+    pub async fn next(&self) -> StreamOrder {
+        self.receiver.lock().await.recv().await.expect("the queue has both ends")
+    }
+}
