@@ -111,6 +111,7 @@ impl C2sListener {
     ) -> Result<ResumedSession, Bytes> {
         let ClientResumeRequest { id, h } = previous;
         let (claim, mut epoch) = (StreamClaim { account, id: id.into(), h }, None);
+        self.wait_after_standstill().await;
         for _ in 0..TRIES_MAX {
             let found = match self.find_stream(&claim.search(epoch)).await {
                 StreamAnswer::Found(found) => found,

@@ -3,6 +3,7 @@
 
 pub mod client_flow_control;
 pub(super) mod stream_management;
+mod thaw;
 
 use std::future::pending;
 use std::io;
@@ -288,10 +289,7 @@ impl C2sStream<'_> {
             }
             let mut pause = self.read_pause();
             let event = tokio::select! {
-                () = &mut takeover => {
-                    let is_overrun = self.session.outbox().is_overrun();
-                    return if is_overrun { C2sStreamEnd::Overrun } else { C2sStreamEnd::ResumedElsewhere };
-                }
+                () = &mut takeover => return self.end_by_takeover(),
                 () = &mut shutdown => {
                     let error = self.listener.draining.shutdown_error();
                     if let Some(mirror) = self.session.mirror()
@@ -309,6 +307,14 @@ impl C2sStream<'_> {
                 }
                 event = connection.next_event_after_pause(self.session.outbox(), &mut pause) => event,
             };
+            if self.listener.cluster.standstill.is_unsettled() {
+                // the signal wakes only one waiter
+                takeover.set(wait_for_takeover(None));
+                is_resumable = false;
+                if let Err(end) = Box::pin(self.confirm_ownership(connection)).await {
+                    return end;
+                }
+            }
             match event {
                 Ok(Some(ConnectionEvent::Read)) => {
                     if let Err(end) = self.process_stanzas(connection) {
@@ -329,6 +335,14 @@ impl C2sStream<'_> {
                         .map_or(C2sStreamEnd::Lost(error), C2sStreamEnd::Failed);
                 }
             }
+        }
+    }
+
+    fn end_by_takeover(&self) -> C2sStreamEnd {
+        if self.session.outbox().is_overrun() {
+            C2sStreamEnd::Overrun
+        } else {
+            C2sStreamEnd::ResumedElsewhere
         }
     }
 
@@ -441,9 +455,9 @@ impl C2sStream<'_> {
     fn route_stanza(&self, stanza: Stanza, token: DeliveryToken) {
         if matches!(stanza.kind, Kind::Presence(_))
             && !stanza.kind.is_subscription()
-            && self.session.is_moving()
+            && !self.session.role().has_stream()
         {
-            // the session was announced as unavailable already
+            // the session is announced as unavailable, or a later one speaks for its address
             return;
         }
         let is_answered =

@@ -51,6 +51,7 @@ use crate::readiness_state::Readiness;
 use crate::seed_list::Seeds;
 use crate::services::Services;
 use crate::side_tasks::SideTasks;
+use crate::standstill::Standstill;
 use crate::too_old_nodes::TooOldNodes;
 
 /// Capacity of a connection's send queue, in frames. If the queue is full, the connection is
@@ -89,6 +90,8 @@ pub struct Cluster {
     pub(super) dial_requests: mpsc::UnboundedSender<(NodeId, Option<SocketAddr>)>,
     pub(super) services: Services,
     pub(super) side_tasks: SideTasks,
+    /// Whether the other nodes may have given this one up without its knowing.
+    pub standstill: Standstill,
     /// Log of cluster events for operators.
     pub history: ClusterHistory,
     /// Record of the problem, if any, that keeps this node from serving clients until an operator
@@ -212,6 +215,7 @@ impl Cluster {
             dial_requests,
             services: Services::default(),
             side_tasks: SideTasks::default(),
+            standstill: Standstill::new(),
             history: ClusterHistory::default(),
             readiness: Readiness::default(),
             too_old: TooOldNodes::default(),

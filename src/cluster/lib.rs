@@ -74,6 +74,7 @@ pub mod peer_view;
 pub mod replicated;
 pub mod services;
 mod side_tasks;
+pub mod standstill;
 
 mod action_executor;
 mod address;

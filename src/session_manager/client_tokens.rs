@@ -38,6 +38,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{RwLock, oneshot};
 
 use crate::dedup::DedupId;
+use crate::delay_stamp::unstamped;
 use crate::delivery_token::{DeliveryToken, Duty, Transit};
 use crate::recovery::{AbandonedMessage, RecoveryItem, RecoverySender};
 
@@ -433,12 +434,18 @@ impl StanzaCounts {
 impl ClientToken {
     /// Makes the deduplication id depend on the message, `stanza`, if the stream can be resumed: a
     /// client that does not send a message again gives its number to another one. Clients add a
-    /// `<delay/>` to what they send again, so the bytes count only if the message has no id.
+    /// `<delay/>` to what they send again, so a message without an id counts without that.
     pub fn recognised_by(mut self, stanza: &Stanza) -> Self {
         if self.client_tokens.mirror.get().is_some() {
             let to = stanza.to.as_ref().map_or("", Jid::as_str);
-            let name = stanza.id.as_ref().map_or(&self.message[..], |id| id.as_bytes());
-            self.hash = stable_hash(name) ^ stable_hash(to.as_bytes()).rotate_left(32);
+            let name = match &stanza.id {
+                Some(id) => stable_hash(id.as_bytes()),
+                None => {
+                    let original = unstamped(&self.message, &stanza.payload);
+                    stable_hash(original.as_deref().unwrap_or(&self.message))
+                }
+            };
+            self.hash = name ^ stable_hash(to.as_bytes()).rotate_left(32);
         }
         self
     }

@@ -219,3 +219,39 @@ fn new_session_gets_what_a_room_has_said_to_its_address_on_the_other_side() {
     again.read_until("word 1.");
     assert_eq!(message_numbers(&again.received), [1]);
 }
+
+#[test]
+fn thawed_node_ignores_what_a_client_has_written_before_it_resumed_elsewhere() {
+    simulated!(0..3);
+    let nodes = start(2, "");
+    let mut romeo = romeo(&nodes);
+    freeze(&nodes, 0);
+    send_numbered(&mut romeo.raw, "juliet@localhost", 1);
+    romeo.raw.send(b"<presence><status>outdated</status></presence>");
+    let mut former = std::mem::replace(&mut romeo.raw, Raw::plain(&nodes.list[1]));
+    assert!(resume(&mut romeo, &nodes, 1).contains("h='1'"), "both stanzas count as not sent");
+    let mut juliet = juliet(&nodes, 1);
+    juliet.read_until("from='romeo@localhost/garden'");
+    thaw(&nodes, 0);
+    let end = former.read_until_closed();
+    assert!(!end.contains("outdated"), "{end}");
+    send_numbered(&mut sender(&nodes, 0), "juliet@localhost", 2);
+    let received = juliet.read_until("word 2.");
+    assert_eq!(message_numbers(&received), [2]);
+    assert!(!received.contains("outdated") && !received.contains("unavailable"), "{received}");
+}
+
+#[test]
+fn thawed_node_routes_the_message_of_a_waiting_client_by_current_tables() {
+    simulated!(0..3);
+    let nodes = start(2, "");
+    let mut romeo = romeo(&nodes);
+    freeze(&nodes, 0);
+    let mut juliet = sender(&nodes, 1);
+    // she is not available, so only a node that knows her session delivers this
+    romeo
+        .raw
+        .send(b"<message to='juliet@localhost/at1' type='headline'><body>news</body></message>");
+    thaw(&nodes, 0);
+    juliet.read_until("<body>news</body>");
+}

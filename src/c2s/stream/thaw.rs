@@ -1,0 +1,69 @@
+//! What a stream does first after its node has stood still. Its client may have gone on at another
+//! node, and have sent there again what waits in this socket.
+
+use std::sync::Arc;
+
+use jabiru_cluster::standstill::Standstill;
+use jabiru_net::connection::StreamConnection;
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_xml::framer::Frame;
+use jabiru_xmpp::namespaces::{CLIENT, STREAM_MANAGEMENT};
+use tokio::time::timeout;
+
+use crate::listener::C2sListener;
+use crate::stream::{C2sStream, C2sStreamEnd, wait_for_takeover};
+
+impl C2sListener {
+    /// If this node has stood still, waits until it knows what the others have done meanwhile.
+    pub(crate) async fn wait_after_standstill(&self) {
+        if self.cluster.standstill.is_unsettled() {
+            let answers = async {
+                self.cluster.standstill.settled().await;
+                self.router.adoption.absences.wait_for_reports().await;
+            };
+            let _ = timeout(Standstill::ANSWER_TIME_MAX, answers).await;
+        }
+    }
+}
+
+impl C2sStream<'_> {
+    /// Waits until it is known whether this session still has its stream. If not, the stanzas that
+    /// were read stay unhandled and uncounted. Those of a stream without resumption are always handled,
+    /// because its client does not send them again.
+    pub(super) async fn confirm_ownership(
+        &mut self,
+        connection: &mut StreamConnection<DeliveryToken>,
+    ) -> Result<(), C2sStreamEnd> {
+        let listener = self.listener;
+        let number = self.session.number;
+        let entry =
+            self.stream_management.as_ref().and_then(|state| state.resumption_entry.as_ref());
+        let Some(takeover) = entry.map(|entry| Arc::clone(&entry.takeover)) else {
+            listener.wait_after_standstill().await;
+            return Ok(());
+        };
+        let decided = async {
+            listener.wait_after_standstill().await;
+            listener.router.adoption.absences.wait_for_merge(number).await;
+        };
+        let end = tokio::select! {
+            biased;
+            () = wait_for_takeover(Some(takeover)) => self.end_by_takeover(),
+            () = self.session.ended() => {
+                // the stanzas of a client that is sent to another node are still accepted
+                if self.session.is_moving() {
+                    return Ok(());
+                }
+                C2sStreamEnd::Written
+            }
+            () = decided => return Ok(()),
+        };
+        // what the client has acknowledged must not be delivered again
+        while let Ok(Some(Frame::Element(raw))) = self.framer.next(&mut connection.buffer) {
+            if raw.is("a", STREAM_MANAGEMENT, CLIENT) {
+                self.process_stream_management(&raw, connection).map_err(C2sStreamEnd::Failed)?;
+            }
+        }
+        Err(end)
+    }
+}
