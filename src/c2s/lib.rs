@@ -20,6 +20,7 @@ pub mod stream;
 mod stream_adoption;
 mod stream_contest;
 mod stream_expiry;
+mod stream_reattachment;
 mod stream_search;
 mod stream_whereabouts;
 mod suspended_stream;

@@ -252,6 +252,8 @@ impl PendingClient<'_> {
         let connection = (self.address, &self.outbox);
         let resumed = self.listener.resume(account, previous, connection).await?;
         let ResumedSession { session, stream_management, h, answer } = resumed;
+        // this connection's own outbox is empty, and a session that goes on has another one
+        self.outbox = Arc::clone(session.outbox());
         let jid = session.jid.clone();
         (self.session, self.stream_management) = (Some(session), Some((stream_management, h)));
         Ok(ResumedClientStream { jid, resumed_element: answer })

@@ -3,7 +3,8 @@
 //! Resumption takes two steps, so that the state of the stream is not lost if one of the two nodes
 //! fails. First, the old node sends only a description of the session, from which the new node
 //! creates a new session. Then the old node hands over the state itself, with the undelivered
-//! stanzas. `stream_search` has the side of the old node.
+//! stanzas. `stream_search` has the side of the old node, and `stream_reattachment` the case that
+//! needs no new session.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -60,6 +61,12 @@ impl StreamClaim {
         StreamSearch { account: self.account.clone(), id: self.id.clone(), h: Some(self.h), epoch }
     }
 
+    fn granted(&self, session: Arc<BoundSession>, state: StreamManagementState) -> ResumedSession {
+        info!(jid = %session.jid, session = session.number, address = %session.address(), "session resumed");
+        let answer = ack::resumed(&self.id, state.client_tokens.received_count());
+        ResumedSession { session, stream_management: state, h: self.h, answer }
+    }
+
     fn taking(&self, from: SessionRef, to: SessionRef) -> StreamTaking {
         let (account, id) = (self.account.clone(), self.id.clone());
         StreamTaking { account, id, from: from.number, to, purpose: Purpose::Resume(self.h) }
@@ -112,6 +119,11 @@ impl C2sListener {
         let ClientResumeRequest { id, h } = previous;
         let (claim, mut epoch) = (StreamClaim { account, id: id.into(), h }, None);
         self.wait_after_standstill().await;
+        if let Some((session, state)) =
+            self.reattach(&claim.account, &claim.id, h, connection.0).await
+        {
+            return Ok(claim.granted(session, state));
+        }
         for _ in 0..TRIES_MAX {
             let found = match self.find_stream(&claim.search(epoch)).await {
                 StreamAnswer::Found(found) => found,
@@ -179,10 +191,7 @@ impl C2sListener {
         self.router.adoption.backups.fill(&session);
         self.sessions.publish(&session);
         self.router.resumption.report_resumed_session(&session);
-        info!(jid = %session.jid, session = session.number, %address, "session resumed");
-        let (h, answer) = (claim.h, ack::resumed(&claim.id, handled));
-        let stream_management = StreamManagementState::new(client_tokens, entry);
-        Some(ResumedSession { session, stream_management, h, answer })
+        Some(claim.granted(session, StreamManagementState::new(client_tokens, entry)))
     }
 
     /// Ends an unpublished session whose predecessor was not handed over.

@@ -13,8 +13,8 @@
 use std::cell::Cell;
 use std::collections::{BTreeSet, VecDeque};
 use std::future::poll_fn;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
@@ -125,13 +125,6 @@ pub struct Outbox<T> {
     bytes_max: usize,
     /// Result of [`Outbox::counted_bytes`]. It is updated under the lock, and read without it.
     counted_bytes: AtomicUsize,
-    /// Signal that tells the connection to end because the outbox is full. Set only for a resumable
-    /// stream.
-    ///
-    /// Normally, a full outbox reports the overflow by refusing the new item. The outbox of a
-    /// resumable stream accepts some more items instead, to be sent after resumption. So that
-    /// outbox needs a signal to report the overflow.
-    overrun_notify: OnceLock<Arc<Notify>>,
     /// Factor by which the outbox may briefly exceed `bytes_max`. It is 1 if the outbox allows no
     /// bursts.
     burst_factor: usize,
@@ -162,6 +155,13 @@ struct OutboxQueue<T> {
     over_limit_since: Option<Instant>,
     /// The limit was exceeded by too much or for too long: the connection has to end.
     is_overrun: bool,
+    /// Signal that tells the connection to end because the outbox is full. Set only for a resumable
+    /// stream.
+    ///
+    /// Normally, a full outbox reports the overflow by refusing the new item. The outbox of a
+    /// resumable stream accepts some more items instead, to be sent after resumption. So that
+    /// outbox needs a signal to report the overflow.
+    overrun_notify: Option<Arc<Notify>>,
     state: OutboxState,
     reader_waker: Option<Waker>,
     /// Whether [`Outbox::unhurried`] has planned to wake the reader since it last looked for items.
@@ -199,6 +199,7 @@ impl<T> Outbox<T> {
             returned_bytes: 0,
             over_limit_since: None,
             is_overrun: false,
+            overrun_notify: None,
             state: OutboxState::Open,
             reader_waker: None,
             is_wake_planned: false,
@@ -208,7 +209,6 @@ impl<T> Outbox<T> {
             queue: Mutex::new(queue),
             bytes_max,
             counted_bytes: AtomicUsize::new(0),
-            overrun_notify: OnceLock::new(),
             burst_factor: 1,
         }
     }
@@ -222,8 +222,7 @@ impl<T> Outbox<T> {
     /// Marks the stream as resumable, so that the stream survives an overflow of this outbox. On
     /// overflow, the outbox signals `overrun`. The connection's task must then end the connection.
     pub fn set_resumable(&self, overrun: Arc<Notify>) {
-        // a stream becomes resumable once
-        let _ = self.overrun_notify.set(overrun);
+        self.queue.lock().overrun_notify = Some(overrun);
     }
 
     /// Reports the waiting items and all further ones to `tap`. With `first`, appends that item, and
@@ -360,7 +359,7 @@ impl<T> Outbox<T> {
         }
         let bytes = queue.bytes.saturating_add(item.bytes.len());
         let counted_bytes = bytes.saturating_sub(queue.returned_bytes);
-        let overrun = self.overrun_notify.get();
+        let is_resumable = queue.overrun_notify.is_some();
         // a single item may be larger than the limit
         let exceeds_limit = queue.bytes > 0 && counted_bytes > self.bytes_max;
         let is_overrun = exceeds_limit && !self.is_allowed_burst(&mut queue, counted_bytes);
@@ -369,7 +368,7 @@ impl<T> Outbox<T> {
         // a stream that is resumed repeatedly must not accumulate more each time
         let exceeds_hard_limit =
             queue.returned_bytes > 0 && bytes > hard_limit.saturating_mul(OVERRUN_FACTOR);
-        if (is_overrun && (overrun.is_none() || counted_bytes > hard_limit)) || exceeds_hard_limit {
+        if (is_overrun && (!is_resumable || counted_bytes > hard_limit)) || exceeds_hard_limit {
             return Err(OutboxError::Full(item));
         }
         queue.is_overrun |= is_overrun;
@@ -380,7 +379,7 @@ impl<T> Outbox<T> {
         let items = if is_held_back { &mut queue.held_back } else { &mut queue.items };
         items.push_back(item);
         queue.wake_reader();
-        if let Some(overrun) = overrun.filter(|_| is_overrun) {
+        if let Some(overrun) = queue.overrun_notify.as_ref().filter(|_| is_overrun) {
             overrun.notify_one();
         }
         Ok(())
@@ -475,6 +474,16 @@ impl<T> Outbox<T> {
         let mut queue = self.queue.lock();
         queue.state = OutboxState::Closed;
         self.take_both_lists(&mut queue)
+    }
+
+    /// Removes and returns the items that are not held back.
+    pub fn take_ready(&self) -> Vec<OutboxItem<T>> {
+        let mut queue = self.queue.lock();
+        queue.bytes = queue.held_back.iter().map(|item| item.bytes.len()).sum();
+        queue.returned_bytes = 0;
+        queue.over_limit_since = None;
+        self.counted_bytes.store(queue.bytes, Ordering::Relaxed);
+        std::mem::take(&mut queue.items).into()
     }
 
     fn take_both_lists(&self, queue: &mut OutboxQueue<T>) -> [Vec<OutboxItem<T>>; 2] {

@@ -286,7 +286,7 @@ impl ExtensionHooks {
     /// The push extension makes ever longer pauses between notifications to an absent client. This
     /// call resets the pause: when the client is absent again, the first notification is sent at
     /// once.
-    pub(super) fn report_connected_client(&self, session: &BoundSession) {
+    pub fn report_connected_client(&self, session: &BoundSession) {
         for hooks in self.router.local_router.offline_client_hooks() {
             let (account, resource) = (session.jid.bare(), session.jid.resource());
             hooks.client_connected(&self.modules, &account, resource);

@@ -44,7 +44,7 @@ impl Router {
             spawn_blocking(move || reply.send(&router.send_announcement_here(&announcement)));
         });
         cluster.serve_now(ADDRESSES, &self.modules.sessions, |sessions, numbers| {
-            let address = |number| Some((number, sessions.local(number)?.address));
+            let address = |number| Some((number, sessions.local(number)?.address()));
             numbers.into_iter().filter_map(address).collect()
         });
     }

@@ -339,6 +339,20 @@ impl ClientTokens {
         to_wire_count(self.lock().received)
     }
 
+    /// Counts all stanzas as acknowledged, for a client that resumes its stream. Returns `false`, and does
+    /// nothing, if some cannot be acknowledged yet.
+    pub fn acknowledge_all(&self) -> bool {
+        let mut count = self.lock();
+        if count.acknowledgeable() < count.received {
+            return false;
+        }
+        count.is_requested = false;
+        count.acknowledge();
+        // the client may have lost its connection before it could send anything again
+        count.resending_since = count.resending_since.map(|_| Instant::now());
+        true
+    }
+
     /// Handles a client's request for an acknowledgement. Returns the number of stanzas to
     /// acknowledge: all those before the first one that is not safe.
     ///

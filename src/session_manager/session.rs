@@ -36,7 +36,7 @@ use crate::session_copy::{QueuePart, SessionStep};
 use crate::session_mirror::{SessionMirror, written_attribute};
 pub use crate::session_ref::{SessionNumber, SessionRef};
 use crate::stream_life::{
-    AdoptedFrom, Change, Role, StreamEvent, StreamFacts, StreamLife, Successor, Suspension,
+    AdoptedFrom, Change, Epoch, Role, StreamEvent, StreamFacts, StreamLife, Successor, Suspension,
 };
 pub use crate::write_outcome::{SessionWriteError, SessionWriteOutcome};
 
@@ -90,8 +90,7 @@ pub struct BoundSession {
     pub number: SessionNumber,
     /// The session's full JID.
     pub jid: FullJid,
-    /// The network address that the client connects from.
-    pub address: SocketAddr,
+    address: Mutex<SocketAddr>,
     /// An id that distinguishes the session's account from other accounts that had the same name.
     /// `None` if the id is unknown, for example because reading it failed, or because an older
     /// version of the server created the account.
@@ -173,7 +172,7 @@ impl BoundSession {
         Self {
             number,
             jid,
-            address,
+            address: Mutex::new(address),
             incarnation,
             outbox,
             row: Mutex::new(row),
@@ -221,6 +220,21 @@ impl BoundSession {
             mirror.note_description_changed();
         }
         change != Change::Refused
+    }
+
+    /// The network address that the client has last connected from.
+    pub fn address(&self) -> SocketAddr {
+        *self.address.lock()
+    }
+
+    /// Sets [`Self::address`].
+    pub fn set_address(&self, address: SocketAddr) {
+        *self.described(&self.address) = address;
+    }
+
+    /// See [`StreamLife::undisputed_epoch`].
+    pub fn undisputed_epoch(&self) -> Option<Epoch> {
+        self.life.lock().undisputed_epoch()
     }
 
     /// What the session may do with its stream.

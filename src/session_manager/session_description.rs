@@ -44,7 +44,7 @@ impl SessionDescription {
         Some(Self {
             state: SessionHandover::without_ids(session),
             facts,
-            address: session.address,
+            address: session.address(),
             incarnation: session.incarnation.map(|incarnation| incarnation.tag()),
             bound: row.bound,
             is_asleep: row.flags & DISCONNECTED != 0,

@@ -716,7 +716,7 @@ impl AbuseFilter {
     fn close_blocked_sessions(&self) {
         let error = StreamError::new(StreamCondition::PolicyViolation, "your address is blocked");
         for session in self.tables.sessions.all_local() {
-            if self.blocks.has_address(session.address.ip()) {
+            if self.blocks.has_address(session.address().ip()) {
                 let (account, resource) = (session.jid.bare(), session.jid.resource());
                 info!(jid = %session.jid, "closing a session: its address is blocked");
                 self.tables.sessions.end(&account, Some(resource), &error);

@@ -448,3 +448,32 @@ fn new_session_is_not_told_that_the_former_one_has_left_a_room() {
     let received = again.read_until("<subject");
     assert!(!received.contains("type='unavailable'"), "{received}");
 }
+
+#[test]
+fn resumption_at_the_same_node_waits_for_no_other_node_and_keeps_the_copy() {
+    simulated!(0..3);
+    let mut nodes = start(3, "");
+    let (mut romeo, mut juliet) = meet(&nodes);
+    send_numbered(&mut juliet, "romeo@localhost", 1);
+    romeo.read_until("word 1.");
+    romeo.handled -= 1;
+    let mut neighbour = Raw::direct(&nodes.list[0]);
+    neighbour.bind("juliet", "jul13t", "hall");
+    nodes.list[1..].iter().for_each(|node| node.signal("-STOP"));
+    assert_eq!(attribute(&resume(&mut romeo, &nodes, 0), " h"), "2");
+    // a successor would hold this back until all nodes have answered, or are given up
+    let start = "<message to='romeo@localhost/garden' type='headline'>";
+    neighbour.send(format!("{start}<body>word 2.</body></message>").as_bytes());
+    romeo.read_until("word 2.");
+    assert_eq!(message_numbers(&romeo.received), [1, 2]);
+    assert!(!romeo.received.contains("id='backup'"), "{}", romeo.received);
+    assert_eq!(nodes.list[0].metric("jabiru_cluster_nodes_gone"), 0.0);
+    nodes.list[1..].iter().for_each(|node| node.signal("-CONT"));
+    romeo.raw.send(b"<iq type='result' id='none' to='localhost'/>");
+    wait_for_ack(&mut romeo.raw, 3);
+    romeo.handled -= 1;
+    nodes.list[0].kill();
+    assert_eq!(attribute(&resume(&mut romeo, &nodes, 1), " h"), "3");
+    check_nobody_noticed(&mut romeo, &mut juliet);
+    assert_eq!(message_numbers(&romeo.received), [2, 99]);
+}

@@ -1,0 +1,80 @@
+//! Resumption of a stream in the session that has it. The session keeps its number and its row, so
+//! only its backup node hears of this.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use jabiru_session_manager::csi::CsiState;
+use jabiru_session_manager::session::{BoundSession, SessionWriteError};
+use jabiru_session_manager::session_copy::SessionStep;
+use jabiru_session_manager::stream_life::StreamEvent;
+use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::stanza::is_stanza;
+
+use crate::listener::C2sListener;
+use crate::stream::stream_management::StreamManagementState;
+use crate::stream_expiry::lost_at;
+use crate::suspended_stream::SuspendedC2sStream;
+
+impl C2sListener {
+    /// Gives the stream `id` to a connection from `address`, whose client has the count `h`. Returns
+    /// `None` if the resumption needs a successor, or has to be refused.
+    pub(super) async fn reattach(
+        &self,
+        account: &BareJid,
+        id: &str,
+        h: u32,
+        address: SocketAddr,
+    ) -> Option<(Arc<BoundSession>, StreamManagementState)> {
+        let session = self.session_of_stream(account, id)?;
+        let mirror = Arc::clone(session.mirror()?);
+        let epoch = session.undisputed_epoch()?;
+        // a wrong count must not cost a connected client its connection
+        if mirror.copy(|copy| h.wrapping_sub(copy.acknowledged) as usize > copy.ready.len())
+            || self.router.adoption.absences.unreported_nodes(session.number) != Some(Vec::new())
+        {
+            return None;
+        }
+        self.resumption_table.read_state(id, account, |_| ()).await?;
+        self.accounts.may_be_used(account).ok().filter(|may_be_used| *may_be_used)?;
+        let _arriving = self.whereabouts.begin_arrival(id)?;
+        let lost = lost_at(&session);
+        let resume = |suspended: &SuspendedC2sStream| {
+            suspended.session.number == session.number
+                && suspended.window.is_valid_ack(h)
+                && self.has_whole_queue(&session)
+                && mirror.client_tokens.acknowledge_all()
+                && session.apply(StreamEvent::Resume(epoch))
+        };
+        let mut window = self.resumption_table.take_state_if(id, account, resume).await?.window;
+        for item in window.acknowledge(h).unwrap_or_default() {
+            item.token.delivered();
+        }
+        mirror.record(SessionStep::Acknowledge(h), Bytes::new());
+        let mut items = window.take_all();
+        items.extend(session.outbox().take_ready());
+        items.retain(|item| is_stanza(&item.bytes));
+        mirror.add_delays(&mut items, session.jid.domain(), lost);
+        session.put_back(items);
+        session.set_address(address);
+        let entry = self.resumption_table.insert(id.to_owned(), account.clone());
+        if let Some(entry) = &entry {
+            session.outbox().set_resumable(Arc::clone(&entry.takeover));
+        }
+        if let Err(SessionWriteError::Overflow(items)) = session.set_csi_state(CsiState::Active) {
+            self.sessions.release(&session);
+            self.router.reroute_unwritten(items);
+        }
+        self.router.hooks.report_connected_client(&session);
+        Some((session, StreamManagementState::new(Arc::clone(&mirror.client_tokens), entry)))
+    }
+
+    /// Whether the queue has all messages for the client, and room for more. Those for a session that
+    /// is marked as disconnected may be in the offline store.
+    fn has_whole_queue(&self, session: &BoundSession) -> bool {
+        self.sessions.local(session.number).is_some()
+            && !session.is_asleep()
+            && !session.outbox().is_overrun()
+    }
+}
