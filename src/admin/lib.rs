@@ -62,6 +62,7 @@ pub mod socket;
 pub mod store_actions;
 mod stored_data;
 mod vcard_fields;
+pub mod zone_status;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};

@@ -24,6 +24,7 @@ use crate::cluster_faults::{CLOCK_OFF_MAX, faults, notes, stuck_delivery_alarms}
 use crate::copy_status::{self, DataPlacement, MissingCopies};
 use crate::gone_nodes::{GoneNode, gone_nodes};
 use crate::node_report::{Activity, NodeReport, ReceivedReport, request_reports};
+use crate::zone_status::ZoneStatus;
 use crate::{Admin, row_agreement};
 
 /// How long a node must be unreachable before the status lists it as `silent`. The delay applies
@@ -85,6 +86,9 @@ pub struct ClusterStatus {
     /// Pairs of nodes whose direct link does not work. All other links work.
     #[serde(default)]
     pub links: Vec<FaultyLink>,
+    /// The zones, and whether the loss of one would be survived; absent if no node has a zone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zones: Option<ZoneStatus>,
 }
 
 /// A broken link: the node `from` cannot reach the node `to` directly.
@@ -275,6 +279,9 @@ impl ClusterStatus {
             notes.push(warning.words.clone());
             faults.push(warning);
         }
+        let silent = silent.iter().map(|(node, _)| node);
+        let zones = ZoneStatus::of(&reports().collect::<Vec<_>>(), silent, &gone);
+        notes.extend(zones.iter().flat_map(ZoneStatus::notes));
         let acme = acme_certificates::list(admin);
         let alarms = alarms::all(faults, &gone, (&certificates, &acme), reports());
         let links = faulty_links(&reports().collect::<Vec<_>>());
@@ -291,6 +298,7 @@ impl ClusterStatus {
             acme,
             alarms,
             links,
+            zones,
         }
     }
 }

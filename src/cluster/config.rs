@@ -12,7 +12,7 @@ use jabiru_util::units::Span;
 use serde::{Deserialize, Deserializer, Serialize, de};
 
 use crate::core_settings::CoreSettings;
-use crate::node::NodeName;
+use crate::node::{NodeName, ZoneName};
 use crate::protocol::Protocol;
 
 /// Settings of the configuration section `[cluster]`.
@@ -22,6 +22,9 @@ pub struct Config {
     /// Name of this node. It stays the same over restarts, and no other node of the cluster has it.
     /// Default: the host name.
     pub name: Option<NodeName>,
+    /// The group of nodes that may fail together with this one. Copies are kept in different zones.
+    #[serde(deserialize_with = "zone")]
+    pub zone: Option<ZoneName>,
     /// Address at which this node receives gossip (UDP) and connections of other nodes (TCP).
     #[serde(deserialize_with = "listen")]
     pub listen: SocketAddr,
@@ -83,10 +86,28 @@ fn listen<'de, D: Deserializer<'de>>(deserializer: D) -> Result<SocketAddr, D::E
     })
 }
 
+/// Parses the setting `zone`. It often comes from an environment variable, which is empty if the
+/// host has no zone, and a number in some clouds.
+fn zone<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<ZoneName>, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(untagged, expecting = "expected the name of a zone, in quotes")]
+    enum Written {
+        Text(String),
+        Number(u64),
+    }
+    let text = match Option::deserialize(deserializer)? {
+        Some(Written::Text(text)) if !text.is_empty() => text,
+        Some(Written::Number(number)) => number.to_string(),
+        _ => return Ok(None),
+    };
+    text.parse().map(Some).map_err(de::Error::custom)
+}
+
 impl Default for Config {
     fn default() -> Self {
         Self {
             name: None,
+            zone: None,
             listen: SocketAddr::from(([0, 0, 0, 0], 4369)),
             advertise: None,
             seeds: Vec::new(),
@@ -119,6 +140,7 @@ impl Config {
     pub fn core_settings(&self) -> CoreSettings {
         CoreSettings {
             protocol: self.protocol(),
+            zone: self.zone.clone(),
             death_confirmation: self.gossip_interval.get() * 3 / 2,
             nodes_max: self.nodes_max,
             purge_after: self.purge_after.get(),

@@ -27,6 +27,7 @@ use super::moment::Moment;
 use super::node::{ClusterNode, GossipPeer, LinkId, NodeId, NodeName, NodeState};
 use super::outbound::QueuedEnvelope;
 use super::peer::{DepartureCause, LinkPath};
+use super::protocol::Protocol;
 use super::reliable_delivery::ReliableDelivery;
 use super::replicator::Replicator;
 
@@ -97,6 +98,10 @@ impl ClusterCore {
             CoreEvent::Flush => self.flush(now, out),
             CoreEvent::Gossip(peers) => self.handle_gossip(now, &peers, out),
             CoreEvent::LinkUp { node, link, dialed, protocol } => {
+                if let Some(zone) = self.settings.zone.clone().filter(|_| protocol >= Protocol::V5)
+                {
+                    out.push(CoreAction::SendFrame { link, frame: MeshFrame::Zone(zone) });
+                }
                 self.membership.link_up(now, &node, link, dialed, &mut self.counts, out);
                 if let Some(peer) = self.membership.peers.get_mut(&node.id) {
                     peer.protocol = protocol;
@@ -685,7 +690,6 @@ mod tests {
     use super::super::frame::{Envelope, EphemeralChange, Hello};
     use super::super::node::LinkId;
     use super::super::progress::Progress;
-    use super::super::protocol::Protocol;
     use super::*;
 
     fn node(generation: u64, name: &str) -> ClusterNode {
@@ -852,6 +856,7 @@ mod tests {
                 state,
                 state_since: since,
                 heartbeat: since,
+                zone: None,
                 protocol: Protocol::NEWEST,
             };
             core.handle(Moment::START, CoreEvent::Gossip(vec![report]), &mut Vec::new());

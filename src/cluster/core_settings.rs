@@ -11,6 +11,7 @@
 
 use std::time::Duration;
 
+use super::node::ZoneName;
 use super::protocol::Protocol;
 
 /// Limits and timings of the cluster core. Defaults are measured or estimated for one site with
@@ -19,6 +20,8 @@ use super::protocol::Protocol;
 pub struct CoreSettings {
     /// The newest protocol that this node speaks.
     pub protocol: Protocol,
+    /// The zone of this node.
+    pub zone: Option<ZoneName>,
     /// Shortest interval at which the core checks its timeouts. This is an unmeasured default.
     ///
     /// The core uses this interval while another node is silent or has just appeared, or while two
@@ -117,6 +120,7 @@ impl Default for CoreSettings {
     fn default() -> CoreSettings {
         CoreSettings {
             protocol: Protocol::NEWEST,
+            zone: None,
             tick_interval: Duration::from_millis(50),
             heartbeat_interval: Duration::from_millis(100),
             fresh_max: Duration::from_millis(300),

@@ -29,6 +29,10 @@ pub trait EnvelopeObserver: Any + Debug + Send + Sync {
     /// copy, so from now on the delivery survives the failure of either node.
     fn on_copied(&self) {}
 
+    /// Called instead of `on_copied` if both nodes are in one of several zones, so that they may
+    /// fail together.
+    fn on_copied_within_zone(&self) {}
+
     /// What waits for the delivery, for [`EnvelopeToken::subject`].
     fn subject(&self) -> Option<&dyn Any> {
         None
@@ -65,8 +69,12 @@ impl EnvelopeToken {
         self.0.iter().for_each(|observer| observer.on_returned());
     }
 
-    pub(super) fn notify_copied(&self) {
-        self.0.iter().for_each(|observer| observer.on_copied());
+    pub(super) fn notify_copied(&self, is_within_zone: bool) {
+        match &self.0 {
+            Some(observer) if is_within_zone => observer.on_copied_within_zone(),
+            Some(observer) => observer.on_copied(),
+            None => {}
+        }
     }
 
     /// Notifies the observer that the delivery was processed. Upper modules also call this for a

@@ -16,7 +16,7 @@ use jabiru_net::connections::config::STANZA_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 
 use super::ephemeral_rows::{EphemeralRow, EphemeralTableKind};
-use super::node::{NodeId, NodeState};
+use super::node::{NodeId, NodeState, ZoneName};
 use super::protocol::Protocol;
 
 /// Maximum size of an encoded frame in bytes, not counting the length before it. The largest stanza
@@ -89,6 +89,9 @@ pub enum MeshFrame {
         /// The payload.
         payload: FramePayload,
     },
+    /// The zone of the sender, if it has one. It precedes the hello, so that no node is a member
+    /// without its zone. From protocol 5 on.
+    Zone(ZoneName),
 }
 
 /// First frame on a link. The node that opened the connection sends its `Hello` first. The other

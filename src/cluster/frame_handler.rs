@@ -45,6 +45,11 @@ impl ClusterCore {
                 self.membership.handle_hello(now, id, &hello, out);
                 self.update_membership(now, out);
             }
+            MeshFrame::Zone(zone) => {
+                if let Some(peer) = self.membership.peers.get_mut(&peer) {
+                    peer.zone = Some(zone);
+                }
+            }
             _ if !is_open => self.reject_early_frame(now, id, out),
             MeshFrame::Heartbeat(heartbeat) => {
                 self.handle_heartbeat(now, id, peer, &heartbeat, out)
@@ -159,7 +164,14 @@ impl ClusterCore {
             }
             FramePayload::Ack(ack) => {
                 let mut processed = Vec::new();
-                let repeated = self.reliable_delivery.handle_ack(now, from, &ack, &mut processed);
+                let is_within_zone = self.members().needs_other_zone(&[self.me, from]);
+                let repeated = self.reliable_delivery.handle_ack(
+                    now,
+                    from,
+                    &ack,
+                    is_within_zone,
+                    &mut processed,
+                );
                 if !processed.is_empty() {
                     out.push(CoreAction::Processed(processed));
                 }

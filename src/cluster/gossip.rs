@@ -56,6 +56,8 @@ mod key {
     pub(super) const RELEASE: &str = "release";
     /// The newest protocol that the node speaks.
     pub(super) const PROTOCOL: &str = "protocol";
+    /// Empty if the node has no zone.
+    pub(super) const ZONE: &str = "zone";
     pub(super) const MESH: &str = "mesh";
     /// Gossip key whose value has two parts: the node's state (such as `serving`), and the time at
     /// which the node began to announce that state.
@@ -110,6 +112,8 @@ impl Gossip {
             // the first, so that no node learns of the others without it
             (key::RELEASE, "2".to_owned()),
             (key::PROTOCOL, config.protocol().to_string()),
+            // before the address, without which other nodes ignore this one
+            (key::ZONE, config.zone.clone().map(String::from).unwrap_or_default()),
             (key::MESH, address.to_string()),
             (key::SOFTWARE, env!("CARGO_PKG_VERSION").into()),
             (key::NORMALISER, NORMALISER.to_string()),
@@ -243,6 +247,7 @@ fn read_peer(id: &ChitchatId, keys: &ChitchatState) -> Option<GossipPeer> {
         state_since,
         heartbeat: u64::from(keys.heartbeat()),
         protocol,
+        zone: keys.get(key::ZONE).and_then(|zone| zone.parse().ok()),
     })
 }
 

@@ -43,7 +43,7 @@ use crate::history::{ClusterHistory, ClusterHistoryEvent};
 use crate::known_nodes::KnownNodes;
 use crate::members::ClusterMembers;
 use crate::moment::Moment;
-use crate::node::{ClusterNode, GossipPeer, LinkId, NodeId, NodeName, NodeState};
+use crate::node::{ClusterNode, GossipPeer, LinkId, NodeId, NodeName, NodeState, ZoneName};
 use crate::peer_view::PeerView;
 use crate::progress::Progress;
 use crate::protocol::Protocol;
@@ -231,6 +231,11 @@ impl Cluster {
     /// This node.
     pub fn me(&self) -> &ClusterNode {
         &self.me
+    }
+
+    /// The zone that this node is configured with, whether zones are in use or not.
+    pub fn zone(&self) -> Option<ZoneName> {
+        self.state.lock().core.membership.settings.zone.clone()
     }
 
     /// Address at which other nodes reach this one.

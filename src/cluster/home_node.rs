@@ -19,6 +19,17 @@ pub fn home_node<'a>(
     live.into_iter().max_by_key(|name| (rendezvous_hash(key, name), *name))
 }
 
+/// Sorts `names` by their rendezvous hashes for `key`, beginning with the home node.
+pub fn rendezvous_order<'a>(
+    key: &[u8],
+    names: impl IntoIterator<Item = &'a NodeName>,
+) -> Vec<&'a NodeName> {
+    let mut ranked =
+        Vec::from_iter(names.into_iter().map(|name| (rendezvous_hash(key, name), name)));
+    ranked.sort_unstable();
+    ranked.into_iter().rev().map(|(_, name)| name).collect()
+}
+
 /// Rendezvous hash of `name` for `key`: SipHash-2-4 over the name, a zero byte and `key`. The
 /// computation never changes, because nodes of different versions must agree on the result.
 pub fn rendezvous_hash(key: &[u8], name: &NodeName) -> u64 {

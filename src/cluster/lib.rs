@@ -12,6 +12,7 @@ pub mod node;
 
 pub mod hash;
 pub mod home_node;
+pub mod zones;
 
 pub mod core_settings;
 pub mod ephemeral_rows;

@@ -4,9 +4,10 @@
 
 use jabiru_util::compact::CompactSort;
 
-use super::home_node::home_node;
+use super::home_node::{home_node, rendezvous_order};
 use super::node::{ClusterNode, NodeId, NodeName, NodeState};
 use super::protocol::Protocol;
+use super::zones::Zones;
 
 /// A member of the cluster and its state.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,6 +35,7 @@ pub struct ClusterMembers {
     older: Vec<(NodeId, Protocol)>,
     /// See [`Self::is_silent`].
     silent: Vec<NodeId>,
+    zones: Zones,
 }
 
 /// Returns the state that a node announces to the other nodes. This is normally `state`.
@@ -65,7 +67,14 @@ impl ClusterMembers {
         list.compact_sort_by_key(|member| member.node.id);
         list.dedup_by_key(|member| member.node.id);
         let (older, silent) = Default::default();
-        ClusterMembers { me: id, list, is_store_writable: true, older, silent }
+        ClusterMembers {
+            me: id,
+            list,
+            is_store_writable: true,
+            older,
+            silent,
+            zones: Zones::default(),
+        }
     }
 
     /// Sets the nodes for which [`Self::is_silent`] holds.
@@ -99,6 +108,39 @@ impl ClusterMembers {
     pub fn version(&self) -> Protocol {
         let protocols = self.list.iter().filter_map(|member| self.protocol_of(member.node.id));
         protocols.min().unwrap_or(Protocol::NEWEST)
+    }
+
+    /// Whether all members know of zones. Until then copies are placed without them, so that all
+    /// nodes agree on the places.
+    pub fn supports_zones(&self) -> bool {
+        self.version() >= Protocol::V5
+    }
+
+    /// Sets the zones of the members, if they [support them](Self::supports_zones).
+    #[must_use]
+    pub fn with_zones(self, zones: Zones) -> Self {
+        if self.supports_zones() { ClusterMembers { zones, ..self } } else { self }
+    }
+
+    /// The zones by which copies are placed.
+    pub fn zones(&self) -> &Zones {
+        &self.zones
+    }
+
+    /// Whether those of `holders` that are members are all in one zone, although a member outside
+    /// it can keep a copy.
+    pub fn needs_other_zone(&self, holders: &[NodeId]) -> bool {
+        let mut holders = holders.iter().filter_map(|id| self.get(*id));
+        let zone_of = |member: &ClusterMember| self.zones.of(&member.node.name);
+        let Some(zone) = holders.next().and_then(zone_of) else { return false };
+        holders.all(|holder| zone_of(holder) == Some(zone))
+            && self.iter().any(|member| self.is_settled(member) && zone_of(member) != Some(zone))
+    }
+
+    /// How many copies on `holders` count for a confirmation: one while they
+    /// [need another zone](Self::needs_other_zone), else all.
+    pub fn counted_copies(&self, holders: &[NodeId]) -> usize {
+        if self.needs_other_zone(holders) { 1 } else { holders.len() }
     }
 
     /// Sets whether this node's store accepts changes.
@@ -178,8 +220,25 @@ impl ClusterMembers {
 
     /// Returns the node that would become the home node of `key` if the current home node, `home`,
     /// were lost. Returns `None` if `home` is the only member.
-    pub fn backup_node(&self, key: &[u8], home: NodeId) -> Option<NodeId> {
+    pub fn next_home_node(&self, key: &[u8], home: NodeId) -> Option<NodeId> {
         self.home_node_among(key, |member| member.node.id != home)
+    }
+
+    /// Chooses the node for the copy of a session or a room that runs on `holder`: the
+    /// [next home node](Self::next_home_node) outside its zone, or else within it.
+    pub fn backup_node(&self, key: &[u8], holder: NodeId) -> Option<NodeId> {
+        if !self.needs_other_zone(&[holder]) {
+            return self.next_home_node(key, holder);
+        }
+        let settled = self.iter().filter(|member| self.is_settled(member));
+        let order = rendezvous_order(key, settled.map(|member| &member.node.name));
+        let backup = self.zones.spread(2, &[&self.get(holder)?.node.name], &order).pop()?;
+        self.named(backup).map(|member| member.node.id)
+    }
+
+    fn is_settled(&self, member: &ClusterMember) -> bool {
+        let is_store_writable = self.is_store_writable || member.node.id != self.me;
+        is_settled(announced_state(member.state, is_store_writable))
     }
 
     fn home_node_among(
@@ -187,10 +246,7 @@ impl ClusterMembers {
         key: &[u8],
         is_candidate: impl Fn(&ClusterMember) -> bool,
     ) -> Option<NodeId> {
-        let is_settled = |member: &&ClusterMember| {
-            let is_store_writable = self.is_store_writable || member.node.id != self.me;
-            is_settled(announced_state(member.state, is_store_writable))
-        };
+        let is_settled = |member: &&ClusterMember| self.is_settled(member);
         let candidates = || self.list.iter().filter(|member| is_candidate(member));
         home_node(key, candidates().filter(is_settled).map(|member| &member.node.name))
             .or_else(|| home_node(key, candidates().map(|member| &member.node.name)))

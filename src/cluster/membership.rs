@@ -160,6 +160,7 @@ impl Membership {
                     Some(GossipHeartbeat { count: report.heartbeat, grew_at: now });
             }
             peer.protocol = report.protocol.min(self.settings.protocol);
+            peer.zone.clone_from(&report.zone);
             peer.record_state(report.state, report.state_since);
         }
     }
@@ -471,9 +472,13 @@ impl Membership {
             arrival: peer.arrival,
         };
         let protocols = visible.clone().map(|peer| (peer.node.id, peer.protocol));
+        let zones = visible.clone().map(|peer| (&peer.node.name, &peer.zone));
+        let zones = zones.chain([(&self.me.name, &self.settings.zone)]);
+        let zones = zones.filter_map(|(name, zone)| Some((name.clone(), zone.clone()?)));
         ClusterMembers::new(me, visible.map(member))
             .with_store_writable(self.is_store_writable)
             .with_protocols(protocols.chain([(self.me.id, self.settings.protocol)]))
+            .with_zones(zones.collect())
     }
 
     pub(super) fn is_visible(&self, id: NodeId) -> bool {

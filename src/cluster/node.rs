@@ -87,6 +87,44 @@ impl fmt::Debug for NodeName {
     }
 }
 
+/// Name of a zone: 1 to 63 characters of `[A-Za-z0-9._-]`, as in a label of Kubernetes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct ZoneName(Arc<str>);
+
+/// A text is not the name of a zone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("a zone has 1 to {NAME_BYTES_MAX} of the characters A-Z, a-z, 0-9, '.', '_' and '-'")]
+pub struct ZoneNameError;
+
+impl FromStr for ZoneName {
+    type Err = ZoneNameError;
+    fn from_str(text: &str) -> Result<Self, ZoneNameError> {
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+        let is_valid = (1..=NAME_BYTES_MAX).contains(&text.len()) && text.bytes().all(is_allowed);
+        is_valid.then(|| Self(text.into())).ok_or(ZoneNameError)
+    }
+}
+
+impl TryFrom<String> for ZoneName {
+    type Error = ZoneNameError;
+    fn try_from(text: String) -> Result<Self, ZoneNameError> {
+        text.parse()
+    }
+}
+
+impl From<ZoneName> for String {
+    fn from(zone: ZoneName) -> Self {
+        zone.to_string()
+    }
+}
+
+impl fmt::Display for ZoneName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
 /// Identifies one run (incarnation) of a node's process. A node gets a new, greater id at every
 /// start. So if two ids belong to the same node, the run with the lower id has ended.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
@@ -168,6 +206,8 @@ pub struct GossipPeer {
     pub heartbeat: u64,
     /// The newest protocol that the node speaks and this release knows.
     pub protocol: Protocol,
+    /// The zone of the node.
+    pub zone: Option<ZoneName>,
 }
 
 /// Id of a connection between this node and another one, assigned by this process. No two

@@ -240,6 +240,7 @@ impl OutboundEnvelopes {
         &mut self,
         now: Moment,
         ack: &EnvelopeAck,
+        is_within_zone: bool,
         processed: &mut Vec<(Bytes, EnvelopeToken)>,
     ) -> Option<Envelope> {
         if ack.received >= self.next || ack.known_until > ack.received {
@@ -249,7 +250,7 @@ impl OutboundEnvelopes {
         let progress = ack.received > self.received;
         if progress {
             let arrived = self.envelopes.range(self.received.saturating_add(1)..=ack.received);
-            arrived.for_each(|(_, envelope)| envelope.token.notify_copied());
+            arrived.for_each(|(_, envelope)| envelope.token.notify_copied(is_within_zone));
             self.received = ack.received;
             self.written = self.written.max(self.received);
             self.progress_at = now;

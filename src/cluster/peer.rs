@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::core_settings::CoreSettings;
 use super::envelope_age::PeerAgeLimit;
 use super::moment::Moment;
-use super::node::{ClusterNode, LinkId, NodeId, NodeState};
+use super::node::{ClusterNode, LinkId, NodeId, NodeState, ZoneName};
 use super::protocol::Protocol;
 
 /// What this node knows of one other node.
@@ -30,6 +30,8 @@ pub(super) struct PeerNode {
     state_stamp: u64,
     /// The newest protocol that the peer and this node both speak, according to a link or gossip.
     pub(super) protocol: Protocol,
+    /// Known from a link or from gossip before the peer becomes a member.
+    pub(super) zone: Option<ZoneName>,
     /// Version of the peer's own ephemeral rows according to its latest heartbeat, or `None` if no
     /// heartbeat has arrived.
     pub(super) announced_version: Option<u64>,
@@ -181,6 +183,7 @@ impl PeerNode {
             state,
             state_stamp: 0,
             protocol: Protocol::NEWEST,
+            zone: None,
             announced_version: None,
             age_limit: PeerAgeLimit::default(),
             visibility: PeerVisibility::New,

@@ -6,7 +6,7 @@
 //! - 1 and 2: builds before release 0.1.0. Their nodes are refused.
 //! - 3: release 0.1.0. Its nodes are refused.
 //! - 4: release 0.2.0.
-//! - 5: release 0.3.0, with the same frames, and further services and commands of envelopes.
+//! - 5: release 0.3.0, with a frame for the zone, and further services and commands of envelopes.
 
 use std::fmt;
 

@@ -179,9 +179,10 @@ impl ReliableDelivery {
         now: Moment,
         from: NodeId,
         ack: &EnvelopeAck,
+        is_within_zone: bool,
         processed: &mut Vec<(Bytes, EnvelopeToken)>,
     ) -> Option<Envelope> {
-        self.outbound.get_mut(&from)?.handle_ack(now, ack, processed)
+        self.outbound.get_mut(&from)?.handle_ack(now, ack, is_within_zone, processed)
     }
 
     /// Processes an envelope that the node `from` has sent. Returns its payload, or `None` if the

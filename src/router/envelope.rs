@@ -235,6 +235,11 @@ impl EnvelopeObserver for StanzaEnvelopeToken {
         Some(&self.token)
     }
 
+    fn on_copied_within_zone(&self) {
+        // the envelope may last until a client has the stanza, which its sender must not wait for
+        self.on_copied();
+    }
+
     fn on_copied(&self) {
         if self.receipt.is_none() {
             self.token.note_replicated();

@@ -1,8 +1,8 @@
 //! Gives each resumable session of this node a backup node, and keeps the copies of other nodes'
 //! sessions.
 //!
-//! The backup node is the account's home node, or the next one if the session is there. A session
-//! keeps its backup node until that is lost.
+//! The backup node is the first other node in the account's rendezvous order, if possible in another
+//! zone. A session keeps it until it is lost, or is in the session's zone while there is another.
 //!
 //! A backup node that falls silent may adopt its copies, which become outdated. It refuses a client
 //! that has received more stanzas than the copy has. So before this node acknowledges anything more
@@ -123,10 +123,15 @@ impl SessionBackups {
         }
     }
 
-    /// Finds other backup nodes for the sessions whose own is lost.
+    /// Finds other backup nodes for the sessions whose own is lost, or in the wrong zone.
     pub fn members_changed(self: &Arc<Self>, members: &ClusterMembers) {
         let links: Vec<_> = self.links.read().values().cloned().collect();
         links.iter().filter(|link| !members.contains(link.to())).for_each(|link| link.fail());
+        for node in links.iter().map(|link| link.to()) {
+            if members.contains(node) && members.needs_other_zone(&[members.me(), node]) {
+                self.begin_anew(node);
+            }
+        }
         spawn(Arc::clone(self).refill());
     }
 
@@ -137,6 +142,11 @@ impl SessionBackups {
         former.iter().for_each(|link| link.fail());
         // no session has the number 0: this only makes the link send its first batch
         self.link_to(node).push(0, CopyChange::End, Bytes::new());
+    }
+
+    /// Whether sessions are getting new copies.
+    pub fn is_filling(&self) -> bool {
+        self.refilling.try_lock().is_err()
     }
 
     /// Whether the backup nodes have all steps so far.

@@ -21,8 +21,8 @@ use crate::pending::ChangeOrigin;
 pub(super) const ACKNOWLEDGE_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// How many disks must have a change before it is confirmed. Fewer suffice if fewer nodes have a
-/// working disk, or if the other nodes do not answer in time.
-const DISKS_MIN: u32 = 2;
+/// working disk, or if the other nodes do not answer in time. They must not all be in one zone.
+const DISKS_MIN: usize = 2;
 
 /// The replication state of one batch of changed rows. This node has sent the whole batch to all
 /// other nodes, in one request per node.
@@ -35,6 +35,8 @@ pub(super) struct ChangeReplication {
     pub(super) is_unwritten: bool,
     /// Nodes that have not acknowledged the rows yet.
     pub(super) unanswered_nodes: BTreeSet<NodeId>,
+    /// Nodes whose disks have the rows.
+    pub(super) holders: Vec<NodeId>,
     pub(super) confirmation: ChangeConfirmation,
     pub(super) later_rows: BTreeMap<Vec<u8>, Vec<u8>>,
     /// The error from writing the rows to the local disk, or `None` if that write has not failed.
@@ -51,6 +53,11 @@ pub(super) fn has_waited(at: ClockReading, since: u64) -> bool {
 }
 
 impl ChangeReplication {
+    pub(super) fn note_stored(&mut self, node: NodeId) {
+        self.holders.push(node);
+        self.confirmation.nodes += 1;
+    }
+
     /// Whether the callers of the changes can get their answers. Two conditions must hold.
     ///
     /// First, the local write must have finished, because the next change to a row reads the row
@@ -73,16 +80,16 @@ impl ChangeReplication {
         if self.is_unwritten && !(has_lost_home_role && self.confirmation.nodes > 0) {
             return false;
         }
+        let disks = self.members.counted_copies(&self.holders);
         // a joining node may have the only other disk
-        let has_second_disk = self.confirmation.nodes >= DISKS_MIN;
+        let has_second_disk = disks >= DISKS_MIN;
         let is_slow = |node: &NodeId| {
             slow_nodes.get(node).is_some_and(|until| at.steady < *until)
                 || has_second_disk && self.is_joining(*node)
         };
         let is_waited_for =
             !has_waited(at, self.since) && !self.unanswered_nodes.iter().all(is_slow);
-        self.unanswered_nodes.is_empty()
-            || self.confirmation.nodes >= self.disks_min() && !is_waited_for
+        self.unanswered_nodes.is_empty() || disks >= self.disks_min() && !is_waited_for
     }
 
     /// Whether `node` was in the state `Joining` when the rows were sent. A node with a failing
@@ -96,9 +103,9 @@ impl ChangeReplication {
     ///
     /// The local disk always counts as usable. A peer's disk counts unless the peer reports the
     /// state `Joining`. A peer with a failing disk reports that state too.
-    fn disks_min(&self) -> u32 {
+    fn disks_min(&self) -> usize {
         let has_working_disk = |member: &&ClusterMember| member.state != NodeState::Joining;
         let others = self.members.others().filter(has_working_disk).count();
-        u32::try_from(others + 1).unwrap_or(u32::MAX).min(DISKS_MIN)
+        (others + 1).min(DISKS_MIN)
     }
 }

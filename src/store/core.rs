@@ -291,7 +291,7 @@ impl DurableCore {
     /// Chooses the node that makes changes to `owner`'s rows. The candidates are, in this order:
     ///
     /// 1. The owner's regular home node.
-    /// 2. The owner's backup node, which would take over if the regular home node were lost.
+    /// 2. The node that would take over if the regular home node were lost.
     /// 3. This node.
     ///
     /// Another node is skipped if its clock is too far from cluster time, because its rows would be
@@ -300,7 +300,7 @@ impl DurableCore {
         let deviations = self.clock.deviations();
         let is_in_sync = |home: &NodeId| deviations.iter().all(|(node, _)| node != home);
         let home = self.members.home_node(owner);
-        let backup = || self.members.backup_node(owner, home).filter(is_in_sync);
+        let backup = || self.members.next_home_node(owner, home).filter(is_in_sync);
         if is_in_sync(&home) { home } else { backup().unwrap_or(self.me) }
     }
 

@@ -121,6 +121,7 @@ impl DurableCore {
             since: at.steady,
             is_unwritten: true,
             unanswered_nodes: others.iter().copied().collect(),
+            holders: Vec::new(),
             confirmation: ChangeConfirmation { nodes: 0, late: 0 },
             later_rows: BTreeMap::new(),
             disk_error: None,
@@ -146,7 +147,7 @@ impl DurableCore {
         let Some(replication) = self.replications.get_mut(&number) else { return };
         replication.is_unwritten = false;
         match result {
-            Ok(()) => replication.confirmation.nodes += 1,
+            Ok(()) => replication.note_stored(self.members.me()),
             Err(error) => {
                 replication.confirmation.late += 1;
                 replication.disk_error = Some(error);
@@ -187,7 +188,7 @@ impl DurableCore {
             Some(MergeAnswer { wall, refused_rows, later_rows }) => {
                 self.clock.record_peer_time(at, node, wall);
                 match refused_rows.is_empty() {
-                    true => replication.confirmation.nodes += 1,
+                    true => replication.note_stored(node),
                     false => replication.confirmation.late += 1,
                 }
                 for (key, stored) in later_rows {

@@ -324,6 +324,7 @@ fn reference_configuration_has_every_key_with_its_default() {
     // keys without a default have an example
     expected.server.domains = vec!["example.org".into()];
     expected.cluster.name = Some("a".parse().expect("a name"));
+    expected.cluster.zone = Some("rack-1".parse().expect("a zone"));
     expected.cluster.advertise = Some("192.0.2.1:4369".parse().expect("an address"));
     expected.cluster.seeds = vec!["node1.example:4369".into(), "node2.example:4369".into()];
     let public = "node1.example.org:5222".to_owned();

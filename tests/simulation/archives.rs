@@ -23,7 +23,7 @@ use rand::{Rng, SeedableRng};
 
 use jabiru_store::engine::StoreError;
 use jabiru_store::log::events::{ReadAction, ReplicationAction, ReplicationEvent};
-use jabiru_store::log::keepers::keepers;
+use jabiru_store::log::keepers::KeeperNodes;
 use jabiru_store::log::record::{LogRecord, OwnedRecord, RecordId};
 use jabiru_store::log::record_store::{OwnerPage, RangeDigest, RecordStore, StorePosition};
 use jabiru_store::log::replication::ReplicationCore;
@@ -752,12 +752,13 @@ impl ArchiveRun {
         let live: Vec<(NodeName, &Machine)> =
             live.map(|(at, machine)| (name_of(at), machine)).collect();
         let names: Vec<NodeName> = live.iter().map(|(name, _)| name.clone()).collect();
+        let nodes = KeeperNodes { names, ..KeeperNodes::default() };
         for owner in (0..OWNERS).map(|number| format!("u{number}@im")) {
             let of_owner = self.confirmed.iter().filter(|((name, _), _)| **name == *owner);
             let confirmed: Vec<(&RecordId, &Option<Bytes>)> =
                 of_owner.map(|((_, id), value)| (id, value)).collect();
             let mut first_archive: Option<Vec<LogRecord>> = None;
-            for name in keepers(&owner, &names) {
+            for name in nodes.keepers(&owner) {
                 let (_, machine) = live.iter().find(|(live, _)| live == name).expect("it is live");
                 let all = RecordId::MIN..=RecordId::MAX;
                 let archive = in_range(&machine.log.0.borrow().archives, &owner, all);

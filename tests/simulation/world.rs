@@ -536,6 +536,7 @@ impl World {
             state: known.state.0,
             state_since: known.state.1,
             heartbeat: known.count,
+            zone: None,
             protocol: Protocol::NEWEST,
         });
         let peers = peers.collect();

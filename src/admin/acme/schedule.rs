@@ -171,7 +171,7 @@ impl Acme {
         let home = members.home_node(OWNER.as_bytes());
         let is_late = due.is_some_and(|due| due > HOME_NODE_TIME_MAX);
         home == members.me()
-            || is_late && members.backup_node(OWNER.as_bytes(), home) == Some(members.me())
+            || is_late && members.next_home_node(OWNER.as_bytes(), home) == Some(members.me())
     }
 
     /// Whether a certificate comes from the configured authority, and this node can decrypt its

@@ -55,6 +55,18 @@ impl<R: Replicated> Replicas<R> {
         Err(NoAnswer)
     }
 
+    /// The node of which this one has a copy, if `asker` is in its zone and may be taking over from
+    /// it. This node must notice that loss before it answers, or the copy would lack its fork.
+    pub(super) fn doubted_home(&self, key: &str, asker: NodeId) -> Option<NodeId> {
+        let home = match self.by_key.get(key).as_deref()? {
+            Replica::Backup(copy) if !copy.is_unconfirmed => copy.home_node,
+            _ => return None,
+        };
+        let members = self.network.members();
+        let name = |id| members.get(id).map(|member| &member.node.name);
+        (home != asker && members.zones().are_together(name(home)?, name(asker)?)).then_some(home)
+    }
+
     /// Returns this node's encoded replica for the node `to`, which is about to become the home
     /// node. If this node runs the state, it first finishes the jobs that are in its queue. Returns
     /// `None` if that queue is full.

@@ -135,8 +135,8 @@ pub trait Replicated: Sized + Send + Sync + 'static {
         members.home_node(key.as_bytes())
     }
 
-    /// The node that keeps the copy of this node's state of `key`. It should become the home node
-    /// when this node is lost.
+    /// The node that keeps the copy of this node's state of `key`. When this node is lost, it becomes
+    /// the home node, or passes its copy to a home node in this node's zone.
     fn backup_node(&self, members: &ClusterMembers, key: &str) -> Option<NodeId> {
         members.backup_node(key.as_bytes(), members.me())
     }

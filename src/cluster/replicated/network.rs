@@ -67,8 +67,13 @@ impl ClusterNetwork {
 
     /// Registers the service for the replicas of `feature`.
     pub fn serve(&self, feature: &Arc<impl Replicated>) {
-        self.cluster.serve(self.replica, feature, |feature, key, reply| {
+        let cluster = Arc::downgrade(&self.cluster);
+        self.cluster.serve(self.replica, feature, move |feature, key, reply| {
+            let Some(cluster) = cluster.upgrade() else { return };
             spawn(async move {
+                if let Some(home) = feature.replicas().doubted_home(&key, reply.from()) {
+                    cluster.barrier_with(home).await;
+                }
                 if let Some(replica) = feature.replicas().hand_over(&key, reply.from()).await {
                     reply.send(&replica);
                 }

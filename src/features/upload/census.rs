@@ -1,8 +1,8 @@
 //! Counts the copies of uploaded files: merges the lists of the files that the nodes have, and
 //! decides which nodes must make further copies.
 //!
-//! A file should be on three nodes. Missing copies are made by the first nodes that lack it, in the
-//! rendezvous order of its name. All nodes count for themselves and reach the same decision.
+//! A file should be on three nodes in different zones. Missing copies are made by the first such
+//! nodes in the rendezvous order of its name. All nodes count for themselves and reach the same decision.
 //! After a change of members, only those spans of time are listed whose digests ask for it (`spans`).
 
 use std::cmp::Reverse;
@@ -15,6 +15,7 @@ use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::{NodeId, NodeName, NodeState};
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{CallError, Codec, Service};
+use jabiru_cluster::zones::Zones;
 use jabiru_host::thread::spawn_blocking;
 use jabiru_store::engine::StoreError;
 use jabiru_store::log::keepers::COPIES;
@@ -76,6 +77,7 @@ struct CountedNode {
 #[derive(Debug, Default)]
 pub(super) struct Census {
     nodes: Vec<CountedNode>,
+    zones: Zones,
     /// Files whose slots were granted before this second are left out.
     since: u64,
     /// Whether all members have `[upload.s3]`.
@@ -160,7 +162,7 @@ impl Census {
     /// Digests are computed from what was counted, because the nodes' files change meanwhile.
     fn note_holders(&mut self, counted: &CountedFile) {
         let span = counted.file.span();
-        if self.copies(counted) < COPIES {
+        if !self.has_all_copies(counted) {
             self.holders.insert(span, None);
         }
         if let Some(holders) = self.holders.entry(span).or_insert(Some(SpanHolders::new())) {
@@ -178,13 +180,26 @@ impl Census {
 
     /// The number of copies on nodes that stay in the cluster.
     pub(super) fn copies(&self, counted: &CountedFile) -> usize {
-        self.nodes.iter().filter(|node| node.is_keeper && node.holds(counted)).count()
+        self.holding(counted).len()
+    }
+
+    /// The nodes that stay in the cluster and have the file.
+    fn holding(&self, counted: &CountedFile) -> Vec<&NodeName> {
+        let holding = self.nodes.iter().filter(|node| node.is_keeper && node.holds(counted));
+        holding.map(|node| &node.name).collect()
+    }
+
+    fn has_all_copies(&self, counted: &CountedFile) -> bool {
+        let holders = self.holding(counted);
+        let keepers = self.nodes.iter().filter(|node| node.is_keeper).map(|node| &node.name);
+        holders.len() >= COPIES
+            && self.zones.spread(COPIES, &holders, &Vec::from_iter(keepers)).is_empty()
     }
 
     /// The nodes that must make the missing copies of a file.
     pub(super) fn takers(&self, counted: &CountedFile) -> Vec<Taker> {
-        let (mut copies, mut takers) = (self.copies(counted), Vec::new());
-        if copies >= COPIES {
+        let mut takers = Vec::new();
+        if self.has_all_copies(counted) {
             return takers;
         }
         let has_room = |node: &CountedNode| node.id.is_none() || node.room.bytes >= counted.bytes;
@@ -194,17 +209,22 @@ impl Census {
         order.sort_by_cached_key(|node| {
             Reverse((has_room(node), rendezvous_hash(name.as_bytes(), &node.name)))
         });
-        order.retain(|node| {
-            let can_take = has_room(node) || node.room.has_older_than(counted.file);
-            let taker = node.id.filter(|_| copies < DISKS_MIN && can_take);
-            copies += usize::from(taker.is_some());
-            takers.extend(taker.map(|node| Taker { node, may_displace: true }));
-            taker.is_none()
-        });
-        // a node that is away takes its place in the order, so a restart moves no files
-        let further = order.into_iter().filter(|node| has_room(node)).take(COPIES - copies);
-        let further = further.filter_map(|node| node.id);
-        takers.extend(further.map(|node| Taker { node, may_displace: false }));
+        let mut holders = self.holding(counted);
+        for (copies, may_displace) in [(DISKS_MIN, true), (COPIES, false)] {
+            let able = order.iter().filter(|node| {
+                if may_displace {
+                    node.id.is_some() && (has_room(node) || node.room.has_older_than(counted.file))
+                } else {
+                    // a node that is away takes its place in the order, so a restart moves no files
+                    has_room(node)
+                }
+            });
+            let able = Vec::from_iter(able.map(|node| &node.name));
+            let chosen = self.zones.spread(copies, &holders, &able);
+            let nodes = order.iter().filter(|node| chosen.contains(&&node.name));
+            takers.extend(nodes.filter_map(|node| Some(Taker { node: node.id?, may_displace })));
+            holders.extend(chosen);
+        }
         takers
     }
 }
@@ -243,7 +263,8 @@ impl Uploads {
         away: Vec<NodeName>,
     ) -> Result<Census, StoreError> {
         let nodes = away.into_iter().map(|name| CountedNode::new(name, None, true)).collect();
-        let mut census = Census { nodes, since, have_all_bucket: true, ..Census::default() };
+        let zones = self.repair.zones();
+        let mut census = Census { nodes, since, zones, have_all_bucket: true, ..Census::default() };
         let first = FileId::before_granted(FilePurpose::Message, since);
         for member in members.iter() {
             let (id, name) = (member.node.id, &member.node.name);
@@ -266,7 +287,8 @@ impl Uploads {
         mut complete: BTreeMap<u64, SpanHolders>,
     ) -> Result<Census, StoreError> {
         let nodes = away.iter().map(|name| CountedNode::new(name.clone(), None, true)).collect();
-        let mut census = Census { nodes, have_all_bucket: true, ..Census::default() };
+        let zones = self.repair.zones();
+        let mut census = Census { nodes, zones, have_all_bucket: true, ..Census::default() };
         let mut all = Vec::new();
         let mut spans = BTreeSet::<u64>::new();
         for member in members.iter() {

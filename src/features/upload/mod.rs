@@ -299,12 +299,12 @@ impl Uploads {
         }
         let (record, unconfirmed) = (partial.record(), self.files.unconfirmed(file));
         self.files.finish(partial).await?;
-        let holder = self.store_remote_copy(file, record.bytes).await;
-        if holder.is_err() {
+        let holders = self.store_remote_copy(file, record.bytes).await;
+        if holders.is_err() {
             self.files.remove(file).await;
         }
         drop(unconfirmed);
-        self.announce(file, record.bytes, holder?);
+        self.announce(file, record.bytes, &holders?);
         self.add_record(file, record).await.map_err(PutError::Disk)
     }
 

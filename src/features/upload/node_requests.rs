@@ -129,22 +129,26 @@ impl Uploads {
     }
 
     /// Tries to store a copy of a file on one other node, asking the nodes in turn, and returns
-    /// that node. If none answers, the call still succeeds, so that uploads work on an isolated node.
+    /// all nodes that have it. If none answers, the call still succeeds, so that uploads work on an
+    /// isolated node.
     ///
     /// Fails with `PutError::Used` if an asked node already has a file for the slot. This detects a
     /// client that uses one slot to upload to two nodes. All nodes ask in the same order, so one of
-    /// the two reaches a node that already has the other upload.
+    /// the two reaches a node that already has the other upload. That node is therefore asked whatever
+    /// its zone; if it is in the zone of this node, another zone gets a copy too.
     pub(super) async fn store_remote_copy(
         &self,
         file: FileId,
         size: u64,
-    ) -> Result<Option<NodeId>, PutError> {
+    ) -> Result<Vec<NodeId>, PutError> {
         let others = self.copy_nodes(file);
         let is_alone = others.is_empty();
         let mut has_failed = false;
         for node in others.into_iter().take(COPY_NODES_ASKED_MAX) {
             match self.ask_for_copy(node, file, size).await {
-                Some(FileCopyResult::Stored) => return Ok(Some(node)),
+                Some(FileCopyResult::Stored) => {
+                    return Ok(self.copy_to_other_zone(node, file, size).await);
+                }
                 Some(FileCopyResult::AlreadyStored) => return Err(PutError::Used),
                 Some(FileCopyResult::Failed) => has_failed = true,
                 None => debug!(%node, "a node did not answer whether it stores a copy of a file"),
@@ -158,7 +162,27 @@ impl Uploads {
                 "no other node could be reached to store a copy of an uploaded file: only this node has it for now"
             );
         }
-        Ok(None)
+        Ok(vec![self.cluster.me().id])
+    }
+
+    /// Stores a further copy if this node and `second` need another zone. Returns all holders.
+    async fn copy_to_other_zone(&self, second: NodeId, file: FileId, size: u64) -> Vec<NodeId> {
+        let members = self.cluster.members();
+        let mut holders = vec![members.me(), second];
+        if members.needs_other_zone(&holders) {
+            let mut outside = self.copy_nodes(file);
+            outside.retain(|node| !members.needs_other_zone(&[members.me(), *node]));
+            for node in outside.into_iter().take(COPY_NODES_ASKED_MAX) {
+                // a repair may have been faster
+                if let Some(FileCopyResult::Stored | FileCopyResult::AlreadyStored) =
+                    self.ask_for_copy(node, file, size).await
+                {
+                    holders.push(node);
+                    break;
+                }
+            }
+        }
+        holders
     }
 
     async fn ask_for_copy(&self, node: NodeId, file: FileId, size: u64) -> Option<FileCopyResult> {

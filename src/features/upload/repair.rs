@@ -18,9 +18,11 @@ use jabiru_cluster::members::{ClusterMember, ClusterMembers};
 use jabiru_cluster::node::{NodeId, NodeName, NodeState};
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
+use jabiru_cluster::zones::Zones;
 use jabiru_store::copies::{CopyState, Lack, RepairMeter, StoredCopies, absent_nodes, is_removed};
 use jabiru_store::engine::StoreError;
-use jabiru_store::log::keepers::{COPIES, Placement};
+use jabiru_store::log::keepers::{COPIES, KeeperNodes, Placement};
+use jabiru_store::log::replication::DISKS_MIN;
 use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::backoff::Backoff;
 use jabiru_util::compact::{CompactCollect, CompactSort};
@@ -106,6 +108,19 @@ struct RepairState {
     is_review_due: bool,
     /// The spans in which each file had all its copies at the last count of old files.
     complete_spans: BTreeMap<u64, SpanHolders>,
+    /// The nodes at the last round.
+    counted_among: KeeperNodes,
+}
+
+impl RepairState {
+    /// With zones, other nodes may call for further copies of files that had all of theirs.
+    fn forget_outdated_spans(&mut self) {
+        let nodes = self.placement.nodes();
+        if !nodes.zones.is_empty() && nodes != self.counted_among {
+            self.complete_spans.clear();
+        }
+        self.counted_among = nodes;
+    }
 }
 
 /// A copy that this node must make.
@@ -133,6 +148,11 @@ impl FileRepair {
             meter: RepairMeter::default(),
             permits: Semaphore::new(FETCHES_MAX),
         }
+    }
+
+    /// The zones of the members, and of the nodes that are away, at the last round.
+    pub(super) fn zones(&self) -> Zones {
+        self.state.lock().counted_among.zones.clone()
     }
 
     /// Asks for a round. This node counts as lacking copies until that has ended.
@@ -182,6 +202,7 @@ impl Uploads {
             }
             let is_review = self.check_folder().await;
             let (present, start) = self.round_start();
+            self.repair.state.lock().forget_outdated_spans();
             // failures with other members say nothing about this round
             if last_key.replace(start.0.clone()).is_some_and(|last| last != start.0) {
                 pauses = RETRY_PAUSES;
@@ -413,17 +434,22 @@ impl Uploads {
         self.fetch_intact(holders, (*file, *bytes), &mut on_bytes).await
     }
 
-    /// Sees to the further copies of a new file. `holder` is the other node that has it, if any.
-    pub(super) fn announce(&self, file: FileId, bytes: u64, holder: Option<NodeId>) {
-        let Some(holder) = holder else {
-            if self.cluster.members().count() > 1 {
+    /// Sees to the further copies of a new file. `holders` have it, this node among them.
+    pub(super) fn announce(&self, file: FileId, bytes: u64, holders: &[NodeId]) {
+        let members = self.cluster.members();
+        if members.counted_copies(holders) < DISKS_MIN {
+            if members.count() > 1 {
                 self.repair.state.lock().has_single_copy = true;
                 self.repair.request_round();
             }
             return;
-        };
-        if let Some(third) = self.copy_nodes(file).into_iter().find(|node| *node != holder) {
-            let call = self.cluster.call(KEEP, third, &Some((file, bytes)));
+        }
+        let name = |node: &NodeId| members.get(*node).map(|member| &member.node.name);
+        let holders = Vec::from_iter(holders.iter().filter_map(name));
+        let order = Vec::from_iter(self.copy_nodes(file).iter().filter_map(name));
+        let further = members.zones().spread(COPIES, &holders, &order);
+        for third in further.into_iter().filter_map(|name| members.named(name)) {
+            let call = self.cluster.call(KEEP, third.node.id, &Some((file, bytes)));
             let state = Arc::clone(&self.repair.state);
             spawn(async move {
                 // if the request is lost, the next round makes the copy of a new file anyway

@@ -54,7 +54,8 @@ impl Database {
         let (nodes, members) = (self.session_nodes(owner), self.cluster.members());
         let (me, home) = (members.me(), members.home_node(owner));
         nodes.contains(&me)
-            || !nodes.is_empty() && (home == me || members.backup_node(owner, home) == Some(me))
+            || !nodes.is_empty() && (home == me || members.next_home_node(owner, home) == Some(me))
+            || nodes.iter().any(|node| members.backup_node(owner, *node) == Some(me))
     }
 
     /// Loads the account of a new session, if this node keeps it.

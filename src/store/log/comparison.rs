@@ -15,7 +15,7 @@ use jabiru_cluster::node::{NodeId, NodeName, NodeState};
 use crate::comparison_schedule::RETRY_PAUSE_MILLIS;
 use crate::log::comparison_state::{LogComparison, Marks};
 use crate::log::events::{ReadAction, ReplicationAction};
-use crate::log::keepers::{COPIES, keepers};
+use crate::log::keepers::{COPIES, KeeperNodes};
 use crate::log::record_store::StorePosition;
 use crate::log::replication::{ReplicationCore, is_settled};
 use crate::log::requests::{ListRequest, ListedOwners, LogRequest, MemberView, WantedRecords};
@@ -55,11 +55,11 @@ impl ReplicationCore {
     /// records, so the caller asks each of them to start its own comparison with this node.
     pub(super) fn update_comparisons(&mut self, now: u64) -> Vec<NodeId> {
         let (view, members, state) = (Some(self.view()), &self.members, &mut self.comparison);
-        let names = state.names();
+        let nodes = state.nodes();
         state.placement.update(members, now);
         let arrived = state.schedule.update_members(members, now);
         state.verified.retain(|node| members.contains(*node) && !arrived.contains(node));
-        let has_changed = !arrived.is_empty() || names != state.names();
+        let has_changed = !arrived.is_empty() || nodes != state.nodes();
         if std::mem::replace(&mut state.view, view) != view || has_changed {
             // This node may have become the home node of more owners, and their former home node
             // may have sent its last records to only some of the nodes.
@@ -72,7 +72,7 @@ impl ReplicationCore {
     /// Called when this node has lost records.
     pub(super) fn forget_marks(&mut self, now: u64, out: &mut Vec<ReplicationAction>) {
         let state = &mut self.comparison;
-        // the names stay: without them, this node would copy all records after a restart
+        // the nodes stay: without them, this node would copy all records after a restart
         state.marks.positions.clear();
         state.verified.clear();
         state.has_hole = true;
@@ -112,10 +112,10 @@ impl ReplicationCore {
         }
         let Some(node) = state.schedule.start_next(now) else { return };
         let Some(member) = self.members.get(node) else { return state.schedule.fail(now) };
-        let (name, names) = (member.node.name.clone(), state.names());
+        let (name, nodes) = (member.node.name.clone(), state.nodes());
         let (start, next, delayed, fetching_since) = (None, None, None, None);
         state.running =
-            Some(LogComparison { node, name, names, start, next, delayed, fetching_since });
+            Some(LogComparison { node, name, nodes, start, next, delayed, fetching_since });
         self.list_owners(out);
     }
 
@@ -128,25 +128,26 @@ impl ReplicationCore {
     }
 
     fn list_owners(&mut self, out: &mut Vec<ReplicationAction>) {
-        let Some(LogComparison { node, name, names, next, .. }) = &self.comparison.running else {
+        let Some(LogComparison { node, name, nodes, next, .. }) = &self.comparison.running else {
             return;
         };
         let after = next.clone().unwrap_or_default();
-        let (node, request) = (*node, ListRequest { after, ..self.list_request(name, names) });
+        let (node, request) = (*node, ListRequest { after, ..self.list_request(name, nodes) });
         self.request_owners(node, LogRequest::List(request), out);
     }
 
     /// The request for the first page of what this node may lack of the node `name`.
-    fn list_request(&self, name: &NodeName, names: &[NodeName]) -> ListRequest {
+    fn list_request(&self, name: &NodeName, nodes: &KeeperNodes) -> ListRequest {
         let marks = &self.comparison.marks;
-        let since = marks.positions.get(name).filter(|_| marks.names == names).copied();
-        ListRequest { keeper: self.name.clone(), names: names.to_vec(), since, after: "".into() }
+        let since = marks.positions.get(name).filter(|_| marks.nodes == *nodes).copied();
+        let KeeperNodes { names, zones } = nodes.clone();
+        ListRequest { keeper: self.name.clone(), names, since, after: "".into(), zones }
     }
 
     /// The requests with which comparisons with all other members would begin.
     pub fn list_requests(&self) -> Vec<(NodeId, ListRequest)> {
-        let (others, names) = (self.members.others(), self.comparison.names());
-        others.map(|other| (other.node.id, self.list_request(&other.node.name, &names))).collect()
+        let (others, nodes) = (self.members.others(), self.comparison.nodes());
+        others.map(|other| (other.node.id, self.list_request(&other.node.name, &nodes))).collect()
     }
 
     fn is_leaving(&self) -> bool {
@@ -156,7 +157,7 @@ impl ReplicationCore {
     /// Whether this node may lack records that it should keep, and that another member has.
     pub fn is_behind(&self) -> bool {
         let state = &self.comparison;
-        let has_same_names = state.marks.names == state.names();
+        let has_same_names = state.marks.nodes == state.nodes();
         let is_verified =
             |other: &ClusterMember| has_same_names && state.verified.contains(&other.node.id);
         let since = state.running.as_ref().and_then(|running| running.fetching_since);
@@ -184,8 +185,7 @@ impl ReplicationCore {
     }
 
     fn is_keeper(&self, name: &NodeName, owner: &str) -> bool {
-        let names = self.comparison.names();
-        names.is_empty() || keepers(owner, &names).any(|keeper| keeper == name)
+        self.comparison.nodes().is_keeper(name, owner)
     }
 
     /// The lost nodes whose archives the others have not taken over yet.
@@ -232,7 +232,7 @@ impl ReplicationCore {
         if !missing.is_empty() {
             running.fetching_since.get_or_insert(now);
             // this node has a new disk, or keeps further archives
-            let is_first = state.marks.names != running.names || state.marks.positions.is_empty();
+            let is_first = state.marks.nodes != running.nodes || state.marks.positions.is_empty();
             if is_first && !state.has_hole {
                 state.has_hole = true;
                 out.push(ReplicationAction::SaveMarks(state.saved()));
@@ -260,7 +260,7 @@ impl ReplicationCore {
 
     fn end_comparison(&mut self, now: u64, is_complete: bool, out: &mut Vec<ReplicationAction>) {
         let state = &mut self.comparison;
-        let Some(LogComparison { node, name, names, start, .. }) = state.running.take() else {
+        let Some(LogComparison { node, name, nodes, start, .. }) = state.running.take() else {
             return;
         };
         let Some((position, view)) = start.filter(|_| is_complete) else {
@@ -275,14 +275,14 @@ impl ReplicationCore {
                 true => state.same_view.insert(node),
                 false => state.same_view.remove(&node),
             };
-            if state.marks.names != names {
-                state.marks = Marks { names, positions: BTreeMap::new() };
+            if state.marks.nodes != nodes {
+                state.marks = Marks { nodes, positions: BTreeMap::new() };
                 state.verified.clear();
             }
             state.verified.insert(node);
             // with two nodes away, this one may be the only keeper of an archive that is present
             let has_all_sources =
-                state.marks.names.is_empty() || state.placement.lost().len() < COPIES - 1;
+                state.marks.nodes.names.is_empty() || state.placement.lost().len() < COPIES - 1;
             let is_filled = state.has_hole
                 && has_all_sources
                 && self.members.others().all(|other| state.verified.contains(&other.node.id));

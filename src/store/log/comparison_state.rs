@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use jabiru_cluster::node::{NodeId, NodeName};
-use serde::{Deserialize, Serialize};
+use jabiru_cluster::zones::Zones;
 
 use crate::comparison_schedule::ComparisonSchedule;
-use crate::log::keepers::{COPIES, Placement};
+use crate::log::keepers::{COPIES, KeeperNodes, Placement};
 use crate::log::record_store::StorePosition;
 use crate::log::requests::{ListedOwner, MemberView};
 use crate::requests::{decode_with_addition, encode};
@@ -17,7 +17,7 @@ use crate::requests::{decode_with_addition, encode};
 pub(super) struct ComparisonState {
     pub(super) marks: Marks,
     /// The nodes across which archives are distributed. After a restart, they come from
-    /// `Marks::names`.
+    /// `Marks::nodes`.
     pub(super) placement: Placement,
     /// The nodes with which a comparison has succeeded since this node last had a reason to think
     /// that it lacks their records. A stall or a new home node is no such reason.
@@ -44,24 +44,25 @@ pub(super) struct ComparisonState {
 }
 
 /// The marks that this node saves on its disk. They say how far this node has compared its archives
-/// with each other node. New fields are only added at the end, because the stored form has no field
-/// names.
-#[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// with each other node.
+#[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(super) struct Marks {
     /// The nodes across which archives were distributed when `positions` was recorded. See
-    /// [`ComparisonState::names`].
-    pub(super) names: Vec<NodeName>,
+    /// [`ComparisonState::nodes`].
+    pub(super) nodes: KeeperNodes,
     /// For each other node, the position in that node's log up to which this node has all the
     /// records that it needs.
-    pub(super) positions: BTreeMap<NodeName, StorePosition>,
+    pub(super) positions: Positions,
 }
+
+type Positions = BTreeMap<NodeName, StorePosition>;
 
 /// A comparison with one other node.
 #[derive(Debug)]
 pub(super) struct LogComparison {
     pub(super) node: NodeId,
     pub(super) name: NodeName,
-    pub(super) names: Vec<NodeName>,
+    pub(super) nodes: KeeperNodes,
     /// Where the other node's log ended when the comparison began, and that node's view. It is
     /// `None` until the other node has answered.
     pub(super) start: Option<(StorePosition, Option<MemberView>)>,
@@ -77,17 +78,27 @@ pub(super) struct LogComparison {
 
 impl ComparisonState {
     pub(super) fn new(marks: Option<&[u8]>) -> Self {
-        let (marks, has_hole): (Marks, Option<bool>) =
-            marks.and_then(decode_with_addition).unwrap_or_default();
+        let first = marks.and_then(|marks| postcard::take_from_bytes(marks).ok());
+        let ((names, positions), rest): ((Vec<NodeName>, Positions), &[u8]) =
+            first.unwrap_or_default();
+        let (has_hole, with_zones): (bool, Option<(Zones, Positions)>) =
+            decode_with_addition(rest).unwrap_or_default();
+        let (zones, positions) = with_zones.unwrap_or((Zones::default(), positions));
+        let marks = Marks { nodes: KeeperNodes { names, zones }, positions };
         // Without the stored names, a starting node would mistake the first members that it sees
         // for the whole cluster, and would copy archives that other nodes keep.
-        let placement = Placement::new(marks.names.iter().cloned());
-        Self { marks, placement, has_hole: has_hole == Some(true), ..Self::default() }
+        let placement = Placement::new(marks.nodes.clone());
+        Self { marks, placement, has_hole, ..Self::default() }
     }
 
     /// What [`Self::new`] gets after a restart.
     pub(super) fn saved(&self) -> Bytes {
-        encode(&(&self.marks, self.has_hole))
+        let Marks { nodes: KeeperNodes { names, zones }, positions } = &self.marks;
+        if zones.is_empty() {
+            return encode(&(names, positions, self.has_hole));
+        }
+        // a version without zones keeps other archives, so it must not find the positions
+        encode(&(names, Positions::new(), self.has_hole, zones, positions))
     }
 
     /// Compares with all nodes, because other nodes may have been the home nodes of this node's
@@ -98,17 +109,15 @@ impl ComparisonState {
         self.schedule.catch_up_with_all(now);
     }
 
-    /// Returns the names of the nodes across which archives are distributed, or an empty list if
+    /// Returns the nodes across which archives are distributed, or an empty list if
     /// there are at most three nodes.
     ///
     /// With at most three nodes, every node stores all archives, so the marks can stay valid when
     /// nodes come and go. But any change of this list invalidates the marks. The list is therefore
     /// always empty in such a small cluster.
-    pub(super) fn names(&self) -> Vec<NodeName> {
-        match self.placement.names().len() {
-            ..=COPIES => Vec::new(),
-            _ => self.placement.names().cloned().collect(),
-        }
+    pub(super) fn nodes(&self) -> KeeperNodes {
+        let nodes = self.placement.nodes();
+        if nodes.names.len() > COPIES { nodes } else { KeeperNodes::default() }
     }
 }
 
@@ -117,20 +126,24 @@ mod tests {
     use jabiru_util::wire_format::WireFormatTest;
 
     use super::*;
-    use crate::requests::decode;
 
     #[test]
     fn archive_log_marks_keep_their_format() {
         let names: Vec<NodeName> = ["n1", "n2"].map(|name| name.parse().expect("a name")).into();
         let position = StorePosition { epoch: 300, journal: 7, bytes: 1_000 };
-        let marks = Marks { positions: [(names[0].clone(), position)].into(), names };
+        let zones = Zones::from_iter([(names[0].clone(), "a".parse().expect("a zone"))]);
+        let positions = [(names[0].clone(), position)].into();
+        let marks = Marks { positions, nodes: KeeperNodes::new(names, &Zones::default()) };
         let mut wire_format = WireFormatTest::load("archive", "state of comparisons");
-        let encode = |marks: &Marks| encode(marks).to_vec();
-        wire_format.check_codec("marks", &marks, encode, |bytes| decode(bytes));
-        let state = ComparisonState { marks, has_hole: true, ..ComparisonState::default() };
+        let encode = |marks: &Marks| encode(&(&marks.nodes.names, &marks.positions)).to_vec();
+        let decode = |bytes: &[u8]| Some(ComparisonState::new(Some(bytes)).marks);
+        wire_format.check_codec("marks", &marks, encode, decode);
+        let mut state = ComparisonState { marks, has_hole: true, ..ComparisonState::default() };
         wire_format.check_encoding("marks with a hole", &state.saved());
-        wire_format.finish();
         assert!(ComparisonState::new(Some(&state.saved())).has_hole);
-        assert_eq!(ComparisonState::new(Some(&encode(&state.marks))).marks, state.marks);
+        state.marks.nodes.zones = zones;
+        wire_format.check_encoding("marks with zones", &state.saved());
+        assert_eq!(decode(&state.saved()), Some(state.marks));
+        wire_format.finish();
     }
 }

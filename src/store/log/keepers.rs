@@ -1,12 +1,13 @@
-//! Decides which nodes store the archive of an owner. These are the
-//! three nodes with the highest rendezvous hashes for the owner. The highest is the owner's home
-//! node, which makes all changes to the archive. If it is lost, the second highest takes over.
+//! Decides which nodes store the archive of an owner: the first three in its rendezvous order that
+//! are in different zones. The first is the owner's home node. The second in that order takes over
+//! if the home node is lost, so it keeps the archive in any case, if need be as a fourth node.
 
 use std::collections::BTreeMap;
 
-use jabiru_cluster::home_node::rendezvous_hash;
+use jabiru_cluster::home_node::rendezvous_order;
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::{NodeName, NodeState};
+use jabiru_cluster::zones::Zones;
 use jabiru_util::compact::CompactCollect;
 
 /// The number of nodes that keep an archive, or an uploaded file.
@@ -23,12 +24,13 @@ const ABSENCE_MILLIS: u64 = 900_000;
 pub struct Placement {
     /// Each node with the time at which it was lost, if it is.
     names: BTreeMap<NodeName, Option<u64>>,
+    zones: Zones,
 }
 
 impl Placement {
     /// Begins with these nodes. None of them counts as lost until [`Self::update`].
-    pub fn new(names: impl IntoIterator<Item = NodeName>) -> Self {
-        Self { names: names.into_iter().map(|name| (name, None)).collect_map() }
+    pub fn new(KeeperNodes { names, zones }: KeeperNodes) -> Self {
+        Self { names: names.into_iter().map(|name| (name, None)).collect_map(), zones }
     }
 
     /// Adapts to the present members.
@@ -45,6 +47,12 @@ impl Placement {
                 _ => drop(self.names.insert(member.node.name.clone(), None)),
             }
         }
+        let zone = |(name, lost_at): (&NodeName, &Option<u64>)| {
+            let is_remembered = lost_at.is_some() && members.supports_zones();
+            let zones = if is_remembered { &self.zones } else { members.zones() };
+            Some((name.clone(), zones.of(name)?.clone()))
+        };
+        self.zones = self.names.iter().filter_map(zone).collect();
     }
 
     /// Forgets the lost nodes that have been away too long, and those that `is_removed` selects.
@@ -58,8 +66,8 @@ impl Placement {
     }
 
     /// All nodes, sorted by name.
-    pub fn names(&self) -> impl ExactSizeIterator<Item = &NodeName> {
-        self.names.keys()
+    pub fn nodes(&self) -> KeeperNodes {
+        KeeperNodes::new(self.names.keys().cloned().collect(), &self.zones)
     }
 
     /// The lost nodes that may still return.
@@ -69,29 +77,48 @@ impl Placement {
     }
 }
 
-/// Chooses from `names` the nodes that keep the archive of `owner`. Returns them in the order of
-/// `names`, not in the order of their hashes.
-pub fn keepers<'a>(
-    owner: &str,
-    names: impl IntoIterator<Item = &'a NodeName> + Clone,
-) -> impl Iterator<Item = &'a NodeName> {
-    let mut highest = [(0, None); COPIES];
-    // up to this number, all nodes keep everything
-    if names.clone().into_iter().nth(COPIES).is_some() {
-        for name in names.clone() {
-            let mut candidate = (rendezvous_hash(owner.as_bytes(), name), Some(name));
-            for place in &mut highest {
-                if candidate > *place {
-                    std::mem::swap(place, &mut candidate);
-                }
-            }
-        }
+/// The nodes among which the keepers of archives are chosen.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct KeeperNodes {
+    /// The names of the nodes. An empty list means that every node keeps all archives.
+    pub names: Vec<NodeName>,
+    /// The zones of these nodes, and of no others.
+    pub zones: Zones,
+}
+
+impl KeeperNodes {
+    /// Takes the zones of `names` from `zones`.
+    pub fn new(names: Vec<NodeName>, zones: &Zones) -> Self {
+        let zones = names.iter().filter_map(|name| Some((name.clone(), zones.of(name)?.clone())));
+        Self { zones: zones.collect(), names }
     }
-    let has_all = highest.iter().all(|(_, name)| name.is_none());
-    let is_keeper = move |name: &&NodeName| {
-        has_all || highest.iter().any(|(_, keeper)| keeper.is_some_and(|keeper| keeper == *name))
-    };
-    names.into_iter().filter(is_keeper)
+
+    /// The nodes that keep the archive of `owner`.
+    pub fn keepers(&self, owner: &str) -> Vec<&NodeName> {
+        self.choose(&rendezvous_order(owner.as_bytes(), &self.names))
+    }
+
+    /// Whether the node `name` keeps the archive of `owner`.
+    pub fn is_keeper(&self, name: &NodeName, owner: &str) -> bool {
+        self.names.is_empty() || self.keepers(owner).contains(&name)
+    }
+
+    /// Whether the node `name` keeps each archive whose home node it is while some nodes are missing.
+    pub fn keeps_own_share(&self, name: &NodeName, is_missing: impl Fn(&NodeName) -> bool) -> bool {
+        // at worst, all missing nodes precede it
+        let (mut order, present): (Vec<&NodeName>, Vec<_>) =
+            self.names.iter().filter(|other| *other != name).partition(|other| is_missing(other));
+        order.push(name);
+        order.extend(present);
+        self.choose(&order).contains(&name)
+    }
+
+    fn choose<'a>(&self, order: &[&'a NodeName]) -> Vec<&'a NodeName> {
+        let mut keepers = self.zones.spread(COPIES, &[], order);
+        let next_home = order.get(1).copied().filter(|next| !keepers.contains(next));
+        keepers.extend(next_home);
+        keepers
+    }
 }
 
 #[cfg(test)]
@@ -104,9 +131,11 @@ mod tests {
     fn archive_is_kept_by_its_home_node_and_the_next_two() {
         let names: Vec<NodeName> =
             ["a", "b", "c", "d", "e"].map(|name| name.parse().expect("a name")).into();
+        let first = |count: usize| KeeperNodes::new(names[..count].to_vec(), &Zones::default());
+        let nodes = first(5);
         for number in 0..200 {
             let owner = format!("u{number}@im");
-            let found: Vec<&NodeName> = keepers(&owner, &names).collect();
+            let found = nodes.keepers(&owner);
             let mut left: Vec<&NodeName> = names.iter().collect();
             for _ in 0..COPIES {
                 let home =
@@ -116,7 +145,29 @@ mod tests {
             }
             assert_eq!(found.len(), COPIES);
         }
-        assert_eq!(keepers("u@im", &names[..2]).count(), 2);
-        assert_eq!(keepers("u@im", &names[..3]).count(), 3);
+        assert_eq!(first(2).keepers("u@im").len(), 2);
+        assert_eq!(first(3).keepers("u@im").len(), 3);
+    }
+
+    #[test]
+    fn node_claims_its_share_only_if_zones_leave_it_all_of_it() {
+        for zones in ["aabbcc", "aaabbb", "aaaaab", "abcdef"] {
+            let names: Vec<NodeName> = (0..6).map(|at| format!("n{at}").parse().unwrap()).collect();
+            let zones = zones.chars().map(|zone| zone.to_string().parse().unwrap());
+            let nodes =
+                KeeperNodes::new(names.clone(), &names.iter().cloned().zip(zones).collect());
+            let owners = Vec::from_iter((0..1_000).map(|number| format!("u{number}@im")));
+            for lost in 0..names.len() {
+                let (missing, present) = names.split_at(lost);
+                for name in present {
+                    let is_own =
+                        |owner: &&String| home_node(owner.as_bytes(), present) == Some(name);
+                    let has_all =
+                        owners.iter().filter(is_own).all(|owner| nodes.is_keeper(name, owner));
+                    assert_eq!(nodes.keeps_own_share(name, |one| missing.contains(one)), has_all);
+                    assert!(has_all || lost > 1, "the next home node is a keeper");
+                }
+            }
+        }
     }
 }

@@ -11,7 +11,7 @@ use jabiru_cluster::node::{NodeId, NodeName, NodeState};
 use crate::engine::StoreError;
 use crate::log::comparison_state::ComparisonState;
 use crate::log::events::{ReadAction, ReplicationAction, ReplicationEvent};
-use crate::log::keepers::{COPIES, keepers};
+use crate::log::keepers::{COPIES, KeeperNodes};
 use crate::log::record::{OwnedRecord, decode_records};
 use crate::log::requests::{
     FetchedRecords, LogRequest, NOT_STORED, STORED, WANTED_OWNERS, WantedRecords, remaining,
@@ -19,7 +19,7 @@ use crate::log::requests::{
 use crate::requests::{decode, decode_with_addition};
 
 /// How many disks must have a new record before it is confirmed. If fewer nodes can store it, fewer
-/// disks are enough.
+/// disks are enough. Disks count as one while they need another zone.
 pub const DISKS_MIN: usize = 2;
 
 /// Time limit for another node to store new records. If it expires and fewer than [`DISKS_MIN`]
@@ -111,10 +111,8 @@ struct PendingAppend {
     /// reported the result of its write. Usually the set holds only this node, but a membership
     /// change can add other nodes.
     homes: BTreeSet<NodeId>,
-    /// Whether the write to this node's own disk is still in progress. Afterwards, `is_written`
-    /// says whether the write has succeeded.
+    /// Whether the write to this node's own disk is still in progress.
     is_unwritten: bool,
-    is_written: bool,
     error: Option<StoreError>,
 }
 
@@ -126,7 +124,8 @@ struct RecordGroup {
     /// All nodes that the records were sent to.
     asked: BTreeSet<NodeId>,
     unanswered: BTreeSet<NodeId>,
-    stored: usize,
+    /// The nodes whose disks have the records.
+    holders: Vec<NodeId>,
 }
 
 /// Fetches records from one node, in as many requests as are needed.
@@ -155,10 +154,6 @@ struct PendingCompletion {
 }
 
 impl PendingAppend {
-    fn disks(&self, group: &RecordGroup) -> usize {
-        group.stored + usize::from(self.is_written)
-    }
-
     /// Returns the result of the append, or `None` while the append is unfinished. The result is
     /// the number of disks that have the records, counted for the record with the fewest disks. If
     /// a record is on no disk, the result is an error.
@@ -171,19 +166,20 @@ impl PendingAppend {
     ///
     /// A home node needs every confirmed record of its archives. So if an owner gets a new home
     /// node during the append, this node waits for that node's answer.
-    fn result(&self, me: NodeId) -> Option<Result<u32, StoreError>> {
-        if self.is_unwritten && self.homes.contains(&me) {
+    fn result(&self, members: &ClusterMembers) -> Option<Result<u32, StoreError>> {
+        let disks = |group: &RecordGroup| members.counted_copies(&group.holders);
+        if self.is_unwritten && self.homes.contains(&members.me()) {
             return None;
         }
         let is_done = |group: &RecordGroup| {
             let is_decided = !self.is_unwritten && group.unanswered.is_empty();
             let has_homes = group.unanswered.is_disjoint(&self.homes);
-            is_decided || has_homes && self.disks(group) >= DISKS_MIN
+            is_decided || has_homes && disks(group) >= DISKS_MIN
         };
         if !self.groups.iter().all(is_done) {
             return None;
         }
-        let disks = self.groups.iter().map(|group| self.disks(group)).min().unwrap_or(1);
+        let disks = self.groups.iter().map(disks).min().unwrap_or(1);
         let error = || StoreError { place: "log".into(), reason: "no node has stored it".into() };
         Some(match disks {
             0 => Err(self.error.clone().unwrap_or_else(error)),
@@ -321,15 +317,14 @@ impl ReplicationCore {
     /// Whether this node is sure to have every archive for which it is the home node. Two
     /// conditions must hold:
     /// - This node has fetched its missing records from the other members.
-    /// - At most two nodes are unavailable (lost, joining, or with a failing disk). Each archive is
-    ///   stored on three nodes, so three unavailable nodes might hold all its copies.
+    /// - It keeps all archives that it takes over from the unavailable nodes (lost, joining, or with
+    ///   a failing disk). That is so for one node, for one whole zone, and for two nodes without zones.
     ///
     /// A cluster of up to three nodes needs only the first condition, because every node there
     /// stores every archive.
     pub fn has_own_share(&self) -> bool {
-        let names = self.comparison.names();
-        let is_missing = |name: &&NodeName| !self.members.named(name).is_some_and(is_settled);
-        self.has_caught_up() && names.iter().filter(is_missing).count() < COPIES
+        let is_missing = |name: &NodeName| !self.members.named(name).is_some_and(is_settled);
+        self.has_caught_up() && self.comparison.nodes().keeps_own_share(&self.name, is_missing)
     }
 
     /// Whether this node may recently have taken over archives from another home node. "Recently"
@@ -352,19 +347,20 @@ impl ReplicationCore {
 
     fn append(&mut self, number: u64, records: Vec<OwnedRecord>, out: &mut Vec<ReplicationAction>) {
         let mut groups: BTreeMap<BTreeSet<NodeId>, Vec<usize>> = BTreeMap::new();
-        let (names, mut settled_names) = (self.names(is_staying), self.names(is_settled));
-        if names == settled_names || names.len() <= COPIES {
-            settled_names.clear();
+        let staying = self.nodes(is_staying);
+        let mut settled = self.nodes(is_settled);
+        if staying == settled {
+            settled = KeeperNodes::default();
         }
         let others = || self.members.others().filter(|member| is_staying(member));
         let all_others = || others().map(|member| member.node.id).collect();
-        if names.len() <= COPIES {
+        if staying.names.len() <= COPIES {
             groups.insert(all_others(), (0..records.len()).collect());
         }
-        let divided = records.iter().enumerate().filter(|_| names.len() > COPIES);
+        let divided = records.iter().enumerate().filter(|_| staying.names.len() > COPIES);
         for (at, OwnedRecord { owner, .. }) in divided {
             // a node that is not ready yet, or whose disk fails, gets the records in addition
-            let targets = keepers(owner, &names).chain(keepers(owner, &settled_names));
+            let targets = staying.keepers(owner).into_iter().chain(settled.keepers(owner));
             let targets = targets.filter_map(|name| self.members.named(name));
             let others = targets.map(|member| member.node.id).filter(|id| *id != self.members.me());
             groups.entry(others.collect()).or_default().push(at);
@@ -374,7 +370,7 @@ impl ReplicationCore {
             records,
             asked: BTreeSet::new(),
             unanswered: BTreeSet::new(),
-            stored: 0,
+            holders: Vec::new(),
         };
         let (targets, groups): (Vec<BTreeSet<NodeId>>, Vec<RecordGroup>) =
             groups.into_iter().map(|(targets, records)| (targets, new_group(records))).unzip();
@@ -384,7 +380,6 @@ impl ReplicationCore {
             groups,
             homes: self.homes_of(&records),
             is_unwritten: true,
-            is_written: false,
             error: None,
         };
         self.appends.insert(append, pending);
@@ -397,13 +392,16 @@ impl ReplicationCore {
         self.finish_append(append, out);
     }
 
-    /// The names of this node, and of those other members for which `is_wanted` returns `true`.
-    fn names(&self, is_wanted: impl Fn(&ClusterMember) -> bool) -> Vec<NodeName> {
+    /// This node, and those other members for which `is_wanted` returns `true`.
+    fn nodes(&self, is_wanted: impl Fn(&ClusterMember) -> bool) -> KeeperNodes {
         let wanted = self
             .members
             .iter()
             .filter(|member| member.node.id == self.members.me() || is_wanted(member));
-        wanted.map(|member| member.node.name.clone()).collect()
+        KeeperNodes::new(
+            wanted.map(|member| member.node.name.clone()).collect(),
+            self.members.zones(),
+        )
     }
 
     /// Sends records of a [`PendingAppend`] to other nodes. `append` is its key in `self.appends`.
@@ -451,7 +449,9 @@ impl ReplicationCore {
     ) {
         let Some(pending) = self.appends.get_mut(&append) else { return };
         pending.is_unwritten = false;
-        pending.is_written = result.is_ok();
+        if result.is_ok() {
+            pending.groups.iter_mut().for_each(|group| group.holders.push(self.members.me()));
+        }
         pending.error = result.err();
         self.ask_further_nodes(append, out);
         self.finish_append(append, out);
@@ -466,8 +466,8 @@ impl ReplicationCore {
     ) {
         let Some(pending) = self.appends.get_mut(&append) else { return };
         for group in &mut pending.groups {
-            if group.unanswered.remove(&node) {
-                group.stored += usize::from(is_stored);
+            if group.unanswered.remove(&node) && is_stored {
+                group.holders.push(node);
             }
         }
         self.ask_further_nodes(append, out);
@@ -501,12 +501,7 @@ impl ReplicationCore {
         let Some(pending) = self.appends.get(&append) else { return };
         let mut further: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
         for (at, group) in pending.groups.iter().enumerate() {
-            let expected =
-                pending.disks(group) + group.unanswered.len() + usize::from(pending.is_unwritten);
-            let candidates = self.members.others().filter(|member| is_settled(member));
-            let untried = candidates.filter(|member| !group.asked.contains(&member.node.id));
-            let untried = untried.take(DISKS_MIN.saturating_sub(expected));
-            let mut nodes: BTreeSet<NodeId> = untried.map(|member| member.node.id).collect();
+            let mut nodes = self.substitutes(group, pending.is_unwritten);
             nodes.extend(pending.homes.difference(&group.asked));
             nodes.remove(&self.members.me());
             for node in nodes {
@@ -516,9 +511,26 @@ impl ReplicationCore {
         self.send_groups(append, further, out);
     }
 
+    /// The further nodes that a group needs to reach [`DISKS_MIN`] disks in different zones.
+    fn substitutes(&self, group: &RecordGroup, is_unwritten: bool) -> BTreeSet<NodeId> {
+        let members = &self.members;
+        let own = is_unwritten.then_some(members.me());
+        let expected = group.holders.iter().chain(&group.unanswered).chain(&own);
+        if members.zones().is_empty() && expected.clone().count() >= DISKS_MIN {
+            return BTreeSet::new();
+        }
+        let expected = Vec::from_iter(expected.filter_map(|id| Some(&members.get(*id)?.node.name)));
+        let untried = members
+            .others()
+            .filter(|member| is_settled(member) && !group.asked.contains(&member.node.id));
+        let untried = Vec::from_iter(untried.map(|member| &member.node.name));
+        let chosen = members.zones().spread(DISKS_MIN, &expected, &untried);
+        chosen.into_iter().filter_map(|name| Some(members.named(name)?.node.id)).collect()
+    }
+
     fn finish_append(&mut self, append: u64, out: &mut Vec<ReplicationAction>) {
         let Some(pending) = self.appends.get(&append) else { return };
-        let Some(result) = pending.result(self.members.me()) else { return };
+        let Some(result) = pending.result(&self.members) else { return };
         self.comparison.has_single_copies |= result == Ok(1) && self.members.count() > 1;
         if let Some(PendingAppend { number, .. }) = self.appends.remove(&append) {
             out.push(ReplicationAction::FinishAppend { number, result });
@@ -535,9 +547,7 @@ impl ReplicationCore {
         let same_view = &self.comparison.same_view;
         let is_view_shared = self.members.others().all(|other| same_view.contains(&other.node.id));
         // if all keepers are lost or have just started, a node without the archive is its home node
-        let names = self.comparison.names();
-        let is_keeper =
-            names.is_empty() || keepers(&owner, &names).any(|keeper| *keeper == self.name);
+        let is_keeper = self.comparison.nodes().is_keeper(&self.name, &owner);
         if self.has_caught_up() && is_view_shared && is_keeper {
             let finished = ReplicationAction::FinishCompletion { number, is_complete: true };
             return out.push(finished);

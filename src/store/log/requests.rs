@@ -15,10 +15,11 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use jabiru_cluster::home_node::home_node;
 use jabiru_cluster::node::NodeName;
-use serde::{Deserialize, Serialize};
+use jabiru_cluster::zones::Zones;
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::engine::StoreError;
-use crate::log::keepers::keepers;
+use crate::log::keepers::KeeperNodes;
 use crate::log::record::{OwnedRecord, RecordId, decode_records, encode_records};
 use crate::log::record_store::{OwnerPage, RangeDigest, RecordStore, StorePosition};
 use crate::requests::encode;
@@ -174,6 +175,13 @@ pub struct ListRequest {
     /// The name of the owner after whom the list begins. If the name is empty, the list begins with
     /// the first owner.
     pub after: Box<str>,
+    /// The zones of `names`. Without any, the request ends before them, as in protocol 4.
+    #[serde(skip_serializing_if = "Zones::is_empty", deserialize_with = "zones_if_present")]
+    pub zones: Zones,
+}
+
+fn zones_if_present<'de, D: Deserializer<'de>>(rest: D) -> Result<Zones, D::Error> {
+    Zones::deserialize(rest).or_else(|_| Ok(Zones::default()))
 }
 
 /// The owner of an archive and a digest of its records. The requesting node uses the digest to
@@ -274,6 +282,7 @@ pub(super) fn list_owners(
     let mut next = page.owners.last().filter(|_| !page.is_last).map(|(owner, _)| owner.clone());
     let (mut owners, mut names_bytes) = (Vec::new(), 0);
     let mut last_owner = None;
+    let nodes = KeeperNodes::new(request.names.clone(), &request.zones);
     for (owner, first) in page.owners {
         let is_full = names_bytes > LISTED_NAMES_BYTES || started.elapsed() > ANSWER_TIME;
         if let Some(last_owner) = last_owner.take().filter(|_| is_full) {
@@ -281,9 +290,7 @@ pub(super) fn list_owners(
             break;
         }
         last_owner = Some(owner.clone());
-        let is_wanted = request.names.is_empty()
-            || keepers(&owner, &request.names).any(|name| *name == request.keeper);
-        if !is_wanted {
+        if !nodes.is_keeper(&request.keeper, &owner) {
             continue;
         }
         let first = first.max(first_kept(&owner));
@@ -589,6 +596,7 @@ mod tests {
             names: ["n1", "n2"].map(|name| name.parse().expect("a name")).into(),
             since: None,
             after: Box::default(),
+            zones: Zones::default(),
         };
         let ask = |request: LogRequest| {
             let answer = answer(other, &first_kept, MemberView(0), &request).expect("readable");
@@ -709,14 +717,17 @@ mod tests {
             names,
             since: Some(position),
             after: owner.clone(),
+            zones: Zones::default(),
         };
+        let zones = Zones::from_iter([(list.keeper.clone(), "a".parse().expect("a zone"))]);
         let wanted = WantedRecords { owner: owner.clone(), from: id, ranges: vec![(id, 300)] };
         let export = ExportRequest { owner: owner.clone(), from: id, share: Some(share.clone()) };
         let export_one = ExportRequest { share: None, ..export.clone() };
         let count = CountRequest { share, first: owner.clone(), before: id };
         for (name, request) in [
             ("store", LogRequest::store(&all)),
-            ("list", LogRequest::List(list)),
+            ("list", LogRequest::List(list.clone())),
+            ("list with zones", LogRequest::List(ListRequest { zones, ..list })),
             ("fetch", LogRequest::Fetch(vec![wanted])),
             ("export", LogRequest::Export(export)),
             ("export one archive", LogRequest::Export(export_one)),
