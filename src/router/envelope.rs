@@ -236,15 +236,14 @@ impl EnvelopeObserver for StanzaEnvelopeToken {
     }
 
     fn on_copied_within_zone(&self) {
-        // the envelope may last until a client has the stanza, which its sender must not wait for
-        self.on_copied();
+        drop(std::mem::take(&mut *self.transit.lock()));
     }
 
     fn on_copied(&self) {
         if self.receipt.is_none() {
             self.token.note_replicated();
         }
-        drop(std::mem::take(&mut *self.transit.lock()));
+        self.on_copied_within_zone();
     }
 
     fn on_processed(self: Arc<Self>) {

@@ -51,16 +51,16 @@ impl OfflineMessages {
     ///
     /// A message that came through another node is normally not copied. Two nodes already have it
     /// in memory, so it can be acknowledged to its sender without a copy. It is copied only if this
-    /// node owes other nodes more than `PENDING_ACKS_MAX` acknowledgements.
+    /// node owes other nodes more than `PENDING_ACKS_MAX` acknowledgements, or if the two may be in one zone.
     pub fn copy_unacknowledged<'a>(
         &self,
         session: &BoundSession,
         items: impl Iterator<Item = &'a mut OutboxItem<DeliveryToken>>,
     ) {
-        let has_too_many = self.has_too_many_pending_acks();
+        let do_nodes_wait = self.has_too_many_pending_acks() || self.do_nodes_share_a_zone();
         let mut pending = PendingOfflineCopies::new();
         for item in items {
-            let is_awaited = item.token.is_awaited() || (has_too_many && item.token.needs_ack());
+            let is_awaited = item.token.is_awaited() || (do_nodes_wait && item.token.needs_ack());
             if !is_awaited {
                 continue;
             }
@@ -73,6 +73,15 @@ impl OfflineMessages {
         }
         let holder = SessionRef { owner: self.router.me(), number: session.number };
         self.store_copies(session.jid.bare(), Some(holder), pending);
+    }
+
+    /// Whether one of several zones has two nodes. A sender at one of them is not acknowledged when
+    /// the other has its message, but when the envelope ends.
+    fn do_nodes_share_a_zone(&self) -> bool {
+        let members = self.modules.cluster.members();
+        let names = || Vec::from_iter(members.iter().map(|member| &member.node.name));
+        !members.zones().is_empty()
+            && (2..members.count()).contains(&members.zones().count(&names()))
     }
 
     pub(crate) fn has_too_many_pending_acks(&self) -> bool {
