@@ -84,10 +84,19 @@ spec:
       terminationGracePeriodSeconds: 780
       topologySpreadConstraints:
         - maxSkew: 1
-          topologyKey: kubernetes.io/hostname
+          topologyKey: topology.kubernetes.io/zone
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels: {app: jabiru}
+      # not a second constraint, which the scheduler would ignore on machines without a zone
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels: {app: jabiru}
       securityContext:
         runAsNonRoot: true
         runAsUser: 65532
@@ -102,6 +111,10 @@ spec:
             - name: JABIRU_COOKIE
               valueFrom:
                 secretKeyRef: {name: jabiru-cookie, key: cookie}
+            # Kubernetes 1.35 copies this label from the machine; without it, the node has no zone
+            - name: JABIRU_CLUSTER__ZONE
+              valueFrom:
+                fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}
           ports:
             - {name: mesh, containerPort: 4369}
             - {name: gossip, containerPort: 4369, protocol: UDP}
