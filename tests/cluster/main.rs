@@ -30,3 +30,4 @@ mod released_data;
 mod simulated_peer;
 mod storage_budget;
 mod supervision;
+mod zones;

@@ -293,6 +293,10 @@ impl<'a> Run<'a> {
         let archives = if has(Fault::OverfillArchive) { SMALL_ARCHIVES } else { "" };
         let mut nodes =
             Nodes::prepare_at(network.placements(), &[floods, archives, &section].join("\n"));
+        let zones = std::env::var("JABIRU_ZONES").unwrap_or_default();
+        for (node, zone) in nodes.list.iter_mut().zip(zones.chars().cycle()) {
+            node.placement.set("JABIRU_CLUSTER__ZONE", &zone.to_string());
+        }
         let needs_library = has(Fault::FailReads) && !is_simulated();
         let library = nodes.folder.path().join("failing.so");
         if needs_library {
