@@ -109,7 +109,11 @@ impl<R: Replicated> Replicas<R> {
         let Some(mut replica) = self.by_key.get_mut(key) else { return };
         let Replica::Home(home) = &*replica else { return };
         debug!(key, node = %to, "handing a {} over to its new home node", R::NAME);
-        if let Some(other) = home.backup_node().filter(|other| *other != to) {
+        // within a zone, the copy outside stays until the new home node replaces it
+        let keeps_copy = home.state.is_in_use()
+            && members.needs_other_zone(&[members.me(), to])
+            && members.backup_node(key.as_bytes(), to) == home.backup_node();
+        if let Some(other) = home.backup_node().filter(|other| *other != to && !keeps_copy) {
             self.send(other, key, &ReplicaMessage::DeleteCopy);
         }
         let mut copy = BackupReplica::new(home.snapshot(), to, &members);
