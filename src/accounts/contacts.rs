@@ -16,7 +16,7 @@ use jabiru_store::DurableTables;
 use jabiru_store::budget::Need;
 use jabiru_store::change::{ChangeConfirmation, ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
-use jabiru_store::schema::key_names_account;
+use jabiru_store::schema::{Arrivals, key_names_account};
 use jabiru_store::table::{OwnerTable, PostcardValue};
 use jabiru_store::unanswered::UnansweredChanges;
 use jabiru_util::compact::CompactCollect;
@@ -32,12 +32,14 @@ use crate::shared_contacts::{SharedContactView, SharedContacts, WriteRosterItem}
 pub const ROSTER: OwnerTable<BareJid, RosterItem> = OwnerTable::of_accounts(2, "roster")
     .with_need(Need::Optional)
     .granting(key_names_account)
+    .announcing(Arrivals::MissedRows)
     .with_details(item_details);
 
 /// The presence subscriptions with each contact.
 pub const SUBSCRIPTIONS: OwnerTable<BareJid, ContactSubscription> =
     OwnerTable::of_accounts(3, "subscriptions")
         .granting(key_names_account)
+        .announcing(Arrivals::MissedRows)
         .with_details(subscription_details);
 
 impl PostcardValue for RosterItem {}

@@ -30,6 +30,7 @@ pub mod external_stanzas;
 pub mod im;
 pub mod inbound_envelopes;
 pub mod late_changes;
+mod late_rosters;
 pub mod local_router;
 pub mod node_changes;
 pub mod offline;
@@ -104,6 +105,7 @@ pub struct Router {
     config: im::config::Config,
     /// Runs the jobs of each account one after the other.
     pub account_queues: Arc<AccountQueues>,
+    late_rosters: late_rosters::RequestedAccounts,
     /// Delivers the presence of this node's sessions, and fetches that of their contacts.
     pub presence: Arc<Presence>,
     /// Brings messages into the offline store, and from there to sessions.
@@ -196,6 +198,7 @@ impl Router {
             services: OnceLock::new(),
             config,
             account_queues: Arc::default(),
+            late_rosters: late_rosters::RequestedAccounts::default(),
         });
         this.0.get_or_init(|| Arc::clone(&router));
         router.serve_session_commands();
@@ -205,6 +208,7 @@ impl Router {
         router.adoption.serve();
         router.operator_stanzas.serve();
         router.receipts.serve();
+        late_rosters::serve(&router);
         router
     }
 

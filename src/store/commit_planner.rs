@@ -25,6 +25,7 @@ use crate::layout::{
 };
 use crate::merge::{merge, merge_owned, updated_value};
 use crate::row::{DurableRow, RowTimestamp};
+use crate::row_announcement::announces_missed;
 use crate::row_owners::account_times;
 use crate::schema::TableRegistry;
 
@@ -371,7 +372,9 @@ impl CommitPlanner {
                 outcome.future_rows.push((key, row.stamp));
                 continue;
             }
-            let mut has_new_value = row.value.is_some();
+            let is_reported =
+                |row: &DurableRow| row.value.is_some() || announces_missed(&self.tables, &key);
+            let mut has_new_value = is_reported(&row);
             let is_absent = is_range && overlay.is_absent(&key)?;
             let old = if is_absent { Ok(None) } else { overlay.row(&key)? };
             match old {
@@ -405,7 +408,7 @@ impl CommitPlanner {
                         continue;
                     }
                     // the same value, written again, is not reported as new
-                    has_new_value = merged.value.is_some() && merged.value != old.value;
+                    has_new_value = is_reported(&merged) && merged.value != old.value;
                     row = merged;
                 }
                 Err(_) => {}

@@ -120,7 +120,7 @@ pub struct MergeOutcome {
     /// How many rows of the other node were stored.
     pub stored_rows: usize,
     /// The keys of the rows that this merge has added, or whose values it has changed. Tombstones
-    /// are not included.
+    /// are included only for a table that announces missed rows.
     pub new_value_keys: Vec<Vec<u8>>,
     /// The rows that were refused because their timestamps are too far in the future: their keys in
     /// the store, and the timestamps.

@@ -31,6 +31,7 @@ use crate::intent::{Intent, MergeOutcome};
 use crate::pending::{ChangeOrigin, PendingIntent, PendingRowRequest};
 use crate::requests::{ChangeAnswer, MergeAnswer, MergeRequest, encode, topic};
 use crate::row::DurableRow;
+use crate::row_announcement::announces_missed;
 
 /// When a batch of changed rows reaches this size in bytes, it is sent to the other nodes. The last
 /// batch of a commit may be smaller.
@@ -382,7 +383,8 @@ impl DurableCore {
         outcome: MergeOutcome,
         out: &mut Vec<DurableAction>,
     ) {
-        let MergeOutcome { future_rows, later_rows, new_value_keys, .. } = outcome;
+        let MergeOutcome { future_rows, later_rows, mut new_value_keys, .. } = outcome;
+        new_value_keys.retain(|key| !announces_missed(&self.settings.tables, key));
         if !new_value_keys.is_empty() {
             out.push(DurableAction::AnnounceNewRows(new_value_keys));
         }

@@ -28,8 +28,13 @@ pub(super) fn announced_key(tables: &TableRegistry, stored_key: &[u8]) -> Option
     let (owner, key) = table.split(stored_key)?;
     match table.arrivals? {
         Arrivals::Owners => Some((table.id, owner.to_vec())),
-        Arrivals::Rows => Some((table.id, [owner, &[0], key].concat())),
+        Arrivals::Rows | Arrivals::MissedRows => Some((table.id, [owner, &[0], key].concat())),
     }
+}
+
+/// Whether the table of a row announces [`Arrivals::MissedRows`].
+pub(super) fn announces_missed(tables: &TableRegistry, stored_key: &[u8]) -> bool {
+    tables.table_of(stored_key).is_some_and(|table| table.arrivals == Some(Arrivals::MissedRows))
 }
 
 impl RowAnnouncement {

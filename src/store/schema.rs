@@ -150,6 +150,8 @@ pub enum Arrivals {
     Owners,
     /// Each new row.
     Rows,
+    /// Each row that anti-entropy has changed or removed: this node had missed the change.
+    MissedRows,
 }
 
 /// Where the rows of a table are in the store. A row's key there consists of the key space,

@@ -87,6 +87,7 @@ use crate::commit_planner::CommitPlanner;
 use crate::engine::Store;
 use crate::layout::KeySpace;
 use crate::node_registry::NODES;
+use crate::row_announcement::announces_missed;
 use crate::schema::{BackupPolicy, OwnerKind, TableRegistry};
 use crate::table::GlobalTable;
 use crate::write_counters::WriteCounters;
@@ -351,7 +352,9 @@ impl Database {
         if !new_keys.is_empty()
             && let Some(durable) = self.durable.upgrade()
         {
-            durable.announce_arrivals(new_keys);
+            // there is no anti-entropy in a database
+            let keys = new_keys.iter().filter(|key| !announces_missed(&self.tables, key));
+            durable.announce_arrivals(&keys.cloned().collect::<Vec<_>>());
         }
     }
 
