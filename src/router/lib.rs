@@ -30,6 +30,7 @@ pub mod external_stanzas;
 pub mod im;
 pub mod inbound_envelopes;
 pub mod late_changes;
+mod late_delivery;
 mod late_rosters;
 pub mod local_router;
 pub mod node_changes;

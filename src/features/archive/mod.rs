@@ -187,6 +187,10 @@ impl Extension for MessageArchiveManagement {
         }
         if self.config.enabled {
             let store = Arc::clone(self.store(router.modules()));
+            spawn_critical(
+                "stranded messages",
+                Arc::clone(&store).deliver_stranded(Arc::clone(router)),
+            );
             spawn_critical("retractions", Arc::clone(&self.retractions).carry_out(store));
         }
     }

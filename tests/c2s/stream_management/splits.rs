@@ -9,7 +9,9 @@ use super::backups::{
 };
 use super::{start, start_with, wait_for_ack};
 use crate::support::raw::Raw;
-use crate::support::resumption::{ResumableClient, SM, juliet, message_numbers, send_numbered};
+use crate::support::resumption::{
+    ResumableClient, SM, attribute, juliet, message_numbers, send_numbered,
+};
 use crate::support::{Nodes, wait_for};
 
 /// Freezes one node and thaws the others, until they have given it up.
@@ -254,4 +256,75 @@ fn thawed_node_routes_the_message_of_a_waiting_client_by_current_tables() {
         .send(b"<message to='juliet@localhost/at1' type='headline'><body>news</body></message>");
     thaw(&nodes, 0);
     juliet.read_until("<body>news</body>");
+}
+
+/// Lets the second node do `work` while it is cut off. It is killed before the first one has heard of that.
+fn restart_after_work_alone(nodes: &mut Nodes, work: impl FnOnce(&Nodes)) {
+    freeze(nodes, 0);
+    work(nodes);
+    freeze(nodes, 1);
+    nodes.list[1].kill();
+    nodes.list[1].start();
+}
+
+#[test]
+fn roster_changes_of_a_node_that_has_died_alone_are_pushed() {
+    simulated!();
+    let mut nodes = start(2, "");
+    let mut romeo = romeo(&nodes);
+    romeo.raw.send(b"<iq type='get' id='roster'><query xmlns='jabber:iq:roster'/></iq>");
+    romeo.read_until("id='roster'");
+    restart_after_work_alone(&mut nodes, |nodes| {
+        nodes.list[1].jabiru(&["roster", "romeo@localhost", "add", "nurse@other.example"], "");
+        nodes.list[1].jabiru(&["roster", "romeo@localhost", "remove", "juliet@localhost"], "");
+    });
+    romeo.read_until("<item jid='nurse@other.example'");
+    romeo.read_until("<item jid='juliet@localhost' subscription='remove'");
+}
+
+#[test]
+fn messages_of_a_node_that_has_died_alone_reach_the_devices() {
+    simulated!(0..3);
+    let mut nodes = start_with(2, "", "[archive]\nenabled = true\n");
+    let devices = two_devices(&nodes);
+    let mut tablet = None;
+    restart_after_work_alone(&mut nodes, |nodes| {
+        let tablet = tablet.insert(ResumableClient::online(nodes, 1, "tablet"));
+        send_numbered(&mut sender(nodes, 1), "romeo@localhost", 1);
+        tablet.read_until("word 1.");
+        tablet.acknowledge();
+        send_numbered(&mut tablet.raw, "juliet@localhost", 2);
+        wait_for_ack(&mut tablet.raw, 2);
+    });
+    let archive_id = |text: &str| attribute(text.split_once("<stanza-id").expect("an id").1, " id");
+    let first_id = archive_id(&tablet.expect("it was online").received);
+    for mut device in devices {
+        device.read_until("word 2.");
+        let received = device.received;
+        assert_eq!(message_numbers(&received), [1, 2]);
+        assert_eq!(archive_id(&received), first_id);
+        assert!(received.contains("<delay") && received.contains("<sent "), "{received}");
+    }
+}
+
+#[test]
+fn retracted_message_of_a_node_that_has_died_alone_is_not_delivered() {
+    simulated!();
+    let mut nodes = start_with(2, "", "[archive]\nenabled = true\n");
+    let [mut phone, mut desk] = two_devices(&nodes);
+    freeze(&nodes, 0);
+    let mut tablet = ResumableClient::online(&nodes, 1, "tablet");
+    send_numbered(&mut tablet.raw, "juliet@localhost", 1);
+    send_numbered(&mut tablet.raw, "juliet@localhost", 2);
+    wait_for_ack(&mut tablet.raw, 3);
+    freeze(&nodes, 1);
+    nodes.list[1].kill();
+    let retract = "<retract xmlns='urn:xmpp:message-retract:1' id='m1'/><body>retracted</body>";
+    desk.raw.send(
+        format!("<message to='juliet@localhost' type='chat' id='r'>{retract}</message>").as_bytes(),
+    );
+    wait_for_ack(&mut desk.raw, 3);
+    nodes.list[1].start();
+    phone.read_until("word 2.");
+    assert_eq!(message_numbers(&phone.received), [2]);
 }

@@ -108,6 +108,7 @@ impl ArchiveStore {
 
     fn note_received(&self, records: ReceivedRecords) {
         let (now, has_caught_up) = (self.now_micros(), self.has_caught_up());
+        self.note_stranded(&records, now);
         for (owner, id) in records {
             let id = archive_id(id);
             let tail = self.tails.get(&*owner).map(|tail| Arc::clone(&tail));
@@ -295,6 +296,7 @@ impl ArchiveStore {
             if is_in_database {
                 late.losses.update(&former, &present, self.now_micros());
             }
+            self.stranded.note_members(&former, &present, self.now_micros());
             let now = node_ids(&present);
             former = present;
             if now != before {

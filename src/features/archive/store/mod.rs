@@ -26,6 +26,7 @@ mod separations;
 pub(super) mod sequence;
 pub(super) mod storage;
 pub(crate) mod stored_separations;
+mod stranded_messages;
 mod time_spans;
 mod write_queue;
 mod writer;
@@ -66,6 +67,7 @@ use crate::archive::store::late_messages::LateMessages;
 use crate::archive::store::record::{ArchiveRecord, RESENT_MICROS_MAX, message_time};
 use crate::archive::store::sequence::may_lack_messages;
 use crate::archive::store::storage::ArchiveStorage;
+use crate::archive::store::stranded_messages::StrandedMessages;
 use crate::archive::store::write_queue::{ArchiveWrite, ArchiveWriteQueue};
 
 /// Number of archives whose [`Tail`] is cached in memory. When the cache reaches this size, tails
@@ -116,6 +118,7 @@ pub struct ArchiveStore {
     durable: Arc<DurableTables>,
     pub(super) storage: Arc<ArchiveStorage>,
     late_messages: LateMessages,
+    stranded: StrandedMessages,
     /// Cache of the settings of accounts and rooms. `AccountRowCache` holds a list for each owner;
     /// here each list has one entry.
     settings: AccountRowCache<OwnerSettings>,
@@ -193,6 +196,7 @@ impl ArchiveStore {
             by_domain: modules.per_domain().clone(),
             durable: Arc::clone(&modules.durable),
             storage,
+            stranded: StrandedMessages::default(),
             late_messages: LateMessages::new(received),
             settings: AccountRowCache::new(CACHED_SETTINGS_MAX),
             contacts: Arc::clone(&modules.contacts),

@@ -16,7 +16,7 @@ const READ_MAX: usize = 64;
 
 /// Age up to which a message from another node has arrived without delay, in microseconds. This is
 /// an unmeasured default.
-const PROMPT_MICROS_MAX: u64 = 1_000_000;
+pub(super) const PROMPT_MICROS_MAX: u64 = 1_000_000;
 
 /// How long two nodes may both act as the home node while they are connected, in microseconds.
 /// This is an unmeasured default, longer than it takes to notice that a node is lost.
