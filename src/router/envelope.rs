@@ -125,6 +125,9 @@ pub enum EnvelopeCommand {
     /// Like [`Self::SenderHomeNode`], but a former home node may already have stored the change.
     /// Only for nodes of protocol 5 or later.
     SenderHomeNodeRepeated,
+    /// The content is events of a publish-subscribe service, with the subscribers whose sessions on the
+    /// receiving node get them. Only for nodes of protocol 5 or later.
+    Notifications,
 }
 
 impl EnvelopeCommand {
@@ -182,7 +185,7 @@ const ADDRESSES_BYTES_MAX: usize = 256 << 10;
 
 /// Splits a list of addresses into batches. Each batch fits into one envelope together with a
 /// stanza.
-pub(super) fn address_batches(mut addresses: &[Jid]) -> impl Iterator<Item = &[Jid]> {
+pub fn address_batches(mut addresses: &[Jid]) -> impl Iterator<Item = &[Jid]> {
     std::iter::from_fn(move || {
         let mut bytes = 0;
         let fits = |address: &&Jid| {
@@ -387,6 +390,7 @@ mod tests {
             ("copies of sessions", EnvelopeCommand::SessionCopies),
             ("for adopted", EnvelopeCommand::ForAdopted(session_ref.owner)),
             ("sender's home, repeated", EnvelopeCommand::SenderHomeNodeRepeated),
+            ("notifications", EnvelopeCommand::Notifications),
         ] {
             let envelope = (
                 EnvelopeHeader { command, hops: 1, dedup_id: 300 },

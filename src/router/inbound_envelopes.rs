@@ -163,6 +163,7 @@ impl Router {
             | EnvelopeCommand::Room(_)
             | EnvelopeCommand::RoomReplica
             | EnvelopeCommand::Occupants
+            | EnvelopeCommand::Notifications
             | EnvelopeCommand::SessionCopies
             | EnvelopeCommand::ForAdopted(_) => {}
         }
@@ -305,7 +306,8 @@ impl Router {
             | EnvelopeCommand::RemoteServer
             | EnvelopeCommand::Room(_)
             | EnvelopeCommand::RoomReplica
-            | EnvelopeCommand::Occupants => context.token.returned(),
+            | EnvelopeCommand::Occupants
+            | EnvelopeCommand::Notifications => context.token.returned(),
             // the node and all its sessions are gone
             EnvelopeCommand::Presence(_)
             | EnvelopeCommand::ResendPresence

@@ -394,6 +394,13 @@ impl Resumption {
         self.send_to_successor(items, to);
     }
 
+    /// Runs `send`, which chooses sessions from the session table and queues stanzas for them. No
+    /// handover of such a session ends in between.
+    pub fn while_choosing(&self, send: impl FnOnce()) {
+        let _choice = self.choices.begin();
+        send();
+    }
+
     /// Returns the former session `number`, if a successor has recently replaced it.
     pub fn former_session(&self, number: SessionNumber) -> Option<Arc<BoundSession>> {
         self.former_sessions.get(&number).map(|former| Arc::clone(&former.session))
@@ -401,7 +408,7 @@ impl Resumption {
 
     /// The sessions of an account that other nodes take to be on this node, the latest of each full
     /// JID. Some may be former sessions.
-    pub(super) fn sessions_here(&self, account: &str) -> SmallVec<[Arc<BoundSession>; 2]> {
+    pub fn sessions_here(&self, account: &str) -> SmallVec<[Arc<BoundSession>; 2]> {
         let table = &self.modules.cluster.tables().sessions;
         let mut numbers = table.numbers_of(self.router.me(), account);
         numbers.compact_sort();

@@ -1,5 +1,6 @@
 //! Delivers an event to the subscribers of a node. The home node sends it once to each cluster node
-//! that has recipients, and that node makes the copies.
+//! that has recipients, and that node makes the copies. Headlines for sessions of this server go by
+//! `notifications`; all other copies are routed like any stanza.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -10,31 +11,41 @@ use futures::future::join_all;
 use jabiru_accounts::access_model::AccessModel;
 use jabiru_cluster::hash::stable_hash;
 use jabiru_cluster::node::NodeId;
+use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{CallError, Codec, Service};
 use jabiru_router::Router;
-use jabiru_router::extension::{HookVerdict, Modules};
+use jabiru_router::extension::Modules;
 use jabiru_router::route_context::RouteContext;
 use jabiru_session_manager::dedup::DedupId;
-use jabiru_session_manager::session::{SessionNumber, SessionRef};
+use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
+use jabiru_session_manager::session::SessionNumber;
 use jabiru_store::engine::StoreError;
+use jabiru_util::supervision::spawn;
 use jabiru_util::{debug, warn};
 use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::kind::{Kind, MessageType};
 use jabiru_xmpp::stanza::Stanza;
 use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
 use tokio::task::consume_budget;
+use tokio::time::timeout;
 
 use crate::affiliation::Affiliation;
 use crate::metrics::{EVENTS_RECEIVED, NOTIFICATIONS};
 use crate::options::NodeOptions;
 use crate::service::Pubsub;
+use crate::service::notifications::{self, are_welcome, reaches};
 use crate::store::RowOwner;
-use crate::{blocks, xml};
+use crate::xml;
+
+/// Upper bound for the time that a publisher's next request waits for the delivery of an event. This is an
+/// unmeasured default.
+const DELIVERY_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// Has a cluster node deliver an event.
 const DELIVER: Service<EventDelivery, ()> =
     Service::new(161, "events of pubsub nodes", Codec::POSTCARD, Codec::POSTCARD)
-        .deadline(Duration::from_secs(30))
+        .deadline(DELIVERY_TIME_MAX)
         .repeatable();
 
 /// Maximum total size of the copies that one cluster node makes of an event with a payload: see
@@ -48,7 +59,8 @@ struct EventDelivery {
     /// The messages. All have the same type. In place of a recipient they have the user who has
     /// caused them, or nothing from a node of protocol 4.
     events: Vec<(Bytes, DedupId)>,
-    /// Sessions on the called node, and whether each has subscribed with its full JID.
+    /// Sessions on the called node, and whether each has subscribed with its full JID. Only while the
+    /// cluster has nodes of protocol 4.
     sessions: Vec<(SessionNumber, bool)>,
     /// Addresses to which the event is routed.
     addresses: Vec<Jid>,
@@ -89,18 +101,50 @@ pub(super) fn queue(
 ) {
     let (shared, node) = (Arc::clone(router), owner.name().to_owned());
     let job = async move {
-        send(&shared, &node, &events, &audience).await;
-        done();
+        let (guard, delivered) = oneshot::channel::<()>();
+        let token = DeliveryToken::default().with_transit(Transit::of(guard));
+        send(&shared, &node, &events, &audience, token).await;
+        // envelopes keep their order, so the next event need not wait
+        spawn(async move {
+            let _ = timeout(DELIVERY_TIME_MAX, delivered).await;
+            done();
+        });
     };
     if Pubsub::of(&router.modules).sending.push(owner.name(), job).is_err() {
         warn!(node = owner.name(), "an event is dropped: too many wait");
     }
 }
 
-async fn send(router: &Router, node: &str, events: &[(Stanza, DedupId)], audience: &[Jid]) {
-    let (cluster, Some((event, _))) = (&router.modules.cluster, events.first()) else { return };
+async fn send(
+    router: &Router,
+    node: &str,
+    events: &[(Stanza, DedupId)],
+    audience: &[Jid],
+    token: DeliveryToken,
+) {
+    let cluster = &router.modules.cluster;
+    let Some((event, _)) = events.first() else { return token.forwarded() };
+    let mut groups = group_by_node(router, event, audience).await;
+    if event.kind == Kind::Message(MessageType::Headline)
+        && cluster.members().version() >= Protocol::V5
+    {
+        let count = groups.values().map(|group| group.sessions.len()).max().unwrap_or(0);
+        groups.retain(|_, group| {
+            group.sessions.clear();
+            !group.addresses.is_empty()
+        });
+        let fitting = events.iter().map(|(event, dedup_id)| {
+            (xml::event_for(event, count, COPIES_BYTES_MAX).write(), *dedup_id)
+        });
+        let fitting = Vec::from_iter(fitting);
+        let mut local = audience.to_vec();
+        local.retain(|jid| router.modules.serves(jid.domain()));
+        let counted = groups.keys().copied().collect();
+        notifications::send(router, &fitting, &local, counted, token.share()).await;
+    }
+    token.forwarded();
     let written = Vec::from_iter(events.iter().map(|(event, dedup_id)| (event.write(), *dedup_id)));
-    let calls = group_by_node(router, event, audience).await.into_iter().map(|(to, recipients)| {
+    let calls = groups.into_iter().map(|(to, recipients)| {
         let delivery =
             EventDelivery { node: node.to_owned(), events: written.clone(), ..recipients };
         let call = cluster.call(DELIVER, to, &delivery);
@@ -145,10 +189,7 @@ async fn group_by_node(
             continue;
         }
         let (entries, is_full) = (modules.sessions.of(jid.bare_str()), jid.resource().is_some());
-        let mut sessions = entries.iter().filter(|entry| match is_full {
-            true => *entry.row.jid == *jid.as_str(),
-            false => entry.row.priority.is_some_and(|priority| priority >= 0),
-        });
+        let mut sessions = entries.iter().filter(|entry| reaches(jid, &entry.row));
         if event.kind == Kind::Message(MessageType::Headline) {
             sessions.for_each(|it| {
                 groups.entry(it.owner).or_default().sessions.push((it.number, is_full))
@@ -183,51 +224,30 @@ async fn deliver(
     let parse = |(event, dedup_id): (Bytes, DedupId)| {
         Some((xml::event_for(&Stanza::parse_bytes(event).ok()?, count, COPIES_BYTES_MAX), dedup_id))
     };
-    let mut events: Vec<(Stanza, DedupId)> = events.into_iter().filter_map(parse).collect();
-    let actor = events.first().and_then(|(event, _)| event.to.clone());
-    let filter = |stanza: &Stanza| router.local_router.filter_arriving(stanza);
-    let is_welcome = |to: &Jid| {
-        actor.as_ref().is_none_or(|by| blocks::check(&router.modules, &filter, by, to).is_ok())
-    };
+    let events: Vec<(Stanza, DedupId)> = events.into_iter().filter_map(parse).collect();
     NOTIFICATIONS.add(count * events.len());
     let largest = events.iter().map(|(event, _)| event.payload.len()).max().unwrap_or(0);
-    for events in events.chunks_mut((COPIES_BYTES_MAX / (largest * count).max(1)).max(1)) {
+    for events in events.chunks((COPIES_BYTES_MAX / (largest * count).max(1)).max(1)) {
         for (number, is_full) in &sessions {
             consume_budget().await;
-            write_to_session(router, events, *number, *is_full, is_welcome);
+            let session = router.modules.sessions.local(*number);
+            if let Some(session) = session.or_else(|| router.resumption.former_session(*number)) {
+                let to =
+                    if *is_full { session.jid.as_jid().clone() } else { session.jid.bare().into() };
+                notifications::write(router, events, (&session, &to), false);
+            }
         }
         for to in &addresses {
-            if !is_welcome(to) {
+            if !are_welcome(router, events, to) {
                 continue;
             }
-            for (event, dedup_id) in &*events {
+            for (event, dedup_id) in events {
                 consume_budget().await;
                 // one component gets the copies for many addresses, which must not look like repetitions
                 let dedup_id = dedup_id.wrapping_add(stable_hash(to.as_str().as_bytes())) | 1;
                 let context = RouteContext { dedup_id, ..RouteContext::default() };
                 router.route_with(Stanza { to: Some(to.clone()), ..event.clone() }, context);
             }
-        }
-    }
-}
-
-/// Queues all events without a pause, so that they go out in one write. Changes their recipient.
-fn write_to_session(
-    router: &Router,
-    events: &mut [(Stanza, DedupId)],
-    number: SessionNumber,
-    is_full: bool,
-    is_welcome: impl Fn(&Jid) -> bool,
-) {
-    let session =
-        router.modules.sessions.local(number).or_else(|| router.resumption.former_session(number));
-    let Some(session) = session.filter(|it| is_welcome(it.jid.as_jid())) else { return };
-    let to = if is_full { session.jid.as_jid().clone() } else { session.jid.bare().into() };
-    for (event, dedup_id) in events {
-        event.to = Some(to.clone());
-        if router.local_router.filter_arriving(event) == HookVerdict::Pass {
-            let context = RouteContext { dedup_id: *dedup_id, ..RouteContext::default() };
-            router.deliver(event, [SessionRef { owner: router.me(), number }].into(), context);
         }
     }
 }

@@ -14,6 +14,7 @@ mod home;
 mod item_pages;
 pub mod ledger;
 pub mod names;
+mod notifications;
 mod open_calls;
 mod orphans;
 mod own_lists;
@@ -26,10 +27,12 @@ use jabiru_accounts::row_cache::AccountRowCache;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_router::Router;
+use jabiru_router::adoption::AdoptedSessions;
 use jabiru_router::domain_service::{DomainService, ReturnedEnvelope};
 use jabiru_router::envelope::EnvelopeCommand;
 use jabiru_router::extension::{Modules, RouterHandle};
 use jabiru_router::route_context::RouteContext;
+use jabiru_session_manager::dedup::DedupId;
 use jabiru_util::account_queues::AccountQueues;
 use jabiru_util::supervision::spawn_critical;
 use jabiru_xmpp::jid::{Domain, Jid};
@@ -167,13 +170,31 @@ impl DomainService for Pubsub {
         }
     }
 
-    fn has_command(&self, _: &EnvelopeCommand) -> bool {
-        false
+    fn has_command(&self, command: &EnvelopeCommand) -> bool {
+        *command == EnvelopeCommand::Notifications
     }
 
-    fn receive_envelope(&self, _: NodeId, _: EnvelopeCommand, _: Bytes, context: RouteContext) {
-        context.token.returned();
+    fn receive_envelope(
+        &self,
+        _: NodeId,
+        _: EnvelopeCommand,
+        content: Bytes,
+        context: RouteContext,
+    ) {
+        let Some(router) = self.router() else { return context.token.returned() };
+        notifications::receive(&router, &content, None);
+        router.adoption.backups.forward_when_mirrored(context.token);
     }
 
-    fn handle_returned_envelope(&self, _: ReturnedEnvelope) {}
+    fn receive_for_adopted(&self, content: &Bytes, _: DedupId, adopted: &AdoptedSessions) {
+        if let Some(router) = self.router() {
+            notifications::receive(&router, content, Some(adopted));
+        }
+    }
+
+    fn handle_returned_envelope(&self, returned: ReturnedEnvelope) {
+        if let Some(router) = self.router() {
+            notifications::handle_returned(&router, returned);
+        }
+    }
 }

@@ -322,7 +322,7 @@ impl Absences {
     }
 
     /// The absent nodes that may have sessions.
-    pub(crate) fn nodes(&self) -> Vec<NodeId> {
+    pub fn nodes(&self) -> Vec<NodeId> {
         let by_node = self.by_node.read();
         by_node
             .iter()
@@ -340,6 +340,15 @@ impl Absences {
                 false => absence.stop_recording(),
             }
         });
+    }
+
+    /// Keeps an envelope until `node` is back, unless that fills half of its backlog. For stanzas whose
+    /// loss is no reason to end all sessions of the node.
+    pub fn keep_if_small(&self, node: NodeId, envelope: Bytes) {
+        let kept = self.by_node.read().get(&node).map(|absence| absence.backlog_bytes);
+        if kept.is_some_and(|kept| kept + envelope.len() <= BACKLOG_BYTES_MAX / 2) {
+            self.keep(node, envelope);
+        }
     }
 
     /// Keeps unavailable presence for the sessions that `accounts` have on absent nodes. Available
@@ -421,7 +430,7 @@ impl Absences {
 
     /// Whether this node was given up, and has not heard from all members since. One that it loses now may
     /// have been gone for long, and the others may have sent much that no copy here has.
-    pub(super) fn is_returning(&self) -> bool {
+    pub(crate) fn is_returning(&self) -> bool {
         self.given_up_count.load(Ordering::SeqCst) > 0
     }
 

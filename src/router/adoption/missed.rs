@@ -34,6 +34,7 @@ pub(super) fn is_for_sessions(command: &EnvelopeCommand) -> bool {
             | EnvelopeCommand::AnswerProbe(_)
             | EnvelopeCommand::PepEvent { .. }
             | EnvelopeCommand::Occupants
+            | EnvelopeCommand::Notifications
     )
 }
 
