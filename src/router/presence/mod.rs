@@ -2,6 +2,7 @@
 //! which is a message between nodes. `accounts/contacts` decides who the recipients are.
 
 mod last_activity;
+mod moved_sessions;
 mod node_changes;
 mod probes;
 mod repair;
@@ -27,6 +28,7 @@ use jabiru_xmpp::kind::{Kind, PresenceType};
 use jabiru_xmpp::stanza::Stanza;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
+use tokio::sync::Semaphore;
 
 use self::repair::PresenceExchange;
 use crate::RouterRef;
@@ -52,6 +54,7 @@ pub struct Presence {
     presence_exchanges: DashMap<SessionNumber, PresenceExchange, DefaultHashBuilder>,
     /// Wakes the connections that have presence of contacts to write.
     wakes: BeatWakes,
+    waiting_probes: Arc<Semaphore>,
 }
 
 impl Presence {
@@ -63,6 +66,7 @@ impl Presence {
             asked_at: Mutex::default(),
             presence_exchanges: DashMap::default(),
             wakes: BeatWakes::default(),
+            waiting_probes: Arc::new(Semaphore::new(moved_sessions::WAITING_PROBES_MAX)),
         })
     }
 
@@ -182,10 +186,14 @@ impl Presence {
             let directed = std::mem::take(&mut sent_presence.directed_to);
             let was_available = sent_presence.last.take().is_some();
             let successor = self.modules.sessions.successor_of(session);
-            if was_available && successor.is_none_or(|row| row.priority.is_none()) {
-                self.broadcast(stanza, self.unavailable_recipients(session, &account));
-                self.send_to_observers(stanza);
-                self.store_last_activity(&account, Some(stanza));
+            if was_available
+                && self.router.adoption.absences.is_returning()
+                && self.modules.sessions.local(session.number).is_none()
+            {
+                let recipients = self.unavailable_recipients(session, &account);
+                self.end_unless_moved(&session.jid, stanza.clone(), recipients);
+            } else if was_available && successor.is_none_or(|row| row.priority.is_none()) {
+                self.announce_end(&account, stanza, self.unavailable_recipients(session, &account));
             }
             (was_available, directed)
         };
@@ -198,6 +206,12 @@ impl Presence {
                 self.send_directed(session, Stanza { to: Some(to), ..stanza.clone() });
             }
         }
+    }
+
+    fn announce_end(&self, account: &BareJid, farewell: &Stanza, recipients: Vec<BareJid>) {
+        self.broadcast(farewell, recipients);
+        self.send_to_observers(farewell);
+        self.store_last_activity(account, Some(farewell));
     }
 
     /// The recipients of a session's unavailable presence. If the account was removed, the contacts
@@ -364,6 +378,11 @@ impl Presence {
         let circular = Circular::new(stanza);
         let is_unavailable = stanza.kind == Kind::Presence(PresenceType::Unavailable);
         let from = stanza.from.as_ref().and_then(Jid::to_full);
+        let superseded = from.as_ref().filter(|from| self.is_superseded(sender, from));
+        if is_unavailable && superseded.is_some_and(|from| self.is_replaced(sender, from)) {
+            return;
+        }
+        let mut misled = Vec::new();
         let mut copy = stanza.clone();
         for account in accounts {
             // the accounts of this node's sessions are loaded, and others get nothing here
@@ -382,9 +401,6 @@ impl Presence {
                 }
                 let mut directed_from = session.directed_from();
                 if let Some(from) = &from {
-                    if is_unavailable && self.is_replaced(sender, from) {
-                        continue;
-                    }
                     // each change makes the session's backup node get a new description
                     let was_lost = session.lost_sessions().contains(from);
                     match (was_lost, is_unavailable) {
@@ -399,7 +415,11 @@ impl Presence {
                     }
                 }
                 write(&session, circular.to(account));
+                misled.extend(superseded.map(|_| session.jid.as_jid().clone()));
             }
+        }
+        if let Some(from) = superseded.filter(|_| !misled.is_empty()) {
+            self.probe_after_move(from, misled);
         }
     }
 

@@ -79,11 +79,6 @@ impl Presence {
         self.probe_contacts(session, &account, &contacts);
     }
 
-    /// Whether a session was adopted from a node that is back, and may have other presence by now.
-    fn is_stand_in(&self, session: &BoundSession) -> bool {
-        session.adoption().is_some_and(|from| self.modules.cluster.members().contains(from.node))
-    }
-
     /// Answers a probe from another server or a client (RFC 6121 §4.3.2).
     pub(crate) fn answer_probe(&self, stanza: &Stanza) {
         let (Some(viewer), Some(to)) = (&stanza.from, &stanza.to) else { return };
@@ -168,7 +163,7 @@ impl Presence {
     /// the probed JIDs; a bare JID stands for all sessions of its account. Accounts whose presence
     /// the viewer may not see are skipped.
     pub(crate) fn answer_probe_here(&self, viewer: &Jid, addresses: &[Jid]) {
-        self.answer_probe_for(viewer, addresses, |session| !self.is_stand_in(session));
+        self.answer_probe_for(viewer, addresses, |_| true);
     }
 
     /// Like [`Self::answer_probe_here`], for the sessions that `is_asked` selects.
@@ -183,10 +178,14 @@ impl Presence {
             if self.modules.may_see(&account, viewer) != Ok(true) {
                 continue;
             }
-            for session in self.modules.sessions.local_sessions(&account) {
+            for session in self.router.resumption.sessions_here(account.as_str()) {
                 let is_probed =
                     address.resource().is_none_or(|resource| resource == session.jid.resource());
                 if !is_probed || !is_asked(&session) || session.jid.as_jid() == viewer {
+                    continue;
+                }
+                if self.may_be_outdated(&session) {
+                    self.probe_after_move(&session.jid, vec![viewer.clone()]);
                     continue;
                 }
                 // the lock is held while presence is sent, so that the session's next presence
@@ -221,12 +220,16 @@ impl Presence {
     }
 
     fn resend_presence_of(&self, session: &BoundSession, to: NodeId) {
-        if self.is_stand_in(session) || self.modules.sessions.successor_of(session).is_some() {
-            return;
-        }
         let account = session.jid.bare();
         // members of the account's shared groups get it from `resend_presence_to_groups`
         let accounts = self.contacts(&account).watchers(&account, |_| false);
+        if self.may_be_outdated(session) || self.modules.sessions.successor_of(session).is_some() {
+            // a merge sends the presence again by itself
+            if session.is_handed_over() {
+                self.show_after_move(&session.jid, accounts);
+            }
+            return;
+        }
         let accounts: Vec<Jid> = accounts.into_iter().map(Jid::from).collect();
         if let Some(last) = &session.sent_presence().last {
             self.send_to_node(to, last, &accounts);

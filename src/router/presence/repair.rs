@@ -19,7 +19,7 @@ use jabiru_accounts::contacts::PresenceContacts;
 use jabiru_cluster::node::NodeId;
 use jabiru_host::hash::HashSet;
 use jabiru_host::thread::spawn_blocking;
-use jabiru_session_manager::session::{BoundSession, SessionNumber};
+use jabiru_session_manager::session::{BoundSession, CONTINUED, SessionNumber};
 use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::supervision::spawn;
 use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
@@ -139,10 +139,22 @@ impl Presence {
         account: &BareJid,
         contacts: &PresenceContacts,
     ) -> Option<MissingPresence> {
-        let session = self.modules.sessions.local(number)?;
+        let session = self.repaired_session(number)?;
         session.row().priority?;
+        // a login after the move has exchanged presence with the successor
+        let moved_at = self.modules.sessions.successor_of(&session).map(|row| row.bound);
+        let is_later = |jid: &FullJid, moved_at: u64| {
+            let entries = self.rows_of(jid);
+            entries.iter().all(|it| it.row.bound > moved_at && it.row.flags & CONTINUED == 0)
+        };
+        let is_due = |(_, jid): &(NodeId, FullJid)| {
+            moved_at.is_none_or(|moved_at| *jid != session.jid && !is_later(jid, moved_at))
+        };
         let on_other_nodes = |accounts: Vec<BareJid>| {
-            accounts.into_iter().flat_map(move |account| self.sessions_on_other_nodes(&account))
+            accounts
+                .into_iter()
+                .flat_map(move |account| self.sessions_on_other_nodes(&account))
+                .filter(is_due)
         };
         let has_received = |jid: &FullJid| {
             let exchange = self.presence_exchanges.get(&number);
@@ -178,7 +190,7 @@ impl Presence {
         // only on what was missing before the last one
         let first = find_missing().await?;
         let second = find_missing().await?;
-        let session = self.modules.sessions.local(number)?;
+        let session = self.repaired_session(number)?;
         let mut probed: BTreeMap<NodeId, Vec<Jid>> = BTreeMap::new();
         for (owner, jid) in &second.not_received & &first.not_received {
             probed.entry(owner).or_default().push(jid.into());
@@ -190,7 +202,18 @@ impl Presence {
         Some(())
     }
 
+    /// The new session `number`, also if its client has resumed it elsewhere before the repair.
+    fn repaired_session(&self, number: SessionNumber) -> Option<Arc<BoundSession>> {
+        let sessions = &self.modules.sessions;
+        let former = || self.router.resumption.former_session(number);
+        sessions.local(number).or_else(|| former().filter(|it| sessions.successor_of(it).is_some()))
+    }
+
     fn send_missed_presence(&self, session: &BoundSession, viewers: BTreeSet<(NodeId, FullJid)>) {
+        if session.is_handed_over() {
+            let viewers = viewers.into_iter().map(|(_, viewer)| viewer.into());
+            return self.probe_after_move(&session.jid, viewers.collect());
+        }
         // the lock is held, so that the session's next presence follows this one
         let sent_presence = session.sent_presence();
         let Some(last) = &sent_presence.last else { return };

@@ -1,0 +1,106 @@
+//! Presence of an address that has several sessions: while its stream moves, and when a node comes back
+//! with a session that has gone on elsewhere. The latest row in the session table says which of them speaks
+//! for the address. If another one has spoken or was asked, the viewers get the presence of the session
+//! that remains.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use jabiru_cluster::node::NodeId;
+use jabiru_session_manager::session::BoundSession;
+use jabiru_session_manager::sessions::SessionEntries;
+use jabiru_util::aligned_sleep::aligned_sleep;
+use jabiru_util::supervision::spawn;
+use jabiru_util::warn;
+use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
+use jabiru_xmpp::stanza::Stanza;
+
+use super::Presence;
+
+/// Maximum number of probes that wait for a move. Further ones are dropped. Unmeasured default.
+pub(super) const WAITING_PROBES_MAX: usize = 100_000;
+
+/// Interval at which waiting probes share a barrier. Unmeasured default.
+const ROUND_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Number of rounds after which the latest of several sessions is asked: longer than a handover or a
+/// merge may take.
+const ROUNDS_MAX: usize = 150;
+
+impl Presence {
+    /// The rows of all sessions with this full JID.
+    pub(super) fn rows_of(&self, jid: &FullJid) -> SessionEntries {
+        let table = &self.modules.cluster.tables().sessions;
+        let mut entries = table.find_reachable(jid.as_jid().bare_str());
+        entries.retain(|entry| *entry.row.jid == *jid.as_str());
+        entries
+    }
+
+    /// Whether the latest session with the address `jid` is available, at another node than `node`.
+    pub(super) fn is_superseded(&self, node: NodeId, jid: &FullJid) -> bool {
+        let entries = self.rows_of(jid);
+        entries
+            .iter()
+            .max_by_key(|entry| entry.row.bound)
+            .is_some_and(|latest| latest.owner != node && latest.row.priority.is_some())
+    }
+
+    /// Whether another session may have later presence of the same client: its successor, or the session
+    /// from whose copy it was adopted.
+    pub(super) fn may_be_outdated(&self, session: &BoundSession) -> bool {
+        let is_back = |node| self.modules.cluster.members().contains(node);
+        session.is_handed_over()
+            || session.adoption().is_some_and(|from| is_back(from.node))
+                && self.rows_of(&session.jid).len() > 1
+    }
+
+    /// Ends the presence of a session of a node that has just come back, and does not know the sessions
+    /// of the others yet. If the client has gone on at one of them, `recipients` get its presence instead.
+    pub(super) fn end_unless_moved(
+        &self,
+        jid: &FullJid,
+        farewell: Stanza,
+        recipients: Vec<BareJid>,
+    ) {
+        let (this, jid) = (Arc::clone(&self.router.presence), jid.clone());
+        spawn(async move {
+            this.modules.cluster.barrier().await;
+            if !this.is_available(&jid) {
+                this.announce_end(&jid.bare(), &farewell, recipients.clone());
+                // the client is logging in again, and its presence may overtake the farewell
+                this.modules.cluster.barrier().await;
+            }
+            this.show_after_move(&jid, recipients);
+        });
+    }
+
+    /// As [`Self::probe_after_move`], for those of `accounts` that may be online.
+    pub(super) fn show_after_move(&self, jid: &FullJid, mut accounts: Vec<BareJid>) {
+        accounts.retain(|one| !self.modules.serves(one.domain()) || self.modules.is_online(one));
+        self.probe_after_move(jid, accounts.into_iter().map(Jid::from).collect());
+    }
+
+    /// Sends `viewers` the presence of `jid`, when that address has only one session.
+    pub(super) fn probe_after_move(&self, jid: &FullJid, viewers: Vec<Jid>) {
+        let Ok(permit) = Arc::clone(&self.waiting_probes).try_acquire_owned() else {
+            return warn!(%jid, "too many sessions are moving: contacts may keep former presence");
+        };
+        let (this, jid) = (Arc::clone(&self.router.presence), jid.clone());
+        spawn(async move {
+            for _ in 0..ROUNDS_MAX {
+                aligned_sleep(ROUND_INTERVAL).await;
+                this.modules.cluster.barrier().await;
+                if this.rows_of(&jid).len() < 2 {
+                    break;
+                }
+            }
+            drop(permit);
+            let _choice = this.router.resumption.choices.begin();
+            let latest = this.rows_of(&jid).into_iter().max_by_key(|entry| entry.row.bound);
+            let Some(latest) = latest else { return };
+            for viewer in viewers {
+                this.send_probes(&viewer, [(latest.owner, vec![jid.as_jid().clone()])].into());
+            }
+        });
+    }
+}
