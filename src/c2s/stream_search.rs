@@ -374,13 +374,13 @@ impl C2sListener {
             }
         }
         let prepare = |items: &mut Vec<OutboxItem<DeliveryToken>>| {
-            if *purpose == Purpose::Merge {
+            if *purpose == Purpose::Merge && adoption.is_some() {
+                self.router.presence.drop_outdated(&session, items);
+            } else if *purpose == Purpose::Merge {
                 // Only messages have ids. Any other stanza of a session that the client has left may
                 // be older than what the client has now.
-                let is_outdated = |item: &mut OutboxItem<DeliveryToken>| match adoption {
-                    Some(_) => self.router.presence.is_outdated_farewell(&item.bytes),
-                    None => !item.bytes.starts_with(b"<message"),
-                };
+                let is_outdated =
+                    |item: &mut OutboxItem<DeliveryToken>| !item.bytes.starts_with(b"<message");
                 items.extract_if(.., is_outdated).for_each(|item| item.token.delivered());
             }
             if !matches!(purpose, Purpose::Resume(_)) {

@@ -79,10 +79,16 @@ impl RoomHandler<'_> {
     /// have lost the state of the room, and gets everything again.
     fn update_presence(
         &mut self,
-        occupant: Occupant,
+        mut occupant: Occupant,
         presence: Bytes,
         x: Option<&Element>,
     ) -> Result<(), StanzaError> {
+        for session in occupant.sessions.iter_mut().filter(|session| session.jid == self.from) {
+            // a new login has taken the address before the exit of the former one has arrived
+            if x.is_some() && session.session_ref != self.input.session_ref {
+                session.entry_step = self.state.steps + 1;
+            }
+        }
         let after = self.with_new_presence(occupant, presence);
         self.try_apply_change(RoomChange::Occupant(after.clone()))?;
         if let Some(x) = x {

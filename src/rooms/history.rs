@@ -1,5 +1,5 @@
-//! Keeps a room's history in agreement with its archive: when the room is loaded from the disk, and
-//! when the two sides of a network split are merged.
+//! Keeps a room's history in agreement with its archive: when the room is loaded from the disk,
+//! when the two sides of a network split are merged, and when the archive gains messages late.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -20,7 +20,7 @@ use crate::handler::finish_step;
 use crate::limits::ROOM_BYTES_MAX;
 use crate::room_parts::HistoryMessage;
 use crate::state::RoomState;
-use crate::step::{RoomChange, RoomStep};
+use crate::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
 
 /// The latest of `messages` that the history of `state` has room for.
 fn fitting(
@@ -43,6 +43,12 @@ fn fitting(
 /// Fills the history of a room that has just been loaded. `archived` has the latest messages of its
 /// archive, each with its time in milliseconds since 1970.
 pub(super) fn restore_history(state: &mut RoomState, config: &Config, archived: Vec<(u64, Bytes)>) {
+    for message in fitting(state, config, history_of(state, archived)) {
+        state.apply(&RoomChange::HistoryMessage { message, removed: 0 });
+    }
+}
+
+fn history_of(state: &RoomState, archived: Vec<(u64, Bytes)>) -> Vec<HistoryMessage> {
     let restore = |(millis, message): (u64, Bytes)| {
         let stanza = Stanza::parse_bytes(message).ok()?;
         let elements = stanza.elements().ok()?;
@@ -57,10 +63,43 @@ pub(super) fn restore_history(state: &mut RoomState, config: &Config, archived: 
         let message = Stanza { payload, to: None, ..stanza }.write();
         Some(HistoryMessage { step: 0, at: millis / 1_000, message })
     };
-    let messages = archived.into_iter().filter_map(restore).collect();
-    for message in fitting(state, config, messages) {
-        state.apply(&RoomChange::HistoryMessage { message, removed: 0 });
-    }
+    archived.into_iter().filter_map(restore).collect()
+}
+
+/// Those of the latest `archived` messages that belong into the history of `state`, and are not there
+/// with their ids.
+pub(super) fn late_messages(
+    state: &RoomState,
+    config: &Config,
+    archived: Vec<(u64, Bytes)>,
+) -> Vec<(ArchiveId, HistoryMessage)> {
+    let known =
+        Vec::from_iter(state.history.iter().filter_map(|past| archive_id(past, &state.jid)));
+    let latest = fitting(state, config, history_of(state, archived)).into_iter();
+    let latest = latest.filter_map(|past| Some((archive_id(&past, &state.jid)?, past)));
+    latest.filter(|(id, _)| !known.contains(id)).collect()
+}
+
+/// The deduplication ids of the archived messages in the history.
+pub(super) fn history_ids(state: &RoomState) -> Vec<DedupId> {
+    state.history.iter().filter_map(|past| Some(archive_id(past, &state.jid)?.dedup_id)).collect()
+}
+
+/// Sends the occupants a message that another copy of the room has sent with this deduplication id.
+/// Returns `None` if this copy has sent it too.
+pub(super) fn send_late(
+    state: &mut RoomState,
+    message: Bytes,
+    dedup_id: DedupId,
+) -> Option<RoomStep> {
+    let outputs = vec![RoomOutput::Stanza(RoomRecipients::All, message)];
+    let step = RoomStep { dedup_id, outputs, ..RoomStep::default() };
+    let is_persistent = state.stored.settings.is_persistent;
+    (!state.has_processed(dedup_id)).then(|| finish_step(state, step, is_persistent))
+}
+
+fn archive_id(past: &HistoryMessage, room: &BareJid) -> Option<ArchiveId> {
+    identify(past, room)?.0.parse().ok()
 }
 
 /// The stanza id that `room` has given to a message, and whether the message has no body.

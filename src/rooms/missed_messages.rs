@@ -10,6 +10,9 @@ use crate::stanzas;
 use crate::state::RoomState;
 use crate::step::{RoomOutput, RoomRecipients};
 
+/// The id of the presence that asks a client to enter again because it has missed messages.
+pub(super) const MESSAGES_MISSED_ID: &str = "jabiru-messages-missed";
+
 /// Compares two copies of a room before they are merged. The result takes the merged room, and
 /// returns the stanzas for the sessions that only one copy had: the other copy's messages or, if its
 /// history does not reach back to the split, the news that they have left, so that their clients
@@ -49,7 +52,8 @@ pub(super) fn missed_messages(
             }
             for jid in jids {
                 let Some(occupant) = merged.occupant_by_jid(&jid) else { continue };
-                let left = stanzas::not_in_room(occupant.address.as_jid(), &[110, 332, 333]);
+                let mut left = stanzas::not_in_room(occupant.address.as_jid(), &[110, 332, 333]);
+                left.id = Some(MESSAGES_MISSED_ID.into());
                 outputs
                     .push(RoomOutput::Stanza(RoomRecipients::Addresses(vec![jid]), left.write()));
             }

@@ -1,16 +1,18 @@
 //! Merges the two copies of a room that existed during a network split.
 
+use std::collections::HashSet;
+
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::session::SessionRef;
 use jabiru_xmpp::jid::Jid;
 
-use crate::affiliation::Role;
+use crate::affiliation::{Affiliation, Role};
 use crate::handler::finish_step;
 use crate::merge;
 use crate::room_parts::{Occupant, StoredRoom};
 use crate::stanzas::{self, PresenceDetails};
 use crate::state::RoomState;
-use crate::step::{HistoryRequest, RoomChange, RoomOutput, RoomRecipients, RoomStep};
+use crate::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
 
 /// Merges copies of a room that has no row and no moved sessions.
 #[cfg(test)]
@@ -22,38 +24,145 @@ pub(crate) fn merge_replicas(
     merge_replicas_by_row(state, other, None, |_, _, _| false, dedup_id)
 }
 
-/// Records in `state` the sessions with which its clients have gone on in `other`, and returns the
-/// changes. Otherwise the end of the former session would remove its successor from the room.
+/// Records in `state` the sessions with which its clients have gone on in `other`, and their presence.
+/// Otherwise the end of the former session would remove its successor from the room. A session that has
+/// another nickname there is removed, and enters with the other occupants of that side.
 /// `is_replaced` gets an address, its session in `state`, and its session in `other`.
 fn follow_moved_sessions(
     state: &mut RoomState,
     other: &RoomState,
     is_replaced: impl Fn(&Jid, SessionRef, SessionRef) -> bool,
 ) -> Vec<RoomChange> {
+    let has_stalled = state.fork.is_none() && other.fork.is_some();
     let mut changes = Vec::new();
-    for remote in other.occupants().flat_map(|occupant| &occupant.sessions) {
-        let Some(local) = state.occupant_by_jid(&remote.jid) else { continue };
-        let moved = local.sessions.iter().position(|session| {
-            let refs = session.session_ref.zip(remote.session_ref);
-            session.jid == remote.jid
-                && refs.is_some_and(|(ours, theirs)| {
-                    ours != theirs && is_replaced(&remote.jid, ours, theirs)
-                })
-        });
-        let Some(at) = moved else { continue };
-        let mut occupant = local.clone();
-        occupant.sessions[at].session_ref = remote.session_ref;
-        let change = RoomChange::Occupant(occupant);
-        state.apply(&change);
-        changes.push(change);
+    for there in other.occupants() {
+        for remote in &there.sessions {
+            let Some(local) = state.occupant_by_jid(&remote.jid) else { continue };
+            let moved = local.sessions.iter().position(|session| {
+                session.jid == remote.jid
+                    && match session.session_ref.zip(remote.session_ref) {
+                        Some((ours, theirs)) if ours != theirs => {
+                            is_replaced(&remote.jid, ours, theirs)
+                        }
+                        _ => has_stalled,
+                    }
+            });
+            let Some(at) = moved else { continue };
+            let mut occupant = local.clone();
+            if local.address == there.address {
+                occupant.sessions[at].session_ref = remote.session_ref;
+                occupant.sessions[at].presence =
+                    local.role.allowed_presence(remote.presence.clone());
+            } else {
+                occupant.sessions.remove(at);
+            }
+            let change = if occupant.sessions.is_empty() {
+                RoomChange::Left(local.address.resource().into())
+            } else if occupant != *local {
+                RoomChange::Occupant(occupant)
+            } else {
+                continue;
+            };
+            state.apply(&change);
+            changes.push(change);
+        }
     }
     changes
 }
 
+/// Lets the sessions enter that only `other` has. `is_same_room`: the copies have a common past.
+fn admit_sessions(
+    state: &mut RoomState,
+    other: &RoomState,
+    is_same_room: bool,
+    step: &mut RoomStep,
+) {
+    for remote in other.occupants() {
+        let local = state.occupant_by_nick(remote.address.resource()).cloned();
+        let mut sessions = remote.sessions.clone();
+        sessions.retain(|session| state.occupant_by_jid(&session.jid).is_none());
+        if sessions.is_empty() {
+            continue;
+        }
+        let to = RoomRecipients::Addresses(sessions.iter().map(|one| one.jid.clone()).collect());
+        let is_nick_taken = local.as_ref().is_some_and(|local| local.account != remote.account);
+        let mut role = merge::entry_role(state, remote);
+        if is_nick_taken || role == Role::None {
+            let answer = stanzas::not_in_room(remote.address.as_jid(), &[110, 332, 333]);
+            step.outputs.push(RoomOutput::Stanza(to, answer.write()));
+            continue;
+        }
+        let terms = |room: &RoomState| {
+            (stored_affiliation(room, remote), room.stored.settings.is_moderated)
+        };
+        if is_same_room && terms(state) == terms(other) {
+            role = remote.role;
+        }
+        if state.stored.subject != other.stored.subject {
+            step.outputs.push(RoomOutput::Stanza(to, state.subject_message()));
+        }
+        // they get the broadcasts of this step
+        sessions.iter_mut().for_each(|session| session.entry_step = state.steps);
+        let role = local.as_ref().map_or(role, |local| local.role);
+        let before = local.map(|local| local.sessions).unwrap_or_default();
+        let sessions = before.into_iter().chain(sessions).collect();
+        let change = RoomChange::Occupant(Occupant { sessions, role, ..remote.clone() });
+        state.apply(&change);
+        step.changes.push(change);
+    }
+}
+
+/// The affiliation in the room's own row. A copy from another node knows no further rows.
+fn stored_affiliation(room: &RoomState, occupant: &Occupant) -> Option<Affiliation> {
+    room.stored.affiliations.get(&occupant.account).map(|entry| entry.affiliation)
+}
+
+/// The presence that turns the list of occupants of either side into that of `merged`. All occupants get
+/// it, because a client may have changed sides. `was_removed` names those whose exit is announced already.
+fn differences(
+    merged: &RoomState,
+    sides: [&RoomState; 2],
+    was_removed: impl Fn(&str) -> bool,
+) -> Vec<RoomOutput> {
+    let mut outputs = Vec::new();
+    let mut gone = HashSet::new();
+    for occupant in sides.iter().flat_map(|side| side.occupants()) {
+        let nick = occupant.address.resource();
+        if merged.occupant_by_nick(nick).is_none() && !was_removed(nick) && gone.insert(nick) {
+            let details = PresenceDetails::removal(333);
+            outputs.extend(stanzas::presence_to_others(merged, occupant, &details));
+        }
+    }
+    let details = PresenceDetails::default();
+    for occupant in merged.occupants() {
+        let rights = |room, one: &Occupant| (one.role, stored_affiliation(room, one));
+        let shown = |one: &Occupant| {
+            one.shown_session().map(|it| (it.jid.clone(), it.entry_step, it.presence.clone()))
+        };
+        let mut has_other_rights = false;
+        let mut looks_different = false;
+        for side in sides {
+            let known = side.occupant_by_nick(occupant.address.resource());
+            let known = known.filter(|known| known.account == occupant.account);
+            has_other_rights |=
+                known.is_some_and(|it| rights(side, it) != rights(merged, occupant));
+            looks_different |= known.is_none_or(|known| shown(known) != shown(occupant));
+        }
+        if has_other_rights {
+            let own = stanzas::presence(merged, occupant, &details, (true, true)).write();
+            outputs.push(RoomOutput::Stanza(RoomRecipients::Addresses(occupant.jids()), own));
+        }
+        if has_other_rights || looks_different {
+            outputs.extend(stanzas::presence_to_others(merged, occupant, &details));
+        }
+    }
+    outputs
+}
+
 /// Merges `other`, the copy of the room from the other side of a network split, into `state`.
 ///
-/// The occupants of `other` enter the room, and each side's occupants receive the presence of the
-/// other side's occupants. If an occupant of `other` has a nickname that another account uses in
+/// The occupants of `other` enter the room, and all receive the presence in which
+/// the sides differ. If an occupant of `other` has a nickname that another account uses in
 /// `state`, that occupant is removed, and may enter again under another nickname.
 ///
 /// Settings, affiliations and the subject are merged only if their values before the split are
@@ -64,7 +173,7 @@ fn follow_moved_sessions(
 /// changes of both sides. For `is_replaced`, see [`follow_moved_sessions`].
 pub(super) fn merge_replicas_by_row(
     state: &mut RoomState,
-    mut other: RoomState,
+    other: RoomState,
     rows: Option<(&StoredRoom, &StoredRoom)>,
     is_replaced: impl Fn(&Jid, SessionRef, SessionRef) -> bool,
     dedup_id: DedupId,
@@ -79,64 +188,32 @@ pub(super) fn merge_replicas_by_row(
         (None, Some(_)) => other.merge_base().filter(|base| base.has_common_owner(&state.stored)),
         (_, None) => None,
     };
+    let is_same_room = base.is_some() || state.stored == other.stored;
     if let Some(mut base) = base {
+        let mut theirs = other.stored.clone();
         if let Some((known, row)) = rows {
-            other.stored = merge::where_row_has_base((row, &base), &base, &other.stored);
+            theirs = merge::where_row_has_base((row, &base), &base, &other.stored);
             base = merge::where_row_has_base((row, &base), known, &base);
         }
         let ours = state.stored.clone();
-        let changes = merge::merge_changes(&base, &ours, &other.stored);
+        let changes = merge::merge_changes(&base, &ours, &theirs);
         merge::apply_merged_changes(state, changes, &mut step);
-        step.row_before = Some(merge::row_to_overwrite(&state.stored, &ours, &other.stored));
+        step.row_before = Some(merge::row_to_overwrite(&state.stored, &ours, &theirs));
         if state.locked_since.is_some() && other.locked_since.is_none() {
             state.apply(&RoomChange::Locked(None));
             step.changes.push(RoomChange::Locked(None));
         }
     }
-    state.fork = None;
+    let ours = state.clone();
+    let removed = step.changes.iter().filter_map(|change| match change {
+        RoomChange::Left(nick) => Some(nick.clone()),
+        _ => None,
+    });
+    let removed: HashSet<Box<str>> = removed.collect();
     step.changes.extend(follow_moved_sessions(state, &other, is_replaced));
-    let mut entered = Vec::new();
-    for remote in other.occupants() {
-        let local = state.occupant_by_nick(remote.address.resource()).cloned();
-        let mut sessions = remote.sessions.clone();
-        sessions.retain(|session| state.occupant_by_jid(&session.jid).is_none());
-        if sessions.is_empty() {
-            continue;
-        }
-        let jids: Vec<_> = sessions.iter().map(|session| session.jid.clone()).collect();
-        let is_nick_taken = local.as_ref().is_some_and(|local| local.account != remote.account);
-        // the role that the occupant had on the other side does not count
-        let role = merge::entry_role(state, remote);
-        if is_nick_taken || role == Role::None {
-            let answer = stanzas::not_in_room(remote.address.as_jid(), &[110, 332, 333]);
-            step.outputs.push(RoomOutput::Stanza(RoomRecipients::Addresses(jids), answer.write()));
-            continue;
-        }
-        sessions.iter_mut().for_each(|session| session.entry_step = state.steps + 1);
-        let role = local.as_ref().map_or(role, |local| local.role);
-        let before = local.map(|local| local.sessions).unwrap_or_default();
-        let sessions = before.into_iter().chain(sessions).collect();
-        let change = RoomChange::Occupant(Occupant { sessions, role, ..remote.clone() });
-        state.apply(&change);
-        step.changes.push(change);
-        entered.push((remote.address.resource().to_owned(), jids));
-    }
-    for (nick, jids) in entered {
-        let Some(occupant) = state.occupant_by_nick(&nick) else { continue };
-        step.outputs.extend(stanzas::presence_to_others(
-            state,
-            occupant,
-            &PresenceDetails::default(),
-        ));
-        // these occupants have already received the messages of their own side
-        let history = HistoryRequest { messages_max: Some(0), ..HistoryRequest::default() };
-        step.outputs.extend(jids.into_iter().map(|jid| RoomOutput::Welcome {
-            jid,
-            codes: Vec::new(),
-            id: None,
-            history,
-        }));
-    }
+    state.fork = None;
+    admit_sessions(state, &other, is_same_room, &mut step);
+    step.outputs.extend(differences(state, [&ours, &other], |nick| removed.contains(nick)));
     let step = finish_step(state, step, was_persistent);
     match step.row_before.clone() {
         Some(before) => merge::rewrite_if_different(state, step, &before),

@@ -38,7 +38,7 @@ const DEDUP_IDS_MAX: usize = 1_024;
 const ABSENT_CACHED_MAX: usize = 64;
 
 /// A session of an occupant, as a recipient of the room's stanzas.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Listener {
     /// The session's real address.
     pub jid: Jid,

@@ -79,6 +79,22 @@ impl StepStanzas {
         Self { stanzas: all, audience, admission, may_have_registrations, number, bytes }
     }
 
+    /// Leaves out the addresses that have entered `latest` after this step, with another session. That
+    /// one would not recognise a replay, and would take it for news.
+    pub(crate) fn skip_later_logins(&mut self, latest: &RoomState) {
+        let is_replaced = |listener: &Listener| {
+            let occupant = latest.occupant_by_jid(&listener.jid);
+            occupant.into_iter().flat_map(|occupant| &occupant.sessions).any(|session| {
+                session.jid == listener.jid
+                    && session.entry_step > self.number
+                    && session.session_ref != listener.session_ref
+            })
+        };
+        if self.audience.iter().any(is_replaced) {
+            self.audience = self.audience.iter().filter(|one| !is_replaced(one)).cloned().collect();
+        }
+    }
+
     /// The sessions of occupants that `recipients` stands for. For [`RoomRecipients::Addresses`]
     /// there are none, because the caller sends to those addresses directly.
     pub(crate) fn listeners<'a>(

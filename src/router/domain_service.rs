@@ -16,6 +16,7 @@ use jabiru_cluster::envelope_token::EnvelopeToken;
 use jabiru_cluster::ephemeral_rows::RowChange;
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
+use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::{BoundSession, SessionNumber};
@@ -99,6 +100,17 @@ pub trait DomainService: fmt::Debug + Send + Sync {
         adopted: &HashMap<SessionNumber, Arc<BoundSession>>,
     ) {
         let _ = (content, dedup_id, adopted);
+    }
+
+    /// Called before the queue of an adopted session goes to the session that its client has used
+    /// meanwhile. The service removes from `queue` the presence that may be true only for this side of
+    /// a network split, and tells the client what is true of it.
+    fn take_doubtful_presence(
+        &self,
+        session: &BoundSession,
+        queue: &mut Vec<OutboxItem<DeliveryToken>>,
+    ) {
+        let _ = (session, queue);
     }
 
     /// Called when resumable sessions of a lost node turn out to be lost as well.

@@ -361,7 +361,13 @@ impl Replicated for Node {
         self.deliver(effect, unfinished);
     }
 
-    fn replay(&self, _: &Journal, (_, step): (u64, &Vec<u64>), unfinished: Unfinished) {
+    fn replay(
+        &self,
+        _: &Journal,
+        _: &Journal,
+        (_, step): (u64, &Vec<u64>),
+        unfinished: Unfinished,
+    ) {
         self.deliver((Some(output(step)), None), unfinished);
     }
 

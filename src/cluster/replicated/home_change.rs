@@ -226,13 +226,26 @@ impl<R: Replicated> Replicas<R> {
         members: &ClusterMembers,
     ) {
         let mut recent_steps = VecDeque::new();
-        let state = copy.catch_up(members, |state, number, step| {
+        let latest = copy.catch_up(members, |_, _, _| {});
+        copy.catch_up(members, |state, number, step| {
             let unfinished = Unfinished::default();
             recent_steps.push_back((number, step.clone(), Arc::downgrade(&unfinished.0)));
-            feature.replay(state, (number, step), unfinished);
+            feature.replay(state, &latest, (number, step), unfinished);
         });
-        let home = HomeReplica::new(state, copy.epoch + 1, recent_steps);
+        let home = HomeReplica::new(latest, copy.epoch + 1, recent_steps);
         self.by_key.insert_if(key, Replica::Home(home), |_| true);
+    }
+
+    /// Merges the replicas that other members run into this node's, without waiting for their reports.
+    /// Must run at the home node, in the queue of `key`.
+    pub async fn merge_with_members(&self, key: &str) {
+        let Some(feature) = self.feature.upgrade() else { return };
+        let others = Vec::from_iter(self.network.members().others().map(|other| other.node.id));
+        for other in others {
+            if self.is_home(key) {
+                self.merge_with_node(&feature, key, other).await;
+            }
+        }
     }
 
     /// Merges a state with the replica that another node had during a network split.

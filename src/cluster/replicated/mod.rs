@@ -113,7 +113,14 @@ pub trait Replicated: Sized + Send + Sync + 'static {
 
     /// Carries out the effect of a step of the former home node, which may have done so already.
     /// After the loss of that node, `state` is the result of this step. Otherwise it may be later.
-    fn replay(&self, state: &Self::State, step: (u64, &StepOf<Self>), unfinished: Unfinished);
+    /// `latest` is the result of all steps.
+    fn replay(
+        &self,
+        state: &Self::State,
+        latest: &Self::State,
+        step: (u64, &StepOf<Self>),
+        unfinished: Unfinished,
+    );
 
     /// Called when this node becomes the home node of `key`, before [`Self::replay`] or
     /// [`Self::load`].

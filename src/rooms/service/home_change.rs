@@ -22,10 +22,11 @@ use crate::history::merge_history;
 use crate::missed_messages::missed_messages;
 use crate::namesakes::{must_stay_apart, turn_away};
 use crate::replica_merge::merge_replicas_by_row;
-use crate::service::MucService;
 use crate::service::archive::UnstoredMessages;
 use crate::service::occupant_delivery::RoomEffect;
+use crate::service::roll_call::disputed_sessions;
 use crate::service::room_rows::KnownRoomRow;
+use crate::service::{MucService, is_unused};
 use crate::state::RoomState;
 use crate::step::RoomStep;
 
@@ -36,11 +37,17 @@ use crate::step::RoomStep;
 /// check.
 const AWAITED_NODE_PAUSE: Duration = Duration::from_secs(1);
 
-/// What only the home node of a room knows: how far the disks are.
+/// What only the home node of a room knows: how far the disks and the other nodes are.
 #[derive(Debug, Default)]
 pub struct RoomAtHome {
     pub(super) row: KnownRoomRow,
     pub(super) unstored: UnstoredMessages,
+    /// [`MucService::latest_arrival`] when all members were last asked for their copies.
+    pub(super) united_at: u64,
+    /// The same when the room has last waited for a node that did not become a member.
+    pub(super) waited_in_vain_at: Option<u64>,
+    /// The number of returns of nodes when the history was last compared with the archive.
+    pub(super) history_checked_at: u64,
 }
 
 impl Replicated for MucService {
@@ -67,8 +74,15 @@ impl Replicated for MucService {
     }
 
     /// Deduplication ensures that no session gets a stanza twice, and no message is archived twice.
-    fn replay(&self, state: &RoomState, (number, step): (u64, &RoomStep), unfinished: Unfinished) {
-        let stanzas = self.stanzas_to_replay(state, number, step);
+    fn replay(
+        &self,
+        state: &RoomState,
+        latest: &RoomState,
+        (number, step): (u64, &RoomStep),
+        unfinished: Unfinished,
+    ) {
+        let mut stanzas = self.stanzas_to_replay(state, number, step);
+        stanzas.skip_later_logins(latest);
         let effect = RoomEffect::new(state, step, stanzas);
         self.deliver_effect(effect, unfinished);
     }
@@ -84,6 +98,7 @@ impl Replicated for MucService {
     }
 
     async fn merge(&self, room: &str, theirs: RoomState) {
+        self.wait_for_members(&theirs.jid, self.router.me()).await;
         let mut history = theirs.history.clone();
         let row = self.read_merged_row(&theirs).await;
         let stay_apart = self.read_room(&theirs.jid, |ours| must_stay_apart(ours, &theirs));
@@ -93,6 +108,7 @@ impl Replicated for MucService {
             self.apply_stored_row(&theirs.jid).await;
         }
         self.learn_occupants(&theirs).await;
+        let disputed = self.read_room(&theirs.jid, |ours| disputed_sessions(ours, &theirs));
         let merged = self.replicas.update(room, |home| {
             if stay_apart == Some(true) {
                 history.clear();
@@ -117,6 +133,7 @@ impl Replicated for MucService {
         });
         if let Some((name, step)) = merged {
             self.carry_out_step(&name, step).await;
+            self.call_roll(&name, disputed.unwrap_or_default());
             let step = self.replicas.update(room, |home| {
                 merge_history(&mut home.state, self.config_of(&name), history, rand::random())
             });
@@ -161,6 +178,12 @@ impl Replicated for MucService {
         if step.is_replicated() || step.has_room_ended {
             self.carry_out_step(&name, step).await;
         }
+        self.call_roll(&name, self.unconfirmed_sessions(&name));
+        // the report of a copy may have loaded a room that is not in use
+        if self.read_room(&name, is_unused) == Some(true) {
+            self.replicas.unload(room).await;
+        }
+        self.check_history(&name);
     }
 }
 
@@ -174,14 +197,15 @@ impl MucService {
     }
 
     /// Whether the session `ours` of `jid` has ended, or its client has gone on with `theirs`. An
-    /// adopted session that no client has resumed replaces no other.
+    /// adopted session that no client has resumed replaces no other, and gives way to its original.
     fn is_replaced(&self, jid: &Jid, ours: SessionRef, theirs: SessionRef) -> bool {
         let entries = self.modules.sessions.of(jid.bare_str());
         let [ours, theirs] = [ours, theirs].map(|SessionRef { owner, number }| {
             let entry = entries.iter().find(|entry| (entry.owner, entry.number) == (owner, number));
             entry.map(|entry| entry.row.bound)
         });
-        ours.is_none_or(|ours| theirs >= Some(ours.saturating_add(STAMP_STEP)))
+        let Some((ours, theirs)) = ours.zip(theirs) else { return ours.is_none() };
+        if ours.abs_diff(theirs) < STAMP_STEP { theirs < ours } else { theirs > ours }
     }
 
     /// Lets unavailable presence remove whichever session the room has recorded for its sender, if

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
+use jabiru_net::outbox::OutboxItem;
 use jabiru_router::UnfinishedWork;
 use jabiru_router::adoption::AdoptedSessions;
 use jabiru_router::domain_service::{DomainService, ReturnedEnvelope};
@@ -105,6 +106,7 @@ impl DomainService for MucService {
 
     fn members_changed(&self, members: &Arc<ClusterMembers>) {
         self.note_lost_nodes(members);
+        self.note_returned_nodes(members);
         self.replicas.members_changed();
         self.probe_new_home_nodes(Arc::clone(members));
     }
@@ -117,6 +119,14 @@ impl DomainService for MucService {
 
     fn receive_for_adopted(&self, content: &Bytes, dedup_id: DedupId, adopted: &AdoptedSessions) {
         self.receive_occupant_envelope(content, dedup_id, Some(adopted));
+    }
+
+    fn take_doubtful_presence(
+        &self,
+        session: &BoundSession,
+        queue: &mut Vec<OutboxItem<DeliveryToken>>,
+    ) {
+        self.verify_exits(session, queue);
     }
 
     fn sessions_not_adopted(&self) {

@@ -18,12 +18,15 @@ mod further_rows;
 mod home_change;
 mod hooks;
 mod inherited_wakes;
+mod late_messages;
 mod occupant_delivery;
 mod operator_requests;
 mod passing;
 mod planned_writes;
 mod registered_nicks;
 mod remote_rooms;
+mod reunion;
+mod roll_call;
 mod room_limits;
 mod room_rows;
 mod upkeep;
@@ -54,7 +57,7 @@ use jabiru_router::extension::Modules;
 use jabiru_router::route_context::RouteContext;
 use jabiru_sasl::hash::HashFunction;
 use jabiru_session_manager::dedup::DedupId;
-use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
 use jabiru_session_manager::server_events::EventKind;
 use jabiru_session_manager::session::{BoundSession, SessionRef};
 use jabiru_store::budget::{Cost, Need, Payer, Purpose};
@@ -82,6 +85,7 @@ use crate::row_refresh::restore_owner;
 use crate::service::absent_members::{WAKE, Wakes};
 use crate::service::archive::ArchiveReadLimits;
 use crate::service::inherited_wakes::RecentLosses;
+use crate::service::late_messages::HistoryChecks;
 use crate::service::occupant_delivery::RoomEffect;
 use crate::service::room_limits::limit_error;
 use crate::stanzas::error_by;
@@ -130,6 +134,7 @@ pub struct MucService {
     rooms_max_warning: Mutex<LogRateLimiter>,
     wakes: Wakes,
     recent_losses: RecentLosses,
+    history_checks: HistoryChecks,
     /// The rooms for which a job of `upkeep` is waiting.
     planned_upkeep: Mutex<HashSet<(BareJid, upkeep::Leftovers)>>,
 }
@@ -185,6 +190,7 @@ impl MucService {
             rooms_max_warning: Mutex::default(),
             wakes: Wakes::default(),
             recent_losses: RecentLosses::default(),
+            history_checks: HistoryChecks::default(),
             planned_upkeep: Mutex::default(),
         });
         network.serve(&service);
@@ -196,6 +202,7 @@ impl MucService {
         cluster.serve_async(WAKE, &service, |service: Arc<Self>, request| async move {
             service.wake_here(request).await;
         });
+        cluster.serve_now(roll_call::ROLL_CALL, &service, Self::answer_roll_call);
         cluster.serve_now(admin::ROOM_PAGE, &service, Self::rooms_in_memory);
         cluster.serve_now(admin::OCCUPIED_ROOMS, &service, Self::occupied_rooms_here);
         cluster.serve_in_queue(
@@ -420,7 +427,20 @@ impl MucService {
         if home != self.router.me() && context.hops < HOPS_MAX {
             return self.send_to_room_node(home, input, context, None);
         }
-        let opened = self.open_room(name).await;
+        let mut opened = self.open_room(name).await;
+        if opened.is_ok() && self.finds_absence(name, &input.stanza) {
+            let caller = match context.token.duty() {
+                Some(Duty::Ack(ack_duty, _)) => ack_duty.from(),
+                _ => self.router.me(),
+            };
+            opened = Box::pin(self.unite(name, caller)).await;
+            // only the home node merges
+            let home = self.modules.cluster.members().home_node(name.as_str().as_bytes());
+            if home != self.router.me() && context.hops < HOPS_MAX {
+                self.send_to_room_node(home, input, context, None);
+                return self.finish_changes(name).await;
+            }
+        }
         let input = self.without_ended_session(input);
         let payer = input.stanza.from.as_ref().map(|from| Payer::new(from, Purpose::Rooms));
         let step = match opened {
@@ -551,7 +571,12 @@ impl MucService {
             // the home node need not wait: it has the latest state of the room
             if !self.replicas.is_home(name.as_str()) {
                 self.router.wait_for_lost_node_changes().await;
+                // without a copy of its own, this node asks all members
+                let arrival =
+                    (!self.replicas.contains(name.as_str())).then(|| self.latest_arrival());
                 self.replicas.become_home(name.as_str()).await?;
+                self.replicas
+                    .update(name.as_str(), |home| home.local.united_at = arrival.unwrap_or(0));
             }
             self.apply_stored_row(name).await;
             let repair = |state: &mut RoomState| match state.home.rows.write_count {

@@ -372,8 +372,8 @@ impl MucService {
     /// Resends or drops an envelope that could not be delivered to the node `by`.
     ///
     /// The envelope is resent only if the delivery failed because that node was lost, and the node
-    /// has come back since. In all other cases, such as a full queue or an oversized envelope, the
-    /// recipients miss the stanzas.
+    /// has come back since or is about to. In all other cases, such as a full queue or an oversized
+    /// envelope, the recipients miss the stanzas.
     pub(super) fn handle_returned_occupant_envelope(
         &self,
         (by, reason): (NodeId, ReturnReason),
@@ -386,6 +386,8 @@ impl MucService {
         }
         if is_refused {
             warn!(node = %by, ?reason, "a node has refused stanzas from a room; its sessions miss them");
+        } else if self.modules.cluster.is_pending_member(by) {
+            self.router.adoption.absences.keep_if_small(by, envelope);
         }
         // no session is left to get the stanzas, or the node has refused them
         envelope_token.complete();

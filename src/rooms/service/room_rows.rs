@@ -204,15 +204,8 @@ impl MucService {
         state.founder = founder;
         if state.stored.settings.is_persistent {
             let config = self.config_of(&state.jid);
-            match self
-                .router
-                .archive()
-                .latest_room_messages(&state.jid, founder, config.history_max)
-                .await
-            {
-                Ok(archived) => restore_history(&mut state, config, archived),
-                Err(error) => warn!(%error, room = %state.jid, "cannot read a room's history"),
-            }
+            let archived = self.read_latest(&state.jid, founder).await;
+            restore_history(&mut state, config, archived);
         }
         Ok(state)
     }

@@ -27,6 +27,7 @@ use crate::service::admin::OCCUPIED_ROOMS;
 use crate::service::disco::{PublicPage, RoomNames};
 use crate::service::occupant_delivery::OccupantStanza;
 use crate::service::registered_nicks::{NickRegistration, REGISTER_NICK};
+use crate::service::roll_call::{ListedSession, ROLL_CALL};
 use crate::service::{REPLICA, REPLICA_PART};
 use crate::settings::{RoomSettings, Whois};
 use crate::state::RoomState;
@@ -251,6 +252,10 @@ fn formats_of_groups_are_stable() {
     let member =
         AbsentMember { account, messages: 300, present: vec!["pc".into()], has_asked: true };
     check_postcard(&mut wire_format, "wake", &WakeRequest { room: room(), members: vec![member] });
+    let session_ref = SessionRef { owner: NODE, number: 7 };
+    let [jid, address] = ["a@b/c", "r@d/n"].map(|jid| Jid::parse(jid).expect("an address"));
+    let listed = vec![ListedSession { jid, address, session_ref }];
+    wire_format.check_encoding("roll call", &ROLL_CALL.sample(&listed, &()));
     let place = PagePlace::Before(Some("hall".into()));
     let page = PublicPage { domain: "example.org".into(), place, limit: 300 };
     check_postcard(&mut wire_format, "page of public rooms", &page);

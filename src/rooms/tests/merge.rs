@@ -138,6 +138,8 @@ fn merge_keeps_bans_and_settings_of_both_sides() {
             "cyd: -bob 301",
             "ann: the room status 104",
             "cyd: the room status 104",
+            "cyd: +cyd moderator cyd@im/x 110",
+            "ann: +cyd moderator cyd@im/x",
         ],
     );
     let settings = &local.state.stored.settings;

@@ -10,6 +10,8 @@ use bytes::Bytes;
 use jabiru_cluster::ephemeral_rows::SessionRow;
 use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::node::NodeId;
+use jabiru_net::outbox::OutboxItem;
+use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::BoundSession;
 use jabiru_util::compact::CompactCollect;
 use jabiru_util::info;
@@ -98,8 +100,21 @@ impl Presence {
         self.handle_lost_accounts(&lost);
     }
 
+    /// Removes from the queue of an adopted session the farewells that its node has concluded from a
+    /// network split. To be called before the queue goes to the session that the client has used.
+    pub fn drop_outdated(
+        &self,
+        session: &BoundSession,
+        queue: &mut Vec<OutboxItem<DeliveryToken>>,
+    ) {
+        for item in queue.extract_if(.., |item| self.is_outdated_farewell(&item.bytes)) {
+            item.token.delivered();
+        }
+        self.router.services().for_each(|service| service.take_doubtful_presence(session, queue));
+    }
+
     /// Whether a stanza is unavailable presence of a session that is available.
-    pub fn is_outdated_farewell(&self, stanza: &Bytes) -> bool {
+    pub(crate) fn is_outdated_farewell(&self, stanza: &Bytes) -> bool {
         let presence =
             stanza.starts_with(b"<presence").then(|| Stanza::parse_start_tag(stanza).ok());
         presence.flatten().is_some_and(|presence| {

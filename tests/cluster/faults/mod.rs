@@ -23,6 +23,7 @@ mod moves;
 mod namesakes;
 mod net;
 mod nodes;
+mod occupants;
 mod order;
 mod partitions;
 mod pubsub;

@@ -72,7 +72,7 @@ impl Owner {
 
 /// The name of a room whose home node is the first of these nodes, or the second when the first is
 /// lost.
-fn room_with_home_nodes(order: [usize; 2], nodes: &Nodes, kind: &str) -> String {
+pub fn room_with_home_nodes(order: [usize; 2], nodes: &Nodes, kind: &str) -> String {
     let names: Vec<NodeName> =
         nodes.list.iter().map(|node| node.name.parse().expect("a name")).collect();
     let has_order = |room: &String| {

@@ -1,0 +1,148 @@
+//! Keeps what a room has concluded on one side of a network split from reaching the clients of the
+//! other side. A room tells a session that it is not in the room only after the copies are merged, and
+//! exits that were queued for an adopted session reach its client only if the merged room confirms them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::protocol::Protocol;
+use jabiru_cluster::replicated::LoadFailed;
+use jabiru_net::outbox::OutboxItem;
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_session_manager::session::BoundSession;
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::kind::{Kind, MessageType, PresenceType};
+use jabiru_xmpp::namespaces::{MUC, MUC_USER};
+use jabiru_xmpp::stanza::Stanza;
+use tokio::time::timeout;
+
+use crate::missed_messages::MESSAGES_MISSED_ID;
+use crate::service::MucService;
+
+/// Upper bound of a room's wait for nodes that are about to become members. Unmeasured default.
+const PENDING_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// A probe that has this many bytes of exits is sent, so that it fits into an envelope.
+const PROBE_BYTES: usize = 128 << 10;
+
+/// Whether the answer to a stanza depends on its sender being an occupant.
+fn needs_occupant(stanza: &Stanza) -> bool {
+    match stanza.kind {
+        Kind::Presence(PresenceType::Available) => {
+            !stanza.elements().unwrap_or_default().iter().any(|child| child.is("x", MUC))
+        }
+        Kind::Presence(PresenceType::Probe) | Kind::Message(MessageType::Groupchat) => true,
+        _ => stanza.to.as_ref().is_some_and(|to| to.resource().is_some()),
+    }
+}
+
+/// The status codes of presence from a room.
+fn status_codes(presence: &Stanza) -> Vec<u16> {
+    let elements = presence.elements().unwrap_or_default();
+    let children = elements.iter().filter(|x| x.is("x", MUC_USER)).flat_map(|x| x.elements());
+    children.filter_map(|status| status.attribute("code")?.parse().ok()).collect()
+}
+
+impl MucService {
+    /// A number that grows when this node meets another one, for the first time or again.
+    pub(super) fn latest_arrival(&self) -> u64 {
+        self.modules.cluster.members().others().map(|member| member.arrival).max().unwrap_or(0)
+    }
+
+    /// Whether this node's copy of a room would answer `stanza` with the absence of an occupant: that
+    /// of its sender, or those that [`Self::verify_exits`] asks about.
+    pub(super) fn finds_absence(&self, name: &BareJid, stanza: &Stanza) -> bool {
+        let has_exits =
+            stanza.kind == Kind::Presence(PresenceType::Probe) && !stanza.payload.is_empty();
+        let from = stanza.from.as_ref().filter(|from| from.resource().is_some());
+        let is_unknown = |from| {
+            self.read_room(name, |state| state.occupant_by_jid(from).is_none()) == Some(true)
+        };
+        (has_exits || from.is_some_and(is_unknown) && needs_occupant(stanza))
+            && !self.awaits_store(name)
+    }
+
+    /// Waits for the nodes that are about to become members, whose copies and sessions are out of reach
+    /// until then. `caller` is a node that has reached this one, and may still count as lost.
+    pub(super) async fn wait_for_members(&self, name: &BareJid, caller: NodeId) {
+        let (cluster, key) = (&self.modules.cluster, name.as_str());
+        let arrival = Some(self.latest_arrival());
+        if self.replicas.read(key, |home| home.local.waited_in_vain_at != arrival) == Some(true) {
+            let mut members = cluster.watch_members();
+            let meet = async {
+                while cluster.has_pending_members() || cluster.members().is_silent(caller) {
+                    members.changed().await.ok()?;
+                }
+                Some(())
+            };
+            if timeout(PENDING_TIME_MAX, meet).await.is_err() {
+                self.replicas.update(key, |home| home.local.waited_in_vain_at = arrival);
+            }
+        }
+    }
+
+    /// Merges the other copies of an open room, unless that was done since this node has last met
+    /// another one. For `caller`, see [`Self::wait_for_members`]. Must run in the room's queue.
+    pub(super) async fn unite(&self, name: &BareJid, caller: NodeId) -> Result<(), LoadFailed> {
+        self.wait_for_members(name, caller).await;
+        let (cluster, key) = (&self.modules.cluster, name.as_str());
+        let arrival = self.latest_arrival();
+        if cluster.members().home_node(key.as_bytes()) != self.router.me()
+            || self.replicas.read(key, |home| home.local.united_at < arrival) != Some(true)
+        {
+            return Ok(());
+        }
+        self.replicas.merge_with_members(key).await;
+        self.replicas.update(key, |home| home.local.united_at = arrival);
+        self.open_room(name).await
+    }
+
+    /// Takes the exits of occupants out of the queue of an adopted session, and asks their rooms to send
+    /// those that are true. The session that gets the queue asks itself whether it is in its rooms.
+    pub(super) fn verify_exits(
+        &self,
+        session: &BoundSession,
+        queue: &mut Vec<OutboxItem<DeliveryToken>>,
+    ) {
+        if self.modules.cluster.members().version() < Protocol::V5 {
+            return;
+        }
+        let ask = |room: Jid, exits: Vec<u8>| {
+            let from = Some(session.jid.as_jid().clone());
+            let probe =
+                Stanza::new(Kind::Presence(PresenceType::Probe), from, Some(room), exits.into());
+            self.route_session_presence(session, probe, DeliveryToken::default());
+        };
+        let mut by_room: BTreeMap<BareJid, Vec<u8>> = BTreeMap::new();
+        for item in std::mem::take(queue) {
+            let Some((room, is_own)) = self.doubtful_exit(&item.bytes) else {
+                queue.push(item);
+                continue;
+            };
+            if !is_own {
+                let exits = by_room.entry(room.clone()).or_default();
+                if exits.len() >= PROBE_BYTES {
+                    ask(room.into(), std::mem::take(exits));
+                }
+                exits.extend_from_slice(&item.bytes);
+            }
+            item.token.delivered();
+        }
+        by_room.into_iter().for_each(|(room, exits)| ask(room.into(), exits));
+    }
+
+    /// If a stanza is an exit that the loss of a node or the end of an adopted session can cause,
+    /// returns its room and whether it is the recipient's own.
+    fn doubtful_exit(&self, stanza: &Bytes) -> Option<(BareJid, bool)> {
+        let stanza = stanza.starts_with(b"<presence").then(|| stanza.clone())?;
+        let exit = Stanza::parse_bytes(stanza).ok().filter(|stanza| {
+            stanza.kind == Kind::Presence(PresenceType::Unavailable)
+                && stanza.id.as_deref() != Some(MESSAGES_MISSED_ID)
+        })?;
+        let from = exit.from.as_ref().filter(|from| self.serves(from.domain()))?;
+        let codes = status_codes(&exit);
+        (codes.is_empty() || codes.contains(&333)).then(|| (from.bare(), codes.contains(&110)))
+    }
+}

@@ -1,0 +1,156 @@
+//! Compares the occupants of a room with their sessions, after nodes or copies of the room have changed.
+//! An exit may have been lost with a node, or have reached only one copy. The node of a session knows
+//! which rooms it is in, and corrects the room by ordinary presence, which keeps its order with the
+//! client's own.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::protocol::Protocol;
+use jabiru_cluster::services::{Codec, Service};
+use jabiru_router::im::presence::empty_presence;
+use jabiru_router::route_context::RouteContext;
+use jabiru_router::session_ref;
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_session_manager::session::{CONTINUED, SessionRef};
+use jabiru_util::aligned_sleep::aligned_sleep;
+use jabiru_util::supervision::spawn;
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::kind::PresenceType;
+use serde::{Deserialize, Serialize};
+
+use crate::exit::SESSION_ENDED_ID;
+use crate::service::MucService;
+use crate::state::RoomState;
+
+/// Tells a node which of its sessions a room lists.
+pub(super) const ROLL_CALL: Service<Vec<ListedSession>, ()> =
+    Service::new(52, "roll call of a room", Codec::POSTCARD, Codec::POSTCARD)
+        .repeatable()
+        .since(Protocol::V5);
+
+/// The interval of the rounds. The rooms of a node share their barriers. Unmeasured default.
+const ROUND_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Number of rounds after which a session that is still moving is left to the next roll call.
+const ROUNDS_MAX: usize = 60;
+
+/// A session as a room has recorded it.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct ListedSession {
+    pub(super) jid: Jid,
+    /// Its address in the room.
+    pub(super) address: Jid,
+    pub(super) session_ref: SessionRef,
+}
+
+impl ListedSession {
+    fn of(state: &RoomState, jid: &Jid) -> Option<Self> {
+        let occupant = state.occupant_by_jid(jid)?;
+        let session_ref = occupant.sessions.iter().find(|one| one.jid == *jid)?.session_ref?;
+        Some(Self { jid: jid.clone(), address: occupant.address.as_jid().clone(), session_ref })
+    }
+}
+
+/// The addresses of the sessions that two copies of a room do not both list under one nickname.
+pub(super) fn disputed_sessions(ours: &RoomState, theirs: &RoomState) -> Vec<Jid> {
+    let address =
+        |side: &RoomState, jid: &Jid| side.occupant_by_jid(jid).map(|it| it.address.clone());
+    let all = ours.occupants().chain(theirs.occupants()).flat_map(|occupant| occupant.jids());
+    all.filter(|jid| address(ours, jid) != address(theirs, jid)).collect()
+}
+
+impl MucService {
+    /// The sessions with this full JID. There are several while one replaces another.
+    fn sessions_with(&self, jid: &Jid) -> Vec<SessionRef> {
+        let entries = self.modules.cluster.tables().sessions.find_reachable(jid.bare_str());
+        entries.iter().filter(|entry| *entry.row.jid == *jid.as_str()).map(session_ref).collect()
+    }
+
+    /// The addresses of the sessions that the session table does not have as the room lists them.
+    pub(super) fn unconfirmed_sessions(&self, name: &BareJid) -> Vec<Jid> {
+        let audience = self.read_room(name, RoomState::audience).unwrap_or_default();
+        let unconfirmed = audience.iter().filter(|one| {
+            one.session_ref.is_some_and(|known| self.sessions_with(&one.jid) != [known])
+        });
+        unconfirmed.map(|one| one.jid.clone()).collect()
+    }
+
+    /// Starts to have the nodes of these sessions check that they are in the room.
+    pub(super) fn call_roll(&self, name: &BareJid, mut open: Vec<Jid>) {
+        let Some(service) = self.this.upgrade().filter(|_| !open.is_empty()) else { return };
+        let name = name.clone();
+        spawn(async move {
+            for _ in 0..ROUNDS_MAX {
+                aligned_sleep(ROUND_INTERVAL).await;
+                service.modules.cluster.barrier().await;
+                open = service.call_round(&name, open).await;
+                if open.is_empty() {
+                    return;
+                }
+            }
+        });
+    }
+
+    /// Returns the addresses that need another round.
+    async fn call_round(&self, name: &BareJid, mut open: Vec<Jid>) -> Vec<Jid> {
+        let cluster = &self.modules.cluster;
+        let mut by_node: BTreeMap<NodeId, Vec<ListedSession>> = BTreeMap::new();
+        open.retain(|jid| {
+            let listed = self.read_room(name, |state| ListedSession::of(state, jid));
+            let Some(Some(listed)) = listed else { return false };
+            let sessions = self.sessions_with(jid);
+            let is_confirmed = sessions == [listed.session_ref];
+            let node = match sessions[..] {
+                [only] => only.owner,
+                [] if cluster.members().contains(listed.session_ref.owner) => {
+                    listed.session_ref.owner
+                }
+                [] => self.router.me(),
+                _ => return true,
+            };
+            by_node.entry(node).or_default().push(listed);
+            !is_confirmed
+        });
+        for (node, listed) in by_node {
+            // the loss of that node starts a check of its own
+            let _ = cluster.call(ROLL_CALL, node, &listed).await;
+        }
+        open
+    }
+
+    /// Handles [`ROLL_CALL`].
+    pub(super) fn answer_roll_call(&self, listed: Vec<ListedSession>) {
+        for ListedSession { jid, address, session_ref } in listed {
+            let leave = |is_confirmed: bool| {
+                let mut exit =
+                    empty_presence(PresenceType::Unavailable, jid.clone(), Some(address.clone()));
+                exit.id = (!is_confirmed).then(|| SESSION_ENDED_ID.into());
+                self.route_to_muc(exit, Some(session_ref), RouteContext::default());
+            };
+            match self.sessions_with(&jid)[..] {
+                [] if !self.modules.cluster.has_pending_members() => leave(false),
+                [only] if only.owner == self.router.me() => {
+                    let session = self.modules.sessions.local(only.number);
+                    let Some(session) = session.filter(|it| !it.is_handed_over()) else { continue };
+                    // the queue of an adopted copy may have shown the client as an occupant again
+                    let is_continued = session.row().flags & CONTINUED != 0;
+                    // the lock keeps an entry of the client behind the exit
+                    let sent_presence = session.sent_presence();
+                    let is_there = sent_presence.directed_to.contains(&address);
+                    if !is_there {
+                        leave(is_continued);
+                    }
+                    drop(sent_presence);
+                    // a client that has another nickname learns that it must enter again
+                    if !is_there || only != session_ref {
+                        let is_asking = |room: &str| room == address.bare_str();
+                        self.probe_rooms(&session, &DeliveryToken::default(), is_asking);
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+}
