@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::recovery::{
     AbandonedMessage, RecoveryItem, RecoveryReceiver, TRIES_MAX,
@@ -144,6 +145,10 @@ impl Router {
                 if let Some(context) = self.retry_or_return(&stanza, context, tries) {
                     self.route_with(*stanza, context);
                 }
+            }
+            RecoveryItem::Unwritten(bytes, dedup_id) => {
+                let token = DeliveryToken::default().with_dedup_id(dedup_id);
+                self.reroute_unwritten(vec![OutboxItem { bytes, token }]);
             }
             RecoveryItem::Request(stanza) => {
                 self.bounce(&stanza, StanzaCondition::InternalServerError.into());

@@ -12,11 +12,12 @@ use jabiru_cluster::node::NodeId;
 use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::congestion::is_from_own_account;
 use jabiru_session_manager::dedup::DedupId;
-use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
+use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
 use jabiru_session_manager::offline_rules::{OfflineDecision, decide_offline};
 use jabiru_session_manager::session::{
     BoundSession, CARBONS, SessionRef, SessionWriteError, SessionWriteOutcome,
 };
+use jabiru_session_manager::session_mirror::written_attribute;
 use jabiru_util::supervision::{fault, spawn};
 use jabiru_util::{debug, trace, warn};
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
@@ -194,8 +195,11 @@ impl Router {
         }
         let ends_here = token.submission().is_some_and(|one| one.waits_only_for_stores());
         let sender = ends_here.then(|| token.share());
-        let written =
-            self.modules.sessions.write(session_ref.number, bytes, token, context.dedup_id);
+        let item = OutboxItem { bytes, token };
+        let written = match self.modules.sessions.local(session_ref.number) {
+            Some(session) => self.queue_for_client(&session, item, context.dedup_id),
+            None => Err(SessionWriteError::SessionEnded(item)),
+        };
         if let Some(sender) = sender {
             if written.is_ok() {
                 sender.note_replicated();
@@ -227,6 +231,53 @@ impl Router {
                 self.reroute_unwritten(items);
             }
         }
+    }
+
+    /// Queues a stanza. The sender of a message is released when the session's backup node has it.
+    fn queue_for_client(
+        &self,
+        session: &BoundSession,
+        OutboxItem { bytes, token }: OutboxItem<DeliveryToken>,
+        dedup_id: DedupId,
+    ) -> Result<SessionWriteOutcome, SessionWriteError> {
+        let sessions = &self.modules.sessions;
+        let has_sender = matches!(
+            token.of_sender().duty(),
+            Some(Duty::Ack(..) | Duty::Client(_) | Duty::Submitted(..))
+        );
+        let Some(mirror) =
+            session.mirror().filter(|_| has_sender && self.is_safe_in_queue(session, &bytes))
+        else {
+            return sessions.write_to(session, bytes, token, dedup_id);
+        };
+        let token = token.until_mirrored(self.recovery(), &bytes);
+        let message = token.watch();
+        let outcome = match sessions.write_to(session, bytes, token, dedup_id) {
+            Err(SessionWriteError::SessionEnded(mut item)) => {
+                // a refusal on its further way must reach the sender
+                if let Some(Duty::Mirrored(duty)) = item.token.duty() {
+                    let sender = duty.take_sender();
+                    std::mem::replace(&mut item.token, sender).forwarded();
+                }
+                return Err(SessionWriteError::SessionEnded(item));
+            }
+            written => written?,
+        };
+        mirror.report_when_mirrored(message);
+        Ok(outcome)
+    }
+
+    /// Whether a stanza is a message for which the memory of two nodes is enough. A text that no
+    /// archive has would be lost with them, so its sender goes on keeping it.
+    fn is_safe_in_queue(&self, session: &BoundSession, stanza: &[u8]) -> bool {
+        let account = session.jid.as_jid().bare_str().as_bytes();
+        let tags = || memchr::memrchr_iter(b'<', stanza).map(|at| &stanza[at..]);
+        let is_own_id = |tag: &[u8]| {
+            tag.starts_with(b"<stanza-id ") && written_attribute(tag, b" by='") == account
+        };
+        stanza.starts_with(b"<message")
+            && self.archive().is_on()
+            && (tags().any(is_own_id) || !tags().any(|tag| tag.starts_with(b"<body")))
     }
 
     /// Whether a stanza must not be written to a session of this node; its sender then has an error.

@@ -19,18 +19,20 @@ use std::any::Any;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, Weak};
 
+use bytes::Bytes;
 use jabiru_cluster::ack_duty::AckDuty;
 use jabiru_cluster::node::NodeId;
 use jabiru_net::ack_tracker::OutboxToken;
 use jabiru_util::flow_order::FlowGuard;
 use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::stanza::Stanza;
+use parking_lot::Mutex;
 
 use crate::client_tokens::ClientToken;
 use crate::dedup::DedupId;
 use crate::offline_copies::OfflineCopy;
 use crate::offline_delivery::OfflineDelivery;
-use crate::recovery::{QueueDuty, RecoverySender};
+use crate::recovery::{QueueDuty, RecoveryItem, RecoverySender};
 use crate::session_ref::SessionRef;
 use crate::submission::Submission;
 
@@ -54,6 +56,56 @@ impl TokenWatch {
     pub fn note_archived(&self) {
         if let Some(token) = self.0.upgrade() {
             token.note_archived();
+        }
+    }
+
+    /// Notes that a backup node has the message: see [`DeliveryToken::until_mirrored`].
+    pub fn note_mirrored(&self) {
+        if let Some(token) = self.0.upgrade()
+            && let Duty::Mirrored(duty) = &token.duty
+        {
+            duty.take_sender().forwarded();
+        }
+    }
+}
+
+/// The duty of a message in the queue of a session that has a backup node.
+#[derive(Debug)]
+pub struct MirroredDuty {
+    dedup_id: DedupId,
+    /// The token with which the message has come. Empty once the backup node has the message.
+    sender: Mutex<DeliveryToken>,
+    /// What this node routes again if the message is abandoned after that.
+    message: Option<Bytes>,
+    recovery: RecoverySender,
+}
+
+impl MirroredDuty {
+    /// Takes the token with which the message has come, because the message leaves the queue.
+    pub fn take_sender(&self) -> DeliveryToken {
+        std::mem::take(&mut *self.sender.lock())
+    }
+
+    /// Calls `act` without the lock, because a token may run code of its sender.
+    fn with_sender<T>(&self, act: impl FnOnce(&DeliveryToken) -> T) -> T {
+        let sender = self.sender.lock().share();
+        let result = act(&sender);
+        sender.forwarded();
+        result
+    }
+
+    fn finish(mut self) -> DeliveryToken {
+        self.message = None;
+        self.take_sender()
+    }
+}
+
+impl Drop for MirroredDuty {
+    fn drop(&mut self) {
+        if let Some(message) = self.message.take()
+            && self.sender.get_mut().duty().is_none()
+        {
+            self.recovery.send("waiting", || RecoveryItem::Unwritten(message, self.dedup_id));
         }
     }
 }
@@ -138,6 +190,8 @@ pub enum Duty {
     /// acknowledges the message. Without that acknowledgement, the copy is kept for another
     /// session.
     OfflineCopy(Arc<OfflineCopy>),
+    /// See [`DeliveryToken::until_mirrored`].
+    Mirrored(MirroredDuty),
     /// The message waits in a queue of this node, and no client or other node would send it again.
     /// If the token is abandoned, this node itself routes the message again.
     Queue(QueueDuty),
@@ -274,6 +328,7 @@ impl DeliveryToken {
                 | Duty::InTransit(_, token),
             ) => token.dedup_id(),
             Some(Duty::OfflineCopy(copy)) => copy.dedup_id,
+            Some(Duty::Mirrored(duty)) => duty.dedup_id,
             Some(Duty::OfflineStore(delivery)) => delivery.dedup_id(),
         }
     }
@@ -326,6 +381,17 @@ impl DeliveryToken {
             Some(_) => self,
             None => Self::new(Duty::Queue(QueueDuty::new(recovery, stanza))),
         }
+    }
+
+    /// Returns the token for `message` in the queue of a resumable session. `self` ends with it, or
+    /// earlier at [`TokenWatch::note_mirrored`], so that no sender waits for the client.
+    pub fn until_mirrored(self, recovery: &RecoverySender, message: &Bytes) -> Self {
+        Self::new(Duty::Mirrored(MirroredDuty {
+            dedup_id: self.dedup_id(),
+            sender: Mutex::new(self),
+            message: Some(message.clone()),
+            recovery: recovery.clone(),
+        }))
     }
 
     /// Replaces the token, so that the sending client or node need not wait for the delivery. The
@@ -432,6 +498,7 @@ impl DeliveryToken {
                 | Duty::InTransit(_, token),
             ) => token.is_awaited(),
             Some(Duty::OfflineCopy(copy)) => copy.check_token(Self::is_awaited),
+            Some(Duty::Mirrored(duty)) => duty.with_sender(Self::is_awaited),
             _ => false,
         }
     }
@@ -447,6 +514,7 @@ impl DeliveryToken {
                 | Duty::InTransit(_, token),
             ) => token.needs_ack(),
             Some(Duty::OfflineCopy(copy)) => copy.check_token(Self::needs_ack),
+            Some(Duty::Mirrored(duty)) => duty.with_sender(Self::needs_ack),
             _ => false,
         }
     }
@@ -469,6 +537,7 @@ impl DeliveryToken {
                 | Duty::InTransit(_, token),
             ) => token.release_sender(),
             Some(Duty::OfflineCopy(copy)) => copy.release_sender(),
+            Some(Duty::Mirrored(duty)) => duty.with_sender(Self::release_sender),
             _ => {}
         }
     }
@@ -528,6 +597,7 @@ impl SharedToken {
                 token.note_replicated();
             }
             Duty::SenderArchive(_, token) => token.note_safe_archive(),
+            Duty::Mirrored(duty) => duty.with_sender(DeliveryToken::note_replicated),
             _ => {}
         }
     }
@@ -578,6 +648,7 @@ impl Duty {
                 token.delivered();
             }
             Self::OfflineCopy(copy) => copy.note_acknowledged(),
+            Self::Mirrored(duty) => duty.finish().delivered(),
         }
     }
 
@@ -593,6 +664,7 @@ impl Duty {
                 token.stored();
             }
             Self::OfflineCopy(copy) => copy.keep(),
+            Self::Mirrored(duty) => duty.finish().stored(),
             other => other.delivered(),
         }
     }
@@ -614,14 +686,13 @@ impl OutboxToken for DeliveryToken {
 mod tests {
     use std::panic::{AssertUnwindSafe, catch_unwind};
 
-    use bytes::Bytes;
     use jabiru_net::outbox::Outbox;
     use jabiru_util::flow_order::FlowOrder;
     use jabiru_xmpp::jid::FullJid;
 
     use super::*;
     use crate::client_tokens::{ClientTokens, CountedClient};
-    use crate::recovery::{RecoveryItem, RecoveryReceiver, recovery_channel};
+    use crate::recovery::{RecoveryReceiver, recovery_channel};
 
     /// A client that has sent messages, and the receiving end of its recovery channel.
     struct Client {

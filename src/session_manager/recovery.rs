@@ -38,6 +38,8 @@ pub enum RecoveryItem {
         /// The delivery token for the next attempt to deliver the message.
         token: DeliveryToken,
     },
+    /// A message from the queue of a session, whose sender has its acknowledgement.
+    Unwritten(Bytes, DedupId),
     /// A request whose handling was abandoned. It is not handled again, because that may not be
     /// safe. Instead, its sender gets an error.
     Request(Box<Stanza>),

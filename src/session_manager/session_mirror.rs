@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 use crate::client_tokens::{ClientTokens, CountMirror};
 use crate::dedup::DedupId;
 use crate::delay_stamp::stamped;
-use crate::delivery_token::DeliveryToken;
+use crate::delivery_token::{DeliveryToken, TokenWatch};
 use crate::session_copy::{QueuePart, SessionCopy, SessionStep};
 use crate::session_ref::SessionNumber;
 
@@ -74,6 +74,17 @@ impl Drop for MirroredCount {
     fn drop(&mut self) {
         if self.2.upgrade().is_some_and(|link| !link.has_failed()) {
             self.0.note_mirrored(self.1);
+        }
+    }
+}
+
+/// Reports a message as mirrored when it is dropped, unless the link has failed.
+struct MirroredMessage(TokenWatch, Weak<BackupLink>);
+
+impl Drop for MirroredMessage {
+    fn drop(&mut self) {
+        if self.1.upgrade().is_some_and(|link| !link.has_failed()) {
+            self.0.note_mirrored();
         }
     }
 }
@@ -218,6 +229,16 @@ impl SessionMirror {
             Some(link) if token.duty().is_some() => link.hold(&token.into_held()),
             _ => token.forwarded(),
         }
+    }
+
+    /// Tells the token of a queued message when the backup node has it in a copy that can be adopted.
+    /// Without such a copy, the token waits for the client or the offline store.
+    pub fn report_when_mirrored(&self, message: TokenWatch) {
+        let state = self.state.lock();
+        let Some(link) = state.link.clone().filter(|_| state.is_complete) else { return };
+        drop(state);
+        let mirrored: Held = Arc::new(MirroredMessage(message, Arc::downgrade(&link)));
+        link.hold(&mirrored);
     }
 
     /// Makes the backup node get a new description.

@@ -49,6 +49,8 @@ pub(crate) type PendingOfflineCopies = Vec<(Arc<OfflineCopy>, MessageToCopy)>;
 impl OfflineMessages {
     /// Copies messages to the offline store if a client has not acknowledged them in time.
     ///
+    /// This concerns only messages whose senders the session's backup node has not released.
+    ///
     /// A message that came through another node is normally not copied. Two nodes already have it
     /// in memory, so it can be acknowledged to its sender without a copy. It is copied only if this
     /// node owes other nodes more than `PENDING_ACKS_MAX` acknowledgements, or if the two may be in one zone.

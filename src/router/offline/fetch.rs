@@ -302,6 +302,11 @@ impl OfflineMessages {
                     item.token.stored();
                     others.push(OutboxItem { bytes: item.bytes, token });
                 }
+                Some(Duty::Mirrored(duty)) => {
+                    let token = duty.take_sender().with_dedup_id(item.token.dedup_id());
+                    item.token.forwarded();
+                    others.push(OutboxItem { bytes: item.bytes, token });
+                }
                 _ => others.push(item),
             }
         }

@@ -147,7 +147,7 @@ fn message_given_to_one_of_two_clients_survives_a_killed_node() {
         wait_for_ack(&mut juliet, 1);
         nodes.list[0].kill();
         if is_at_home {
-            // the message has passed no other node, so it was stored
+            // the message has passed no other node: it comes from the copy of the session
             assert_eq!(read_stored(&nodes, 1, 1), [1]);
         } else {
             // a message of type `normal` goes to the newest session only

@@ -1,12 +1,14 @@
 //! Copies of unacknowledged messages stay in the offline store, however often the connection is
 //! lost. They are deleted when the client acknowledges them.
 
+use std::time::{Duration, Instant};
+
 use jabiru_simulator::simulated;
 
 use super::silent_clients::juliet_with_acks;
 use super::{
-    ResumableClient, juliet, message_numbers, send_numbered, start, start_with_home_first,
-    wait_for_ack,
+    ResumableClient, juliet, message_numbers, send_numbered, start, start_with,
+    start_with_home_first, wait_for_ack,
 };
 use crate::support::raw::Raw;
 use crate::support::{Nodes, wait_for};
@@ -31,8 +33,7 @@ impl ResumableClient {
 }
 
 /// A phone that has moved from the first node to the second before it acknowledged the first
-/// message, and has received the second message there. The first node must be its home node:
-/// a message that has passed another one gets no copy while the connection lasts.
+/// message, and has received the second message there.
 fn moved_phone(nodes: &Nodes) -> ResumableClient {
     let mut phone = ResumableClient::online(nodes, 0, "phone");
     phone.acknowledge();
@@ -40,6 +41,7 @@ fn moved_phone(nodes: &Nodes) -> ResumableClient {
     send_numbered(&mut juliet, "romeo@localhost", 1);
     phone.read_until("word 1.");
     wait_for_ack(&mut juliet, 1);
+    phone.raw = Raw::plain(&nodes.list[0]);
     wait_for("a copy is stored", || stored_count(nodes, 0) == 1);
     phone.handled -= 1;
     phone.received.clear();
@@ -138,4 +140,58 @@ fn another_device_receives_messages_of_a_lost_one() {
     if message_numbers(&desk.received).is_empty() {
         desk.read_until("word 1.");
     }
+}
+
+#[test]
+fn late_acknowledgements_store_nothing_and_delay_no_sender() {
+    simulated!();
+    // more than the nodes leave unacknowledged among themselves
+    const BURST: usize = 300;
+    let mut nodes = start_with_home_first(3, "");
+    let mut phone = ResumableClient::online(&nodes, 0, "phone");
+    let mut sent = 0;
+    for at in 0..3 {
+        let mut juliet = juliet_with_acks(&nodes, at);
+        let begin = Instant::now();
+        for count in 1..=BURST {
+            sent += 1;
+            send_numbered(&mut juliet, "romeo@localhost", sent);
+            if count == 1 {
+                wait_for_ack(&mut juliet, 1);
+                assert!(begin.elapsed() < Duration::from_millis(100), "{:?}", begin.elapsed());
+            }
+        }
+        phone.read_until(&format!("word {sent}."));
+        wait_for_ack(&mut juliet, BURST);
+        let delivered = Instant::now();
+        wait_for("the acknowledgement is overdue", || {
+            assert_eq!(stored_count(&nodes, 0), 0);
+            delivered.elapsed() > Duration::from_secs(1)
+        });
+    }
+    // only the copy of the session has the messages
+    nodes.list[0].kill();
+    phone.handled = 0;
+    let resumed = phone.resume(&nodes, 1);
+    assert!(resumed.starts_with("<resumed"), "{resumed}");
+    phone.read_until(&format!("word {sent}."));
+    assert_eq!(message_numbers(&phone.received), (1..=sent).collect::<Vec<_>>());
+}
+
+#[test]
+fn unacknowledged_text_without_an_archive_survives_the_kill_of_all_nodes() {
+    simulated!();
+    let mut nodes = start_with(2, "", "[archive]\nenabled = false");
+    let _phone = ResumableClient::online(&nodes, 0, "phone");
+    let mut juliet = juliet_with_acks(&nodes, 0);
+    send_numbered(&mut juliet, "romeo@localhost", 1);
+    wait_for_ack(&mut juliet, 1);
+    for node in &mut nodes.list {
+        node.kill();
+    }
+    for node in &mut nodes.list {
+        node.start();
+    }
+    nodes.wait_until_all_agree();
+    assert_eq!(stored_count(&nodes, 0), 1);
 }
