@@ -332,7 +332,8 @@ impl Printed for OfflineMessages {
 
 async fn list_offline(modules: &Modules, input: OfAccount) -> ActionResult<OfflineMessages> {
     look_up(modules, &input.account).await?;
-    let messages = modules.offline.all(&parse_existing(modules, &input.account)?)?;
+    let account = parse_existing(modules, &input.account)?;
+    let messages = modules.offline.mailboxes.all(account.as_str()).await?;
     Ok(OfflineMessages { messages: messages.into_iter().map(offline_message_info).collect() })
 }
 

@@ -24,6 +24,7 @@ pub(super) async fn back_up(
 ) -> Result<String, BackupError> {
     let has_files = with_files && admin.uploads.has_files().await?;
     let (mut further, mut sending) = (Arc::clone(admin.router.archive()).backup_rows(), None);
+    further = further.with_rows(Arc::clone(&admin.modules.offline.mailboxes).backup_rows());
     if has_files {
         let (pages, files) = mpsc::channel(1);
         further = further.with_files(files);

@@ -17,7 +17,7 @@ const PASSING_BYTES_MAX: u64 = 16 << 20;
 /// Where one kind of data is kept.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct DataPlacement {
-    /// `rows`, `archives` or `files`.
+    /// `rows`, `archives`, `files` or `offline stores`.
     pub kind: String,
     /// How many nodes have each item when all run and none lacks any. Null if an outside engine has
     /// the data, and sees to its copies.
@@ -31,7 +31,7 @@ pub struct DataPlacement {
 pub struct MissingCopies {
     /// The name of the node.
     pub node: String,
-    /// `rows`, `archives` or `files`.
+    /// `rows`, `archives`, `files` or `offline stores`.
     pub kind: String,
     /// How many of them are missing or incomplete; 0 while the node is still comparing.
     pub count: u64,

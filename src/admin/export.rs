@@ -21,7 +21,6 @@ use jabiru_rooms::row_cache::RowCache;
 use jabiru_rooms::tables::MEMBERS;
 use jabiru_router::archive::preferences::PREFERENCES;
 use jabiru_sasl::hash::HashFunction;
-use jabiru_session_manager::offline::OFFLINE;
 use jabiru_store::engine::StoreError;
 use jabiru_store::fields::without_field_times;
 use jabiru_store::owner_rows::Page;
@@ -118,7 +117,7 @@ async fn export_page(
         },
         Some(ExportCursor::Offline(key)) => {
             let Page { rows, next } =
-                admin.durable.load(jid.as_str()).await?.page(&OFFLINE, &key, PAGE_MESSAGES_MAX)?;
+                admin.modules.offline.mailboxes.list(jid.as_str(), &key, PAGE_MESSAGES_MAX).await?;
             let stored = rows.iter().filter_map(|(_, row)| Element::parse(row, CLIENT).ok());
             let stored: Vec<_> = stored
                 .map(|message| Element::new("offline-messages", PIE).child(message))

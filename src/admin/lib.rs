@@ -217,7 +217,10 @@ impl Admin {
     /// Why this node cannot read or write its durable tables or message archives. `None` if both
     /// work.
     pub fn store_error(&self) -> Option<StoreError> {
-        self.durable.store_error().or_else(|| self.router.archive().store_error())
+        self.durable
+            .store_error()
+            .or_else(|| self.router.archive().store_error())
+            .or_else(|| self.modules.offline.mailboxes.store_error())
     }
 
     /// Begins to answer the requests of other nodes.

@@ -171,6 +171,8 @@ impl NodeReport {
         let archive = admin.router.archive();
         let slow_commit =
             admin.durable.slow_commit().max(archive.log().and_then(|log| log.slow_commit()));
+        let mailboxes = admin.modules.offline.mailboxes.log();
+        let slow_commit = slow_commit.max(mailboxes.and_then(|log| log.slow_commit()));
         let mut routes = 0;
         cluster.tables().components.for_each_of(me.id, |_| routes += 1);
         Self {

@@ -38,6 +38,9 @@ pub(super) async fn check(admin: &Admin) -> Result<(), StopObstacle> {
     repairs.extend(views.map(|alarm| alarm.words.clone()));
     let events = admin.modules.sessions.events.late_count();
     repairs.extend((events > 0).then(|| format!("{events} events of webhooks are not stored yet")));
+    if admin.modules.offline.mailboxes.has_records_to_move() {
+        repairs.push("offline messages are moving from the log into rows".into());
+    }
     repairs.extend(spools(admin).await);
     if !repairs.is_empty() {
         return Err(StopObstacle::Repair([repairs, lasting].concat().join("; ")));

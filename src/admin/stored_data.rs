@@ -5,10 +5,13 @@ use jabiru_store::copies::{CopyState, Lack, StoredCopies, metrics};
 use crate::Admin;
 
 impl Admin {
-    /// Rows, archives if they are on, and uploaded files.
+    /// Rows, archives if they are on, mailboxes and uploaded files.
     pub(super) fn stored_data(&self) -> Vec<&dyn StoredCopies> {
         let mut kinds: Vec<&dyn StoredCopies> = vec![&*self.durable];
         if let Some(log) = self.router.archive().log() {
+            kinds.push(log);
+        }
+        if let Some(log) = self.modules.offline.mailboxes.log() {
             kinds.push(log);
         }
         kinds.push(&*self.uploads);
@@ -23,6 +26,9 @@ impl Admin {
             states.iter_mut().for_each(|state| state.kept_by = Some("PostgreSQL".into()));
         }
         states.push(self.uploads.copy_state());
+        if !self.durable.is_in_database() {
+            states.extend(self.modules.offline.mailboxes.log().map(StoredCopies::copy_state));
+        }
         states
     }
 

@@ -18,6 +18,7 @@ use jabiru_session_manager::congestion::Congestion;
 use jabiru_session_manager::offline::OfflineStore;
 use jabiru_session_manager::recovery::{RecoveryReceiver, recovery_channel};
 use jabiru_session_manager::sessions::SessionRegistry;
+use jabiru_store::mailbox::Mailboxes;
 use jabiru_util::supervision::spawn_critical;
 
 use crate::config::Config;
@@ -73,8 +74,13 @@ pub(super) fn create(
     let shared = setup.shared;
     let contacts: Arc<ContactStore> = provided(&shared);
     let (recovery, abandoned) = recovery_channel();
-    let offline =
-        OfflineStore::new((cluster, durable, &contacts), &config.session_manager, recovery);
+    let mailboxes = Mailboxes::open(durable, &config.server.data_dir);
+    let offline = OfflineStore::new(
+        (cluster, durable, &contacts),
+        mailboxes,
+        &config.session_manager,
+        recovery,
+    );
     let modules = Arc::new(Modules {
         unanswered: Default::default(),
         domains: domains.accounts.clone(),

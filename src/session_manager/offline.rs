@@ -1,4 +1,4 @@
-//! The offline store (XEP-0160). Messages are rows of a durable table until a client has received
+//! The offline store (XEP-0160). Messages are in an account's mailbox until a client has received
 //! them. The home node of an account is the one node that stores messages for it and hands them out
 //! to its sessions.
 //!
@@ -23,9 +23,9 @@ use jabiru_cluster::hash::stable_hash;
 use jabiru_store::budget::Cost;
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
+pub use jabiru_store::mailbox::OFFLINE;
+use jabiru_store::mailbox::{Entry, Mailboxes};
 use jabiru_store::owner_rows::Page;
-use jabiru_store::schema::{Arrivals, BackupPolicy};
-use jabiru_store::table::OwnerTable;
 use jabiru_store::{DurableTables, key_of, owner_of};
 use jabiru_util::debug;
 use jabiru_util::supervision::spawn_critical;
@@ -45,12 +45,6 @@ use crate::offline_quota::{OfflineQuotas, OfflineUsage, QuotaOwner};
 use crate::recovery::RecoverySender;
 use crate::session_ref::SessionRef;
 use crate::sync_wait::SyncWait;
-
-/// The stored messages of each account, by time and deduplication id. A restore leaves them out,
-/// because they may have been delivered since the backup.
-pub const OFFLINE: OwnerTable<[u8], Bytes> = OwnerTable::of_accounts(4, "offline messages")
-    .with_backup(BackupPolicy::RestoredOnRequest("waiting messages"))
-    .announcing(Arrivals::Owners);
 
 /// Maximum number of messages that are stored or removed in one transaction.
 pub(super) const BATCH_MESSAGES_MAX: usize = 256;
@@ -110,6 +104,8 @@ pub struct OfflineStore {
     pub(super) me: Weak<Self>,
     pub(super) cluster: Arc<Cluster>,
     pub(super) durable: Arc<DurableTables>,
+    /// Where the messages are kept.
+    pub mailboxes: Arc<Mailboxes>,
     /// Used for quotas, because contacts get more space than other senders.
     contacts: Arc<ContactStore>,
     /// Quotas of the accounts whose home node is this node.
@@ -178,7 +174,7 @@ pub struct OfflineStoreResult {
 /// Messages that are stored in one transaction.
 #[derive(Debug, Default)]
 struct OfflineBatch {
-    changes: Vec<DurableChange>,
+    entries: Vec<Entry>,
     keys: Vec<Vec<u8>>,
     /// Indexes of the messages that were refused for lack of space, counted from the first message
     /// of this batch.
@@ -200,10 +196,11 @@ impl ReassignedTimes {
 }
 
 impl OfflineStore {
-    /// Creates the offline store in the durable tables, and starts the task that removes delivered
+    /// Creates the offline store, and starts the task that removes delivered
     /// messages.
     pub fn new(
         (cluster, durable, contacts): (&Arc<Cluster>, &Arc<DurableTables>, &Arc<ContactStore>),
+        mailboxes: Arc<Mailboxes>,
         config: &Config,
         recovery: RecoverySender,
     ) -> Arc<Self> {
@@ -214,6 +211,7 @@ impl OfflineStore {
             me: Weak::clone(me),
             cluster: Arc::clone(cluster),
             durable: Arc::clone(durable),
+            mailboxes,
             contacts: Arc::clone(contacts),
             quotas: OfflineQuotas::new(config),
             handed_out: HandedOutMessages::default(),
@@ -249,21 +247,24 @@ impl OfflineStore {
         messages: &[OfflineMessage],
         holder: Option<SessionRef>,
     ) -> OfflineStoreResult {
+        if messages.iter().any(|message| message.is_repeated) {
+            self.mailboxes.complete(account.as_str()).await;
+        }
         let mut result = OfflineStoreResult::default();
         let mut usage = match self.quotas.take_usage(account, || self.count_usage(account)) {
             Ok(usage) => usage,
             Err(error) => return OfflineStoreResult { failed: Some(error.into()), ..result },
         };
         while let Some(rest) = messages.get(result.count..).filter(|rest| !rest.is_empty()) {
-            let OfflineBatch { changes, keys, refused, times } =
+            let OfflineBatch { entries, keys, refused, times } =
                 self.batch(account, rest, &mut usage);
-            if !changes.is_empty() {
+            if !entries.is_empty() {
                 if let Some(holder) = holder {
                     // record the holder before the messages are stored, because another session may
                     // request them right afterwards
                     self.handed_out.assign(account.as_str(), keys.iter().cloned(), holder);
                 }
-                if let Err(error) = self.durable.change(changes).await {
+                if let Err(error) = self.mailboxes.put(account.as_str(), &entries).await {
                     // forget the holder here: normally that happens when the rows are removed
                     keys.iter().for_each(|key| self.handed_out.forget(account.as_str(), key));
                     // it is unknown how much was stored, so the next call counts the usage again
@@ -319,11 +320,7 @@ impl OfflineStore {
             usage.add(message.quota_owner.clone(), size, time);
             let dedup_id = if message.dedup_id == 0 { rand::random() } else { message.dedup_id };
             let key = message_key(account, time, dedup_id);
-            batch.changes.push(OFFLINE.put(
-                account.as_str(),
-                key_in_account(&key),
-                &message.message,
-            ));
+            batch.entries.push((key_in_account(&key).to_vec(), message.message.clone()));
             batch.keys.push(key);
             batch.times.push(time);
         }
@@ -383,9 +380,8 @@ impl OfflineStore {
         if message.time == 0 {
             return None;
         }
-        let rows = self.durable.loaded(account.as_str()).ok()?;
         let is_stored =
-            |key: &[u8]| matches!(rows.stored_row(&OFFLINE, key_in_account(key)), Ok(Some(_)));
+            |key: &[u8]| self.mailboxes.knows(account.as_str(), key_in_account(key)) == Ok(true);
         let sent_key = message_key(account, message.time, message.dedup_id);
         if is_stored(&sent_key) {
             return Some(message.time);
@@ -410,7 +406,7 @@ impl OfflineStore {
 
     fn count_usage(&self, account: &BareJid) -> Result<OfflineUsage, StoreError> {
         let (mut usage, mut senders) = (OfflineUsage::default(), SenderQuotas::of(account));
-        for (rest, message) in self.all(account)? {
+        for (rest, message) in self.mailboxes.all_here(account.as_str())? {
             let size = message.len();
             let from = Stanza::parse_bytes(message).ok().and_then(|stanza| stanza.from);
             let quota_owner = senders.quota_owner(&self.contacts, from.as_ref());
@@ -442,29 +438,12 @@ impl OfflineStore {
         self.delivering.len()
     }
 
-    /// Whether any message is stored for an account.
-    ///
-    /// # Errors
-    /// [`StoreError`] if the store cannot be read.
-    pub fn has(&self, account: &BareJid) -> Result<bool, StoreError> {
-        self.durable.loaded(account.as_str())?.has_any(&OFFLINE, b"")
-    }
-
-    /// All messages of an account, the oldest first. Each comes with its key, without the account
-    /// prefix.
-    ///
-    /// # Errors
-    /// [`StoreError`] if the store cannot be read.
-    pub fn all(&self, account: &BareJid) -> Result<Vec<(Vec<u8>, Bytes)>, StoreError> {
-        self.durable.loaded(account.as_str())?.all(&OFFLINE)
-    }
-
     /// Deletes all messages of an account, and returns their number.
     ///
     /// # Errors
     /// [`ChangeError`] if the change cannot be stored.
     pub async fn clear(&self, account: &BareJid) -> Result<usize, ChangeError> {
-        let messages = self.durable.load(account.as_str()).await?.all(&OFFLINE)?;
+        let messages = self.mailboxes.all(account.as_str()).await?;
         let keys: Vec<_> =
             messages.iter().map(|(rest, _)| key_of(account.as_str(), rest)).collect();
         self.remove(&keys).await?;
@@ -481,7 +460,7 @@ impl OfflineStore {
         account: &BareJid,
         mut is_meant: impl FnMut(DedupId, Bytes) -> bool,
     ) -> Result<(), ChangeError> {
-        let messages = self.durable.load(account.as_str()).await?.all(&OFFLINE)?;
+        let messages = self.mailboxes.all(account.as_str()).await?;
         let meant = messages.into_iter().rev().filter_map(|(rest, message)| {
             is_meant(dedup_id_of(&rest), message).then(|| key_of(account.as_str(), &rest))
         });
@@ -490,7 +469,7 @@ impl OfflineStore {
     }
 
     /// Deletes old messages of an account: those whose time is less than `before`, in microseconds
-    /// since 1970. Each call deletes at most `BATCH_MESSAGES_MAX` messages, the oldest first.
+    /// since 1970. Each call deletes a page of messages, the oldest first.
     /// Returns the number of deleted messages, which is 0 once no old message is left.
     ///
     /// # Errors
@@ -500,9 +479,10 @@ impl OfflineStore {
         account: &BareJid,
         before: u64,
     ) -> Result<usize, ChangeError> {
-        let (stored, mut from) = (self.durable.load(account.as_str()).await?, Vec::new());
+        let mut from = Vec::new();
         loop {
-            let Page { rows, next } = stored.page(&OFFLINE, &from, BATCH_MESSAGES_MAX)?;
+            let Page { rows, next } =
+                self.mailboxes.list(account.as_str(), &from, BATCH_MESSAGES_MAX).await?;
             let old =
                 rows.iter().take_while(|(rest, _)| time_of(rest).is_none_or(|time| time < before));
             let keys: Vec<_> = old.map(|(rest, _)| key_of(account.as_str(), rest)).collect();
@@ -517,16 +497,12 @@ impl OfflineStore {
         }
     }
 
-    /// Removes the messages with these keys.
+    /// Removes the messages with these keys, which are of one account.
     pub(super) async fn remove(&self, keys: &[Vec<u8>]) -> Result<(), ChangeError> {
         for batch in keys.chunks(BATCH_MESSAGES_MAX) {
-            let removals: Vec<DurableChange> = batch
-                .iter()
-                .map(|key| {
-                    OFFLINE.remove(&String::from_utf8_lossy(owner_of(key)), key_in_account(key))
-                })
-                .collect();
-            self.durable.change(removals).await?;
+            let account = String::from_utf8_lossy(batch.first().map_or(&[], |key| owner_of(key)));
+            let keys: Vec<&[u8]> = batch.iter().map(|key| key_in_account(key)).collect();
+            self.mailboxes.remove(&account, &keys).await?;
         }
         for key in keys {
             let owner = String::from_utf8_lossy(owner_of(key)).into_owned();

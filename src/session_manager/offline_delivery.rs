@@ -25,9 +25,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use crate::dedup::DedupId;
-use crate::offline::{
-    BATCH_MESSAGES_MAX, OFFLINE, OfflineStore, dedup_id_of, key_in_account, time_in,
-};
+use crate::offline::{BATCH_MESSAGES_MAX, OfflineStore, dedup_id_of, key_in_account, time_in};
 use crate::recovery::{RecoveryItem, TRIES_MAX};
 use crate::session_ref::SessionRef;
 use crate::sync_wait::UnsyncedNodes;
@@ -206,7 +204,9 @@ impl OfflineStore {
         reply: Reply<OfflinePage>,
         is_connected: impl Fn(&str, SessionRef) -> bool + Send + 'static,
     ) {
-        if !self.wait_for_sync().await {
+        let (has_rows, ()) =
+            tokio::join!(self.wait_for_sync(), self.mailboxes.complete(&request.account));
+        if !has_rows {
             return reply.send(&OfflinePage { messages: Vec::new(), has_more: true });
         }
         spawn_blocking(move || match self.hand_out(&request, is_connected) {
@@ -282,14 +282,13 @@ impl OfflineStore {
         let account = &*request.account;
         let mut page = OfflinePage::default();
         let mut bytes = 0;
-        let stored = self.durable.loaded(account)?;
         let mut from = match request.after.strip_prefix(&key_of(account, b"")[..]) {
             Some(after) => [after, &[0]].concat(),
             None => Vec::new(),
         };
         loop {
-            let write_count = stored.write_count(&OFFLINE);
-            let found = stored.page(&OFFLINE, &from, READ_ROWS)?;
+            let removal_count = self.mailboxes.removal_count();
+            let found = self.mailboxes.page(account, &from, READ_ROWS)?;
             let first = page.messages.len();
             for (key, message) in found.rows {
                 let key = key_of(account, &key);
@@ -306,7 +305,7 @@ impl OfflineStore {
                     page.messages.push((key, message));
                 }
             }
-            if stored.write_count(&OFFLINE) != write_count {
+            if self.mailboxes.removal_count() != removal_count {
                 self.leave_out_removed(account, &mut page.messages, first)?;
             }
             match found.next {
@@ -325,9 +324,11 @@ impl OfflineStore {
         first: usize,
     ) -> Result<(), StoreError> {
         for (key, message) in messages.split_off(first) {
-            match self.durable.loaded(account)?.get(&OFFLINE, key_in_account(&key))? {
-                Some(_) => messages.push((key, message)),
-                None => self.handed_out.forget(account, &key),
+            let rest = key_in_account(&key);
+            if self.mailboxes.page(account, rest, 1)?.rows.iter().any(|(found, _)| found == rest) {
+                messages.push((key, message));
+            } else {
+                self.handed_out.forget(account, &key);
             }
         }
         Ok(())

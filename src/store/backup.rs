@@ -117,9 +117,10 @@ pub enum BackupError {
 /// than in the durable tables. The rows arrive over a channel, in pages. An error in the channel
 /// aborts the backup.
 #[derive(Debug)]
-pub struct FurtherBackupRows(BackupPages, Option<BackupPages>);
+pub struct FurtherBackupRows(Vec<BackupPages>, Option<BackupPages>);
 
-type BackupPages = mpsc::Receiver<Result<Vec<BackupRow>, StoreError>>;
+/// Pages of rows for a backup. They end when the channel is closed.
+pub type BackupPages = mpsc::Receiver<Result<Vec<BackupRow>, StoreError>>;
 
 /// A part of an uploaded file in a backup. The parts of a file follow each other from offset 0, and
 /// an empty one ends it. A file that could not be read to its end may begin again.
@@ -139,7 +140,14 @@ impl FurtherBackupRows {
     /// Wraps the channel on which the pages of rows arrive. The sender signals the end of the rows
     /// by closing the channel.
     pub fn new(pages: mpsc::Receiver<Result<Vec<BackupRow>, StoreError>>) -> Self {
-        Self(pages, None)
+        Self(vec![pages], None)
+    }
+
+    /// Adds the rows of another source.
+    #[must_use]
+    pub fn with_rows(mut self, pages: BackupPages) -> Self {
+        self.0.push(pages);
+        self
     }
 
     /// Adds uploaded files, whose pages have rows of [`BackupRow::of_file`].
@@ -154,7 +162,7 @@ impl FurtherBackupRows {
 
     /// Blocks until the next page is there.
     fn next_page(&mut self) -> Option<Result<Vec<BackupRow>, StoreError>> {
-        self.0.blocking_recv().or_else(|| self.1.as_mut()?.blocking_recv())
+        self.0.iter_mut().chain(&mut self.1).find_map(BackupPages::blocking_recv)
     }
 
     /// Creates an empty source of rows. The backup then contains only the durable tables, without

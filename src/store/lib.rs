@@ -84,6 +84,7 @@ pub mod copies;
 pub mod database;
 mod driver;
 pub mod index;
+pub mod mailbox;
 pub mod owner_rows;
 mod queries;
 pub mod restore;
@@ -91,9 +92,10 @@ mod restored_accounts;
 mod stale_rows;
 pub mod table_scan;
 
+use std::borrow::Borrow;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicI64, AtomicU64};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -167,6 +169,8 @@ pub struct DurableTables {
     tables: Arc<TableRegistry>,
     arrival_listeners: ArrivalListeners,
     budgets: Budgets,
+    /// Their messages count towards budgets, and move into a database.
+    mailboxes: OnceLock<Weak<mailbox::Mailboxes>>,
     core: Mutex<DurableCore>,
     /// A copy from `core`, whose lock each archived message would otherwise take.
     clock_offset_millis: AtomicI64,
@@ -208,6 +212,19 @@ impl std::fmt::Debug for DurableTables {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("DurableTables").finish_non_exhaustive()
     }
+}
+
+/// Fails if a test wants one of these changes to fail.
+fn check_change_fault(
+    mut changes: impl Iterator<Item: Borrow<DurableChange>>,
+) -> Result<(), ChangeError> {
+    if cfg!(debug_assertions)
+        && changes.any(|change| is_fault_wanted("change", change.borrow().stored_key()))
+    {
+        info!("a test makes a change fail");
+        return Err(ChangeError::Store("a test wants it".into()));
+    }
+    Ok(())
 }
 
 impl DurableTables {
@@ -289,6 +306,7 @@ impl DurableTables {
                 tables,
                 arrival_listeners: ArrivalListeners::default(),
                 budgets: Budgets::default(),
+                mailboxes: OnceLock::new(),
                 deletion_millis_max: AtomicU64::new(core.deletion_clock.time_max()),
                 core: Mutex::new(core),
                 clock_offset_millis: AtomicI64::new(0),
@@ -336,14 +354,15 @@ impl DurableTables {
         }
     }
 
+    fn mailboxes(&self) -> Option<Arc<mailbox::Mailboxes>> {
+        self.mailboxes.get()?.upgrade()
+    }
+
     async fn change_unpaid(
         self: &Arc<Self>,
         mut changes: Vec<DurableChange>,
     ) -> Result<ChangeConfirmation, ChangeError> {
-        if changes.iter().any(|change| is_fault_wanted("change", change.stored_key())) {
-            info!("a test makes a change fail");
-            return Err(ChangeError::Store("a test wants it".into()));
-        }
+        check_change_fault(changes.iter())?;
         let now = hlc_from_millis(self.cluster_time_millis());
         changes.iter_mut().for_each(|change| change.record_changed_fields(&self.tables, now));
         let is_key_long = changes.iter().any(|change| change.key_bytes() >= KEY_BYTES_MAX);

@@ -23,6 +23,7 @@ mod failover;
 mod faults;
 mod hanging_rooms;
 mod load_balancers;
+mod mailboxes;
 mod membership;
 mod power_loss;
 mod receipts;

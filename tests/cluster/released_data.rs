@@ -6,11 +6,12 @@ use std::process::Command;
 
 use jabiru::sasl::hash::HashFunction;
 
+use crate::mailboxes::is_logged;
 use crate::support::files::get;
 use crate::support::postgres::Postgres;
 use crate::support::raw::{HEADER, Raw};
 use crate::support::wire::element_end;
-use crate::support::{Node, Nodes};
+use crate::support::{Node, Nodes, wait_for};
 
 const DOMAIN: &str = "sut.lab";
 
@@ -26,7 +27,7 @@ const FIRST: Release = ("4ab93df", 191, 39_300);
 const SECOND: Release = ("f6f866b", 196, 24_300);
 const THIRD: Release = ("249282e", 196, 24_300);
 
-/// Held while nodes use the addresses that [`SECOND`] and [`THIRD`] share. Each test may be a
+/// Held while nodes use the addresses of a sample, which tests share. Each test may be a
 /// process of its own.
 fn lock_shared_addresses() -> std::fs::File {
     let file = std::fs::File::open(samples(SECOND).join("backup")).expect("readable");
@@ -48,6 +49,10 @@ fn prepare(count: usize) -> Nodes {
 
 /// Starts three nodes on the sample's data, with the names and addresses that they had.
 fn open_data(release: Release) -> Nodes {
+    open_data_with(release, |_| {})
+}
+
+fn open_data_with(release: Release, adjust: fn(&mut Node)) -> Nodes {
     let (archive, (_, first_host, port)) = (samples(release).join("data.tar.zst"), release);
     let mut nodes = prepare(3);
     let sample = nodes.folder.path().join("sample");
@@ -69,6 +74,7 @@ fn open_data(release: Release) -> Nodes {
         std::fs::rename(sample.join(&name).join("data"), node.folder.join("data")).expect("data");
         node.configure(&format!("name = \"{}\"", node.name), &format!("name = \"{name}\""));
         node.name = name;
+        adjust(node);
         for (mesh, host) in mesh_ports.iter().zip(first_host..) {
             node.configure(&format!("\"127.0.0.1:{mesh}\""), &format!("\"127.0.0.{host}:{port}\""));
         }
@@ -205,6 +211,7 @@ fn check_third_release(node: &Node) {
 
 #[test]
 fn data_of_the_first_release_opens() {
+    let _addresses = lock_shared_addresses();
     let nodes = open_data(FIRST);
     check_common_data(&nodes.list[1], ACCOUNTS);
 }
@@ -225,6 +232,22 @@ fn data_of_the_third_release_opens() {
     check_third_release(&nodes.list[1]);
     check_further_data(&nodes.list[1]);
     check_file_and_token(&nodes);
+}
+
+#[test]
+fn waiting_messages_of_all_releases_move_into_mailboxes() {
+    let _addresses = lock_shared_addresses();
+    for release in [FIRST, SECOND, THIRD] {
+        let nodes =
+            open_data_with(release, |node| node.placement.set("JABIRU_FAULT", "erase:soon:9"));
+        wait_for("the message has moved", || {
+            nodes.list.iter().all(|node| is_logged(node, "kept for c"))
+        });
+        let mut carl = log_in(&nodes.list[1], "keep-c");
+        carl.send(b"<presence/>");
+        carl.read_until("kept for c");
+        wait_for("it is erased", || !nodes.list.iter().any(|node| is_logged(node, "kept for c")));
+    }
 }
 
 /// Checks what the data has and the backup lacks.

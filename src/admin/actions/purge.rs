@@ -11,8 +11,6 @@ use jabiru_features::operator::ActionError;
 use jabiru_router::archive::{MessageArchive, OldMessageCounts};
 use jabiru_router::extension::Modules;
 use jabiru_router::storage_config::Config as StorageConfig;
-use jabiru_session_manager::offline::{OFFLINE, time_of};
-use jabiru_store::DurableTables;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_util::unix_time::{micros, system_time};
@@ -31,9 +29,6 @@ const WORK_TIME: Duration = Duration::from_secs(5);
 /// - [`purge_messages`] searches at most this many accounts and rooms between two checks of its
 ///   time limit, [`WORK_TIME`].
 const BATCH_MAX: usize = 100;
-
-/// Maximum number of rows that are read from the store at a time.
-const PAGE_ROWS_MAX: usize = 256;
 
 /// Which messages are deleted.
 #[derive(
@@ -193,7 +188,7 @@ pub async fn purge_messages(
     while let Some(at) = from {
         let OldMessageCounts { mut owners, next } = match is_archive {
             true => archive.old_messages(before, &at).await?,
-            false => old_offline_messages(&modules.durable, before, &at).await?,
+            false => old_offline_messages(modules, before, &at).await?,
         };
         owners.retain(|(owner, _)| is_selected(owner));
         let mut found = owners.into_iter().peekable();
@@ -252,26 +247,13 @@ async fn delete_old_messages(
 /// Counts the offline messages from before the time `before` of some accounts, beginning with the
 /// account `from`.
 async fn old_offline_messages(
-    durable: &DurableTables,
+    modules: &Modules,
     before: u64,
     from: &str,
 ) -> Result<OldMessageCounts, StoreError> {
-    let accounts = durable.scan_owners(&OFFLINE, from.as_bytes(), BATCH_MAX).await?;
-    let is_old = |key: &[u8]| time_of(key).is_some_and(|time| time < before);
-    let mut owners = Vec::new();
-    for account in accounts.rows {
-        let (mut count, mut from) = (0, Some(Vec::new()));
-        while let Some(start) = from {
-            let page = durable.load(&account).await?.page(&OFFLINE, &start, PAGE_ROWS_MAX)?;
-            count += page.rows.iter().filter(|(key, _)| is_old(key)).count() as u64;
-            from = page.next.filter(|next| is_old(next));
-            // the reads do not wait, and there may be many
-            tokio::task::yield_now().await;
-        }
-        owners.extend((count > 0).then_some((account, count)));
-    }
+    let accounts = modules.offline.mailboxes.count_old(before, from).await?;
     Ok(OldMessageCounts {
-        owners,
+        owners: accounts.rows,
         next: accounts.next.and_then(|next| String::from_utf8(next).ok()),
     })
 }

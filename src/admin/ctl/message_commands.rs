@@ -222,7 +222,7 @@ async fn write_to_session(call: &Call) -> Outcome {
 async fn offline(call: &Call) -> Outcome<Vec<(Vec<u8>, Bytes)>> {
     let account = parse_account(&call.account())?;
     call.modules().durable.load(account.as_str()).await?;
-    Ok(call.modules().offline.all(&account)?)
+    Ok(call.modules().offline.mailboxes.all(account.as_str()).await?)
 }
 
 async fn count_offline(call: &Call) -> Outcome {

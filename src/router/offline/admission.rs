@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 
 use jabiru_session_manager::delivery_token::Transit;
-use jabiru_session_manager::offline::{OFFLINE, time_of, with_offline_row};
+use jabiru_session_manager::offline::{time_of, with_offline_row};
 use jabiru_session_manager::server_events::ServerEvent;
 use jabiru_store::budget::{Cost, Need, Payer, Purpose};
 use jabiru_store::change::ChangeError;
@@ -91,7 +91,7 @@ impl OfflineMessages {
     fn is_dormant(&self, account: &BareJid) -> bool {
         let durable = &self.modules.durable;
         // a tombstone in the first place shows that the account has fetched messages lately
-        let first = durable.loaded(account.as_str()).and_then(|rows| rows.page(&OFFLINE, b"", 1));
+        let first = self.modules.offline.mailboxes.page(account.as_str(), b"", 1);
         let sent_micros = first.ok().and_then(|page| time_of(&page.rows.first()?.0));
         sent_micros
             .is_some_and(|sent| sent / 1_000 + DORMANT_MILLIS < durable.cluster_time_millis())

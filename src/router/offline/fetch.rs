@@ -9,7 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use jabiru_cluster::ephemeral_rows::{EphemeralRow, RowChange, SessionRow};
 use jabiru_cluster::node::NodeId;
-use jabiru_cluster::services::Reply;
+use jabiru_cluster::protocol::Protocol;
+use jabiru_cluster::services::{Codec, Reply, Service};
 use jabiru_host::thread::spawn_blocking;
 use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
@@ -26,6 +27,11 @@ use tokio::sync::mpsc;
 use super::OfflineMessages;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
 use crate::session_ref;
+
+/// Asks the home node of this account to offer its stored messages to a session.
+pub(super) const OFFER: Service<Box<str>, ()> =
+    Service::new(75, "offer of offline messages", Codec::POSTCARD, Codec::POSTCARD)
+        .since(Protocol::V5);
 
 /// Maximum number of attempts to fetch messages from a home node that does not answer. Together
 /// with the pauses between them, the attempts take longer than the cluster needs to detect a lost
@@ -105,7 +111,12 @@ impl OfflineMessages {
             entry.row.priority.is_some_and(|p| p >= 0) && entry.row.flags & DISCONNECTED == 0
         });
         let Some(session_ref) = available.map(session_ref) else { return };
-        if !self.modules.offline.has(account).unwrap_or(true) {
+        let mailboxes = &self.modules.offline.mailboxes;
+        if !mailboxes.is_kept_here(account.as_str()) && !self.is_home_node_of(account) {
+            let home = self.router.home_node_of(account);
+            return self.modules.cluster.send_notice(OFFER, home, &account.as_str().into());
+        }
+        if !mailboxes.has_any(account.as_str()).unwrap_or(true) {
             return;
         }
         if session_ref.owner == self.router.me() {

@@ -52,5 +52,8 @@ impl OfflineMessages {
         cluster.serve(STORE_COPIES, self, Self::answer_copy_request);
         cluster.serve(HAND_OUT, self, Self::answer_page_request);
         cluster.serve(DELIVERED, self, Self::answer_delivered);
+        cluster.serve_now(fetch::OFFER, self, |this: &Self, account| {
+            this.handle_stored_messages(&[account])
+        });
     }
 }

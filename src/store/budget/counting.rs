@@ -8,6 +8,7 @@ use crate::DurableTables;
 use crate::engine::{StoreError, StoreReader};
 use crate::fields::without_field_times;
 use crate::layout::{KeySpace, has_one_owner, row_key};
+use crate::log::record::RecordId;
 use crate::owner_rows::OwnerRows;
 use crate::row::{DurableRow, millis_from_hlc};
 use crate::row_owners::RowOwnerCache;
@@ -50,13 +51,36 @@ impl DurableTables {
         if let Some(database) = self.used_database() {
             return Ok(database.sizes(places.into_keys().collect()).await?);
         }
+        let logged = self.sizes_in_mailboxes(&places).await?;
         self.on_blocking_thread(move |durable| {
             for (place, bytes) in &mut places {
-                *bytes = durable.size_on_disk(place, *bytes)?;
+                *bytes = durable.size_on_disk(place, *bytes)? + logged.get(place).unwrap_or(&0);
             }
             Ok(places)
         })
         .await
+    }
+
+    /// What the offline messages in the log would take as rows.
+    async fn sizes_in_mailboxes(
+        &self,
+        places: &HashMap<RowPlace, u64>,
+    ) -> Result<HashMap<RowPlace, u64>, StoreError> {
+        let mut sizes = HashMap::new();
+        let Some(mailboxes) = self.mailboxes() else { return Ok(sizes) };
+        let mut questions = Vec::new();
+        for RowPlace(place) in places.keys() {
+            if let Some(account) = place.strip_prefix(&[KeySpace::OFFLINE.0]) {
+                questions.push((String::from_utf8_lossy(account).into_owned(), Vec::new()));
+            }
+        }
+        for summary in mailboxes.summaries(questions).await? {
+            let place = row_key(KeySpace::OFFLINE, summary.account.as_bytes());
+            let key_bytes = place.len() + 1 + size_of::<RecordId>();
+            let keys = summary.messages * row_bytes(key_bytes, 0).cast_unsigned();
+            sizes.insert(RowPlace(place), keys + summary.bytes);
+        }
+        Ok(sizes)
     }
 
     fn size_on_disk(&self, RowPlace(place): &RowPlace, enough: u64) -> Result<u64, StoreError> {

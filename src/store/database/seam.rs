@@ -56,7 +56,9 @@ impl DurableTables {
 
     /// The state of the database, if one is configured.
     pub fn database_status(&self) -> Option<DatabaseStatus> {
-        self.database.as_ref().map(|database| database.status())
+        let mut status = self.database.as_ref()?.status();
+        status.is_spool_empty &= !self.mailboxes().is_some_and(|all| all.has_records_to_move());
+        Some(status)
     }
 
     /// Waits until the database is back, if it is away. Returns whether it was.

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::members::{ClusterMember, ClusterMembers};
 use jabiru_cluster::node::{NodeId, NodeName};
+use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Reply, Service};
 use jabiru_host::thread::{spawn_blocking, spawn_blocking_on};
 use jabiru_util::aligned_sleep::aligned_sleep;
@@ -36,20 +37,63 @@ use crate::log::record_store::RecordStore;
 use crate::log::replication::{ReplicationCore, is_settled};
 use crate::log::requests::{
     self, APPEND_BYTES_MAX, CountRequest, ExportRequest, ExportedRecords, FetchedRecords,
-    ListedOwners, LogRequest, NO_ANSWER, NOT_STORED, OldRecordCounts, OwnerShare, describe_records,
-    find_missing,
+    ListRequest, ListedOwners, LogRequest, NO_ANSWER, NOT_STORED, OldRecordCounts, OwnerShare,
+    describe_records, find_missing,
 };
 use crate::log::store::{LocalLog, LogSize, Retention, Scrub};
 use crate::requests::{decode, encode};
 use crate::store_health::StoreHealth;
 
-/// All requests about the log. Each kind has its own type of answer.
-const LOG: Service<LogRequest, Bytes> = Service::new(
-    70,
-    "archives",
-    Codec { decode: LogRequest::decode, ..Codec::POSTCARD },
-    Codec::BYTES,
-);
+/// What tells the logs of a node apart.
+pub struct LogKind {
+    /// Its name in errors, and for other nodes when this one cannot write to it.
+    pub name: &'static str,
+    /// The first protocol that has it. Older nodes are no members of it.
+    pub since: Protocol,
+    /// What the status calls the records of one owner.
+    unit: &'static str,
+    /// The names of the threads that write and that rewrite.
+    threads: [&'static str; 2],
+    /// All requests about the log. Each kind of them has its own type of answer.
+    requests: Service<LogRequest, Bytes>,
+    /// Lists owners as a comparison does, with the size of each listed archive.
+    sizes: Service<ListRequest, Option<(ListedOwners, Vec<u64>)>>,
+}
+
+const REQUESTS: Codec<LogRequest> = Codec { decode: LogRequest::decode, ..Codec::POSTCARD };
+
+/// The log of archived messages.
+pub static ARCHIVES: LogKind = LogKind {
+    name: STORE_NAME,
+    since: Protocol::OLDEST,
+    unit: "archive",
+    threads: ["archive log", "archive files"],
+    requests: Service::new(70, "archives", REQUESTS, Codec::BYTES),
+    sizes: Service::new(80, "sizes of archives", Codec::POSTCARD, Codec::POSTCARD),
+};
+
+/// The log of offline messages.
+pub static MAILBOXES: LogKind = LogKind {
+    name: "mailboxes",
+    since: Protocol::V5,
+    unit: "offline store",
+    threads: ["mailbox log", "mailbox files"],
+    requests: Service::new(72, "mailboxes", REQUESTS, Codec::BYTES),
+    sizes: Service::new(73, "sizes of mailboxes", Codec::POSTCARD, Codec::POSTCARD),
+};
+
+impl LogKind {
+    fn members_among(&self, all: Arc<ClusterMembers>) -> Arc<ClusterMembers> {
+        if all.version() >= self.since {
+            return all;
+        }
+        Arc::new(all.with_others(|other| all.protocol_of(other.node.id) >= Some(self.since)))
+    }
+
+    fn error(&self, reason: &str) -> StoreError {
+        StoreError { place: self.name.into(), reason: reason.into() }
+    }
+}
 
 /// How often the state machine receives [`ReplicationEvent::Tick`].
 const TICK: Duration = Duration::from_millis(500);
@@ -168,6 +212,7 @@ struct QueuedWrite {
 /// This node's log, together with its replication to and from other nodes.
 pub struct ReplicatedLog {
     weak_self: Weak<Self>,
+    kind: &'static LogKind,
     cluster: Arc<Cluster>,
     log: LocalLog,
     core: Mutex<ReplicationCore>,
@@ -204,11 +249,6 @@ impl std::fmt::Debug for ReplicatedLog {
     }
 }
 
-/// The error for records that were not stored.
-fn append_error(reason: &str) -> StoreError {
-    StoreError { place: STORE_NAME.into(), reason: reason.into() }
-}
-
 /// Returns the id at which comparisons of an owner's archive with other nodes begin. Older records
 /// have been deleted, have expired, or are about to expire.
 fn first_compared(policy: &dyn RetentionPolicy, owner: &str) -> RecordId {
@@ -218,8 +258,12 @@ fn first_compared(policy: &dyn RetentionPolicy, owner: &str) -> RecordId {
 
 /// Answers the requests of other nodes on a node that has no log, as long as `owner` exists. The
 /// answer is a refusal or an empty result, so that the asking node need not wait for a timeout.
-pub fn refuse_requests<T: Send + Sync + 'static>(cluster: &Cluster, owner: &Arc<T>) {
-    cluster.serve_now(LOG, owner, |_, request| match request {
+pub fn refuse_requests<T: Send + Sync + 'static>(
+    kind: &LogKind,
+    cluster: &Cluster,
+    owner: &Arc<T>,
+) {
+    cluster.serve_now(kind.requests, owner, |_, request| match request {
         LogRequest::Store(_) => NOT_STORED,
         // this node has no records that the other one could fetch
         LogRequest::List(_) => encode(&ListedOwners::default()),
@@ -240,6 +284,7 @@ impl ReplicatedLog {
     /// # Errors
     /// [`StoreError`].
     pub fn open(
+        kind: &'static LogKind,
         cluster: Arc<Cluster>,
         folder: &Path,
         policy: Arc<dyn RetentionPolicy>,
@@ -253,16 +298,17 @@ impl ReplicatedLog {
         // are compared again
         let marks = log.read_marks()?;
         let newest_micros = log.last_id().map_or(0, RecordId::micros);
-        let (name, members) = (cluster.me().name.clone(), cluster.members());
+        let (name, members) = (cluster.me().name.clone(), kind.members_among(cluster.members()));
         let core = ReplicationCore::new(name, members, marks.as_deref());
         let (writes, queued_writes) = sync_channel(QUEUED_WRITES_MAX);
         let (received, received_records) = mpsc::channel(RECEIVED_MAX);
         let health = StoreHealth::new({
             let cluster = Arc::clone(&cluster);
-            move |is_writable| cluster.set_store_writable(STORE_NAME, is_writable)
+            move |is_writable| cluster.set_store_writable(kind.name, is_writable)
         });
         let replicated_log = Arc::new_cyclic(|weak_self| Self {
             weak_self: Weak::clone(weak_self),
+            kind,
             cluster,
             log,
             core: Mutex::new(core),
@@ -289,12 +335,22 @@ impl ReplicatedLog {
         replicated_log.report_loss();
         let weak = Arc::downgrade(&replicated_log);
         let write = move || write_queued_records(&queued_writes, &weak);
-        spawn_critical_thread("archive log", write).map_err(failed)?;
+        spawn_critical_thread(kind.threads[0], write).map_err(failed)?;
         let weak = Arc::downgrade(&replicated_log);
-        spawn_critical_thread("archive files", move || maintain_files(&weak)).map_err(failed)?;
-        replicated_log.cluster.serve(LOG, &replicated_log, Self::handle_request);
+        spawn_critical_thread(kind.threads[1], move || maintain_files(&weak)).map_err(failed)?;
+        replicated_log.cluster.serve(kind.requests, &replicated_log, Self::handle_request);
         replicated_log.serve_sizes();
         Ok((replicated_log, received_records))
+    }
+
+    /// The members of the cluster that have this kind of log.
+    pub fn members(&self) -> Arc<ClusterMembers> {
+        self.kind.members_among(self.cluster.members())
+    }
+
+    /// Whether this node is a keeper of `owner`, and knows of no records that it lacks.
+    pub fn keeps(&self, owner: &str) -> bool {
+        !self.core.lock().has_hole_in(owner)
     }
 
     /// The log on this node's disk.
@@ -353,15 +409,16 @@ impl ReplicatedLog {
         records: Vec<OwnedRecord>,
     ) -> impl Future<Output = Result<u32, StoreError>> + use<> {
         let (sender, finished) = oneshot::channel();
+        let kind = self.kind;
         if records.iter().all(OwnedRecord::is_valid) {
             let number = self.next_number();
             self.appends.lock().insert(number, sender);
             self.handle_event(ReplicationEvent::Append { number, records });
         } else {
             // cannot fail: the receiver is still here
-            let _ = sender.send(Err(append_error("a message is too large")));
+            let _ = sender.send(Err(kind.error("a message is too large")));
         }
-        async move { finished.await.unwrap_or_else(|_| Err(append_error("this node is stopping"))) }
+        async move { finished.await.unwrap_or_else(|_| Err(kind.error("this node is stopping"))) }
     }
 
     /// Like [`Self::append`], for records of any total size. They are stored in their order.
@@ -504,7 +561,7 @@ impl ReplicatedLog {
     /// A caller that exports or counts all archives asks each of these nodes for that node's share.
     /// Exactly one node then answers for each archive.
     pub fn shares(&self) -> Vec<(NodeId, OwnerShare)> {
-        let members = self.cluster.members();
+        let members = self.members();
         let mut homes: Vec<&ClusterMember> =
             members.iter().filter(|member| is_settled(member)).collect();
         if homes.is_empty() {
@@ -542,7 +599,7 @@ impl ReplicatedLog {
         owner: &str,
         from: RecordId,
     ) -> Result<(Vec<OwnedRecord>, Option<RecordId>), StoreError> {
-        let home = self.cluster.members().home_node(owner.as_bytes());
+        let home = self.members().home_node(owner.as_bytes());
         let request = ExportRequest { owner: owner.into(), from, share: None };
         let (records, next) = self.export(home, request).await?;
         Ok((records, next.map(|(_, next)| next)))
@@ -566,7 +623,7 @@ impl ReplicatedLog {
         node: NodeId,
         request: LogRequest,
     ) -> Result<T, StoreError> {
-        let service = LOG.repeatable().deadline(ANSWER_TIME_MAX);
+        let service = self.kind.requests.repeatable().deadline(ANSWER_TIME_MAX);
         let answer = self.cluster.call(service, node, &request).await;
         let answer = answer.map_err(|error| self.unanswered(node, &error.to_string()))?;
         if answer == NO_ANSWER {
@@ -581,7 +638,7 @@ impl ReplicatedLog {
         let members = self.cluster.members();
         let name =
             members.get(node).map_or(node.to_string(), |member| member.node.name.to_string());
-        StoreError { place: format!("{STORE_NAME} of {name}").into(), reason: reason.into() }
+        StoreError { place: format!("{} of {name}", self.kind.name).into(), reason: reason.into() }
     }
 
     async fn answer_from_disk(self: Arc<Self>, request: LogRequest, reply: Reply<Bytes>) {
@@ -634,7 +691,7 @@ impl ReplicatedLog {
         let mut known = self.members.lock();
         let current = self.cluster.members();
         if known.replace(Arc::clone(&current)).is_none_or(|known| !Arc::ptr_eq(&known, &current)) {
-            self.handle_event(ReplicationEvent::Members(current));
+            self.handle_event(ReplicationEvent::Members(self.kind.members_among(current)));
         }
     }
 
@@ -647,11 +704,15 @@ impl ReplicatedLog {
     fn report_loss(&self) {
         if self.log.take_loss() {
             if self.log.is_only_torn() {
-                info!("the last write to the archives was interrupted: comparing with other nodes");
+                info!(
+                    "the last write to the {} was interrupted: comparing with other nodes",
+                    self.kind.name
+                );
             } else {
                 metrics::DAMAGED.add(1);
                 warn!(
-                    "a file of the archives is damaged: missing messages are fetched from other nodes"
+                    "a file of the {} is damaged: missing messages are fetched from other nodes",
+                    self.kind.name
                 );
             }
             self.handle_event(ReplicationEvent::RecordsLost);
@@ -691,7 +752,11 @@ impl ReplicatedLog {
                 let _runtime = self.runtime.enter();
                 // new records go to another node if there is no answer, and are too large to be kept
                 let is_repeatable = !matches!(body, LogRequest::Store(_));
-                let service = if is_repeatable { LOG.repeatable() } else { LOG };
+                let service = if is_repeatable {
+                    self.kind.requests.repeatable()
+                } else {
+                    self.kind.requests
+                };
                 // sent here and not in the task, so that records arrive in their order
                 let call = self.cluster.call(service.deadline(timeout), to, &body);
                 spawn_on(&self.runtime, async move {
@@ -808,8 +873,8 @@ impl ReplicatedLog {
         if self.health.error().is_none() {
             error!(
                 %error,
-                "the archive log has failed: until it works again, messages are archived on the \
-                 other nodes, or in the durable table if there are none; check the disk"
+                "the {} has failed: until it works again, other nodes store its messages; check the disk",
+                self.kind.threads[0]
             );
         }
         self.health.record_failure(Instant::now(), error);
@@ -823,7 +888,7 @@ impl ReplicatedLog {
         match self.log.probe_disk() {
             Ok(()) => {
                 self.health.record_recovery(Instant::now());
-                info!("the archive log works again");
+                info!("the {} works again", self.kind.threads[0]);
             }
             Err(error) => self.record_failure(error),
         }

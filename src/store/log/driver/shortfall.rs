@@ -10,12 +10,11 @@ use std::time::{Duration, Instant};
 
 use jabiru_cluster::hash::stable_hash;
 use jabiru_cluster::node::NodeId;
-use jabiru_cluster::services::{Codec, Service};
 use jabiru_host::thread::spawn_blocking;
 use jabiru_util::supervision::spawn;
 use parking_lot::Mutex;
 
-use super::{ANSWER_TIME_MAX, ReplicatedLog, STORE_NAME, first_compared};
+use super::{ANSWER_TIME_MAX, ReplicatedLog, first_compared};
 use crate::copies::{
     CopyState, Lack, RepairMeter, StoredCopies, absent_nodes, is_removed, other_nodes,
 };
@@ -24,12 +23,6 @@ use crate::log::events::ReplicationEvent;
 use crate::log::keepers::COPIES;
 use crate::log::record_store::RecordStore;
 use crate::log::requests::{ListRequest, ListedOwner, ListedOwners, list_owners};
-
-/// Lists owners as a comparison does, with the size of each listed archive.
-const SIZES: Service<ListRequest, Option<(ListedOwners, Vec<u64>)>> =
-    Service::new(80, "sizes of archives", Codec::POSTCARD, Codec::POSTCARD)
-        .deadline(ANSWER_TIME_MAX)
-        .repeatable();
 
 /// How long a comparison may take before the first survey begins.
 const FIRST_SURVEY_AFTER: Duration = Duration::from_millis(400);
@@ -58,7 +51,7 @@ struct SurveyState {
 
 impl ReplicatedLog {
     pub(super) fn serve_sizes(self: &Arc<Self>) {
-        self.cluster.serve_async(SIZES, self, |log, request| async move {
+        self.cluster.serve_async(self.kind.sizes, self, |log, request| async move {
             let _permit = log.read_permits.acquire().await;
             let reader = Arc::clone(&log);
             spawn_blocking(move || reader.list_sizes(&request).ok()).await.ok().flatten()
@@ -80,7 +73,7 @@ impl ReplicatedLog {
     /// Like [`Self::check_whole`], for all archives whose home node this is, after it has caught up.
     pub(super) fn check_share(&self) -> Result<(), StoreError> {
         let has_hole = self.core.lock().has_hole();
-        self.check_gap(has_hole, self.cluster.members().count() > 1, false)
+        self.check_gap(has_hole, self.members().count() > 1, false)
     }
 
     fn check_gap(
@@ -98,7 +91,7 @@ impl ReplicatedLog {
         };
         if has_gap || self.log.is_losing_records() {
             let reason = "this node lacks a part of them, and no other node has sent it".into();
-            return Err(StoreError { place: STORE_NAME.into(), reason });
+            return Err(StoreError { place: self.kind.name.into(), reason });
         }
         Ok(())
     }
@@ -114,7 +107,7 @@ impl ReplicatedLog {
     /// Keeps the estimate current. Called with each tick.
     pub(super) fn update_shortfall(&self) {
         self.forget_removed_nodes();
-        self.log.set_has_other_nodes(self.cluster.members().count() > 1);
+        self.log.set_has_other_nodes(self.members().count() > 1);
         let (is_behind, copied) = {
             let mut core = self.core.lock();
             (core.is_behind(), core.take_repaired_bytes())
@@ -149,9 +142,10 @@ impl ReplicatedLog {
     /// not answer are left out.
     async fn survey(self: &Arc<Self>) -> HashMap<u64, u64> {
         let mut missing: HashMap<u64, u64> = HashMap::new();
+        let service = self.kind.sizes.deadline(ANSWER_TIME_MAX).repeatable();
         let requests = self.core.lock().list_requests();
         for (node, mut request) in requests {
-            while let Ok(Some((listed, sizes))) = self.cluster.call(SIZES, node, &request).await {
+            while let Ok(Some((listed, sizes))) = self.cluster.call(service, node, &request).await {
                 let (log, ListedOwners { owners, next, .. }) = (Arc::clone(self), listed);
                 let found = spawn_blocking(move || log.missing_sizes(&owners, &sizes)).await;
                 for (owner, bytes) in found.into_iter().flatten().flatten() {
@@ -191,12 +185,13 @@ impl ReplicatedLog {
 
     /// Describes losses that no other node can make up for.
     fn warning(&self) -> Option<String> {
+        let name = self.kind.name;
         match self.log.lost_and_unreadable_files() {
             (_, count @ 1..) => {
-                Some(format!("its disk cannot read {count} of the files of its archives"))
+                Some(format!("its disk cannot read {count} of the files of its {name}"))
             }
             (count @ 1.., _) if other_nodes(&self.cluster).is_empty() => Some(format!(
-                "it has lost {count} of the files of its archives; `jabiru restore --all FILE` \
+                "it has lost {count} of the files of its {name}; `jabiru restore --all FILE` \
                  brings back the messages of a backup"
             )),
             _ => None,
@@ -209,7 +204,7 @@ impl StoredCopies for ReplicatedLog {
         self.update_members();
         self.forget_removed_nodes();
         let is_behind = self.core.lock().is_behind();
-        let has_others = self.cluster.members().count() > 1;
+        let has_others = self.members().count() > 1;
         let lack = (is_behind || has_others && self.log.is_losing_records()).then(|| {
             let SurveyState { archives, bytes, .. } = *self.shortfall.state.lock();
             let seconds_left = self.shortfall.meter.seconds_for(Instant::now(), bytes);
@@ -217,7 +212,7 @@ impl StoredCopies for ReplicatedLog {
             Lack { count: archives, bytes, seconds_left, obstacle: None }
         });
         CopyState {
-            kind: "archive".into(),
+            kind: self.kind.unit.into(),
             copies: Some(COPIES as u32),
             kept_by: None,
             lack,
@@ -231,6 +226,9 @@ impl StoredCopies for ReplicatedLog {
     }
 
     fn has_taken_over(&self, node: NodeId) -> bool {
+        if self.cluster.members().protocol_of(node).is_some_and(|its| its < self.kind.since) {
+            return true;
+        }
         self.update_members();
         let core = self.core.lock();
         // otherwise all keepers of an archive might be nodes that are away

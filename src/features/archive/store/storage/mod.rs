@@ -30,7 +30,9 @@ use jabiru_store::DurableTables;
 use jabiru_store::change::DurableChange;
 use jabiru_store::database::Records;
 use jabiru_store::engine::StoreError;
-use jabiru_store::log::driver::{ReceivedRecords, ReplicatedLog, STORE_NAME, refuse_requests};
+use jabiru_store::log::driver::{
+    ARCHIVES, ReceivedRecords, ReplicatedLog, STORE_NAME, refuse_requests,
+};
 use jabiru_store::log::record::OwnedRecord;
 use jabiru_store::recent_deletions::RecentDeletions;
 use jabiru_util::supervision::is_fault_wanted;
@@ -86,7 +88,7 @@ impl ArchiveStorage {
         let folder = modules.data_dir.join(LOG_FOLDER);
         let opened = is_on.then(|| {
             let policy = Arc::<DeletionMarks>::clone(&deletions);
-            ReplicatedLog::open(Arc::clone(&modules.cluster), &folder, policy)
+            ReplicatedLog::open(&ARCHIVES, Arc::clone(&modules.cluster), &folder, policy)
         });
         let log_error = opened.as_ref().and_then(|opened| opened.as_ref().err().cloned());
         if let Some(error) = &log_error {
@@ -115,7 +117,7 @@ impl ArchiveStorage {
             mover: RowMover::default(),
         });
         if storage.log.is_none() {
-            refuse_requests(&modules.cluster, &storage);
+            refuse_requests(&ARCHIVES, &modules.cluster, &storage);
         }
         (storage, received)
     }

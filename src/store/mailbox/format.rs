@@ -1,0 +1,174 @@
+//! How mailboxes are stored. The id of a record is the key of its message. Its value is the tag of
+//! the account's incarnation (u32, little endian), followed by the stanza.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::Entry;
+use crate::DurableTables;
+use crate::engine::StoreError;
+use crate::fields::{FieldTimes, split_field_times};
+use crate::incarnation::incarnation_tag;
+use crate::layout::{KeySpace, row_key};
+use crate::log::driver::RetentionPolicy;
+use crate::log::record::{LogRecord, OwnedRecord, RecordId};
+use crate::log::store::LogSize;
+use crate::row::millis_from_hlc;
+use crate::schema::{Arrivals, BackupPolicy};
+use crate::table::{OwnerTable, PostcardValue};
+
+/// The waiting messages that are not in the log, and the form of all in a backup. A restore leaves
+/// them out, because they may have been delivered since.
+pub const OFFLINE: OwnerTable<[u8], Bytes> = OwnerTable::of_accounts(4, "offline messages")
+    .with_backup(BackupPolicy::RestoredOnRequest("waiting messages"))
+    .announcing(Arrivals::Owners);
+
+/// The floor of each mailbox.
+pub const FLOORS: OwnerTable<(), Floor> =
+    OwnerTable::of_accounts(110, "floors of mailboxes").with_backup(BackupPolicy::Excluded);
+
+/// A floor stays this far behind the clock, and a new record at most half as far. Removals are
+/// needed as long as a node may repeat their messages. Unmeasured default.
+pub(super) const FLOOR_LAG_MICROS: u64 = 1_200_000_000;
+
+/// The lowest floor. The log does not compare records from the first minutes of 1970.
+const FLOOR_MICROS_MIN: u64 = 86_400_000_000;
+
+/// The time before which all messages of a mailbox are removed, in microseconds since 1970.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct Floor(pub(super) u64);
+
+impl PostcardValue for Floor {}
+
+pub(super) fn id_of(key: &[u8]) -> Option<RecordId> {
+    let (time, dedup_id) = key.split_first_chunk()?;
+    Some(RecordId::new(u64::from_be_bytes(*time), u64::from_be_bytes(dedup_id.try_into().ok()?)))
+}
+
+pub(super) fn key_of_id(id: RecordId) -> Vec<u8> {
+    [id.micros().to_be_bytes(), id.random().to_be_bytes()].concat()
+}
+
+/// The first id whose key is not less than `position`.
+pub(super) fn first_id_from(position: &[u8]) -> RecordId {
+    let mut key = position.to_vec();
+    key.resize(size_of::<RecordId>(), 0);
+    let id = id_of(&key).unwrap_or_default();
+    if position.len() > key.len() { id.next().unwrap_or(id) } else { id }
+}
+
+pub(super) fn removal(owner: &Arc<str>, id: RecordId) -> OwnedRecord {
+    OwnedRecord { owner: Arc::clone(owner), record: LogRecord { id, value: None } }
+}
+
+/// What the rows of an account say about its records.
+pub(super) struct Recipient {
+    pub(super) name: Arc<str>,
+    pub(super) exists: bool,
+    /// For a removed account, the time of its removal.
+    pub(super) floor: RecordId,
+    times: Option<FieldTimes>,
+}
+
+impl Recipient {
+    pub(super) fn read(durable: &DurableTables, account: &str) -> Result<Self, StoreError> {
+        let floor = durable.loaded(account)?.get(&FLOORS, &())?.map_or(0, |floor| floor.0);
+        let row = durable.row_at(&row_key(KeySpace::ACCOUNTS, account.as_bytes()))?;
+        let tombstone = row.as_ref().filter(|row| row.value.is_none());
+        let removed = tombstone.map_or(0, |row| millis_from_hlc(row.stamp.time) * 1_000);
+        let value = row.and_then(|row| row.value);
+        Ok(Self {
+            name: account.into(),
+            exists: value.is_some(),
+            floor: RecordId::first_at(floor.max(removed).max(FLOOR_MICROS_MIN)),
+            times: value.and_then(|value| split_field_times(&value).1),
+        })
+    }
+
+    fn incarnation(&self) -> u64 {
+        self.times.as_ref().map_or(0, |times| times.incarnation)
+    }
+
+    pub(super) fn created_millis(&self) -> u64 {
+        millis_from_hlc(self.incarnation())
+    }
+
+    /// The record of a message. `None` if it is too large, or below the floor.
+    pub(super) fn record(&self, (key, message): &Entry) -> Option<OwnedRecord> {
+        let id = id_of(key).filter(|id| *id >= self.floor)?;
+        let tag = incarnation_tag(self.incarnation()).to_le_bytes();
+        let value = Some([&tag[..], &message[..]].concat().into());
+        let record = OwnedRecord { owner: Arc::clone(&self.name), record: LogRecord { id, value } };
+        record.is_valid().then_some(record)
+    }
+
+    /// Like [`Self::record`], but also `None` if the floor may pass the message while it is written,
+    /// or if this node does not know the account.
+    pub(super) fn new_record(&self, entry: &Entry, now_micros: u64) -> Option<OwnedRecord> {
+        let oldest = now_micros.saturating_sub(FLOOR_LAG_MICROS / 2);
+        self.record(entry).filter(|owned| self.exists && owned.record.id.micros() >= oldest)
+    }
+
+    /// The message in a record. `None` if it is removed, or was for a former account of this name.
+    pub(super) fn entry(&self, record: &LogRecord) -> Option<Entry> {
+        let value = record.value.as_ref().filter(|_| record.id >= self.floor)?;
+        let (tag, message) = value.split_first_chunk()?;
+        let tag = u32::from_le_bytes(*tag);
+        let is_former =
+            self.times.as_ref().is_some_and(|times| tag == 0 || times.former_tags.contains(&tag));
+        let is_own = tag == incarnation_tag(self.incarnation())
+            || !is_former && record.id.micros() / 1_000 > self.created_millis();
+        is_own.then(|| (key_of_id(record.id), value.slice_ref(message)))
+    }
+}
+
+/// Keeps all records from the floors on, whatever their age.
+pub(super) struct Floors(pub(super) Arc<DurableTables>);
+
+impl RetentionPolicy for Floors {
+    fn now(&self) -> u64 {
+        self.0.cluster_time_millis().saturating_mul(1_000)
+    }
+
+    fn deletion_time(&self) -> u64 {
+        0
+    }
+
+    fn kept(&self) -> u64 {
+        u64::MAX
+    }
+
+    fn first_kept(&self, owner: &str) -> RecordId {
+        Recipient::read(&self.0, owner).map_or(RecordId::MIN, |recipient| recipient.floor)
+    }
+
+    fn first_stored(&self, owner: &str) -> RecordId {
+        self.first_kept(owner)
+    }
+
+    fn report_size(&self, _: LogSize) {}
+}
+
+#[cfg(test)]
+mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
+    use super::*;
+    use crate::table::RowValue;
+
+    #[test]
+    fn mailboxes_keep_their_format() {
+        let mut test = WireFormatTest::load("mailbox", "stored");
+        let recipient =
+            Recipient { name: "a@b".into(), exists: true, floor: RecordId::MIN, times: None };
+        let entry = (key_of_id(RecordId::new(5, 7)), Bytes::from_static(b"<m/>"));
+        let record = recipient.record(&entry).expect("it is small").record;
+        test.check_encoding("key", &entry.0);
+        test.check_encoding("value", record.value.as_ref().expect("a value"));
+        test.check_encoding("floor", &Floor(300).to_row());
+        test.finish();
+        assert_eq!(recipient.entry(&record), Some(entry));
+    }
+}

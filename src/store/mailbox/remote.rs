@@ -1,0 +1,242 @@
+//! Reads mailboxes on any node. With more than three nodes, none has all of them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::services::{Codec, Service};
+use jabiru_host::thread::spawn_blocking;
+use jabiru_util::supervision::spawn;
+use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc;
+
+use super::format::{OFFLINE, Recipient, first_id_from, key_of_id};
+use super::{Entry, Mailboxes, READ_MAX, all_pages, failure, merged};
+use crate::backup::{BackupPages, BackupRow};
+use crate::engine::StoreError;
+use crate::log::record::RecordId;
+use crate::log::requests::{CountRequest, ExportRequest};
+use crate::owner_rows::Page;
+
+/// Asks a home node about the records of mailboxes. `None` if it cannot read them. Only members of
+/// the log are asked, so all know it.
+const SUMMARIES: Service<Vec<Question>, Option<Vec<Summary>>> =
+    Service::new(74, "summaries of mailboxes", Codec::POSTCARD, Codec::POSTCARD)
+        .deadline(Duration::from_secs(10))
+        .repeatable();
+
+/// An account, and the ids that may have been removed from its mailbox.
+type Question = (String, Vec<RecordId>);
+
+/// What the log has of one mailbox. Part of the protocol between nodes.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Summary {
+    pub(crate) account: String,
+    pub(crate) messages: u64,
+    pub(crate) bytes: u64,
+    pub(super) removed: Vec<RecordId>,
+}
+
+impl Mailboxes {
+    pub(super) fn serve(self: &Arc<Self>) {
+        self.durable.cluster.serve_async(SUMMARIES, self, |this, questions| async move {
+            let read = move || -> Option<Vec<Summary>> {
+                questions.into_iter().map(|question| this.summary(question).ok()).collect()
+            };
+            spawn_blocking(read).await.ok().flatten()
+        });
+    }
+
+    fn summary(&self, (account, ids): Question) -> Result<Summary, StoreError> {
+        let entries = all_pages(|from| self.logged_page(&account, from, READ_MAX))?;
+        let mut removed = Vec::new();
+        for id in ids {
+            let record = self.record(&account, &key_of_id(id))?;
+            removed.extend(record.filter(|record| record.value.is_none()).map(|_| id));
+        }
+        let bytes = entries.iter().map(|(_, message)| message.len() as u64).sum();
+        Ok(Summary { account, messages: entries.len() as u64, bytes, removed })
+    }
+
+    /// Asks the home nodes of mailboxes. The answers are in no order.
+    pub(crate) async fn summaries(
+        &self,
+        questions: Vec<Question>,
+    ) -> Result<Vec<Summary>, StoreError> {
+        let Some(members) = self.log().map(|log| log.members()) else { return Ok(Vec::new()) };
+        let mut by_home: BTreeMap<NodeId, Vec<Question>> = BTreeMap::new();
+        for question in questions {
+            by_home.entry(members.home_node(question.0.as_bytes())).or_default().push(question);
+        }
+        let mut summaries = Vec::new();
+        for (home, questions) in by_home {
+            for batch in questions.chunks(READ_MAX) {
+                let answer = self.durable.cluster.call(SUMMARIES, home, &batch.to_vec()).await;
+                let answer = answer.map_err(failure)?;
+                summaries.extend(answer.ok_or_else(|| failure("a node cannot read them"))?);
+            }
+        }
+        Ok(summaries)
+    }
+
+    /// The next messages of an account, beginning at the key `from`, wherever they are kept.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub async fn list(
+        &self,
+        account: &str,
+        from: &[u8],
+        limit: usize,
+    ) -> Result<Page<Entry>, StoreError> {
+        let rows = self.durable.load(account).await?;
+        let log = self.log.as_ref().map_err(Clone::clone)?;
+        if self.is_kept_here(account) {
+            if from.is_empty() && self.uses_log() {
+                let is_complete = log.complete(account).await;
+                log.check_whole(account, is_complete)?;
+            }
+            return self.page(account, from, limit);
+        }
+        let rows = rows.page(&OFFLINE, from, limit)?;
+        let (records, next) =
+            self.despite_loss(|| log.export_owner(account, first_id_from(from))).await?;
+        let recipient = Recipient::read(&self.durable, account)?;
+        let logged = records.iter().filter_map(|owned| recipient.entry(&owned.record)).collect();
+        Ok(merged(rows, Page { rows: logged, next: next.map(key_of_id) }))
+    }
+
+    /// All pages of [`Self::list`].
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub async fn all(&self, account: &str) -> Result<Vec<Entry>, StoreError> {
+        let mut all = Vec::new();
+        let mut from = Some(Vec::new());
+        while let Some(start) = from {
+            let page = self.list(account, &start, READ_MAX).await?;
+            all.extend(page.rows);
+            from = page.next;
+        }
+        Ok(all)
+    }
+
+    /// For some accounts from the name `from` on, the number of their messages that are older than
+    /// `before`, in microseconds since 1970.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub async fn count_old(
+        &self,
+        before: u64,
+        from: &str,
+    ) -> Result<Page<(String, u64)>, StoreError> {
+        self.despite_loss(|| self.count_before(RecordId::first_at(before), from)).await
+    }
+
+    /// Repeats a read if it has failed while the members were changing: other keepers answer then.
+    async fn despite_loss<T, F: Future<Output = Result<T, StoreError>>>(
+        &self,
+        read: impl Fn() -> F,
+    ) -> Result<T, StoreError> {
+        let cluster = &self.durable.cluster;
+        let members = cluster.members();
+        let error = match read().await {
+            Ok(found) => return Ok(found),
+            Err(error) => error,
+        };
+        // it ends when each node has answered or is lost
+        cluster.barrier().await;
+        if cluster.members() == members { Err(error) } else { read().await }
+    }
+
+    async fn count_before(
+        &self,
+        before: RecordId,
+        from: &str,
+    ) -> Result<Page<(String, u64)>, StoreError> {
+        let Page { rows: accounts, mut next } =
+            self.durable.scan_owners(&OFFLINE, from.as_bytes(), READ_MAX).await?;
+        let mut counts: BTreeMap<String, u64> = BTreeMap::new();
+        for account in accounts {
+            let rows = self.durable.load(&account).await?.all(&OFFLINE)?;
+            let count = rows.iter().filter(|(key, _)| first_id_from(key) < before).count();
+            counts.insert(account, count as u64);
+            // the reads do not wait, and there may be many
+            tokio::task::yield_now().await;
+        }
+        let log = self.log.as_ref().map_err(Clone::clone)?;
+        for (node, share) in log.shares() {
+            let old =
+                log.count_old(node, CountRequest { share, first: from.into(), before }).await?;
+            for (account, count) in old.owners {
+                *counts.entry(account.into()).or_default() += count;
+            }
+            next = next.into_iter().chain(old.next.map(|name| name.as_bytes().to_vec())).min();
+        }
+        counts.retain(|account, count| {
+            *count > 0 && next.as_deref().is_none_or(|next| account.as_bytes() < next)
+        });
+        Ok(Page { rows: counts.into_iter().collect(), next })
+    }
+
+    /// All messages in the log, as the rows that every version can restore.
+    pub fn backup_rows(self: Arc<Self>) -> BackupPages {
+        let (pages, receiver) = mpsc::channel(1);
+        spawn(async move {
+            if let Err(error) = self.send_backup_rows(&pages).await {
+                // fails if the backup has ended with another error
+                let _ = pages.send(Err(error)).await;
+            }
+        });
+        receiver
+    }
+
+    async fn send_backup_rows(
+        &self,
+        pages: &mpsc::Sender<Result<Vec<BackupRow>, StoreError>>,
+    ) -> Result<(), StoreError> {
+        let log = self.log.as_ref().map_err(Clone::clone)?;
+        // the backup takes this page when it has read the tables, from which rows move into the log
+        pages.send(Ok(Vec::new())).await.map_err(failure)?;
+        drop(pages.reserve().await.map_err(failure)?);
+        for (node, share) in log.shares() {
+            let mut next = Some((Box::default(), RecordId::MIN));
+            while let Some((owner, from)) = next {
+                let request = ExportRequest { owner, from, share: Some(share.clone()) };
+                let (records, following) = log.export(node, request).await?;
+                let mut rows = Vec::new();
+                for owned in records.iter().filter(|owned| owned.record.value.is_some()) {
+                    let recipient = Recipient::read(&self.durable, &owned.owner)?;
+                    let Some((key, message)) = recipient.entry(&owned.record) else { continue };
+                    let time =
+                        (owned.record.id.micros() / 1_000).max(recipient.created_millis() + 1);
+                    rows.push(BackupRow::of(&OFFLINE.put(&owned.owner, &key, &message), time));
+                }
+                pages.send(Ok(rows)).await.map_err(failure)?;
+                next = following;
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
+    use super::*;
+    use crate::requests::encode;
+
+    #[test]
+    fn summaries_of_mailboxes_keep_their_format() {
+        let mut test = WireFormatTest::load("mailbox", "summaries");
+        let removed = vec![RecordId::new(0, 7)];
+        let questions: Vec<Question> = vec![("a@b".into(), removed.clone())];
+        test.check_encoding("request", &encode(&questions));
+        let summary = Summary { account: "a@b".into(), messages: 2, bytes: 300, removed };
+        test.check_encoding("answer", &encode(&Some(vec![summary])));
+        test.finish();
+    }
+}

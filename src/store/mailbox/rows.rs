@@ -1,0 +1,74 @@
+//! Messages as rows. Nodes of protocol 4 know only rows, and a database has nothing else, so with
+//! either of them new messages are rows and the log is emptied. Otherwise rows move into the log:
+//! those of older versions, of imports and of restores.
+//!
+//! A move writes before it removes, so a failure leaves a message in both places, under one key.
+
+use std::iter::once;
+use std::sync::Arc;
+
+use super::format::{OFFLINE, Recipient, id_of, removal};
+use super::{Mailboxes, READ_MAX, all_pages};
+use crate::change::ChangeError;
+use crate::log::driver::{MAILBOXES, ReplicatedLog};
+
+impl Mailboxes {
+    /// Whether new messages go to the log.
+    pub(super) fn uses_log(&self) -> bool {
+        self.log.is_ok()
+            && self.durable.database.is_none()
+            && self.durable.cluster.members().version() >= MAILBOXES.since
+    }
+
+    /// Moves the rows of an account into the log. A row stays if the log knows its key: it may be a
+    /// delivered message that was restored, or on its way out of the log.
+    pub(super) async fn move_into_log(
+        &self,
+        log: &ReplicatedLog,
+        account: &str,
+    ) -> Result<(), ChangeError> {
+        let rows = self.durable.load(account).await?.all(&OFFLINE)?;
+        if rows.is_empty() || !log.complete(account).await {
+            return Ok(());
+        }
+        let recipient = Recipient::read(&self.durable, account)?;
+        for batch in rows.chunks(READ_MAX) {
+            let mut records = Vec::new();
+            let mut removals = Vec::new();
+            for entry in batch {
+                if self.record(account, &entry.0)?.is_none()
+                    && let Some(record) = recipient.record(entry)
+                {
+                    records.push(record);
+                    removals.push(OFFLINE.remove(account, &entry.0));
+                }
+            }
+            if records.is_empty() || !recipient.exists {
+                continue;
+            }
+            self.append(records).await?;
+            if self.uses_log() {
+                self.durable.change(removals).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Moves the records of an account into rows.
+    pub(super) async fn move_into_rows(&self, account: &str) -> Result<(), ChangeError> {
+        let entries = all_pages(|from| self.logged_page(account, from, READ_MAX))?;
+        let owner = Arc::from(account);
+        for (key, message) in &entries {
+            // it may have been delivered meanwhile
+            if self.record(account, key)?.is_none_or(|record| record.value.is_none()) {
+                continue;
+            }
+            self.durable.change([OFFLINE.put(account, key, message)]).await?;
+            self.append(Vec::from_iter(id_of(key).map(|id| removal(&owner, id)))).await?;
+        }
+        if !entries.is_empty() {
+            self.announce(once(account));
+        }
+        Ok(())
+    }
+}
