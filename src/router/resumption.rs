@@ -257,6 +257,11 @@ impl Resumption {
                 entry.row.flags & CONTINUED != 0 || u128::from(bound_at(entry.row.bound)) < since
             });
         }
+        // sessions that were adopted together are marked one after the other
+        entries.retain(|entry| {
+            let sibling = self.modules.sessions.local(entry.number);
+            entry.owner != self.router.me() || sibling.is_none_or(|it| it.adoption().is_none())
+        });
         let is_alone = !was_asleep && are_all_disconnected(&entries);
         let mut waiting = session.take_queued();
         if let Some(mirror) = session.mirror() {
