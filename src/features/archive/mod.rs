@@ -245,14 +245,18 @@ async fn answer_query(
     element: Element,
 ) -> IqResult {
     let from = request.from.as_ref().ok_or(StanzaCondition::BadRequest)?;
-    let sessions = cx.modules.sessions.of(account.as_str());
-    let session_ref = sessions.iter().find(|entry| *entry.row.jid == *from.as_str());
-    let session_ref =
-        session_ref.map(|entry| SessionRef { owner: entry.owner, number: entry.number });
-    let session_ref = session_ref.ok_or(StanzaCondition::ServiceUnavailable)?;
+    let find_session = || {
+        let sessions = cx.modules.sessions.of(account.as_str());
+        let entry = sessions.iter().find(|entry| *entry.row.jid == *from.as_str());
+        let found = entry.map(|entry| SessionRef { owner: entry.owner, number: entry.number });
+        found.ok_or(StanzaCondition::ServiceUnavailable)
+    };
+    find_session()?;
     let (MamQuery { id, is_flipped, .. }, page) =
         reader::read_page(store, account, Founder::ANY, element, Ok).await?;
     let results = reader::results(&page, (account, from), id.as_deref(), is_flipped);
+    // the client may have resumed during the read, and must not get `<fin/>` without the results
+    let session_ref = find_session()?;
     let effects_before =
         results.into_iter().map(|result| Effect::Write(vec![session_ref], result)).collect();
     Ok(IqReply {
