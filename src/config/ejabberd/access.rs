@@ -171,7 +171,7 @@ impl Acl {
 /// One line of a rule. The first whose conditions all match gives the result.
 struct Clause<'a> {
     result: &'a str,
-    conditions: Vec<Acl>,
+    conditions: Vec<Rc<Acl>>,
 }
 
 /// The rules of a host. Hosts without rules of their own share them.
@@ -181,6 +181,7 @@ pub(super) struct Rules<'a> {
     /// Each rule, and whether it has the form `ACL: result` that ejabberd used until 16.06.
     rules: BTreeMap<&'a str, (&'a Entry, bool)>,
     shapers: Options<'a>,
+    read_acls: RefCell<BTreeMap<String, Rc<Acl>>>,
     grants: RefCell<BTreeMap<String, Rc<Grant>>>,
 }
 
@@ -201,6 +202,7 @@ impl<'a> Rules<'a> {
             acls: acls.into_iter().map(|acl| (&*acl.key, acl)).collect(),
             rules: old.into_iter().map(|rule| (&*rule.key, (rule, true))).chain(new).collect(),
             shapers: Options(shapers),
+            read_acls: RefCell::default(),
             grants: RefCell::default(),
         }
     }
@@ -209,7 +211,12 @@ impl<'a> Rules<'a> {
         self.rules.get(name).map(|(rule, _)| *rule)
     }
 
-    fn acl(&self, name: &str) -> Acl {
+    fn acl(&self, name: &str) -> Rc<Acl> {
+        let mut read = self.read_acls.borrow_mut();
+        Rc::clone(read.entry(name.to_owned()).or_insert_with(|| Rc::new(self.read_acl(name))))
+    }
+
+    fn read_acl(&self, name: &str) -> Acl {
         let mut acl = Acl::default();
         if name == "all" {
             acl.everyone = Match::Yes;
@@ -223,7 +230,7 @@ impl<'a> Rules<'a> {
         acl
     }
 
-    fn conditions(&self, clause: &Entry) -> Vec<Acl> {
+    fn conditions(&self, clause: &Entry) -> Vec<Rc<Acl>> {
         let mut conditions = Vec::new();
         for key in clause.items() {
             if clause.scalar.is_some() || matches!(&*key.key, "" | "acl") {
@@ -233,7 +240,7 @@ impl<'a> Rules<'a> {
             for value in key.items() {
                 let mut acl = Acl::default();
                 acl.add(key, value, self.hosts);
-                conditions.push(acl);
+                conditions.push(Rc::new(acl));
             }
         }
         conditions
@@ -277,7 +284,9 @@ impl<'a> Rules<'a> {
             Grant { local: answer("", true), remote: answer("", false), ..Grant::default() };
         let mut named =
             |name: &String| (name.clone(), answer(name, self.hosts.contains(domain_of(name))));
-        for acl in clauses.iter().flat_map(|clause| &clause.conditions) {
+        let mut seen = BTreeSet::new();
+        let acls = clauses.iter().flat_map(|clause| &clause.conditions);
+        for acl in acls.filter(|acl| seen.insert(Rc::as_ptr(acl))) {
             grant.accounts.extend(acl.accounts.iter().map(&mut named));
             grant.domains.extend(acl.domains.keys().map(&mut named));
             for suffix in acl.domains.keys().filter_map(|domain| domain.strip_prefix('*')) {
