@@ -339,7 +339,8 @@ impl Display for NextSteps {
             }
         }
         if domain == "localhost" {
-            return Ok(());
+            let flags = format!("--name b --port-offset 100 --seed 127.0.0.1:{CLUSTER_PORT}");
+            return writeln!(f, "Or add one on this host:\n    jabiru serve {flags}{config}");
         }
         let host = match host.contains('.') {
             true => host.clone(),
