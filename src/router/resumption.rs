@@ -805,6 +805,10 @@ impl Resumption {
             return false;
         }
         described.into_iter().for_each(|item| item.token.stored());
+        // a room that moves too repeats messages, which the successor must recognise
+        if let Some(mirror) = session.mirror() {
+            mirror.add_dedup_ids(last.iter_mut().chain(&mut behind));
+        }
         self.send_to_successor(last, to);
         self.forward_late_stanzas(session.number, |former| &mut former.from_predecessor);
         tokio::join!(
