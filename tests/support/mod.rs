@@ -14,6 +14,7 @@ pub mod disk;
 pub mod erlang;
 pub mod files;
 mod folders;
+pub mod managed_wire;
 mod node;
 mod node_process;
 mod nodes;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine as _;
+use bytes::BytesMut;
 use jabiru::net::peer_tls::AnyCertificateVerifier;
 use jabiru_host::net::TcpStream;
 use rustls::pki_types::{CertificateDer, ServerName};
@@ -158,15 +159,41 @@ impl Wire {
     /// the future is dropped before it has finished.
     pub async fn next(&mut self) -> io::Result<Option<String>> {
         loop {
-            if let Some(end) = element_end(&self.buffer) {
-                let element = String::from_utf8_lossy(&self.buffer[..end]).trim_start().to_owned();
-                self.buffer.drain(..end);
+            if let Some(element) = self.take_element() {
                 return Ok(Some(element));
             }
             if self.stream.read_buf(&mut self.buffer).await? == 0 {
                 return Ok(None);
             }
         }
+    }
+
+    /// As [`Wire::next`], and meanwhile writes as much of `output` as the server takes.
+    pub async fn next_while_sending(&mut self, output: &mut BytesMut) -> io::Result<String> {
+        loop {
+            if let Some(element) = self.take_element() {
+                return Ok(element);
+            }
+            let (mut reader, mut writer) = tokio::io::split(&mut self.stream);
+            let write = async {
+                writer.write_all_buf(output).await?;
+                writer.flush().await
+            };
+            tokio::select! {
+                biased;
+                Err(error) = write => return Err(error),
+                count = reader.read_buf(&mut self.buffer) => if count? == 0 {
+                    return Err(io::ErrorKind::UnexpectedEof.into());
+                },
+            }
+        }
+    }
+
+    fn take_element(&mut self) -> Option<String> {
+        let end = element_end(&self.buffer)?;
+        let element = String::from_utf8_lossy(&self.buffer[..end]).trim_start().to_owned();
+        self.buffer.drain(..end);
+        Some(element)
     }
 }
 

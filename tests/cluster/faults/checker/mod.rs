@@ -96,6 +96,13 @@ fn archives_survive_the_kill_of_all_nodes_and_forget_a_removed_account() {
     check_all([Schedule::of(3, &[Fault::RemoveAccount, Fault::KillAll])], &PROMISED);
 }
 
+/// No device may notice a rolling upgrade.
+pub(super) fn check_upgrade() {
+    let unnoticed = [Invariant::Seamless, Invariant::Occupants, Invariant::Once];
+    let schedule = Schedule { has_errands: true, ..Schedule::of(3, &[Fault::Upgrade]) };
+    check_all([schedule], &[&PROMISED[..], &unnoticed].concat());
+}
+
 fn is_wanted(fault: &Fault) -> bool {
     let wanted = std::env::var("JABIRU_FAULTS").ok();
     wanted.is_none_or(|all| all.split(',').any(|name| name == format!("{fault:?}")))

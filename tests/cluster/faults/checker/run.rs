@@ -34,6 +34,7 @@ use super::verdict::{Invariant, judge};
 use crate::erasure::files_in;
 use crate::faults::delay::Delay;
 use crate::faults::net::TestNetwork;
+use crate::faults::upgrade::{restart_with, use_older_build, use_this_build};
 use crate::support::crowds::import_accounts;
 use crate::support::deadline::succeed;
 use crate::support::raw::Raw;
@@ -318,6 +319,9 @@ impl<'a> Run<'a> {
                 placement.set("FAILING", &folder.join("failing").display().to_string());
             }
         }
+        if has(Fault::Upgrade) {
+            nodes.list.iter_mut().for_each(use_older_build);
+        }
         nodes.list.iter_mut().take(schedule.nodes).for_each(Node::spawn);
         nodes.list.iter_mut().take(schedule.nodes).for_each(wait_until_started);
         wait_for_agreement(&nodes);
@@ -472,6 +476,12 @@ impl<'a> Run<'a> {
                 self.damage_each(|data| fs::remove_dir_all(data).expect("removed"));
             }
             Fault::ReplaceNodes => all.into_iter().for_each(|at| self.replace_node(at)),
+            Fault::Upgrade => {
+                for at in all {
+                    restart_with(&mut self.nodes, at, use_this_build);
+                    sleep(2 * CALM_TIME).await;
+                }
+            }
             Fault::DeleteArchiveFile => self.damage_each(|data| {
                 fs::remove_file(largest(data, &["journal", "segment"])).expect("removed");
             }),

@@ -7,6 +7,7 @@
 
 mod archives;
 mod belongings;
+mod phones;
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -14,6 +15,7 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use futures::future::join_all;
 use jabiru::cluster::protocol::Protocol;
 use jabiru::sasl::credentials::{Credentials, Iterations};
 use jabiru::sasl::hash::HashFunction;
@@ -21,8 +23,10 @@ use jabiru_host::fs;
 use jabiru_simulator::simulated;
 
 use self::belongings::AccountData;
+use self::phones::Phone;
 use crate::faults::load::{Endpoint, Load, Phase};
-use crate::faults::{invariants, lock_tests};
+use crate::faults::scenario::serving_node_count;
+use crate::faults::{checker, invariants, lock_tests};
 use crate::support::deadline::pause_time;
 use crate::support::raw::Raw;
 use crate::support::wire::{Wire, trust};
@@ -33,6 +37,10 @@ const USERS: usize = 12;
 
 /// Number of users that connect only at the end, to fetch their stored messages.
 const OFFLINE_USERS: usize = 3;
+
+/// Number of users whose only device sleeps. A third of them wake only at the end, a third after
+/// every other replacement, and a third after each.
+const PHONES: usize = 9;
 
 /// How long the users chat between two replacements.
 const CHAT_TIME: Duration = Duration::from_millis(1_500);
@@ -51,7 +59,7 @@ fn with_older_build(test: fn()) {
 }
 
 /// Lets a stopped node use the older build.
-fn use_older_build(node: &mut Node) {
+pub(super) fn use_older_build(node: &mut Node) {
     match std::env::var("JABIRU_BEFORE") {
         Ok(program) => node.placement.program = program,
         Err(_) => node.configure(DEFAULT_CONFIG, OLDEST_PROTOCOL_CONFIG),
@@ -59,7 +67,7 @@ fn use_older_build(node: &mut Node) {
 }
 
 /// Lets a stopped node use this build.
-fn use_this_build(node: &mut Node) {
+pub(super) fn use_this_build(node: &mut Node) {
     match std::env::var("JABIRU_BEFORE") {
         Ok(_) => support::JABIRU.clone_into(&mut node.placement.program),
         Err(_) => node.configure(OLDEST_PROTOCOL_CONFIG, DEFAULT_CONFIG),
@@ -69,13 +77,27 @@ fn use_this_build(node: &mut Node) {
 /// Stops a node, and starts it with another build. Its clients use other nodes meanwhile.
 async fn replace(nodes: &mut Nodes, load: &Load, at: usize, set_build: fn(&mut Node)) {
     load.set_endpoint(at, false);
+    restart_with(nodes, at, set_build);
+    load.set_endpoint(at, true);
+}
+
+pub(super) fn restart_with(nodes: &mut Nodes, at: usize, set_build: fn(&mut Node)) {
     let node = &mut nodes.list[at];
     node.stop();
     set_build(node);
     node.start();
-    nodes.wait_until_all_agree();
-    load.set_endpoint(at, true);
-    tokio::time::sleep(CHAT_TIME).await;
+    if nodes.list.iter().all(|node| node.placement.program == support::JABIRU) {
+        return nodes.wait_until_all_agree();
+    }
+    // version 0.2.0 cannot compare rows while they change
+    let is_harmless =
+        |part: &str| part.ends_with("all agree") || part.contains("has other durable rows");
+    for node in &nodes.list {
+        support::wait_for(&format!("{} agrees, but for rows", node.name), || {
+            serving_node_count(node) == Some(nodes.list.len())
+                && node.verdict().is_some_and(|verdict| verdict.split("; ").all(is_harmless))
+        });
+    }
 }
 
 async fn wait(what: &str, mut condition: impl FnMut() -> bool) {
@@ -105,12 +127,21 @@ fn rolling_upgrade_while_users_chat() {
     });
 }
 
+#[test]
+fn devices_keep_their_sessions_and_rooms() {
+    if std::env::var_os("JABIRU_BEFORE").is_some() {
+        return checker::check_upgrade();
+    }
+    simulated!();
+    checker::check_upgrade();
+}
+
 async fn upgrade_one_by_one() {
     let mut nodes = Nodes::prepare(3, "");
     nodes.list.iter_mut().for_each(use_older_build);
     nodes.list.iter_mut().for_each(Node::start);
     nodes.wait_until_all_agree();
-    let users = USERS + OFFLINE_USERS;
+    let users = USERS + PHONES + OFFLINE_USERS;
     let names: Vec<String> = (0..users).map(|user| format!("u{user}")).collect();
     for (at, name) in names.iter().enumerate() {
         nodes.list[at % 3].jabiru(&["user", "add", &format!("{name}@{DOMAIN}")], name);
@@ -127,20 +158,33 @@ async fn upgrade_one_by_one() {
     let mut load = Load::new(users, nodes.list.iter().map(endpoint).collect());
     (0..USERS).for_each(|user| load.connect(user));
     wait("all users are online", || load.online_count() == USERS).await;
+    let phones = (USERS..USERS + PHONES).map(|user| Phone::asleep(&nodes, &load, user));
+    let mut phones = join_all(phones).await;
     load.set_phase(Phase::Sending);
     tokio::time::sleep(CHAT_TIME).await;
 
-    for at in [1, 0, 2] {
-        replace(&mut nodes, &load, at, use_this_build).await;
+    for (step, at) in [1, 0, 2, 1, 1].into_iter().enumerate() {
+        if step == 3 {
+            check_protocol(&nodes, Protocol::NEWEST);
+            replace(&mut nodes, &load, at, use_older_build).await;
+        } else {
+            replace(&mut nodes, &load, at, use_this_build).await;
+        }
+        let waking = &mut phones[..PHONES / 3 * (1 + step % 2)];
+        for (number, phone) in waking.iter_mut().enumerate() {
+            phone.wake(&nodes.list[(number + step) % 3]).await;
+        }
+        join_all(waking.iter_mut().map(|phone| phone.read(&load, CHAT_TIME))).await;
+        waking.iter_mut().for_each(Phone::sleep);
     }
-    check_protocol(&nodes, Protocol::NEWEST);
-    replace(&mut nodes, &load, 1, use_older_build).await;
-    replace(&mut nodes, &load, 1, use_this_build).await;
 
     load.set_phase(Phase::Receiving);
-    wait("all users have reconnected", || load.online_count() == USERS).await;
+    wait("all users have reconnected", || load.online_count() == USERS + PHONES).await;
     nodes.wait_until_all_agree();
-    (USERS..users).for_each(|user| load.connect(user));
+    for (phone, node) in phones.iter_mut().zip(nodes.list.iter().cycle()) {
+        phone.wake(node).await;
+    }
+    (USERS + PHONES..users).for_each(|user| load.connect(user));
     wait("the offline users are online too", || load.online_count() == users).await;
     wait("tables are equal", || all_agree_on_sessions(&nodes, users)).await;
     let contacts: Vec<(usize, usize)> = (0..USERS).map(|user| (user, user ^ 1)).collect();
@@ -151,7 +195,7 @@ async fn upgrade_one_by_one() {
     };
     let begin = Instant::now();
     while !is_complete() && begin.elapsed() < STEP_TIME_MAX {
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        join_all(phones.iter_mut().map(|phone| phone.read(&load, CHAT_TIME))).await;
     }
     let violations = {
         let history = load.history();
@@ -170,6 +214,11 @@ async fn upgrade_one_by_one() {
     };
     assert!(violations.is_empty(), "{} violations:\n{}", violations.len(), violations.join("\n"));
     load.end().await;
+    join_all(phones.into_iter().map(Phone::close)).await;
+    for name in &names {
+        let count = || nodes.list[0].jabiru(&["ctl", "get_offline_count", name, DOMAIN], "");
+        wait(&format!("no delivered message waits for {name}"), || count() == "0\n").await;
+    }
 
     nodes.wait_until_all_agree();
     let trust = trust();

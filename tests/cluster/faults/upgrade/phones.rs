@@ -1,0 +1,66 @@
+//! Phones that sleep during the upgrade. Each is the only device of its account, so its messages
+//! wait both in its session and on disks.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use crate::faults::history::{MessageId, Received, SessionId};
+use crate::faults::load::{Load, RESOURCE};
+use crate::support::managed_wire::ManagedWire;
+use crate::support::wire::attribute;
+use crate::support::{Node, Nodes, STEP_TIME_MAX};
+
+pub struct Phone {
+    user: usize,
+    session: SessionId,
+    wire: ManagedWire,
+}
+
+fn address(node: &Node) -> SocketAddr {
+    SocketAddr::new(node.placement.host, node.ports.direct)
+}
+
+impl Phone {
+    pub async fn asleep(nodes: &Nodes, load: &Load, user: usize) -> Self {
+        let at = user % nodes.list.len();
+        let name = format!("u{user}");
+        let wire = ManagedWire::open(address(&nodes.list[at]), &name, RESOURCE, "resume='true'");
+        let mut wire = wire.await.expect("a login");
+        while wire.unacknowledged_count() > 0 {
+            timeout(STEP_TIME_MAX, wire.next()).await.expect("an answer").expect("a stream");
+        }
+        wire.disconnect();
+        let session = load.history().begin(user, at, load.now());
+        Self { user, session, wire }
+    }
+
+    pub async fn wake(&mut self, node: &Node) {
+        let resumed = timeout(STEP_TIME_MAX, self.wire.resume(address(node))).await;
+        assert!(matches!(resumed, Ok(Ok(true))), "u{} at {}: {resumed:?}", self.user, node.name);
+    }
+
+    pub fn sleep(&mut self) {
+        self.wire.disconnect();
+    }
+
+    /// Records the messages that arrive within `time`.
+    pub async fn read(&mut self, load: &Load, time: Duration) {
+        let end = tokio::time::Instant::now() + time;
+        while let Ok(element) = tokio::time::timeout_at(end, self.wire.next()).await {
+            let element = element.unwrap_or_else(|error| panic!("u{}: {error}", self.user));
+            if element.starts_with("<message") {
+                let id = attribute(&element, "id").and_then(MessageId::parse).expect("an id");
+                // in one stream, stored messages have no order of their own
+                let received =
+                    Received { id, session: self.session, was_stored: false, at: load.now() };
+                load.history().received.push(received);
+            }
+        }
+    }
+
+    pub async fn close(self) {
+        timeout(STEP_TIME_MAX, self.wire.close()).await.expect("the stream ends");
+    }
+}
