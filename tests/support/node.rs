@@ -113,6 +113,14 @@ impl Node {
         self.child().id()
     }
 
+    /// The resident memory of its real process, without mapped files.
+    pub fn memory_kib(&self) -> u64 {
+        let status = fs::read_to_string(format!("/proc/{}/status", self.id())).expect("a process");
+        let size =
+            status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.strip_suffix("kB"));
+        size.and_then(|size| size.trim().parse().ok()).expect("a size")
+    }
+
     /// Its process in the simulation.
     pub fn process(&self) -> Process {
         self.child().simulated().expect("this test must begin with `simulated!()`").process()

@@ -1,7 +1,10 @@
 //! Applies a schedule to a cluster, real or simulated, while devices use it, and collects the history.
 
+mod churn;
 mod database;
 mod deletions;
+mod levels;
+mod overload;
 mod steps;
 
 use std::collections::BTreeSet;
