@@ -10,6 +10,7 @@
 //! `day` is a mixed load. It takes hours and up to 16 GB of memory, and runs only if it is named.
 //! `room`, `publish` and `members` measure groups, with archives.
 //! `failover`, `mirroring` and `sleeping` measure the backups of sessions.
+//! `phones` measures messages to phones that sleep or acknowledge late.
 //! With archives, for applications: `api`, `webhooks`, `unused`.
 //! `JABIRU_RUNS` is the number of runs of each measurement, 5 by default. Medians and ranges are
 //! printed as in `benches/README.md`, and all figures are written to `target/bench-peers.json`.
@@ -18,7 +19,8 @@
 //! `database-file`. They all have message archives.
 //!
 //! If `JABIRU_BEFORE` is the path of another optimized build of Jabiru, that build is measured in
-//! turn with the other servers. `default-before` compares only the two builds.
+//! turn with the other servers. `default-before` and `phones` compare only the two builds.
+//! `JABIRU_PROGRAM` names a program that takes the place of this build.
 //!
 //! All servers have message archives, unless `JABIRU_ARCHIVES` is `off`; `default` and `quiet`
 //! measure with and without them in any case. The archives have the defaults of each server:
@@ -55,6 +57,8 @@ mod groups;
 mod growth;
 #[path = "peers/ours.rs"]
 mod ours;
+#[path = "peers/phones.rs"]
+mod phones;
 #[path = "peers/prosody.rs"]
 mod prosody;
 #[path = "peers/quiet.rs"]
@@ -348,6 +352,7 @@ fn main() {
         ("failover", backups::failover),
         ("mirroring", backups::mirroring),
         ("sleeping", backups::sleeping),
+        ("phones", phones::phones),
         ("both-cores", growth::both_cores),
         ("growth", growth::growth),
         ("archive", archive::archive),

@@ -30,7 +30,10 @@ impl Ours {
     }
 
     /// Like [`Self::start`]. `extra` is appended to the configuration of each node.
-    pub fn start_with(placements: Vec<Placement>, extra: &str) -> Ours {
+    pub fn start_with(mut placements: Vec<Placement>, extra: &str) -> Ours {
+        if let Ok(program) = std::env::var("JABIRU_PROGRAM") {
+            placements.iter_mut().for_each(|placement| placement.program.clone_from(&program));
+        }
         Ours::start_named("Jabiru", placements, &format!("{LOAD_CONFIG}{ACCOUNT_RATES}{extra}"))
     }
 

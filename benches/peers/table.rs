@@ -47,6 +47,19 @@ impl Table {
         }
     }
 
+    /// Adds a row with the figures of one row divided by those of another, run by run.
+    pub fn add_ratios(&mut self, row: &str, dividend: &str, divisor: &str) {
+        let [dividends, divisors] = [dividend, divisor].map(|wanted| {
+            self.rows.iter().find(|(name, _)| name == wanted).expect("a row").1.clone()
+        });
+        let divisors = BTreeMap::from_iter(divisors);
+        for (service, figures) in dividends {
+            for (figure, divisor) in figures.iter().zip(&divisors[&service]) {
+                self.add(row, &service, &(figure / divisor).into());
+            }
+        }
+    }
+
     /// Checks that no message was lost, returned as an error, duplicated or out of order. If any
     /// was, this is printed below the table.
     pub fn check_delivery(&mut self, service: &str, results: &Value) {

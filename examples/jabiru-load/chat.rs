@@ -282,6 +282,29 @@ impl ChatClient {
         }
     }
 
+    /// Like [`Self::receive`], but each acknowledgement takes `delay` to reach the server.
+    async fn receive_far_away(mut self, delay: Duration) -> anyhow::Result<()> {
+        let mut answers = VecDeque::<(Instant, u32)>::new();
+        loop {
+            let (due, count) = answers.front().copied().unwrap_or((Instant::now(), 0));
+            tokio::select! {
+                read = self.read() => read?,
+                () = tokio::time::sleep_until(due.into()), if !answers.is_empty() => {
+                    answers.pop_front();
+                    let answer = format!("<a xmlns='urn:xmpp:sm:3' h='{count}'/>");
+                    self.socket.write_all(answer.as_bytes()).await?;
+                    self.socket.flush().await?;
+                }
+            }
+            self.process_input();
+            if let Some(state) = &mut self.ack_state
+                && std::mem::take(&mut state.is_ack_requested)
+            {
+                answers.push_back((Instant::now() + delay, state.stanzas));
+            }
+        }
+    }
+
     /// Receives messages and sends none.
     pub async fn receive(mut self) -> anyhow::Result<()> {
         loop {
@@ -387,7 +410,12 @@ pub async fn run_closed_loop(target: &Target, chat: &Chat) -> anyhow::Result<()>
 }
 
 /// Runs the command `rate`: messages are sent at a fixed rate.
-pub async fn run_fixed_rate(target: &Target, chat: &Chat, rate: u64) -> anyhow::Result<()> {
+pub async fn run_fixed_rate(
+    target: &Target,
+    chat: &Chat,
+    rate: u64,
+    ack_delay: Duration,
+) -> anyhow::Result<()> {
     let shared = Shared::new()?;
     let clients = connect_clients(target, chat).await?;
     let jids: Vec<String> = clients.iter().map(|client| client.jid.clone()).collect();
@@ -397,6 +425,9 @@ pub async fn run_fixed_rate(target: &Target, chat: &Chat, rate: u64) -> anyhow::
         let chat_client = ChatClient::new(client, jids[number ^ 1].clone(), &body(chat), &shared);
         match number % 2 {
             0 => senders.push(chat_client),
+            _ if !ack_delay.is_zero() && number / 2 >= WATCHED_SENDERS => {
+                tasks.push(Box::pin(chat_client.receive_far_away(ack_delay)));
+            }
             _ => tasks.push(Box::pin(chat_client.receive())),
         }
     }
@@ -484,6 +515,7 @@ fn print_report(target: &Target, shared: &Shared, seconds: f64, server_cpu: f64,
     }
     let ack_latency = shared.ack_latency.borrow();
     if !ack_latency.is_empty() {
+        report.figure("ack_p50_milliseconds", ack_latency.value_at_quantile(0.5) as f64 / 1_000.0);
         report.figure("ack_p99_milliseconds", ack_latency.value_at_quantile(0.99) as f64 / 1_000.0);
     }
     let accounted_for = shared.arrived.get() + shared.bounced.get();

@@ -40,6 +40,7 @@ mod scan;
 mod service;
 mod sessions;
 mod sleep;
+mod sleep_chat;
 
 use std::net::SocketAddr;
 use std::process::ExitCode;
@@ -166,6 +167,20 @@ enum Command {
         /// Messages per second, of all clients together.
         #[arg(long)]
         rate: u64,
+        /// Recipients acknowledge after this many milliseconds, except in the ten pairs whose
+        /// acknowledgements are timed.
+        #[arg(long, default_value_t = 0, requires = "managed")]
+        ack_delay: u64,
+    },
+    /// Like `rate`, without a warm-up, while the recipients have no connection. Then they resume.
+    SleepChat {
+        #[command(flatten)]
+        target: Target,
+        #[command(flatten)]
+        chat: chat::Chat,
+        /// Messages per second, of all clients together.
+        #[arg(long)]
+        rate: u32,
     },
     /// An application posts messages to an HTTP API: one connection for each user, who receives them.
     Post {
@@ -321,8 +336,12 @@ fn main() -> ExitCode {
                 Command::Roster { target, presence } => roster::log_in(&target, presence).await,
                 Command::Idle { target } => sessions::idle(&target).await,
                 Command::Chat { target, chat } => chat::run_closed_loop(&target, &chat).await,
-                Command::Rate { target, chat, rate } => {
-                    chat::run_fixed_rate(&target, &chat, rate).await
+                Command::SleepChat { target, chat, rate } => {
+                    sleep_chat::run(&target, &chat, rate).await
+                }
+                Command::Rate { target, chat, rate, ack_delay } => {
+                    chat::run_fixed_rate(&target, &chat, rate, Duration::from_millis(ack_delay))
+                        .await
                 }
                 Command::Post { target, chat, api } => {
                     application::post(&target, &chat, &api).await

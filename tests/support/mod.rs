@@ -18,6 +18,7 @@ pub mod managed_wire;
 mod node;
 mod node_process;
 mod nodes;
+pub mod phone_costs;
 mod placement;
 pub mod population;
 mod ports;
