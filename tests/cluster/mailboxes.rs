@@ -1,12 +1,16 @@
 //! Offline messages are in the log of three nodes, for as long as they wait.
 
 use std::ops::RangeInclusive;
+use std::path::PathBuf;
+use std::thread;
 use std::time::Duration;
 
 use jabiru_host::fs;
 use jabiru_simulator::simulated;
 
+use crate::drain::run_command;
 use crate::erasure::files_with;
+use crate::failed_writes::OFFLINE;
 use crate::support::raw::Raw;
 use crate::support::resumption::{juliet, message_numbers, send_numbered};
 use crate::support::{Node, Nodes, wait_for, wait_within};
@@ -14,11 +18,23 @@ use crate::support::{Node, Nodes, wait_for, wait_within};
 const NEWER: &str = "cookie_file = \"../cookie\"";
 const OLDER: &str = "cookie_file = \"../cookie\"\nprotocol_max = 4";
 
-/// Nodes that erase every second. They have no archives, so a text is only in its mailbox.
+/// Makes nodes erase every second.
+const ERASE_SOON: &str = "erase:soon:9";
+
 fn start(count: usize, running: usize) -> Nodes {
-    let mut nodes = Nodes::prepare(count, "[archive]\nenabled = false");
+    start_with(Nodes::prepare(count, ""), running, ERASE_SOON)
+}
+
+/// Starts nodes that have a fault at `place` as the returned file says.
+fn start_fallible(count: usize, running: usize, place: &str) -> (Nodes, PathBuf) {
+    let nodes = Nodes::prepare(count, "");
+    let rule = nodes.folder.path().join("fault");
+    (start_with(nodes, running, &format!("{place}:@{}", rule.display())), rule)
+}
+
+fn start_with(mut nodes: Nodes, running: usize, fault: &str) -> Nodes {
     for node in &mut nodes.list {
-        node.placement.set("JABIRU_FAULT", "erase:soon:9");
+        node.placement.set("JABIRU_FAULT", fault);
     }
     let later = nodes.list.split_off(running);
     nodes.list.iter_mut().for_each(Node::start);
@@ -64,8 +80,29 @@ pub fn is_logged(node: &Node, text: &str) -> bool {
 #[track_caller]
 fn wait_for_disks(nodes: &Nodes, count: usize) {
     wait_for(&format!("{count} disks have the first message"), || {
-        nodes.list.iter().filter(|node| !files_with(&node.folder, "word 1.").is_empty()).count()
-            == count
+        nodes.list.iter().filter(|node| is_logged(node, "word 1.")).count() == count
+    });
+}
+
+fn restart(node: &mut Node, from: &str, to: &str) {
+    node.stop();
+    node.configure(from, to);
+    node.start();
+}
+
+fn is_moving(node: &Node) -> bool {
+    run_command(node, &["ready", "--safe-to-stop"]).1.contains("offline messages are moving")
+}
+
+#[test]
+fn mailbox_works_without_archives_and_leaves_no_text() {
+    simulated!();
+    let nodes = start_with(Nodes::prepare(4, "[archive]\nenabled = false"), 4, ERASE_SOON);
+    leave(&nodes, 1..=3);
+    wait_for_disks(&nodes, 3);
+    fetch(&nodes.list[3], 1..=3);
+    wait_for("no file has the text", || {
+        nodes.list.iter().all(|node| files_with(&node.folder, "word 1.").is_empty())
     });
 }
 
@@ -130,9 +167,7 @@ fn messages_are_rows_while_an_older_node_is_a_member() {
     fetch(&nodes.list[2], 1..=3);
     leave(&nodes, 4..=6);
     assert!(!nodes.list.iter().any(|node| is_logged(node, "word 4.")));
-    nodes.list[2].stop();
-    nodes.list[2].configure(OLDER, NEWER);
-    nodes.list[2].start();
+    restart(&mut nodes.list[2], OLDER, NEWER);
     wait_for("the rows have moved", || nodes.list.iter().all(|node| is_logged(node, "word 6.")));
     fetch(&nodes.list[2], 4..=6);
 }
@@ -162,4 +197,43 @@ fn removals_are_dropped_and_waiting_messages_never_expire() {
         bytes(node) < removals_bytes / 4
     });
     fetch(node, 401..=401);
+}
+
+/// A node with messages that cannot become rows until the returned file is removed, and an older node.
+fn start_with_stuck_messages() -> (Nodes, PathBuf) {
+    let (mut nodes, rule) = start_fallible(2, 1, "change");
+    leave(&nodes, 1..=3);
+    fs::write(&rule, format!("{OFFLINE}romeo@:1000000")).expect("writable");
+    nodes.list[1].configure(NEWER, OLDER);
+    nodes.list[1].start();
+    wait_for("the move fails", || nodes.list[0].log().contains("cannot move offline messages"));
+    (nodes, rule)
+}
+
+#[test]
+fn last_keeper_is_safe_to_stop_when_its_messages_are_rows() {
+    simulated!();
+    let (mut nodes, rule) = start_with_stuck_messages();
+    let (code, _) = run_command(&nodes.list[0], &["ready", "--safe-to-stop", "--wait=5s"]);
+    assert!(code != 0 && is_moving(&nodes.list[0]));
+    fs::remove_file(rule).expect("it was written");
+    nodes.list[0].jabiru(&["ready", "--safe-to-stop", "--wait=20s"], "");
+    nodes.list[0].kill();
+    fetch(&nodes.list[1], 1..=3);
+}
+
+#[test]
+fn last_keeper_leaves_when_its_messages_are_rows() {
+    simulated!();
+    let (nodes, rule) = start_with_stuck_messages();
+    let keeper = &nodes.list[0];
+    let tries = || keeper.log().matches("a test makes a change fail").count();
+    let before = tries();
+    thread::scope(|scope| {
+        let leaving = scope.spawn(|| keeper.jabiru(&["leave"], ""));
+        wait_for("the node goes on trying", || tries() > before + 10);
+        assert!(!leaving.is_finished());
+        fs::remove_file(rule).expect("it was written");
+    });
+    fetch(&nodes.list[1], 1..=3);
 }
