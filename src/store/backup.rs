@@ -373,7 +373,12 @@ fn write_backup(
     }
     let mut file_parts = 0;
     while let Some(page) = next_further_page() {
-        let page = page?;
+        let mut page = page?;
+        // an offline message can be both a row and a record
+        page.retain(|row| {
+            KeySpace::of(&row.stored_key) != KeySpace::OFFLINE
+                || !has_value(reader, &row.stored_key)
+        });
         if !page.is_empty() {
             out.write_part(&page).map_err(failed)?;
             summary.rows += page.len() as u64;
@@ -382,6 +387,11 @@ fn write_backup(
     }
     out.write_end(summary.rows).map_err(failed)?;
     Ok(BackupSummary { rows: summary.rows - file_parts, ..summary })
+}
+
+fn has_value(reader: &dyn StoreReader, key: &[u8]) -> bool {
+    let row = reader.get(key).ok().flatten().and_then(|stored| DurableRow::decode(&stored));
+    row.is_some_and(|row| row.value.is_some())
 }
 
 /// Reads a backup from its start to its end, and calls `on_part` with the rows of each part. If

@@ -237,3 +237,45 @@ fn last_keeper_leaves_when_its_messages_are_rows() {
     });
     fetch(&nodes.list[1], 1..=3);
 }
+
+/// The number of offline messages in a backup. Archives have none with this text of their `<delay/>`.
+fn count_in_backup(file: &str) -> usize {
+    memchr::memmem::find_iter(&fs::read(file).expect("a backup"), "Offline Storage").count()
+}
+
+#[test]
+fn backup_has_messages_that_become_rows_meanwhile() {
+    simulated!();
+    let (mut nodes, rule) = start_fallible(3, 2, "backup");
+    leave(&nodes, 1..=3);
+    fs::write(&rule, "slow:1000000").expect("writable");
+    let file = nodes.folder.path().join("backup").display().to_string();
+    let [node, other, older] = &mut nodes.list[..] else { panic!("three nodes") };
+    let node = &*node;
+    thread::scope(|scope| {
+        scope.spawn(|| node.jabiru(&["backup", &file], ""));
+        wait_for("the backup has begun", || fs::read(format!("{file}.new")).is_ok());
+        older.configure(NEWER, OLDER);
+        older.start();
+        wait_for("it has the accounts", || older.accounts().len() == 2);
+        wait_for_count(older, 3);
+        wait_for("the log is empty", || !is_moving(node) && !is_moving(other));
+        fs::remove_file(&rule).expect("it was written");
+    });
+    assert_eq!(count_in_backup(&file), 3);
+    node.jabiru(&["backup", &file], "");
+    assert_eq!(count_in_backup(&file), 3);
+}
+
+#[test]
+fn backup_has_messages_that_another_node_has_yet_to_move() {
+    simulated!();
+    let (mut nodes, _rule) = start_with_stuck_messages();
+    restart(&mut nodes.list[0], NEWER, OLDER);
+    nodes.wait_until_all_agree();
+    let file = nodes.folder.path().join("backup").display().to_string();
+    for node in &nodes.list {
+        node.jabiru(&["backup", &file], "");
+        assert_eq!(count_in_backup(&file), 3, "{}", node.name);
+    }
+}

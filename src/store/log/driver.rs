@@ -649,6 +649,12 @@ impl ReplicatedLog {
                     && self.complete(owner).await
                     && self.check_whole(owner, true).is_ok()
             }
+            LogRequest::Export(ExportRequest { owner, .. }) if owner.is_empty() => {
+                // so may those whose rows were removed before the backup began
+                timeout(COMPLETION_TIME_MAX, self.flush()).await.is_ok()
+                    && self.wait_until_caught_up().await
+                    && self.check_share().is_ok()
+            }
             LogRequest::Export(_) | LogRequest::CountOld(_) => {
                 self.wait_until_caught_up().await && self.check_share().is_ok()
             }

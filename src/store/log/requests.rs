@@ -420,7 +420,7 @@ fn read_range(
     }
 }
 
-fn export_records(
+pub(crate) fn export_records(
     store: &dyn RecordStore,
     first_kept: FirstKept<'_>,
     request: &ExportRequest,

@@ -10,9 +10,11 @@
 //! |---|---|
 //! | `format` | keys, values and floors |
 //! | `rows` | when rows are used, and how messages move between rows and the log |
-//! | `remote` | reads on a node that is no keeper: commands, backups, budgets |
+//! | `remote` | reads on a node that is no keeper: commands, budgets |
+//! | `backup` | the messages that a backup does not find among the rows |
 //! | `upkeep` | floors, and the erasure of removed messages |
 
+mod backup;
 mod format;
 mod remote;
 mod rows;
@@ -94,6 +96,7 @@ impl Mailboxes {
         });
         durable.mailboxes.get_or_init(|| Arc::downgrade(&this));
         this.serve();
+        this.serve_records();
         match opened {
             Ok((log, received)) => {
                 spawn_critical("log of mailboxes", Arc::clone(&log).keep_in_sync());

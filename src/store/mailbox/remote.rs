@@ -7,16 +7,13 @@ use std::time::Duration;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_host::thread::spawn_blocking;
-use jabiru_util::supervision::spawn;
 use serde::{Deserialize, Serialize};
-use tokio::sync::mpsc;
 
 use super::format::{OFFLINE, Recipient, first_id_from, key_of_id};
 use super::{Entry, Mailboxes, READ_MAX, all_pages, failure, merged};
-use crate::backup::{BackupPages, BackupRow};
 use crate::engine::StoreError;
 use crate::log::record::RecordId;
-use crate::log::requests::{CountRequest, ExportRequest};
+use crate::log::requests::CountRequest;
 use crate::owner_rows::Page;
 
 /// Asks a home node about the records of mailboxes. `None` if it cannot read them. Only members of
@@ -179,46 +176,6 @@ impl Mailboxes {
             *count > 0 && next.as_deref().is_none_or(|next| account.as_bytes() < next)
         });
         Ok(Page { rows: counts.into_iter().collect(), next })
-    }
-
-    /// All messages in the log, as the rows that every version can restore.
-    pub fn backup_rows(self: Arc<Self>) -> BackupPages {
-        let (pages, receiver) = mpsc::channel(1);
-        spawn(async move {
-            if let Err(error) = self.send_backup_rows(&pages).await {
-                // fails if the backup has ended with another error
-                let _ = pages.send(Err(error)).await;
-            }
-        });
-        receiver
-    }
-
-    async fn send_backup_rows(
-        &self,
-        pages: &mpsc::Sender<Result<Vec<BackupRow>, StoreError>>,
-    ) -> Result<(), StoreError> {
-        let log = self.log.as_ref().map_err(Clone::clone)?;
-        // the backup takes this page when it has read the tables, from which rows move into the log
-        pages.send(Ok(Vec::new())).await.map_err(failure)?;
-        drop(pages.reserve().await.map_err(failure)?);
-        for (node, share) in log.shares() {
-            let mut next = Some((Box::default(), RecordId::MIN));
-            while let Some((owner, from)) = next {
-                let request = ExportRequest { owner, from, share: Some(share.clone()) };
-                let (records, following) = log.export(node, request).await?;
-                let mut rows = Vec::new();
-                for owned in records.iter().filter(|owned| owned.record.value.is_some()) {
-                    let recipient = Recipient::read(&self.durable, &owned.owner)?;
-                    let Some((key, message)) = recipient.entry(&owned.record) else { continue };
-                    let time =
-                        (owned.record.id.micros() / 1_000).max(recipient.created_millis() + 1);
-                    rows.push(BackupRow::of(&OFFLINE.put(&owned.owner, &key, &message), time));
-                }
-                pages.send(Ok(rows)).await.map_err(failure)?;
-                next = following;
-            }
-        }
-        Ok(())
     }
 }
 
