@@ -51,5 +51,6 @@ pub fn tables() -> Vec<jabiru_store::schema::TableSchema> {
         account_uses::RECORDED_SINCE.schema(),
         offline::OFFLINE.schema(),
         jabiru_store::mailbox::FLOORS.schema(),
+        jabiru_store::mailbox::REMOVALS.schema(),
     ]
 }

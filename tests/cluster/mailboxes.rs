@@ -279,3 +279,32 @@ fn backup_has_messages_that_another_node_has_yet_to_move() {
         assert_eq!(count_in_backup(&file), 3, "{}", node.name);
     }
 }
+
+#[test]
+fn folder_from_before_a_downgrade_brings_no_message_back() {
+    simulated!();
+    let mut nodes = start(2, 2);
+    leave(&nodes, 1..=3);
+    wait_for_disks(&nodes, 2);
+    nodes.list[1].stop();
+    // an older node does not touch it
+    let folder = nodes.list[1].folder.join("data/mailboxes");
+    let aside = nodes.list[1].folder.join("aside");
+    fs::rename(&folder, &aside).expect("a folder");
+    nodes.list[1].configure(NEWER, OLDER);
+    nodes.list[1].start();
+    wait_for_count(&nodes.list[1], 3);
+    fetch(&nodes.list[1], 1..=3);
+    wait_for("the log is empty", || !is_moving(&nodes.list[0]));
+    restart(&mut nodes.list[0], NEWER, OLDER);
+
+    nodes.list[1].stop();
+    fs::remove_dir_all(&folder).expect("a folder");
+    fs::rename(&aside, &folder).expect("a folder");
+    assert!(is_logged(&nodes.list[1], "word 1."));
+    nodes.list[1].configure(OLDER, NEWER);
+    nodes.list[1].start();
+    wait_for_disks(&nodes, 0);
+    leave(&nodes, 4..=4);
+    fetch(&nodes.list[1], 4..=4);
+}

@@ -113,7 +113,8 @@ impl Mailboxes {
         for records in records.chunk_by(|one, next| one.owner == next.owner) {
             let account = &*records[0].owner;
             let rows = self.durable.load(account).await?;
-            let recipient = Recipient::read(&self.durable, account)?;
+            let recipient =
+                Recipient::read(&self.durable, account)?.with_removals(&self.durable)?;
             for OwnedRecord { record, .. } in records {
                 let key = key_of_id(record.id);
                 let message = match recipient.entry(record) {

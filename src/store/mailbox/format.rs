@@ -1,9 +1,11 @@
 //! How mailboxes are stored. The id of a record is the key of its message. Its value is the tag of
 //! the account's incarnation (u32, little endian), followed by the stanza.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_cluster::hash::stable_hash;
 use serde::{Deserialize, Serialize};
 
 use super::Entry;
@@ -28,6 +30,14 @@ pub const OFFLINE: OwnerTable<[u8], Bytes> = OwnerTable::of_accounts(4, "offline
 /// The floor of each mailbox.
 pub const FLOORS: OwnerTable<(), Floor> =
     OwnerTable::of_accounts(110, "floors of mailboxes").with_backup(BackupPolicy::Excluded);
+
+/// The removals of each mailbox, written while an older node is a member. Such a node may have the
+/// log of an earlier upgrade, and comes back with it when no other node has the removals any more.
+pub const REMOVALS: OwnerTable<[u8], Bytes> =
+    OwnerTable::of_accounts(111, "removals in mailboxes").with_backup(BackupPolicy::Excluded);
+
+/// Number of ids in a row of [`REMOVALS`]: so few that a database loads it with its account.
+pub(super) const ROW_REMOVALS_MAX: usize = 48;
 
 /// A floor stays this far behind the clock, and a new record at most half as far. Removals are
 /// needed as long as a node may repeat their messages. Unmeasured default.
@@ -63,6 +73,15 @@ pub(super) fn removal(owner: &Arc<str>, id: RecordId) -> OwnedRecord {
     OwnedRecord { owner: Arc::clone(owner), record: LogRecord { id, value: None } }
 }
 
+/// A row of [`REMOVALS`] for ascending ids. Its value has their keys. Its key is the last of those,
+/// and a hash, so that no node replaces the row of another.
+pub(super) fn removals_row(ids: &[RecordId]) -> Entry {
+    let value: Vec<u8> = ids.iter().copied().flat_map(key_of_id).collect();
+    let mut key = key_of_id(ids.last().copied().unwrap_or_default());
+    key.extend(stable_hash(&value).to_be_bytes());
+    (key, value.into())
+}
+
 /// What the rows of an account say about its records.
 pub(super) struct Recipient {
     pub(super) name: Arc<str>,
@@ -70,6 +89,8 @@ pub(super) struct Recipient {
     /// For a removed account, the time of its removal.
     pub(super) floor: RecordId,
     times: Option<FieldTimes>,
+    /// Empty without [`Self::with_removals`].
+    pub(super) removed: BTreeSet<RecordId>,
 }
 
 impl Recipient {
@@ -84,7 +105,20 @@ impl Recipient {
             exists: value.is_some(),
             floor: RecordId::first_at(floor.max(removed).max(FLOOR_MICROS_MIN)),
             times: value.and_then(|value| split_field_times(&value).1),
+            removed: BTreeSet::new(),
         })
+    }
+
+    /// Adds what [`REMOVALS`] has. A new message does not need that.
+    pub(super) fn with_removals(mut self, durable: &DurableTables) -> Result<Self, StoreError> {
+        for (_, keys) in durable.loaded(&self.name)?.all(&REMOVALS)? {
+            self.removed.extend(keys.chunks(size_of::<RecordId>()).filter_map(id_of));
+        }
+        Ok(self)
+    }
+
+    fn may_wait(&self, id: RecordId) -> bool {
+        id >= self.floor && !self.removed.contains(&id)
     }
 
     fn incarnation(&self) -> u64 {
@@ -95,9 +129,9 @@ impl Recipient {
         millis_from_hlc(self.incarnation())
     }
 
-    /// The record of a message. `None` if it is too large, or below the floor.
+    /// The record of a message. `None` if it is too large, or would count as removed.
     pub(super) fn record(&self, (key, message): &Entry) -> Option<OwnedRecord> {
-        let id = id_of(key).filter(|id| *id >= self.floor)?;
+        let id = id_of(key).filter(|id| self.may_wait(*id))?;
         let tag = incarnation_tag(self.incarnation()).to_le_bytes();
         let value = Some([&tag[..], &message[..]].concat().into());
         let record = OwnedRecord { owner: Arc::clone(&self.name), record: LogRecord { id, value } };
@@ -113,7 +147,7 @@ impl Recipient {
 
     /// The message in a record. `None` if it is removed, or was for a former account of this name.
     pub(super) fn entry(&self, record: &LogRecord) -> Option<Entry> {
-        let value = record.value.as_ref().filter(|_| record.id >= self.floor)?;
+        let value = record.value.as_ref().filter(|_| self.may_wait(record.id))?;
         let (tag, message) = value.split_first_chunk()?;
         let tag = u32::from_le_bytes(*tag);
         let is_former =
@@ -161,13 +195,19 @@ mod tests {
     #[test]
     fn mailboxes_keep_their_format() {
         let mut test = WireFormatTest::load("mailbox", "stored");
-        let recipient =
-            Recipient { name: "a@b".into(), exists: true, floor: RecordId::MIN, times: None };
+        let recipient = Recipient {
+            name: "a@b".into(),
+            exists: true,
+            floor: RecordId::MIN,
+            times: None,
+            removed: BTreeSet::new(),
+        };
         let entry = (key_of_id(RecordId::new(5, 7)), Bytes::from_static(b"<m/>"));
         let record = recipient.record(&entry).expect("it is small").record;
         test.check_encoding("key", &entry.0);
         test.check_encoding("value", record.value.as_ref().expect("a value"));
         test.check_encoding("floor", &Floor(300).to_row());
+        test.check_encoding("removals", &removals_row(&[record.id]).1);
         test.finish();
         assert_eq!(recipient.entry(&record), Some(entry));
     }

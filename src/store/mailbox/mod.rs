@@ -34,7 +34,7 @@ use jabiru_util::{debug, error};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 
-pub use self::format::{FLOORS, OFFLINE};
+pub use self::format::{FLOORS, OFFLINE, REMOVALS};
 use self::format::{Floors, Recipient, first_id_from, id_of, key_of_id, removal};
 use crate::change::{ChangeError, DurableChange};
 use crate::engine::StoreError;
@@ -243,9 +243,12 @@ impl Mailboxes {
         let Some(log) = self.log().filter(|log| log.log().last_id().is_some()) else {
             return Ok(Page { rows: Vec::new(), next: None });
         };
-        let recipient = Recipient::read(&self.durable, account)?;
+        let mut recipient = Recipient::read(&self.durable, account)?;
         let from = first_id_from(from).max(recipient.floor);
         let records = log.log().records_from(account, from, limit)?;
+        if !records.is_empty() {
+            recipient = recipient.with_removals(&self.durable)?;
+        }
         let last = records.last().filter(|_| records.len() >= limit);
         Ok(Page {
             rows: records.iter().filter_map(|record| recipient.entry(record)).collect(),

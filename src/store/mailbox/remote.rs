@@ -99,7 +99,7 @@ impl Mailboxes {
         let rows = rows.page(&OFFLINE, from, limit)?;
         let (records, next) =
             self.despite_loss(|| log.export_owner(account, first_id_from(from))).await?;
-        let recipient = Recipient::read(&self.durable, account)?;
+        let recipient = Recipient::read(&self.durable, account)?.with_removals(&self.durable)?;
         let logged = records.iter().filter_map(|owned| recipient.entry(&owned.record)).collect();
         Ok(merged(rows, Page { rows: logged, next: next.map(key_of_id) }))
     }

@@ -15,9 +15,12 @@ use crate::log::driver::{MAILBOXES, ReplicatedLog};
 impl Mailboxes {
     /// Whether new messages go to the log.
     pub(super) fn uses_log(&self) -> bool {
-        self.log.is_ok()
-            && self.durable.database.is_none()
-            && self.durable.cluster.members().version() >= MAILBOXES.since
+        self.durable.database.is_none() && self.have_all_a_log()
+    }
+
+    /// Whether this node has opened the log, and all other members know of it.
+    pub(super) fn have_all_a_log(&self) -> bool {
+        self.log.is_ok() && self.durable.cluster.members().version() >= MAILBOXES.since
     }
 
     /// Moves the rows of an account into the log. A row stays if the log knows its key: it may be a
@@ -31,7 +34,7 @@ impl Mailboxes {
         if rows.is_empty() || !log.complete(account).await {
             return Ok(());
         }
-        let recipient = Recipient::read(&self.durable, account)?;
+        let recipient = Recipient::read(&self.durable, account)?.with_removals(&self.durable)?;
         for batch in rows.chunks(READ_MAX) {
             let mut records = Vec::new();
             let mut removals = Vec::new();

@@ -15,7 +15,8 @@ use jabiru_util::supervision::is_fault_wanted;
 use jabiru_util::warn;
 
 use super::format::{
-    FLOOR_LAG_MICROS, FLOORS, Floor, Floors, OFFLINE, Recipient, first_id_from, removal,
+    FLOOR_LAG_MICROS, FLOORS, Floor, Floors, OFFLINE, REMOVALS, ROW_REMOVALS_MAX, Recipient,
+    first_id_from, removal, removals_row,
 };
 use super::{Mailboxes, READ_MAX, failure, is_home};
 use crate::change::ChangeError;
@@ -57,7 +58,8 @@ struct Progress {
 struct Contents {
     waiting: Vec<RecordId>,
     removed: Vec<RecordId>,
-    of_former_accounts: Vec<RecordId>,
+    /// Messages for former accounts of this name, and those that only [`REMOVALS`] removes.
+    void: Vec<RecordId>,
 }
 
 async fn blocking<T: Send + 'static>(
@@ -98,7 +100,7 @@ fn read_contents(log: &ReplicatedLog, recipient: &Recipient) -> Result<Contents,
             match (&record.value, recipient.entry(&record)) {
                 (None, _) => contents.removed.push(record.id),
                 (_, Some(_)) => contents.waiting.push(record.id),
-                (_, None) => contents.of_former_accounts.push(record.id),
+                (_, None) => contents.void.push(record.id),
             }
         }
     }
@@ -155,9 +157,43 @@ impl Mailboxes {
         accounts.retain(|account| is_home(log, account));
         self.is_emptied.fetch_and(accounts.is_empty(), Ordering::Relaxed);
         let moves = stream::iter(accounts).map(Ok);
-        let move_one = |account: Box<str>| async move { self.move_into_rows(&account).await };
+        let move_one = |account: Box<str>| async move {
+            self.move_into_rows(&account).await?;
+            if self.have_all_a_log() { Ok(()) } else { self.store_removals(log, &account).await }
+        };
         moves.try_for_each_concurrent(MOVES_MAX, move_one).await?;
         *mark = next;
+        Ok(())
+    }
+
+    /// Adds the removals in an account's log to [`REMOVALS`].
+    async fn store_removals(
+        &self,
+        log: &Arc<ReplicatedLog>,
+        account: &str,
+    ) -> Result<(), ChangeError> {
+        self.durable.load(account).await?;
+        let recipient = Recipient::read(&self.durable, account)?.with_removals(&self.durable)?;
+        let read = move |log: &ReplicatedLog| {
+            let mut ids = read_contents(log, &recipient)?.removed;
+            ids.retain(|id| recipient.exists && !recipient.removed.contains(id));
+            Ok(ids)
+        };
+        for ids in blocking(log, read).await?.chunks(ROW_REMOVALS_MAX) {
+            let (key, value) = removals_row(ids);
+            self.durable.change([REMOVALS.put(account, &key, &value)]).await?;
+        }
+        Ok(())
+    }
+
+    async fn raise_floor(&self, account: &str, floor: u64) -> Result<(), ChangeError> {
+        self.durable.change([FLOORS.put(account, &(), &Floor(floor))]).await?;
+        let rows = self.durable.load(account).await?.all(&REMOVALS)?;
+        for (key, _) in rows {
+            if first_id_from(&key).micros() < floor {
+                self.durable.change([REMOVALS.remove(account, &key)]).await?;
+            }
+        }
         Ok(())
     }
 
@@ -236,12 +272,12 @@ impl Mailboxes {
             && log.check_whole(account, true).is_ok();
         // before the log, into which rows move
         let first_row = self.durable.load(account).await?.all(&OFFLINE)?.into_iter().next();
-        let recipient = Recipient::read(&self.durable, account)?;
+        let recipient = Recipient::read(&self.durable, account)?.with_removals(&self.durable)?;
         let exists = recipient.exists;
-        let Contents { waiting, removed, of_former_accounts } =
+        let Contents { waiting, removed, void } =
             blocking(log, move |log| read_contents(log, &recipient)).await?;
-        let mut is_done = is_settled || of_former_accounts.is_empty();
-        let mut obsolete = if is_settled { of_former_accounts } else { Vec::new() };
+        let mut is_done = is_settled || void.is_empty();
+        let mut obsolete = if is_settled { void } else { Vec::new() };
         if !waiting.is_empty() && !is_home && !log.keeps(account) {
             // only keepers are sent removals
             let answers = self.summaries(vec![(account.into(), waiting.clone())]).await?;
@@ -262,7 +298,7 @@ impl Mailboxes {
         let limit = self.durable.deletion_time_micros().saturating_sub(FLOOR_LAG_MICROS);
         let passed = before(oldest.min(limit));
         if let Some(last) = passed.last().filter(|_| has_all && passed.len() >= REMOVALS_MIN) {
-            self.durable.change([FLOORS.put(account, &(), &Floor(last.micros() + 1))]).await?;
+            self.raise_floor(account, last.micros() + 1).await?;
         }
         Ok(false)
     }
