@@ -406,7 +406,12 @@ impl OfflineStore {
 
     fn count_usage(&self, account: &BareJid) -> Result<OfflineUsage, StoreError> {
         let (mut usage, mut senders) = (OfflineUsage::default(), SenderQuotas::of(account));
-        for (rest, message) in self.mailboxes.all_here(account.as_str())? {
+        for (rest, message) in self.mailboxes.contents(account.as_str())? {
+            // one that cannot be read counts as a message, and for no sender
+            let Some(message) = message else {
+                usage.add(QuotaOwner::Contact(Box::default()), 0, time_of(&rest).unwrap_or(0));
+                continue;
+            };
             let size = message.len();
             let from = Stanza::parse_bytes(message).ok().and_then(|stanza| stanza.from);
             let quota_owner = senders.quota_owner(&self.contacts, from.as_ref());

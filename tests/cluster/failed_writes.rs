@@ -204,10 +204,7 @@ fn offline_messages_of_senders_who_leave_outlast_an_outage_of_the_database() {
     }
     let counts: Vec<String> =
         senders.iter_mut().map(|juliet| attribute(&juliet.read_until_closed(), "h")).collect();
-    assert_eq!(counts, ["1", "1"]);
-    wait_for("the write fails", || {
-        nodes.list.iter().any(|node| node.log().contains("cannot store messages"))
-    });
+    assert_eq!(counts, ["2", "2"]);
     server.run();
     wait_for("the database is back", || {
         nodes.list.iter().all(|node| node.metric("jabiru_database_away") == 0.0)

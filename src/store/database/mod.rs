@@ -80,6 +80,7 @@ use self::phase::StoredPhase;
 pub use self::record_table::{DescribeRecord, RecordDetails};
 pub use self::records::Records;
 pub use self::shared_lineage::LINEAGE;
+pub(crate) use self::spool::INSERT_TIME_MAX;
 pub use self::sql::DatabaseError;
 use self::updates::Doubts;
 use crate::DurableTables;
@@ -194,7 +195,9 @@ pub(crate) struct Database {
     change_queues: ChangeQueues,
     doubts: Doubts,
 
+    /// Of archives.
     spooled_bytes: AtomicU64,
+    spooled_offline_bytes: AtomicU64,
     spool_bytes_max: u64,
     is_spool_empty: AtomicBool,
     drained_records: AtomicU64,
@@ -276,6 +279,7 @@ impl Database {
             change_queues: ChangeQueues::default(),
             doubts: Doubts::default(),
             spooled_bytes: AtomicU64::new(0),
+            spooled_offline_bytes: AtomicU64::new(0),
             spool_bytes_max: open.config.spool_bytes_max.bytes() as u64,
             is_spool_empty: AtomicBool::new(true),
             drained_records: AtomicU64::new(0),
@@ -316,6 +320,10 @@ impl Database {
 
     fn is_in_use(&self) -> bool {
         self.is_in_use.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn is_away(&self) -> bool {
+        self.client.is_away()
     }
 
     fn is_moving(&self) -> bool {
@@ -370,7 +378,7 @@ impl Database {
                 .or_else(|| self.client.refusals.latest()),
             other_primaries: self.client.rivals.lock().clone(),
             cache_bytes: self.cache.bytes() as u64,
-            spool_bytes: self.spooled_bytes.load(Ordering::Relaxed),
+            spool_bytes: self.spool_bytes(),
             spool_bytes_max: self.spool_bytes_max,
             is_spool_empty: self.is_spool_empty.load(Ordering::Relaxed),
             moved_rows: self.swept_rows.load(Ordering::Relaxed),

@@ -129,6 +129,13 @@ impl OwnerCopy {
         copied(self.rows.range::<[u8], _>(range).rev().take(limit))
     }
 
+    /// What follows `prefix` in the keys that begin with it, and whether each row is loaded.
+    pub(super) fn keys(&self, prefix: &[u8]) -> Vec<(Vec<u8>, bool)> {
+        let rows = self.rows.range::<[u8], _>((Bound::Included(prefix), Bound::Unbounded));
+        rows.map_while(|(key, row)| Some((key.strip_prefix(prefix)?.to_vec(), row.is_some())))
+            .collect()
+    }
+
     pub(super) fn is_whole(&self) -> bool {
         self.rows.values().all(Option::is_some)
     }

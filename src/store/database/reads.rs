@@ -46,6 +46,11 @@ impl Database {
         Err(changes_too_fast())
     }
 
+    /// See [`OwnerCopy::keys`]. `None` if the owner of `prefix` has no copy.
+    pub(crate) fn keys_in_copy(&self, prefix: &[u8]) -> Option<Vec<(Vec<u8>, bool)>> {
+        self.cache.read(owner_in(prefix), |copy| copy.keys(prefix))
+    }
+
     /// Reads rows of all owners. Without `has_values`, the rows are empty.
     pub(super) async fn scan_table(
         &self,

@@ -34,7 +34,7 @@ const APPENDS_MAX: usize = 4_096;
 const BATCH_BYTES: usize = 2 << 20;
 
 /// How long an insert may delay the acknowledgements of its messages before they are spooled.
-const INSERT_TIME_MAX: Duration = Duration::from_secs(1);
+pub(crate) const INSERT_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Shortest time from the beginning of an insert to that of the next. A statement with its commit
 /// costs the database as much as 30 rows, and acknowledgements wait for it.
@@ -74,6 +74,31 @@ fn encoded_bytes(records: &[OwnedRecord]) -> usize {
 
 fn failure(text: &str) -> StoreError {
     DatabaseError::Unusable(text.into()).into()
+}
+
+// Offline messages are spooled in the log of mailboxes, within the same limit.
+impl Database {
+    pub(super) fn spool_bytes(&self) -> u64 {
+        self.spooled_bytes.load(Ordering::Relaxed) + self.spooled_offline_bytes()
+    }
+
+    pub(crate) fn fits_into_spool(&self, bytes: u64) -> bool {
+        self.spool_bytes() + bytes <= self.spool_bytes_max
+    }
+
+    pub(crate) fn spooled_offline_bytes(&self) -> u64 {
+        self.spooled_offline_bytes.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn note_spooled_offline(&self, bytes: u64) {
+        self.spooled_offline_bytes.fetch_add(bytes, Ordering::Relaxed);
+        metrics::SPOOL_BYTES.set_bytes(self.spool_bytes());
+    }
+
+    pub(crate) fn note_drained_offline(&self, bytes: u64) {
+        self.spooled_offline_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        metrics::SPOOL_BYTES.set_bytes(self.spool_bytes());
+    }
 }
 
 impl Spool {
@@ -175,13 +200,13 @@ impl Spool {
     }
 
     async fn append_to_log(&self, records: Vec<OwnedRecord>, bytes: u64) -> AppendResult {
-        let spooled = &self.database.spooled_bytes;
-        if spooled.load(Ordering::Relaxed) + bytes > self.database.spool_bytes_max {
+        if !self.database.fits_into_spool(bytes) {
             return Err(failure("it takes no messages, and the spool is full"));
         }
         let disks = self.log.append_all(records).await?;
         self.database.is_spool_empty.store(false, Ordering::Relaxed);
-        metrics::SPOOL_BYTES.set_bytes(spooled.fetch_add(bytes, Ordering::Relaxed) + bytes);
+        self.database.spooled_bytes.fetch_add(bytes, Ordering::Relaxed);
+        metrics::SPOOL_BYTES.set_bytes(self.database.spool_bytes());
         Ok(disks)
     }
 
@@ -218,7 +243,7 @@ impl Spool {
                 (drained, last_error) = (Some((position, members)), None);
             }
             let left = database.spooled_bytes.fetch_sub(spooled, Ordering::Relaxed) - spooled;
-            metrics::SPOOL_BYTES.set_bytes(left);
+            metrics::SPOOL_BYTES.set_bytes(database.spool_bytes());
             database.is_spool_empty.store(has_caught_up && left == 0, Ordering::Relaxed);
         }
     }

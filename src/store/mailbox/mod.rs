@@ -10,6 +10,7 @@
 //! |---|---|
 //! | `format` | keys, values and floors |
 //! | `rows` | when rows are used, and how messages move between rows and the log |
+//! | `spool` | the log while a database is away |
 //! | `remote` | reads on a node that is no keeper: commands, budgets |
 //! | `backup` | the messages that a backup does not find among the rows |
 //! | `upkeep` | floors, and the erasure of removed messages |
@@ -18,6 +19,7 @@ mod backup;
 mod format;
 mod remote;
 mod rows;
+mod spool;
 mod upkeep;
 
 use std::collections::BTreeMap;
@@ -27,11 +29,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use jabiru_cluster::hash::stable_hash;
 use jabiru_util::beat::Pace;
 use jabiru_util::compact::CompactCollect;
 use jabiru_util::supervision::{spawn, spawn_critical};
 use jabiru_util::{debug, error};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{RwLock, mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 
 pub use self::format::{FLOORS, OFFLINE, REMOVALS};
@@ -53,6 +56,9 @@ const READ_MAX: usize = 64;
 /// How long a reader waits for the records of other nodes: less than a session waits for a page.
 const COMPLETION_TIME_MAX: Duration = Duration::from_secs(2);
 
+/// Number of locks among which the accounts are divided: several for each move at a time.
+const MOVE_LOCKS: usize = 256;
+
 /// A message with its key: the time that orders it and its deduplication id, eight bytes each.
 pub type Entry = (Vec<u8>, Bytes);
 
@@ -67,6 +73,8 @@ pub struct Mailboxes {
     removal_count: AtomicU64,
     /// Whether the last attempt to move all records into rows has succeeded.
     is_emptied: AtomicBool,
+    /// Keep a move into rows from writing a message that is being removed. Removals share them.
+    move_locks: Vec<RwLock<()>>,
 }
 
 fn failure(reason: impl ToString) -> StoreError {
@@ -93,6 +101,7 @@ impl Mailboxes {
             writes,
             removal_count: AtomicU64::new(0),
             is_emptied: AtomicBool::new(false),
+            move_locks: (0..MOVE_LOCKS).map(|_| RwLock::new(())).collect(),
         });
         durable.mailboxes.get_or_init(|| Arc::downgrade(&this));
         this.serve();
@@ -129,13 +138,17 @@ impl Mailboxes {
     /// [`ChangeError`]; some of them may be stored.
     pub async fn put(&self, account: &str, messages: &[Entry]) -> Result<(), ChangeError> {
         let rows = || messages.iter().map(|(key, message)| OFFLINE.put(account, key, message));
-        if self.uses_log() {
+        let database = self.durable.used_database().filter(|_| self.have_all_a_log());
+        if self.uses_log() || database.is_some() {
             let recipient = Recipient::read(&self.durable, account)?;
             let now = self.durable.cluster_time_millis().saturating_mul(1_000);
             let records = messages.iter().map(|entry| recipient.new_record(entry, now));
             if let Some(records) = records.collect() {
                 check_change_fault(rows())?;
-                return Ok(self.append(records).await?);
+                return match database {
+                    Some(database) => self.put_or_spool(database, rows().collect(), records).await,
+                    None => Ok(self.append(records).await?),
+                };
             }
         }
         self.durable.change(Vec::from_iter(rows())).await.map(drop)
@@ -146,6 +159,7 @@ impl Mailboxes {
     /// # Errors
     /// [`ChangeError`].
     pub async fn remove(&self, account: &str, keys: &[&[u8]]) -> Result<(), ChangeError> {
+        let _no_move = self.move_lock(account).read().await;
         let uses_log = self.uses_log();
         let owner = Arc::from(account);
         let mut records = Vec::new();
@@ -158,11 +172,18 @@ impl Mailboxes {
                 rows.push(OFFLINE.remove(account, key));
             }
         }
+        let is_only_spooled = self.is_database_away()
+            && records.len() == keys.len()
+            && keys.iter().all(|key| {
+                self.durable.loaded(account).and_then(|rows| rows.get(&OFFLINE, key)) == Ok(None)
+            });
         if !records.is_empty() {
             check_change_fault(keys.iter().map(|key| OFFLINE.remove(account, key)))?;
             self.append(records).await?;
         }
-        if !rows.is_empty() {
+        if is_only_spooled {
+            self.remove_when_back(rows);
+        } else if !rows.is_empty() {
             self.durable.change(rows).await?;
         }
         self.removal_count.fetch_add(1, Ordering::SeqCst);
@@ -177,7 +198,7 @@ impl Mailboxes {
     /// Fetches what other nodes have of a mailbox, if this node may lack something. What comes too
     /// late is reported as an [arrival](DurableTables::on_arrival) in [`OFFLINE`].
     pub async fn complete(&self, account: &str) {
-        if let Some(log) = self.log().filter(|_| !self.durable.is_in_database())
+        if let Some(log) = self.log()
             && timeout(COMPLETION_TIME_MAX, log.complete(account)).await != Ok(true)
         {
             debug!(account, "another node has not sent its part of a mailbox");
@@ -186,7 +207,7 @@ impl Mailboxes {
 
     /// Whether this node gets all new messages of an account.
     pub fn is_kept_here(&self, account: &str) -> bool {
-        !self.uses_log()
+        !self.have_all_a_log()
             || self.log().is_some_and(|log| is_home(log, account) || log.keeps(account))
     }
 
@@ -210,8 +231,13 @@ impl Mailboxes {
         from: &[u8],
         limit: usize,
     ) -> Result<Page<Entry>, StoreError> {
-        let rows = self.durable.loaded(account)?.page(&OFFLINE, from, limit)?;
-        Ok(merged(rows, self.logged_page(account, from, limit)?))
+        let rows = || self.durable.loaded(account)?.page(&OFFLINE, from, limit);
+        // first the place that messages leave
+        Ok(if self.uses_log() {
+            merged(rows()?, self.logged_page(account, from, limit)?)
+        } else {
+            merged(self.logged_page(account, from, limit)?, rows()?)
+        })
     }
 
     /// Whether this node has a message for an account.
@@ -224,14 +250,6 @@ impl Mailboxes {
         }
         let first = self.logged_page(account, b"", 1)?;
         Ok(!first.rows.is_empty() || first.next.is_some())
-    }
-
-    /// All messages that this node has for an account, the oldest first.
-    ///
-    /// # Errors
-    /// [`StoreError`].
-    pub fn all_here(&self, account: &str) -> Result<Vec<Entry>, StoreError> {
-        all_pages(|from| self.page(account, from, READ_MAX))
     }
 
     fn logged_page(
@@ -254,6 +272,10 @@ impl Mailboxes {
             rows: records.iter().filter_map(|record| recipient.entry(record)).collect(),
             next: last.and_then(|last| last.id.next()).map(key_of_id),
         })
+    }
+
+    fn move_lock(&self, account: &str) -> &RwLock<()> {
+        &self.move_locks[(stable_hash(account.as_bytes()) % MOVE_LOCKS as u64) as usize]
     }
 
     fn record(&self, account: &str, key: &[u8]) -> Result<Option<LogRecord>, StoreError> {

@@ -96,11 +96,13 @@ impl Mailboxes {
             }
             return self.page(account, from, limit);
         }
-        let rows = rows.page(&OFFLINE, from, limit)?;
+        let before = rows.page(&OFFLINE, from, limit)?;
         let (records, next) =
             self.despite_loss(|| log.export_owner(account, first_id_from(from))).await?;
         let recipient = Recipient::read(&self.durable, account)?.with_removals(&self.durable)?;
         let logged = records.iter().filter_map(|owned| recipient.entry(&owned.record)).collect();
+        // messages move in both directions
+        let rows = merged(before, rows.page(&OFFLINE, from, limit)?);
         Ok(merged(rows, Page { rows: logged, next: next.map(key_of_id) }))
     }
 

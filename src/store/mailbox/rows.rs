@@ -8,9 +8,10 @@ use std::iter::once;
 use std::sync::Arc;
 
 use super::format::{OFFLINE, Recipient, id_of, removal};
-use super::{Mailboxes, READ_MAX, all_pages};
-use crate::change::ChangeError;
+use super::{Mailboxes, READ_MAX};
+use crate::change::{CHANGE_BYTES_MAX, ChangeError};
 use crate::log::driver::{MAILBOXES, ReplicatedLog};
+use crate::log::record::RecordId;
 
 impl Mailboxes {
     /// Whether new messages go to the log.
@@ -58,20 +59,41 @@ impl Mailboxes {
     }
 
     /// Moves the records of an account into rows.
-    pub(super) async fn move_into_rows(&self, account: &str) -> Result<(), ChangeError> {
-        let entries = all_pages(|from| self.logged_page(account, from, READ_MAX))?;
+    pub(super) async fn move_into_rows(
+        &self,
+        log: &ReplicatedLog,
+        account: &str,
+    ) -> Result<(), ChangeError> {
+        // an account with only removals need not be loaded
+        if log.log().records_from(account, RecordId::MIN, 1)?.is_empty() {
+            return Ok(());
+        }
+        self.durable.load(account).await?;
         let owner = Arc::from(account);
-        for (key, message) in &entries {
-            // it may have been delivered meanwhile
-            if self.record(account, key)?.is_none_or(|record| record.value.is_none()) {
-                continue;
+        let mut from = Some(Vec::new());
+        while let Some(start) = from {
+            let _no_removal = self.move_lock(account).write().await;
+            let page = self.logged_page(account, &start, READ_MAX)?;
+            from = page.next;
+            let mut rows = Vec::new();
+            let mut removals = Vec::new();
+            let mut bytes = 0;
+            for (key, message) in page.rows {
+                let row = OFFLINE.put(account, &key, &message);
+                bytes += row.size_bytes();
+                if bytes > CHANGE_BYTES_MAX && !rows.is_empty() {
+                    from = Some(key);
+                    break;
+                }
+                rows.push(row);
+                removals.extend(id_of(&key).map(|id| removal(&owner, id)));
             }
-            self.durable.change([OFFLINE.put(account, key, message)]).await?;
-            self.append(Vec::from_iter(id_of(key).map(|id| removal(&owner, id)))).await?;
+            if !rows.is_empty() {
+                self.durable.change(rows).await?;
+                self.append(removals).await?;
+            }
         }
-        if !entries.is_empty() {
-            self.announce(once(account));
-        }
+        self.announce(once(account));
         Ok(())
     }
 }

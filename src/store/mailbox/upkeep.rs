@@ -113,6 +113,7 @@ impl Mailboxes {
         !self.uses_log()
             && self.log().is_some_and(|log| log.log().last_id().is_some())
             && !self.is_emptied.load(Ordering::Relaxed)
+            || self.spooled_bytes() > 0
     }
 
     /// Runs until the process ends.
@@ -124,6 +125,10 @@ impl Mailboxes {
         let mut last_error = None;
         loop {
             aligned_sleep(TICK).await;
+            if self.is_database_away() {
+                self.is_emptied.store(false, Ordering::Relaxed);
+                continue;
+            }
             let members = log.members();
             let is_last = members.count() == 1 && members.announced_state() == NodeState::Leaving;
             if self.uses_log() {
@@ -153,16 +158,24 @@ impl Mailboxes {
         log: &Arc<ReplicatedLog>,
         mark: &mut Mark,
     ) -> Result<(), ChangeError> {
+        let spooled = self.spooled_bytes();
+        if spooled > 0 {
+            // other disks may have confirmed them
+            log.flush().await;
+        }
         let (mut accounts, next) = changed_since(log, mark).await?;
         accounts.retain(|account| is_home(log, account));
         self.is_emptied.fetch_and(accounts.is_empty(), Ordering::Relaxed);
         let moves = stream::iter(accounts).map(Ok);
         let move_one = |account: Box<str>| async move {
-            self.move_into_rows(&account).await?;
+            self.move_into_rows(log, &account).await?;
             if self.have_all_a_log() { Ok(()) } else { self.store_removals(log, &account).await }
         };
         moves.try_for_each_concurrent(MOVES_MAX, move_one).await?;
         *mark = next;
+        if let Some(database) = self.durable.used_database() {
+            database.note_drained_offline(spooled);
+        }
         Ok(())
     }
 

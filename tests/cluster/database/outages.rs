@@ -206,3 +206,75 @@ fn account_command_waits_as_long_as_other_changes() {
     });
     assert_eq!(nodes.list[0].accounts(), ["juliet@localhost", "romeo@localhost"]);
 }
+
+#[test]
+fn offline_messages_are_spooled_within_their_quota_while_the_database_is_stopped() {
+    let mut schema = Schema::stoppable();
+    // a stranger may use half
+    let sections = format!("{}[session_manager]\noffline_messages_max = 6\n", schema.sections);
+    let mut nodes = start(3, &sections, &["romeo", "juliet", "nurse"]);
+    let count = |node: &Node, account: &str| node.jabiru(&["offline", account, "count"], "");
+    let long = "x".repeat(2_000);
+    nodes.list[0].jabiru(&["send", "romeo@localhost", "nurse@localhost", &long], "");
+    kill_and_empty(&mut nodes);
+    start_all(&mut nodes);
+    // this loads the accounts, without the long message
+    for user in ["juliet", "nurse"] {
+        assert!(Raw::direct(&nodes.list[0]).can_log_in(user, "secret"));
+    }
+    let mut romeo = Person::online(&nodes.list[0], "romeo");
+    romeo.send("<enable xmlns='urn:xmpp:sm:3'/>");
+    romeo.say("juliet", "before");
+    wait_for("it is stored", || count(&nodes.list[0], "juliet@localhost") == "1\n");
+
+    schema.set_running(false);
+    for text in ["one", "two"] {
+        romeo.say("nurse", text);
+        romeo.say("juliet", text);
+    }
+    romeo.send("<r xmlns='urn:xmpp:sm:3'/>");
+    romeo.hear("h='5'");
+    assert!(!romeo.received.contains("<error"), "{}", romeo.received);
+    romeo.say("juliet", "surplus");
+    assert!(romeo.hear_error("surplus").contains("offline storage is full"));
+    let mut juliet = Person::online(&nodes.list[1], "juliet");
+    juliet.hear("<body>two");
+    assert_eq!(bodies(&juliet.received), ["before", "one", "two"]);
+
+    schema.set_running(true);
+    nodes.list[0].jabiru(&["ready", "--safe-to-stop", "--wait=20s"], "");
+    assert!(nodes.list.iter().all(|node| node.metric("jabiru_database_spool_bytes ") == 0.0));
+    wait_for("hers are removed", || count(&nodes.list[0], "juliet@localhost") == "0\n");
+    kill_and_empty(&mut nodes);
+    start_all(&mut nodes);
+    assert_eq!(count(&nodes.list[0], "juliet@localhost"), "0\n");
+    let mut nurse = Person::online(&nodes.list[2], "nurse");
+    nurse.hear("<body>two");
+    assert_eq!(bodies(&nurse.received), [long.as_str(), "one", "two"]);
+}
+
+#[test]
+fn spooled_offline_messages_survive_the_kill_of_all_nodes_without_archives() {
+    let mut schema = Schema::stoppable();
+    let sections = schema.sections.replace("[archive]", "[archive]\nenabled = false");
+    let mut nodes = start(2, &sections, &["romeo", "juliet", "nurse"]);
+    let mut romeo = Person::online(&nodes.list[0], "romeo");
+    romeo.send("<enable xmlns='urn:xmpp:sm:3'/>");
+    schema.set_running(false);
+    wait_until_away(&nodes, true);
+    romeo.say("juliet", "fetched");
+    romeo.say("nurse", "kept");
+    romeo.send("<r xmlns='urn:xmpp:sm:3'/>");
+    romeo.hear("h='2'");
+    let spooled = nodes.list.iter().map(|node| node.metric("jabiru_database_spool_bytes "));
+    assert!(spooled.sum::<f64>() > 0.0);
+    Person::online(&nodes.list[1], "juliet").hear("<body>fetched");
+    let is_empty =
+        |node: &Node| node.jabiru(&["offline", "juliet@localhost", "count"], "") == "0\n";
+    wait_for("hers is removed", || nodes.list.iter().all(is_empty));
+    nodes.list.iter_mut().for_each(Node::kill);
+    schema.set_running(true);
+    start_all(&mut nodes);
+    Person::online(&nodes.list[1], "nurse").hear("<body>kept");
+    assert!(nodes.list.iter().all(is_empty));
+}
