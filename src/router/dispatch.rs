@@ -244,7 +244,7 @@ impl Router {
         let has_sender = matches!(
             token.of_sender().duty(),
             Some(Duty::Ack(..) | Duty::Client(_) | Duty::Submitted(..))
-        );
+        ) || matches!(token.duty(), Some(Duty::InTransit(..)));
         let Some(mirror) =
             session.mirror().filter(|_| has_sender && self.is_safe_in_queue(session, &bytes))
         else {
@@ -313,7 +313,12 @@ impl Router {
     /// caller may hold locks.
     pub fn reroute_in_task(&self, items: Vec<OutboxItem<DeliveryToken>>) {
         let router = self.shared();
-        spawn(async move { router.reroute_unwritten(items) });
+        let copies = &self.modules.sessions.ended_copies;
+        let hold = items.iter().find_map(|item| copies.hold_for(&item.bytes));
+        spawn(async move {
+            router.reroute_unwritten(items);
+            drop(hold);
+        });
     }
 
     /// Reroutes the messages and IQs that had not been written to a client when its connection
@@ -327,6 +332,10 @@ impl Router {
                 token.returned();
                 continue;
             }
+            let token = match self.modules.sessions.ended_copies.hold_for(&bytes) {
+                Some(hold) => token.with_transit(hold),
+                None => token,
+            };
             let dedup_id = token.dedup_id();
             self.reroute_unless_own_copy(
                 bytes,

@@ -792,6 +792,7 @@ impl Resumption {
         let has_moved = self.modules.sessions.successor_of(session).is_some();
         let [mut last, mut behind] = session.close_split();
         if !has_moved {
+            session.keep_copy(&self.modules.sessions.ended_copies);
             self.modules.cluster.remove_row(session.number);
             if let Some((_, FormerSession { from_predecessor, waiting, late, .. })) =
                 self.former_sessions.remove(&session.number)

@@ -17,6 +17,7 @@ pub mod dedup;
 mod delay_stamp;
 pub mod delivery;
 pub mod delivery_token;
+pub mod ended_copies;
 mod handed_out;
 pub mod node_drain;
 pub mod offline;

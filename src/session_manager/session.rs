@@ -31,6 +31,7 @@ use crate::csi::{CsiBuffer, CsiState};
 use crate::dedup::{DedupId, DedupWindow};
 use crate::delay_stamp::stamped;
 use crate::delivery_token::{DeliveryToken, Duty, Transit};
+use crate::ended_copies::{EndedCopies, EndedCopy};
 use crate::pep_interests::PepInterests;
 use crate::session_copy::{QueuePart, SessionStep};
 use crate::session_mirror::{SessionMirror, written_attribute};
@@ -122,6 +123,7 @@ pub struct BoundSession {
     life: Mutex<StreamLife>,
     /// Set if the stream can be resumed.
     mirror: OnceLock<Arc<SessionMirror>>,
+    ended_copy: OnceLock<Arc<EndedCopy>>,
 }
 
 /// A locked part of a session's description. The backup node learns of changes to it.
@@ -187,6 +189,7 @@ impl BoundSession {
             pending_changes: AtomicU32::new(0),
             life: Mutex::default(),
             mirror: OnceLock::new(),
+            ended_copy: OnceLock::new(),
         }
     }
 
@@ -267,7 +270,15 @@ impl BoundSession {
         self.mirror().is_some_and(|mirror| mirror.client_tokens.is_resending())
     }
 
-    /// Deletes the copy of the session.
+    /// Keeps the copy of a session that has no successor until its messages are safe.
+    pub fn keep_copy(&self, all: &Arc<EndedCopies>) {
+        if let Some(link) = self.mirror().and_then(|mirror| mirror.leave_copy()) {
+            self.ended_copy
+                .get_or_init(|| all.add(self.jid.as_jid().bare_str(), link, self.number));
+        }
+    }
+
+    /// Deletes the copy of the session, except after [`Self::keep_copy`].
     pub fn end_mirror(&self) {
         self.mirror().into_iter().for_each(|mirror| mirror.end());
     }

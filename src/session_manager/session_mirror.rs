@@ -210,6 +210,14 @@ impl SessionMirror {
         self.state.lock().link.as_ref().map(|link| link.to())
     }
 
+    /// If the copy has messages, stops changing it and returns its link. The caller must delete it.
+    pub(super) fn leave_copy(&self) -> Option<Arc<BackupLink>> {
+        let mut state = self.state.lock();
+        state.has_ended = true;
+        let has_messages = state.copy.stanzas().any(|(_, dedup_id)| *dedup_id != 0);
+        state.link.take_if(|_| has_messages)
+    }
+
     /// Deletes the copy.
     pub fn end(&self) {
         {

@@ -34,6 +34,7 @@ use crate::conflict;
 use crate::congestion::Congestion;
 use crate::dedup::DedupId;
 use crate::delivery_token::DeliveryToken;
+use crate::ended_copies::EndedCopies;
 use crate::pep_interests::{PepInterests, PepNodeNames};
 use crate::server_events::ServerEvents;
 use crate::session::{
@@ -120,6 +121,8 @@ pub struct SessionRegistry {
     config: Config,
     /// Work on resumable streams, which the listener for clients carries out.
     pub orders: StreamOrders,
+    /// The copies that outlast their sessions.
+    pub ended_copies: Arc<EndedCopies>,
     roster_observer: OnceLock<Weak<dyn RosterObserver>>,
     shared_interests: Mutex<HashSet<PepNodeNames>>,
     replaced: Mutex<ReplacedSessions>,
@@ -146,6 +149,7 @@ impl SessionRegistry {
             next: AtomicU64::new(1),
             config,
             orders: StreamOrders::default(),
+            ended_copies: Arc::default(),
             roster_observer: OnceLock::new(),
             shared_interests: Mutex::default(),
             replaced: Mutex::new(ReplacedSessions {
@@ -306,6 +310,9 @@ impl SessionRegistry {
     pub fn release(&self, session: &BoundSession) {
         if self.local.remove(&session.number).is_some() {
             self.congestion.release_client(session.number);
+            if !session.is_handed_over() {
+                session.keep_copy(&self.ended_copies);
+            }
             if !session.keeps_row() {
                 self.cluster.remove_row(session.number);
                 session.end_mirror();

@@ -10,9 +10,9 @@ use jabiru_simulator::simulated;
 
 use crate::drain::run_command;
 use crate::erasure::files_with;
-use crate::failed_writes::OFFLINE;
+use crate::failed_writes::{OFFLINE, acknowledged, with_acks};
 use crate::support::raw::Raw;
-use crate::support::resumption::{juliet, message_numbers, send_numbered};
+use crate::support::resumption::{ResumableClient, juliet, message_numbers, send_numbered};
 use crate::support::{Node, Nodes, wait_for, wait_within};
 
 const NEWER: &str = "cookie_file = \"../cookie\"";
@@ -307,4 +307,50 @@ fn folder_from_before_a_downgrade_brings_no_message_back() {
     wait_for_disks(&nodes, 0);
     leave(&nodes, 4..=4);
     fetch(&nodes.list[1], 4..=4);
+}
+
+/// Ends a session at this node with two messages that only it and its copy have.
+fn end_session_with_messages(nodes: &Nodes, at: usize) {
+    let mut phone = ResumableClient::online(nodes, at, "phone");
+    phone.raw.send(b"<r xmlns='urn:xmpp:sm:3'/>");
+    phone.read_until("h='1'");
+    let mut juliet = with_acks(juliet(nodes, at));
+    (1..=2).for_each(|number| send_numbered(&mut juliet, "romeo@localhost", number));
+    phone.read_until("word 2.");
+    wait_for("the copy has them", || acknowledged(&mut juliet) == "2");
+    drop(juliet);
+    phone.raw.send(b"</stream:stream>");
+    phone.raw.read_until_closed();
+    wait_for("both have left", || nodes.list.iter().all(|node| node.sessions().is_empty()));
+}
+
+/// One of the two nodes is the home node.
+#[test]
+fn messages_of_an_ended_session_survive_its_node_before_they_are_stored() {
+    simulated!();
+    for at in 0..2 {
+        let (mut nodes, rule) = start_fallible(2, 2, "change");
+        fs::write(&rule, format!("{OFFLINE}romeo@:1000000")).expect("writable");
+        end_session_with_messages(&nodes, at);
+        wait_for("a second write fails", || {
+            nodes.list.iter().any(|node| node.log().matches("cannot store messages").count() > 1)
+        });
+        nodes.list[at].kill();
+        fs::remove_file(&rule).expect("it was written");
+        fetch(&nodes.list[1 - at], 1..=2);
+    }
+}
+
+#[test]
+fn copy_of_an_ended_session_goes_when_its_messages_are_stored() {
+    simulated!();
+    let mut nodes = start(2, 2);
+    end_session_with_messages(&nodes, 0);
+    fetch(&nodes.list[1], 1..=2);
+    wait_for_disks(&nodes, 0);
+    nodes.list[0].kill();
+    nodes.list.swap(0, 1);
+    nodes.wait_until_those_agree(&[0]);
+    leave(&nodes, 3..=3);
+    fetch(&nodes.list[0], 3..=3);
 }

@@ -315,6 +315,7 @@ impl Adoption {
             copies.remove(&entry.number).map(|copy| (entry.clone(), copy))
         };
         let lost: LostSessions = resumable.iter().filter_map(with_copy).collect();
+        for_each_caught(copies.values(), |copy| self.router.offline.route_messages_of(copy));
         let mut adopted = AdoptedSessions::new();
         if !lost.is_empty() {
             let (answer, answered) = oneshot::channel();

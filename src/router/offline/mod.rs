@@ -4,6 +4,7 @@
 
 mod admission;
 mod copies;
+mod ended_sessions;
 mod fetch;
 mod postponed;
 mod storage;

@@ -1,0 +1,32 @@
+//! Routes the messages of sessions that had just ended when their node was lost. Their copies are
+//! still here (`session_manager/ended_copies`).
+
+use jabiru_net::outbox::OutboxItem;
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_session_manager::session::CONTINUED;
+use jabiru_session_manager::session_copy::SessionCopy;
+use jabiru_session_manager::session_description::SessionDescription;
+
+use super::{OfflineMessages, is_worth_storing};
+
+impl OfflineMessages {
+    /// Routes the messages in the copy of a session without a row, unless a successor has them.
+    pub(crate) fn route_messages_of(&self, copy: &SessionCopy) {
+        let Some(ended) = SessionDescription::in_copy(copy) else { return };
+        let jid = ended.state.jid.as_jid();
+        let has_successor = self
+            .modules
+            .sessions
+            .of(jid.bare_str())
+            .iter()
+            .any(|entry| *entry.row.jid == *jid.as_str() && entry.row.flags & CONTINUED != 0);
+        if has_successor {
+            return;
+        }
+        let items = copy.stanzas().map(|(bytes, dedup_id)| OutboxItem {
+            bytes: bytes.clone(),
+            token: DeliveryToken::default().with_dedup_id(*dedup_id),
+        });
+        self.router.reroute_unwritten(items.filter(is_worth_storing).collect());
+    }
+}

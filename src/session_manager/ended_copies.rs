@@ -1,0 +1,62 @@
+//! The copy of a session that has ended stays on its backup node until the messages that its client
+//! has not acknowledged are safe elsewhere. If this node dies before, the backup node routes them.
+//!
+//! The copy goes with its last holder. The session is one as long as it exists, which is until its
+//! stanzas are routed again. From there on their tokens are.
+
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use dashmap::DashMap;
+use jabiru_cluster::replicated::mirror::CopyChange;
+
+use crate::delivery_token::Transit;
+use crate::session_mirror::{BackupLink, written_attribute};
+use crate::session_ref::SessionNumber;
+
+/// The copies of this node's ended sessions, by account.
+#[derive(Debug, Default)]
+pub struct EndedCopies(DashMap<Box<[u8]>, Vec<Weak<EndedCopy>>>);
+
+/// Deletes a copy when it is dropped.
+#[derive(Debug)]
+pub(super) struct EndedCopy {
+    all: Arc<EndedCopies>,
+    account: Box<[u8]>,
+    link: Arc<BackupLink>,
+    number: SessionNumber,
+}
+
+impl EndedCopies {
+    pub(super) fn add(
+        self: &Arc<Self>,
+        account: &str,
+        link: Arc<BackupLink>,
+        number: SessionNumber,
+    ) -> Arc<EndedCopy> {
+        let account: Box<[u8]> = account.as_bytes().into();
+        let copy = Arc::new(EndedCopy { all: Arc::clone(self), account, link, number });
+        self.0.entry(copy.account.clone()).or_default().push(Arc::downgrade(&copy));
+        copy
+    }
+
+    /// Holds the copies that may have `stanza`, if it is a message.
+    pub fn hold_for(&self, stanza: &[u8]) -> Option<Transit> {
+        if !stanza.starts_with(b"<message") {
+            return None;
+        }
+        let account = written_attribute(stanza, b" to='").split(|byte| *byte == b'/').next()?;
+        let copies: Vec<_> = self.0.get(account)?.iter().filter_map(Weak::upgrade).collect();
+        Some(Transit::of(copies))
+    }
+}
+
+impl Drop for EndedCopy {
+    fn drop(&mut self) {
+        self.link.push(self.number, CopyChange::End, Bytes::new());
+        self.all.0.remove_if_mut(&self.account, |_, copies| {
+            copies.retain(|copy| copy.strong_count() > 0);
+            copies.is_empty()
+        });
+    }
+}
