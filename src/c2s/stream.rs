@@ -320,12 +320,7 @@ impl C2sStream<'_> {
                     if let Err(end) = self.process_stanzas(connection) {
                         return end;
                     }
-                    if let Some(unacknowledged) = connection.take_overdue() {
-                        self.listener
-                            .router
-                            .offline
-                            .copy_unacknowledged(&self.session, unacknowledged);
-                    }
+                    self.handle_overdue(connection);
                 }
                 Ok(None) => {}
                 Ok(Some(ConnectionEvent::PeerClosed)) => return C2sStreamEnd::ConnectionClosed,

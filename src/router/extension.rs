@@ -310,7 +310,8 @@ pub enum WaitingPlace<'a> {
     ///
     /// If no client is connected, `OfflineStore` is reported instead.
     Archive,
-    /// The queue of the session with this resource, whose client has lost its connection.
+    /// The queue of the session with this resource, whose client has lost its connection or is late
+    /// with its acknowledgement.
     Session(&'a str),
 }
 

@@ -295,6 +295,34 @@ fn disconnected_client_is_notified_while_another_reads() {
 }
 
 #[test]
+fn connected_client_is_notified_unless_it_acknowledges_within_a_second() {
+    simulated!();
+    let nodes = Nodes::start_with(3, CONFIG);
+    nodes.account("romeo", "r0m30");
+    nodes.account("juliet", "secret");
+    let mut service = Service::at(&nodes.list[1]);
+    let mut phone = ResumableClient::online(&nodes, 0, "phone");
+    phone.raw.send(format!("<iq type='set' id='push'>{}</iq>", enable("phone")).as_bytes());
+    phone.read_until("id='push'");
+    let mut juliet = online(&nodes.list[2], "juliet", "balcony");
+    phone.acknowledge();
+    juliet.send_chat("romeo@localhost", "slow");
+    phone.read_until("slow</body>");
+    let read = Instant::now();
+    wait_for("the acknowledgement is overdue", || read.elapsed() > Duration::from_millis(800));
+    phone.acknowledge();
+    wait_for("its notification would be due", || read.elapsed() > Duration::from_secs(2));
+
+    juliet.send_chat("romeo@localhost", "one");
+    juliet.send_chat("romeo@localhost", "two");
+    service.notification();
+    assert_eq!(service.notified["phone"], 2);
+    juliet.send_chat("romeo@localhost", "three");
+    service.wait_for_counts(&[("phone", 3)]);
+    assert!(!nodes.list[0].jabiru(&["sessions"], "").contains("away"));
+}
+
+#[test]
 fn calls_do_not_wait_for_the_pause_between_notifications() {
     simulated!();
     let nodes = Nodes::start_with(1, CONFIG);

@@ -18,7 +18,7 @@ use jabiru_net::connection::StreamConnection;
 use jabiru_net::connections::resumption_table::ResumptionEntry;
 use jabiru_session_manager::client_tokens::{ClientToken, ClientTokens, CountedClient};
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
-use jabiru_session_manager::session::{BoundSession, RESUMABLE};
+use jabiru_session_manager::session::{BoundSession, RESUMABLE, may_wake};
 use jabiru_session_manager::session_copy::{SessionCopy, SessionStep};
 use jabiru_session_manager::session_mirror::SessionMirror;
 use jabiru_session_manager::stream_life::StreamFacts;
@@ -72,6 +72,10 @@ pub(crate) struct StreamManagementState {
     /// further `<r/>` does not postpone the deadline.
     ack_due: Option<Instant>,
     ack_timer: AnswerTimer,
+    /// The client's last count.
+    acknowledged: Option<u32>,
+    /// How many of the messages after that count were reported as waiting.
+    reported_count: usize,
 }
 
 impl StreamManagementState {
@@ -79,7 +83,14 @@ impl StreamManagementState {
         client_tokens: Arc<ClientTokens>,
         resumption_entry: Option<ResumptionEntry<BareJid, SuspendedC2sStream>>,
     ) -> Self {
-        Self { client_tokens, resumption_entry, ack_due: None, ack_timer: AnswerTimer::default() }
+        Self {
+            client_tokens,
+            resumption_entry,
+            ack_due: None,
+            ack_timer: AnswerTimer::default(),
+            acknowledged: None,
+            reported_count: 0,
+        }
     }
 
     fn poll_overdue_ack(&mut self, cx: &mut Context<'_>) -> Poll<()> {
@@ -149,6 +160,23 @@ impl C2sStream<'_> {
         }
     }
 
+    /// If the client's acknowledgement is overdue, makes its messages safe and wakes it: a phone
+    /// suspends an app without closing its connection.
+    pub(crate) fn handle_overdue(&mut self, connection: &mut StreamConnection<DeliveryToken>) {
+        let Some(items) = connection.take_overdue() else { return };
+        let items: Vec<_> = items.collect();
+        let router = &self.listener.router;
+        if let Some(state) = &mut self.stream_management
+            && router.hooks.can_wake(&self.session.jid)
+        {
+            let waking = items.iter().map(|item| &item.bytes).filter(|bytes| may_wake(bytes));
+            let messages: Vec<Bytes> = waking.skip(state.reported_count).cloned().collect();
+            state.reported_count += messages.len();
+            router.hooks.report_messages_of_session(&self.session, &messages);
+        }
+        router.offline.copy_unacknowledged(&self.session, items.into_iter());
+    }
+
     /// Handles `<enable/>`, `<resume/>`, `<r/>` or `<a/>` from the client. Any other element is an
     /// error, which ends the stream.
     pub(crate) fn process_stream_management(
@@ -164,12 +192,18 @@ impl C2sStream<'_> {
                     state.ack_due.get_or_insert_with(|| Instant::now() + ACK_DELAY_MAX);
                 }
             },
-            ("a", Some(_)) => {
+            ("a", Some(state)) => {
                 let h = raw.number("h").ok_or(StreamCondition::BadFormat)?;
                 if connection.acknowledge(h).is_err() {
                     // the stream error needs an additional element, so it is written here
                     self.session.outbox().finish(ack::too_high(h, connection.sent_count()));
                     return Err(StreamCondition::UndefinedCondition.into());
+                }
+                if state.acknowledged.replace(h) != Some(h)
+                    && std::mem::take(&mut state.reported_count) > 0
+                {
+                    // cancels a push notification that is not sent yet
+                    self.listener.router.hooks.report_connected_client(&self.session);
                 }
                 if let Some(mirror) = self.session.mirror() {
                     mirror.record(SessionStep::Acknowledge(h), Bytes::new());
