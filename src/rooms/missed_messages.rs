@@ -14,13 +14,14 @@ use crate::step::{RoomOutput, RoomRecipients};
 pub(super) const MESSAGES_MISSED_ID: &str = "jabiru-messages-missed";
 
 /// Compares two copies of a room before they are merged. The result takes the merged room, and
-/// returns the stanzas for the sessions that only one copy had: the other copy's messages or, if its
-/// history does not reach back to the split, the news that they have left, so that their clients
-/// enter again and read the archive.
+/// returns the stanzas for the sessions that only one copy had, unless `catches_up` says that they get
+/// them from the archive: the other copy's history. If that does not reach back to the split, users of
+/// other servers are told that they have left, so that their clients enter again and read the archive.
 pub(super) fn missed_messages(
     ours: &RoomState,
     theirs: &RoomState,
     config: &Config,
+    catches_up: &dyn Fn(&Jid) -> bool,
 ) -> impl FnOnce(&RoomState) -> Vec<RoomOutput> + use<> {
     let sides = [(ours, theirs), (theirs, ours)].map(|(own, other)| {
         let sessions = own.occupants().flat_map(|occupant| &occupant.sessions);
@@ -37,20 +38,24 @@ pub(super) fn missed_messages(
         // a history is cut by size too, by whole messages
         let is_short = other.history.len() < config.history_max
             && messages().map(Bytes::len).sum::<usize>() < config.history_bytes_max.bytes() / 2;
-        let jids: Vec<Jid> = only_here.map(|session| session.jid.clone()).collect();
-        (jids, missed, first_known.is_some() || is_short)
+        let is_complete = first_known.is_some() || is_short;
+        let mut served = Vec::new();
+        let mut put_out = Vec::new();
+        for session in only_here.filter(|session| !catches_up(&session.jid)) {
+            let is_served = is_complete || session.session_ref.is_some();
+            let list = if is_served { &mut served } else { &mut put_out };
+            list.push(session.jid.clone());
+        }
+        (served, missed, put_out)
     });
     move |merged| {
         let mut outputs = Vec::new();
-        for (mut jids, missed, is_complete) in sides.into_iter().filter(|side| !side.1.is_empty()) {
+        for (mut jids, missed, put_out) in sides.into_iter().filter(|side| !side.1.is_empty()) {
             jids.retain(|jid| merged.occupant_by_jid(jid).is_some());
-            if is_complete {
-                let to_all =
-                    |message| RoomOutput::Stanza(RoomRecipients::Addresses(jids.clone()), message);
-                outputs.extend(missed.into_iter().filter(|_| !jids.is_empty()).map(to_all));
-                continue;
-            }
-            for jid in jids {
+            let to_all =
+                |message| RoomOutput::Stanza(RoomRecipients::Addresses(jids.clone()), message);
+            outputs.extend(missed.into_iter().filter(|_| !jids.is_empty()).map(to_all));
+            for jid in put_out {
                 let Some(occupant) = merged.occupant_by_jid(&jid) else { continue };
                 let mut left = stanzas::not_in_room(occupant.address.as_jid(), &[110, 332, 333]);
                 left.id = Some(MESSAGES_MISSED_ID.into());

@@ -20,10 +20,13 @@ use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::{BoundSession, SessionNumber};
-use jabiru_xmpp::jid::{FullJid, Jid};
+use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::UnfinishedWork;
+use crate::archive::ArchiveFuture;
+use crate::archive::period::Period;
+use crate::archive::rooms::Founder;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader, StanzaEnvelopeToken};
 use crate::route_context::RouteContext;
 
@@ -119,6 +122,28 @@ pub trait DomainService: fmt::Debug + Send + Sync {
     /// Called when the node `by` had taken this one for lost. `sessions` were not adopted, and go on.
     fn sessions_were_given_up(&self, by: NodeId, sessions: &[Arc<BoundSession>]) {
         let _ = (by, sessions);
+    }
+
+    /// Called on each node after nodes were apart in `period`, when all have the same members again, and
+    /// the sessions of this one are merged and have their missed messages. It may be called again.
+    fn catch_up(&self, period: Period) {
+        let _ = period;
+    }
+
+    /// Whether the addresses of `domain` are chat rooms of this service.
+    fn has_rooms_at(&self, domain: &str) -> bool {
+        let _ = domain;
+        false
+    }
+
+    /// The founder of a room whose home node this is, and the sessions in it, after its copies are
+    /// merged. `None` if they are not known yet.
+    fn archive_readers<'a>(
+        &'a self,
+        room: &'a BareJid,
+    ) -> ArchiveFuture<'a, Option<(Founder, Vec<Jid>)>> {
+        let _ = room;
+        Box::pin(std::future::ready(None))
     }
 
     /// Reports in `work` what this service must still finish before this node stops.

@@ -24,7 +24,6 @@ use jabiru_cluster::ephemeral_rows::SessionRow;
 use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::handle::Cluster;
 use jabiru_session_manager::account_uses::AccountUses;
-use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::offline::OfflineStore;
 use jabiru_session_manager::per_domain::{DomainSet, PerDomain};
 use jabiru_session_manager::session::{BoundSession, SessionRef};
@@ -249,16 +248,6 @@ pub trait RouterHandle: fmt::Debug + Send + Sync {
     /// Whether the [`StanzaHooks`] of all extensions let a stanza pass from its sender to its
     /// recipient.
     fn is_allowed(&self, stanza: &Stanza) -> bool;
-
-    /// Gives a message from the archive of `account` to its sessions, with a `<delay/>`: as at its first
-    /// delivery, and with the deduplication id of that. Without a session, nothing is stored.
-    fn deliver_late(
-        &self,
-        account: &BareJid,
-        message: &Stanza,
-        dedup_id: DedupId,
-        sent: SystemTime,
-    );
 
     /// Writes an encoded stanza to a session of this node. If the session has ended and was not
     /// resumed, the stanza is dropped. May be called while locks of the session are held.

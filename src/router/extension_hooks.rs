@@ -7,11 +7,9 @@
 
 use std::borrow::Cow;
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use bytes::Bytes;
 use jabiru_accounts::access_model::AccessModel;
-use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
 use jabiru_session_manager::server_events::{EventKind, ServerEvent};
 use jabiru_session_manager::session::{BoundSession, SessionRef};
@@ -37,16 +35,6 @@ impl RouterHandle for Router {
 
     fn apply_effects(&self, effects: Vec<Effect>) {
         self.apply_effects(effects);
-    }
-
-    fn deliver_late(
-        &self,
-        account: &BareJid,
-        message: &Stanza,
-        dedup_id: DedupId,
-        sent: SystemTime,
-    ) {
-        crate::late_delivery::deliver(self, account, message, dedup_id, sent);
     }
 
     fn is_allowed(&self, stanza: &Stanza) -> bool {

@@ -15,6 +15,7 @@ pub mod account_requests;
 pub mod adoption;
 pub mod archive;
 pub mod authority;
+pub mod catch_up;
 pub mod client_stanzas;
 pub mod cluster_backpressure;
 pub mod dispatch;
@@ -30,8 +31,6 @@ pub mod external_stanzas;
 pub mod im;
 pub mod inbound_envelopes;
 pub mod late_changes;
-mod late_delivery;
-mod late_rosters;
 pub mod local_router;
 pub mod node_changes;
 pub mod offline;
@@ -76,6 +75,7 @@ use crate::account_removal::AccountRemoval;
 use crate::adoption::Adoption;
 use crate::adoption::report::{FOR_ALL, STORED};
 use crate::archive::MessageArchive;
+use crate::catch_up::CatchUp;
 use crate::domain_service::{DomainService, PrivilegedHooks};
 use crate::envelope::SessionRefs;
 use crate::extension::{CopySide, HookVerdict, Modules, RouterHandle};
@@ -106,7 +106,8 @@ pub struct Router {
     config: im::config::Config,
     /// Runs the jobs of each account one after the other.
     pub account_queues: Arc<AccountQueues>,
-    late_rosters: late_rosters::RequestedAccounts,
+    /// Gives sessions what they have missed while nodes were apart.
+    pub catch_up: Arc<CatchUp>,
     /// Delivers the presence of this node's sessions, and fetches that of their contacts.
     pub presence: Arc<Presence>,
     /// Brings messages into the offline store, and from there to sessions.
@@ -184,6 +185,7 @@ impl Router {
             offline: OfflineMessages::new(&this, &modules),
             resumption: Resumption::new(&this, &modules),
             adoption: Adoption::new(&this, &modules),
+            catch_up: CatchUp::new(&this, &modules),
             removal: AccountRemoval::new(&this, &modules),
             commands: AccountCommands::new(&this, &modules),
             loading: OwnerLoading::new(&this, &modules),
@@ -199,7 +201,6 @@ impl Router {
             services: OnceLock::new(),
             config,
             account_queues: Arc::default(),
-            late_rosters: late_rosters::RequestedAccounts::default(),
         });
         this.0.get_or_init(|| Arc::clone(&router));
         router.serve_session_commands();
@@ -209,7 +210,7 @@ impl Router {
         router.adoption.serve();
         router.operator_stanzas.serve();
         router.receipts.serve();
-        late_rosters::serve(&router);
+        router.catch_up.serve();
         router
     }
 

@@ -59,6 +59,7 @@ impl NodeChanges {
             self.router.adoption.handle_lost_node(*node);
         }
         self.router.adoption.backups.members_changed(members);
+        self.router.catch_up.members_changed(members);
         self.router.adoption.absences.members_changed(members);
         if !previous.is_subset(&current) {
             self.router.privileged_hooks().for_each(PrivilegedHooks::nodes_lost);

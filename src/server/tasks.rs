@@ -41,6 +41,7 @@ pub(super) fn start_routing(
     );
     router.hooks.start_extensions();
     REGISTERED.iter().for_each(|feature| (feature.start)(router));
+    spawn_critical("catching up", Arc::clone(&router.catch_up).run());
     spawn_critical("accounts of directories", Arc::clone(router).watch_directories());
     let modules = ClusterEventModules {
         router: Arc::clone(router),

@@ -3,6 +3,8 @@
 //! deduplication ids of its messages, so that the client gets no message twice.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use hashbrown::HashTable;
@@ -28,6 +30,23 @@ const GROUP_SIZE: usize = 64;
 /// id, because no other node can send it again.
 pub type DedupId = u64;
 
+/// How many further ids the sessions of a node remember together while they may have to catch up. An id
+/// takes about 25 bytes. This is an unmeasured default.
+const EXTRA_IDS_MAX: usize = 4 << 20;
+
+/// How many further ids each session of a node remembers.
+#[derive(Debug, Default)]
+pub(crate) struct ExtraIds(AtomicUsize);
+
+impl ExtraIds {
+    /// Shares the further ids among so many sessions. `None` if none are needed.
+    pub(crate) fn share(&self, sessions: Option<usize>) {
+        let each =
+            sessions.map_or(0, |count| (EXTRA_IDS_MAX / count.max(1)).clamp(1, RECENT_IDS_MAX));
+        self.0.store(each, Ordering::Relaxed);
+    }
+}
+
 /// The latest deduplication ids of one session.
 #[derive(Debug, Default)]
 pub struct DedupWindow {
@@ -40,6 +59,7 @@ pub struct DedupWindow {
     groups: VecDeque<Instant>,
     /// Number of ids since the last group.
     ungrouped_count: usize,
+    pub(crate) extra: Option<Arc<ExtraIds>>,
 }
 
 impl DedupWindow {
@@ -67,6 +87,11 @@ impl DedupWindow {
         true
     }
 
+    /// See [`ExtraIds`].
+    pub(crate) fn extra_count(&self) -> usize {
+        self.extra.as_ref().map_or(0, |extra| extra.0.load(Ordering::Relaxed))
+    }
+
     fn end_group(&mut self, now: Instant, backlog: usize) {
         self.ungrouped_count = 0;
         self.groups.push_back(now);
@@ -75,7 +100,8 @@ impl DedupWindow {
         {
             self.groups.pop_front();
         }
-        let kept = (self.groups.len() * GROUP_SIZE).max(DEDUP_IDS_MIN + backlog);
+        let kept =
+            (self.groups.len() * GROUP_SIZE).max(DEDUP_IDS_MIN + backlog + self.extra_count());
         for first in self.in_order.drain(..self.in_order.len().saturating_sub(kept)) {
             if let Ok(found) = self.lookup.find_entry(first, |id| *id == first) {
                 found.remove();

@@ -20,6 +20,8 @@ pub use jabiru_cluster::ephemeral_table::RESUMABLE;
 use jabiru_net::ack_tracker::OutboxToken;
 use jabiru_net::outbox::{HoldRule, Outbox, OutboxError, OutboxItem};
 use jabiru_store::row_owners::AccountIncarnation;
+use jabiru_util::random_id::random_id;
+use jabiru_util::unix_time::now_millis;
 use jabiru_xmpp::error::{StreamCondition, StreamError};
 use jabiru_xmpp::jid::{FullJid, Jid};
 use jabiru_xmpp::namespaces::JINGLE;
@@ -61,6 +63,9 @@ pub const DISCONNECTED: u8 = 8;
 /// Flag of a session row: the session continues an earlier one with the same full JID, which its
 /// client has resumed or its node has adopted.
 pub const CONTINUED: u8 = 32;
+
+/// Flag of a session row: the client has queried its archive, so it recognises messages by their ids.
+pub const READS_ARCHIVE: u8 = 64;
 
 /// Maximum number of addresses that a session remembers for directed presence. Recipients and
 /// senders are counted separately. At the limit:
@@ -345,11 +350,15 @@ impl BoundSession {
     /// Forgets the ids of the messages that the client has acknowledged, to save memory. To be
     /// called when the client has been away for so long that none of them can be repeated.
     pub fn forget_delivered_ids(&self) {
+        if self.dedup_window().extra_count() > 0 {
+            return;
+        }
         let _no_writes = self.csi_buffer.lock();
         let (queued, mut window) = (self.queued_ids(), DedupWindow::default());
         for dedup_id in &queued {
             window.insert_behind(*dedup_id, || queued.len());
         }
+        window.extra.clone_from(&self.dedup_window().extra);
         *self.dedup_window() = window;
         self.record(SessionStep::ForgetSeen);
     }
@@ -409,6 +418,21 @@ impl BoundSession {
     /// `new`.
     pub fn unmanaged_tokens(&self, new: impl FnOnce() -> Arc<ClientTokens>) -> &Arc<ClientTokens> {
         self.unmanaged_tokens.get_or_init(new)
+    }
+
+    /// When the client has logged in, in milliseconds since 1970. For a stream that a node of 0.2.0 has
+    /// begun, when it has last moved.
+    pub fn login_millis(&self) -> u64 {
+        let age = u64::try_from(self.age().as_millis()).unwrap_or(u64::MAX);
+        let bound = now_millis().saturating_sub(age);
+        let begun = self.facts(|facts| u64::from_str_radix(facts.id.split_once('-')?.1, 16).ok());
+        begun.flatten().unwrap_or(bound)
+    }
+
+    /// An id for the resumption of the stream. It carries [`Self::login_millis`] to other nodes, also
+    /// through those of 0.2.0.
+    pub fn new_resumption_id(&self) -> String {
+        format!("{}-{:x}", random_id(&mut rand::rng()), self.login_millis())
     }
 
     /// How long ago the session was bound on this node.

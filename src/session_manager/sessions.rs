@@ -6,7 +6,7 @@
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
@@ -32,7 +32,7 @@ use smallvec::SmallVec;
 use crate::config::{Config, ConflictPolicy};
 use crate::conflict;
 use crate::congestion::Congestion;
-use crate::dedup::DedupId;
+use crate::dedup::{DedupId, ExtraIds};
 use crate::delivery_token::DeliveryToken;
 use crate::ended_copies::EndedCopies;
 use crate::pep_interests::{PepInterests, PepNodeNames};
@@ -124,6 +124,9 @@ pub struct SessionRegistry {
     /// The copies that outlast their sessions.
     pub ended_copies: Arc<EndedCopies>,
     roster_observer: OnceLock<Weak<dyn RosterObserver>>,
+    /// Whether this node knows that sessions may have missed stanzas, and have not caught up yet.
+    pub is_catching_up: AtomicBool,
+    extra_ids: Arc<ExtraIds>,
     shared_interests: Mutex<HashSet<PepNodeNames>>,
     replaced: Mutex<ReplacedSessions>,
     /// Flow control: slows the clients that send faster than their recipients read.
@@ -151,6 +154,8 @@ impl SessionRegistry {
             orders: StreamOrders::default(),
             ended_copies: Arc::default(),
             roster_observer: OnceLock::new(),
+            is_catching_up: AtomicBool::new(false),
+            extra_ids: Arc::default(),
             shared_interests: Mutex::default(),
             replaced: Mutex::new(ReplacedSessions {
                 since: Instant::now(),
@@ -236,6 +241,11 @@ impl SessionRegistry {
         }
     }
 
+    /// Sets whether sessions remember more of their messages, because they may have to catch up.
+    pub fn remember_more_ids(&self, is_needed: bool) {
+        self.extra_ids.share(is_needed.then(|| self.count()));
+    }
+
     /// Makes a session the latest of its full JID, and later than the stamp `after`.
     pub fn renew(&self, session: &BoundSession, after: u64) {
         let bound = self.next_bind_stamp(&session.jid.bare()).max(after.saturating_add(1));
@@ -299,6 +309,7 @@ impl SessionRegistry {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         let incarnation = self.accounts.incarnation(&jid.bare()).unwrap_or_default();
         let session = BoundSession::new(number, jid, address, incarnation, outbox, row);
+        session.dedup_window().extra = Some(Arc::clone(&self.extra_ids));
         let session = Arc::new(session);
         self.local.insert(number, Arc::clone(&session));
         session

@@ -3,6 +3,7 @@
 //! loading costs nothing and never fails. With a database, it makes a copy in memory.
 
 use std::marker::PhantomData;
+use std::ops::RangeInclusive;
 
 use crate::DurableTables;
 use crate::change::DurableChange;
@@ -10,7 +11,7 @@ use crate::engine::StoreError;
 pub use crate::queries::Page;
 use crate::queries::{LiveRows, PAGE_ROWS};
 use crate::row::{DurableRow, millis_from_hlc};
-use crate::row_owners::AccountIncarnation;
+use crate::row_owners::{AccountIncarnation, RowOwnerCache};
 use crate::table::{DeclaredTable, Global, Owned, RowKey, RowValue};
 
 /// Keys with their values.
@@ -120,6 +121,36 @@ impl<O> OwnerRows<'_, O> {
     ) -> Result<Option<u64>, StoreError> {
         let tombstone = self.stored_row(table, key)?.filter(|row| row.value.is_none());
         Ok(tombstone.map(|row| millis_from_hlc(row.stamp.time)))
+    }
+
+    /// The keys of the rows that were last written or removed within `millis`, since 1970.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn changed_in<K: RowKey + ?Sized, V: RowValue>(
+        &self,
+        table: &DeclaredTable<O, K, V>,
+        millis: &RangeInclusive<u64>,
+    ) -> Result<Vec<K::Parsed>, StoreError> {
+        let prefix = table.schema.key_prefix(self.owner);
+        let mut owners = RowOwnerCache::default();
+        let mut keys = Vec::new();
+        let mut from = prefix.clone();
+        loop {
+            let rows = self.durable.rows.scan(&prefix, &from, PAGE_ROWS)?;
+            for (key, stored) in &rows {
+                if let Some(row) = DurableRow::decode(stored)
+                    && millis.contains(&millis_from_hlc(row.stamp.time))
+                    && owners.is_owned(&*self.durable.rows, key, &row)?
+                {
+                    keys.extend(key.get(prefix.len()..).and_then(K::parse));
+                }
+            }
+            let Some((last, _)) = rows.last().filter(|_| rows.len() == PAGE_ROWS) else {
+                return Ok(keys);
+            };
+            from = [last, &[0][..]].concat();
+        }
     }
 
     /// All rows in a table with keys, in the order of their keys.

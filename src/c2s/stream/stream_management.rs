@@ -22,7 +22,6 @@ use jabiru_session_manager::session::{BoundSession, RESUMABLE, may_wake};
 use jabiru_session_manager::session_copy::{SessionCopy, SessionStep};
 use jabiru_session_manager::session_mirror::SessionMirror;
 use jabiru_session_manager::stream_life::StreamFacts;
-use jabiru_util::random_id::random_id;
 use jabiru_xml::head::Raw;
 use jabiru_xmpp::error::{StreamCondition, StreamError};
 use jabiru_xmpp::jid::BareJid;
@@ -251,7 +250,7 @@ impl C2sListener {
         // a guest cannot log in again under its address
         let is_resumable = request.is_resumable && !is_guest(session.jid.as_str());
         let entry = (is_resumable && !usual.is_zero())
-            .then(|| self.resumption_table.insert(random_id(&mut rand::rng()), session.jid.bare()));
+            .then(|| self.resumption_table.insert(session.new_resumption_id(), session.jid.bare()));
         let client = self.counted_client(session, lang);
         let Some(entry) = entry.flatten() else {
             let enabled = ack::enabled(None);

@@ -5,9 +5,11 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_cluster::members::ClusterMembers;
 use jabiru_router::archive::QueriedPage;
 use jabiru_router::archive::config::ArchivePolicy;
 use jabiru_router::archive::id::ArchiveId;
+use jabiru_router::archive::period::{Period, PeriodPage};
 use jabiru_router::archive::preferences::{ArchivePreferences, PREFERENCES};
 use jabiru_router::archive::rooms::{
     ArchivedRoomMessage, Founder, RoomArchiveState, SenderVisibility,
@@ -77,6 +79,23 @@ impl MessageArchive for ArchiveStore {
         account: &'a BareJid,
     ) -> ArchiveFuture<'a, HashMap<DedupId, ArchiveId>> {
         Box::pin(ArchiveStore::recent_ids(self, account))
+    }
+
+    fn read_period<'a>(
+        &'a self,
+        owner: &'a BareJid,
+        room: Option<Founder>,
+        period: Period,
+    ) -> ArchiveFuture<'a, Result<PeriodPage, StoreError>> {
+        Box::pin(self.read_period(owner, room, period))
+    }
+
+    fn store_separation(&self, period: Period) -> ArchiveFuture<'_, Result<(), ChangeError>> {
+        Box::pin(self.store_separation(period))
+    }
+
+    fn absences_are_stored(&self, members: Arc<ClusterMembers>) {
+        self.noted_members.send_replace(members);
     }
 
     fn store_error(&self) -> Option<StoreError> {

@@ -27,9 +27,9 @@ use jabiru_router::archive::rooms::Founder;
 use jabiru_router::archive::routing::ArchiveRouting;
 use jabiru_router::extension::{
     AccountEndListener, Answer, Effect, Extension, ExtensionInfo, IqContext, IqReply, IqResult,
-    Modules, OfflineClientHooks, RouterHandle, StanzaHooks, WaitingPlace,
+    Modules, OfflineClientHooks, RouterHandle, SessionFlagChange, StanzaHooks, WaitingPlace,
 };
-use jabiru_session_manager::session::SessionRef;
+use jabiru_session_manager::session::{READS_ARCHIVE, SessionRef};
 use jabiru_store::schema::TableSchema;
 use jabiru_util::supervision::spawn_critical;
 use jabiru_xml::element::Element;
@@ -145,6 +145,16 @@ impl Extension for MessageArchiveManagement {
         modules.settings::<Config>(domain).enabled
     }
 
+    fn session_flag_change(
+        &self,
+        request: &Stanza,
+        child: &ChildName,
+    ) -> Option<SessionFlagChange> {
+        let is_query = request.kind == Kind::Iq(IqType::Set) && &*child.name == "query";
+        (is_query || &*child.name == "metadata")
+            .then_some(SessionFlagChange { flag: READS_ARCHIVE, is_on: true })
+    }
+
     fn answer<'a>(
         &'a self,
         cx: &'a IqContext<'_>,
@@ -187,10 +197,6 @@ impl Extension for MessageArchiveManagement {
         }
         if self.config.enabled {
             let store = Arc::clone(self.store(router.modules()));
-            spawn_critical(
-                "stranded messages",
-                Arc::clone(&store).deliver_stranded(Arc::clone(router)),
-            );
             spawn_critical("retractions", Arc::clone(&self.retractions).carry_out(store));
         }
     }

@@ -475,7 +475,8 @@ impl ArchiveRouter {
         };
         let is_only_here = !context.is_repeated
             && matches!(context.token.duty(), Some(Duty::RecipientArchive(_, it)) if is_sent_once(it))
-            && context.token.dedup_id() == dedup_id;
+            && context.token.dedup_id() == dedup_id
+            && router.catch_up.is_needless();
         let archived_id = Cell::new(None);
         // the archive's share of the delivery token; ended below if the message is not archived
         let archive_token = match known.is_none() && router.archive().is_on() {

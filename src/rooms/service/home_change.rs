@@ -108,6 +108,7 @@ impl Replicated for MucService {
             self.apply_stored_row(&theirs.jid).await;
         }
         self.learn_occupants(&theirs).await;
+        let catches_up = self.catches_up(&theirs.jid);
         let disputed = self.read_room(&theirs.jid, |ours| disputed_sessions(ours, &theirs));
         let merged = self.replicas.update(room, |home| {
             if stay_apart == Some(true) {
@@ -117,7 +118,8 @@ impl Replicated for MucService {
                 }
                 return (theirs.jid.clone(), turn_away(&mut home.state, &theirs, rand::random()));
             }
-            let missed = missed_messages(&home.state, &theirs, self.config_of(&theirs.jid));
+            let missed =
+                missed_messages(&home.state, &theirs, self.config_of(&theirs.jid), &catches_up);
             let differ = theirs.stored != home.state.stored;
             let rows = home.local.row.content.as_ref().zip(row.as_ref());
             let is_replaced = |jid: &Jid, ours, theirs| self.is_replaced(jid, ours, theirs);

@@ -8,6 +8,8 @@ use jabiru_cluster::node::NodeId;
 use jabiru_net::outbox::OutboxItem;
 use jabiru_router::UnfinishedWork;
 use jabiru_router::adoption::AdoptedSessions;
+use jabiru_router::archive::ArchiveFuture;
+use jabiru_router::archive::rooms::Founder;
 use jabiru_router::domain_service::{DomainService, ReturnedEnvelope};
 use jabiru_router::envelope::EnvelopeCommand;
 use jabiru_router::route_context::RouteContext;
@@ -15,6 +17,7 @@ use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::BoundSession;
 use jabiru_util::warn;
+use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{Kind, MessageType, PresenceType};
 use jabiru_xmpp::stanza::Stanza;
 
@@ -28,6 +31,17 @@ impl MucService {
 }
 
 impl DomainService for MucService {
+    fn has_rooms_at(&self, domain: &str) -> bool {
+        self.serves(domain)
+    }
+
+    fn archive_readers<'a>(
+        &'a self,
+        room: &'a BareJid,
+    ) -> ArchiveFuture<'a, Option<(Founder, Vec<Jid>)>> {
+        Box::pin(self.united_sessions(room))
+    }
+
     fn route(&self, stanza: Stanza, context: RouteContext) -> Option<(Stanza, RouteContext)> {
         if !self.is_addressee_of(&stanza) {
             self.observe_registration(&stanza);

@@ -7,11 +7,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use jabiru_cluster::members::{ClusterMember, ClusterMembers};
 use jabiru_cluster::node::NodeState;
-use jabiru_router::archive::rooms::Founder;
+use jabiru_cluster::protocol::Protocol;
+use jabiru_router::archive::rooms::{Founder, RoomArchiveState};
+use jabiru_session_manager::session::READS_ARCHIVE;
 use jabiru_util::supervision::spawn;
 use jabiru_util::warn;
-use jabiru_xmpp::jid::BareJid;
-use tokio::sync::Semaphore;
+use jabiru_xmpp::jid::{BareJid, Jid};
+use tokio::sync::{Semaphore, oneshot};
 
 use crate::history::{history_ids, late_messages, merge_history, send_late};
 use crate::service::MucService;
@@ -76,6 +78,45 @@ impl MucService {
                 warn!(room = %name, "a room's queue is full: its history may lack messages");
             }
         });
+    }
+
+    /// Implements `DomainService::archive_readers`.
+    pub(super) async fn united_sessions(&self, name: &BareJid) -> Option<(Founder, Vec<Jid>)> {
+        let service = self.this.upgrade()?;
+        let room = name.clone();
+        let (answer, answered) = oneshot::channel();
+        let job = async move {
+            if service.router.home_node_of(&room) != service.router.me()
+                || service.open_room(&room).await.is_err()
+                || service.unite(&room, service.router.me()).await.is_err()
+            {
+                return;
+            }
+            let sessions = service.read_room(&room, |state| {
+                let sessions = state.occupants().flat_map(|occupant| &occupant.sessions);
+                (state.founder, sessions.map(|session| session.jid.clone()).collect::<Vec<_>>())
+            });
+            service.finish_changes(&room).await;
+            let _ = answer.send(sessions.unwrap_or_default());
+        };
+        self.router.account_queues.push(name.as_str(), job).ok()?;
+        answered.await.ok()
+    }
+
+    /// Returns a test for the sessions whose nodes give them what they have missed of this room.
+    pub(super) fn catches_up(&self, name: &BareJid) -> impl Fn(&Jid) -> bool + use<> {
+        let mut is_archived = false;
+        self.router.archive().with_room_archive(name, &mut |state| {
+            is_archived = matches!(state, RoomArchiveState::On(_));
+            None
+        });
+        let is_read = is_archived && self.modules.cluster.members().version() >= Protocol::V5;
+        let modules = Arc::clone(&self.modules);
+        move |jid: &Jid| {
+            let entries = modules.sessions.of(jid.bare_str());
+            let own = entries.iter().find(|entry| *entry.row.jid == *jid.as_str());
+            is_read && own.is_some_and(|entry| entry.row.flags & READS_ARCHIVE != 0)
+        }
     }
 
     /// The archived messages that a history has room for.

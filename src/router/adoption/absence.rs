@@ -1,12 +1,9 @@
 //! Sessions of a node that was taken for lost and comes back, after it was frozen or cut off.
 //!
-//! While a node is absent, each other node notes what its sessions miss, and tells it when it is
-//! back. The node holds back new messages until then. For each session, one of these follows:
-//!
-//! - The other side has a session of the same stream, which has got all that this one has missed. The
-//!   two are merged (`c2s/stream_contest`), and both are ended if that fails.
-//! - It has missed only what is sent again: stored messages, presence and PEP events. It goes on.
-//! - Otherwise it is ended, so that its client logs in again and catches up.
+//! Each other node then tells it which of them were adopted. It holds back new stanzas until it has these
+//! reports, and until such a session is merged with the adopted one (`c2s/stream_contest`). What else
+//! sessions have missed comes from `catch_up`. Nodes of 0.2.0 lack that, so beside them a report also
+//! says which accounts have got something, and a session that lacks it is ended (`report`).
 //!
 //! A session must not escape this by moving. So it stays on its node until it is judged, and moves only
 //! to a node from which the same nodes are absent.
@@ -22,6 +19,7 @@ use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::hash::stable_hash;
 use jabiru_cluster::members::{ClusterMember, ClusterMembers};
 use jabiru_cluster::node::{NodeId, NodeName};
+use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{CallError, Codec, Service};
 use jabiru_session_manager::congestion::is_from_own_account;
 use jabiru_session_manager::delivery_token::Transit;
@@ -55,8 +53,8 @@ const MISSED: Service<MissedReport, ()> =
 /// Pause before a report is sent again to a member that cannot be reached yet.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
-/// How long a node notes what the sessions of an absent one miss. If that node comes back later, they
-/// count as having missed everything. This is an unmeasured default.
+/// How long a node notes what the sessions of an absent one miss, if that one seems to have ended, or
+/// beside nodes of 0.2.0. If it comes back later, they count as having missed everything. This is an unmeasured default.
 const RECORD_TIME_MAX: Duration = Duration::from_secs(15 * 60);
 
 /// Maximum size of the presence and PEP events that are kept for an absent node. Beyond it, its
@@ -116,6 +114,8 @@ struct Absence {
     since: Instant,
     name: Option<NodeName>,
     is_recording: bool,
+    /// Whether the cluster had nodes of 0.2.0 at the loss.
+    notes_accounts: bool,
     /// The hashes of the accounts that had a session there at its loss. `None` until the rows are read.
     accounts: Option<HashSet<u64>>,
     report: MissedReport,
@@ -151,6 +151,8 @@ pub struct Absences {
     is_recording: AtomicBool,
     /// The other members, as of the last change of membership.
     arrivals: RwLock<HashMap<NodeId, ClusterMember>>,
+    /// Whether one of them runs 0.2.0.
+    has_older_nodes: AtomicBool,
     /// Number of members whose report may be on its way.
     unreported_count: watch::Sender<usize>,
     /// Number of reports after which this node has not heard from all members yet.
@@ -177,6 +179,7 @@ impl Absences {
             by_node: RwLock::default(),
             is_recording: AtomicBool::new(false),
             arrivals: RwLock::default(),
+            has_older_nodes: AtomicBool::new(false),
             unreported_count: watch::Sender::new(0),
             given_up_count: AtomicUsize::new(0),
             merges: Mutex::default(),
@@ -215,6 +218,7 @@ impl Absences {
                 since,
                 name,
                 is_recording: true,
+                notes_accounts: self.has_older_nodes.load(Ordering::Relaxed),
                 accounts: None,
                 report,
                 backlog: Vec::new(),
@@ -226,8 +230,9 @@ impl Absences {
         spawn(async move {
             sleep(RECORD_TIME_MAX).await;
             this.merges.lock().done.retain(|_, at| at.elapsed() < RECORD_TIME_MAX);
+            let is_silent = this.modules.cluster.members().is_silent(node);
             this.change_of(node, |absence| {
-                if absence.since == since {
+                if absence.since == since && (absence.notes_accounts || !is_silent) {
                     absence.stop_recording();
                 }
             });
@@ -250,7 +255,11 @@ impl Absences {
         node: NodeId,
         numbers: impl Iterator<Item = SessionNumber>,
     ) {
-        self.change_of(node, |absence| absence.report.sessions.extend(numbers));
+        self.change_of(node, |absence| {
+            if absence.notes_accounts {
+                absence.report.sessions.extend(numbers);
+            }
+        });
     }
 
     /// Notes an envelope that a lost node has not acknowledged, and that no adopted session has got.
@@ -292,7 +301,7 @@ impl Absences {
     /// `served` are the sessions among which its recipients were chosen. Those of a node that is back are
     /// reachable shortly before `members_changed` is called, and miss nothing then.
     pub fn note_missed(&self, account: &str, kind: u8, served: &[TableEntry<SessionRow>]) {
-        if !self.is_recording() {
+        if !self.is_recording() || !self.by_node.read().values().any(|one| one.notes_accounts) {
             return;
         }
         let members = self.modules.cluster.members();
@@ -305,6 +314,7 @@ impl Absences {
         let is_new = |node: &NodeId, absence: &Absence| {
             let known = absence.report.by_account.get(&account);
             absence.is_recording
+                && absence.notes_accounts
                 && !known.is_some_and(|known| known.covers(&missed))
                 && !is_served(*node)
         };
@@ -381,6 +391,7 @@ impl Absences {
     /// Informs the nodes that are back, and waits for the reports of those that may have taken this
     /// one for lost. Must be called in order with the events of the cluster.
     pub(crate) fn members_changed(self: &Arc<Self>, members: &ClusterMembers) {
+        self.has_older_nodes.store(members.version() < Protocol::V5, Ordering::Relaxed);
         let current = members.others().map(|member| (member.node.id, member.clone())).collect();
         let former = std::mem::replace(&mut *self.arrivals.write(), current);
         for member in members.others() {
@@ -513,6 +524,7 @@ impl Absences {
         self.backups.begin_anew(from);
         // a node that was frozen has lost no other, and does not know that they have given it up too
         self.hold_until_reported(None);
+        self.router.catch_up.hold_messages();
         let (mut unmerged, mut going_on, mut ended_count) = (Vec::new(), Vec::new(), 0);
         for_each_caught(self.modules.sessions.all_local(), |session| {
             match self.consequence(&session, &report) {

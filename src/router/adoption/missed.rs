@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use bytes::Bytes;
 use jabiru_cluster::node::NodeId;
@@ -231,16 +230,6 @@ impl RouterHandle for ForAdopted {
 
     fn apply_effects(&self, effects: Vec<Effect>) {
         self.0.apply_effects(effects);
-    }
-
-    fn deliver_late(
-        &self,
-        account: &BareJid,
-        message: &Stanza,
-        dedup_id: DedupId,
-        sent: SystemTime,
-    ) {
-        self.0.deliver_late(account, message, dedup_id, sent);
     }
 
     fn is_allowed(&self, stanza: &Stanza) -> bool {

@@ -8,6 +8,7 @@ pub mod chat_retraction;
 pub mod config;
 pub mod content;
 pub mod id;
+pub mod period;
 pub mod preferences;
 pub mod rooms;
 pub mod routing;
@@ -21,6 +22,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_cluster::members::ClusterMembers;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_store::backup::FurtherBackupRows;
@@ -34,6 +36,7 @@ use jabiru_xmpp::stanza::Stanza;
 use serde::{Deserialize, Serialize};
 
 use crate::archive::id::ArchiveId;
+use crate::archive::period::{Period, PeriodPage};
 use crate::archive::rooms::{ArchivedRoomMessage, Founder, RoomArchiveState, SenderVisibility};
 
 /// Error text used when the server has no archives.
@@ -153,6 +156,30 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
     ) -> ArchiveFuture<'a, HashMap<DedupId, ArchiveId>> {
         let _ = account;
         Box::pin(ready(HashMap::new()))
+    }
+
+    /// Reads the first messages of `period` from the archive of an account or, with its founder, of a room.
+    fn read_period<'a>(
+        &'a self,
+        owner: &'a BareJid,
+        room: Option<Founder>,
+        period: Period,
+    ) -> ArchiveFuture<'a, Result<PeriodPage, StoreError>> {
+        let _ = (owner, room, period);
+        Box::pin(ready(Ok(PeriodPage::default())))
+    }
+
+    /// Makes all archives return `period` again to the clients that have read past its beginning by now.
+    /// Works on any node.
+    fn store_separation(&self, period: Period) -> ArchiveFuture<'_, Result<(), ChangeError>> {
+        let _ = period;
+        Box::pin(ready(Ok(())))
+    }
+
+    /// Called when this node's disk knows that all nodes but `members` are absent. A message that is
+    /// confirmed before could stay unknown to their sessions.
+    fn absences_are_stored(&self, members: Arc<ClusterMembers>) {
+        drop(members);
     }
 
     /// The size of the messages that wait for the disks, if these are behind.

@@ -5,6 +5,7 @@
 //! A shared group is defined by an administrator, and adds contacts to rosters automatically.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use jabiru_accounts::contact::{Contact, ContactSubscription, RosterItem};
@@ -74,7 +75,7 @@ impl Extension for Roster {
             match request.kind {
                 Kind::Iq(IqType::Set) => self.set(cx.modules, &account, &query).await,
                 _ => {
-                    // what was changed on the other side of a split arrives without a push
+                    // rows from the other side of a split that take longer are pushed
                     cx.modules.offline.wait_for_sync().await;
                     get(cx.modules, &account, query.attribute("ver"))
                 }
@@ -287,13 +288,12 @@ pub fn push(
     if interested.is_empty() {
         return Ok(Vec::new());
     }
-    // while a change of shared groups is announced, the client may know only a part of it. Its
-    // roster has no valid version then
+    // While a change of shared groups is announced, or sessions catch up, the client may lack other
+    // changes. Its roster has no valid version then.
     let shared = modules.contacts.shared();
-    let version = match shared.are_changing() && shared.of_account(account).is_some() {
-        true => None,
-        false => Some(modules.contacts.version(account)?),
-    };
+    let is_partial = (shared.are_changing() && shared.of_account(account).is_some())
+        || modules.sessions.is_catching_up.load(Ordering::Relaxed);
+    let version = if is_partial { None } else { Some(modules.contacts.version(account)?) };
     let query = push_query(&modules.contacts.merge_shared(account, contact.clone()), version);
     let push = |session: FullJid| Effect::Route(push_stanza(account, &session, query.clone()));
     Ok(interested.into_iter().map(push).collect())

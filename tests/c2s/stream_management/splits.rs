@@ -1,6 +1,5 @@
-//! Sessions of a node that the others have given up, and that comes back: each gets what it has missed,
-//! or is ended so that its client catches up. Two nodes that are frozen in turn are the two sides of
-//! a split.
+//! Sessions of a node that the others have given up, and that comes back: each gets what it has missed.
+//! Two nodes that are frozen in turn are the two sides of a split.
 
 use jabiru_simulator::simulated;
 
@@ -13,6 +12,8 @@ use crate::support::resumption::{
     ResumableClient, SM, attribute, juliet, message_numbers, send_numbered,
 };
 use crate::support::{Nodes, wait_for};
+
+const ARCHIVES: &str = "[archive]\nenabled = true\n";
 
 /// Freezes one node and thaws the others, until they have given it up.
 fn freeze(nodes: &Nodes, frozen: usize) {
@@ -64,9 +65,9 @@ fn session_of_a_frozen_node_gets_what_it_has_missed() {
 }
 
 #[test]
-fn session_without_a_copy_is_ended_if_it_has_missed_a_message() {
-    simulated!();
-    let nodes = start(2, "");
+fn session_without_a_copy_gets_the_messages_that_it_has_missed() {
+    simulated!(0..3);
+    let nodes = start_with(2, "", ARCHIVES);
     let [mut phone, mut desk] = [(0, "phone"), (1, "desk")].map(|(at, resource)| {
         let mut raw = Raw::direct(&nodes.list[at]);
         raw.bind("romeo", "r0m30", resource);
@@ -76,12 +77,16 @@ fn session_without_a_copy_is_ended_if_it_has_missed_a_message() {
     });
     let mut juliet = juliet(&nodes, 1);
     juliet.read_until("from='romeo@localhost/phone'");
+    send_numbered(&mut sender(&nodes, 0), "romeo@localhost/phone", 1);
+    let received = phone.read_until("word 1.");
     freeze(&nodes, 0);
-    send_numbered(&mut juliet, "romeo@localhost", 1);
-    desk.read_until("word 1.");
-    nodes.list[0].signal("-CONT");
-    let end = phone.read_until_closed();
-    assert!(end.contains("<reset"), "{end}");
+    send_numbered(&mut juliet, "romeo@localhost/desk", 9);
+    send_numbered(&mut juliet, "romeo@localhost", 2);
+    let at_desk = desk.read_until("word 2.");
+    thaw(&nodes, 0);
+    send_numbered(&mut juliet, "romeo@localhost", 3);
+    assert_eq!(message_numbers(&phone.read_more_until_any(received, &["word 3."])), [1, 2, 3]);
+    assert_eq!(message_numbers(&desk.read_more_until_any(at_desk, &["word 3."])), [9, 2, 3]);
 }
 
 #[test]
@@ -101,7 +106,7 @@ fn session_without_a_copy_gets_the_presence_that_it_has_missed() {
 }
 
 #[test]
-fn session_is_ended_for_good_if_it_has_missed_a_roster_change() {
+fn session_gets_the_roster_change_that_it_has_missed() {
     simulated!();
     let nodes = start(2, "");
     let mut romeo = romeo(&nodes);
@@ -112,10 +117,9 @@ fn session_is_ended_for_good_if_it_has_missed_a_roster_change() {
     freeze(&nodes, 0);
     nodes.list[1].jabiru(&["roster", "romeo@localhost", "add", "nurse@other.example"], "");
     nodes.list[0].signal("-CONT");
-    let end = romeo.raw.read_until_closed();
-    assert!(end.contains("<reset"), "{end}");
-    let failed = romeo.resume(&nodes, 1);
-    assert!(failed.starts_with("<failed"), "the adopted session is over too: {failed}");
+    romeo.read_until("<item jid='nurse@other.example'");
+    nodes.wait_until_all_agree();
+    resume(&mut romeo, &nodes, 1);
 }
 
 #[test]
@@ -129,11 +133,7 @@ fn neither_of_two_devices_goes_on_without_a_message_that_was_stored_for_both() {
     send_numbered(&mut sender(&nodes, 1), "romeo@localhost", 2);
     for ResumableClient { mut raw, received, .. } in devices {
         let received = raw.read_more_until_any(received, &["word 2.", "<reset"]);
-        let numbers = message_numbers(&received);
-        assert!(
-            numbers == [1, 2] || (numbers.is_empty() && received.contains("<reset")),
-            "{received}"
-        );
+        assert_eq!(message_numbers(&received), [1, 2], "{received}");
     }
 }
 
@@ -327,4 +327,71 @@ fn retracted_message_of_a_node_that_has_died_alone_is_not_delivered() {
     nodes.list[1].start();
     phone.read_until("word 2.");
     assert_eq!(message_numbers(&phone.received), [2]);
+}
+
+/// Romeo, who has read his archive.
+fn reader(nodes: &Nodes, at: usize, resource: &str) -> ResumableClient {
+    let mut romeo = ResumableClient::online(nodes, at, resource);
+    romeo.raw.send(b"<iq type='set' id='mam'><query xmlns='urn:xmpp:mam:2'/></iq>");
+    romeo.read_until("<fin ");
+    romeo
+}
+
+#[test]
+fn device_gets_all_messages_of_the_last_node_after_it_has_read_its_archive_without_them() {
+    simulated!();
+    let mut nodes = start_with(2, "", ARCHIVES);
+    nodes.list[0].kill();
+    let mut tablet = ResumableClient::online(&nodes, 1, "tablet");
+    for number in 1..=300 {
+        send_numbered(&mut tablet.raw, "juliet@localhost", number);
+    }
+    wait_for_ack(&mut tablet.raw, 301);
+    nodes.list[1].kill();
+    nodes.list[0].start();
+    let mut phone = reader(&nodes, 0, "phone");
+    phone.raw.send(b"<iq type='set' id='carbons'><enable xmlns='urn:xmpp:carbons:2'/></iq>");
+    phone.read_until("id='carbons'");
+    assert!(message_numbers(&phone.received).is_empty(), "{}", phone.received);
+    nodes.list[1].start();
+    phone.read_until("word 300.");
+    assert_eq!(message_numbers(&phone.received), Vec::from_iter(1..=300));
+}
+
+#[test]
+fn occupant_gets_more_messages_of_a_node_that_has_died_alone_than_the_history_holds() {
+    simulated!();
+    let mut nodes = start_with(2, "", ARCHIVES);
+    let (_romeo, mut juliet) = meet(&nodes);
+    let mut phone = reader(&nodes, 0, "phone");
+    phone.raw.send(enter("Phone").as_bytes());
+    phone.read_until("<subject");
+    restart_after_work_alone(&mut nodes, |_| {
+        for number in 1..=70 {
+            say(&mut juliet, number);
+        }
+        juliet.read_until("word 70.");
+    });
+    for number in 1..=70 {
+        phone.read_until(&format!("word {number}."));
+    }
+    assert_eq!(message_numbers(&phone.received), Vec::from_iter(1..=70));
+}
+
+#[test]
+fn session_gets_no_message_from_before_its_login_again() {
+    simulated!();
+    let nodes = start_with(2, "", ARCHIVES);
+    let mut desk = ResumableClient::online(&nodes, 1, "desk");
+    let mut juliet = sender(&nodes, 1);
+    send_numbered(&mut juliet, "romeo@localhost", 1);
+    desk.read_until("word 1.");
+    desk.acknowledge();
+    let mut romeo = romeo(&nodes);
+    resume(&mut romeo, &nodes, 1);
+    freeze(&nodes, 0);
+    thaw(&nodes, 0);
+    send_numbered(&mut juliet, "romeo@localhost", 2);
+    romeo.read_until("word 2.");
+    assert_eq!(message_numbers(&romeo.received), [2]);
 }

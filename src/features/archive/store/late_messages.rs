@@ -108,7 +108,6 @@ impl ArchiveStore {
 
     fn note_received(&self, records: ReceivedRecords) {
         let (now, has_caught_up) = (self.now_micros(), self.has_caught_up());
-        self.note_stranded(&records, now);
         for (owner, id) in records {
             let id = archive_id(id);
             let tail = self.tails.get(&*owner).map(|tail| Arc::clone(&tail));
@@ -239,13 +238,12 @@ impl ArchiveStore {
         messages: &impl ArchiveEntries,
     ) -> Result<Vec<Overlap>, StoreError> {
         let (mut all, mut found) = (self.late_messages.separations.lock().overlaps(), Vec::new());
-        if self.durable.is_in_database() {
-            let mut stored = self.separations_in_database()?;
-            // a further overlap would make clients that are paging begin again
-            stored.retain(|overlap| !is_known(&all, overlap));
-            all.extend(stored);
-            all.compact_sort_by_key(|overlap| overlap.last);
-        }
+        let mut losses = self.separations_of_losses()?;
+        all.extend(self.stored_separations()?);
+        // a further overlap would make clients that are paging begin again
+        losses.retain(|overlap| !is_known(&all, overlap));
+        all.extend(losses);
+        all.compact_sort_by_key(|overlap| overlap.last);
         while let Some(overlap) = all.pop() {
             let Some(previous) = messages.before(Some(overlap.last), 1)?.into_iter().next() else {
                 break;
@@ -296,7 +294,6 @@ impl ArchiveStore {
             if is_in_database {
                 late.losses.update(&former, &present, self.now_micros());
             }
-            self.stranded.note_members(&former, &present, self.now_micros());
             let now = node_ids(&present);
             former = present;
             if now != before {

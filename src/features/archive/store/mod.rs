@@ -17,6 +17,7 @@ pub(super) mod late_messages;
 mod online_accounts;
 pub mod overlaps;
 pub mod paging;
+mod period_reader;
 mod reader;
 pub mod record;
 mod retention;
@@ -26,7 +27,6 @@ mod separations;
 pub(super) mod sequence;
 pub(super) mod storage;
 pub(crate) mod stored_separations;
-mod stranded_messages;
 mod time_spans;
 mod write_queue;
 mod writer;
@@ -39,6 +39,7 @@ use std::time::Duration;
 use dashmap::{DashMap, DashSet};
 use jabiru_accounts::contacts::ContactStore;
 use jabiru_accounts::row_cache::AccountRowCache;
+use jabiru_cluster::members::ClusterMembers;
 use jabiru_router::archive::config::Config;
 use jabiru_router::archive::content::is_archivable;
 use jabiru_router::archive::id::ArchiveId;
@@ -60,6 +61,7 @@ use jabiru_util::supervision::{spawn, spawn_critical};
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::stanza::Stanza;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::archive::metrics;
@@ -67,7 +69,6 @@ use crate::archive::store::late_messages::LateMessages;
 use crate::archive::store::record::{ArchiveRecord, RESENT_MICROS_MAX, message_time};
 use crate::archive::store::sequence::may_lack_messages;
 use crate::archive::store::storage::ArchiveStorage;
-use crate::archive::store::stranded_messages::StrandedMessages;
 use crate::archive::store::write_queue::{ArchiveWrite, ArchiveWriteQueue};
 
 /// Number of archives whose [`Tail`] is cached in memory. When the cache reaches this size, tails
@@ -118,7 +119,8 @@ pub struct ArchiveStore {
     durable: Arc<DurableTables>,
     pub(super) storage: Arc<ArchiveStorage>,
     late_messages: LateMessages,
-    stranded: StrandedMessages,
+    /// See `MessageArchive::absences_are_stored`.
+    pub(super) noted_members: watch::Sender<Arc<ClusterMembers>>,
     /// Cache of the settings of accounts and rooms. `AccountRowCache` holds a list for each owner;
     /// here each list has one entry.
     settings: AccountRowCache<OwnerSettings>,
@@ -196,7 +198,7 @@ impl ArchiveStore {
             by_domain: modules.per_domain().clone(),
             durable: Arc::clone(&modules.durable),
             storage,
-            stranded: StrandedMessages::default(),
+            noted_members: watch::Sender::new(modules.cluster.members()),
             late_messages: LateMessages::new(received),
             settings: AccountRowCache::new(CACHED_SETTINGS_MAX),
             contacts: Arc::clone(&modules.contacts),

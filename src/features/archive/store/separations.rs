@@ -1,8 +1,8 @@
 //! Remembers when this node was separated from another one that has come back. No I/O.
 //!
 //! Messages from just before a split can be in the archive on both sides, although their delivery
-//! to a session was cut off. That session goes on getting newer messages of its own side. It is
-//! ended when the split heals, but its client then asks only for what follows those. So the time
+//! to a session was cut off. That session goes on getting newer messages of its own side. If it
+//! ends before it has caught up, its client asks only for what follows those. So the time
 //! before a separation is an overlap of every archive.
 //!
 //! In a database, both sides go on writing to the same archive. No message arrives late there and

@@ -1,8 +1,8 @@
-//! Keeps the `separations` of nodes in the database, so that a device catches up across a split
-//! even if nodes restart first.
+//! Keeps the `separations` of nodes in a table, so that a device catches up across a split even if
+//! nodes restart first.
 //!
-//! A node that restarts during a split looks like one that was killed. So each node also stores
-//! which nodes it has lost: two processes that have lost each other were separated.
+//! A database also has the messages of a node that never comes back to say that it was cut off. So there,
+//! each node stores which nodes it has lost: two processes that have lost each other were separated.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,6 +10,8 @@ use std::time::Duration;
 
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::{NodeId, NodeState};
+use jabiru_router::archive::id::ArchiveId;
+use jabiru_router::archive::period::Period;
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
 use jabiru_store::schema::BackupPolicy;
@@ -24,6 +26,7 @@ use tokio::time::sleep;
 use crate::archive::store::ArchiveStore;
 use crate::archive::store::overlaps::Overlap;
 use crate::archive::store::separations::{REMEMBERED_MAX, is_known, overlap_of};
+use crate::archive::store::sequence::HANDOVER_MICROS_MAX;
 
 /// The latest separations. A row has only a key: [`Overlap::key`].
 pub(crate) const SEPARATIONS: GlobalTable<[u8], ()> =
@@ -73,16 +76,37 @@ fn loss_key(observer: &str, lost: &str) -> String {
 }
 
 impl ArchiveStore {
-    /// The separations that any node has stored, and those that stored losses show.
-    pub(super) fn separations_in_database(&self) -> Result<Vec<Overlap>, StoreError> {
+    /// The separations that stored losses show. To be read before [`Self::stored_separations`]: losses
+    /// that are removed meanwhile then have their separation.
+    pub(super) fn separations_of_losses(&self) -> Result<Vec<Overlap>, StoreError> {
         let mut all = Vec::new();
-        // these first: losses that are removed meanwhile then have their separation
-        self.plan_losses(&BTreeMap::new(), &mut all)?;
-        all.extend(self.stored_separations()?);
+        if self.durable.is_in_database() {
+            self.plan_losses(&BTreeMap::new(), &mut all)?;
+        }
         Ok(all)
     }
 
-    fn stored_separations(&self) -> Result<Vec<Overlap>, StoreError> {
+    /// Implements `MessageArchive::store_separation`.
+    pub(in crate::archive) async fn store_separation(
+        &self,
+        period: Period,
+    ) -> Result<(), ChangeError> {
+        let at = |micros| ArchiveId { micros, dedup_id: 0 };
+        let lasting = |micros: u64| Overlap {
+            first: at(period.first),
+            last: at(period.last.saturating_add(1)),
+            until: at(self.now_micros() + micros),
+        };
+        let needed = lasting(HANDOVER_MICROS_MAX / 2);
+        let is_stored = |all: &[Overlap], _: &Overlap| all.iter().any(|one| one.includes(&needed));
+        let changes = self.plan_separations(vec![lasting(HANDOVER_MICROS_MAX)], is_stored)?;
+        if self.is_on() && !changes.is_empty() {
+            self.durable.change(changes).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn stored_separations(&self) -> Result<Vec<Overlap>, StoreError> {
         let rows = self.durable.global().all(&SEPARATIONS)?;
         Ok(rows.iter().filter_map(|(key, ())| Overlap::of_key(key)).collect())
     }
@@ -104,7 +128,7 @@ impl ArchiveStore {
         let losses = unstored.lock().clone();
         let mut separations = self.late_messages.separations.lock().overlaps();
         let mut changes = self.plan_losses(&losses, &mut separations)?;
-        changes.extend(self.plan_separations(separations)?);
+        changes.extend(self.plan_separations(separations, is_known)?);
         if !changes.is_empty() {
             self.durable.change(changes).await?;
         }
@@ -147,11 +171,15 @@ impl ArchiveStore {
     }
 
     /// The changes that add the `new` separations, and remove the oldest.
-    fn plan_separations(&self, new: Vec<Overlap>) -> Result<Vec<DurableChange>, StoreError> {
+    fn plan_separations(
+        &self,
+        new: Vec<Overlap>,
+        is_stored: impl Fn(&[Overlap], &Overlap) -> bool,
+    ) -> Result<Vec<DurableChange>, StoreError> {
         let before = self.stored_separations()?;
         let mut after = before.clone();
         for overlap in new {
-            if !is_known(&after, &overlap) {
+            if !is_stored(&after, &overlap) {
                 after.retain(|other| !overlap.includes(other));
                 after.push(overlap);
             }

@@ -29,6 +29,10 @@ use crate::archive::store::write_queue::{ArchiveWrite, to_logged};
 /// default.
 const RUNNING_MAX: usize = 10;
 
+/// How long a confirmation waits until the disk knows that a node has fallen silent. This is an
+/// unmeasured default.
+const NOTE_TIME_MAX: Duration = Duration::from_secs(1);
+
 /// The pause before a failed write is repeated.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
@@ -85,6 +89,8 @@ impl ArchiveStore {
     /// Starts to append messages. The future returns all of them if that has failed.
     fn append(&self, owners: WritesByOwner) -> impl Future<Output = Vec<ArchiveWrite>> + use<> {
         let stored = self.storage.append(to_logged(owners.values().flatten()));
+        let durable = Arc::clone(&self.durable);
+        let mut noted = self.noted_members.subscribe();
         async move {
             let writes = owners.into_values().flatten();
             if let Err(error) = stored.await {
@@ -94,6 +100,11 @@ impl ArchiveStore {
                 );
                 return writes.collect();
             }
+            let is_noted = noted.wait_for(|noted| {
+                let members = durable.cluster().members();
+                !noted.others().any(|member| members.is_silent(member.node.id))
+            });
+            drop(timeout(NOTE_TIME_MAX, is_noted).await);
             writes.for_each(|write| write.token.stored());
             Vec::new()
         }

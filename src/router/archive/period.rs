@@ -1,0 +1,52 @@
+//! The messages of an archive from a span of time, as sessions get them that have missed them.
+
+use bytes::Bytes;
+use jabiru_session_manager::dedup::DedupId;
+use serde::{Deserialize, Serialize};
+
+/// A span of cluster time, in microseconds since 1970.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Period {
+    /// Its first microsecond.
+    pub first: u64,
+    /// Its last one.
+    pub last: u64,
+}
+
+impl Period {
+    /// Whether all of `other` is within this one.
+    pub fn includes(self, other: Self) -> bool {
+        self.first <= other.first && other.last <= self.last
+    }
+
+    /// Whether the two have a moment in common.
+    pub fn overlaps(self, other: Self) -> bool {
+        self.first <= other.last && other.first <= self.last
+    }
+
+    /// The shortest one that includes both.
+    #[must_use]
+    pub fn joined(self, other: Self) -> Self {
+        Self { first: self.first.min(other.first), last: self.last.max(other.last) }
+    }
+}
+
+/// The first messages of a period, without those that are retracted or imported.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct PeriodPage {
+    /// The oldest first.
+    pub messages: Vec<PeriodMessage>,
+    /// What remains to be read.
+    pub rest: Option<Period>,
+}
+
+/// A message of a [`PeriodPage`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct PeriodMessage {
+    /// The id under which sessions have got it. That of a carbon copy has all bits inverted.
+    pub dedup_id: DedupId,
+    /// When it was archived, in microseconds since 1970.
+    pub micros: u64,
+    /// As XML, with its stanza id.
+    pub message: Bytes,
+}

@@ -1,0 +1,239 @@
+//! When this node has run without which others, and for which periods sessions have yet to catch up.
+//! Does no I/O. Times are cluster time, in microseconds since 1970.
+
+use jabiru_cluster::members::ClusterMembers;
+use jabiru_cluster::node::{NodeId, NodeName, NodeState};
+use serde::{Deserialize, Serialize};
+
+use crate::archive::period::Period;
+
+/// How long before the loss of a silent node stanzas may have stopped to reach it: longer than it takes
+/// to notice that.
+const SILENCE_MICROS: u64 = 10_000_000;
+
+/// The same for a node whose links were closed. It covers the difference of clocks too. This is an
+/// unmeasured default.
+pub(super) const SLACK_MICROS: u64 = 1_000_000;
+
+/// The stored end of a lasting absence is at least this far ahead, because a node cannot note its own
+/// death. It moves in growing steps, so a week takes about a hundred writes.
+const LEAD_MICROS: u64 = 2_000_000;
+
+/// Maximum number of absences, and of debts. The oldest are forgotten.
+const ENTRIES_MAX: usize = 1_024;
+
+/// A time in which one process of this node has run without another node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Absence {
+    pub(super) node: NodeName,
+    /// The process that was lost. `None` if this one has started without the node.
+    pub(super) process: Option<NodeId>,
+    pub(super) is_silent: bool,
+    pub(super) period: Period,
+    /// The members at the beginning, with this node.
+    pub(super) company: Vec<NodeName>,
+    #[serde(skip)]
+    pub(super) is_lasting: bool,
+}
+
+/// A period in which this node and `node` were apart.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Debt {
+    pub(super) node: NodeName,
+    pub(super) period: Period,
+    /// Whether sessions have caught up since that node has last arrived. The debt stays until this one
+    /// has its records.
+    #[serde(skip)]
+    pub(super) is_swept: bool,
+}
+
+/// See the top of this file.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Ledger {
+    pub(super) absences: Vec<Absence>,
+    pub(super) debts: Vec<Debt>,
+}
+
+impl Absence {
+    /// The period, with the time that it took to notice the loss.
+    pub(super) fn with_margin(&self) -> Period {
+        let margin = if self.is_silent { SILENCE_MICROS } else { SLACK_MICROS };
+        Period { first: self.period.first.saturating_sub(margin), ..self.period }
+    }
+}
+
+impl Ledger {
+    /// Notes a change of the members. Returns whether a process is back that was taken for lost.
+    pub(super) fn note_members(
+        &mut self,
+        former: &ClusterMembers,
+        present: &ClusterMembers,
+        now: u64,
+    ) -> bool {
+        for member in former.others() {
+            let id = member.node.id;
+            let has_stayed = present.get(id).is_some_and(|same| same.arrival == member.arrival);
+            // a node that stops closes its links itself
+            let is_parting = present.announced_state() == NodeState::Leaving;
+            if !has_stayed && (!is_parting || present.is_silent(id)) {
+                self.begin(&member.node.name, Some(id), present, now);
+            }
+        }
+        let mut separations = Vec::new();
+        for absence in self.absences.iter_mut().filter(|absence| absence.is_lasting) {
+            let Some(member) = present.named(&absence.node) else { continue };
+            absence.is_lasting = false;
+            absence.period.last = now.max(absence.period.first);
+            for debt in self.debts.iter_mut().filter(|debt| debt.node == absence.node) {
+                debt.is_swept = false;
+            }
+            // it may have been frozen, and have no absence of its own
+            if absence.process == Some(member.node.id) {
+                absence.is_silent = true;
+                separations.push((absence.node.clone(), absence.with_margin()));
+            }
+        }
+        for (node, period) in &separations {
+            self.owe(node, *period);
+        }
+        !separations.is_empty()
+    }
+
+    /// Notes that this node runs without `node`, unless that is known.
+    pub(super) fn begin(
+        &mut self,
+        node: &NodeName,
+        process: Option<NodeId>,
+        members: &ClusterMembers,
+        now: u64,
+    ) {
+        if self.absences.iter().any(|known| known.is_lasting && known.node == *node) {
+            return;
+        }
+        self.absences.push(Absence {
+            node: node.clone(),
+            process,
+            is_silent: process.is_some_and(|id| members.is_silent(id)),
+            period: Period { first: now, last: now + 2 * LEAD_MICROS },
+            company: members.iter().map(|member| member.node.name.clone()).collect(),
+            is_lasting: true,
+        });
+        self.absences.drain(..self.absences.len().saturating_sub(ENTRIES_MAX));
+    }
+
+    /// Moves the ends of the lasting absences ahead. To be called every second.
+    pub(super) fn prolong(&mut self, now: u64) {
+        for Absence { period, .. } in self.absences.iter_mut().filter(|one| one.is_lasting) {
+            if period.last < now + LEAD_MICROS {
+                period.last = now + 2 * LEAD_MICROS + now.saturating_sub(period.first) / 8;
+            }
+        }
+    }
+
+    /// Notes that this node and `node` were apart.
+    pub(super) fn owe(&mut self, node: &NodeName, period: Period) {
+        let is_same = |debt: &&mut Debt| debt.node == *node && debt.period.overlaps(period);
+        if let Some(debt) = self.debts.iter_mut().find(is_same) {
+            debt.is_swept &= debt.period.includes(period);
+            debt.period = debt.period.joined(period);
+        } else {
+            self.debts.push(Debt { node: node.clone(), period, is_swept: false });
+            self.debts.drain(..self.debts.len().saturating_sub(ENTRIES_MAX));
+        }
+    }
+
+    /// The next period for which sessions have to catch up.
+    pub(super) fn next_period(&self) -> Option<Period> {
+        let open = self.debts.iter().filter(|debt| !debt.is_swept).map(|debt| debt.period);
+        open.reduce(|all, next| if all.overlaps(next) { all.joined(next) } else { all })
+    }
+}
+
+/// What a node tells another one that it meets again.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Testimony {
+    pub(super) node: NodeName,
+    pub(super) absences: Vec<Absence>,
+}
+
+impl Testimony {
+    pub(super) fn of<'a>(&'a self, node: &'a NodeName) -> impl Iterator<Item = &'a Absence> {
+        self.absences.iter().filter(move |absence| absence.node == *node)
+    }
+
+    /// The periods in which either node has stored what the sessions of the other could not get. There
+    /// are none if one of them was merely down.
+    pub(super) fn periods_apart(&self, other: &Self, now: u64) -> Vec<Period> {
+        let mut periods = Vec::new();
+        for ours in self.of(&other.node) {
+            for theirs in other.of(&self.node) {
+                let first = if ours.period.first <= theirs.period.first {
+                    self.apart_since(ours, theirs)
+                } else {
+                    other.apart_since(theirs, ours)
+                };
+                let last = ours.period.last.min(theirs.period.last).min(now);
+                periods.extend((first <= last).then_some(Period { first, last }));
+            }
+        }
+        periods
+    }
+
+    /// The other side has all that this node had stored while one of its members was still here.
+    fn apart_since(&self, earlier: &Absence, later: &Absence) -> u64 {
+        let lacked_since = |node: &NodeName| {
+            let lacking = self.of(node).filter(|one| one.period.overlaps(earlier.period));
+            lacking.map(|one| one.with_margin().first).min().unwrap_or(u64::MAX)
+        };
+        let all_since = later.company.iter().map(lacked_since).max().unwrap_or(u64::MAX);
+        all_since.min(later.with_margin().first)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: u64 = 1_000_000;
+
+    fn name(letter: char) -> NodeName {
+        letter.to_string().parse().expect("a name")
+    }
+
+    /// The absent node, the first and the last second, and the company.
+    type Entry = (char, u64, u64, &'static str);
+
+    fn seconds_apart(of_a: &[Entry], of_b: &[Entry]) -> Vec<(u64, u64)> {
+        let absence = |&(node, first, last, company): &Entry| Absence {
+            node: name(node),
+            process: None,
+            is_silent: false,
+            period: Period { first: first * SECOND, last: last * SECOND },
+            company: company.chars().map(name).collect(),
+            is_lasting: false,
+        };
+        let a = Testimony { node: name('a'), absences: of_a.iter().map(absence).collect() };
+        let b = Testimony { node: name('b'), absences: of_b.iter().map(absence).collect() };
+        let periods = a.periods_apart(&b, u64::MAX);
+        assert_eq!(periods, b.periods_apart(&a, u64::MAX));
+        periods.iter().map(|period| (period.first / SECOND, period.last / SECOND)).collect()
+    }
+
+    #[test]
+    fn restarts_beside_a_running_node_need_no_catch_up() {
+        assert!(seconds_apart(&[('b', 10, 20, "a")], &[]).is_empty());
+        assert!(seconds_apart(&[('b', 10, 20, "ac")], &[('a', 30, 40, "bc")]).is_empty());
+    }
+
+    #[test]
+    fn catch_up_ends_with_the_death_of_the_node_that_was_cut_off() {
+        assert_eq!(seconds_apart(&[('b', 10, 14, "a")], &[('a', 11, 900, "b")]), [(9, 14)]);
+    }
+
+    #[test]
+    fn catch_up_covers_the_time_in_which_the_last_node_was_alone() {
+        let last = [('b', 10, 500, "ac"), ('c', 400, 500, "a")];
+        assert_eq!(seconds_apart(&last, &[('a', 600, 700, "bc")]), [(399, 500)]);
+        assert_eq!(seconds_apart(&last, &[('a', 600, 700, "b")]), [(9, 500)]);
+    }
+}

@@ -1,0 +1,235 @@
+//! Gives sessions of this node the messages of an archive whose ids they do not know.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, UNIX_EPOCH};
+
+use jabiru_cluster::protocol::Protocol;
+use jabiru_cluster::services::{CallError, Codec, Service};
+use jabiru_net::outbox::OutboxItem;
+use jabiru_session_manager::dedup::DedupId;
+use jabiru_session_manager::delivery::{self, DeliveryCandidate, DeliveryPlan};
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_session_manager::session::{BoundSession, DISCONNECTED, READS_ARCHIVE, SessionRef};
+use jabiru_util::unix_time::now_millis;
+use jabiru_util::{debug, info};
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::namespaces::CLIENT;
+use jabiru_xmpp::stanza::Stanza;
+use serde::{Deserialize, Serialize};
+
+use crate::archive::period::{Period, PeriodMessage, PeriodPage};
+use crate::extension::{CopySide, Effect, HookVerdict};
+use crate::offline::with_delay;
+use crate::{Router, session_ref};
+
+/// Asks the home node of an account or a room for a page. The answer is `None` if it cannot be read.
+pub(super) const READ: Service<(BareJid, Period), Option<ReadPage>> =
+    Service::new(144, "messages of a period", Codec::POSTCARD, Codec::POSTCARD)
+        .since(Protocol::V5)
+        .deadline(Duration::from_secs(45))
+        .repeatable();
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct ReadPage {
+    pub(super) page: PeriodPage,
+    /// The sessions that are in the room, sorted.
+    pub(super) occupants: Vec<Jid>,
+}
+
+/// A session that catches up.
+#[derive(Debug)]
+pub(super) struct Recipient {
+    pub(super) session: Arc<BoundSession>,
+    /// Older messages are not for it, in microseconds of cluster time.
+    since: u64,
+    written_bytes: AtomicUsize,
+}
+
+impl Recipient {
+    pub(super) fn new(router: &Router, session: Arc<BoundSession>) -> Self {
+        let age = now_millis().saturating_sub(session.login_millis());
+        let login = router.modules.durable.cluster_time_millis().saturating_sub(age);
+        // the archive may have lacked older messages when the client read it
+        let since = if reads_archive(&session) { 0 } else { login.saturating_mul(1_000) };
+        Self { session, since, written_bytes: AtomicUsize::new(0) }
+    }
+
+    fn lacks(&self, message: &PeriodMessage) -> bool {
+        let known = self.session.dedup_window();
+        message.micros >= self.since
+            && !known.contains(message.dedup_id)
+            && !known.contains(!message.dedup_id)
+    }
+
+    fn write(&self, router: &Router, message: &Stanza, dedup_id: DedupId) {
+        let session = &self.session;
+        let bytes = message.write();
+        let written = self.written_bytes.fetch_add(bytes.len(), Ordering::Relaxed);
+        if written > session.outbox().bytes_max() {
+            if router.adoption.absences.end(session) {
+                info!(jid = %session.jid, "ended a session that has missed more than its queue holds");
+            }
+            return;
+        }
+        let item = OutboxItem { bytes, token: DeliveryToken::default() };
+        // the caller notices a session that has ended or moved
+        if !session.is_handed_over() && session.write_missed(item, dedup_id).is_ok() {
+            // the message may still come in its other form
+            session.note_seen(!dedup_id);
+        }
+    }
+}
+
+fn reads_archive(session: &BoundSession) -> bool {
+    session.row().flags & READS_ARCHIVE != 0
+}
+
+fn is_room(router: &Router, jid: &Jid) -> bool {
+    router.services().any(|service| service.has_rooms_at(jid.domain()))
+}
+
+/// The rooms whose archives may have messages for `session`. It knows no ids of the history that it got
+/// at its entry, so a client that cannot recognise repetitions is left to the room.
+pub(super) fn rooms_of(router: &Router, session: &BoundSession) -> Vec<BareJid> {
+    if !reads_archive(session) {
+        return Vec::new();
+    }
+    let presence = session.sent_presence();
+    let mut rooms: Vec<BareJid> =
+        presence.directed_to.iter().filter(|to| is_room(router, to)).map(Jid::bare).collect();
+    rooms.dedup();
+    rooms
+}
+
+pub(super) fn serve(router: &Arc<Router>) {
+    router.modules.cluster.serve_async(READ, router, |router, (owner, period)| async move {
+        read(&router, &owner, period).await
+    });
+}
+
+async fn read(router: &Router, owner: &BareJid, period: Period) -> Option<ReadPage> {
+    let service = router.services().find(|service| service.has_rooms_at(owner.domain()));
+    let (founder, mut occupants) = match service {
+        Some(service) => {
+            let (founder, occupants) = service.archive_readers(owner).await?;
+            (Some(founder), occupants)
+        }
+        None => (None, Vec::new()),
+    };
+    let page = router.archive().read_period(owner, founder, period).await;
+    let page =
+        page.inspect_err(|error| debug!(%owner, %error, "cannot read missed messages")).ok()?;
+    if page.messages.is_empty() {
+        occupants.clear();
+    }
+    occupants.sort_unstable();
+    Some(ReadPage { page, occupants })
+}
+
+/// Writes what they lack of the archive of `owner` to `recipients`, ahead of what they hold back. Returns
+/// `false` if it could not be read.
+pub(super) async fn deliver(
+    router: &Router,
+    owner: &BareJid,
+    period: Period,
+    recipients: &[Arc<Recipient>],
+) -> bool {
+    let is_account = router.modules.serves(owner.domain());
+    let mut rest = router.archive().is_on().then_some(period);
+    while let Some(period) = rest {
+        let request = (owner.clone(), period);
+        let answer = match router.modules.cluster.call_home(READ, owner.as_str(), &request).await {
+            Err(CallError::OlderVersion) if is_account => read(router, owner, period).await,
+            // such a room sends its history
+            Err(CallError::OlderVersion) => return true,
+            answer => answer.ok().flatten(),
+        };
+        let Some(ReadPage { page, occupants }) = answer else { return false };
+        for recipient in recipients {
+            let session = &recipient.session;
+            if !is_account && occupants.binary_search(session.jid.as_jid()).is_err() {
+                continue;
+            }
+            for missed in page.messages.iter().filter(|message| recipient.lacks(message)) {
+                let form = if is_account {
+                    for_device(router, session, missed)
+                } else {
+                    for_occupant(router, session, owner, missed)
+                };
+                if let Some((message, dedup_id)) = form {
+                    recipient.write(router, &message, dedup_id);
+                }
+            }
+        }
+        rest = page.rest;
+    }
+    true
+}
+
+fn delayed(missed: &PeriodMessage, by: &str) -> Option<Stanza> {
+    let message = Stanza::parse_bytes(missed.message.clone()).ok()?;
+    let sent = UNIX_EPOCH.checked_add(Duration::from_micros(missed.micros))?;
+    Stanza::parse_bytes(with_delay(&message, by, sent)).ok()
+}
+
+fn for_occupant(
+    router: &Router,
+    session: &BoundSession,
+    room: &BareJid,
+    missed: &PeriodMessage,
+) -> Option<(Stanza, DedupId)> {
+    let message =
+        Stanza { to: Some(session.jid.as_jid().clone()), ..delayed(missed, room.as_str())? };
+    let elements = message.elements().ok()?;
+    let has = |name| elements.iter().any(|element| element.is(name, CLIENT));
+    // the room sends the subject that holds
+    let is_subject = has("subject") && !has("body");
+    (!is_subject && router.local_router.filter_arriving(&message) == HookVerdict::Pass)
+        .then_some((message, missed.dedup_id))
+}
+
+/// A message of the account as `session` would have got it: itself, as a carbon copy, or not at all.
+fn for_device(
+    router: &Router,
+    session: &BoundSession,
+    missed: &PeriodMessage,
+) -> Option<(Stanza, DedupId)> {
+    let mut message = delayed(missed, session.jid.domain())?;
+    let to = message.to.clone()?;
+    let own = SessionRef { owner: router.me(), number: session.number };
+    let copy = |message: &Stanza, side: CopySide<'_>| {
+        let copies = router.local_router.copies_for_sessions(message, side);
+        copies.into_iter().find_map(|effect| match effect {
+            Effect::Write(to, copy) if to.contains(&own) => Some((copy, !missed.dedup_id)),
+            _ => None,
+        })
+    };
+    if to.bare_str() != session.jid.as_jid().bare_str() {
+        return copy(&message, CopySide::Sent);
+    }
+    // a room delivers private messages under other ids than the archive has
+    if is_room(router, message.from.as_ref()?)
+        || router.local_router.filter_arriving(&message) != HookVerdict::Pass
+    {
+        return None;
+    }
+    let entries = router.modules.sessions.of(to.bare_str());
+    let candidates = entries.iter().map(|entry| DeliveryCandidate {
+        resource: entry.row.jid.split_once('/').map_or("", |(_, resource)| resource),
+        priority: entry.row.priority,
+        is_disconnected: entry.row.flags & DISCONNECTED != 0,
+    });
+    let is_chosen = match delivery::plan(message.kind, None, &candidates.collect::<Vec<_>>()) {
+        _ if to.resource().is_some() => to == *session.jid.as_jid(),
+        DeliveryPlan::Sessions(indexes) => {
+            indexes.iter().any(|index| entries.get(*index).map(session_ref) == Some(own))
+        }
+        _ => false,
+    };
+    if !is_chosen {
+        return copy(&message, CopySide::Received(&entries, &[]));
+    }
+    router.local_router.clean_for_delivery(&mut message);
+    Some((message, missed.dedup_id))
+}

@@ -1,0 +1,263 @@
+//! Catching up: after nodes were apart, sessions get what they have missed from stored data.
+//!
+//! 1. Each node notes on its disk when it runs without another one. Two nodes that meet compare these
+//!    notes, and find the periods in which they were apart (`ledger`, `separations`).
+//! 2. They ask the oldest member for a round. In it, all nodes first store and deliver what is under way.
+//! 3. Each node then reads the archives and rosters of its sessions for the period, and gives each
+//!    session what it has not had (`sweep`, `messages`, `rosters`).
+//! 4. The period stays on the two disks until a round has ended with the members that it began with. A
+//!    repeated round delivers no message again, because sessions know the ids.
+
+mod ledger;
+mod messages;
+mod rosters;
+mod separations;
+mod sweep;
+#[cfg(test)]
+mod wire_format;
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use jabiru_cluster::members::ClusterMembers;
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::protocol::Protocol;
+use jabiru_cluster::services::{CallError, Codec, Service};
+use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
+use jabiru_util::backoff::Backoff;
+use jabiru_util::{debug, info};
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Mutex, oneshot};
+use tokio::time::{sleep, timeout};
+
+use self::ledger::SLACK_MICROS;
+use self::separations::Separations;
+use self::sweep::{Holds, Sweep};
+use crate::RouterRef;
+use crate::archive::period::Period;
+use crate::extension::Modules;
+
+/// Asks for a round among these members. Each of the three answers says whether the work is done.
+const LEAD: Service<(Period, Vec<NodeId>), bool> =
+    Service::new(145, "round of catching up", Codec::POSTCARD, Codec::POSTCARD)
+        .since(Protocol::V5)
+        .deadline(PASS_TIME_MAX)
+        .repeatable();
+
+const PREPARE: Service<Round, bool> =
+    Service::new(146, "beginning of catching up", Codec::POSTCARD, Codec::POSTCARD)
+        .since(Protocol::V5)
+        .deadline(Duration::from_secs(60))
+        .repeatable();
+
+const SWEEP: Service<Round, bool> =
+    Service::new(147, "sessions that catch up", Codec::POSTCARD, Codec::POSTCARD)
+        .since(Protocol::V5)
+        .deadline(PASS_TIME_MAX)
+        .repeatable();
+
+/// Upper bound for a node to read the archives of all its sessions. A later pass goes on from there.
+const PASS_TIME_MAX: Duration = Duration::from_secs(10 * 60);
+
+/// Number of passes after which other periods get their turn.
+const PASSES_MAX: usize = 8;
+
+/// How long a round waits for the disks before it is tried again. This is an unmeasured default.
+const STORE_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// The pauses between passes, and between requests for a round.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(10));
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Round {
+    number: u64,
+    period: Period,
+    members: Vec<NodeId>,
+}
+
+/// The latest round that this node has led.
+#[derive(Debug)]
+struct LedRound {
+    round: Round,
+    arrivals: Vec<(NodeId, u64)>,
+    is_done: bool,
+}
+
+/// See the top of this file.
+#[derive(Debug)]
+pub struct CatchUp {
+    router: RouterRef,
+    modules: Arc<Modules>,
+    separations: Arc<Separations>,
+    holds: Arc<Holds>,
+    /// Locked while it runs, so that one round serves all nodes that ask.
+    led: Mutex<Option<LedRound>>,
+    /// With the number of its round. Locked during a pass.
+    sweep: Mutex<Option<(u64, Sweep)>>,
+}
+
+impl CatchUp {
+    pub(crate) fn new(router: &RouterRef, modules: &Arc<Modules>) -> Arc<Self> {
+        Arc::new(Self {
+            router: router.clone(),
+            modules: Arc::clone(modules),
+            separations: Separations::new(router, modules),
+            holds: Arc::default(),
+            led: Mutex::default(),
+            sweep: Mutex::default(),
+        })
+    }
+
+    pub(crate) fn serve(self: &Arc<Self>) {
+        let cluster = &self.modules.cluster;
+        cluster.serve_async(LEAD, self, |this, (period, members)| this.lead(period, members));
+        cluster.serve_async(PREPARE, self, Self::prepare);
+        cluster.serve_async(SWEEP, self, Self::sweep);
+        self.separations.serve();
+        messages::serve(&self.router);
+        rosters::serve(&self.router);
+    }
+
+    /// Must be called in order with the events of the cluster.
+    pub(crate) fn members_changed(&self, members: &Arc<ClusterMembers>) {
+        if self.separations.note_members(members) {
+            self.hold_messages();
+        }
+    }
+
+    /// To be called before a client logs in at this node.
+    pub fn note_login(&self) {
+        self.separations.note_session();
+    }
+
+    /// Whether this is the only node, so that no session will have to tell which messages it has had.
+    pub fn is_needless(&self) -> bool {
+        self.separations.is_only_node.load(Ordering::Relaxed)
+    }
+
+    /// Keeps new messages behind those that the next round brings.
+    pub(crate) fn hold_messages(&self) {
+        if self.modules.cluster.members().version() >= Protocol::V5 {
+            self.holds.begin(&self.modules.sessions.all_local());
+        }
+    }
+
+    /// Runs until the process ends.
+    pub async fn run(self: Arc<Self>) {
+        tokio::join!(self.separations.keep(), self.request_rounds());
+    }
+
+    fn member_ids(&self) -> Vec<NodeId> {
+        self.modules.cluster.members().iter().map(|member| member.node.id).collect()
+    }
+
+    fn arrivals(&self) -> Vec<(NodeId, u64)> {
+        self.modules.cluster.members().iter().map(|one| (one.node.id, one.arrival)).collect()
+    }
+
+    async fn request_rounds(&self) {
+        let cluster = &self.modules.cluster;
+        let mut backoff = BACKOFF;
+        loop {
+            let period = self.separations.next_period().await;
+            let arrivals = self.arrivals();
+            let ids = self.member_ids();
+            let can_lead = |id: &NodeId| cluster.members().protocol_of(*id) >= Some(Protocol::V5);
+            let leader = ids.iter().copied().find(can_lead).unwrap_or(self.router.me());
+            let answer = cluster.call(LEAD, leader, &(period, ids)).await;
+            if answer == Ok(true) && arrivals == self.arrivals() {
+                self.separations.note_swept(period);
+                backoff.reset();
+            } else if timeout(backoff.next_pause(), self.separations.changed()).await.is_ok() {
+                backoff.reset();
+            }
+        }
+    }
+
+    async fn lead(self: Arc<Self>, period: Period, members: Vec<NodeId>) -> bool {
+        let mut latest = self.led.lock().await;
+        let arrivals = self.arrivals();
+        if members != self.member_ids() {
+            return false;
+        }
+        latest.take_if(|led| led.arrivals != arrivals || !led.round.period.includes(period));
+        let led = latest.get_or_insert_with(|| {
+            // other nodes have timed the same separation a little differently
+            let first = period.first.saturating_sub(SLACK_MICROS);
+            let last =
+                self.separations.now().clamp(period.last, period.last.saturating_add(SLACK_MICROS));
+            let round = Round { number: rand::random(), period: Period { first, last }, members };
+            LedRound { round, arrivals, is_done: false }
+        });
+        if !led.is_done && self.run_round(&led.round).await && led.arrivals == self.arrivals() {
+            let seconds = period.last.saturating_sub(period.first) / 1_000_000;
+            info!(seconds, "sessions have caught up on a time in which nodes were separated");
+            led.is_done = true;
+        }
+        led.is_done
+    }
+
+    async fn run_round(&self, round: &Round) -> bool {
+        Arc::clone(&self.router.adoption).wait_for_other_nodes().await;
+        if !self.ask_all(PREPARE, round).await {
+            return false;
+        }
+        let store =
+            || timeout(STORE_TIME_MAX, self.router.archive().store_separation(round.period));
+        // for the clients that log in from now on; a failure is noticed below
+        let _ = store().await;
+        let mut backoff = BACKOFF;
+        for _ in 0..PASSES_MAX {
+            if self.ask_all(SWEEP, round).await {
+                return matches!(store().await, Ok(Ok(())));
+            }
+            if round.members != self.member_ids() {
+                break;
+            }
+            sleep(backoff.next_pause()).await;
+        }
+        false
+    }
+
+    async fn ask_all(&self, service: Service<Round, bool>, round: &Round) -> bool {
+        let mut answers = self.modules.cluster.call_all(service, round).await;
+        answers.retain(|(_, answer)| !matches!(answer, Ok(true) | Err(CallError::OlderVersion)));
+        debug!(topic = service.topic(), period = ?round.period, unfinished = ?answers, "step of catching up");
+        answers.is_empty()
+    }
+
+    async fn prepare(self: Arc<Self>, round: Round) -> bool {
+        if round.members != self.member_ids() {
+            return false;
+        }
+        // a message that is still on its way would be taken for missed, and overtake held ones
+        self.modules.cluster.barrier().await;
+        self.router.adoption.absences.wait_for_reports().await;
+        let is_ready = timeout(STORE_TIME_MAX, self.router.archive().flush()).await.is_ok()
+            && self.modules.offline.wait_for_sync().await;
+        let mut sweep = self.sweep.lock().await;
+        if sweep.as_ref().is_none_or(|(number, _)| *number != round.number) {
+            *sweep = Some((round.number, Sweep::new(&self.router, round.period)));
+        }
+        is_ready
+    }
+
+    async fn sweep(self: Arc<Self>, round: Round) -> bool {
+        let mut latest = self.sweep.lock().await;
+        let Some((_, sweep)) = latest.as_mut().filter(|(number, _)| *number == round.number) else {
+            return false;
+        };
+        if round.members != self.member_ids() || !sweep.pass(&self.router, &self.holds).await {
+            return false;
+        }
+        if !std::mem::replace(&mut sweep.has_told_services, true) {
+            self.router.services().for_each(|service| service.catch_up(round.period));
+        }
+        // the debt must outlast the loss of this node until the copies of the sessions have it all
+        let (guard, mirrored) = oneshot::channel::<()>();
+        let token = DeliveryToken::default().with_transit(Transit::of(guard));
+        self.router.adoption.backups.forward_when_mirrored(token);
+        timeout(STORE_TIME_MAX, mirrored).await.is_ok() && round.members == self.member_ids()
+    }
+}

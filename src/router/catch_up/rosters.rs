@@ -1,0 +1,157 @@
+//! Pushes contacts that were changed out of the reach of a node's sessions: those of a period, and those
+//! whose rows arrive by anti-entropy. The account's home node makes the push, in order with the other
+//! changes of the account, when it has the same rows.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use jabiru_accounts::contact::Contact;
+use jabiru_accounts::contacts::{ROSTER, SUBSCRIPTIONS};
+use jabiru_accounts::roster_summary::RosterSummary;
+use jabiru_cluster::protocol::Protocol;
+use jabiru_cluster::services::{CallError, Codec, Service};
+use jabiru_session_manager::session::INTERESTED;
+use jabiru_store::engine::StoreError;
+use jabiru_util::backoff::Backoff;
+use jabiru_util::supervision::spawn;
+use jabiru_util::warn;
+use jabiru_xmpp::jid::BareJid;
+use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
+
+use crate::Router;
+use crate::archive::period::Period;
+use crate::extension::Effect;
+use crate::im::roster::{interested_sessions, push_query, push_stanza};
+
+/// Asks the home node of an account to push contacts. The text is the version of a roster that has just
+/// them. The answer is `false` if they differ there.
+pub(super) const PUSH: Service<(LateContacts, String), bool> =
+    Service::new(133, "late changes of a roster", Codec::POSTCARD, Codec::POSTCARD)
+        .since(Protocol::V5)
+        .repeatable();
+
+/// How often a home node is asked whose rows differ, which takes about an hour.
+const TRIES_MAX: usize = 360;
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct LateContacts {
+    pub(super) account: BareJid,
+    /// Each with whether its roster item has changed. If not, one without an item is a stranger.
+    pub(super) contacts: BTreeMap<BareJid, bool>,
+}
+
+impl LateContacts {
+    async fn read(&self, router: &Router) -> Result<Vec<Contact>, StoreError> {
+        let modules = &router.modules;
+        modules.durable.refresh(self.account.as_str()).await?;
+        modules.durable.load(self.account.as_str()).await?;
+        self.contacts.keys().map(|jid| modules.contacts.own_contact(&self.account, jid)).collect()
+    }
+}
+
+pub(super) fn serve(router: &Arc<Router>) {
+    let durable = &router.modules.durable;
+    durable.on_arrival(ROSTER.schema(), router, |router, keys| push_arrived(router, keys, true));
+    durable.on_arrival(SUBSCRIPTIONS.schema(), router, |router, keys| {
+        push_arrived(router, keys, false);
+    });
+    router.modules.cluster.serve_in_queue(
+        PUSH,
+        (router, &router.account_queues),
+        |(late, _)| late.account.as_str(),
+        async |router, (late, version)| push(&router, &late, &version).await,
+    );
+}
+
+fn is_wanted_here(router: &Router, account: &BareJid) -> bool {
+    let sessions = router.modules.sessions.local_sessions(account);
+    sessions.iter().any(|session| session.row().flags & INTERESTED != 0)
+}
+
+fn push_arrived(router: Arc<Router>, keys: &[Vec<u8>], is_item: bool) {
+    let keys = keys.to_vec();
+    spawn(async move {
+        let mut open = BTreeMap::<BareJid, BTreeMap<BareJid, bool>>::new();
+        for key in &keys {
+            if let Some((account, contact)) =
+                str::from_utf8(key).ok().and_then(|key| key.split_once('\0'))
+                && let (Ok(account), Ok(contact)) =
+                    (BareJid::parse(account), BareJid::parse(contact))
+                && is_wanted_here(&router, &account)
+            {
+                open.entry(account).or_default().insert(contact, is_item);
+            }
+        }
+        let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(10));
+        for _ in 0..TRIES_MAX {
+            for (account, contacts) in std::mem::take(&mut open) {
+                let late = LateContacts { account, contacts };
+                if !request_push(&router, &late).await {
+                    open.insert(late.account, late.contacts);
+                }
+            }
+            if open.is_empty() {
+                return;
+            }
+            sleep(backoff.next_pause()).await;
+        }
+        warn!(
+            accounts = open.len(),
+            "cannot push contacts: clients lack a change until their next login"
+        );
+    });
+}
+
+/// Pushes the contacts of `account` that were changed in `period`. Returns whether that is done.
+pub(super) async fn push_changed(router: &Router, account: &BareJid, period: Period) -> bool {
+    if !is_wanted_here(router, account) {
+        return true;
+    }
+    let Ok(late) = changed_in(router, account, period).await else { return false };
+    late.contacts.is_empty() || request_push(router, &late).await
+}
+
+async fn changed_in(
+    router: &Router,
+    account: &BareJid,
+    period: Period,
+) -> Result<LateContacts, StoreError> {
+    let durable = &router.modules.durable;
+    durable.refresh(account.as_str()).await?;
+    let rows = durable.load(account.as_str()).await?;
+    let millis = period.first / 1_000..=period.last / 1_000;
+    let mut contacts = BTreeMap::new();
+    contacts.extend(rows.changed_in(&SUBSCRIPTIONS, &millis)?.into_iter().map(|jid| (jid, false)));
+    contacts.extend(rows.changed_in(&ROSTER, &millis)?.into_iter().map(|jid| (jid, true)));
+    Ok(LateContacts { account: account.clone(), contacts })
+}
+
+async fn request_push(router: &Router, late: &LateContacts) -> bool {
+    let Ok(contacts) = late.read(router).await else { return false };
+    let request = (late.clone(), RosterSummary::of(&contacts).version());
+    match router.modules.cluster.call_home(PUSH, late.account.as_str(), &request).await {
+        Err(CallError::OlderVersion) => push(router, late, &request.1).await,
+        answer => answer == Ok(true),
+    }
+}
+
+async fn push(router: &Router, late: &LateContacts, version: &str) -> bool {
+    let Ok(contacts) = late.read(router).await else { return false };
+    if RosterSummary::of(&contacts).version() != version {
+        return false;
+    }
+    let account = &late.account;
+    let sessions = interested_sessions(&router.modules, account);
+    for (contact, is_item) in contacts.into_iter().zip(late.contacts.values()) {
+        let contact = router.modules.contacts.merge_shared(account, contact);
+        if contact.item.is_some() || *is_item {
+            // the roster's version would cover rows whose pushes are still to come
+            let query = push_query(&contact, None);
+            let pushes = sessions.iter().map(|to| push_stanza(account, to, query.clone()));
+            router.apply_effects(pushes.map(Effect::Route).collect());
+        }
+    }
+    true
+}

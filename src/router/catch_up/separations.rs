@@ -1,0 +1,252 @@
+//! Keeps the `ledger` in a file, and compares it with those of nodes that come back. It is no table,
+//! because a node that is cut off may not reach its database either.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use jabiru_cluster::members::ClusterMembers;
+use jabiru_cluster::node::{ClusterNode, NodeId};
+use jabiru_cluster::protocol::Protocol;
+use jabiru_cluster::services::{CallError, Codec, Service};
+use jabiru_host::thread::spawn_blocking;
+use jabiru_store::copies::absent_nodes;
+use jabiru_store::log::state_file::{read_state_file, replace_state_file};
+use jabiru_util::supervision::spawn;
+use jabiru_util::warn;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+
+use super::ledger::{Absence, Ledger, Testimony};
+use crate::RouterRef;
+use crate::archive::period::Period;
+use crate::extension::Modules;
+
+pub(super) const COMPARE: Service<Testimony, Testimony> =
+    Service::new(143, "absences of nodes", Codec::POSTCARD, Codec::POSTCARD)
+        .since(Protocol::V5)
+        .repeatable();
+
+/// The file in the data directory. Another format gets another name.
+const FILE_NAME: &str = "absences-1";
+
+/// How often a ledger with entries is looked at.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Pause before a member that has not answered is asked again.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// See the top of this file.
+#[derive(Debug)]
+pub(super) struct Separations {
+    router: RouterRef,
+    modules: Arc<Modules>,
+    ledger: Mutex<Ledger>,
+    /// The members that the ledger knows of. Locked before the ledger.
+    members: Mutex<Arc<ClusterMembers>>,
+    asked: Mutex<BTreeSet<NodeId>>,
+    has_had_sessions: AtomicBool,
+    pub(super) is_only_node: AtomicBool,
+    has_changed: Notify,
+    has_debts: Notify,
+}
+
+fn read_ledger(path: &Path) -> Ledger {
+    let content = read_state_file(path).unwrap_or_else(|error| {
+        warn!(%error, path = %path.display(), "cannot read a file: clients may lack messages from a split");
+        None
+    });
+    content.and_then(|content| postcard::from_bytes(&content).ok()).unwrap_or_default()
+}
+
+impl Separations {
+    pub(super) fn new(router: &RouterRef, modules: &Arc<Modules>) -> Arc<Self> {
+        Arc::new(Self {
+            router: router.clone(),
+            modules: Arc::clone(modules),
+            ledger: Mutex::new(read_ledger(&modules.data_dir.join(FILE_NAME))),
+            // the events of the cluster bring the others
+            members: Mutex::new(Arc::new(modules.cluster.members().with_others(|_| false))),
+            asked: Mutex::default(),
+            has_had_sessions: AtomicBool::new(false),
+            is_only_node: AtomicBool::new(false),
+            has_changed: Notify::new(),
+            has_debts: Notify::new(),
+        })
+    }
+
+    pub(super) fn serve(self: &Arc<Self>) {
+        self.modules.cluster.serve(COMPARE, self, |this, theirs, reply| {
+            let ours = this.testimony();
+            for period in ours.periods_apart(&theirs, this.now()) {
+                this.change(|ledger| ledger.owe(&theirs.node, period));
+            }
+            reply.send(&ours);
+        });
+    }
+
+    /// The cluster time in microseconds since 1970, rounded up.
+    pub(super) fn now(&self) -> u64 {
+        self.modules.durable.cluster_time_millis().saturating_mul(1_000).saturating_add(999)
+    }
+
+    fn change<T>(&self, change: impl FnOnce(&mut Ledger) -> T) -> T {
+        let mut ledger = self.ledger.lock();
+        let result = change(&mut ledger);
+        self.publish(&ledger);
+        self.has_changed.notify_one();
+        self.has_debts.notify_one();
+        result
+    }
+
+    fn publish(&self, ledger: &Ledger) {
+        let sessions = &self.modules.sessions;
+        sessions.remember_more_ids(*ledger != Ledger::default());
+        sessions.is_catching_up.store(ledger.next_period().is_some(), Ordering::Relaxed);
+    }
+
+    fn testimony(&self) -> Testimony {
+        let node = self.modules.cluster.me().name.clone();
+        Testimony { node, absences: self.ledger.lock().absences.clone() }
+    }
+
+    /// See [`Ledger::note_members`].
+    pub(super) fn note_members(&self, present: &Arc<ClusterMembers>) -> bool {
+        let now = self.now();
+        let mut known = self.members.lock();
+        let former = std::mem::replace(&mut *known, Arc::clone(present));
+        self.change(|ledger| ledger.note_members(&former, present, now))
+    }
+
+    /// A node that starts before others notes their absence with its first session.
+    pub(super) fn note_session(&self) {
+        if self.has_had_sessions.load(Ordering::Relaxed) {
+            return;
+        }
+        self.has_had_sessions.store(true, Ordering::Relaxed);
+        let now = self.now();
+        let absent = absent_nodes(&self.modules.cluster);
+        let members = self.members.lock();
+        for node in absent.iter().filter(|node| members.named(node).is_none()) {
+            self.change(|ledger| ledger.begin(node, None, &members, now));
+        }
+    }
+
+    /// Waits for a period for which sessions have to catch up.
+    pub(super) async fn next_period(&self) -> Period {
+        loop {
+            let next = self.ledger.lock().next_period();
+            if let Some(period) = next {
+                return period;
+            }
+            self.has_debts.notified().await;
+        }
+    }
+
+    /// Waits until the members or the debts may have changed.
+    pub(super) async fn changed(&self) {
+        self.has_debts.notified().await;
+    }
+
+    pub(super) fn note_swept(&self, period: Period) {
+        self.change(|ledger| {
+            for debt in &mut ledger.debts {
+                debt.is_swept |= period.includes(debt.period);
+            }
+        });
+    }
+
+    /// Runs until the process ends. The disk may hang, so nothing else waits for the file.
+    pub(super) async fn keep(self: &Arc<Self>) {
+        let is_due = Notify::new();
+        let tend = async {
+            loop {
+                self.tend();
+                is_due.notify_one();
+                let is_empty = *self.ledger.lock() == Ledger::default();
+                if is_empty {
+                    self.has_changed.notified().await;
+                } else {
+                    let _ = timeout(INTERVAL, self.has_changed.notified()).await;
+                }
+            }
+        };
+        let saved = self.ledger.lock().clone();
+        tokio::join!(tend, self.save(saved, &is_due));
+    }
+
+    async fn save(&self, mut saved: Ledger, is_due: &Notify) {
+        let mut has_failed = false;
+        loop {
+            is_due.notified().await;
+            let members = Arc::clone(&self.members.lock());
+            let ledger = self.ledger.lock().clone();
+            if ledger != saved {
+                let path = self.modules.data_dir.join(FILE_NAME);
+                let content = postcard::to_stdvec(&ledger).unwrap_or_default();
+                let result = spawn_blocking(move || replace_state_file(&path, &content)).await;
+                if let (Ok(Err(error)), false) = (&result, has_failed) {
+                    warn!(%error, "cannot note which nodes are absent: after a restart, clients may lack messages from a split");
+                }
+                has_failed = !matches!(result, Ok(Ok(())));
+                if !has_failed {
+                    saved = ledger;
+                }
+            }
+            self.router.archive().absences_are_stored(members);
+        }
+    }
+
+    fn tend(self: &Arc<Self>) {
+        let cluster = &self.modules.cluster;
+        let members = Arc::clone(&self.members.lock());
+        let log = self.router.archive().log();
+        let has_records = |node: NodeId| log.is_none_or(|log| log.has_caught_up_with(node));
+        let now = self.now();
+        let mut ledger = self.ledger.lock();
+        ledger.prolong(now);
+        ledger.absences.retain(|absence| !cluster.is_removed(&absence.node));
+        ledger.debts.retain(|debt| {
+            let is_fetched = members.named(&debt.node).is_some_and(|one| has_records(one.node.id));
+            !(debt.is_swept && (is_fetched || cluster.is_removed(&debt.node)))
+        });
+        let is_only_node = members.count() == 1 && *ledger == Ledger::default();
+        self.is_only_node.store(is_only_node, Ordering::Relaxed);
+        self.publish(&ledger);
+        for member in ledger.absences.iter().filter_map(|absence| members.named(&absence.node)) {
+            if self.asked.lock().insert(member.node.id) {
+                spawn(Arc::clone(self).compare_with(member.node.clone()));
+            }
+        }
+    }
+
+    /// Turns the absences of a node that is back into debts, or forgets them.
+    async fn compare_with(self: Arc<Self>, node: ClusterNode) {
+        let ours = self.testimony();
+        let periods = match self.modules.cluster.call(COMPARE, node.id, &ours).await {
+            Ok(theirs) => Some(ours.periods_apart(&theirs, self.now())),
+            // it cannot say whether it has run meanwhile
+            Err(CallError::OlderVersion) => {
+                let silent = ours.of(&node.name).filter(|absence| absence.is_silent);
+                Some(silent.map(Absence::with_margin).collect())
+            }
+            Err(_) => None,
+        };
+        if let Some(periods) = periods {
+            self.change(|ledger| {
+                for period in periods {
+                    ledger.owe(&node.name, period);
+                }
+                let is_compared = |one: &Absence| ours.of(&node.name).any(|told| told == one);
+                ledger.absences.retain(|absence| absence.is_lasting || !is_compared(absence));
+            });
+        } else {
+            sleep(RETRY_PAUSE).await;
+        }
+        self.asked.lock().remove(&node.id);
+        self.has_changed.notify_one();
+    }
+}

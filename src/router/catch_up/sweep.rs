@@ -1,0 +1,152 @@
+//! The part of one node in a round: it lets each of its sessions catch up.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use jabiru_session_manager::delivery_token::Transit;
+use jabiru_session_manager::session::{BoundSession, MessageHold, SessionNumber};
+use jabiru_util::supervision::spawn;
+use jabiru_util::task::TaskSet;
+use jabiru_xmpp::jid::BareJid;
+use parking_lot::Mutex;
+use tokio::time::{sleep, timeout_at};
+
+use super::messages::{self, Recipient};
+use super::rosters;
+use crate::Router;
+use crate::archive::period::Period;
+
+/// How long new messages wait for the missed ones. After that they overtake them. This is an
+/// unmeasured default.
+const HOLD_TIME_MAX: Duration = Duration::from_secs(3);
+
+/// How long one pass waits for the sessions that are being resumed or merged. The next pass has those
+/// that take longer. This is an unmeasured default.
+const SETTLE_TIME_MAX: Duration = Duration::from_millis(500);
+
+/// Number of archives that are read at a time for one node. This is an unmeasured default.
+const READING_MAX: usize = 16;
+
+/// The sessions that hold back new messages until they have caught up, and since when.
+#[derive(Debug, Default)]
+pub(super) struct Holds(Mutex<HashMap<SessionNumber, (Instant, MessageHold)>>);
+
+impl Holds {
+    pub(super) fn begin(self: &Arc<Self>, sessions: &[Arc<BoundSession>]) {
+        let now = Instant::now();
+        let holds = sessions.iter().map(|session| (session.number, (now, session.hold_messages())));
+        self.0.lock().extend(holds);
+        let this = Arc::clone(self);
+        spawn(async move {
+            sleep(HOLD_TIME_MAX).await;
+            let mut holds = this.0.lock();
+            holds.retain(|_, (since, _)| *since > now);
+            holds.shrink_to_fit();
+        });
+    }
+
+    /// A hold from after `begin` waits for a later round.
+    fn end(&self, number: SessionNumber, begin: Instant) {
+        let mut holds = self.0.lock();
+        if holds.get(&number).is_some_and(|(since, _)| *since <= begin) {
+            holds.remove(&number);
+        }
+    }
+}
+
+/// See the top of this file.
+#[derive(Debug)]
+pub(super) struct Sweep {
+    period: Period,
+    begin: Instant,
+    /// If one of these goes, its stream may go on at a node that has ended its pass.
+    due: BTreeSet<SessionNumber>,
+    done: BTreeSet<SessionNumber>,
+    pub(super) has_told_services: bool,
+}
+
+/// Whether `session` has its stream alone, and knows all that its client has got.
+fn is_settled(router: &Router, session: &BoundSession) -> bool {
+    let sessions = &router.modules.sessions;
+    // `SessionRegistry::of` would show only the latest row of an address
+    let rows = router.modules.cluster.tables().sessions.find(session.jid.as_jid().bare_str());
+    sessions.local(session.number).is_some()
+        && !session.is_handed_over()
+        && !session.is_in_handover()
+        && rows.iter().filter(|entry| *entry.row.jid == *session.jid.as_str()).count() == 1
+}
+
+impl Sweep {
+    pub(super) fn new(router: &Router, period: Period) -> Self {
+        let due = router.modules.sessions.all_local().iter().map(|one| one.number).collect();
+        Self { period, begin: Instant::now(), due, done: BTreeSet::new(), has_told_services: false }
+    }
+
+    /// Lets the sessions catch up that have not yet. Returns whether no further pass is needed.
+    pub(super) async fn pass(&mut self, router: &Arc<Router>, holds: &Holds) -> bool {
+        let mut sessions = router.modules.sessions.all_local();
+        sessions.retain(|session| !self.done.contains(&session.number));
+        self.due.extend(sessions.iter().map(|session| session.number));
+        let deadline = tokio::time::Instant::now() + SETTLE_TIME_MAX;
+        let mut archives = BTreeMap::<(bool, BareJid), Vec<Arc<Recipient>>>::new();
+        let mut unread_counts = HashMap::new();
+        for session in sessions {
+            let settled = async {
+                router.adoption.absences.wait_for_merge(session.number).await;
+                router.resumption.wait_until_settled(session.number).await;
+            };
+            if timeout_at(deadline, settled).await.is_err() || !is_settled(router, &session) {
+                continue;
+            }
+            let rooms = messages::rooms_of(router, &session);
+            unread_counts.insert(session.number, rooms.len() + 1);
+            // rooms first, because many sessions wait for each
+            let owners = rooms.into_iter().map(|room| (false, room));
+            let recipient = Arc::new(Recipient::new(router, session));
+            for owner in owners.chain([(true, recipient.session.jid.bare())]) {
+                archives.entry(owner).or_default().push(Arc::clone(&recipient));
+            }
+        }
+        let mut reading = TaskSet::new();
+        loop {
+            while reading.len() < READING_MAX
+                && let Some(((_, owner), recipients)) = archives.pop_first()
+            {
+                reading.spawn(catch_up(Arc::clone(router), owner, self.period, recipients));
+            }
+            let Some(served) = reading.join_next().await else { break };
+            for recipient in served.unwrap_or_default() {
+                let count = unread_counts.entry(recipient.session.number).or_insert(1);
+                *count -= 1;
+                if *count == 0 && is_settled(router, &recipient.session) {
+                    self.finish(router, &recipient.session, holds);
+                }
+            }
+        }
+        let is_complete = self.due.is_empty();
+        self.due.retain(|number| router.modules.sessions.local(*number).is_some());
+        is_complete
+    }
+
+    fn finish(&mut self, router: &Router, session: &BoundSession, holds: &Holds) {
+        if session.is_available() && session.suspension().is_none() {
+            router.offline.fetch(session, None, Transit::default());
+        }
+        holds.end(session.number, self.begin);
+        self.due.remove(&session.number);
+        self.done.insert(session.number);
+    }
+}
+
+/// Returns the recipients if they have got all that they lacked of `owner`.
+async fn catch_up(
+    router: Arc<Router>,
+    owner: BareJid,
+    period: Period,
+    recipients: Vec<Arc<Recipient>>,
+) -> Vec<Arc<Recipient>> {
+    let has_messages = messages::deliver(&router, &owner, period, &recipients).await;
+    let has_contacts = rosters::push_changed(&router, &owner, period).await;
+    if has_messages && has_contacts { recipients } else { Vec::new() }
+}

@@ -1,0 +1,46 @@
+//! What catching up sends and stores keeps its bytes.
+
+use bytes::Bytes;
+use jabiru_cluster::node::{NodeId, NodeName};
+use jabiru_util::wire_format::WireFormatTest;
+use jabiru_xmpp::jid::BareJid;
+
+use super::ledger::{Absence, Debt, Ledger, Testimony};
+use super::messages::{READ, ReadPage};
+use super::rosters::{LateContacts, PUSH};
+use super::separations::COMPARE;
+use super::{LEAD, PREPARE, Round, SWEEP};
+use crate::archive::period::{Period, PeriodMessage, PeriodPage};
+
+#[test]
+fn catching_up_keeps_its_wire_format() {
+    let mut test = WireFormatTest::load("router", "catching up");
+    let [account, contact] = ["a@b", "c@d"].map(|jid| BareJid::parse(jid).expect("an address"));
+    let node: NodeName = "n".parse().expect("a name");
+    let id = NodeId::new(3, 4);
+    let period = Period { first: 1, last: 2 };
+    let absences = vec![Absence {
+        node: node.clone(),
+        process: Some(id),
+        is_silent: true,
+        period,
+        company: vec![node.clone()],
+        is_lasting: true,
+    }];
+    let testimony = Testimony { node: node.clone(), absences: absences.clone() };
+    test.check_encoding("absences", &COMPARE.sample(&testimony, &testimony));
+    let ledger = Ledger { absences, debts: vec![Debt { node, period, is_swept: true }] };
+    test.check_encoding("file", &postcard::to_stdvec(&ledger).expect("encoded"));
+    let round = Round { number: 5, period, members: vec![id] };
+    test.check_encoding("lead", &LEAD.sample(&(period, vec![id]), &true));
+    test.check_encoding("prepare", &PREPARE.sample(&round, &true));
+    test.check_encoding("sweep", &SWEEP.sample(&round, &true));
+    let messages =
+        vec![PeriodMessage { dedup_id: 6, micros: 7, message: Bytes::from_static(b"m") }];
+    let page = PeriodPage { messages, rest: Some(period) };
+    let answer = ReadPage { page, occupants: vec![contact.clone().into()] };
+    test.check_encoding("messages", &READ.sample(&(account.clone(), period), &Some(answer)));
+    let late = LateContacts { account, contacts: [(contact, true)].into() };
+    test.check_encoding("contacts", &PUSH.sample(&(late, "v".to_owned()), &true));
+    test.finish();
+}
