@@ -33,6 +33,12 @@ pub trait EnvelopeObserver: Any + Debug + Send + Sync {
     /// fail together.
     fn on_copied_within_zone(&self) {}
 
+    /// Whether the sending module limits its unacknowledged deliveries itself, so that a full queue
+    /// takes this one too.
+    fn has_own_limit(&self) -> bool {
+        false
+    }
+
     /// What waits for the delivery, for [`EnvelopeToken::subject`].
     fn subject(&self) -> Option<&dyn Any> {
         None
@@ -63,6 +69,10 @@ impl EnvelopeToken {
     /// What waits for the delivery, if it is of type `S`.
     pub fn subject<S: Any>(&self) -> Option<&S> {
         self.0.as_ref()?.subject()?.downcast_ref()
+    }
+
+    pub(super) fn has_own_limit(&self) -> bool {
+        self.0.as_ref().is_some_and(|observer| observer.has_own_limit())
     }
 
     pub(super) fn notify_returned(&self) {

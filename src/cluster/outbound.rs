@@ -105,7 +105,7 @@ impl OutboundEnvelopes {
     ) -> Result<(), QueuedEnvelope> {
         let full = self.bytes.saturating_add(envelope.body.len()) > limits.bytes_max
             || self.envelopes.len() >= limits.count_max;
-        if full {
+        if full && !envelope.token.has_own_limit() {
             return Err(envelope);
         }
         self.bytes += envelope.body.len();

@@ -45,10 +45,6 @@ use crate::stream_life::StreamEvent;
 const COPIES_LOST: Service<u64, ()> =
     Service::new(123, "lost copies of sessions", Codec::POSTCARD, Codec::POSTCARD);
 
-/// Pause before the sessions of a link are copied again, if the link has failed although its node
-/// is a member. This is an unmeasured default.
-const REFILL_PAUSE: Duration = Duration::from_millis(200);
-
 /// See the top of this file.
 #[derive(Debug)]
 pub struct SessionBackups {
@@ -69,6 +65,10 @@ pub struct SessionBackups {
 struct BatchObserver(oneshot::Sender<()>);
 
 impl EnvelopeObserver for BatchObserver {
+    fn has_own_limit(&self) -> bool {
+        true
+    }
+
     fn on_processed(self: Arc<Self>) {
         if let Some(Self(confirmed)) = Arc::into_inner(self) {
             let _ = confirmed.send(());
@@ -184,12 +184,19 @@ impl SessionBackups {
                 Duration::ZERO => yield_now().await,
                 pause => sleep(pause).await,
             }
+            while let Some(number) = link.next_behind() {
+                let mirror = self.sessions.local(number).and_then(|one| one.mirror().cloned());
+                if !mirror.is_some_and(|mirror| mirror.copy_anew(&link)) {
+                    link.push(number, CopyChange::End, Bytes::new());
+                }
+            }
             let touched = link.take_touched().into_iter();
             for_each_caught(touched.filter_map(|number| self.sessions.local(number)), |session| {
                 if let Some(mirror) = session.mirror() {
                     mirror.catch_up(|| SessionDescription::of(&session)?.encode());
                 }
             });
+            link.note_caught_up();
             while let Some((number, batch)) = link.next_batch(&self.header) {
                 let (observer, confirmed) = oneshot::channel();
                 let token = EnvelopeToken::of(BatchObserver(observer));
@@ -205,9 +212,8 @@ impl SessionBackups {
         }
         link.fail();
         self.links.write().retain(|_, other| !Arc::ptr_eq(other, &link));
-        if self.cluster.members().contains(link.to()) {
-            sleep(REFILL_PAUSE).await;
-        }
+        // if its node stays a member, the next link begins when that node answers
+        self.cluster.barrier_with(link.to()).await;
         self.refill().await;
     }
 

@@ -147,17 +147,33 @@ impl SessionMirror {
             if state.has_ended || state.link.as_ref().is_some_and(|link| !link.has_failed()) {
                 return;
             }
-            if let Some(link) = &link {
-                link.push(self.number, CopyChange::Begin, Bytes::new());
-                state.copy.for_each_step(|step, payload| {
-                    link.push(self.number, CopyChange::Step(step), payload);
-                });
-                link.touch(self.number);
-            }
-            (state.link, state.is_touched) = (link, has_link);
-            (state.is_described, state.is_complete) = (false, false);
+            state.link = link;
+            self.begin_copy(&mut state);
         }
         self.client_tokens.wait_for_mirror(has_link);
+    }
+
+    /// Replaces a copy that has fallen behind. Returns `false` if it is not at the end of `link`.
+    pub(super) fn copy_anew(&self, link: &Arc<BackupLink>) -> bool {
+        let mut state = self.state.lock();
+        let is_current = state.link.as_ref().is_some_and(|own| Arc::ptr_eq(own, link));
+        if is_current {
+            self.begin_copy(&mut state);
+        }
+        is_current
+    }
+
+    fn begin_copy(&self, state: &mut State) {
+        if let Some(link) = &state.link {
+            link.push(self.number, CopyChange::Begin, Bytes::new());
+            state.copy.for_each_step(|step, payload| {
+                link.push(self.number, CopyChange::Step(step), payload);
+            });
+            link.touch(self.number);
+        }
+        state.is_touched = state.link.is_some();
+        state.is_described = false;
+        state.is_complete = false;
     }
 
     /// Sends the changes that have no step yet. `describe` encodes the session's description, or

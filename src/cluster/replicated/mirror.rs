@@ -5,13 +5,17 @@
 //! steps of all states with the same backup node form one stream of batches ([`MirrorLink`]), which
 //! that node applies to its copies ([`MirrorCopies`]). What must not happen before the backup node
 //! has a step is [held](MirrorLink::hold) until the batch is confirmed. Does no I/O.
+//!
+//! If too many steps wait, a state falls behind: its steps are dropped until it is copied anew. Its
+//! former copy stays valid meanwhile, because all that is held waits for the new one.
 
 use std::any::Any;
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::fmt::Debug;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_util::supervision::is_fault_wanted;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -26,7 +30,7 @@ const BATCH_BYTES: usize = 256 << 10;
 /// most of the queue to the backup node to other envelopes. This is an unmeasured default.
 const UNCONFIRMED_BYTES_MAX: usize = 8 << 20;
 
-/// Maximum size of the steps that wait. Above it the link fails, and its states need new copies.
+/// Maximum size of the steps that wait. Above it, each state that changes falls behind.
 /// This is an unmeasured default.
 const WAITING_BYTES_MAX: usize = 128 << 20;
 
@@ -45,7 +49,7 @@ pub trait MirroredState: Default + Send + 'static {
 /// What happens to the copy of one state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CopyChange<T> {
-    /// The copy is created, empty.
+    /// The copy is created, empty. A complete one stays until this one is complete.
     Begin,
     /// The steps since `Begin` have built the whole state, so the copy may be adopted.
     Complete,
@@ -89,12 +93,21 @@ struct LinkQueue<T> {
     /// The number of each unconfirmed batch, the count of steps up to its end, and its size.
     unconfirmed: VecDeque<(u64, u64, usize)>,
     batch_count: u64,
+    overflow: Option<Overflow>,
     has_failed: bool,
+}
+
+#[derive(Debug, Default)]
+struct Overflow {
+    /// The states whose steps are dropped.
+    behind: BTreeSet<u64>,
+    /// What waits for their new copies.
+    held: Vec<Held>,
 }
 
 impl<T> LinkQueue<T> {
     fn is_idle(&self) -> bool {
-        self.steps.is_empty() && self.unconfirmed.is_empty()
+        self.steps.is_empty() && self.unconfirmed.is_empty() && self.overflow.is_none()
     }
 }
 
@@ -111,6 +124,7 @@ impl<S: MirroredState> MirrorLink<S> {
             held: VecDeque::new(),
             unconfirmed: VecDeque::new(),
             batch_count: 0,
+            overflow: None,
             has_failed: false,
         });
         Arc::new(Self { to, epoch, queue, due: Notify::new() })
@@ -132,12 +146,37 @@ impl<S: MirroredState> MirrorLink<S> {
         if queue.has_failed {
             return;
         }
+        if matches!(change, CopyChange::Begin | CopyChange::End) {
+            if let Some(overflow) = &mut queue.overflow {
+                overflow.behind.remove(&key);
+            }
+        } else if queue.waiting_bytes > WAITING_BYTES_MAX
+            || queue.overflow.as_ref().is_some_and(|overflow| overflow.behind.contains(&key))
+            || is_fault_wanted("mirror", &payload)
+        {
+            queue.overflow.get_or_insert_default().behind.insert(key);
+            return self.due.notify_one();
+        }
         queue.waiting_bytes += STEP_BYTES + payload.len();
         queue.pushed_count += 1;
         queue.steps.push_back((key, change, payload));
-        queue.has_failed = queue.waiting_bytes > WAITING_BYTES_MAX;
-        if queue.steps.len() == 1 || queue.has_failed {
+        if queue.steps.len() == 1 {
             self.due.notify_one();
+        }
+    }
+
+    /// A state that has fallen behind, if there is room for a copy. The caller must begin or end it.
+    pub fn next_behind(&self) -> Option<u64> {
+        let queue = self.queue.lock();
+        let key = queue.overflow.as_ref()?.behind.first()?;
+        (queue.waiting_bytes <= UNCONFIRMED_BYTES_MAX).then_some(*key)
+    }
+
+    /// To be called when the copies that were begun for [`Self::next_behind`] are complete.
+    pub fn note_caught_up(&self) {
+        let overflow = self.queue.lock().overflow.take_if(|overflow| overflow.behind.is_empty());
+        for held in overflow.into_iter().flat_map(|overflow| overflow.held) {
+            self.hold(&held);
         }
     }
 
@@ -158,7 +197,9 @@ impl<S: MirroredState> MirrorLink<S> {
     /// Keeps a clone of `held` until all steps so far are confirmed, or the link has failed.
     pub fn hold(&self, held: &Held) {
         let mut queue = self.queue.lock();
-        if !queue.has_failed && !queue.is_idle() {
+        if let Some(overflow) = &mut queue.overflow {
+            overflow.held.push(Arc::clone(held));
+        } else if !queue.has_failed && !queue.is_idle() {
             let count = queue.pushed_count;
             queue.held.push_back((count, Arc::clone(held)));
         }
@@ -232,7 +273,7 @@ impl<S: MirroredState> MirrorLink<S> {
         }
         let count = queue.held.partition_point(|(count, _)| *count <= confirmed);
         let released: Vec<_> = queue.held.drain(..count).collect();
-        if !queue.steps.is_empty() {
+        if !queue.steps.is_empty() || queue.overflow.is_some() {
             self.due.notify_one();
         }
         // dropping them runs code of the caller
@@ -246,8 +287,9 @@ impl<S: MirroredState> MirrorLink<S> {
         queue.has_failed = true;
         queue.unconfirmed.clear();
         let released = (std::mem::take(&mut queue.held), std::mem::take(&mut queue.steps));
+        let overflow = queue.overflow.take();
         drop(queue);
-        drop(released);
+        drop((released, overflow));
         self.due.notify_one();
     }
 
@@ -287,6 +329,8 @@ struct NodeCopies<S> {
     last_batch: BatchHeader,
     /// Each copy, and whether it is complete.
     by_key: HashMap<u64, (Box<S>, bool)>,
+    /// The complete copies that incomplete ones are about to replace.
+    former: HashMap<u64, Box<S>>,
 }
 
 impl<S: MirroredState> MirrorCopies<S> {
@@ -303,7 +347,7 @@ impl<S: MirroredState> MirrorCopies<S> {
             return Err(BrokenStream { epoch });
         }
         if epoch > copies.last_batch.0 {
-            *copies = NodeCopies { last_batch: (epoch, 0), by_key: HashMap::new() };
+            *copies = NodeCopies { last_batch: (epoch, 0), ..NodeCopies::default() };
         }
         if number != copies.last_batch.1 + 1 || copies.apply(steps).is_none() {
             all.remove(&from);
@@ -315,9 +359,9 @@ impl<S: MirroredState> MirrorCopies<S> {
 
     /// Removes the copies of a lost node, and returns those that are complete.
     pub fn take(&self, of: NodeId) -> HashMap<u64, Box<S>> {
-        let copies = self.0.lock().remove(&of).into_iter().flat_map(|copies| copies.by_key);
-        let complete = copies.filter(|(_, (_, is_complete))| *is_complete);
-        complete.map(|(key, (copy, _))| (key, copy)).collect()
+        let NodeCopies { by_key, former, .. } = self.0.lock().remove(&of).unwrap_or_default();
+        let complete = by_key.into_iter().filter(|(_, (_, is_complete))| *is_complete);
+        complete.map(|(key, (copy, _))| (key, copy)).chain(former).collect()
     }
 
     /// Number of copies.
@@ -339,8 +383,15 @@ impl<S: MirroredState> NodeCopies<S> {
             if !payload.is_empty() {
                 previous = payload.clone();
             }
+            if matches!(change, CopyChange::Complete | CopyChange::End) {
+                self.former.remove(&key);
+            }
             match (change, self.by_key.get_mut(&key)) {
-                (CopyChange::Begin, _) => drop(self.by_key.insert(key, Default::default())),
+                (CopyChange::Begin, _) => {
+                    if let Some((former, true)) = self.by_key.insert(key, Default::default()) {
+                        self.former.insert(key, former);
+                    }
+                }
                 (CopyChange::End, _) => drop(self.by_key.remove(&key)),
                 (CopyChange::Complete, Some((_, is_complete))) => *is_complete = true,
                 (CopyChange::Step(step), Some((copy, _))) => copy.apply_step(step, payload),
@@ -401,6 +452,41 @@ mod tests {
         assert_eq!(Arc::strong_count(&held), 2);
         link.confirm(link.next_batch(&[]).expect("a batch").0);
         assert!(Arc::strong_count(&held) == 1 && link.is_idle());
+    }
+
+    #[test]
+    fn mirror_that_overflows_keeps_a_copy_with_all_that_it_has_confirmed() {
+        for is_copied_anew in [false, true] {
+            let link = MirrorLink::new(NODE, 1);
+            let copies = MirrorCopies::<Texts>::default();
+            let send_all = || {
+                link.note_caught_up();
+                while let Some((number, batch)) = link.next_batch(&[]) {
+                    assert_eq!(copies.receive(NODE, &batch), Ok(()));
+                    link.confirm(number);
+                }
+            };
+            fill(&link, 1, "old");
+            let large = Bytes::from(vec![0; 1 << 20]);
+            for _ in 0..WAITING_BYTES_MAX / large.len() {
+                link.push(2, CopyChange::Step(()), large.clone());
+            }
+            link.push(1, CopyChange::Step(()), "dropped".into());
+            let held: Held = Arc::new(());
+            link.hold(&held);
+            assert_eq!(link.next_behind(), None, "there is no room yet");
+            send_all();
+            link.push(1, CopyChange::Step(()), "behind the gap".into());
+            assert_eq!((Arc::strong_count(&held), link.next_behind()), (2, Some(1)));
+            if is_copied_anew {
+                fill(&link, 1, "new");
+            } else {
+                link.push(1, CopyChange::Begin, Bytes::new());
+            }
+            send_all();
+            assert!(link.is_idle() && Arc::strong_count(&held) == 1);
+            assert_eq!(copies.take(NODE)[&1].0, [if is_copied_anew { "new" } else { "old" }]);
+        }
     }
 
     #[test]

@@ -15,9 +15,9 @@ use crate::support::resumption::{
 use crate::support::{Node, Nodes, wait_for};
 
 /// Virtual time in which nodes do all that is not held up, and do not give up a silent link yet.
-const GAP: Duration = Duration::from_millis(150);
+pub(super) const GAP: Duration = Duration::from_millis(150);
 
-const ROMEO: &str = "romeo@localhost";
+pub(super) const ROMEO: &str = "romeo@localhost";
 const STATUS: &str = "<presence><status>out</status></presence>";
 const ROSTER_SET: &str = "<iq type='set' id='add'><query xmlns='jabber:iq:roster'>\
                           <item jid='nurse@localhost'/></query></iq>";
@@ -26,7 +26,7 @@ const ROSTER_SET: &str = "<iq type='set' id='add'><query xmlns='jabber:iq:roster
 const LOGIN_STANZAS: usize = 3;
 
 /// Starts three nodes. The first of the indexes is that of the home node of `owner`.
-fn start(owner: &str, fault: &str) -> (TestNetwork, Nodes, [usize; 3]) {
+pub(super) fn start(owner: &str, fault: &str) -> (TestNetwork, Nodes, [usize; 3]) {
     let network = TestNetwork::build(3);
     let mut nodes = Nodes::prepare_at(network.placements(), "");
     nodes.list.iter_mut().for_each(|node| node.placement.set("JABIRU_FAULT", fault));
@@ -42,7 +42,7 @@ fn start(owner: &str, fault: &str) -> (TestNetwork, Nodes, [usize; 3]) {
 }
 
 /// A session of Romeo with carbons, a roster and a copy.
-fn device(nodes: &Nodes, at: usize, resource: &str) -> ResumableClient {
+pub(super) fn device(nodes: &Nodes, at: usize, resource: &str) -> ResumableClient {
     let mut client = ResumableClient::online(nodes, at, resource);
     client.raw.send(b"<iq type='set' id='c'><enable xmlns='urn:xmpp:carbons:2'/></iq>");
     client.raw.send(b"<iq type='get' id='r'><query xmlns='jabber:iq:roster'/></iq>");

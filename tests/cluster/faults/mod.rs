@@ -30,6 +30,7 @@ mod pubsub;
 mod resent_messages;
 mod rooms;
 mod scenario;
+mod session_copies;
 mod slow_disk;
 mod upgrade;
 
