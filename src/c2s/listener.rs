@@ -249,8 +249,8 @@ impl C2sListener {
                 StreamOrder::Contest(session, rival) => {
                     spawn(async move { this.contest(&session, rival).await });
                 }
-                StreamOrder::Move(session, error, answer) => {
-                    spawn(async move { answer.send(this.hand_over(&session, *error).await) });
+                StreamOrder::Move(session, answer) => {
+                    spawn(async move { answer.send(this.hand_over(&session).await) });
                 }
                 StreamOrder::Adopt(lost, sessions, answer) => {
                     spawn_blocking(move || drop(answer.send(this.adopt_all(lost, sessions))));

@@ -94,6 +94,8 @@ pub struct PendingClient<'a> {
     pub(super) has_temporary_password: bool,
     /// Whether the client has received a registration form.
     has_form: Arc<AtomicBool>,
+    /// Whether this node drains, and serves the client only if it resumes a stream.
+    must_resume: bool,
 }
 
 /// Why the negotiation failed.
@@ -157,6 +159,7 @@ impl<'a> PendingClient<'a> {
             temporary_passwords: Vec::new(),
             has_temporary_password: false,
             has_form: Arc::default(),
+            must_resume: false,
         }
     }
 
@@ -262,7 +265,10 @@ impl<'a> PendingClient<'a> {
             match frame {
                 Frame::Close => return Err(ClientNegotiationFailure::PeerClosed),
                 Frame::Open(header) => {
-                    if let Some(error) = self.redirect_error(connection.as_ref()) {
+                    self.must_resume = self.listener.draining.redirects_at_bind();
+                    if !self.must_resume
+                        && let Some(error) = self.redirect_error(connection.as_ref())
+                    {
                         self.refuse(error);
                         return Err(ClientNegotiationFailure::Refused);
                     }
@@ -437,6 +443,12 @@ impl<'a> PendingClient<'a> {
                     ClientStreamEvent::Resumed(Box::pin(self.resume(account, previous)).await)
                 }
                 ClientStreamAction::Bind(account, resource) => {
+                    if self.must_resume
+                        && let Some(error) = self.redirect_error(connection.as_ref())
+                    {
+                        self.refuse(error);
+                        return Err(ClientNegotiationFailure::Refused);
+                    }
                     self.flush(connection).await?;
                     let bound = self.bind(&account, resource.as_deref());
                     let events = &self.listener.sessions.events;

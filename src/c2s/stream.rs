@@ -24,6 +24,7 @@ use jabiru_session_manager::csi::CsiState;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::server_events::EventKind;
 use jabiru_session_manager::session::{BoundSession, SessionWriteError};
+use jabiru_session_manager::stream_life::{Role, StreamEvent};
 use jabiru_util::drain::ShutdownWatch;
 use jabiru_util::supervision::{fault, spawn_on};
 use jabiru_util::{debug, error, warn};
@@ -155,33 +156,26 @@ impl C2sStream<'_> {
                 | C2sStreamEnd::Overrun
                 | C2sStreamEnd::Lost(_)
         );
-        let farewell = client.session.mirror().and_then(|mirror| mirror.take_farewell());
-        // Some clients take any end of the stream for the end of their session. So the connection of a
-        // session that is handed over is just closed, unless the client is told where to go.
-        let says_nothing = |error: &StreamError| error.content.is_none() && error.uri.is_none();
+        // Gajim and Smack forget their session at any stream error, also at `see-other-host`
+        let is_leaving = client.session.role() == Role::Leaving;
         // after a partly written stanza, further elements would be invalid XML
         let can_send_error = matches!(end, C2sStreamEnd::ResumedElsewhere)
             && connection.is_between_items()
-            && !farewell.as_ref().is_some_and(says_nothing);
+            && !is_leaving;
         let is_suspended = is_cut_off && client.suspend(connection, &drain);
         let Some(bound) = guard.0.take().map(Box::new) else { return };
         match is_suspended {
-            true if can_send_error => Self::send_farewell(bound.1, farewell).await,
+            true if can_send_error => Self::send_farewell(bound.1).await,
             true => {}
             false => Self::end_stream(bound, end).await,
         }
     }
 
     /// Tells the client on the old connection that its stream was resumed on another one (XEP-0198
-    /// §5), or with `error`, that it is to resume the stream at another node.
-    async fn send_farewell(
-        mut connection: StreamConnection<DeliveryToken>,
-        error: Option<StreamError>,
-    ) {
+    /// §5).
+    async fn send_farewell(mut connection: StreamConnection<DeliveryToken>) {
         let outbox = Outbox::new(0);
-        let error = error.unwrap_or_else(|| {
-            StreamError::new(StreamCondition::Conflict, "the stream was resumed elsewhere")
-        });
+        let error = StreamError::new(StreamCondition::Conflict, "the stream was resumed elsewhere");
         outbox.finish(error.last_words());
         // a client that does not read misses these last bytes
         let _ = timeout(STREAM_CLOSE_TIME_MAX, connection.write_to_end(&outbox)).await;
@@ -292,10 +286,8 @@ impl C2sStream<'_> {
                 () = &mut takeover => return self.end_by_takeover(),
                 () = &mut shutdown => {
                     let error = self.listener.draining.shutdown_error();
-                    if let Some(mirror) = self.session.mirror()
-                        && self.listener.draining.is_left_to_backup(&self.session)
-                    {
-                        mirror.set_farewell(error);
+                    if self.listener.draining.is_left_to_backup(&self.session) {
+                        self.session.apply(StreamEvent::Leave);
                         return C2sStreamEnd::ResumedElsewhere;
                     }
                     self.listener.sessions.move_away(&self.session, &error);

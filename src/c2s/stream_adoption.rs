@@ -14,10 +14,9 @@ use jabiru_session_manager::session::{BoundSession, DISCONNECTED, SessionRef};
 use jabiru_session_manager::session_copy::SessionCopy;
 use jabiru_session_manager::session_description::SessionDescription;
 use jabiru_session_manager::session_mirror::SessionMirror;
-use jabiru_session_manager::stream_life::{AdoptedFrom, Since};
+use jabiru_session_manager::stream_life::{AdoptedFrom, Since, StreamEvent};
 use jabiru_session_manager::stream_orders::{AdoptedSessions, LostSessions};
 use jabiru_util::supervision::catch_panic;
-use jabiru_xmpp::error::StreamError;
 use jabiru_xmpp::jid::BareJid;
 
 use crate::listener::C2sListener;
@@ -217,10 +216,9 @@ impl C2sListener {
     }
 
     /// Makes another node keep `session` for its client. Returns whether one does.
-    pub(super) async fn hand_over(&self, session: &BoundSession, error: StreamError) -> bool {
+    pub(super) async fn hand_over(&self, session: &BoundSession) -> bool {
         let Some(id) = session.facts(|facts| facts.id.clone()) else { return false };
-        let Some(mirror) = session.mirror() else { return false };
-        mirror.set_farewell(error);
+        session.apply(StreamEvent::Leave);
         let request = (session.jid.bare(), id);
         let mut members = (*self.cluster.members()).clone();
         members = members

@@ -3,6 +3,9 @@
 //! handed over to other nodes, where their clients resume them. New clients are also sent to
 //! other nodes if this one takes long to join the cluster.
 //!
+//! Gajim and Smack do not follow a redirection, and forget their session at any stream error. So a
+//! client that comes to resume its stream is not redirected.
+//!
 //! A node "serves" if it has joined the cluster and is neither draining nor stopping. If no other
 //! node serves, a draining node keeps its sessions and accepts new clients. So the service
 //! continues even if all nodes are drained. The drain state is not saved: a node that is restarted
@@ -25,7 +28,7 @@ use tokio::sync::{OnceCell, oneshot, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, interval, sleep, sleep_until, timeout};
 
-use crate::session::BoundSession;
+use crate::session::{BoundSession, CONTINUED, DISCONNECTED};
 use crate::sessions::SessionRegistry;
 use crate::stream_orders::StreamOrder;
 
@@ -118,7 +121,7 @@ impl Departure<'_> {
     pub async fn hand_over(&self, deadline: Option<Instant>) {
         let is_in_time = || deadline.is_none_or(|deadline| Instant::now() < deadline);
         let sessions = self.sessions.clone().into_iter().take_while(|_| is_in_time());
-        self.drain.hand_over_each(sessions, || self.drain.shutdown_error(), |_, _| {}).await;
+        self.drain.hand_over_each(sessions, |_, _| {}).await;
     }
 
     /// Keeps the remaining resumable sessions from ending with this node, so that they are adopted
@@ -175,6 +178,8 @@ struct State {
     is_stopping: bool,
     /// See [`Departure::leave_rest_to_backups`].
     leaves_sessions: bool,
+    /// Whether the drain has found sessions that can be resumed.
+    expects_resumptions: bool,
     deadline: Option<SystemTime>,
     task: Option<AbortHandle>,
     /// The addresses at which the other serving nodes accept clients. A redirect uses the first
@@ -251,12 +256,14 @@ impl NodeDrain {
         deadline: Option<Duration>,
     ) -> Result<DrainOutcome, DrainStateError> {
         let (done, outcome) = oneshot::channel();
+        let resumable = self.sessions.some_local(1, |session| session.mirror().is_some());
         {
             let mut state = self.state.lock();
             self.may_change(&state)?;
             let now = Instant::now();
             let end = deadline.map(|deadline| now + deadline);
             state.since.get_or_insert(now);
+            state.expects_resumptions |= !resumable.is_empty();
             state.deadline = deadline.map(|deadline| SystemTime::now() + deadline);
             let task = spawn(Arc::clone(self).run(end, done)).abort_handle();
             if let Some(previous) = state.task.replace(task) {
@@ -321,7 +328,6 @@ impl NodeDrain {
     async fn hand_over_each(
         &self,
         mut sessions: impl Iterator<Item = Arc<BoundSession>>,
-        error: impl Fn() -> StreamError,
         mut report: impl FnMut(&BoundSession, bool),
     ) {
         let members = self.cluster.members();
@@ -338,7 +344,7 @@ impl NodeDrain {
                     continue;
                 }
                 let (answer, handover) = oneshot::channel();
-                let order = StreamOrder::Move(Arc::clone(&session), Box::new(error()), answer);
+                let order = StreamOrder::Move(Arc::clone(&session), answer);
                 self.sessions.orders.send(order);
                 handovers.spawn(async move { (session, handover.await.unwrap_or(false)) });
             }
@@ -408,6 +414,13 @@ impl NodeDrain {
         (since.elapsed() >= GRACE && self.others_serve()).then(|| self.redirect_error())
     }
 
+    /// Whether a client gets [`Self::new_client_error`] only when it asks for a new session, because it
+    /// may have come to resume one.
+    pub fn redirects_at_bind(&self) -> bool {
+        let state = self.state.lock();
+        state.expects_resumptions && state.since.is_some_and(|since| since.elapsed() >= GRACE)
+    }
+
     /// Returns a receiver whose value is `true` while the client listeners must be closed. That is
     /// the case while this node drains but knows no address to which it could redirect clients. A
     /// client that cannot connect then finds another node through SRV records or a load balancer.
@@ -447,10 +460,10 @@ impl NodeDrain {
             }
             self.refresh_endpoints().await;
             self.update_listeners();
-            if deadline.is_none_or(|deadline| deadline > Instant::now()) {
+            let Some(deadline) = deadline.filter(|deadline| *deadline <= Instant::now()) else {
                 continue;
-            }
-            let drained = self.move_all().await;
+            };
+            let drained = self.move_all(deadline).await;
             if let Some(done) = done.take() {
                 info!(?drained, "the drain deadline has passed");
                 // this fails if the caller no longer waits for the result
@@ -459,7 +472,14 @@ impl NodeDrain {
         }
     }
 
-    async fn move_all(&self) -> DrainOutcome {
+    async fn move_all(&self, deadline: Instant) -> DrainOutcome {
+        let last_call =
+            self.state.lock().since.map_or(deadline, |since| deadline.max(since + GRACE));
+        // a client that has come back after that would do so again, so it stays until this node stops
+        let is_due = |session: &BoundSession| {
+            session.age() >= last_call.elapsed()
+                || session.row().flags & (CONTINUED | DISCONNECTED) != CONTINUED
+        };
         let mut moved = MovedSessions::default();
         let mut ticks = interval(MOVE_INTERVAL);
         loop {
@@ -467,7 +487,7 @@ impl NodeDrain {
             if !self.others_serve_soon().await {
                 return DrainOutcome::Alone { stay: self.sessions.count() };
             }
-            let mut sessions = self.sessions.some_local(HANDOVERS_MAX);
+            let mut sessions = self.sessions.some_local(HANDOVERS_MAX, is_due);
             if sessions.is_empty() {
                 return DrainOutcome::Moved { moved };
             }
@@ -485,7 +505,7 @@ impl NodeDrain {
                     moved.count_ended(session);
                 }
             };
-            self.hand_over_each(sessions.into_iter(), || self.redirect_error(), report).await;
+            self.hand_over_each(sessions.into_iter(), report).await;
         }
     }
 

@@ -11,7 +11,6 @@ use bytes::Bytes;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::replicated::mirror::{CopyChange, Held, MirrorLink, MirroredState};
 use jabiru_net::outbox::{OutboxItem, OutboxTap};
-use jabiru_xmpp::error::StreamError;
 use jabiru_xmpp::stanza::is_stanza;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -63,7 +62,6 @@ struct State {
     /// See [`SessionMirror::set_lacks_stanzas`].
     lacks_stanzas: bool,
     has_ended: bool,
-    farewell: Option<Box<StreamError>>,
 }
 
 /// Lets the server acknowledge a client's stanzas up to this number when it is dropped, unless the
@@ -105,7 +103,6 @@ impl SessionMirror {
             is_complete: false,
             lacks_stanzas: false,
             has_ended: false,
-            farewell: None,
         });
         let mirror = Arc::new(Self { number, client_tokens, pushed: Notify::new(), state });
         mirror.client_tokens.set_mirror(Arc::<Self>::downgrade(&mirror));
@@ -115,16 +112,6 @@ impl SessionMirror {
     /// Reads what a backup node has, or would get.
     pub fn copy<T>(&self, read: impl FnOnce(&SessionCopy) -> T) -> T {
         read(&self.state.lock().copy)
-    }
-
-    /// Sets the error with which the connection is closed when the stream is taken from it.
-    pub fn set_farewell(&self, error: StreamError) {
-        self.state.lock().farewell = Some(Box::new(error));
-    }
-
-    /// See [`Self::set_farewell`].
-    pub fn take_farewell(&self) -> Option<StreamError> {
-        self.state.lock().farewell.take().map(|error| *error)
     }
 
     /// Whether the session has a backup node, or needs none any more.

@@ -459,10 +459,15 @@ impl SessionRegistry {
         sessions.len()
     }
 
-    /// Returns at most `sessions_max` sessions of this node, in no particular order. A caller that
+    /// At most `sessions_max` wanted sessions of this node, in no particular order. A caller that
     /// closes these sessions and calls this function again can close all sessions in batches.
-    pub fn some_local(&self, sessions_max: usize) -> Vec<Arc<BoundSession>> {
-        self.local.iter().take(sessions_max).map(|entry| Arc::clone(entry.value())).collect()
+    pub fn some_local(
+        &self,
+        sessions_max: usize,
+        is_wanted: impl Fn(&BoundSession) -> bool,
+    ) -> Vec<Arc<BoundSession>> {
+        let wanted = self.local.iter().filter(|entry| is_wanted(entry.value()));
+        wanted.take(sessions_max).map(|entry| Arc::clone(entry.value())).collect()
     }
 
     /// Asks a session's client to reconnect to another node, by sending the stream error `error`.

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use jabiru_cluster::ephemeral_rows::SessionRow;
 use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::node::NodeId;
-use jabiru_xmpp::error::StreamError;
 use tokio::sync::{Mutex, mpsc, oneshot};
 
 use crate::session::{BoundSession, SessionNumber, SessionRef};
@@ -25,9 +24,9 @@ pub enum StreamOrder {
     /// Find out whether the later session continues the stream of this node's, and merge the two if
     /// it does. Otherwise close this node's.
     Contest(Arc<BoundSession>, SessionRef),
-    /// Close the connection of the session with this error, and make another node keep the session
+    /// Close the connection of the session, and make another node keep the session
     /// for its client. The answer says whether one does.
-    Move(Arc<BoundSession>, Box<StreamError>, oneshot::Sender<bool>),
+    Move(Arc<BoundSession>, oneshot::Sender<bool>),
     /// Turn the copies into published sessions that hold back new stanzas.
     Adopt(NodeId, LostSessions, oneshot::Sender<AdoptedSessions>),
 }

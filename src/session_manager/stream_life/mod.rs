@@ -24,6 +24,8 @@ pub enum Role {
     Offered,
     /// This node is finding out whether a later session continues the same stream.
     Contested,
+    /// Its node drains or stops, and another one is to keep the stream for the client.
+    Leaving,
     /// The session passes its stanzas to a successor, whose row will end it.
     HandedOver(Successor),
     /// The session was handed over, and then closed.
@@ -80,6 +82,8 @@ pub enum StreamEvent {
     Contest,
     /// The node of that session has answered, or has failed to.
     EndContest,
+    /// The node looks for another one to keep the stream.
+    Leave,
     /// Another session takes the stream.
     HandOver(Successor),
     /// The client is asked to log in at another node.
@@ -115,7 +119,7 @@ pub struct StreamLife {
 impl Role {
     /// Whether the session still has its stream.
     pub fn has_stream(self) -> bool {
-        matches!(self, Self::Owner | Self::Offered | Self::Contested)
+        matches!(self, Self::Owner | Self::Offered | Self::Contested | Self::Leaving)
     }
 
     /// The session that has taken the stream.
@@ -157,7 +161,7 @@ impl StreamLife {
         let change = match event {
             E::Begin(_) | E::Suspend { .. } | E::Resume(_) | E::Push(_) => Change::Facts,
             E::Record | E::Copy | E::Fork { .. } | E::Merge => Change::Facts,
-            E::Offer | E::Contest | E::EndContest | E::HandOver(_) => Change::Local,
+            E::Offer | E::Contest | E::EndContest | E::Leave | E::HandOver(_) => Change::Local,
             E::Redirect | E::Dismiss | E::OpenGap | E::CloseGap => Change::Local,
         };
         match (event, self.role, self.facts.as_deref_mut()) {
@@ -191,7 +195,8 @@ impl StreamLife {
             (E::Offer, R::Owner, Some(_)) | (E::EndContest, R::Contested, _) => {
                 self.role = R::Offered
             }
-            (E::Contest, R::Owner | R::Offered, Some(_)) => self.role = R::Contested,
+            (E::Contest, R::Owner | R::Offered | R::Leaving, Some(_)) => self.role = R::Contested,
+            (E::Leave, R::Owner | R::Offered | R::Contested, Some(_)) => self.role = R::Leaving,
             // another thread can end the session after its queue was taken
             (E::HandOver(to), R::Dismissed, Some(_)) | (E::Dismiss, R::HandedOver(to), _) => {
                 self.role = R::Succeeded(to);
@@ -200,7 +205,7 @@ impl StreamLife {
                 self.role = R::HandedOver(to);
             }
             (E::Redirect, role, _) if role.has_stream() => self.role = R::Redirected,
-            (E::Dismiss, R::Owner | R::Offered | R::Contested | R::Redirected, _) => {
+            (E::Dismiss, R::Owner | R::Offered | R::Contested | R::Leaving | R::Redirected, _) => {
                 self.role = R::Dismissed;
             }
             (E::OpenGap, ..) => self.gap_count = self.gap_count.saturating_add(1),

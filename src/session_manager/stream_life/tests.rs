@@ -49,8 +49,16 @@ fn events() -> impl Strategy<Value = Vec<StreamEvent>> {
     prop::collection::vec(event, 0..40)
 }
 
-fn role_events() -> [StreamEvent; 6] {
-    [E::Offer, E::Contest, E::EndContest, E::HandOver(Successor::Remote), E::Redirect, E::Dismiss]
+fn role_events() -> [StreamEvent; 7] {
+    [
+        E::Offer,
+        E::Contest,
+        E::EndContest,
+        E::Leave,
+        E::HandOver(Successor::Remote),
+        E::Redirect,
+        E::Dismiss,
+    ]
 }
 
 #[test]
@@ -61,6 +69,7 @@ fn stream_roles_follow_the_table_in_the_documentation() {
         Role::Owner,
         Role::Offered,
         Role::Contested,
+        Role::Leaving,
         Role::HandedOver(Successor::Remote),
         Role::Succeeded(Successor::Remote),
         Role::Redirected,

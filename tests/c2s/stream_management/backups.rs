@@ -130,6 +130,30 @@ fn stream_of_a_session_that_is_handed_over_does_not_end() {
     resume(&mut romeo, &nodes, 1);
 }
 
+#[test]
+fn drain_redirects_only_clients_that_want_a_new_session() {
+    simulated!();
+    let mut nodes = start(2, "public_address = \"other.example.org\"");
+    let (mut romeo, mut juliet) = meet(&nodes);
+    nodes.list[0].jabiru(&["drain", "--deadline", "6s"], "");
+    let last = romeo.raw.read_until_closed();
+    assert!(!last.contains("stream:"), "{last}");
+    // the client tries the same address again
+    resume(&mut romeo, &nodes, 0);
+    let mut new = Raw::direct(&nodes.list[0]);
+    new.authenticate("romeo", "r0m30");
+    new.send(b"<iq type='set' id='b'><bind xmlns='urn:ietf:params:xml:ns:xmpp-bind'/></iq>");
+    let refusal = new.read_until_closed();
+    assert!(refusal.contains(">other.example.org</see-other-host>"), "{refusal}");
+    // virtual time, in which the drain looks at the sessions twice
+    std::thread::sleep(std::time::Duration::from_secs(5));
+    say(&mut romeo.raw, 1);
+    romeo.read_until("word 1.");
+    nodes.list[0].stop();
+    resume(&mut romeo, &nodes, 1);
+    check_nobody_noticed(&mut romeo, &mut juliet);
+}
+
 /// Monal and Gajim add a `<delay/>` to what they send again.
 #[test]
 fn message_that_is_sent_again_with_a_delay_is_recognised() {
