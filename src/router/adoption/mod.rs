@@ -222,7 +222,12 @@ impl Adoption {
         });
         self.absences.begin(node);
         let (this, mut copies) = (Arc::clone(self), self.backups.copies.take(node));
-        if self.absences.is_returning() {
+        let cluster = &self.modules.cluster;
+        // It may have given this node up, and gone on without these copies. Those of a silent node
+        // are provisional in any case.
+        let may_be_outdated =
+            cluster.standstill.is_unsettled() && !cluster.members().is_silent(node);
+        if may_be_outdated || self.absences.is_returning() {
             copies.clear();
         }
         let mut current = self.loss_or(node, &loss);

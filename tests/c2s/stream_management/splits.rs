@@ -153,6 +153,21 @@ fn outdated_copy_is_not_resumed() {
 }
 
 #[test]
+fn copy_that_is_outdated_by_a_freeze_is_not_adopted_after_a_kill() {
+    simulated!(0..2);
+    let mut nodes = start(2, "");
+    let mut romeo = romeo(&nodes);
+    freeze(&nodes, 1);
+    romeo.raw.send(b"</stream:stream>");
+    romeo.raw.read_until_closed();
+    nodes.list[0].kill();
+    nodes.list[1].signal("-CONT");
+    let failed = romeo.resume(&nodes, 1);
+    assert!(failed.starts_with("<failed") && !failed.contains(" h="), "{failed}");
+    assert_eq!(nodes.list[1].sessions(), [""; 0]);
+}
+
+#[test]
 fn client_that_returns_from_the_other_side_is_not_resumed() {
     simulated!();
     let nodes = start(2, "");
