@@ -104,6 +104,7 @@ impl ClusterCore {
         if let Some(link) = self.membership.links.get_mut(id) {
             link.peer_stamp = heartbeat.stamp;
             if heartbeat.echo > 0 {
+                link.echoed_stamp = Some(heartbeat.echo);
                 let age = now.millis().saturating_sub(heartbeat.echo);
                 link.round_trip.note(now, Duration::from_millis(age));
             }

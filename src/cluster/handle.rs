@@ -616,6 +616,13 @@ impl Cluster {
         self.state.lock().core.is_pending_member(id)
     }
 
+    /// `false` if a member may have given this node up without this node knowing. Also `false` while
+    /// a link is missing or very slow.
+    pub fn is_heard_by_all(&self) -> bool {
+        let now = self.now();
+        self.state.lock().core.membership.is_heard_by_all(now)
+    }
+
     /// Whether any node is about to become a member (see `is_pending_member`).
     pub fn has_pending_members(&self) -> bool {
         self.state.lock().core.has_pending_members()

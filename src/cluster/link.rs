@@ -27,6 +27,8 @@ pub(super) struct NodeLink {
     /// This node echoes the timestamp in its own frames. The peer uses the echo to measure the
     /// round-trip time, and to refuse envelopes that were in transit for too long.
     pub(super) peer_stamp: u64,
+    /// The latest timestamp of this node that the peer has echoed in a heartbeat.
+    pub(super) echoed_stamp: Option<u64>,
     /// Measured round-trip time.
     pub(super) round_trip: RoundTrip,
 }

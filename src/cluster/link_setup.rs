@@ -54,6 +54,7 @@ impl Membership {
                 last_received: now,
                 is_mid_frame: false,
                 peer_stamp: 0,
+                echoed_stamp: None,
                 round_trip: RoundTrip::default(),
             },
         );

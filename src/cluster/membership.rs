@@ -414,6 +414,16 @@ impl Membership {
         reported.into_iter().any(|id| self.is_pending_member(*id))
     }
 
+    /// Whether each member has heard this node so recently that it cannot have given it up, which
+    /// takes a silence of twice `fresh_max`.
+    pub(super) fn is_heard_by_all(&self, now: Moment) -> bool {
+        let age_max = (self.settings.fresh_max * 3 / 2).as_millis();
+        self.peers.values().filter(|peer| peer.is_visible()).all(|peer| {
+            let stamp = peer.link.and_then(|link| self.links.get(link)?.echoed_stamp);
+            stamp.is_some_and(|stamp| u128::from(now.millis().saturating_sub(stamp)) <= age_max)
+        })
+    }
+
     /// Sends all neighbours the set `fresh`: the nodes with which this node has a fresh link. Does
     /// nothing if the set is unchanged since the last report.
     fn report_links(&mut self, fresh: &BTreeSet<NodeId>, out: &mut Vec<CoreAction>) {

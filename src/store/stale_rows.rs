@@ -15,6 +15,13 @@ impl DurableTables {
     /// Whether other nodes may have confirmed changes that this node lacks. A write may be skipped
     /// as unnecessary only if this is `false`, as it is in a healthy cluster.
     pub fn may_be_stale(&self) -> bool {
+        // the other side may notice a split first
+        !self.cluster.is_heard_by_all() || self.may_lack_changes()
+    }
+
+    /// Like [`Self::may_be_stale`], but only for faults that this node has noticed. For background
+    /// work, which must go on with slow links.
+    pub fn may_lack_changes(&self) -> bool {
         let is_behind = match self.used_database() {
             Some(database) => database.has_doubts(),
             None => !self.has_caught_up() || self.store_error().is_some(),

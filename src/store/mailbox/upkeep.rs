@@ -217,7 +217,7 @@ impl Mailboxes {
     ) -> Result<(), ChangeError> {
         let state = Some((self.durable.table_write_count(&OFFLINE), log.members()));
         // a node that is away may be an older one
-        if !self.uses_log() || self.durable.may_be_stale() || state == progress.moved {
+        if !self.uses_log() || self.durable.may_lack_changes() || state == progress.moved {
             return Ok(());
         }
         let mut from = Some(Vec::new());
@@ -278,7 +278,7 @@ impl Mailboxes {
     ) -> Result<bool, ChangeError> {
         let is_home = is_home(log, account);
         // a node that is away may have the only copy of a message, which no floor must pass
-        let is_settled = !self.durable.may_be_stale() && log.has_caught_up();
+        let is_settled = !self.durable.may_lack_changes() && log.has_caught_up();
         let has_all = is_home
             && is_settled
             && log.complete(account).await

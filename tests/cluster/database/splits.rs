@@ -2,10 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use jabiru_simulator::simulated;
+use jabiru::cluster::home_node::home_node;
+use jabiru::cluster::node::NodeName;
+use jabiru_simulator::{network, simulated};
 
 use super::*;
-use crate::support::wait_for;
+use crate::support::{Placement, wait_for};
 
 const MUC: &str = "http://jabber.org/protocol/muc";
 const PUBSUB: &str = "http://jabber.org/protocol/pubsub";
@@ -215,6 +217,29 @@ fn request_that_a_stale_disk_shows_as_done_is_stored() {
 #[test]
 fn request_that_a_stale_copy_of_the_database_shows_as_done_is_stored() {
     check_later_requests_win(&Schema::anywhere().sections);
+}
+
+#[test]
+fn request_that_looks_done_is_stored_before_its_node_has_noticed_the_split() {
+    simulated!(0..3);
+    let mut nodes = Nodes::prepare_at(Placement::separate(2), "");
+    start_all(&mut nodes);
+    nodes.account("romeo", "secret");
+    let names = [0, 1].map(|at| nodes.list[at].name.parse::<NodeName>().expect("a name"));
+    let at = usize::from(home_node(b"romeo@localhost", &names) == Some(&names[1]));
+    let (home, other) = (&nodes.list[at], &nodes.list[1 - at]);
+    let mut romeo = Person::online(home, "romeo");
+    romeo.add_contact("juliet");
+    // the home node goes on hearing the other one, so it is the last to notice
+    network::cut(home.placement.host, other.placement.host);
+    other.jabiru(&["roster", "romeo@localhost", "remove", "juliet@localhost"], "");
+    next_millisecond();
+    romeo.add_contact("juliet");
+    network::heal_all();
+    nodes.wait_until_all_agree();
+    wait_for("the later request holds", || {
+        other.jabiru(&["roster", "romeo@localhost", "list"], "").contains("juliet")
+    });
 }
 
 #[test]
