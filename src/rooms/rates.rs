@@ -1,9 +1,10 @@
-//! How much each account has lately sent to a room. Only the room's home node counts, so the counts
-//! begin anew when the room moves.
+//! How much each account has lately sent to a room. The room's home node counts, and other nodes get
+//! the counts behind the room's steps and behind its state.
 
 use std::collections::HashMap;
 
 use jabiru_xmpp::jid::BareJid;
+use serde::{Deserialize, Serialize};
 
 const MINUTE_MILLIS: u64 = 60_000;
 
@@ -13,6 +14,10 @@ const SWEPT_MIN: usize = 256;
 /// The maximum number of accounts that a room counts for. Further ones are not limited. This is an
 /// unmeasured default, ten times the largest number of occupants.
 const ACCOUNTS_MAX: usize = 50_000;
+
+/// The size of the encoded counts from which further accounts are left out. [`ACCOUNTS_MAX`] usual
+/// addresses fit.
+const ENCODED_BYTES_MAX: usize = 4 << 20;
 
 /// A kind of stanza with a limit of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,7 +33,7 @@ pub(super) enum Traffic {
 }
 
 /// Times in milliseconds since 1970.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 struct AccountRates {
     /// For each kind of [`Traffic`], when the account has its whole allowance again.
     rested_at: [u64; 4],
@@ -41,6 +46,10 @@ struct AccountRates {
 pub(super) struct Rates {
     accounts: HashMap<BareJid, AccountRates>,
     swept_at: u64,
+    /// When a stanza was last counted.
+    counted_at: u64,
+    /// The account whose counts have grown since the last step.
+    uncopied: Option<BareJid>,
 }
 
 impl Rates {
@@ -59,7 +68,10 @@ impl Rates {
         // the upper bound is for a clock that was set back
         *rested_at = (*rested_at).clamp(now, now + MINUTE_MILLIS);
         let is_admitted = *rested_at + cost <= now + MINUTE_MILLIS;
-        *rested_at += if is_admitted { cost } else { 0 };
+        if is_admitted {
+            *rested_at += cost;
+            self.uncopied = Some(account.clone());
+        }
         is_admitted
     }
 
@@ -70,11 +82,53 @@ impl Rates {
         let is_over = !(began..began + millis).contains(&now);
         if is_over {
             rates.pause = (now, now + millis);
+            self.uncopied = Some(account.clone());
         }
         is_over
     }
 
+    /// Encodes the counts that have grown since the last call. Empty if there are none.
+    pub(super) fn take_uncopied(&mut self) -> Vec<u8> {
+        let account = self.uncopied.take();
+        self.encode_some(account.and_then(|account| self.accounts.get_key_value(&account)))
+    }
+
+    /// Encodes all counts. Empty if there are none.
+    pub(super) fn encode(&self) -> Vec<u8> {
+        self.encode_some(&self.accounts)
+    }
+
+    fn encode_some<'a>(
+        &self,
+        accounts: impl IntoIterator<Item = (&'a BareJid, &'a AccountRates)>,
+    ) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        for (account, rates) in accounts {
+            if bytes.len() < ENCODED_BYTES_MAX {
+                let entry = (account, self.counted_at, rates);
+                bytes = postcard::to_extend(&entry, bytes).expect("postcard knows its fields");
+            }
+        }
+        bytes
+    }
+
+    /// Takes over the encoded counts of another node where they are higher.
+    pub(super) fn merge(&mut self, mut bytes: &[u8]) {
+        while let Ok(((account, now, theirs), rest)) =
+            postcard::take_from_bytes::<(BareJid, u64, AccountRates)>(bytes)
+        {
+            if let Some(ours) = self.of(&account, now) {
+                ours.pause = ours.pause.max(theirs.pause);
+                for (ours, theirs) in ours.rested_at.iter_mut().zip(theirs.rested_at) {
+                    *ours = theirs.max(*ours);
+                }
+            }
+            bytes = rest;
+        }
+    }
+
     fn of(&mut self, account: &BareJid, now: u64) -> Option<&mut AccountRates> {
+        self.counted_at = now;
         if self.accounts.len() >= SWEPT_MIN && self.swept_at.abs_diff(now) >= MINUTE_MILLIS {
             self.swept_at = now;
             self.accounts.retain(|_, rates| {
@@ -90,9 +144,23 @@ impl Rates {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
     use super::*;
 
     const NOW: u64 = 1_790_000_000_000;
+
+    #[test]
+    fn counts_against_floods_keep_their_format() {
+        let mut wire_format = WireFormatTest::load("xep", "floods");
+        let mut rates = Rates::default();
+        rates.admit(&BareJid::parse("a@b").expect("an address"), Traffic::Message, 600, 1);
+        let mut copy = Rates::default();
+        copy.merge(&rates.take_uncopied());
+        assert!(rates.take_uncopied().is_empty());
+        wire_format.check_encoding("counts", &copy.encode());
+        wire_format.finish();
+    }
 
     #[test]
     fn allowance_can_be_used_at_once_and_returns_evenly() {

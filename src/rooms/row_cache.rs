@@ -43,6 +43,7 @@ pub struct RowCache {
 #[derive(Debug, Clone, Default)]
 pub(super) struct HomeState {
     pub(super) rows: RowCache,
+    /// The backup node has these too.
     pub(super) rates: Rates,
     /// Differs after each change of the affiliations in the room's own row. `None` until needed.
     pub(super) affiliations_mark: Option<u64>,

@@ -37,6 +37,9 @@ const DEDUP_IDS_MAX: usize = 1_024;
 /// The number of absent accounts whose rows a room of any size may keep in memory.
 const ABSENT_CACHED_MAX: usize = 64;
 
+/// Takes the place of a fork that is missing, if more follows. No version can decode it as one.
+const NO_FORK: [u8; 2] = [1, 0x80];
+
 /// A session of an occupant, as a recipient of the room's stanzas.
 #[derive(Debug, Clone)]
 pub struct Listener {
@@ -320,6 +323,22 @@ impl RoomState {
         }
     }
 
+    /// What the backup node gets for the latest step. A stanza that has only been counted against
+    /// floods, such as a private message, gets a step without changes.
+    pub(super) fn step_for_backup(&mut self, step: RoomStep) -> Option<RoomStep> {
+        let rates = self.home.rates.take_uncopied();
+        if step.is_replicated() {
+            return Some(RoomStep { rates, ..step });
+        }
+        if rates.is_empty() || self.nicks.is_empty() {
+            return None;
+        }
+        // not the id of the stanza, which must be handled again if it is resent
+        let dedup_id = rand::random();
+        self.record_step(dedup_id);
+        Some(RoomStep { dedup_id, rates, ..RoomStep::default() })
+    }
+
     pub(super) fn apply(&mut self, change: &RoomChange) {
         self.record_previous(change);
         if !matches!(change, RoomChange::HistoryMessage { .. }) {
@@ -427,6 +446,7 @@ impl ReplicatedState for RoomState {
         step.changes.iter().for_each(|change| self.apply(change));
         self.mark_replicated();
         self.record_step(step.dedup_id);
+        self.home.rates.merge(&step.rates);
     }
 
     fn is_in_use(&self) -> bool {
@@ -459,13 +479,29 @@ impl ReplicatedState for RoomState {
     }
 
     fn encode_fork(&self) -> Vec<u8> {
-        self.founder.append_to(self.fork.as_ref().map(Fork::encode).unwrap_or_default())
+        let rates = self.home.rates.encode();
+        let fork = match &self.fork {
+            Some(fork) => fork.encode(),
+            None if rates.is_empty() => Vec::new(),
+            None => NO_FORK.to_vec(),
+        };
+        self.founder.append_to([fork, rates].concat())
     }
 
     fn restore(&mut self, fork: &[u8]) {
         let (fork, founder) = Founder::split_off(fork);
         self.founder = founder;
         self.fork = Fork::decode(fork);
+        let fork_bytes = self.fork.as_ref().map_or(NO_FORK.len(), |fork| fork.encode().len());
+        self.home.rates.merge(fork.get(fork_bytes..).unwrap_or_default());
         self.rebuild_indexes();
+    }
+
+    fn step_suffix(step: &RoomStep) -> &[u8] {
+        &step.rates
+    }
+
+    fn restore_step(step: &mut RoomStep, suffix: &[u8]) {
+        step.rates = suffix.to_vec();
     }
 }

@@ -156,6 +156,9 @@ pub struct RoomStep {
     pub changes: Vec<RoomChange>,
     /// The stanzas to send, in order.
     pub outputs: Vec<RoomOutput>,
+    /// The sender's counts against floods, encoded. They are sent behind the step.
+    #[serde(skip)]
+    pub rates: Vec<u8>,
     /// The room has ended: it has no occupants, and is not persistent.
     #[serde(skip)]
     pub has_room_ended: bool,

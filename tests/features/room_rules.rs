@@ -3,8 +3,8 @@
 use jabiru_simulator::simulated;
 
 use crate::client::{Client, online};
-use crate::rooms::{between, enter};
-use crate::support::Nodes;
+use crate::rooms::{between, enter, room_at};
+use crate::support::{Node, Nodes, wait_for};
 
 const MUC: &str = "http://jabber.org/protocol/muc";
 const HALL: &str = "hall@conference.localhost";
@@ -167,4 +167,35 @@ fn room_counts_for_its_creator_and_not_for_its_owner() {
     nodes.list[0].jabiru(&["room", "close", &room("lasting")], "");
     nodes.list[0].jabiru(&["room", "create", &room("lasting")], "");
     assert!(creates(&mut ann, "third"), "another room of the same name does not count");
+}
+
+#[test]
+fn flood_limits_and_slow_mode_move_with_the_room() {
+    simulated!();
+    let mut nodes = Nodes::start(2);
+    let room = &room_at(1, &nodes);
+    let [mut ann, mut bob] = ["ann", "bob"].map(|user| {
+        nodes.account(user, "secret");
+        online(&nodes.list[0], user, "r")
+    });
+    enter(&mut ann, room, "ann");
+    configure(&mut ann, room, "slow_mode_duration", "600");
+    enter(&mut bob, room, "bob");
+    let text = format!("<message to='{room}' type='groupchat'><body>x</body></message>");
+    assert!(!answer_to(&mut bob, room, &text).contains("<error"));
+    let flood = format!("<message to='{room}/ann' type='chat'><body>x</body></message>").repeat(60);
+    let refused = |bob: &mut Client| answer_to(bob, room, &flood).matches("too much").count();
+    assert!(refused(&mut bob) <= 1);
+    // first to the backup node, and then back by a handover
+    for change in [Node::kill, Node::start] {
+        change(&mut nodes.list[1]);
+        nodes.wait_until_all_agree();
+        wait_for("the flood limit admits a text", || {
+            let answer = answer_to(&mut bob, room, &text);
+            assert!(answer.contains("<error"), "{answer}");
+            answer.contains("every 600 seconds")
+        });
+        // one message a second comes back
+        assert!(refused(&mut bob) > 30);
+    }
 }

@@ -100,23 +100,33 @@ pub(super) fn encode_with_fork<S: ReplicatedState>(
     value: &impl Serialize,
     snapshot: Option<&Snapshot<S>>,
 ) -> Bytes {
+    let fork = snapshot.map(|snapshot| snapshot.state.encode_fork());
+    encode_with_suffix(value, &fork.unwrap_or_default())
+}
+
+fn encode_with_suffix(value: &impl Serialize, suffix: &[u8]) -> Bytes {
     let mut bytes = postcard::to_stdvec(value).expect("it has only fields that postcard knows");
-    bytes.extend(snapshot.map(|snapshot| snapshot.state.encode_fork()).unwrap_or_default());
+    bytes.extend_from_slice(suffix);
     bytes.into()
 }
 
 impl<S: ReplicatedState> ReplicaMessage<'_, S> {
     /// Encodes a message about the state of `key`.
     pub fn encode(&self, key: &str) -> Bytes {
-        let snapshot = if let Self::Snapshot(snapshot) = self { Some(snapshot) } else { None };
-        encode_with_fork(&(key, self), snapshot)
+        match self {
+            Self::Snapshot(snapshot) => encode_with_fork(&(key, self), Some(snapshot)),
+            Self::Step { step, .. } => encode_with_suffix(&(key, self), S::step_suffix(step)),
+            _ => encode_with_suffix(&(key, self), &[]),
+        }
     }
 
     /// Decodes what [`Self::encode`] has written: the key and the message.
     pub(super) fn decode(bytes: &[u8]) -> Option<(&str, Self)> {
-        let ((key, mut message), fork) = postcard::take_from_bytes::<(&str, Self)>(bytes).ok()?;
-        if let Self::Snapshot(snapshot) = &mut message {
-            snapshot.state.restore(fork);
+        let ((key, mut message), rest) = postcard::take_from_bytes::<(&str, Self)>(bytes).ok()?;
+        match &mut message {
+            Self::Snapshot(snapshot) => snapshot.state.restore(rest),
+            Self::Step { step, .. } => S::restore_step(step.to_mut(), rest),
+            _ => {}
         }
         Some((key, message))
     }

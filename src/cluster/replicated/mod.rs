@@ -81,6 +81,14 @@ pub trait ReplicatedState: Clone + Serialize + DeserializeOwned + Send + Sync + 
 
     /// Completes a state that another node has sent, with its fork and all that is not sent.
     fn restore(&mut self, _fork: &[u8]) {}
+
+    /// What is sent behind a step, where older versions ignore it. The steps of a snapshot lack it.
+    fn step_suffix(_step: &Self::Step) -> &[u8] {
+        &[]
+    }
+
+    /// Completes a step that another node has sent with its [`Self::step_suffix`].
+    fn restore_step(_step: &mut Self::Step, _suffix: &[u8]) {}
 }
 
 /// A step of the states of `R`.

@@ -633,7 +633,7 @@ impl MucService {
         let (on_stored, stored) = step.archived_message().map(|_| oneshot::channel()).unzip();
         (effect.archive_query, effect.on_stored) = (archive_query, on_stored);
         let bytes = effect.stanzas.bytes;
-        let step = step.is_replicated().then_some(step);
+        let step = self.update_room(name, |state| state.step_for_backup(step)).flatten();
         self.replicas.commit(name.as_str(), step, effect, bytes).await;
         self.wait_for_disks(name, stored).await;
         if is_unused {
