@@ -3,6 +3,7 @@
 use jabiru_simulator::simulated;
 
 use crate::support::files::{get, put, send_request, send_request_to};
+use crate::support::postgres::{self, Postgres};
 use crate::support::raw::Raw;
 use crate::support::{Node, Nodes};
 
@@ -242,4 +243,39 @@ fn ambiguous_media_type_is_served_as_binary() {
         "{}",
         download.head
     );
+}
+
+#[test]
+fn daily_quota_outlasts_each_node() {
+    simulated!();
+    check_daily_quota("");
+}
+
+#[test]
+fn daily_quota_outlasts_each_node_in_a_database() {
+    let server = Postgres::start();
+    check_daily_quota(&postgres::section(&server.url()).0);
+}
+
+fn check_daily_quota(sections: &str) {
+    const FILE_BYTES: usize = 100 << 20;
+    // by default, the quota for stored files is reached at the same time
+    let mut nodes = Nodes::start_with(2, &format!("[upload]\nbytes_max = \"8GiB\"\n{sections}"));
+    nodes.account("romeo", "r0m30");
+    let ask = |node: &Node| {
+        let mut romeo = Raw::direct(node);
+        romeo.bind("romeo", "r0m30", "garden");
+        request_slot(&mut romeo, FILE_BYTES, "a", "")
+    };
+    for at in [0, 1] {
+        nodes.list[1 - at].kill();
+        nodes.wait_until_all_agree();
+        for _ in 0..5 {
+            url_of(&ask(&nodes.list[at]));
+        }
+        nodes.list[1 - at].start();
+        nodes.wait_until_all_agree();
+    }
+    let refusal = ask(&nodes.list[0]);
+    assert!(refusal.contains("T00:00:00Z'/>"), "{refusal}");
 }

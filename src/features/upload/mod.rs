@@ -59,7 +59,6 @@ use jabiru_util::units::Size;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_util::warn;
 use jabiru_xmpp::jid::Jid;
-use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::upload::account_files::{
@@ -68,7 +67,7 @@ use crate::upload::account_files::{
 use crate::upload::bucket::Bucket;
 use crate::upload::bucket_move::FileMove;
 use crate::upload::config::{Config, UploadLimits};
-use crate::upload::daily_uploads::DailyUploads;
+use crate::upload::daily_uploads::{DAILY_UPLOADS, count_upload};
 use crate::upload::disk_space::{DiskSpace, FileOrigin};
 use crate::upload::files::{PartialFile, UploadFiles};
 use crate::upload::node_requests::{UploadSlotGrant, UploadSlotRequest};
@@ -78,6 +77,7 @@ use crate::upload::slot::{FileId, FilePurpose, UPLOAD_START_SECONDS_MAX, UploadS
 
 const TABLES: &[TableSchema] = &[
     UPLOADS.schema(),
+    DAILY_UPLOADS.schema(),
     account_end::DELETED.schema(),
     imported_files::LINKS.schema(),
     file_records::RECORDS.schema(),
@@ -122,7 +122,6 @@ pub struct Uploads {
     files: Arc<UploadFiles>,
     /// Checks and reserves free space on the disk.
     pub disk_space: Arc<DiskSpace>,
-    daily_uploads: Mutex<DailyUploads>,
     account_files: AccountFiles,
     /// An account's slots are granted one at a time, so that each quota check sees all earlier ones.
     grant_queues: Arc<AccountQueues>,
@@ -206,7 +205,6 @@ impl Uploads {
             cluster_secret,
             files: Arc::new(files),
             disk_space,
-            daily_uploads: Mutex::default(),
             account_files: AccountFiles::new(Arc::clone(&durable)),
             grant_queues: Arc::default(),
             transfer_permits: Arc::new(Semaphore::new(TRANSFERS_MAX)),
@@ -338,22 +336,24 @@ impl Uploads {
             true => purpose,
             false => FilePurpose::Message,
         };
-        let bytes_max = limits.bytes_per_day_max;
-        if let Err(later) = self.daily_uploads.lock().count_upload(account, *size, bytes_max, now) {
-            return Ok(Err(later));
-        }
+        let granted = self.durable.load(account).await?.all(&DAILY_UPLOADS)?;
+        let names = (&**account, self.cluster.me().name.as_str());
+        let count = match count_upload(names, &granted, (*size, limits.bytes_per_day_max), now) {
+            Ok(count) => count,
+            Err(later) => return Ok(Err(later)),
+        };
         let secret = *self.cluster_secret.secret();
         let (stamp, media_type) = (purpose.stamp(now), slot::valid_media_type(media_type));
         let token = slot::seal(&secret, stamp, *size, media_type, rand::random());
         if let Some(slot) = slot::open(&secret, &token) {
             // without this row, the file would not count, and would outlive its account
-            let added = self.account_files.add(account, slot.file, *size);
+            let added = self.durable.change([count, UPLOADS.put(account, &slot.file, size)]);
             let payer = Jid::parse(account).ok().map(|jid| Payer::new(&jid, Purpose::Accounts));
             match Payer::scope(payer, added).await {
                 // clients are told of a quota, and to ask again in an hour
                 Err(ChangeError::OverBudget) => return Ok(Err(now + 3_600)),
                 added => added?,
-            }
+            };
         }
         Ok(Ok(token))
     }
