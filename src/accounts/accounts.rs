@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use jabiru_cluster::protocol::Protocol;
 use jabiru_host::thread::spawn_blocking;
 use jabiru_sasl::credentials::{Credentials, InvalidPassword, Iterations, SALT_BYTES};
 use jabiru_store::DurableTables;
@@ -65,13 +66,15 @@ pub(super) const TABLES: &[TableSchema] = &[
 const PASSWORD: &[u8] = b"password";
 const BAN: &[u8] = b"ban";
 const REMOVAL: &[u8] = b"leaving";
-/// Field name under which a merge keeps the unknown bytes at the end of a row. A newer version of
-/// the server may have appended those bytes. The running version cannot decode them, but must not
-/// lose them.
+/// Field name under which a merge keeps the bytes at the end of a row: the [`AccountNonce`], and
+/// what a newer version of the server has appended.
 const NEWER_FIELDS: &[u8] = b"more";
 
 /// Maximum number of rows that [`AccountStore::list`] and similar methods read for one page.
 const LIST_ROWS: usize = 1_000;
+
+/// Random bytes that tell an account from all others that have had its name.
+pub type AccountNonce = [u8; 8];
 
 /// The accounts of all domains of this server.
 #[derive(Debug)]
@@ -164,6 +167,11 @@ impl AccountRow {
             status.ban = Some(AccountBan { reason: String::new(), since: 0 });
         }
         Some((Self { credentials, status }, rest))
+    }
+
+    /// The field [`NEWER_FIELDS`] of a stored row.
+    fn suffix(stored: &[u8]) -> &[u8] {
+        Self::decode_prefix(without_field_times(stored)).map(|(_, rest)| rest).unwrap_or_default()
     }
 
     pub(super) fn encode(mut self) -> Vec<u8> {
@@ -362,10 +370,12 @@ impl AccountStore {
         ban: Option<AccountBan>,
     ) -> DurableChange {
         let status = AccountStatus { ban, ..AccountStatus::default() };
-        let row = AccountRow { credentials, status };
-        ACCOUNTS
-            .put(account.as_str(), &(), &row.encode().into())
-            .with_precondition(Precondition::Absent)
+        let mut row = AccountRow { credentials, status }.encode();
+        // an older node would ignore it, and drop it with the next change
+        if self.durable.cluster().members().version() >= Protocol::V5 {
+            row.extend(rand::random::<AccountNonce>());
+        }
+        ACCOUNTS.put(account.as_str(), &(), &row.into()).with_precondition(Precondition::Absent)
     }
 
     /// Sets the account's password. The keys for SCRAM-SHA-512 are written in the same transaction,
@@ -450,6 +460,15 @@ impl AccountStore {
     /// [`StoreError`] if the store cannot be read.
     pub fn incarnation(&self, account: &BareJid) -> Result<Option<AccountIncarnation>, StoreError> {
         self.rows(account)?.incarnation()
+    }
+
+    /// `None` if the account does not exist, or was created before protocol 5.
+    ///
+    /// # Errors
+    /// [`StoreError`] if the store cannot be read.
+    pub fn nonce(&self, account: &BareJid) -> Result<Option<AccountNonce>, StoreError> {
+        let stored = self.rows(account)?.get(&ACCOUNTS, &())?;
+        Ok(stored.and_then(|stored| AccountRow::suffix(&stored).first_chunk().copied()))
     }
 
     /// The accounts that are being removed. May block.
@@ -541,7 +560,9 @@ impl AccountStore {
         row: AccountRow,
         other_changes: Vec<DurableChange>,
     ) -> Result<ChangeConfirmation, ChangeError> {
-        let change = ACCOUNTS.put(account.as_str(), &(), &row.encode().into());
+        let mut row = row.encode();
+        row.extend_from_slice(AccountRow::suffix(&stored));
+        let change = ACCOUNTS.put(account.as_str(), &(), &row.into());
         let change = change.based_on(stored).stating(vec![field.to_vec()]);
         let change = change.with_precondition(Precondition::Present);
         let changes: Vec<DurableChange> = std::iter::once(change).chain(other_changes).collect();

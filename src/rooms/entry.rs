@@ -1,9 +1,7 @@
 //! Entering a room, changing the nickname and changing the presence (XEP-0045 §7.2, §7.6, §7.7).
 
 use bytes::Bytes;
-use data_encoding::HEXLOWER;
 use jabiru_router::archive::rooms::RoomArchiveState;
-use jabiru_sasl::hash::HashFunction;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::date;
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
@@ -14,6 +12,7 @@ use crate::affiliation::{Affiliation, Role};
 use crate::handler::RoomHandler;
 use crate::limits::SETTING_LIMIT;
 use crate::nickname::FoldedNick;
+use crate::occupant_id::occupant_id;
 use crate::options::RoomOptions;
 use crate::rates::Traffic;
 use crate::room_parts::{AffiliationEntry, Occupant, OccupantSession};
@@ -31,9 +30,6 @@ const SESSIONS_PER_OCCUPANT_MAX: usize = 10;
 /// configuration applies (§10.1.1). This is an unmeasured default, chosen to leave enough time to
 /// fill in the form.
 const LOCKED_SECONDS_MAX: u64 = 300;
-
-/// The length of an occupant id in hexadecimal digits: 128 bits.
-const ID_DIGITS: usize = 32;
 
 /// Selects which of an occupant's sessions get the occupant's own presence from
 /// [`RoomHandler::send_presence`].
@@ -170,7 +166,7 @@ impl RoomHandler<'_> {
             codes.push(170);
         }
         let affiliation = self.state.affiliation(&account);
-        let id = occupant_id(self.context.secret, &self.state.jid, &account);
+        let id = occupant_id(self.context.secret, &self.state.jid, &account, self.context.nonce);
         let mut occupant = before.unwrap_or_else(|| Occupant {
             address,
             account,
@@ -460,14 +456,4 @@ fn parse_history_request(x: &Element, now: u64) -> HistoryRequest {
         characters_max: number("maxchars"),
         since: seconds.max(since),
     }
-}
-
-/// Computes an account's occupant id for a room (XEP-0421). The id reveals nothing about the
-/// account.
-pub(super) fn occupant_id(secret: &[u8], room: &BareJid, account: &BareJid) -> Box<str> {
-    let input = [room.as_str(), "\0", account.as_str()].concat();
-    let hash = HashFunction::Sha256.hmac(secret, input.as_bytes());
-    let mut text = HEXLOWER.encode(&hash);
-    text.truncate(ID_DIGITS);
-    text.into()
 }

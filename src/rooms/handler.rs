@@ -6,6 +6,7 @@ use std::collections::HashSet;
 use std::time::SystemTime;
 
 use bytes::Bytes;
+use jabiru_accounts::accounts::AccountNonce;
 use jabiru_router::archive::rooms::RoomArchiveState;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::session::SessionRef;
@@ -33,6 +34,8 @@ pub struct RoomContext<'a> {
     pub config: &'a Config,
     /// The key for computing occupant ids (XEP-0421); the same on all nodes.
     pub secret: &'a [u8],
+    /// Of the sender's account, if the stanza may need an occupant id for it.
+    pub nonce: Option<AccountNonce>,
     /// The current time.
     pub now: SystemTime,
     /// The error to return if the sender tries to create a room. `None` if the sender may create

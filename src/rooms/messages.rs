@@ -15,10 +15,10 @@ use jabiru_xmpp::namespaces::{CLIENT, DELAY, MUC_USER};
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::affiliation::{Affiliation, Role};
-use crate::entry::occupant_id;
 use crate::fan_out;
 use crate::handler::{Origin, RoomHandler};
 use crate::limits::{ROOM_BYTES_MAX, SUBJECT_LIMIT};
+use crate::occupant_id::occupant_id;
 use crate::rates::Traffic;
 use crate::retraction::check_retractions;
 use crate::room_parts::{HistoryMessage, Occupant};
@@ -125,7 +125,7 @@ impl RoomHandler<'_> {
                 StanzaError::from(StanzaCondition::Forbidden).with_text("the room has a password")
             );
         }
-        let id = occupant_id(self.context.secret, &self.state.jid, &account);
+        let id = occupant_id(self.context.secret, &self.state.jid, &account, self.context.nonce);
         // the name of the account would give the address away
         let name = account.local().filter(|_| settings.whois == Whois::Anyone);
         let nicks = [&*self.reserved_nick(&account)?, name.unwrap_or_default()].map(|nick| {

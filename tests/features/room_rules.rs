@@ -4,6 +4,7 @@ use jabiru_simulator::simulated;
 
 use crate::client::{Client, online};
 use crate::rooms::{between, enter, room_at};
+use crate::support::postgres::{self, Postgres};
 use crate::support::{Node, Nodes, wait_for};
 
 const MUC: &str = "http://jabber.org/protocol/muc";
@@ -197,5 +198,47 @@ fn flood_limits_and_slow_mode_move_with_the_room() {
         });
         // one message a second comes back
         assert!(refused(&mut bob) > 30);
+    }
+}
+
+#[test]
+fn occupant_id_lasts_as_long_as_its_account() {
+    simulated!();
+    check_occupant_ids("");
+}
+
+#[test]
+fn occupant_id_lasts_as_long_as_its_account_in_a_database() {
+    let server = Postgres::start();
+    check_occupant_ids(&postgres::section(&server.url()).0);
+}
+
+fn check_occupant_ids(sections: &str) {
+    let mut nodes = Nodes::prepare(1, sections);
+    let node = &mut nodes.list[0];
+    let user = |node: &Node, verb: &str| node.jabiru(&["user", verb, "ann@localhost"], "secret");
+    let id = |node: &Node| {
+        let mut ann = online(node, "ann", "r");
+        let welcome = enter(&mut ann, HALL, "ann");
+        answer_to(&mut ann, HALL, &format!("<presence to='{HALL}/ann' type='unavailable'/>"));
+        between(&welcome, "<occupant-id ", ">").expect("an id").to_owned()
+    };
+    node.configure("[cluster]\n", "[cluster]\nprotocol_max = 4\n");
+    node.start();
+    user(node, "add");
+    let mut ids = vec![id(node)];
+    node.configure("protocol_max = 4\n", "");
+    for _ in 0..2 {
+        node.stop();
+        node.start();
+        for verb in ["ban", "unban"] {
+            node.jabiru(&[verb, "ann@localhost"], "");
+        }
+        assert_eq!(ids.last(), Some(&id(node)));
+        user(node, "remove");
+        user(node, "add");
+        let new = id(node);
+        assert!(!ids.contains(&new), "{new}");
+        ids.push(new);
     }
 }

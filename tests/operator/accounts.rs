@@ -131,6 +131,8 @@ fn interrupted_removal_is_completed() {
             DurableRow::decode(&store.get(&key).expect("readable").expect("an account row"))
                 .expect("a row");
         let mut value = without_field_times(&row.value.take().expect("an account")).to_vec();
+        // the nonce, which older versions do not write
+        value.truncate(value.len() - 8);
         assert_eq!(value.last(), Some(&0), "the account is not marked as removed");
         *value.last_mut().expect("not empty") = 1;
         row.stamp.time += 1;

@@ -16,8 +16,8 @@ use jabiru_xmpp::stanza::Stanza;
 use parking_lot::Mutex;
 use tokio::task::consume_budget;
 
-use crate::entry::occupant_id;
 use crate::messages::is_text;
+use crate::occupant_id::{name_tag, name_tags_in};
 use crate::service::MucService;
 use crate::service::absent_members::PAUSE_MAX;
 use crate::state::RoomState;
@@ -75,14 +75,15 @@ impl MucService {
         // the history names authors only by their occupant ids
         let (secret, mut authors) = (self.occupant_id_key(), HashMap::new());
         for account in self.absent_readers(room, &stored).await?.into_keys() {
-            authors.insert(occupant_id(&secret, room, &account), account);
+            authors.insert(name_tag(&secret, room, &account), account);
             consume_budget().await;
         }
         for message in recent.into_iter().filter(|_| !authors.is_empty()) {
             let Ok(stanza) = Stanza::parse_bytes(message.clone()) else { continue };
             let elements = stanza.elements().unwrap_or_default();
             let id = elements.iter().find(|element| element.is("occupant-id", OCCUPANT_ID));
-            let author = id.and_then(|id| authors.get(id.attribute("id")?));
+            let tags = id.and_then(|id| name_tags_in(&secret, id.attribute("id")?));
+            let author = tags.iter().flatten().find_map(|tag| authors.get(tag));
             let author = Jid::from(author.unwrap_or(room).clone());
             let said = SaidMessage { author, message, is_user_content: is_text(&stanza) };
             self.tell_absent_members(room, &said, &stanzas);

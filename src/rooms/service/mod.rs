@@ -40,6 +40,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use jabiru_accounts::accounts::AccountNonce;
 use jabiru_accounts::cluster_secret::ClusterSecret;
 use jabiru_accounts::guests::is_guest;
 use jabiru_cluster::envelope_token::{EnvelopeObserver, EnvelopeToken};
@@ -505,10 +506,12 @@ impl MucService {
         };
         let vcard = if needs_vcard(&input.stanza) { self.read_vcard(name).await? } else { None };
         let is_nick_taken = is_entering && self.is_nick_of_another(name, &input.stanza).await?;
+        let nonce = self.nonce_of_newcomer(name, &input.stanza).await?;
         let secret = self.occupant_id_key();
         let context = RoomContext {
             config: self.config_of(name),
             secret: &secret,
+            nonce,
             now: SystemTime::now(),
             creation_error,
             is_admin,
@@ -676,6 +679,35 @@ impl MucService {
     /// it is the same on all nodes.
     fn occupant_id_key(&self) -> Vec<u8> {
         HashFunction::Sha256.hmac(&*self.secret.secret(), b"urn:xmpp:occupant-id:0")
+    }
+
+    /// The nonce of a local account that enters a room, or writes to it from outside.
+    async fn nonce_of_newcomer(
+        &self,
+        name: &BareJid,
+        stanza: &Stanza,
+    ) -> Result<Option<AccountNonce>, StanzaError> {
+        let Some(from) = &stanza.from else { return Ok(None) };
+        let may_need_id = match stanza.kind {
+            // a new session may replace that of an occupant
+            Kind::Presence(PresenceType::Available) => true,
+            Kind::Message(MessageType::Groupchat) => {
+                self.read_room(name, |state| state.occupant_by_jid(from).is_none()) == Some(true)
+            }
+            _ => false,
+        };
+        if !may_need_id || !self.modules.serves(from.domain()) || is_guest(from.as_str()) {
+            return Ok(None);
+        }
+        let account = from.bare();
+        self.modules.durable.load_or_fail(account.as_str()).await?;
+        let nonce = self.modules.accounts.nonce(&account)?;
+        if nonce.is_some() || self.modules.accounts.exists(&account)? {
+            return Ok(nonce);
+        }
+        // a new account may not have reached this node's disk yet
+        self.modules.durable.flush().await;
+        Ok(self.modules.accounts.nonce(&account)?)
     }
 
     /// Reads the state of a room. Returns `None` if this node does not run the room.
