@@ -38,6 +38,17 @@ const LOCAL_MESSAGE_BYTES: usize = 240 << 10;
 type Entries = Vec<(BareJid, AffiliationEntry)>;
 
 impl RoomState {
+    /// The number of rows in [`MEMBERS`] that no entry in the room's own row overrides.
+    pub(super) fn members_in_rows(&self, access: RowAccess<'_>) -> Result<usize, StoreError> {
+        let mut count = self.home.rows.count(Counted::Members);
+        for account in self.stored.affiliations.keys() {
+            if count > 0 && access.member(self.founder, account)?.is_some() {
+                count -= 1;
+            }
+        }
+        Ok(count)
+    }
+
     /// At most `limit` of the entries whose affiliation `is_wanted`, the nearest to `place` first.
     pub(super) fn affiliation_page(
         &self,
@@ -105,7 +116,7 @@ impl RoomHandler<'_> {
         items.iter().for_each(|(_, item)| list.extend_from_slice(item));
         if is_paged || items.len() < entries.len() {
             let inline = self.state.stored.affiliations.values();
-            let rows = self.state.home.rows.count(Counted::Members);
+            let rows = self.state.members_in_rows(self.access)?;
             let count = inline.filter(|entry| is_wanted(entry.affiliation)).count()
                 + if is_wanted(Affiliation::Member) { rows } else { 0 };
             let ends = items.first().zip(items.last()).map(|(first, last)| (first.0, last.0));

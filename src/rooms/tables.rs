@@ -90,8 +90,8 @@ pub(crate) const ROOM_TABLES: &[TableSchema] = &[
     DOMAIN_NICK_HOLDERS.schema(),
 ];
 
-/// A kind of row whose number is in [`DETAILS`]. The entry exists from the first such row on. The
-/// number is approximate after a restore, or a network split in which both sides have changed it.
+/// A kind of row whose number is in [`DETAILS`]. The entry exists from the first such row on. After
+/// a network split or a restore, the number is approximate until `service::recount` corrects it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Counted {
     /// [`MEMBERS`].

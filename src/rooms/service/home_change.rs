@@ -98,6 +98,7 @@ impl Replicated for MucService {
     }
 
     async fn merge(&self, room: &str, theirs: RoomState) {
+        self.counted_rooms.lock().rooms.remove(&theirs.jid);
         self.update_room(&theirs.jid, |ours| ours.home.rates.merge(&theirs.home.rates.encode()));
         self.wait_for_members(&theirs.jid, self.router.me()).await;
         let mut history = theirs.history.clone();

@@ -23,6 +23,7 @@ mod occupant_delivery;
 mod operator_requests;
 mod passing;
 mod planned_writes;
+mod recount;
 mod registered_nicks;
 mod remote_rooms;
 mod reunion;
@@ -133,6 +134,7 @@ pub struct MucService {
     archive_read_limits: ArchiveReadLimits,
     /// Rate-limits the warning that no more rooms can be created. Held while rooms are counted.
     rooms_max_warning: Mutex<LogRateLimiter>,
+    counted_rooms: Mutex<recount::CountedRooms>,
     wakes: Wakes,
     recent_losses: RecentLosses,
     history_checks: HistoryChecks,
@@ -189,6 +191,7 @@ impl MucService {
             members: Mutex::default(),
             archive_read_limits: ArchiveReadLimits::default(),
             rooms_max_warning: Mutex::default(),
+            counted_rooms: Mutex::default(),
             wakes: Wakes::default(),
             recent_losses: RecentLosses::default(),
             history_checks: HistoryChecks::default(),
@@ -478,6 +481,9 @@ impl MucService {
         input: &RoomInput,
         origin: Origin,
     ) -> Result<RoomStep, StanzaError> {
+        if recount::needs_numbers(&input.stanza) {
+            Box::pin(Payer::scope(None, self.recount(name))).await;
+        }
         let is_entering = input.stanza.kind == Kind::Presence(PresenceType::Available);
         let from = input.stanza.from.as_ref().map(Jid::bare);
         let is_admin = from.is_some_and(|from| self.is_admin(name, &from));

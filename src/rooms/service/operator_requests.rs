@@ -381,11 +381,15 @@ impl MucService {
         let last_used = format_seconds(self.last_use(room).await?);
         let is_archived = self.has_archive(room);
         let history_max = self.config_of(room).history_max;
+        Box::pin(self.recount(room)).await;
+        let rows = self.modules.durable.load(room.as_str()).await?;
+        let in_rows = self.read_room(room, |state| state.members_in_rows(RowAccess::of(&rows)));
+        let in_rows = in_rows.ok_or(RoomError::Missing)??;
         let details = self.read_room(room, |state| RoomDetails {
             room: room.to_string(),
             subject: state.subject_text(),
             occupants: state.occupants().len(),
-            members: state.member_count(),
+            members: state.sizes().members + in_rows,
             owners: state.stored.owners().map(ToString::to_string).collect(),
             has_password: !state.stored.settings.password.is_empty(),
             last_used,

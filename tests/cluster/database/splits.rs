@@ -356,6 +356,47 @@ fn room_that_is_open_on_both_sides_keeps_a_request_that_looked_done() {
     }
 }
 
+fn check_members_of_both_sides_are_counted(sections: &str) {
+    let nodes = start(2, sections, &["romeo"]);
+    let affiliate = |at: usize, affiliation: &str, numbers: std::ops::Range<usize>| {
+        let item =
+            |number| format!("<item jid='m{number}@far.example' affiliation='{affiliation}'/>");
+        let items = String::from_iter(numbers.map(item));
+        let query = format!("<query xmlns='{MUC}#admin'>{items}</query>");
+        set_at(&mut Person::online(&nodes.list[at], "romeo"), ROOM, &query);
+    };
+    Person::online(&nodes.list[0], "romeo").create_room();
+    affiliate(0, "member", 0..100);
+    run_only(&nodes, 0);
+    affiliate(0, "member", 100..110);
+    affiliate(0, "admin", 109..110);
+    run_only(&nodes, 1);
+    affiliate(1, "member", 200..220);
+    affiliate(1, "member", 100..103);
+    nodes.list[0].signal("-CONT");
+    nodes.wait_until_all_agree();
+    let mut romeo = Person::online(&nodes.list[0], "romeo");
+    let page = "<set xmlns='http://jabber.org/protocol/rsm'><max>200</max></set>";
+    let query = format!("<query xmlns='{MUC}#admin'><item affiliation='member'/>{page}</query>");
+    wait_for("the list has the members of both sides, and their number", || {
+        let list = romeo.ask(&format!("type='get' to='{ROOM}'"), &query);
+        list.matches(" jid='m").count() == 129 && list.contains("<count>129<")
+    });
+    let shown = nodes.list[1].jabiru(&["room", "show", ROOM, "--json"], "");
+    assert_eq!(serde_json::from_str::<serde_json::Value>(&shown).expect("JSON")["members"], 129);
+}
+
+#[test]
+fn members_of_both_sides_are_counted() {
+    simulated!();
+    check_members_of_both_sides_are_counted("");
+}
+
+#[test]
+fn members_of_both_sides_are_counted_in_a_database() {
+    check_members_of_both_sides_are_counted(&Schema::anywhere().sections);
+}
+
 /// Each side archives a message for Romeo, whose device sees only the second. Then `end` runs, and
 /// both nodes restart.
 fn check_catch_up_after_restart(end: fn(&Nodes, &Schema)) {
