@@ -22,6 +22,5 @@ mod stream_contest;
 mod stream_expiry;
 mod stream_reattachment;
 mod stream_search;
-mod stream_whereabouts;
 mod suspended_stream;
 pub mod web;

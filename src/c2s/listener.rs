@@ -21,6 +21,7 @@ use jabiru_net::traffic_meters::TrafficMeters;
 use jabiru_router::Router;
 use jabiru_session_manager::node_drain::NodeDrain;
 use jabiru_session_manager::sessions::SessionRegistry;
+use jabiru_session_manager::stream_life::whereabouts::Whereabouts;
 use jabiru_session_manager::stream_orders::StreamOrder;
 use jabiru_util::drain::ShutdownWatch;
 use jabiru_util::metrics;
@@ -38,7 +39,6 @@ use crate::client_certificates::ClientAuthorities;
 use crate::config::Config;
 use crate::logins::Logins;
 use crate::negotiation::ClientStreamSettings;
-use crate::stream_whereabouts::Whereabouts;
 use crate::suspended_stream::SuspendedC2sStream;
 
 /// How many resumable streams a node keeps for each connection that it may have. Most phones sleep

@@ -14,6 +14,7 @@ use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::BoundSession;
 use jabiru_session_manager::session_mirror::SessionMirror;
 use jabiru_session_manager::stream_life::StreamEvent;
+use jabiru_session_manager::stream_life::whereabouts::StreamExit;
 use jabiru_util::drain::ShutdownWatch;
 use jabiru_util::supervision::catch_panic;
 use jabiru_xmpp::jid::BareJid;
@@ -23,7 +24,6 @@ use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 use crate::listener::C2sListener;
-use crate::stream_whereabouts::StreamExit;
 use crate::suspended_stream::SuspendedC2sStream;
 
 /// How long a session sleeps before it forgets the ids of delivered messages: far longer than any

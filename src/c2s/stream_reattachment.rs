@@ -29,6 +29,7 @@ impl C2sListener {
     ) -> Option<(Arc<BoundSession>, StreamManagementState)> {
         let session = self.session_of_stream(account, id)?;
         let mirror = Arc::clone(session.mirror()?);
+        session.apply(StreamEvent::Acknowledge(mirror.copy(|copy| copy.acknowledged)));
         let epoch = session.undisputed_epoch()?;
         // a wrong count must not cost a connected client its connection
         if mirror.copy(|copy| h.wrapping_sub(copy.acknowledged) as usize > copy.ready.len())

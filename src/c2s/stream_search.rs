@@ -15,6 +15,7 @@ use jabiru_session_manager::session::{
 };
 use jabiru_session_manager::session_copy::{CopiedStanza, SessionStep};
 use jabiru_session_manager::session_description::SessionDescription;
+use jabiru_session_manager::stream_life::whereabouts::StreamExit;
 use jabiru_session_manager::stream_life::{Epoch, StreamEvent, Successor};
 use jabiru_util::compact::CompactSort;
 use jabiru_util::supervision::spawn;
@@ -24,7 +25,6 @@ use tokio::time::timeout;
 
 use crate::listener::C2sListener;
 use crate::stream_expiry::lost_at;
-use crate::stream_whereabouts::StreamExit;
 use crate::suspended_stream::SuspendedC2sStream;
 
 /// Asks a node for the description of a stream. That closes the stream's connection.

@@ -609,9 +609,7 @@ impl Resumption {
 
     /// Like [`Self::wait_for_predecessor`], for a session that this node adopts.
     pub fn wait_for_adoption(&self, session: &Arc<BoundSession>) {
-        if let Some(mirror) = session.mirror() {
-            mirror.set_lacks_stanzas(true);
-        }
+        session.apply(StreamEvent::Adopt);
         self.hold_back(session, self.router.me(), ADOPTION_TIME_MAX);
     }
 

@@ -245,6 +245,11 @@ impl BoundSession {
         self.life.lock().undisputed_epoch()
     }
 
+    /// See [`StreamEvent::Adopt`].
+    pub fn is_being_adopted(&self) -> bool {
+        self.life.lock().is_being_adopted()
+    }
+
     /// What the session may do with its stream.
     pub fn role(&self) -> Role {
         self.life.lock().role()

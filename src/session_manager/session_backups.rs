@@ -193,7 +193,12 @@ impl SessionBackups {
             let touched = link.take_touched().into_iter();
             for_each_caught(touched.filter_map(|number| self.sessions.local(number)), |session| {
                 if let Some(mirror) = session.mirror() {
-                    mirror.catch_up(|| SessionDescription::of(&session)?.encode());
+                    mirror.catch_up(|| {
+                        Some((
+                            SessionDescription::of(&session)?.encode()?,
+                            !session.is_being_adopted(),
+                        ))
+                    });
                 }
             });
             link.note_caught_up();

@@ -21,6 +21,7 @@ use crate::delay_stamp::stamped;
 use crate::delivery_token::{DeliveryToken, TokenWatch};
 use crate::session_copy::{QueuePart, SessionCopy, SessionStep};
 use crate::session_ref::SessionNumber;
+use crate::stream_life::CopyPhase;
 
 /// Maximum number of a client's unanswered requests that are followed. Beyond it, the oldest is
 /// forgotten. This is an unmeasured default.
@@ -58,10 +59,7 @@ struct State {
     /// Whether the link knows that the session has changes without a step.
     is_touched: bool,
     is_described: bool,
-    is_complete: bool,
-    /// See [`SessionMirror::set_lacks_stanzas`].
-    lacks_stanzas: bool,
-    has_ended: bool,
+    phase: CopyPhase,
 }
 
 /// Lets the server acknowledge a client's stanzas up to this number when it is dropped, unless the
@@ -100,9 +98,7 @@ impl SessionMirror {
             link: None,
             is_touched: false,
             is_described: false,
-            is_complete: false,
-            lacks_stanzas: false,
-            has_ended: false,
+            phase: CopyPhase::Missing,
         });
         let mirror = Arc::new(Self { number, client_tokens, pushed: Notify::new(), state });
         mirror.client_tokens.set_mirror(Arc::<Self>::downgrade(&mirror));
@@ -117,7 +113,8 @@ impl SessionMirror {
     /// Whether the session has a backup node, or needs none any more.
     pub fn has_backup(&self) -> bool {
         let state = self.state.lock();
-        state.has_ended || state.link.as_ref().is_some_and(|link| !link.has_failed())
+        state.phase == CopyPhase::Ended
+            || state.link.as_ref().is_some_and(|link| !link.has_failed())
     }
 
     /// The node that has a copy of the session, or is getting one.
@@ -131,7 +128,9 @@ impl SessionMirror {
         let has_link = link.is_some();
         {
             let mut state = self.state.lock();
-            if state.has_ended || state.link.as_ref().is_some_and(|link| !link.has_failed()) {
+            if state.phase == CopyPhase::Ended
+                || state.link.as_ref().is_some_and(|link| !link.has_failed())
+            {
                 return;
             }
             state.link = link;
@@ -160,52 +159,46 @@ impl SessionMirror {
         }
         state.is_touched = state.link.is_some();
         state.is_described = false;
-        state.is_complete = false;
+        let phase = if state.link.is_some() { CopyPhase::Begun } else { CopyPhase::Missing };
+        state.phase.advance(phase);
     }
 
     /// Sends the changes that have no step yet. `describe` encodes the session's description, or
     /// returns `None` if it is too large; the session then has no copy until it fits again.
-    pub fn catch_up(&self, describe: impl FnOnce() -> Option<Bytes>) {
+    /// It also says whether the session may be adopted. Until then, a new copy stays incomplete.
+    pub fn catch_up(&self, describe: impl FnOnce() -> Option<(Bytes, bool)>) {
         self.state.lock().is_touched = false;
         // first the count: the description must show the effects of all stanzas that it counts
         let count = self.client_tokens.mirrorable_count();
         let was_described = std::mem::replace(&mut self.state.lock().is_described, true);
         let description = (!was_described).then(describe);
+        let may_be_adopted = matches!(description, Some(Some((_, true))));
         let mut state = self.state.lock();
         let Some(link) = state.link.clone() else { return };
         match description {
             Some(None) => {
                 link.push(self.number, CopyChange::End, Bytes::new());
                 state.link = None;
+                state.phase.advance(CopyPhase::Missing);
                 drop(state);
                 return self.client_tokens.wait_for_mirror(false);
             }
-            Some(Some(bytes)) => {
+            Some(Some((bytes, _))) => {
                 link.push(self.number, CopyChange::Step(SessionStep::Describe), bytes);
             }
             None => {}
         }
         let handled = crate::client_tokens::to_wire_count(count);
-        if handled != state.copy.handled || !state.is_complete {
+        if handled != state.copy.handled || !state.phase.is_complete() {
             self.step(&mut state, SessionStep::Handled(handled), Bytes::new());
         }
-        if !was_described
-            && !state.lacks_stanzas
-            && !std::mem::replace(&mut state.is_complete, true)
-        {
+        if may_be_adopted && state.phase.advance(CopyPhase::Complete) {
             link.push(self.number, CopyChange::Complete, Bytes::new());
         }
         drop(state);
         let (tokens, weak_link) = (Arc::clone(&self.client_tokens), Arc::downgrade(&link));
         let mirrored: Held = Arc::new(MirroredCount(tokens, count, weak_link));
         link.hold(&mirrored);
-    }
-
-    /// Sets whether the session still waits for stanzas that were sent to a lost node. Meanwhile a new
-    /// copy stays incomplete: a node that adopted it would not get them.
-    pub fn set_lacks_stanzas(&self, lacks_stanzas: bool) {
-        self.state.lock().lacks_stanzas = lacks_stanzas;
-        self.note_description_changed();
     }
 
     /// The node that has got the last steps, whether it still does or not.
@@ -216,7 +209,7 @@ impl SessionMirror {
     /// If the copy has messages, stops changing it and returns its link. The caller must delete it.
     pub(super) fn leave_copy(&self) -> Option<Arc<BackupLink>> {
         let mut state = self.state.lock();
-        state.has_ended = true;
+        state.phase.advance(CopyPhase::Ended);
         let has_messages = state.copy.stanzas().any(|(_, dedup_id)| *dedup_id != 0);
         state.link.take_if(|_| has_messages)
     }
@@ -225,7 +218,7 @@ impl SessionMirror {
     pub fn end(&self) {
         {
             let mut state = self.state.lock();
-            state.has_ended = true;
+            state.phase.advance(CopyPhase::Ended);
             if let Some(link) = state.link.take() {
                 link.push(self.number, CopyChange::End, Bytes::new());
             }
@@ -246,7 +239,7 @@ impl SessionMirror {
     /// Without such a copy, the token waits for the client or the offline store.
     pub fn report_when_mirrored(&self, message: TokenWatch) {
         let state = self.state.lock();
-        let Some(link) = state.link.clone().filter(|_| state.is_complete) else { return };
+        let Some(link) = state.link.clone().filter(|_| state.phase.is_complete()) else { return };
         drop(state);
         let mirrored: Held = Arc::new(MirroredMessage(message, Arc::downgrade(&link)));
         link.hold(&mirrored);

@@ -30,6 +30,7 @@ use jabiru_session_manager::session::{DISCONNECTED, RESUMABLE, SessionNumber};
 use jabiru_session_manager::session_backups::SessionBackups;
 use jabiru_session_manager::session_copy::SessionCopy;
 use jabiru_session_manager::sessions::{PUSH_SENT, SessionRegistry};
+use jabiru_session_manager::stream_life::StreamEvent;
 pub use jabiru_session_manager::stream_orders::AdoptedSessions;
 use jabiru_session_manager::stream_orders::{LostSessions, StreamOrder};
 use jabiru_util::compact::CompactSort;
@@ -295,9 +296,7 @@ impl Adoption {
                     self.absences.note_merged(session.number);
                     self.router.presence.exchange_again(session);
                 }
-                if let Some(mirror) = session.mirror() {
-                    mirror.set_lacks_stanzas(false);
-                }
+                session.apply(StreamEvent::EndAdoption);
                 self.router.resumption.end_predecessor_wait(session.number);
             });
         }

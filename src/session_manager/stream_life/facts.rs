@@ -86,9 +86,17 @@ impl Fork {
     /// Whether a client with the count `h` may have been at the other node. `acknowledged` is its last
     /// count at this one.
     pub fn is_possible(self, acknowledged: u32, h: u32) -> bool {
-        let is_above = |one: u32, other: u32| other.wrapping_sub(one) > u32::MAX / 2;
-        is_above(self.marker, acknowledged) && is_above(h, acknowledged) && is_above(h, self.common)
+        !self.is_over(acknowledged) && is_above(h, acknowledged) && is_above(h, self.common)
     }
+
+    pub(super) fn is_over(self, acknowledged: u32) -> bool {
+        !is_above(self.marker, acknowledged)
+    }
+}
+
+/// Compares counts, which wrap around.
+fn is_above(one: u32, other: u32) -> bool {
+    other.wrapping_sub(one) > u32::MAX / 2
 }
 
 /// How often the client has resumed its stream. Of two sessions, the one with the higher epoch owns it.

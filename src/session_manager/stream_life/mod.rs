@@ -4,11 +4,14 @@
 //! [`StreamFacts`] go with it, and the [`Role`] says what one session may do with it. Only
 //! [`StreamLife::apply`] changes either. `docs/streams.md` has the table of states.
 
+mod copy_phase;
 mod facts;
 #[cfg(test)]
 mod tests;
+pub mod whereabouts;
 mod wire;
 
+pub use self::copy_phase::CopyPhase;
 pub use self::facts::{
     AdoptedFrom, Attachment, Epoch, Fork, Since, StreamFacts, StreamRank, Suspension,
 };
@@ -74,6 +77,12 @@ pub enum StreamEvent {
         /// Whether the session is marked as disconnected.
         is_asleep: bool,
     },
+    /// The client has acknowledged this many stanzas, which may end a [`Fork`].
+    Acknowledge(u32),
+    /// The session was made from a copy, and lacks what was on its way to the lost node.
+    Adopt,
+    /// It has these stanzas, so it can be resumed, or adopted again.
+    EndAdoption,
     /// The session has taken the queue of another one of its stream.
     Merge,
     /// The counts or the rank of the stream are told to a session that may take it.
@@ -114,6 +123,7 @@ pub struct StreamLife {
     /// `None` if the stream cannot be resumed.
     facts: Option<Box<StreamFacts>>,
     gap_count: u16,
+    is_being_adopted: bool,
 }
 
 impl Role {
@@ -147,6 +157,11 @@ impl StreamLife {
         self.gap_count > 0 || self.role.successor().is_some()
     }
 
+    /// See [`StreamEvent::Adopt`].
+    pub fn is_being_adopted(&self) -> bool {
+        self.is_being_adopted
+    }
+
     /// The epoch for [`StreamEvent::Resume`]. `None` if a resumption needs a successor, because another
     /// session may have, or be about to take, a part of the stream.
     pub fn undisputed_epoch(&self) -> Option<Epoch> {
@@ -161,6 +176,7 @@ impl StreamLife {
         let change = match event {
             E::Begin(_) | E::Suspend { .. } | E::Resume(_) | E::Push(_) => Change::Facts,
             E::Record | E::Copy | E::Fork { .. } | E::Merge => Change::Facts,
+            E::Acknowledge(_) | E::Adopt | E::EndAdoption => Change::Facts,
             E::Offer | E::Contest | E::EndContest | E::Leave | E::HandOver(_) => Change::Local,
             E::Redirect | E::Dismiss | E::OpenGap | E::CloseGap => Change::Local,
         };
@@ -191,6 +207,15 @@ impl StreamLife {
                 let common = asleep.map_or(acknowledged, |suspension| suspension.sent);
                 facts.fork = Some(Fork { common, marker });
             }
+            (E::Acknowledge(h), _, Some(facts))
+                if facts.fork.is_some_and(|fork| fork.is_over(h)) =>
+            {
+                facts.fork = None;
+            }
+            (E::Adopt, _, Some(facts)) if facts.adoption().is_some() => {
+                self.is_being_adopted = true
+            }
+            (E::EndAdoption, ..) if self.is_being_adopted => self.is_being_adopted = false,
             (E::Merge, _, Some(facts)) => facts.fork = None,
             (E::Offer, R::Owner, Some(_)) | (E::EndContest, R::Contested, _) => {
                 self.role = R::Offered

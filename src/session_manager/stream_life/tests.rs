@@ -41,6 +41,9 @@ fn events() -> impl Strategy<Value = Vec<StreamEvent>> {
             E::Copy,
             E::Fork { acknowledged: 1, marker: 4, is_asleep: true },
             E::Merge,
+            E::Acknowledge(4),
+            E::Adopt,
+            E::EndAdoption,
             E::OpenGap,
             E::CloseGap,
         ]),
@@ -99,6 +102,25 @@ fn stream_is_resumed_in_its_session_once_for_each_epoch() {
         assert_eq!(life.apply(E::Resume(1)), Change::Refused, "{life:?}");
     }
     assert_eq!(life.apply(E::Resume(1)), Change::Facts);
+}
+
+#[test]
+fn stream_is_undisputed_again_when_its_client_has_the_marker() {
+    let mut life = life_with(new_facts());
+    life.apply(E::Fork { acknowledged: 1, marker: 4, is_asleep: false });
+    for (h, epoch) in [(3, None), (4, Some(0))] {
+        life.apply(E::Acknowledge(h));
+        assert_eq!(life.undisputed_epoch(), epoch);
+    }
+}
+
+#[test]
+fn stream_copy_is_confirmed_only_when_complete_and_stays_ended() {
+    use CopyPhase::{Begun, Complete, Confirmed, Ended, Missing};
+    let mut phase = Missing;
+    let steps = [Complete, Begun, Confirmed, Complete, Confirmed, Complete, Begun, Ended, Begun];
+    let taken = steps.into_iter().filter(|next| phase.advance(*next));
+    assert_eq!(Vec::from_iter(taken), [Begun, Complete, Confirmed, Begun, Ended]);
 }
 
 #[test]

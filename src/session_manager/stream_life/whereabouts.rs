@@ -7,10 +7,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use jabiru_cluster::node::NodeId;
-use jabiru_session_manager::client_tokens::ClientTokens;
 use jabiru_xmpp::jid::BareJid;
 use parking_lot::Mutex;
 use tokio::sync::watch;
+
+use crate::client_tokens::ClientTokens;
 
 /// A node remembers at least this many of the streams that have last left it, and at most twice as
 /// many. This is an unmeasured default.
@@ -22,7 +23,8 @@ const MOVED_STREAM_TIME: Duration = Duration::from_secs(10);
 
 /// How a stream has left this node.
 #[derive(Debug, Clone)]
-pub(super) enum StreamExit {
+pub enum StreamExit {
+    /// To this node, at this time.
     Moved(NodeId, Instant),
     /// With the number of the client's stanzas that it need not send again.
     Ended(u32),
@@ -31,7 +33,8 @@ pub(super) enum StreamExit {
 }
 
 impl StreamExit {
-    pub(super) fn ended(tokens: &Arc<ClientTokens>) -> Self {
+    /// The exit of a stream whose client's stanzas `tokens` has counted.
+    pub fn ended(tokens: &Arc<ClientTokens>) -> Self {
         let handled = tokens.safe_count();
         if handled == tokens.received_count() {
             Self::Ended(handled)
@@ -43,7 +46,7 @@ impl StreamExit {
 
 /// See the top of this file.
 #[derive(Debug, Default)]
-pub(super) struct Whereabouts(Mutex<StreamsById>);
+pub struct Whereabouts(Mutex<StreamsById>);
 
 #[derive(Debug, Default)]
 struct StreamsById {
@@ -53,12 +56,13 @@ struct StreamsById {
 }
 
 /// The stream has arrived, or will not, when this is dropped.
-pub(super) struct Arrival<'a>(&'a Whereabouts, Box<str>);
+#[derive(Debug)]
+pub struct Arrival<'a>(&'a Whereabouts, Box<str>);
 
 impl Whereabouts {
     /// Notes that this node takes a stream from another one, or from an earlier connection. Returns
     /// `None` if it is doing so already.
-    pub(super) fn begin_arrival(&self, id: &str) -> Option<Arrival<'_>> {
+    pub fn begin_arrival(&self, id: &str) -> Option<Arrival<'_>> {
         match self.0.lock().arriving.entry(id.into()) {
             Entry::Occupied(_) => return None,
             Entry::Vacant(entry) => entry.insert(watch::Sender::new(())),
@@ -68,7 +72,7 @@ impl Whereabouts {
     }
 
     /// For a stream that returns. Two nodes must not send requests for it to each other.
-    pub(super) fn forget_move(&self, id: &str) {
+    pub fn forget_move(&self, id: &str) {
         for half in &mut self.0.lock().departed {
             if matches!(half.get(id), Some((_, StreamExit::Moved(..)))) {
                 half.remove(id);
@@ -76,18 +80,21 @@ impl Whereabouts {
         }
     }
 
-    pub(super) fn is_arriving(&self, id: &str) -> bool {
+    /// Whether the stream has an [`Arrival`].
+    pub fn is_arriving(&self, id: &str) -> bool {
         self.0.lock().arriving.contains_key(id)
     }
 
-    pub(super) async fn wait_for_arrival(&self, id: &str) {
+    /// Waits for the end of that.
+    pub async fn wait_for_arrival(&self, id: &str) {
         let arrival = self.0.lock().arriving.get(id).map(watch::Sender::subscribe);
         if let Some(mut arrival) = arrival {
             let _ = arrival.changed().await;
         }
     }
 
-    pub(super) fn note_exit(&self, id: &str, account: BareJid, exit: StreamExit) {
+    /// Notes what [`Self::exit_of`] tells.
+    pub fn note_exit(&self, id: &str, account: BareJid, exit: StreamExit) {
         let [recent, older] = &mut self.0.lock().departed;
         if recent.len() >= DEPARTED_HALF_MAX {
             *older = std::mem::take(recent);
@@ -97,7 +104,7 @@ impl Whereabouts {
     }
 
     /// How a stream of `account` has last left this node.
-    pub(super) fn exit_of(&self, id: &str, account: &BareJid) -> Option<StreamExit> {
+    pub fn exit_of(&self, id: &str, account: &BareJid) -> Option<StreamExit> {
         let streams = self.0.lock();
         let (owner, exit) = streams.departed.iter().find_map(|half| half.get(id))?;
         let is_outdated =
