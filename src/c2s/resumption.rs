@@ -172,6 +172,10 @@ impl C2sListener {
         let copy = SessionCopy { handled, acknowledged: claim.h, ..SessionCopy::default() };
         let mirror = SessionMirror::new(session.number, copy, Arc::clone(&client_tokens));
         session.begin_stream(facts, mirror, None);
+        let is_local = from.owner == self.cluster.me().id;
+        if !is_local {
+            self.router.adoption.backups.fill_ahead(&session).await;
+        }
         self.router.resumption.wait_for_predecessor(&session, from.owner);
         let to = SessionRef { owner: self.cluster.me().id, number: session.number };
         if !self.take_stream(from.owner, &claim.taking(from, to)).await
@@ -188,7 +192,9 @@ impl C2sListener {
             send_marker(&session);
         }
         self.router.resumption.note_handed_over(&session);
-        self.router.adoption.backups.fill(&session);
+        if is_local {
+            self.router.adoption.backups.fill_behind(&session, from.number);
+        }
         self.sessions.publish(&session);
         self.router.resumption.report_resumed_session(&session);
         Some(claim.granted(session, StreamManagementState::new(client_tokens, entry)))

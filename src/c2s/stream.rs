@@ -280,6 +280,10 @@ impl C2sStream<'_> {
             if let Some(entry) = entry.filter(|_| !is_resumable) {
                 takeover.set(wait_for_takeover(Some(Arc::clone(&entry.takeover))));
                 is_resumable = true;
+                // `<enabled/>` or `<resumed/>` is not written yet, and promises that the stream lasts
+                if let Some(mirror) = self.session.mirror() {
+                    Box::pin(mirror.wait_for_copy()).await;
+                }
             }
             let mut pause = self.read_pause();
             let event = tokio::select! {

@@ -132,6 +132,7 @@ impl C2sListener {
             SessionCopy { handled, acknowledged, ready: ready.into(), ..SessionCopy::default() };
         let mut suspended = self.revive(&description, copy, description.bound.saturating_add(1));
         let session = Arc::clone(&suspended.session);
+        self.router.adoption.backups.fill_ahead(&session).await;
         self.router.resumption.wait_for_predecessor(&session, owner);
         let to = SessionRef { owner: members.me(), number: session.number };
         let taking = StreamTaking { account, id, from: from.number, to, purpose: Purpose::Move };
@@ -151,7 +152,8 @@ impl C2sListener {
         let mut adopted = AdoptedSessions::new();
         for (entry, copy) in sessions {
             if !self.sessions.has_outlived_successor(&entry)
-                && let Some(Some(session)) = catch_panic(|| self.adopt(lost, *copy))
+                && let Some(Some(session)) =
+                    catch_panic(|| self.adopt(lost, entry.row.bound, *copy))
             {
                 adopted.insert(entry.number, session);
             }
@@ -159,8 +161,13 @@ impl C2sListener {
         adopted
     }
 
-    /// Returns `None` if the session must not go on.
-    fn adopt(self: &Arc<Self>, lost: NodeId, mut copy: SessionCopy) -> Option<Arc<BoundSession>> {
+    /// Returns `None` if the session must not go on. `bound` is the bind stamp of its row.
+    fn adopt(
+        self: &Arc<Self>,
+        lost: NodeId,
+        bound: u64,
+        mut copy: SessionCopy,
+    ) -> Option<Arc<BoundSession>> {
         let mut description = SessionDescription::in_copy(&copy)?;
         let facts = &description.facts;
         // a client that is resuming at this moment has failed to take the stream from the lost node
@@ -178,7 +185,8 @@ impl C2sListener {
             return None;
         }
         let (held, deferred) = (std::mem::take(&mut copy.held), std::mem::take(&mut copy.deferred));
-        let mut suspended = self.revive(&description, copy, description.bound.saturating_add(1));
+        let mut suspended =
+            self.revive(&description, copy, bound.max(description.bound).saturating_add(1));
         suspended.silence = silence;
         let (session, resumption) = (Arc::clone(&suspended.session), &self.router.resumption);
         for (bytes, _) in deferred {

@@ -153,7 +153,7 @@ impl C2sListener {
         answer
     }
 
-    /// Asks `nodes`, and returns the best answer and the nodes that have given none. They are asked in
+    /// Asks `nodes`, and returns the best answer and the nodes that may be lost. They are asked in
     /// turn: a search that nobody waits for would close the connection that has resumed the stream.
     async fn find_among(
         &self,
@@ -163,7 +163,10 @@ impl C2sListener {
         let (mut best, mut unanswered) = (StreamAnswer::Unknown, Vec::new());
         for &node in nodes {
             let answer = match self.cluster.call(FIND, node, search).await {
-                Ok(StreamAnswer::Moved(to)) => self.find_at(to, search).await,
+                Ok(StreamAnswer::Moved(to)) => {
+                    unanswered.push(to);
+                    self.find_at(to, search).await
+                }
                 Ok(answer) => answer,
                 Err(_) => {
                     unanswered.push(node);

@@ -13,8 +13,8 @@
 //! changes to the account), so that they survive the loss of the session's node.
 //! `c2s/resumption.rs` recognises the client when it resumes.
 
+use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
@@ -171,8 +171,8 @@ pub struct Resumption {
     /// Sessions of this node whose clients have resumed their streams in new sessions. A new
     /// session can be on any node.
     former_sessions: DashMap<SessionNumber, FormerSession>,
-    /// Number of former sessions whose handover has not ended.
-    unfinished_count: AtomicUsize,
+    /// The successors of the former sessions whose handover has not ended.
+    unfinished: watch::Sender<HashMap<SessionNumber, SessionRef>>,
 }
 
 impl Resumption {
@@ -184,7 +184,7 @@ impl Resumption {
             awaiting_predecessor: DashMap::default(),
             unsettled: DashMap::default(),
             former_sessions: DashMap::default(),
-            unfinished_count: AtomicUsize::new(0),
+            unfinished: watch::Sender::default(),
         })
     }
 
@@ -311,7 +311,24 @@ impl Resumption {
 
     /// Number of handovers that have more to send to a successor.
     pub(crate) fn unfinished_count(&self) -> usize {
-        self.unfinished_count.load(Ordering::SeqCst)
+        self.unfinished.borrow().len()
+    }
+
+    /// The sessions of `node` to which these handovers go.
+    pub(crate) fn successors_at(&self, node: NodeId) -> Vec<SessionNumber> {
+        self.unfinished
+            .borrow()
+            .values()
+            .filter(|to| to.owner == node)
+            .map(|to| to.number)
+            .collect()
+    }
+
+    /// Waits until [`Self::successors_at`] is empty.
+    pub(crate) async fn wait_for_handovers_to(&self, node: NodeId) {
+        let mut unfinished = self.unfinished.subscribe();
+        let finished = unfinished.wait_for(|all| all.values().all(|to| to.owner != node));
+        let _ = timeout(HANDOVER_TIME_MAX, finished).await;
     }
 
     /// Reports messages that wait for a client whose connection is lost, so that an extension may
@@ -368,7 +385,7 @@ impl Resumption {
         to: SessionRef,
         prepare: impl FnOnce(&mut Vec<OutboxItem<DeliveryToken>>),
     ) {
-        self.unfinished_count.fetch_add(1, Ordering::SeqCst);
+        self.unfinished.send_modify(|all| _ = all.insert(session.number, to));
         // This is checked before the waiting messages are taken. If all stanzas of this session's
         // own predecessor have arrived, no later stanza belongs before the waiting messages.
         let has_all = !self.awaits_predecessor(session.number);
@@ -748,7 +765,7 @@ impl Resumption {
         {
             self.end_handover(to);
         }
-        self.unfinished_count.fetch_sub(1, Ordering::SeqCst);
+        self.unfinished.send_modify(|all| _ = all.remove(&session.number));
         if has_moved {
             sleep(HANDOVER_TIME_MAX).await;
             self.former_sessions.remove(&session.number);
@@ -775,6 +792,9 @@ impl Resumption {
             }
         };
         tokio::join!(self.wait_for_step(to.owner, HANDOVER_TIME_MAX, session.ended()), copied);
+        if !self.modules.cluster.members().contains(to.owner) {
+            self.router.adoption.wait_until_known(to.owner).await;
+        }
         // a session that moves in its sleep must still get the push notification that is due
         if self
             .modules

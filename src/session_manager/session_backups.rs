@@ -34,7 +34,7 @@ use tokio::task::{consume_budget, yield_now};
 use tokio::time::sleep;
 
 use crate::delivery_token::DeliveryToken;
-use crate::session::BoundSession;
+use crate::session::{BoundSession, SessionNumber};
 use crate::session_copy::SessionCopy;
 use crate::session_description::SessionDescription;
 use crate::session_mirror::BackupLink;
@@ -103,6 +103,23 @@ impl SessionBackups {
     pub fn fill(self: &Arc<Self>, session: &BoundSession) {
         if session.mirror().is_some() {
             begin_copy(session, self.link_for(session));
+        }
+    }
+
+    /// Gives a successor its copy before it takes the stream from another node.
+    pub async fn fill_ahead(self: &Arc<Self>, session: &BoundSession) {
+        self.fill(session);
+        if let Some(mirror) = session.mirror() {
+            mirror.wait_for_copy().await;
+        }
+    }
+
+    /// Like [`Self::fill`], for the successor of this node's session `former`. Its backup node stays,
+    /// and has the former copy until the new one is complete.
+    pub fn fill_behind(self: &Arc<Self>, session: &BoundSession, former: SessionNumber) {
+        match self.sessions.local(former).and_then(|former| former.mirror()?.backup_node()) {
+            Some(node) => begin_copy(session, Some(self.link_to(node))),
+            None => self.fill(session),
         }
     }
 

@@ -13,7 +13,8 @@ use jabiru_cluster::replicated::mirror::{CopyChange, Held, MirrorLink, MirroredS
 use jabiru_net::outbox::{OutboxItem, OutboxTap};
 use jabiru_xmpp::stanza::is_stanza;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::timeout;
 
 use crate::client_tokens::{ClientTokens, CountMirror};
 use crate::dedup::DedupId;
@@ -33,6 +34,10 @@ const REQUEST_ID_BYTES_MAX: usize = 128;
 /// A message that has waited for less counts as undelayed: its client has only changed its network
 /// or its node. This is an unmeasured default.
 const DELAY_MIN: Duration = Duration::from_secs(1);
+
+/// Upper bound of [`SessionMirror::wait_for_copy`], for a backup node that is neither lost nor answers.
+/// This is an unmeasured default, below the 5 s for which Smack waits for an answer.
+const COPY_TIME_MAX: Duration = Duration::from_secs(4);
 
 /// The stream of steps to one backup node.
 pub type BackupLink = MirrorLink<SessionCopy>;
@@ -60,6 +65,29 @@ struct State {
     is_touched: bool,
     is_described: bool,
     phase: CopyPhase,
+    /// Dropped when no copy is on its way.
+    on_copied: Option<oneshot::Sender<()>>,
+}
+
+impl State {
+    fn advance(&mut self, phase: CopyPhase) -> bool {
+        let has_advanced = self.phase.advance(phase);
+        if !self.phase.is_pending() {
+            self.on_copied = None;
+        }
+        has_advanced
+    }
+}
+
+/// Confirms a complete copy when it is dropped, unless the link has failed.
+struct MirroredCopy(Arc<SessionMirror>, Weak<BackupLink>);
+
+impl Drop for MirroredCopy {
+    fn drop(&mut self) {
+        if self.1.upgrade().is_some_and(|link| !link.has_failed()) {
+            self.0.state.lock().advance(CopyPhase::Confirmed);
+        }
+    }
 }
 
 /// Lets the server acknowledge a client's stanzas up to this number when it is dropped, unless the
@@ -99,6 +127,7 @@ impl SessionMirror {
             is_touched: false,
             is_described: false,
             phase: CopyPhase::Missing,
+            on_copied: None,
         });
         let mirror = Arc::new(Self { number, client_tokens, pushed: Notify::new(), state });
         mirror.client_tokens.set_mirror(Arc::<Self>::downgrade(&mirror));
@@ -160,13 +189,13 @@ impl SessionMirror {
         state.is_touched = state.link.is_some();
         state.is_described = false;
         let phase = if state.link.is_some() { CopyPhase::Begun } else { CopyPhase::Missing };
-        state.phase.advance(phase);
+        state.advance(phase);
     }
 
     /// Sends the changes that have no step yet. `describe` encodes the session's description, or
     /// returns `None` if it is too large; the session then has no copy until it fits again.
     /// It also says whether the session may be adopted. Until then, a new copy stays incomplete.
-    pub fn catch_up(&self, describe: impl FnOnce() -> Option<(Bytes, bool)>) {
+    pub fn catch_up(self: &Arc<Self>, describe: impl FnOnce() -> Option<(Bytes, bool)>) {
         self.state.lock().is_touched = false;
         // first the count: the description must show the effects of all stanzas that it counts
         let count = self.client_tokens.mirrorable_count();
@@ -179,7 +208,7 @@ impl SessionMirror {
             Some(None) => {
                 link.push(self.number, CopyChange::End, Bytes::new());
                 state.link = None;
-                state.phase.advance(CopyPhase::Missing);
+                state.advance(CopyPhase::Missing);
                 drop(state);
                 return self.client_tokens.wait_for_mirror(false);
             }
@@ -192,13 +221,32 @@ impl SessionMirror {
         if handled != state.copy.handled || !state.phase.is_complete() {
             self.step(&mut state, SessionStep::Handled(handled), Bytes::new());
         }
-        if may_be_adopted && state.phase.advance(CopyPhase::Complete) {
+        let is_completed = may_be_adopted && state.advance(CopyPhase::Complete);
+        if is_completed {
             link.push(self.number, CopyChange::Complete, Bytes::new());
         }
         drop(state);
+        if is_completed {
+            let copied: Held = Arc::new(MirroredCopy(Arc::clone(self), Arc::downgrade(&link)));
+            link.hold(&copied);
+        }
         let (tokens, weak_link) = (Arc::clone(&self.client_tokens), Arc::downgrade(&link));
         let mirrored: Held = Arc::new(MirroredCount(tokens, count, weak_link));
         link.hold(&mirrored);
+    }
+
+    /// Waits until a backup node can adopt the session, or there is none. For one caller at a time.
+    pub async fn wait_for_copy(&self) {
+        let copied = {
+            let mut state = self.state.lock();
+            if !state.phase.is_pending() {
+                return;
+            }
+            let (on_copied, copied) = oneshot::channel();
+            state.on_copied = Some(on_copied);
+            copied
+        };
+        let _ = timeout(COPY_TIME_MAX, copied).await;
     }
 
     /// The node that has got the last steps, whether it still does or not.
@@ -209,7 +257,7 @@ impl SessionMirror {
     /// If the copy has messages, stops changing it and returns its link. The caller must delete it.
     pub(super) fn leave_copy(&self) -> Option<Arc<BackupLink>> {
         let mut state = self.state.lock();
-        state.phase.advance(CopyPhase::Ended);
+        state.advance(CopyPhase::Ended);
         let has_messages = state.copy.stanzas().any(|(_, dedup_id)| *dedup_id != 0);
         state.link.take_if(|_| has_messages)
     }
@@ -218,7 +266,7 @@ impl SessionMirror {
     pub fn end(&self) {
         {
             let mut state = self.state.lock();
-            state.phase.advance(CopyPhase::Ended);
+            state.advance(CopyPhase::Ended);
             if let Some(link) = state.link.take() {
                 link.push(self.number, CopyChange::End, Bytes::new());
             }

@@ -326,6 +326,9 @@ impl SessionRegistry {
             }
             if !session.keeps_row() {
                 self.cluster.remove_row(session.number);
+            }
+            // otherwise the end of the handover deletes the copy
+            if !session.is_handed_over() {
                 session.end_mirror();
             }
             info!(jid = %session.jid, session = session.number, "session released");

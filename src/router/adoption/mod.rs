@@ -11,6 +11,7 @@
 //! `absence` and `report` have what happens if the lost node comes back.
 
 pub mod absence;
+mod lost_sessions;
 mod missed;
 pub(crate) mod report;
 
@@ -32,7 +33,7 @@ use jabiru_session_manager::session_copy::SessionCopy;
 use jabiru_session_manager::sessions::{PUSH_SENT, SessionRegistry};
 use jabiru_session_manager::stream_life::StreamEvent;
 pub use jabiru_session_manager::stream_orders::AdoptedSessions;
-use jabiru_session_manager::stream_orders::{LostSessions, StreamOrder};
+use jabiru_session_manager::stream_orders::StreamOrder;
 use jabiru_util::compact::CompactSort;
 use jabiru_util::supervision::{for_each_caught, is_fault_wanted, spawn};
 use jabiru_util::{info, metrics};
@@ -41,6 +42,7 @@ use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
 use self::absence::Absences;
+use self::lost_sessions::SUCCESSORS;
 use crate::RouterRef;
 use crate::domain_service::ReturnedEnvelope;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
@@ -113,6 +115,8 @@ enum Stage {
     Adopted,
     /// This node has passed on its last envelope, and no row of the lost node lingers.
     Forwarded,
+    /// It has also passed on the rest of the streams that it was handing to the lost node.
+    Drained,
     Settled,
 }
 
@@ -144,7 +148,11 @@ impl Adoption {
             adopted.into_iter().flat_map(HashMap::keys).copied().collect::<Vec<_>>()
         });
         cluster.serve_async(AWAIT_MISSED, self, |this, lost| async move {
-            this.wait_for_stage(lost, Stage::Forwarded).await;
+            this.wait_for_stage(lost, Stage::Drained).await;
+        });
+        cluster.serve_async(SUCCESSORS, self, |this, lost| async move {
+            this.modules.cluster.barrier_with(lost).await;
+            this.router.resumption.successors_at(lost)
         });
         cluster.serve_async(AWAIT_ADOPTIONS, self, |this, ()| async move {
             let losses: Vec<Arc<Loss>> = this.losses.lock().values().cloned().collect();
@@ -263,7 +271,7 @@ impl Adoption {
         }
         loss.stage.send_replace(Stage::Adopted);
         let mut adopters = Adopters::default();
-        if !resumable.is_empty() {
+        if !resumable.is_empty() || !self.router.resumption.successors_at(node).is_empty() {
             for (adopter, adopted) in self.ask_all(ADOPTED, node).await {
                 for number in adopted {
                     adopters.all.insert(adopter.id);
@@ -285,6 +293,9 @@ impl Adoption {
             let this = Arc::clone(self);
             spawn_blocking(move || this.report_unadopted(node, &lost));
         }
+        self.router.resumption.wait_for_handovers_to(node).await;
+        self.unpark(loss).await;
+        loss.stage.send_replace(Stage::Drained);
         if let Some(adopted) = loss.adopted_here.get().filter(|all| !all.is_empty()) {
             self.ask_all(AWAIT_MISSED, node).await;
             cluster.barrier().await;
@@ -314,11 +325,7 @@ impl Adoption {
         let rows = spawn_blocking(move || this.rows_of(node)).await.unwrap_or_default();
         let (resumable, others): (Vec<_>, Vec<_>) =
             rows.into_iter().partition(|entry| entry.row.flags & RESUMABLE != 0);
-        // a session without a row has ended, even if its copy has not heard of that
-        let with_copy = |entry: &TableEntry<SessionRow>| {
-            copies.remove(&entry.number).map(|copy| (entry.clone(), copy))
-        };
-        let lost: LostSessions = resumable.iter().filter_map(with_copy).collect();
+        let lost = self.lost_sessions(node, &resumable, &mut copies).await;
         for_each_caught(copies.values(), |copy| self.router.offline.route_messages_of(copy));
         let mut adopted = AdoptedSessions::new();
         if !lost.is_empty() {
@@ -341,7 +348,6 @@ impl Adoption {
         let (cluster, mut rows) = (&self.modules.cluster, Vec::new());
         cluster.tables().sessions.for_each_of(node, |entry| rows.push(entry));
         self.absences.note_rows(node, &rows);
-        // of a session and its successor, the successor goes on
         rows.compact_sort_by_key(|entry| std::cmp::Reverse(entry.row.bound));
         rows
     }

@@ -42,8 +42,7 @@ impl Since {
 pub struct Suspension {
     /// Number of stanzas that were written to the client.
     pub sent: u32,
-    /// `false` if the stream's node was killed while the client was connected. That node may have
-    /// written more stanzas than `sent`.
+    /// `false` if the stream's node was killed. It may have written more stanzas than `sent`.
     pub is_exact: bool,
     /// When the connection was found to be lost.
     pub lost: Since,
@@ -165,6 +164,10 @@ impl StreamFacts {
         let sent = acknowledged.wrapping_add(from.known_count);
         let unknown = Suspension { sent, is_exact: false, lost: now, pushed: None };
         let mut suspension = self.suspension().unwrap_or(unknown);
+        if matches!(self.attachment, Attachment::Suspended(_)) && !from.is_silent {
+            // the client may have resumed its session since the last batch
+            suspension = Suspension { sent, is_exact: false, ..suspension };
+        }
         suspension.is_exact |= from.is_silent;
         // a killed node does not come back, but the one that it has adopted the stream from may
         let from = self.adoption().filter(|_| !from.is_silent).unwrap_or(from);

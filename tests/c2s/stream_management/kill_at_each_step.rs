@@ -75,17 +75,17 @@ enum Phase {
     Expiring,
 }
 
-/// Each phase with the node that is killed in it, and whether the session may end: it has no copy
-/// yet, is on a node that has just taken it, or is on the second node that is lost.
+/// Each phase with the node that is killed in it, and whether the session may end: it expires,
+/// or is on the second node that is lost.
 const SWEEPS: [(Phase, usize, bool); 12] = [
-    (Phase::Enabling, OWN, true),
+    (Phase::Enabling, OWN, false),
     (Phase::Enabling, BACKUP, false),
     (Phase::Mirroring, OWN, false),
     (Phase::Mirroring, BACKUP, false),
     (Phase::Adopting, BACKUP, true),
     (Phase::Adopting, THIRD, false),
     (Phase::Resuming, OWN, false),
-    (Phase::Resuming, THIRD, true),
+    (Phase::Resuming, THIRD, false),
     (Phase::HandingOver, OWN, false),
     (Phase::HandingOver, BACKUP, true),
     (Phase::Expiring, OWN, true),

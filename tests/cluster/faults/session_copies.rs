@@ -8,7 +8,10 @@ use jabiru_simulator::{network, seed, simulated};
 use super::interrupted_work::{GAP, ROMEO, device, start};
 use super::net::TestNetwork;
 use crate::support::Nodes;
-use crate::support::resumption::{ResumableClient, juliet, message_numbers, send_numbered};
+use crate::support::raw::Raw;
+use crate::support::resumption::{
+    ResumableClient, SM, attribute, juliet, message_numbers, send_numbered,
+};
 
 /// The time from one node to another. Each seed kills a node that much later.
 const HOP: Duration = Duration::from_millis(10);
@@ -40,4 +43,84 @@ fn session_outlives_a_kill_after_the_link_to_its_copy_has_overflowed() {
     send_numbered(&mut juliet, ROMEO, 4);
     phone.read_until("word 4.");
     assert_eq!(message_numbers(&phone.received), [1, 2, 3, 4]);
+}
+
+#[test]
+fn session_outlives_a_kill_as_soon_as_it_is_enabled() {
+    simulated!(0..2);
+    let (hosts, mut nodes, [home, own, other]) = start(ROMEO, "");
+    let mut raw = Raw::direct(&nodes.list[own]);
+    raw.bind("romeo", "r0m30", "phone");
+    slow_down(&hosts);
+    // the first backup node gives no answer
+    if seed() % 2 == 1 {
+        nodes.list[home].lose_power();
+    }
+    raw.send(format!("<enable xmlns='{SM}' resume='true'/>").as_bytes());
+    let id = attribute(&raw.read_until("/>"), " id");
+    nodes.list[own].kill();
+    resume(&mut ResumableClient { raw, id, handled: 0, received: String::new() }, &nodes, other);
+}
+
+/// Lets `begin` move a stream from the second node. The node that it returns is killed at some step of
+/// that. Headlines are stored nowhere, so only the stream has them.
+fn check_kill_during_a_move(begin: fn(&Nodes, [usize; 3], &mut ResumableClient) -> usize) {
+    let (hosts, mut nodes, places @ [home, own, other]) = start(ROMEO, "");
+    let mut juliet = juliet(&nodes, other);
+    let mut phone = device(&nodes, own, "phone");
+    let mut send = |number: usize| {
+        let body = format!("<body>word {number}.</body>");
+        juliet.send(
+            format!("<message to='{ROMEO}/phone' type='headline'>{body}</message>").as_bytes(),
+        );
+    };
+    send(1);
+    phone.raw.read_until("word 1.");
+    slow_down(&hosts);
+    let victim = begin(&nodes, places, &mut phone);
+    sleep(HOP * seed() as u32 + HOP / 2);
+    send(2);
+    // what the node writes in its last moment is lost
+    for to in [home, own, other].into_iter().filter(|to| *to != victim) {
+        hosts.cut(victim, to);
+    }
+    sleep(HOP);
+    nodes.list[victim].lose_power();
+    send(3);
+    resume(&mut phone, &nodes, other);
+    send(4);
+    phone.read_until("word 4.");
+    assert_eq!(message_numbers(&phone.received), [1, 2, 3, 4]);
+}
+
+fn ask_to_resume(nodes: &Nodes, at: usize, client: &mut ResumableClient) -> usize {
+    let mut raw = Raw::direct(&nodes.list[at]);
+    raw.authenticate("romeo", "r0m30");
+    // a message that is not safe yet makes the same node use a successor too
+    send_numbered(&mut client.raw, "juliet@localhost", 0);
+    let ResumableClient { handled, id, .. } = &*client;
+    raw.send(format!("<resume xmlns='{SM}' h='{handled}' previd='{id}'/>").as_bytes());
+    client.raw = raw;
+    at
+}
+
+#[test]
+fn session_outlives_the_node_at_which_it_is_being_resumed() {
+    simulated!(0..16);
+    check_kill_during_a_move(|nodes, [home, ..], phone| ask_to_resume(nodes, home, phone));
+}
+
+#[test]
+fn session_outlives_its_node_while_it_is_being_resumed_there() {
+    simulated!(0..10);
+    check_kill_during_a_move(|nodes, [_, own, _], phone| ask_to_resume(nodes, own, phone));
+}
+
+#[test]
+fn session_outlives_the_node_to_which_it_is_being_handed_over() {
+    simulated!(0..12);
+    check_kill_during_a_move(|nodes, [home, own, _], _| {
+        nodes.list[own].signal("-TERM");
+        home
+    });
 }

@@ -1,0 +1,79 @@
+//! Decides which copies of a lost node's sessions are adopted. Rows and copies travel separately, so
+//! around a resumption the backup node can have one without the other:
+//!
+//! | row | copy | the session |
+//! |---|---|---|
+//! | yes | yes | is adopted |
+//! | yes | of its predecessor on the same node | is adopted from that copy |
+//! | no | yes | is adopted if another node has handed it a stream; otherwise it has ended |
+
+use std::collections::HashMap;
+
+use jabiru_cluster::ephemeral_rows::SessionRow;
+use jabiru_cluster::ephemeral_table::TableEntry;
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::protocol::Protocol;
+use jabiru_cluster::services::{Codec, Service};
+use jabiru_session_manager::session::{CONTINUED, SessionNumber};
+use jabiru_session_manager::session_copy::SessionCopy;
+use jabiru_session_manager::session_description::SessionDescription;
+use jabiru_session_manager::stream_orders::LostSessions;
+use jabiru_util::compact::CompactSort;
+
+use super::{Adoption, STEP_TIME_MAX};
+
+/// Asks a node to answer when it has noticed the loss of this one, with the sessions there to which it
+/// was handing streams.
+pub(super) const SUCCESSORS: Service<NodeId, Vec<SessionNumber>> =
+    Service::new(156, "handovers to a lost node", Codec::POSTCARD, Codec::POSTCARD)
+        .deadline(STEP_TIME_MAX)
+        .since(Protocol::V5)
+        .repeatable();
+
+impl Adoption {
+    /// Takes from `copies` those to adopt, the latest session first: of a session and its successor,
+    /// the successor goes on. `rows` are those of the resumable sessions of `node`.
+    pub(super) async fn lost_sessions(
+        &self,
+        node: NodeId,
+        rows: &[TableEntry<SessionRow>],
+        copies: &mut HashMap<SessionNumber, Box<SessionCopy>>,
+    ) -> LostSessions {
+        let mut lost = LostSessions::new();
+        // by full JID, each with its row if it has no copy here
+        let mut successors = HashMap::new();
+        for entry in rows {
+            let copy = copies.remove(&entry.number);
+            if entry.row.flags & CONTINUED != 0 {
+                let without_copy = copy.is_none().then_some(entry);
+                successors.entry(&*entry.row.jid).or_insert((entry.row.bound, without_copy));
+            }
+            lost.extend(copy.map(|copy| (entry.clone(), copy)));
+        }
+        if copies.is_empty() {
+            return lost;
+        }
+        let handed = self.ask_all(SUCCESSORS, node).await;
+        for (number, copy) in std::mem::take(copies) {
+            let Some(SessionDescription { state, bound, .. }) = SessionDescription::in_copy(&copy)
+            else {
+                continue;
+            };
+            match successors.get_mut(state.jid.as_str()) {
+                Some((later, without_copy)) if *later > bound => {
+                    lost.extend(without_copy.take().map(|entry| (entry.clone(), copy.clone())));
+                }
+                _ if handed.iter().any(|(_, numbers)| numbers.contains(&number)) => {}
+                _ => {
+                    copies.insert(number, copy);
+                    continue;
+                }
+            }
+            let jid = state.jid.as_str().into();
+            let row = SessionRow { jid, priority: state.priority, flags: state.flags, bound };
+            lost.push((TableEntry { owner: node, number, row }, copy));
+        }
+        lost.compact_sort_by_key(|(entry, _)| std::cmp::Reverse(entry.row.bound));
+        lost
+    }
+}
