@@ -135,10 +135,8 @@ impl C2sListener {
             };
             // of two resumptions at once, the one that comes second to take the stream gives up
             epoch = Some(found.description.facts.epoch);
-            // the adoption of many sessions can take longer than a handover may
-            if let Some(from) = found.description.facts.adoption()
-                && self.router.adoption.wait_if_adopting(from.node).await
-            {
+            let facts = &found.description.facts;
+            if self.router.adoption.wait_for_older_adopter(found.from.owner, facts).await {
                 continue;
             }
             if self.router.adoption.absences.are_absent(&found.absent).await

@@ -79,6 +79,13 @@ pub(super) enum StreamAnswer {
     Found(Box<FoundStream>),
 }
 
+impl StreamAnswer {
+    /// Whether another node may know better.
+    fn is_absent(&self) -> bool {
+        matches!(self, Self::Unknown | Self::Ended(_))
+    }
+}
+
 /// The data from which a node creates the successor of a session.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct FoundStream {
@@ -135,22 +142,38 @@ impl C2sListener {
             return answer;
         }
         // a forged id, and one of a stream that has ended, take this way too
-        let members = self.cluster.members();
         let owners = self.sessions.of(search.account.as_str()).into_iter().map(|entry| entry.owner);
         let mut nodes: Vec<NodeId> = owners.collect();
         nodes.compact_sort();
         nodes.dedup();
-        let (mut answer, mut unanswered) = self.find_among(&nodes, search).await;
-        if matches!(answer, StreamAnswer::Unknown | StreamAnswer::Ended(_)) {
-            unanswered.extend(nodes.iter().filter(|node| !members.contains(**node)));
-            for node in unanswered {
-                self.router.adoption.wait_until_known(node).await;
+        let (answer, mut unanswered) = self.find_among(&nodes, search).await;
+        if !answer.is_absent() {
+            return answer;
+        }
+        let rows = self.cluster.tables().sessions.find_reachable(search.account.as_str());
+        unanswered.extend(
+            rows.iter().map(|row| row.owner).filter(|node| !self.cluster.members().contains(*node)),
+        );
+        unanswered.compact_sort();
+        unanswered.dedup();
+        let mut lost = Vec::new();
+        for node in unanswered {
+            if self.router.adoption.wait_until_noticed(node).await {
+                lost.push(node);
             }
+        }
+        loop {
             let all: Vec<NodeId> =
                 self.cluster.members().iter().map(|member| member.node.id).collect();
-            answer = self.find_among(&all, search).await.0;
+            let answer = self.find_among(&all, search).await.0;
+            match lost.pop() {
+                // the session could not go ahead of the others
+                Some(node) if answer.is_absent() => {
+                    self.router.adoption.wait_until_known(node).await
+                }
+                _ => return answer,
+            }
         }
-        answer
     }
 
     /// Asks `nodes`, and returns the best answer and the nodes that may be lost. They are asked in
@@ -216,6 +239,10 @@ impl C2sListener {
 
     async fn find_here(&self, search: &StreamSearch) -> StreamAnswer {
         let StreamSearch { account, id, .. } = search;
+        let adoption = self.router.adoption.adopt_first(account.as_str());
+        if !self.resumption_table.contains(id) {
+            adoption.await;
+        }
         for _ in 0..HOPS_MAX {
             self.router.adoption.absences.wait_for_reports().await;
             self.whereabouts.wait_for_arrival(id).await;
@@ -275,6 +302,9 @@ impl C2sListener {
         let is_same = |suspended: &SuspendedC2sStream| suspended.session.number == number;
         table.read_state(&search.id, &search.account, is_same).await.filter(|is_same| *is_same)?;
         self.router.resumption.wait_until_resumable(number).await;
+        if session.is_being_adopted() {
+            return Some(StreamAnswer::Unknown);
+        }
         let _ = timeout(SAFE_TIME_MAX, tokens.wait_until_safe()).await;
         let mut description = SessionDescription::of(session)?;
         let (suspension, handled) = (description.facts.suspension()?, tokens.safe_count());

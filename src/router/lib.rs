@@ -34,6 +34,7 @@ pub mod late_changes;
 pub mod local_router;
 pub mod node_changes;
 pub mod offline;
+mod older_nodes;
 pub mod operator_stanzas;
 pub mod ordered_routing;
 pub mod outbound_iq;

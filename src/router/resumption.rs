@@ -148,7 +148,7 @@ pub const HANDOVER_TIME_MAX: Duration = Duration::from_secs(5);
 /// Upper bound for the time that a successor holds back new stanzas: two steps.
 const HOLD_TIME_MAX: Duration = HANDOVER_TIME_MAX.saturating_mul(2);
 
-/// The same for an adopted session. It waits until all sessions of the lost node are adopted, which
+/// The same for an adopted session. Without a client, it waits for all sessions of the lost node, which
 /// takes longer the more there are. Ending thousands of sessions would make a busy cluster busier,
 /// and each wait for another node has its own bound. This is an unmeasured default.
 const ADOPTION_TIME_MAX: Duration = Duration::from_secs(300);
@@ -191,11 +191,7 @@ impl Resumption {
     /// Answers the nodes of predecessors.
     pub(super) fn serve(self: &Arc<Self>) {
         self.modules.cluster.serve_async(AWAIT_ANNOUNCEMENT, self, |this, number| async move {
-            let announced =
-                this.awaiting_predecessor.get(&number).map(|successor| successor.announced.clone());
-            if let Some(mut announced) = announced {
-                let _ = timeout(HANDOVER_TIME_MAX, announced.changed()).await;
-            }
+            this.wait_for_announcement(number).await;
         });
         self.modules.cluster.serve_async(AWAIT_CHOICES, self, |this, (account, to)| async move {
             let cluster = &this.modules.cluster;
@@ -735,6 +731,13 @@ impl Resumption {
             true => session.forward_when_mirrored(token),
             false => token.forwarded(),
         }
+    }
+
+    /// Waits until the domain services know the successor `number`. Returns `false` after a timeout.
+    pub(crate) async fn wait_for_announcement(&self, number: SessionNumber) -> bool {
+        let announced = self.awaiting_predecessor.get(&number).map(|one| one.announced.clone());
+        let Some(mut announced) = announced else { return true };
+        timeout(HANDOVER_TIME_MAX, announced.changed()).await.is_ok()
     }
 
     /// Lets the session `number` release what it has held back for the stanzas of its predecessor.

@@ -1,7 +1,7 @@
 //! Brings the envelopes that a lost node has not acknowledged to the sessions that were adopted from
 //! it. Their stanzas are queued ahead of what those sessions hold back.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -11,13 +11,16 @@ use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
 use jabiru_session_manager::session::{BoundSession, SessionNumber, SessionRef};
 use jabiru_util::compact::CompactCollect;
+use jabiru_util::supervision::for_each_caught;
 use jabiru_util::warn;
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{IqType, Kind};
 use jabiru_xmpp::stanza::Stanza;
+use parking_lot::Mutex;
 
-use super::{AdoptedSessions, Adoption, Loss};
+use super::adoptees::{Adoptees, Recipients};
+use super::{AdoptedSessions, Adoption, Loss, Stage};
 use crate::Router;
 use crate::domain_service::{ReturnedEnvelope, retry_context};
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader, StanzaEnvelopeToken};
@@ -100,22 +103,73 @@ impl Adoption {
             warn!(%lost, "dropped an envelope for a lost node: its header is unreadable");
             return token.returned();
         };
-        let (loss, none) = (self.loss_of(lost), AdoptedSessions::new());
-        let adopted = loss.as_ref().and_then(|loss| loss.adopted_here.get());
-        let adopted = adopted.unwrap_or(&none);
-        if let Some(numbers) = named_sessions(&header.command, lost) {
-            let sessions = numbers.iter().filter_map(|number| adopted.get(number));
-            return self.write_named(
-                sessions,
-                OutboxItem { bytes: content, token },
-                header.dedup_id,
-            );
+        let loss = self.loss_of(lost).filter(|loss| *loss.stage.borrow() >= Stage::Adopted);
+        let none = Mutex::new(Adoptees::default());
+        let mut adoptees = loss.as_ref().map_or(&none, |loss| &loss.adoptees).lock();
+        let rest = adoptees.rest(lost);
+        if let Some(mut numbers) = named_sessions(&header.command, lost) {
+            let is_taken =
+                numbers.extract_if(.., |one| adoptees.has_written(*one, envelope)).count() > 0;
+            let sessions =
+                Vec::from_iter(numbers.iter().filter_map(|one| adoptees.all.get(one).cloned()));
+            drop(adoptees);
+            let item = OutboxItem { bytes: content, token };
+            return self.write_named(sessions.iter(), item, header.dedup_id, is_taken);
         }
-        let router = &self.router;
+        drop(adoptees);
         let sender = match token.duty() {
             Some(Duty::Ack(ack_duty, _)) => ack_duty.from(),
-            _ => router.me(),
+            _ => self.router.me(),
         };
+        self.write_unnamed(&rest, sender, &header, content);
+        self.backups.forward_when_mirrored(token);
+    }
+
+    /// Gives the sessions `numbers` their part of the envelopes that nodes have parked, unless these are
+    /// arriving already. Returns the sessions.
+    pub(super) fn write_ahead(
+        &self,
+        (lost, loss): (NodeId, &Loss),
+        numbers: &[SessionNumber],
+        parked: &HashMap<NodeId, Vec<Bytes>>,
+    ) -> AdoptedSessions {
+        let mut adoptees = loss.adoptees.lock();
+        let recipients = adoptees.take_ahead(numbers);
+        let mut wanted = Vec::new();
+        for (sender, envelopes) in parked.iter().filter(|_| !recipients.sessions.is_empty()) {
+            for envelope in envelopes {
+                // `receive_missed` reports an unreadable one
+                let Ok((header, content)) = EnvelopeHeader::unpack(envelope) else { continue };
+                let mut named = named_sessions(&header.command, lost);
+                if let Some(named) = &mut named {
+                    named.retain(|number| recipients.sessions.contains_key(number));
+                    named.iter().for_each(|number| adoptees.note_written(*number, envelope));
+                }
+                if named.as_ref().is_none_or(|named| !named.is_empty()) {
+                    wanted.push((*sender, named, header, content));
+                }
+            }
+        }
+        drop(adoptees);
+        for_each_caught(wanted, |(sender, named, header, bytes)| match named {
+            Some(named) => {
+                let sessions = named.iter().filter_map(|number| recipients.sessions.get(number));
+                let item = OutboxItem { bytes, token: DeliveryToken::default() };
+                self.write_named(sessions, item, header.dedup_id, false);
+            }
+            None => self.write_unnamed(&recipients, sender, &header, bytes),
+        });
+        recipients.sessions.clone()
+    }
+
+    fn write_unnamed(
+        &self,
+        recipients: &Arc<Recipients>,
+        sender: NodeId,
+        header: &EnvelopeHeader,
+        content: Bytes,
+    ) {
+        let router = &self.router;
         match &header.command {
             EnvelopeCommand::Presence(accounts) => router.parse_from_node(content, |stanza| {
                 router.presence.write_to_accounts_with(
@@ -123,19 +177,20 @@ impl Adoption {
                     &stanza,
                     accounts,
                     |session, bytes| {
-                        write_if_adopted(lost, session, bytes);
+                        write_if_among(recipients, session, bytes);
                     },
                 );
             }),
             EnvelopeCommand::AnswerProbe(addresses) => router.parse_from_node(content, |probe| {
                 probe.from.iter().for_each(|viewer| {
-                    let is_asked = |session: &BoundSession| is_adopted_from(lost, session);
+                    let is_asked = |session: &BoundSession| recipients.contains(session);
                     router.presence.answer_probe_for(viewer, addresses, is_asked);
                 });
             }),
             EnvelopeCommand::PepEvent { node, access } => {
                 router.parse_from_node(content, |event| {
-                    let handle: Arc<dyn RouterHandle> = Arc::new(ForAdopted(router.shared(), lost));
+                    let handle: Arc<dyn RouterHandle> =
+                        Arc::new(ForAdopted(router.shared(), Arc::clone(recipients)));
                     for hooks in router.local_router.presence_hooks() {
                         hooks.deliver_pep_event(&handle, (node, access), &event, false);
                     }
@@ -143,24 +198,25 @@ impl Adoption {
             }
             command => {
                 for service in router.services().filter(|service| service.has_command(command)) {
-                    service.receive_for_adopted(&content, header.dedup_id, adopted);
+                    service.receive_for_adopted(&content, header.dedup_id, &recipients.sessions);
                 }
             }
         }
-        self.backups.forward_when_mirrored(token);
     }
 
+    /// `is_taken` says whether another session has the stanza.
     fn write_named<'a>(
         &self,
         sessions: impl Iterator<Item = &'a Arc<BoundSession>>,
         OutboxItem { bytes, token }: OutboxItem<DeliveryToken>,
         dedup_id: DedupId,
+        mut is_taken: bool,
     ) {
         // the end of a handover
         if bytes.is_empty() {
             return token.delivered();
         }
-        let (token, mut is_taken) = (token.with_dedup_id(dedup_id), false);
+        let token = token.with_dedup_id(dedup_id);
         for session in sessions {
             let session_ref = SessionRef { owner: self.router.me(), number: session.number };
             if self.router.is_kept_from(session_ref, &bytes) {
@@ -206,14 +262,8 @@ impl Adoption {
     }
 }
 
-fn is_adopted_from(lost: NodeId, session: &BoundSession) -> bool {
-    let adoption = session.adoption();
-    adoption.is_some_and(|adoption| adoption.node == lost)
-        || (adoption.is_some() && session.is_in_handover())
-}
-
-fn write_if_adopted(lost: NodeId, session: &BoundSession, bytes: Bytes) {
-    if is_adopted_from(lost, session) {
+fn write_if_among(recipients: &Recipients, session: &BoundSession, bytes: Bytes) {
+    if recipients.contains(session) {
         drop(session.write_missed(OutboxItem { bytes, token: DeliveryToken::default() }, 0));
     }
 }
@@ -221,7 +271,7 @@ fn write_if_adopted(lost: NodeId, session: &BoundSession, bytes: Bytes) {
 /// The router for extensions that deliver an event again: it writes only to the sessions that were
 /// adopted from one node.
 #[derive(Debug)]
-struct ForAdopted(Arc<Router>, NodeId);
+struct ForAdopted(Arc<Router>, Arc<Recipients>);
 
 impl RouterHandle for ForAdopted {
     fn modules(&self) -> &Arc<Modules> {
@@ -237,7 +287,7 @@ impl RouterHandle for ForAdopted {
     }
 
     fn write_to_session(&self, session: &BoundSession, bytes: Bytes) {
-        write_if_adopted(self.1, session, bytes);
+        write_if_among(&self.1, session, bytes);
     }
 
     fn broadcast_presence(&self, presence: &Stanza, accounts: Vec<BareJid>) {

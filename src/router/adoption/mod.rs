@@ -8,12 +8,16 @@
 //! 4. When all nodes have done so, the adopted sessions release what they have held back, and can be
 //!    resumed, or adopted again. Only sessions that no node has adopted are reported as lost.
 //!
+//! A session whose client asks for it takes these steps by itself, ahead of the rest (`waiting_clients`).
 //! `absence` and `report` have what happens if the lost node comes back.
 
 pub mod absence;
+mod adoptees;
 mod lost_sessions;
 mod missed;
 pub(crate) mod report;
+mod turns;
+mod waiting_clients;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, OnceLock};
@@ -27,7 +31,7 @@ use jabiru_cluster::events::{ClusterEvent, ClusterJob};
 use jabiru_cluster::node::{ClusterNode, NodeId};
 use jabiru_cluster::services::{CallError, Codec, Service};
 use jabiru_host::thread::spawn_blocking;
-use jabiru_session_manager::session::{DISCONNECTED, RESUMABLE, SessionNumber};
+use jabiru_session_manager::session::{BoundSession, DISCONNECTED, RESUMABLE, SessionNumber};
 use jabiru_session_manager::session_backups::SessionBackups;
 use jabiru_session_manager::session_copy::SessionCopy;
 use jabiru_session_manager::sessions::{PUSH_SENT, SessionRegistry};
@@ -39,10 +43,13 @@ use jabiru_util::supervision::{for_each_caught, is_fault_wanted, spawn};
 use jabiru_util::{info, metrics};
 use jabiru_xmpp::jid::FullJid;
 use parking_lot::Mutex;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use self::absence::Absences;
+use self::adoptees::Adoptees;
 use self::lost_sessions::SUCCESSORS;
+use self::turns::Turns;
+use self::waiting_clients::{PARKED, ParkedByNode};
 use crate::RouterRef;
 use crate::domain_service::ReturnedEnvelope;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
@@ -83,7 +90,7 @@ const PARKED_MAX: usize = 262_144;
 #[derive(Debug)]
 pub struct Adoption {
     router: RouterRef,
-    modules: Arc<Modules>,
+    pub(crate) modules: Arc<Modules>,
     /// The backup nodes of this node's sessions, and the copies of other nodes' sessions.
     pub backups: Arc<SessionBackups>,
     /// What the sessions of lost nodes miss.
@@ -95,11 +102,19 @@ pub struct Adoption {
 #[derive(Debug)]
 struct Loss {
     stage: watch::Sender<Stage>,
-    adopted_here: OnceLock<AdoptedSessions>,
+    adoptees: Mutex<Adoptees>,
+    /// Holds one for each request to resume a stream, until the next turn.
+    wishes: mpsc::UnboundedSender<Wish>,
+    /// Sessions whose clients wait, and whose rooms know them.
+    announced: Mutex<Vec<SessionNumber>>,
+    read_so_far: Arc<tokio::sync::Mutex<ParkedByNode>>,
     /// `None` when they were passed on. Used only in order with the events of the cluster.
     parked: Mutex<Option<Vec<ReturnedEnvelope>>>,
     adopters: OnceLock<Adopters>,
 }
+
+/// An account whose client waits. The sender is dropped when its sessions exist.
+type Wish = (Box<str>, oneshot::Sender<()>);
 
 /// The nodes that have adopted sessions of a lost node.
 #[derive(Debug, Default)]
@@ -144,8 +159,11 @@ impl Adoption {
         let cluster = &self.modules.cluster;
         cluster.serve_async(ADOPTED, self, |this, lost| async move {
             let loss = this.wait_for_stage(lost, Stage::Adopted).await;
-            let adopted = loss.as_ref().and_then(|loss| loss.adopted_here.get());
-            adopted.into_iter().flat_map(HashMap::keys).copied().collect::<Vec<_>>()
+            loss.map(|loss| Vec::from_iter(loss.adoptees.lock().all.keys().copied()))
+                .unwrap_or_default()
+        });
+        cluster.serve_async(PARKED, self, |this, (lost, first)| async move {
+            this.read_parked(lost, first).await
         });
         cluster.serve_async(AWAIT_MISSED, self, |this, lost| async move {
             this.wait_for_stage(lost, Stage::Drained).await;
@@ -180,13 +198,35 @@ impl Adoption {
         self.wait_for_stage(node, Stage::Forwarded).await;
     }
 
-    /// Waits until this node has passed on what it had for the sessions of the lost `node`. Returns
-    /// `false` if it had done so already.
-    pub async fn wait_if_adopting(&self, node: NodeId) -> bool {
-        let loss = self.loss_of(node).filter(|loss| *loss.stage.borrow() < Stage::Forwarded);
-        let Some(loss) = loss else { return false };
-        loss.reach(Stage::Forwarded).await;
-        true
+    /// Whether this node still has envelopes parked for the sessions of `node`.
+    pub(crate) fn is_adopting(&self, node: NodeId) -> bool {
+        self.loss_of(node).is_some_and(|loss| *loss.stage.borrow() < Stage::Forwarded)
+    }
+
+    /// Waits until `node` has answered, or all members have noticed its loss. Returns whether its
+    /// sessions are being adopted.
+    pub async fn wait_until_noticed(&self, node: NodeId) -> bool {
+        self.modules.cluster.barrier_with(node).await;
+        let is_adopting = self.is_adopting(node);
+        if is_adopting {
+            self.modules.cluster.call_all(SUCCESSORS, &node).await;
+        }
+        is_adopting
+    }
+
+    /// Adopts the sessions of `account` ahead of others. The result completes when they exist.
+    pub fn adopt_first(&self, account: &str) -> impl Future<Output = ()> + use<> {
+        let mut turns = Vec::new();
+        for loss in self.losses.lock().values() {
+            let (done, turn) = oneshot::channel();
+            let _ = loss.wishes.send((account.into(), done));
+            turns.push(turn);
+        }
+        async move {
+            for turn in turns {
+                let _ = turn.await;
+            }
+        }
     }
 
     /// Asks all nodes about the lost `node`, and waits for those that are still adopting.
@@ -223,9 +263,13 @@ impl Adoption {
     /// Begins the steps at the top of this file. Must be called in order with the events of the
     /// cluster.
     pub(crate) fn handle_lost_node(self: &Arc<Self>, node: NodeId) {
+        let (wishes, wished) = mpsc::unbounded_channel();
         let loss = Arc::new(Loss {
             stage: watch::Sender::new(Stage::Noticed),
-            adopted_here: OnceLock::new(),
+            adoptees: Mutex::default(),
+            wishes,
+            announced: Mutex::default(),
+            read_so_far: Arc::default(),
             parked: Mutex::new(Some(Vec::new())),
             adopters: OnceLock::new(),
         });
@@ -247,7 +291,8 @@ impl Adoption {
                 current.reach(Stage::Settled).await;
                 current = this.loss_or(node, &loss);
             }
-            this.settle(node, &loss, copies).await;
+            let resumable = this.adopt_here(node, &loss, copies, wished).await;
+            this.settle(node, &loss, resumable).await;
             this.losses.lock().remove(&node);
             loss.stage.send_replace(Stage::Settled);
         });
@@ -262,10 +307,9 @@ impl Adoption {
         self: &Arc<Self>,
         node: NodeId,
         loss: &Arc<Loss>,
-        copies: HashMap<SessionNumber, Box<SessionCopy>>,
+        resumable: Vec<TableEntry<SessionRow>>,
     ) {
         let cluster = &self.modules.cluster;
-        let resumable = self.adopt_here(node, loss, copies).await;
         while is_fault_wanted("adoption", b"slow") {
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
@@ -296,21 +340,25 @@ impl Adoption {
         self.router.resumption.wait_for_handovers_to(node).await;
         self.unpark(loss).await;
         loss.stage.send_replace(Stage::Drained);
-        if let Some(adopted) = loss.adopted_here.get().filter(|all| !all.is_empty()) {
+        if !loss.adoptees.lock().all.is_empty() {
             self.ask_all(AWAIT_MISSED, node).await;
             cluster.barrier().await;
-            for_each_caught(adopted.values(), |session| {
-                if session.adoption().is_some() {
-                    self.answer_open_requests(session);
-                } else {
-                    // it has resumed a session of the lost node, and has all of that one's stanzas
-                    self.absences.note_merged(session.number);
-                    self.router.presence.exchange_again(session);
-                }
-                session.apply(StreamEvent::EndAdoption);
-                self.router.resumption.end_predecessor_wait(session.number);
-            });
+            let rest = loss.adoptees.lock().rest(node);
+            for_each_caught(rest.sessions.values(), |session| self.release(session));
         }
+    }
+
+    /// Ends the adoption of a session that has all that was on its way to the lost node.
+    fn release(&self, session: &Arc<BoundSession>) {
+        if session.adoption().is_some() {
+            self.answer_open_requests(session);
+        } else {
+            // it has resumed a session of the lost node, and has all of that one's stanzas
+            self.absences.note_merged(session.number);
+            self.router.presence.exchange_again(session);
+        }
+        session.apply(StreamEvent::EndAdoption);
+        self.router.resumption.end_predecessor_wait(session.number);
     }
 
     /// Adopts the copies, and reports the sessions of the lost node that cannot be resumed. Returns
@@ -318,8 +366,9 @@ impl Adoption {
     async fn adopt_here(
         self: &Arc<Self>,
         node: NodeId,
-        loss: &Loss,
+        loss: &Arc<Loss>,
         mut copies: HashMap<SessionNumber, Box<SessionCopy>>,
+        mut wishes: mpsc::UnboundedReceiver<Wish>,
     ) -> Vec<TableEntry<SessionRow>> {
         let this = Arc::clone(self);
         let rows = spawn_blocking(move || this.rows_of(node)).await.unwrap_or_default();
@@ -327,20 +376,50 @@ impl Adoption {
             rows.into_iter().partition(|entry| entry.row.flags & RESUMABLE != 0);
         let lost = self.lost_sessions(node, &resumable, &mut copies).await;
         for_each_caught(copies.values(), |copy| self.router.offline.route_messages_of(copy));
-        let mut adopted = AdoptedSessions::new();
-        if !lost.is_empty() {
-            let (answer, answered) = oneshot::channel();
-            self.modules.sessions.orders.send(StreamOrder::Adopt(node, lost, answer));
-            adopted = answered.await.unwrap_or_default();
+        let mut turns = Turns::new(lost);
+        while !turns.is_finished() {
+            let waiting = std::iter::from_fn(|| wishes.try_recv().ok()).collect();
+            self.take_turn(node, loss, &mut turns, waiting).await;
         }
-        if !adopted.is_empty() {
-            info!(%node, sessions = adopted.len(), "adopted sessions of a lost node");
-            metrics::add(metrics::SESSIONS_ADOPTED, adopted.len());
+        let sessions = loss.adoptees.lock().all.len();
+        if sessions > 0 {
+            info!(%node, sessions, "adopted sessions of a lost node");
+            metrics::add(metrics::SESSIONS_ADOPTED, sessions);
         }
-        loss.adopted_here.get_or_init(|| adopted);
+        let this = Arc::clone(self);
+        let loss = Arc::downgrade(loss);
+        // other nodes may have more to adopt. The channel closes with the loss.
+        spawn(async move {
+            while let Some(wish) = wishes.recv().await
+                && let Some(loss) = loss.upgrade()
+            {
+                this.take_turn(node, &loss, &mut turns, vec![wish]).await;
+            }
+        });
         let presence = Arc::clone(&self.router.presence);
         spawn_blocking(move || presence.report_lost_sessions(node, &others));
         resumable
+    }
+
+    async fn take_turn(
+        self: &Arc<Self>,
+        node: NodeId,
+        loss: &Arc<Loss>,
+        turns: &mut Turns,
+        wishes: Vec<Wish>,
+    ) {
+        let (accounts, _waiting): (Vec<_>, Vec<_>) = wishes.into_iter().unzip();
+        let sessions = turns.take(&accounts);
+        if !sessions.is_empty() {
+            let (answer, answered) = oneshot::channel();
+            self.modules.sessions.orders.send(StreamOrder::Adopt(node, sessions, answer));
+            let adopted = answered.await.unwrap_or_default();
+            loss.adoptees.lock().all.extend(adopted);
+        }
+        let numbers = turns.numbers_of(&accounts);
+        if !numbers.is_empty() {
+            spawn(Arc::clone(self).release_ahead(node, Arc::clone(loss), numbers));
+        }
     }
 
     /// The session rows of the lost `node`, the latest first.
@@ -395,17 +474,27 @@ impl Adoption {
 
     /// Passes the parked envelopes on, behind all that have come back so far.
     async fn unpark(self: &Arc<Self>, loss: &Arc<Loss>) {
-        let (this, loss, (done, is_done)) =
-            (Arc::clone(self), Arc::clone(loss), oneshot::channel());
-        self.modules.cluster.events.send(ClusterEvent::Job(ClusterJob::new(move || {
+        let this = Arc::clone(self);
+        let loss = Arc::clone(loss);
+        self.behind_returned(move || {
             let parked = loss.parked.lock().take().unwrap_or_default();
             for_each_caught(parked, |returned| {
                 if let Some(returned) = this.pass_on(&loss, returned) {
                     this.router.handle_undelivered(returned);
                 }
             });
-            let _ = done.send(());
-        })));
-        let _ = is_done.await;
+        })
+        .await;
+    }
+
+    /// Runs `job` in order with the events of the cluster. Returns `None` if it panics.
+    async fn behind_returned<T: Send + 'static>(
+        &self,
+        job: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        let (done, result) = oneshot::channel();
+        let job = ClusterJob::new(move || drop(done.send(job())));
+        self.modules.cluster.events.send(ClusterEvent::Job(job));
+        result.await.ok()
     }
 }

@@ -1,13 +1,14 @@
 //! A stream that its client can ask for has a copy at every moment, and an outdated copy is not adopted.
 
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use jabiru_simulator::{network, seed, simulated};
 
 use super::interrupted_work::{GAP, ROMEO, device, start};
 use super::net::TestNetwork;
 use crate::support::Nodes;
+use crate::support::crowds::{enter_room, open_room, room_message};
 use crate::support::raw::Raw;
 use crate::support::resumption::{
     ResumableClient, SM, attribute, juliet, message_numbers, send_numbered,
@@ -123,4 +124,42 @@ fn session_outlives_the_node_to_which_it_is_being_handed_over() {
         nodes.list[own].signal("-TERM");
         home
     });
+}
+
+#[test]
+fn client_does_not_wait_for_the_adoption_of_other_sessions() {
+    simulated!(0..6);
+    let (_hosts, mut nodes, [home, own, other]) = start(ROMEO, "adoption:slow:8");
+    // its home node differs with the seed
+    let room = format!("hall{}@conference.localhost", seed());
+    let mut juliet = juliet(&nodes, other);
+    juliet.send((enter_room(&room, "Juliet") + &open_room(&room)).as_bytes());
+    juliet.read_until("id='open'");
+    let mut laptop = device(&nodes, other, "laptop");
+    let mut phone = device(&nodes, own, "phone");
+    phone.raw.send(enter_room(&room, "Romeo").as_bytes());
+    phone.read_until("<subject");
+    sleep(GAP);
+    nodes.list[own].signal("-STOP");
+    send_numbered(&mut juliet, ROMEO, 1);
+    juliet.send(room_message(&room, "in the room").as_bytes());
+    laptop.raw.send(b"<presence><status>out</status></presence>");
+    laptop.raw.send(format!("<iq type='result' id='once' to='{ROMEO}/phone'/>").as_bytes());
+    sleep(GAP);
+    nodes.list[own].kill();
+    let killed = Instant::now();
+    resume(&mut phone, &nodes, [home, other][seed() as usize % 2]);
+    send_numbered(&mut juliet, ROMEO, 2);
+    let texts = ["word 2.", "in the room", "<status>out", "id='once'"];
+    texts.iter().for_each(|text| phone.read_until(text));
+    assert!(killed.elapsed() < Duration::from_secs(2), "{:?}", killed.elapsed());
+    phone.acknowledge();
+    // the end of the adoption brings nothing again
+    sleep(Duration::from_secs(9));
+    send_numbered(&mut juliet, ROMEO, 3);
+    phone.read_until("word 3.");
+    assert_eq!(message_numbers(&phone.received), [1, 2, 3]);
+    for text in ["in the room", "id='once'"] {
+        assert_eq!(phone.received.matches(text).count(), 1, "{}", phone.received);
+    }
 }

@@ -1,0 +1,88 @@
+//! The sessions that this node has adopted from a lost one, and which of them still need the
+//! envelopes that were parked. Does no I/O.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use jabiru_cluster::hash::stable_hash;
+use jabiru_cluster::node::NodeId;
+use jabiru_session_manager::session::{BoundSession, SessionNumber};
+use jabiru_session_manager::stream_orders::AdoptedSessions;
+
+/// Sessions are named by their numbers on the lost node.
+#[derive(Debug, Default)]
+pub(super) struct Adoptees {
+    pub(super) all: AdoptedSessions,
+    /// Those that were released ahead of the rest.
+    ahead: HashSet<SessionNumber>,
+    /// Each of them with the hash of each envelope that has named it, and that it has got.
+    written: HashSet<(SessionNumber, u64)>,
+    /// Set when the parked envelopes arrive. From then on, no session goes ahead.
+    rest: Option<Arc<Recipients>>,
+}
+
+/// The sessions that get envelopes which were meant for all sessions of a lost node.
+#[derive(Debug)]
+pub(super) struct Recipients {
+    pub(super) sessions: AdoptedSessions,
+    choice: Choice,
+}
+
+/// Sessions by their numbers on this node.
+#[derive(Debug)]
+enum Choice {
+    Only(HashSet<SessionNumber>),
+    /// Those that were adopted from this node, or from a node that was adopting them, except these.
+    AllBut(NodeId, HashSet<SessionNumber>),
+}
+
+impl Recipients {
+    pub(super) fn contains(&self, session: &BoundSession) -> bool {
+        match &self.choice {
+            Choice::Only(numbers) => numbers.contains(&session.number),
+            Choice::AllBut(lost, numbers) => {
+                session
+                    .adoption()
+                    .is_some_and(|from| from.node == *lost || session.is_in_handover())
+                    && !numbers.contains(&session.number)
+            }
+        }
+    }
+}
+
+impl Adoptees {
+    /// Those of the sessions `numbers` that may go ahead.
+    pub(super) fn unreleased(&self, numbers: &[SessionNumber]) -> AdoptedSessions {
+        let sessions = numbers.iter().filter_map(|number| self.all.get_key_value(number));
+        sessions
+            .filter(|(_, session)| self.rest.is_none() && session.is_being_adopted())
+            .map(|(number, session)| (*number, Arc::clone(session)))
+            .collect()
+    }
+
+    /// Lets [`Self::unreleased`] go ahead.
+    pub(super) fn take_ahead(&mut self, numbers: &[SessionNumber]) -> Arc<Recipients> {
+        let sessions = self.unreleased(numbers);
+        self.ahead.extend(sessions.keys());
+        let choice = Choice::Only(sessions.values().map(|session| session.number).collect());
+        Arc::new(Recipients { sessions, choice })
+    }
+
+    pub(super) fn note_written(&mut self, number: SessionNumber, envelope: &[u8]) {
+        self.written.insert((number, stable_hash(envelope)));
+    }
+
+    pub(super) fn has_written(&self, number: SessionNumber, envelope: &[u8]) -> bool {
+        self.ahead.contains(&number) && self.written.contains(&(number, stable_hash(envelope)))
+    }
+
+    /// The sessions that have not gone ahead. All must have been adopted.
+    pub(super) fn rest(&mut self, lost: NodeId) -> Arc<Recipients> {
+        Arc::clone(self.rest.get_or_insert_with(|| {
+            let mut sessions = self.all.clone();
+            let ahead = self.ahead.iter().filter_map(|number| sessions.remove(number));
+            let choice = Choice::AllBut(lost, ahead.map(|session| session.number).collect());
+            Arc::new(Recipients { sessions, choice })
+        }))
+    }
+}

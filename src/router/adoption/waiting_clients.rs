@@ -1,0 +1,109 @@
+//! Ends the adoption of sessions whose clients wait, ahead of the other sessions of their lost node.
+//!
+//! When all nodes and the rooms know an adopted session, nothing more is parked for it. This node then
+//! reads what is parked, and releases the session. The envelopes stay with their senders; when they
+//! are passed on, the session is left out.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::protocol::Protocol;
+use jabiru_cluster::services::{Codec, Service};
+use jabiru_host::thread::spawn_blocking;
+use jabiru_session_manager::session::SessionNumber;
+use jabiru_util::supervision::for_each_caught;
+
+use super::{Adoption, Loss, STEP_TIME_MAX};
+
+/// Asks a node for the envelopes that it has parked for a lost one, from this index on.
+pub(super) const PARKED: Service<(NodeId, usize), Parked> =
+    Service::new(157, "parked stanzas for a lost node", Codec::POSTCARD, Codec::POSTCARD)
+        .deadline(STEP_TIME_MAX)
+        .since(Protocol::V5)
+        .repeatable();
+
+/// The sessions for which a handover brings more, and the envelopes.
+type Parked = (Vec<SessionNumber>, Vec<Bytes>);
+
+/// What each node has answered so far.
+pub(super) type ParkedByNode = HashMap<NodeId, Vec<Bytes>>;
+
+impl Adoption {
+    /// Answers [`PARKED`].
+    pub(super) async fn read_parked(&self, lost: NodeId, first: usize) -> Parked {
+        self.modules.cluster.barrier_with(lost).await;
+        self.router.resumption.choices.wait_for_open().await;
+        let successors = self.router.resumption.successors_at(lost);
+        let loss = self.loss_of(lost);
+        let envelopes = self.behind_returned(move || {
+            let loss = loss?;
+            let parked = loss.parked.lock();
+            Some(parked.as_ref()?.iter().skip(first).map(|one| one.envelope.clone()).collect())
+        });
+        (successors, envelopes.await.flatten().unwrap_or_default())
+    }
+
+    /// Releases the sessions that had these numbers on the node `lost`. After a failure, they are
+    /// released with the others.
+    pub(super) async fn release_ahead(
+        self: Arc<Self>,
+        lost: NodeId,
+        loss: Arc<Loss>,
+        numbers: Vec<SessionNumber>,
+    ) -> Option<()> {
+        let cluster = &self.modules.cluster;
+        let sessions = loss.adoptees.lock().unreleased(&numbers);
+        for session in sessions.values() {
+            self.router.resumption.wait_for_announcement(session.number).await.then_some(())?;
+        }
+        loss.announced.lock().extend(sessions.into_keys());
+        // one round serves all that have gathered during the one before
+        let mut parked = Arc::clone(&loss.read_so_far).lock_owned().await;
+        let mut numbers = std::mem::take(&mut *loss.announced.lock());
+        if numbers.is_empty() {
+            return None;
+        }
+        let mut calls = Vec::new();
+        for member in cluster.members().iter() {
+            let node = member.node.id;
+            let request = (lost, parked.get(&node).map_or(0, Vec::len));
+            calls.push((node, cluster.call(PARKED, node, &request)));
+        }
+        for (node, call) in calls {
+            let (successors, envelopes) = call.await.ok()?;
+            numbers.retain(|number| !successors.contains(number));
+            parked.entry(node).or_default().extend(envelopes);
+        }
+        // a node may have nothing parked because it has just passed it on
+        cluster.barrier().await;
+        if cluster.members().contains(lost) {
+            return None;
+        }
+        let this = Arc::clone(&self);
+        let release = move || {
+            let sessions = this.write_ahead((lost, &loss), &numbers, &parked);
+            for_each_caught(sessions.values(), |session| this.release(session));
+        };
+        spawn_blocking(release).await.ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
+    use super::*;
+    use crate::adoption::SUCCESSORS;
+
+    #[test]
+    fn questions_about_a_lost_node_keep_their_wire_format() {
+        let lost = NodeId::new(1, 2);
+        let mut wire_format = WireFormatTest::load("router", "lost nodes");
+        wire_format.check_encoding("successors", &SUCCESSORS.sample(&lost, &vec![4]));
+        let parked = (vec![4], vec![Bytes::from_static(b"x")]);
+        wire_format.check_encoding("parked", &PARKED.sample(&(lost, 3), &parked));
+        wire_format.finish();
+    }
+}

@@ -1,0 +1,3 @@
+//! What only nodes of release 0.2.0 need for sessions. It goes with protocol 4.
+
+mod adoption;
