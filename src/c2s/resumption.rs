@@ -167,7 +167,7 @@ impl C2sListener {
         if may_repeat {
             client_tokens.expect_repetitions();
         }
-        let copy = SessionCopy { handled, acknowledged: claim.h, ..SessionCopy::default() };
+        let copy = SessionCopy::of_successor(handled, claim.h, &description.state.dedup_ids);
         let mirror = SessionMirror::new(session.number, copy, Arc::clone(&client_tokens));
         session.begin_stream(facts, mirror, None);
         let is_local = from.owner == self.cluster.me().id;

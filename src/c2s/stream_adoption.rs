@@ -128,8 +128,9 @@ impl C2sListener {
             return false;
         }
         description.facts.may_repeat = may_repeat;
-        let copy =
-            SessionCopy { handled, acknowledged, ready: ready.into(), ..SessionCopy::default() };
+        let mut copy =
+            SessionCopy::of_successor(handled, acknowledged, &description.state.dedup_ids);
+        copy.ready = ready.into();
         let mut suspended = self.revive(&description, copy, description.bound.saturating_add(1));
         let session = Arc::clone(&suspended.session);
         self.router.adoption.backups.fill_ahead(&session).await;

@@ -120,6 +120,13 @@ impl MirroredState for SessionCopy {
 }
 
 impl SessionCopy {
+    /// The copy of a successor with these counts, whose predecessor has delivered `dedup_ids`.
+    pub fn of_successor(handled: u32, acknowledged: u32, dedup_ids: &[DedupId]) -> Self {
+        let mut copy = Self { handled, acknowledged, ..Self::default() };
+        dedup_ids.iter().for_each(|dedup_id| copy.remember(*dedup_id));
+        copy
+    }
+
     /// One part of the queue.
     pub fn part(&mut self, part: QueuePart) -> &mut VecDeque<CopiedStanza> {
         match part {
