@@ -3,7 +3,7 @@
 //! that the client has used last stays, and gets the queue of the other.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_router::resumption::SETTLE_TIME_MAX;
@@ -91,8 +91,8 @@ impl C2sListener {
         self.whereabouts.forget_move(&taking.id);
         self.sessions.renew(session, after);
         resumption.report_resumed_session(session);
-        self.router.adoption.absences.note_merged(session.number);
-        session.apply(StreamEvent::Merge);
+        session.apply(StreamEvent::Merge(Instant::now()));
+        session.apply(StreamEvent::EndFork);
         self.router.presence.exchange_again(session);
     }
 

@@ -79,11 +79,15 @@ impl C2sListener {
         Box::pin(self.fall_asleep(session, mirror)).await;
         let mut interval = FORGET_AFTER;
         loop {
+            let was_pushed = session.suspension().is_some_and(|state| state.pushed.is_some());
             let pause = self.time_left(session).min(interval);
             if pause.is_zero() {
                 return;
             }
-            if timeout(pause, mirror.pushed.notified()).await.is_err() && pause == interval {
+            let pushed = session.wait_for(move |life| {
+                life.facts().and_then(|facts| facts.suspension()?.pushed).is_some() != was_pushed
+            });
+            if timeout(pause, pushed).await.is_err() && pause == interval {
                 session.forget_delivered_ids();
                 interval = RECHECK_INTERVAL;
             }

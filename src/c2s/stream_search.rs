@@ -394,7 +394,7 @@ impl C2sListener {
                     .for_each(|all| all.add_dedup_ids(described.iter_mut()));
             }
             Purpose::Merge => {
-                self.router.adoption.absences.note_merged(session.number);
+                session.apply(StreamEvent::Merge(Instant::now()));
                 // a node that is still lost may have died while it passed these to its successor
                 let is_back =
                     adoption.is_some_and(|from| self.cluster.members().contains(from.node));

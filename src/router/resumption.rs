@@ -763,9 +763,7 @@ impl Resumption {
         let has_moved = self.forward_rest(session, to, described).await;
         session.end_mirror();
         // a successor must not go on if it has not appeared in time, or if this session lacks stanzas
-        if (has_moved || session.is_dismissed())
-            && !self.router.adoption.absences.awaits_merge(session.number)
-        {
+        if (has_moved || session.is_dismissed()) && !session.awaits_merge() {
             self.end_handover(to);
         }
         self.unfinished.send_modify(|all| _ = all.remove(&session.number));

@@ -27,6 +27,7 @@ use jabiru_xmpp::jid::{FullJid, Jid};
 use jabiru_xmpp::namespaces::JINGLE;
 use jabiru_xmpp::stanza::{Stanza, is_stanza};
 use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::Notify;
 
 use crate::client_tokens::ClientTokens;
 use crate::csi::{CsiBuffer, CsiState};
@@ -126,6 +127,7 @@ pub struct BoundSession {
     pending_changes: AtomicU32,
     /// No other lock is taken while this one is held.
     life: Mutex<StreamLife>,
+    life_changed: Notify,
     /// Set if the stream can be resumed.
     mirror: OnceLock<Arc<SessionMirror>>,
     ended_copy: OnceLock<Arc<EndedCopy>>,
@@ -193,6 +195,7 @@ impl BoundSession {
             bound: Instant::now(),
             pending_changes: AtomicU32::new(0),
             life: Mutex::default(),
+            life_changed: Notify::new(),
             mirror: OnceLock::new(),
             ended_copy: OnceLock::new(),
         }
@@ -227,7 +230,24 @@ impl BoundSession {
         if let (Change::Facts, Some(mirror)) = (change, self.mirror()) {
             mirror.note_description_changed();
         }
+        self.life_changed.notify_waiters();
         change != Change::Refused
+    }
+
+    /// Waits for a state in the life of the stream. `is_reached` must take no lock.
+    pub async fn wait_for(&self, is_reached: impl Fn(&StreamLife) -> bool) {
+        loop {
+            let changed = self.life_changed.notified();
+            if is_reached(&self.life.lock()) {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// See [`StreamLife::awaited_merge`].
+    pub fn awaits_merge(&self) -> bool {
+        self.life.lock().awaited_merge().is_some()
     }
 
     /// The network address that the client has last connected from.

@@ -13,7 +13,7 @@ use jabiru_cluster::replicated::mirror::{CopyChange, Held, MirrorLink, MirroredS
 use jabiru_net::outbox::{OutboxItem, OutboxTap};
 use jabiru_xmpp::stanza::is_stanza;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use crate::client_tokens::{ClientTokens, CountMirror};
@@ -48,8 +48,6 @@ pub struct SessionMirror {
     number: SessionNumber,
     /// The counts of the client's stanzas.
     pub client_tokens: Arc<ClientTokens>,
-    /// Notified when the time for which the stream can be resumed has become shorter.
-    pub pushed: Notify,
     /// Taken under the lock of the outbox. Only the lock of the link is taken while it is held.
     state: Mutex<State>,
 }
@@ -129,7 +127,7 @@ impl SessionMirror {
             phase: CopyPhase::Missing,
             on_copied: None,
         });
-        let mirror = Arc::new(Self { number, client_tokens, pushed: Notify::new(), state });
+        let mirror = Arc::new(Self { number, client_tokens, state });
         mirror.client_tokens.set_mirror(Arc::<Self>::downgrade(&mirror));
         mirror
     }

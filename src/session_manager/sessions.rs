@@ -282,11 +282,8 @@ impl SessionRegistry {
 
     /// Handles [`PUSH_SENT`].
     pub fn note_push_here(&self, number: SessionNumber) {
-        if let Some(session) = self.local(number)
-            && let Some(mirror) = session.mirror()
-            && session.apply(StreamEvent::Push(Since::now()))
-        {
-            mirror.pushed.notify_one();
+        if let Some(session) = self.local(number) {
+            session.apply(StreamEvent::Push(Since::now()));
         }
     }
 

@@ -30,13 +30,14 @@ use jabiru_session_manager::sessions::RosterObserver;
 use jabiru_session_manager::stream_life::StreamEvent;
 use jabiru_util::info;
 use jabiru_util::supervision::{for_each_caught, spawn};
+use jabiru_util::task::TaskSet;
 use jabiru_xmpp::error::{StreamCondition, StreamError};
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{IqType, Kind, PresenceType};
 use jabiru_xmpp::stanza::{Stanza, is_stanza};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::report::{Consequence, Missed, MissedReport};
 use crate::RouterRef;
@@ -93,22 +94,6 @@ impl Drop for GapHold {
     }
 }
 
-/// The sessions that are merged with another one of the same stream.
-#[derive(Debug, Default)]
-struct Merges {
-    awaited: HashMap<SessionNumber, AwaitedMerge>,
-    /// For reports that come after the merge.
-    done: HashMap<SessionNumber, Instant>,
-}
-
-#[derive(Debug)]
-struct AwaitedMerge {
-    hold: GapHold,
-    /// Dropped when the session is merged or ended.
-    end: watch::Sender<()>,
-    since: Instant,
-}
-
 #[derive(Debug)]
 struct Absence {
     since: Instant,
@@ -157,7 +142,6 @@ pub struct Absences {
     unreported_count: watch::Sender<usize>,
     /// Number of reports after which this node has not heard from all members yet.
     given_up_count: AtomicUsize,
-    merges: Mutex<Merges>,
 }
 
 impl RosterObserver for Absences {
@@ -182,7 +166,6 @@ impl Absences {
             has_older_nodes: AtomicBool::new(false),
             unreported_count: watch::Sender::new(0),
             given_up_count: AtomicUsize::new(0),
-            merges: Mutex::default(),
         })
     }
 
@@ -229,7 +212,6 @@ impl Absences {
         let this = Arc::clone(self);
         spawn(async move {
             sleep(RECORD_TIME_MAX).await;
-            this.merges.lock().done.retain(|_, at| at.elapsed() < RECORD_TIME_MAX);
             let is_silent = this.modules.cluster.members().is_silent(node);
             this.change_of(node, |absence| {
                 if absence.since == since && (absence.notes_accounts || !is_silent) {
@@ -453,15 +435,10 @@ impl Absences {
     /// Waits until the session `number` is merged or ended, if a report demands that. Returns whether
     /// one does.
     pub async fn wait_for_merge(&self, number: SessionNumber) -> bool {
-        let end = self.merges.lock().awaited.get(&number).map(|merge| merge.end.subscribe());
-        let Some(mut end) = end else { return false };
-        let _ = end.changed().await;
+        let session = self.modules.sessions.local(number).filter(|session| session.awaits_merge());
+        let Some(session) = session else { return false };
+        session.wait_for(|life| life.awaited_merge().is_none()).await;
         true
-    }
-
-    /// Whether the session `number` lacks stanzas that only a merge can bring.
-    pub(crate) fn awaits_merge(&self, number: SessionNumber) -> bool {
-        self.merges.lock().awaited.contains_key(&number)
     }
 
     /// The silent nodes, which may report on the session `number` when they are back. `None` if the
@@ -471,8 +448,7 @@ impl Absences {
         let may_return = |node: &NodeId| members.is_silent(*node) || members.contains(*node);
         let nodes = self.by_node.read().keys().copied().filter(may_return).collect();
         let is_judged = *self.unreported_count.borrow() == 0
-            && !self.awaits_merge(number)
-            && self.modules.sessions.local(number).is_some();
+            && self.modules.sessions.local(number).is_some_and(|session| !session.awaits_merge());
         is_judged.then_some(nodes)
     }
 
@@ -484,16 +460,6 @@ impl Absences {
         }
         let members = self.modules.cluster.members();
         !nodes.iter().any(|node| members.contains(*node))
-    }
-
-    /// Notes that the session `number` has given its queue to another one of its stream, or gets that
-    /// one's.
-    pub fn note_merged(&self, number: SessionNumber) {
-        let mut merges = self.merges.lock();
-        merges.done.insert(number, Instant::now());
-        let awaited = merges.awaited.remove(&number);
-        drop(merges);
-        drop(awaited);
     }
 
     fn report(&self, node: NodeId, Absence { since, mut report, backlog, .. }: Absence) {
@@ -551,26 +517,40 @@ impl Absences {
         sessions: Vec<Arc<BoundSession>>,
         time: Duration,
     ) {
-        let (this, mut merges, mut numbers) = (Arc::clone(self), self.merges.lock(), Vec::new());
+        self.await_merges(node, sessions, time, Self::end);
+    }
+
+    /// `forgo` handles a session that is not merged in time, and returns whether it has ended it.
+    fn await_merges(
+        self: &Arc<Self>,
+        node: NodeId,
+        mut sessions: Vec<Arc<BoundSession>>,
+        time: Duration,
+        forgo: fn(&Self, &BoundSession) -> bool,
+    ) {
+        let now = Instant::now();
+        sessions.retain(|session| session.apply(StreamEvent::DemandMerge(now, time)));
+        let mut waits = TaskSet::new();
         for session in sessions {
-            let number = session.number;
-            if merges.done.get(&number).is_none_or(|at| at.elapsed() > time) {
-                let (end, since) = (watch::Sender::new(()), Instant::now());
-                let wait = || AwaitedMerge { hold: GapHold::new(session), end, since };
-                merges.awaited.entry(number).or_insert_with(wait);
-                numbers.push(number);
-            }
-        }
-        drop(merges);
-        spawn(async move {
-            sleep(MERGE_TIME_MAX).await;
-            let overdue = numbers.iter().filter_map(|number| {
-                let awaited = &mut this.merges.lock().awaited;
-                // the session may have been merged, and now wait for the merge of a later absence
-                let is_overdue = awaited.get(number)?.since.elapsed() >= MERGE_TIME_MAX;
-                is_overdue.then(|| awaited.remove(number))?
+            let this = Arc::clone(self);
+            let hold = GapHold::new(Arc::clone(&session));
+            waits.spawn(async move {
+                let _hold = hold;
+                let merged = session.wait_for(move |life| life.awaited_merge() != Some(now));
+                if timeout(MERGE_TIME_MAX, merged).await.is_ok() {
+                    return false;
+                }
+                let has_ended = forgo(&this, &session);
+                session.apply(StreamEvent::ForgoMerge);
+                has_ended
             });
-            log_ended(node, overdue.filter(|merge| this.end(&merge.hold.session)).count());
+        }
+        spawn(async move {
+            let mut ended_count = 0;
+            while let Some(has_ended) = waits.join_next().await {
+                ended_count += usize::from(matches!(has_ended, Ok(true)));
+            }
+            log_ended(node, ended_count);
         });
     }
 

@@ -21,7 +21,7 @@ mod waiting_clients;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use jabiru_cluster::core_events::ReturnReason;
@@ -354,7 +354,7 @@ impl Adoption {
             self.answer_open_requests(session);
         } else {
             // it has resumed a session of the lost node, and has all of that one's stanzas
-            self.absences.note_merged(session.number);
+            session.apply(StreamEvent::Merge(Instant::now()));
             self.router.presence.exchange_again(session);
         }
         session.apply(StreamEvent::EndAdoption);

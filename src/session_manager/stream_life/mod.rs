@@ -11,6 +11,8 @@ mod tests;
 pub mod whereabouts;
 mod wire;
 
+use std::time::{Duration, Instant};
+
 pub use self::copy_phase::CopyPhase;
 pub use self::facts::{
     AdoptedFrom, Attachment, Epoch, Fork, Since, StreamFacts, StreamRank, Suspension,
@@ -48,6 +50,17 @@ pub enum Successor {
     Remote,
 }
 
+/// Whether a session and another one of its stream have joined their queues.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum MergePhase {
+    #[default]
+    None,
+    /// Since then, the session lacks stanzas that the other one has.
+    Awaited(Instant),
+    /// The time is kept for demands that come after the merge.
+    Done(Instant),
+}
+
 /// What happens to a stream.
 #[derive(Debug, Clone)]
 pub enum StreamEvent {
@@ -77,14 +90,20 @@ pub enum StreamEvent {
         /// Whether the session is marked as disconnected.
         is_asleep: bool,
     },
+    /// The session has won its contest, so no other node continues the stream.
+    EndFork,
     /// The client has acknowledged this many stanzas, which may end a [`Fork`].
     Acknowledge(u32),
     /// The session was made from a copy, and lacks what was on its way to the lost node.
     Adopt,
     /// It has these stanzas, so it can be resumed, or adopted again.
     EndAdoption,
-    /// The session has taken the queue of another one of its stream.
-    Merge,
+    /// At this moment, another session of the stream has existed for this time.
+    DemandMerge(Instant, Duration),
+    /// The session has taken the queue of another one of its stream, or has given it its own.
+    Merge(Instant),
+    /// The merge has not come in time.
+    ForgoMerge,
     /// The counts or the rank of the stream are told to a session that may take it.
     Offer,
     /// A later session with the same full JID may continue the stream.
@@ -124,6 +143,7 @@ pub struct StreamLife {
     facts: Option<Box<StreamFacts>>,
     gap_count: u16,
     is_being_adopted: bool,
+    merge: MergePhase,
 }
 
 impl Role {
@@ -157,6 +177,14 @@ impl StreamLife {
         self.gap_count > 0 || self.role.successor().is_some()
     }
 
+    /// Since when the session lacks stanzas that only a merge can bring.
+    pub fn awaited_merge(&self) -> Option<Instant> {
+        match self.merge {
+            MergePhase::Awaited(since) => Some(since),
+            MergePhase::None | MergePhase::Done(_) => None,
+        }
+    }
+
     /// See [`StreamEvent::Adopt`].
     pub fn is_being_adopted(&self) -> bool {
         self.is_being_adopted
@@ -175,9 +203,10 @@ impl StreamLife {
         let undisputed_epoch = self.undisputed_epoch();
         let change = match event {
             E::Begin(_) | E::Suspend { .. } | E::Resume(_) | E::Push(_) => Change::Facts,
-            E::Record | E::Copy | E::Fork { .. } | E::Merge => Change::Facts,
+            E::Record | E::Copy | E::Fork { .. } | E::EndFork => Change::Facts,
             E::Acknowledge(_) | E::Adopt | E::EndAdoption => Change::Facts,
             E::Offer | E::Contest | E::EndContest | E::Leave | E::HandOver(_) => Change::Local,
+            E::DemandMerge(..) | E::Merge(_) | E::ForgoMerge => Change::Local,
             E::Redirect | E::Dismiss | E::OpenGap | E::CloseGap => Change::Local,
         };
         match (event, self.role, self.facts.as_deref_mut()) {
@@ -216,7 +245,18 @@ impl StreamLife {
                 self.is_being_adopted = true
             }
             (E::EndAdoption, ..) if self.is_being_adopted => self.is_being_adopted = false,
-            (E::Merge, _, Some(facts)) => facts.fork = None,
+            (E::DemandMerge(now, time), _, Some(_)) => match self.merge {
+                MergePhase::Awaited(_) => return Change::Refused,
+                MergePhase::Done(at) if now.duration_since(at) <= time => return Change::Refused,
+                MergePhase::None | MergePhase::Done(_) => self.merge = MergePhase::Awaited(now),
+            },
+            (E::EndFork, _, Some(facts)) => facts.fork = None,
+            (E::Merge(now), ..) => {
+                self.merge = MergePhase::Done(now);
+            }
+            (E::ForgoMerge, ..) if matches!(self.merge, MergePhase::Awaited(_)) => {
+                self.merge = MergePhase::None
+            }
             (E::Offer, R::Owner, Some(_)) | (E::EndContest, R::Contested, _) => {
                 self.role = R::Offered
             }

@@ -32,23 +32,26 @@ fn adopted(facts: StreamFacts, is_silent: bool) -> StreamFacts {
 
 fn events() -> impl Strategy<Value = Vec<StreamEvent>> {
     let event = prop_oneof![
-        4 => Just(suspend()),
-        4 => (0..3_u32).prop_map(E::Resume),
-        8 => prop::sample::select(vec![
-            E::Begin(Box::new(new_facts())),
-            E::Push(Since::now()),
-            E::Record,
-            E::Copy,
-            E::Fork { acknowledged: 1, marker: 4, is_asleep: true },
-            E::Merge,
-            E::Acknowledge(4),
-            E::Adopt,
-            E::EndAdoption,
-            E::OpenGap,
-            E::CloseGap,
-        ]),
-        3 => prop::sample::select(role_events().to_vec()),
-    ];
+            4 => Just(suspend()),
+            4 => (0..3_u32).prop_map(E::Resume),
+            8 => prop::sample::select(vec![
+                E::Begin(Box::new(new_facts())),
+                E::Push(Since::now()),
+                E::Record,
+                E::Copy,
+                E::Fork { acknowledged: 1, marker: 4, is_asleep: true },
+                E::DemandMerge(Instant::now(), Duration::ZERO),
+                E::Merge(Instant::now()),
+                E::ForgoMerge,
+    E::EndFork,
+                E::Acknowledge(4),
+                E::Adopt,
+                E::EndAdoption,
+                E::OpenGap,
+                E::CloseGap,
+            ]),
+            3 => prop::sample::select(role_events().to_vec()),
+        ];
     prop::collection::vec(event, 0..40)
 }
 
@@ -111,6 +114,18 @@ fn stream_is_undisputed_again_when_its_client_has_the_marker() {
     for (h, epoch) in [(3, None), (4, Some(0))] {
         life.apply(E::Acknowledge(h));
         assert_eq!(life.undisputed_epoch(), epoch);
+    }
+}
+
+#[test]
+fn stream_awaits_no_merge_that_has_come_before_its_demand() {
+    let mut life = life_with(new_facts());
+    let merged = Instant::now();
+    let now = merged + Duration::from_secs(2);
+    life.apply(E::Merge(merged));
+    for (seconds, awaited) in [(3, None), (1, Some(now))] {
+        life.apply(E::DemandMerge(now, Duration::from_secs(seconds)));
+        assert_eq!(life.awaited_merge(), awaited);
     }
 }
 
