@@ -70,7 +70,7 @@ const ACCOUNTS_MAX: usize = 80_000;
 /// the lowest id is forgotten first.
 const ABSENCES_MAX: usize = 256;
 
-/// How long a session waits for its merge before it is ended. A merge takes a few round trips. This is an
+/// How long a session waits for its merge. A merge takes a few round trips. This is an
 /// unmeasured default, below the time for which a client waits for `<resumed/>`.
 const MERGE_TIME_MAX: Duration = Duration::from_secs(5);
 
@@ -505,7 +505,7 @@ impl Absences {
         });
         log_ended(from, ended_count);
         self.router.services().for_each(|service| service.sessions_were_given_up(from, &going_on));
-        self.demand_merges(from, unmerged, report.time);
+        self.await_merges(from, unmerged, report.time, Self::go_on_unmerged);
         self.router.presence.catch_up_with(from, report.time);
     }
 
@@ -552,6 +552,21 @@ impl Absences {
             }
             log_ended(node, ended_count);
         });
+    }
+
+    /// Lets a session go on whose adopted copy has not shown up: `catch_up` brings its messages.
+    /// Returns whether it was ended instead.
+    fn go_on_unmerged(&self, session: &BoundSession) -> bool {
+        if session.adoption().is_some() || self.has_older_nodes.load(Ordering::Relaxed) {
+            return self.end(session);
+        }
+        if let Some(session) = self.modules.sessions.local(session.number)
+            && session.role().has_stream()
+        {
+            self.router.resumption.report_resumed_session(&session);
+            self.router.presence.exchange_again(&session);
+        }
+        false
     }
 
     fn consequence(&self, session: &BoundSession, report: &MissedReport) -> Consequence {

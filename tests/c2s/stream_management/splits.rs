@@ -138,6 +138,23 @@ fn neither_of_two_devices_goes_on_without_a_message_that_was_stored_for_both() {
 }
 
 #[test]
+fn session_goes_on_if_its_adopted_copy_has_expired() {
+    simulated!();
+    let nodes = start_with(2, "resume_time_max = \"1s\"", "[archive]\nenabled = true\n");
+    let mut romeo = romeo(&nodes);
+    freeze(&nodes, 0);
+    wait_for("it is adopted", || nodes.list[1].log().contains("adopted sessions"));
+    wait_for("it has expired", || nodes.list[1].sessions().is_empty());
+    let mut juliet = sender(&nodes, 1);
+    send_numbered(&mut juliet, "romeo@localhost", 1);
+    thaw(&nodes, 0);
+    romeo.read_until("word 1.");
+    send_numbered(&mut juliet, "romeo@localhost", 2);
+    romeo.read_until("word 2.");
+    assert_eq!(message_numbers(&romeo.received), [1, 2]);
+}
+
+#[test]
 fn outdated_copy_is_not_resumed() {
     simulated!();
     let nodes = start_with(2, "", "[archive]\nenabled = true\n");
