@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use jabiru_net::ack;
+use jabiru_net::ack_tracker::OutboxToken;
 use jabiru_net::connection::StreamConnection;
 use jabiru_net::outbox::Outbox;
 use jabiru_session_manager::client_tokens::ClientTokens;
@@ -94,6 +95,10 @@ impl C2sStream<'_> {
         let window = connection.take_window().unwrap_or_default();
         session.put_back(connection.take_unwritten());
         session.apply(StreamEvent::Suspend { sent: window.sent_count(), now: Since::now() });
+        // a fetch from the mailbox no longer waits for the client, and completes the queue
+        session
+            .outbox()
+            .change_tokens(|items| items.iter().for_each(|item| item.token.note_written()));
         debug!(session = session.number, "a client lost its connection and can resume its session");
         listener.keep_suspended(
             entry,
@@ -189,7 +194,7 @@ impl C2sListener {
         if adoption.is_some_and(|from| from.is_silent) {
             send_marker(&session);
         }
-        self.router.resumption.note_handed_over(&session);
+        self.router.hooks.report_connected_client(&session);
         if is_local {
             self.router.adoption.backups.fill_behind(&session, from.number);
         }

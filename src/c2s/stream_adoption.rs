@@ -60,7 +60,7 @@ impl C2sListener {
         let (facts, client) = (description.facts.clone(), self.counted_client(&session, None));
         let tokens = ClientTokens::with_seed(copy.handled, facts.seed, &outbox, client);
         let window = copy.window(|stanza, dedup_id| {
-            self.router.resumption.token_of_moved(
+            self.router.offline.token_of_uncertain(
                 &session,
                 stanza,
                 dedup_id,
@@ -195,8 +195,12 @@ impl C2sListener {
         }
         resumption.wait_for_adoption(&session);
         for (bytes, dedup_id) in held {
-            let token =
-                resumption.token_of_moved(&session, &bytes, dedup_id, DeliveryToken::default());
+            let token = self.router.offline.token_of_uncertain(
+                &session,
+                &bytes,
+                dedup_id,
+                DeliveryToken::default(),
+            );
             session.hold_again(OutboxItem { bytes, token }, dedup_id);
         }
         self.keep_revived(suspended, &description.facts.id).then_some(session)
@@ -212,9 +216,12 @@ impl C2sListener {
         let session =
             self.session_of_stream(&description.state.jid.bare(), &description.facts.id)?;
         for (bytes, dedup_id) in copy.stanzas().filter(|(_, dedup_id)| *dedup_id != 0) {
-            let resumption = &self.router.resumption;
-            let token =
-                resumption.token_of_moved(&session, bytes, *dedup_id, DeliveryToken::default());
+            let token = self.router.offline.token_of_uncertain(
+                &session,
+                bytes,
+                *dedup_id,
+                DeliveryToken::default(),
+            );
             if let Err(item) =
                 session.write_missed(OutboxItem { bytes: bytes.clone(), token }, *dedup_id)
             {

@@ -88,6 +88,7 @@ impl C2sListener {
             return resumption.end_predecessor_wait(session.number);
         }
         debug!(jid = %session.jid, "merged two sessions of one stream");
+        self.router.offline.fetch(session, None);
         self.whereabouts.forget_move(&taking.id);
         self.sessions.renew(session, after);
         resumption.report_resumed_session(session);

@@ -3,7 +3,7 @@
 
 use std::future::pending;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use jabiru_cluster::node::NodeState;
 use jabiru_net::connections::resumption_table::ResumptionEntry;
@@ -12,7 +12,6 @@ use jabiru_router::extension::StreamEnd;
 use jabiru_router::resumption::DISCONNECTED_AFTER;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::BoundSession;
-use jabiru_session_manager::session_mirror::SessionMirror;
 use jabiru_session_manager::stream_life::StreamEvent;
 use jabiru_session_manager::stream_life::whereabouts::StreamExit;
 use jabiru_util::drain::ShutdownWatch;
@@ -33,12 +32,6 @@ const FORGET_AFTER: Duration = Duration::from_secs(60);
 /// How often a sleeping session checks that its client can still be woken. The client may have moved
 /// its push registration to another session. This is an unmeasured default.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10 * 60);
-
-/// How long the devices of an account have to come back after the loss of their node, before they are
-/// marked as disconnected. Until then each gets the account's messages in its own queue, in order.
-/// Afterwards messages are stored, and only the device that fetches them gets them before newer ones.
-/// This is an unmeasured default: a load balancer needs up to two seconds to notice a dead node.
-const RETURN_TIME: Duration = Duration::from_secs(5);
 
 impl C2sListener {
     /// Keeps a stream without a connection until it is resumed or expires.
@@ -74,9 +67,8 @@ impl C2sListener {
     }
 
     async fn wait_for_expiry(&self, session: &BoundSession) {
-        let Some(mirror) = session.mirror() else { return };
         // boxed: a sleeping session does not need its memory
-        Box::pin(self.fall_asleep(session, mirror)).await;
+        Box::pin(self.fall_asleep(session)).await;
         let mut interval = FORGET_AFTER;
         loop {
             let was_pushed = session.suspension().is_some_and(|state| state.pushed.is_some());
@@ -103,56 +95,38 @@ impl C2sListener {
         session.facts(|facts| facts.time_left(usual, longest)).unwrap_or_default()
     }
 
-    async fn fall_asleep(&self, session: &BoundSession, mirror: &SessionMirror) {
-        let (resumption, hooks) = (&self.router.resumption, &self.router.hooks);
+    async fn fall_asleep(&self, session: &BoundSession) {
+        let hooks = &self.router.hooks;
         // the time counts from here, because a resumption may be waiting for the same event
-        resumption.wait_until_settled(session.number).await;
+        self.router.resumption.wait_for_handover(session.number).await;
         let was_asleep = session.is_asleep();
         if !was_asleep {
-            self.wait_for_return(session, mirror).await;
+            sleep(self.config.resume_time_max.get().min(DISCONNECTED_AFTER)).await;
         }
         let Some(facts) = session.facts(Clone::clone) else { return };
-        let only_here = self.resumption_table.change_state(&facts.id, |suspended| {
+        let waking = self.resumption_table.change_state(&facts.id, |suspended| {
             // an adopted session may lack messages for longer than other sessions have existed
             let since = facts.adoption().and(lost_at(session).checked_sub(suspended.silence));
-            resumption.handle_lost_connection(&suspended.session, &mut suspended.window, since)
+            self.router.offline.handle_lost_connection(
+                &suspended.session,
+                &mut suspended.window,
+                since,
+            )
         });
-        let Some(only_here) = only_here else { return };
+        let Some(waking) = waking else { return };
         if facts.suspension().is_some_and(|suspension| suspension.pushed.is_none()) {
             // the task that runs this must survive a panic
-            catch_panic(|| match was_asleep {
-                // it has come from another node: a notification that is due must not be cancelled
-                true => hooks.report_messages_of_session(session, &only_here),
-                false => resumption.notify_disconnected_client(session, &only_here),
+            catch_panic(|| {
+                // for one that has come from another node, a notification may be due
+                if !was_asleep {
+                    hooks.report_connected_client(session);
+                }
+                hooks.report_messages_of_session(session, &waking);
             });
         }
         if hooks.can_wake(&session.jid) {
             session.apply(StreamEvent::Record);
             hooks.report_sleeping_stream(&session.jid);
-        }
-    }
-
-    /// Gives a client the time to come back before its session is marked as disconnected.
-    async fn wait_for_return(&self, session: &BoundSession, mirror: &SessionMirror) {
-        let (time_max, begin) = (self.config.resume_time_max.get(), Instant::now());
-        sleep(time_max.min(DISCONNECTED_AFTER)).await;
-        let has_siblings = || {
-            let entries = self.sessions.of(session.jid.as_jid().bare_str());
-            entries.iter().any(|entry| *entry.row.jid != *session.jid.as_str())
-        };
-        while session.adoption().is_some()
-            && begin.elapsed() + DISCONNECTED_AFTER < time_max.min(RETURN_TIME)
-            && has_siblings()
-        {
-            // senders do not wait that long
-            let Some(id) = session.facts(|facts| facts.id.clone()) else { return };
-            self.resumption_table.change_state(&id, |suspended| {
-                let mut queued = suspended.session.take_queued();
-                mirror.add_dedup_ids(queued.iter_mut());
-                self.router.offline.copy_unacknowledged(&suspended.session, queued.iter_mut());
-                suspended.session.put_back(queued);
-            });
-            sleep(DISCONNECTED_AFTER).await;
         }
     }
 

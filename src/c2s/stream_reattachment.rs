@@ -1,12 +1,12 @@
 //! Resumption of a stream in the session that has it. The session keeps its number and its row, so
-//! only its backup node hears of this.
+//! no other node is asked.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use jabiru_session_manager::csi::CsiState;
-use jabiru_session_manager::session::{BoundSession, SessionWriteError};
+use jabiru_session_manager::session::{BoundSession, DISCONNECTED, SessionWriteError};
 use jabiru_session_manager::session_copy::SessionStep;
 use jabiru_session_manager::stream_life::StreamEvent;
 use jabiru_xmpp::jid::BareJid;
@@ -57,6 +57,9 @@ impl C2sListener {
         items.extend(session.outbox().take_ready());
         items.retain(|item| is_stanza(&item.bytes));
         mirror.add_delays(&mut items, session.jid.domain(), lost);
+        if session.is_asleep() {
+            items.iter_mut().for_each(|item| self.router.offline.mark_uncertain(&session, item));
+        }
         session.put_back(items);
         session.set_address(address);
         let entry = self.resumption_table.insert(id.to_owned(), account.clone());
@@ -67,15 +70,15 @@ impl C2sListener {
             self.sessions.release(&session);
             self.router.reroute_unwritten(items);
         }
+        self.sessions.set_flag(&session, DISCONNECTED, false);
         self.router.hooks.report_connected_client(&session);
         Some((session, StreamManagementState::new(Arc::clone(&mirror.client_tokens), entry)))
     }
 
-    /// Whether the queue has all messages for the client, and room for more. Those for a session that
-    /// is marked as disconnected may be in the offline store.
+    /// Whether the queue has all messages for the client, and room for more.
     fn has_whole_queue(&self, session: &BoundSession) -> bool {
         self.sessions.local(session.number).is_some()
-            && !session.is_asleep()
+            && (!session.is_asleep() || self.router.offline.are_queues_complete())
             && !session.outbox().is_overrun()
     }
 }

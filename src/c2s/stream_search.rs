@@ -301,7 +301,7 @@ impl C2sListener {
         let (table, number) = (&self.resumption_table, session.number);
         let is_same = |suspended: &SuspendedC2sStream| suspended.session.number == number;
         table.read_state(&search.id, &search.account, is_same).await.filter(|is_same| *is_same)?;
-        self.router.resumption.wait_until_resumable(number).await;
+        self.router.resumption.wait_until_resumable(session).await;
         if session.is_being_adopted() {
             return Some(StreamAnswer::Unknown);
         }

@@ -248,7 +248,10 @@ impl<T> Outbox<T> {
     }
 
     /// Removes and returns the items that are not held back, and for which `is_obsolete` is true.
-    pub fn remove_obsolete(&self, is_obsolete: impl Fn(&[u8]) -> bool) -> Vec<OutboxItem<T>> {
+    pub fn remove_obsolete(
+        &self,
+        is_obsolete: impl Fn(&OutboxItem<T>) -> bool,
+    ) -> Vec<OutboxItem<T>> {
         let mut queue = self.queue.lock();
         let (mut removed, mut returned_left) = (Vec::new(), queue.returned_bytes);
         for item in std::mem::take(&mut queue.items) {
@@ -256,7 +259,7 @@ impl<T> Outbox<T> {
             // items of an earlier outbox are in front
             let returned = bytes.min(returned_left);
             returned_left -= returned;
-            if !is_obsolete(&item.bytes) {
+            if !is_obsolete(&item) {
                 queue.items.push_back(item);
                 continue;
             }
@@ -474,6 +477,26 @@ impl<T> Outbox<T> {
         let mut queue = self.queue.lock();
         queue.state = OutboxState::Closed;
         self.take_both_lists(&mut queue)
+    }
+
+    /// Lets `change` replace the tokens of all items, outside the lock. The items keep their places,
+    /// and those that are held back stay so. Only for an outbox without a connection.
+    pub fn change_tokens(&self, change: impl FnOnce(&mut [OutboxItem<T>])) {
+        let mut queue = self.queue.lock();
+        queue.hold_count += 1;
+        let [mut items, held_back] = self.take_both_lists(&mut queue);
+        drop(queue);
+        let ready_count = items.len();
+        items.extend(held_back);
+        change(&mut items);
+        let mut queue = self.queue.lock();
+        for item in items.drain(ready_count..).rev() {
+            queue.bytes = queue.bytes.saturating_add(item.bytes.len());
+            queue.held_back.push_front(item);
+        }
+        drop(queue);
+        self.put_back(items);
+        self.release();
     }
 
     /// Removes and returns the items that are not held back.

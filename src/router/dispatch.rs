@@ -384,6 +384,9 @@ impl Router {
 
     /// Returns an undeliverable stanza to its sender as an error, if the protocol allows that.
     pub fn return_to_sender(&self, stanza: &Stanza, context: RouteContext, error: StanzaError) {
+        if let Some(to) = stanza.to.as_ref().filter(|_| context.is_queued) {
+            self.modules.offline.withdraw(to.bare_str(), vec![context.dedup_id]);
+        }
         self.operator_stanzas.report_refusal(stanza, error, &context);
         if let Kind::Message(_) = stanza.kind {
             return self.receipts.refuse(stanza.error(error), context, error);
@@ -434,8 +437,12 @@ impl Router {
         if home == self.me() || context.hops >= HOPS_MAX {
             return self.offline.store_or_return(stanza, context);
         }
-        let command =
-            EnvelopeCommand::HomeNode { time: context.time, is_repeated: context.is_repeated };
+        let RouteContext { time, is_repeated, .. } = context;
+        let command = if context.is_queued && self.offline.are_queues_complete() {
+            EnvelopeCommand::Mailbox { time, is_repeated }
+        } else {
+            EnvelopeCommand::HomeNode { time, is_repeated }
+        };
         let header = EnvelopeHeader { command, hops: context.hops + 1, dedup_id: context.dedup_id };
         let token = StanzaEnvelopeToken::for_store(context.token, context.receipt);
         self.modules.cluster.deliver_with_token(home, header.pack(&stanza.write()), token);
@@ -473,7 +480,7 @@ impl Router {
 
 /// Returns the deduplication id of a stanza. If the stanza has none yet, returns a new random id
 /// for a message, and 0 for any other stanza.
-fn dedup_id(stanza: &Stanza, context: &RouteContext) -> DedupId {
+pub(crate) fn dedup_id(stanza: &Stanza, context: &RouteContext) -> DedupId {
     match (stanza.kind, context.token.dedup_id()) {
         (Kind::Message(_), 0) if context.dedup_id == 0 => rand::random(),
         (Kind::Message(_), known) if context.dedup_id == 0 => known,
@@ -482,7 +489,7 @@ fn dedup_id(stanza: &Stanza, context: &RouteContext) -> DedupId {
 }
 
 /// The nodes of these sessions, each once.
-fn owner_nodes(session_refs: &SessionRefs) -> SmallVec<[NodeId; 1]> {
+pub(crate) fn owner_nodes(session_refs: &SessionRefs) -> SmallVec<[NodeId; 1]> {
     if let [session_ref] = session_refs.as_slice() {
         return SmallVec::from([session_ref.owner]);
     }

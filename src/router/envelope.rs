@@ -128,6 +128,17 @@ pub enum EnvelopeCommand {
     /// The content is events of a publish-subscribe service, with the subscribers whose sessions on the
     /// receiving node get them. Only for nodes of protocol 5 or later.
     Notifications,
+    /// Like [`Self::Sessions`], for a message that goes to the mailbox too. Only for nodes of
+    /// protocol 5 or later.
+    Stored(SessionRefs),
+    /// Put the message into its recipient's mailbox; the sessions have it already. Only for nodes of
+    /// protocol 5 or later.
+    Mailbox {
+        /// As in [`Self::HomeNode`].
+        time: u64,
+        /// As in [`Self::HomeNode`].
+        is_repeated: bool,
+    },
 }
 
 impl EnvelopeCommand {
@@ -139,6 +150,7 @@ impl EnvelopeCommand {
             self,
             Self::Sessions(_)
                 | Self::HomeNode { .. }
+                | Self::Mailbox { .. }
                 | Self::SenderHomeNode
                 | Self::SenderHomeNodeRepeated
                 | Self::RemoteServer
@@ -391,6 +403,8 @@ mod tests {
             ("for adopted", EnvelopeCommand::ForAdopted(session_ref.owner)),
             ("sender's home, repeated", EnvelopeCommand::SenderHomeNodeRepeated),
             ("notifications", EnvelopeCommand::Notifications),
+            ("stored", EnvelopeCommand::Stored(SessionRefs::new())),
+            ("mailbox", EnvelopeCommand::Mailbox { time: 7, is_repeated: true }),
         ] {
             let envelope = (
                 EnvelopeHeader { command, hops: 1, dedup_id: 300 },

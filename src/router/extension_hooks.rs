@@ -12,7 +12,7 @@ use bytes::Bytes;
 use jabiru_accounts::access_model::AccessModel;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
 use jabiru_session_manager::server_events::{EventKind, ServerEvent};
-use jabiru_session_manager::session::{BoundSession, SessionRef};
+use jabiru_session_manager::session::{BoundSession, DISCONNECTED, SessionRef};
 use jabiru_xmpp::error::StanzaError;
 use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
 use jabiru_xmpp::stanza::Stanza;
@@ -25,7 +25,7 @@ use crate::extension::{
     AccountJob, Effect, HookVerdict, Modules, PresenceHooks, RequestAnswer, RouterHandle,
     StreamEnd, VisibleAccounts, WaitingPlace,
 };
-use crate::resumption::are_all_disconnected;
+use crate::offline::are_all_disconnected;
 use crate::{Router, RouterRef, session_ref};
 
 impl RouterHandle for Router {
@@ -294,12 +294,14 @@ impl ExtensionHooks {
     }
 
     /// Tells this node's extensions that a client of `account` is online. Called when the client
-    /// fetches its offline messages. The argument `connected` is the client's session, which may be
+    /// fetches its offline messages or resumes. The argument `connected` is the client's session, which may be
     /// on any node.
     pub(super) fn report_connected_session(&self, account: &BareJid, connected: SessionRef) {
         for hooks in self.router.local_router.offline_client_hooks() {
             let entries = self.modules.sessions.of(account.as_str());
-            let own = entries.iter().find(|entry| session_ref(entry) == connected);
+            let own = entries.iter().find(|entry| {
+                session_ref(entry) == connected && entry.row.flags & DISCONNECTED == 0
+            });
             if let Some((_, resource)) = own.and_then(|entry| entry.row.jid.split_once('/')) {
                 hooks.client_connected(&self.modules, account, resource);
             }

@@ -21,6 +21,7 @@ use crate::Router;
 use crate::dispatch::{FailedRecipient, HOPS_MAX};
 use crate::domain_service::{DomainService, ReturnedEnvelope, retry_context};
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
+use crate::older_nodes::sleepers;
 use crate::route_context::RouteContext;
 
 impl Router {
@@ -56,10 +57,19 @@ impl Router {
             EnvelopeCommand::Sessions(session_refs) => {
                 self.write_to_local_sessions(&session_refs, stanza, context);
             }
+            EnvelopeCommand::Stored(session_refs) => {
+                self.offline.write_stored(&session_refs, &stanza, header.dedup_id, context.token);
+            }
+            EnvelopeCommand::Mailbox { time, is_repeated } => {
+                let context = RouteContext { time, is_repeated, is_queued: true, ..context };
+                self.parse_for_routing(stanza, context, |stanza, context| {
+                    self.offline.store_queued(stanza, context);
+                });
+            }
             EnvelopeCommand::HomeNode { time, is_repeated } => {
                 let context = RouteContext { time, is_repeated, ..context };
                 self.parse_for_routing(stanza, context, |stanza, context| {
-                    match self.resumption.must_pass_store(&stanza) {
+                    match sleepers::must_pass_store(self, &stanza) {
                         true => self.offline.store_or_return(stanza, context),
                         false => self.route_with(stanza, context),
                     }
@@ -130,7 +140,7 @@ impl Router {
             }),
             EnvelopeCommand::ResendPresence => self.presence.resend_when_visible(from),
             EnvelopeCommand::FetchOffline(session_ref) => {
-                self.offline.fetch_from(session_ref, from)
+                self.offline.fetch_for(session_ref.number, Some(from))
             }
             EnvelopeCommand::EndSessions(account) => self.end_sessions_here(&account.bare()),
             EnvelopeCommand::PepEvent { node, access } => {
@@ -152,6 +162,8 @@ impl Router {
                 self.parse_from_node(stanza, |stanza| self.hooks.handle_remote_stanza(&stanza))
             }
             EnvelopeCommand::Sessions(_)
+            | EnvelopeCommand::Stored(_)
+            | EnvelopeCommand::Mailbox { .. }
             | EnvelopeCommand::HomeNode { .. }
             | EnvelopeCommand::SenderHomeNode
             | EnvelopeCommand::SenderHomeNodeRepeated
@@ -209,6 +221,12 @@ impl Router {
             Ok(unpacked) => unpacked,
             Err(error) => return warn!(%error, "dropped a returned envelope: unreadable header"),
         };
+        // an adopted session reads the mailbox, and learns from it that the message is there
+        if let EnvelopeCommand::Stored(all) = &header.command {
+            let plain =
+                EnvelopeHeader { command: EnvelopeCommand::Sessions(all.clone()), ..header };
+            return self.handle_returned_envelope(by, plain.pack(&stanza), envelope_token, reason);
+        }
         if header.command.has_single_recipient()
             && matches!(reason, ReturnReason::Full | ReturnReason::TooLarge)
         {
@@ -282,7 +300,13 @@ impl Router {
                     }
                 });
             }
-            EnvelopeCommand::Sessions(session_refs) => {
+            EnvelopeCommand::Mailbox { time, .. } => {
+                let context = RouteContext { time, is_repeated: true, is_queued: true, ..context };
+                self.parse_for_routing(stanza, context, |stanza, context| {
+                    self.offline.store_queued(stanza, context);
+                });
+            }
+            EnvelopeCommand::Sessions(session_refs) | EnvelopeCommand::Stored(session_refs) => {
                 let is_repeated = is_repeated || sent != 0;
                 let context = RouteContext { time: sent, is_repeated, ..context };
                 let item = OutboxItem { bytes: stanza, token: context.token.share() };

@@ -83,14 +83,14 @@ use crate::extension::{CopySide, HookVerdict, Modules, RouterHandle};
 use crate::extension_hooks::ExtensionHooks;
 use crate::local_router::LocalRouter;
 use crate::node_changes::NodeChanges;
-use crate::offline::OfflineMessages;
+use crate::offline::{OfflineMessages, needs_mailbox};
 use crate::operator_stanzas::OperatorStanzas;
 use crate::ordered_routing::OrderedRouting;
 use crate::outbound_iq::OutboundIqs;
 use crate::owner_loading::OwnerLoading;
 use crate::presence::Presence;
 use crate::receipts::Receipts;
-use crate::resumption::{Resumption, is_better_stored};
+use crate::resumption::Resumption;
 use crate::route_context::RouteContext;
 
 /// Routes stanzas to sessions, other nodes and domain services. The rules for choosing an account's
@@ -212,6 +212,7 @@ impl Router {
         router.operator_stanzas.serve();
         router.receipts.serve();
         router.catch_up.serve();
+        older_nodes::sleepers::serve(&router);
         router
     }
 
@@ -416,14 +417,12 @@ impl Router {
                 is_disconnected: entry.row.flags & DISCONNECTED != 0,
             })
             .collect();
-        let plan = match delivery::plan(stanza.kind, to.resource(), &candidates) {
-            DeliveryPlan::Sessions(indexes)
-                if is_message && is_better_stored(&stanza, &indexes, &entries) =>
-            {
-                DeliveryPlan::HomeNode
-            }
-            plan => plan,
-        };
+        let mut plan = delivery::plan(stanza.kind, to.resource(), &candidates);
+        let is_for_sleepers = is_message
+            && matches!(&plan, DeliveryPlan::Sessions(chosen) if needs_mailbox(&stanza, chosen, &entries));
+        if is_for_sleepers && !self.offline.are_queues_complete() {
+            plan = DeliveryPlan::HomeNode;
+        }
         if matches!(plan, DeliveryPlan::Sessions(_) | DeliveryPlan::HomeNode) {
             stanza = accept(stanza);
             let absences = &self.adoption.absences;
@@ -453,6 +452,9 @@ impl Router {
                         .local_router
                         .copies_for_sessions(&stanza, CopySide::Received(&entries, &session_refs));
                     self.local_router.clean_for_delivery(&mut stanza);
+                }
+                if is_for_sleepers {
+                    return self.offline.queue_and_store(stanza, session_refs, copies, context);
                 }
                 let dedup_id =
                     if context.dedup_id == 0 { context.token.dedup_id() } else { context.dedup_id };

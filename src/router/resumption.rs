@@ -8,9 +8,7 @@
 //! answered that they know the successor, all nodes have answered that they have queued their last
 //! stanza for the predecessor, and after that they have passed a barrier.
 //!
-//! Until the handover, the stanzas are kept in memory on the old session's node. Messages that
-//! qualify for offline storage are also copied to the account's home node (the node that makes all
-//! changes to the account), so that they survive the loss of the session's node.
+//! The predecessor's queue is complete (`offline/queues.rs`), so the successor reads no mailbox.
 //! `c2s/resumption.rs` recognises the client when it resumes.
 
 use std::collections::HashMap;
@@ -24,19 +22,13 @@ use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_net::ack_tracker::OutboxToken;
-use jabiru_net::ack_window::AckWindow;
 use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::csi::CsiState;
-use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
-use jabiru_session_manager::offline_copies::{CopyStage, MessageToCopy, OfflineCopy};
-use jabiru_session_manager::offline_rules::{OfflineDecision, decide_offline};
 use jabiru_session_manager::session::{
-    BoundSession, CARBONS, CONTINUED, DISCONNECTED, SessionNumber, SessionRef, SessionWriteError,
-    may_wake,
+    BoundSession, CARBONS, DISCONNECTED, SessionNumber, SessionRef, SessionWriteError,
 };
-use jabiru_session_manager::session_mirror::written_attribute;
-use jabiru_session_manager::sessions::{SessionEntries, bound_at};
+use jabiru_session_manager::sessions::bound_at;
 use jabiru_session_manager::stream_life::StreamEvent;
 use jabiru_util::compact::CompactSort;
 use jabiru_util::supervision::spawn;
@@ -45,21 +37,20 @@ use jabiru_util::warn;
 use jabiru_xmpp::kind::Kind;
 use jabiru_xmpp::stanza::Stanza;
 use smallvec::SmallVec;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::adoption::report::FOR_ALL;
 use crate::dispatch::HOPS_MAX;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
-use crate::extension::{CopySide, Effect, Modules};
-use crate::offline::{PendingOfflineCopies, is_worth_storing, with_delay};
+use crate::extension::Modules;
+use crate::offline::with_delay;
+use crate::older_nodes::sleepers;
 use crate::route_choices::RouteChoices;
-use crate::route_context::RouteContext;
 use crate::{RouterRef, session_ref};
 
 /// Time from the loss of a connection until the session is marked as disconnected. During this
-/// time, the client's messages wait in memory and are not stored. So a client that merely switches
-/// networks receives everything in order. A marked session can still be resumed.
+/// time, the client's messages are only in its queue. So a client that merely switches
+/// networks causes no writes and no notifications. A marked session can still be resumed.
 ///
 /// This is an unmeasured default, long enough for a handshake and a few round trips. It is below
 /// one second, because the server aims to acknowledge each message to its sender within a second.
@@ -76,12 +67,6 @@ const AWAIT_ANNOUNCEMENT: Service<SessionNumber, ()> =
 /// all stanzas whose way it had chosen before.
 const AWAIT_CHOICES: Service<(Box<str>, SessionRef), ()> =
     Service::new(121, "last stanzas for a former session", Codec::POSTCARD, Codec::POSTCARD)
-        .deadline(HANDOVER_TIME_MAX)
-        .repeatable();
-
-/// Asks a home node to answer when it has the messages that other nodes have sent it for storage.
-const AWAIT_MESSAGES: Service<(), ()> =
-    Service::new(122, "messages on their way to a home node", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(HANDOVER_TIME_MAX)
         .repeatable();
 
@@ -129,15 +114,6 @@ struct Successor {
     announced: watch::Receiver<()>,
 }
 
-/// A successor whose queue still lacks earlier stanzas.
-#[derive(Debug, Default)]
-struct Unsettled {
-    /// Dropped with this value, when they are queued.
-    end: watch::Sender<()>,
-    /// Whether the predecessor was marked as disconnected, so that some are in the offline store.
-    expects_stored: bool,
-}
-
 /// Upper bound for a step of a handover that fails although no node is lost. This is an unmeasured
 /// default. It limits how long:
 /// - the predecessor's node waits for the successor to appear in the session table,
@@ -165,9 +141,6 @@ pub struct Resumption {
     pub(crate) choices: RouteChoices,
     /// Sessions of this node that have resumed an earlier session, and still wait for its stanzas.
     awaiting_predecessor: DashMap<SessionNumber, Successor>,
-    /// Successors whose queue still lacks earlier stanzas: those of the predecessor, or the messages
-    /// that were stored while it was disconnected.
-    unsettled: DashMap<SessionNumber, Unsettled>,
     /// Sessions of this node whose clients have resumed their streams in new sessions. A new
     /// session can be on any node.
     former_sessions: DashMap<SessionNumber, FormerSession>,
@@ -182,7 +155,6 @@ impl Resumption {
             modules: Arc::clone(modules),
             choices: RouteChoices::default(),
             awaiting_predecessor: DashMap::default(),
-            unsettled: DashMap::default(),
             former_sessions: DashMap::default(),
             unfinished: watch::Sender::default(),
         })
@@ -200,109 +172,6 @@ impl Resumption {
             }
             this.choices.wait_for_open().await;
         });
-        self.modules.cluster.serve_async(AWAIT_MESSAGES, self, |this, ()| async move {
-            this.modules.cluster.barrier().await;
-        });
-    }
-
-    /// Whether this node, as home node, must store a message that another node has sent it for
-    /// storage, although the disconnected client has resumed its session since. The sender's later
-    /// messages go straight to the successor and would overtake this one, but they wait for stored
-    /// ones. The former session's row stays until all such messages have arrived.
-    pub(super) fn must_pass_store(&self, stanza: &Stanza) -> bool {
-        let Some(to) = &stanza.to else { return false };
-        let entries = self.modules.cluster.tables().sessions.find(to.bare_str());
-        let is_replaced = |former: &SessionRow| {
-            entries
-                .iter()
-                .any(|later| later.row.jid == former.jid && later.row.bound > former.bound)
-        };
-        entries.iter().any(|entry| entry.row.flags & DISCONNECTED != 0 && is_replaced(&entry.row))
-            && matches!(stanza.kind, Kind::Message(_))
-            && decide_offline(stanza) == OfflineDecision::Store
-            && self.router.home_node_of(&to.bare()) == self.router.me()
-    }
-
-    /// Marks a session as disconnected. To be called when its client has been without a connection
-    /// for [`DISCONNECTED_AFTER`]. The caller waits that long because the client may resume at
-    /// once.
-    ///
-    /// If the account has no other connected client, undelivered messages are copied to the offline
-    /// store. These are the messages queued in the session, and the unacknowledged ones in
-    /// `uncertain`.
-    ///
-    /// Sessions that were bound after `since` do not count as connected: they lack the messages. A
-    /// session that is marked already has come from another node, which has stored the copies.
-    ///
-    /// Returns the messages that this call did not copy. The caller passes them to
-    /// [`Self::notify_disconnected_client`].
-    pub fn handle_lost_connection(
-        &self,
-        session: &BoundSession,
-        uncertain: &mut AckWindow<OutboxItem<DeliveryToken>>,
-        since: Option<SystemTime>,
-    ) -> Vec<Bytes> {
-        let was_asleep = session.is_asleep();
-        self.modules.sessions.set_flag(session, DISCONNECTED, true);
-        // this cannot fail, because nothing is written to a disconnected client
-        let _ = session.set_csi_state(CsiState::Disconnected);
-        let mut entries = self.modules.sessions.of(session.jid.as_jid().bare_str());
-        let has_connected = !are_all_disconnected(&entries);
-        if let Some(since) = since.map(|since| since_1970(since).as_millis()) {
-            entries.retain(|entry| {
-                entry.row.flags & CONTINUED != 0 || u128::from(bound_at(entry.row.bound)) < since
-            });
-        }
-        // sessions that were adopted together are marked one after the other
-        entries.retain(|entry| {
-            let sibling = self.modules.sessions.local(entry.number);
-            entry.owner != self.router.me() || sibling.is_none_or(|it| it.adoption().is_none())
-        });
-        let is_alone = !was_asleep && are_all_disconnected(&entries);
-        let mut waiting = session.take_queued();
-        if let Some(mirror) = session.mirror() {
-            mirror.add_dedup_ids(uncertain.items_mut().chain(&mut waiting));
-        }
-        let (mut only_here, mut pending) = (Vec::new(), PendingOfflineCopies::new());
-        for item in uncertain.items_mut().chain(&mut waiting) {
-            let copy = self.prepare_offline_copy(session, item, is_alone);
-            if copy.is_none() && may_wake(&item.bytes) {
-                only_here.push(item.bytes.clone());
-            }
-            pending.extend(copy);
-        }
-        session.put_back(waiting);
-        self.router.offline.store_copies(session.jid.bare(), None, pending);
-        if has_connected {
-            // this session may have had stored messages reserved
-            self.router.offline.request_fetch(&session.jid.bare());
-        }
-        only_here
-    }
-
-    /// Sends a carbon copy of a stored message that `session` fetches to each other session of the
-    /// account that accepts messages. The message was stored while those were disconnected or cut off,
-    /// and a client that keeps its session reads no archive.
-    pub(crate) fn share_stored(&self, session: &BoundSession, message: &Bytes, dedup_id: DedupId) {
-        let account = session.jid.as_jid().bare_str();
-        let mut entries = self.modules.sessions.of(account);
-        entries.retain(|entry| {
-            entry.row.priority.is_some_and(|priority| priority >= 0)
-                && *entry.row.jid != *session.jid.as_str()
-        });
-        self.router.adoption.absences.note_missed(account, FOR_ALL, &entries);
-        if entries.is_empty() {
-            return;
-        }
-        let Ok(message) = Stanza::parse_bytes(message.clone()) else { return };
-        let side = CopySide::Received(&entries, &[]);
-        for copy in self.router.local_router.copies_for_sessions(&message, side) {
-            if let Effect::Write(to, copy) = copy {
-                // with the id of the original, which the session may have
-                let context = RouteContext { dedup_id, ..RouteContext::default() };
-                self.router.deliver(&copy, to.into_iter().collect(), context);
-            }
-        }
     }
 
     /// Number of handovers that have more to send to a successor.
@@ -325,49 +194,6 @@ impl Resumption {
         let mut unfinished = self.unfinished.subscribe();
         let finished = unfinished.wait_for(|all| all.values().all(|to| to.owner != node));
         let _ = timeout(HANDOVER_TIME_MAX, finished).await;
-    }
-
-    /// Reports messages that wait for a client whose connection is lost, so that an extension may
-    /// send the client a push notification.
-    pub fn notify_disconnected_client(&self, session: &BoundSession, messages: &[Bytes]) {
-        self.router.hooks.report_connected_client(session);
-        self.router.hooks.report_messages_of_session(session, messages);
-    }
-
-    /// Prepares a copy of a message for the offline store.
-    ///
-    /// Returns `None` in any of these cases:
-    /// - The message is already stored.
-    /// - `is_alone` is `false`: the account has another connected client, and so is not offline.
-    /// - The offline store does not keep this kind of message.
-    fn prepare_offline_copy(
-        &self,
-        session: &BoundSession,
-        item: &mut OutboxItem<DeliveryToken>,
-        is_alone: bool,
-    ) -> Option<(Arc<OfflineCopy>, MessageToCopy)> {
-        match item.token.duty() {
-            Some(Duty::OfflineStore(delivery)) => {
-                // the row stays until the client acknowledges the message
-                let copy = self.modules.offline.add_stored_copy(&session.jid, delivery);
-                std::mem::replace(&mut item.token, DeliveryToken::new(Duty::OfflineCopy(copy)))
-                    .stored();
-                return None;
-            }
-            Some(Duty::OfflineCopy(copy)) if !copy.is_unknown() => {
-                copy.release_rows();
-                return None;
-            }
-            _ => {}
-        }
-        if is_alone && is_worth_storing(item) {
-            return Some(self.router.offline.create_copy(session, item));
-        }
-        // Another node may still keep the message, because it is unknown whether a copy was stored.
-        // It need not keep the message any longer.
-        item.token.release_sender();
-        item.token = std::mem::take(&mut item.token).without_sender_duty();
-        None
     }
 
     /// Starts handing over the stanzas of `session` to its successor `to`, which may be on any
@@ -422,6 +248,11 @@ impl Resumption {
     /// Returns the former session `number`, if a successor has recently replaced it.
     pub fn former_session(&self, number: SessionNumber) -> Option<Arc<BoundSession>> {
         self.former_sessions.get(&number).map(|former| Arc::clone(&former.session))
+    }
+
+    /// The session to which the session `number` was handed over.
+    pub(crate) fn successor_of(&self, number: SessionNumber) -> Option<SessionRef> {
+        self.former_sessions.get(&number).map(|former| former.successor)
     }
 
     /// The sessions of an account that other nodes take to be on this node, the latest of each full
@@ -569,7 +400,9 @@ impl Resumption {
                     false => (DeliveryToken::default(), token),
                 };
                 let token = match is_remote {
-                    true => self.token_of_moved(&session, &stanza, dedup_id, token),
+                    true => {
+                        self.router.offline.token_of_uncertain(&session, &stanza, dedup_id, token)
+                    }
                     false => token,
                 };
                 let result = match members.contains(from) {
@@ -593,29 +426,9 @@ impl Resumption {
         }
     }
 
-    /// The token of a stanza that comes to `session` from another node's queue. That node may have
-    /// stored a copy of a message, which this session is about to fetch.
-    pub fn token_of_moved(
-        &self,
-        session: &BoundSession,
-        stanza: &Bytes,
-        dedup_id: DedupId,
-        token: DeliveryToken,
-    ) -> DeliveryToken {
-        if dedup_id == 0
-            || !stanza.starts_with(b"<message")
-            || written_attribute(stanza, b" type='") == b"groupchat"
-        {
-            return token.with_dedup_id(dedup_id);
-        }
-        let copy = self.modules.offline.add_copy(&session.jid, (dedup_id, 0), token);
-        copy.note_failed(CopyStage::Unknown);
-        DeliveryToken::new(Duty::OfflineCopy(copy))
-    }
-
     /// Holds back new stanzas for `session`, a successor on this node, until it has received those
-    /// of its predecessor on `node`, or that node is lost. After that, the session fetches its
-    /// offline messages, if it has a client. One without a client cannot be resumed until then.
+    /// of its predecessor on `node`, or that node is lost. One that comes without its client then
+    /// learns which of its messages are in the mailbox, and cannot be resumed before.
     pub fn wait_for_predecessor(&self, session: &Arc<BoundSession>, node: NodeId) {
         self.hold_back(session, node, HOLD_TIME_MAX);
     }
@@ -639,9 +452,9 @@ impl Resumption {
             (watch::channel(()), watch::channel(()));
         self.awaiting_predecessor
             .insert(number, Successor { handover, announcement: Some(announcement), announced });
-        let has_client = session.suspension().is_none();
-        self.unsettled
-            .insert(number, Unsettled { expects_stored: !has_client, ..Unsettled::default() });
+        if session.suspension().is_some() || !self.router.offline.are_queues_complete() {
+            self.router.offline.fetch(&session, None);
+        }
         spawn(async move {
             let begin = Instant::now();
             if !this.wait_for_step(node, time_max, ended.changed()).await {
@@ -652,18 +465,10 @@ impl Resumption {
                 if this.awaits_predecessor(number) {
                     this.handle_broken_handover(&session, node, begin.elapsed());
                 }
-            }
-            this.awaiting_predecessor.remove(&number);
-            let (guard, queued) = oneshot::channel::<()>();
-            let first_batch = Transit::of(guard);
-            match this.modules.sessions.local(number) {
-                Some(_) if has_client => this.router.offline.fetch(&session, None, first_batch),
-                _ => drop(first_batch),
+                this.end_predecessor_wait(number);
             }
             session.apply(StreamEvent::CloseGap);
             drop(hold);
-            let _ = queued.await;
-            this.unsettled.remove(&number);
         });
     }
 
@@ -678,32 +483,22 @@ impl Resumption {
         }
     }
 
-    /// Notes whether messages may have been stored for the predecessor of `session`. To be called
-    /// when the predecessor has been handed over, and before `session` is published.
-    pub fn note_handed_over(&self, session: &BoundSession) {
-        let entries = self.modules.sessions.of(session.jid.as_jid().bare_str());
-        let former = entries.iter().find(|entry| *entry.row.jid == *session.jid.as_str());
-        if let Some(mut unsettled) = self.unsettled.get_mut(&session.number) {
-            unsettled.expects_stored =
-                former.is_some_and(|former| former.row.flags & DISCONNECTED != 0);
-        }
+    /// Waits until a session without a connection may be handed over. It would pass on the stanzas of
+    /// its own predecessor in order, but not the messages that it is still fetching.
+    pub async fn wait_until_resumable(&self, session: &BoundSession) {
+        let _ = timeout(SETTLE_TIME_MAX, self.router.offline.wait_for_fetches(session)).await;
     }
 
-    /// Waits until the session `number` may be resumed again. A former session passes on the stanzas
-    /// of its predecessor in order, but fetches no stored messages, so it must have these first.
-    pub async fn wait_until_resumable(&self, number: SessionNumber) {
-        if self.unsettled.get(&number).is_some_and(|unsettled| unsettled.expects_stored) {
-            self.wait_until_settled(number).await;
-        }
-    }
-
-    /// Waits until the session `number` has queued all stanzas that come before the new ones. A
-    /// session that was just resumed must do so before it is marked as disconnected, because the
-    /// stanzas that it holds back would overtake them.
+    /// Like [`Self::wait_for_handover`], for at most [`SETTLE_TIME_MAX`].
     pub async fn wait_until_settled(&self, number: SessionNumber) {
-        let settled = self.unsettled.get(&number).map(|unsettled| unsettled.end.subscribe());
-        if let Some(mut settled) = settled {
-            let _ = timeout(SETTLE_TIME_MAX, settled.changed()).await;
+        let _ = timeout(SETTLE_TIME_MAX, self.wait_for_handover(number)).await;
+    }
+
+    /// Waits until the session `number` has all stanzas of its predecessor.
+    pub async fn wait_for_handover(&self, number: SessionNumber) {
+        let ended = self.awaiting_predecessor.get(&number).map(|own| own.handover.subscribe());
+        if let Some(mut ended) = ended {
+            let _ = ended.changed().await;
         }
     }
 
@@ -846,11 +641,7 @@ impl Resumption {
         behind: Vec<OutboxItem<DeliveryToken>>,
         to: SessionRef,
     ) {
-        let ended =
-            self.awaiting_predecessor.get(&session.number).map(|own| own.handover.subscribe());
-        if let Some(mut ended) = ended {
-            let _ = ended.changed().await;
-        }
+        self.wait_for_handover(session.number).await;
         let former = self.former_sessions.get_mut(&session.number);
         let waiting = former.map(|mut former| std::mem::take(&mut former.waiting));
         self.send_to_successor(waiting.unwrap_or_default(), to);
@@ -872,12 +663,7 @@ impl Resumption {
         };
         let request = (account.as_str().into(), to);
         tokio::join!(rooms, cluster.call_all(AWAIT_CHOICES, &request));
-        let home_node = async {
-            if session.row().flags & DISCONNECTED != 0 {
-                let _ = cluster.call(AWAIT_MESSAGES, self.router.home_node_of(&account), &()).await;
-            }
-        };
-        tokio::join!(home_node, cluster.barrier());
+        tokio::join!(sleepers::wait_for_home_node(&self.router, session), cluster.barrier());
         cluster.remove_row(session.number);
         // while this row was there, no node reported the client as lost with the successor's node
         if !cluster.members().contains(to.owner) {
@@ -940,29 +726,4 @@ impl Resumption {
         }
         self.router.reroute_unwritten(others);
     }
-}
-
-/// Whether a message should go to the offline store rather than to sessions that wait to be
-/// resumed.
-///
-/// `entries` lists all sessions of the account, and `indexes` selects those that routing chose for
-/// the message. Returns `true` if all of these hold:
-/// - All chosen sessions are disconnected.
-/// - The account has no other connected client that accepts messages.
-/// - The offline store keeps this kind of message.
-pub(super) fn is_better_stored(
-    stanza: &Stanza,
-    indexes: &[usize],
-    entries: &SessionEntries,
-) -> bool {
-    let mut chosen = indexes.iter().filter_map(|index| entries.get(*index));
-    chosen.all(|entry| entry.row.flags & DISCONNECTED != 0)
-        && are_all_disconnected(entries)
-        && decide_offline(stanza) == OfflineDecision::Store
-}
-
-/// Whether the account has no connected client that accepts messages.
-pub(super) fn are_all_disconnected(entries: &SessionEntries) -> bool {
-    let mut receiving = entries.iter().filter(|entry| entry.row.priority.is_some_and(|p| p >= 0));
-    receiving.all(|entry| entry.row.flags & DISCONNECTED != 0)
 }

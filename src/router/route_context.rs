@@ -42,6 +42,8 @@ pub struct RouteContext {
     /// Holds back the acknowledgement of a message that has entered the cluster at another node.
     /// Kept until the message is in the offline store, if it goes there.
     pub receipt: Transit,
+    /// Whether the message is in the queues of sleeping sessions, and only has to reach the mailbox.
+    pub is_queued: bool,
 }
 
 impl RouteContext {

@@ -83,6 +83,13 @@ impl CsiBuffer {
         if !bytes.starts_with(b"<presence") && !may_be_chat_state {
             return Some(bytes);
         }
+        // most messages need no parsing: they are no chat state, and there is none to supersede
+        if may_be_chat_state
+            && self.held_back.is_empty()
+            && memmem::find(&bytes, b"<body>").is_some()
+        {
+            return Some(bytes);
+        }
         let stanza = match may_be_chat_state {
             true => Stanza::parse_bytes(bytes.clone()),
             false => Stanza::parse_start_tag(&bytes),

@@ -56,6 +56,11 @@ impl<S: Copy + PartialEq> HandedOutMessages<S> {
         true
     }
 
+    /// The session of each message of an account that was handed out.
+    pub(super) fn holders(&self, account: &str) -> Vec<S> {
+        self.accounts.get(account).map(|all| all.values().copied().collect()).unwrap_or_default()
+    }
+
     /// Removes the record of a message, because the message is no longer stored.
     pub(super) fn forget(&self, account: &str, key: &[u8]) {
         self.accounts.remove_if_mut(account, |_, holders| {

@@ -10,7 +10,7 @@
 //! `offline_delivery` delivers the messages to a session. The router decides when, and to which
 //! session.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::SystemTime;
@@ -18,6 +18,7 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use dashmap::{DashMap, DashSet};
 use jabiru_accounts::contacts::ContactStore;
+use jabiru_cluster::ephemeral_table::RESUMABLE;
 use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::hash::stable_hash;
 use jabiru_store::budget::Cost;
@@ -37,10 +38,10 @@ use tokio::sync::mpsc;
 
 use crate::config::Config;
 use crate::dedup::DedupId;
-use crate::delivery_token::DeliveryToken;
+use crate::delivery_token::{DeliveryToken, Duty};
 use crate::handed_out::HandedOutMessages;
 use crate::offline_copies::{OfflineCopies, OfflineCopy};
-use crate::offline_delivery::{OfflineDelivery, remove_delivered};
+use crate::offline_delivery::{WITHDRAW, remove_delivered};
 use crate::offline_quota::{OfflineQuotas, OfflineUsage, QuotaOwner};
 use crate::recovery::RecoverySender;
 use crate::session_ref::SessionRef;
@@ -151,6 +152,9 @@ pub struct OfflineMessage {
     pub time: u64,
     /// Whether another home node may have stored the message already.
     pub is_repeated: bool,
+    /// For a message that comes back from a session: its time in the archive, which places it among
+    /// the waiting ones however old it is.
+    pub archived_at: Option<u64>,
 }
 
 /// The result of storing messages.
@@ -247,9 +251,13 @@ impl OfflineStore {
         messages: &[OfflineMessage],
         holder: Option<SessionRef>,
     ) -> OfflineStoreResult {
-        if messages.iter().any(|message| message.is_repeated) {
+        let repeated = messages.iter().filter(|message| message.is_repeated);
+        let repeated: HashSet<DedupId> = repeated.map(|message| message.dedup_id).collect();
+        if !repeated.is_empty() {
             self.mailboxes.complete(account.as_str()).await;
         }
+        // a duplicate is better than a loss
+        let waiting = self.find_waiting(account.as_str(), repeated).unwrap_or_default();
         let mut result = OfflineStoreResult::default();
         let mut usage = match self.quotas.take_usage(account, || self.count_usage(account)) {
             Ok(usage) => usage,
@@ -257,7 +265,7 @@ impl OfflineStore {
         };
         while let Some(rest) = messages.get(result.count..).filter(|rest| !rest.is_empty()) {
             let OfflineBatch { entries, keys, refused, times } =
-                self.batch(account, rest, &mut usage);
+                self.batch(account, rest, &waiting, &mut usage);
             if !entries.is_empty() {
                 if let Some(holder) = holder {
                     // record the holder before the messages are stored, because another session may
@@ -287,13 +295,16 @@ impl OfflineStore {
         &self,
         account: &BareJid,
         messages: &[OfflineMessage],
+        waiting: &[Vec<u8>],
         usage: &mut OfflineUsage,
     ) -> OfflineBatch {
         let (mut batch, mut bytes) = (OfflineBatch::default(), 0);
         for message in messages.iter().take(BATCH_MESSAGES_MAX) {
             let size = message.message.len();
+            let same = waiting.iter().find(|key| dedup_id_of(key) == message.dedup_id);
             if message.is_repeated
-                && let Some(time) = self.stored_time(account, message)
+                && let Some(time) =
+                    same.map(|key| time_in(key)).or_else(|| self.stored_time(account, message))
             {
                 debug!(%account, "duplicate message not stored again");
                 batch.times.push(time);
@@ -309,9 +320,14 @@ impl OfflineStore {
             }
             bytes += size;
             let delay_max = if message.is_repeated { RETURN_TIME_MAX } else { CLOCK_SKEW_MAX };
-            let time = time_for(message.time, delay_max, micros(SystemTime::now()), usage);
+            let place = self.former_place(account, message);
+            let time = place.unwrap_or_else(|| {
+                time_for(message.time, delay_max, micros(SystemTime::now()), usage)
+            });
             if time != message.time {
-                usage.latest_assigned = time;
+                if place.is_none() {
+                    usage.latest_assigned = time;
+                }
                 if message.time != 0 {
                     let sent_key = message_key(account, message.time, message.dedup_id);
                     self.lock_reassigned_times().insert(sent_key, time);
@@ -325,6 +341,15 @@ impl OfflineStore {
             batch.times.push(time);
         }
         batch
+    }
+
+    /// The time for a message that comes back from a session. It avoids the keys of earlier removals,
+    /// which would win.
+    fn former_place(&self, account: &BareJid, message: &OfflineMessage) -> Option<u64> {
+        (message.archived_at?..u64::MAX).find(|time| {
+            let key = message_key(account, *time, message.dedup_id);
+            self.mailboxes.knows(account.as_str(), key_in_account(&key)) != Ok(true)
+        })
     }
 
     /// Registers an offline copy of a message that is being written to `client`. An offline copy is
@@ -349,19 +374,28 @@ impl OfflineStore {
         copy
     }
 
-    /// Arranges for a stored message to be removed when `client` acknowledges it. `delivery` is the
-    /// stored message, which is on its way to the client.
-    ///
-    /// The existing row preserves the message until the acknowledgement, so the caller need not
-    /// store a copy.
-    pub fn add_stored_copy(
-        &self,
-        client: &FullJid,
-        delivery: &OfflineDelivery,
-    ) -> Arc<OfflineCopy> {
-        let copy = Arc::new(OfflineCopy::from_offline_store(&self.me, client, delivery));
+    /// The token for a message that is in the mailbox, and leaves it when `client` acknowledges it.
+    /// `time` is that in its key, or 0.
+    pub fn token_of_stored(&self, client: &FullJid, dedup_id: DedupId, time: u64) -> DeliveryToken {
+        let copy = Arc::new(OfflineCopy::from_offline_store(&self.me, client, (dedup_id, time)));
         self.copies.register(&copy);
-        copy
+        DeliveryToken::new(Duty::OfflineCopy(copy))
+    }
+
+    /// Takes messages that the mailbox has refused or deleted out of the queues of sleeping sessions.
+    pub fn withdraw(&self, account: &str, dedup_ids: Vec<DedupId>) {
+        for entry in self.cluster.tables().sessions.find(account) {
+            if entry.row.flags & RESUMABLE != 0 && !dedup_ids.is_empty() {
+                self.cluster.send_notice(WITHDRAW, entry.owner, &(entry.number, dedup_ids.clone()));
+            }
+        }
+    }
+
+    /// Removes messages that no device is to get.
+    async fn delete(&self, account: &BareJid, keys: &[Vec<u8>]) -> Result<(), ChangeError> {
+        self.remove(keys).await?;
+        self.withdraw(account.as_str(), keys.iter().map(|key| dedup_id_of(key)).collect());
+        Ok(())
     }
 
     /// Queues the removal of a stored message that a client has received. This may be called while
@@ -451,7 +485,7 @@ impl OfflineStore {
         let messages = self.mailboxes.all(account.as_str()).await?;
         let keys: Vec<_> =
             messages.iter().map(|(rest, _)| key_of(account.as_str(), rest)).collect();
-        self.remove(&keys).await?;
+        self.delete(account, &keys).await?;
         Ok(keys.len())
     }
 
@@ -470,7 +504,7 @@ impl OfflineStore {
             is_meant(dedup_id_of(&rest), message).then(|| key_of(account.as_str(), &rest))
         });
         let keys: Vec<_> = meant.collect();
-        self.remove(&keys).await
+        self.delete(account, &keys).await
     }
 
     /// Deletes old messages of an account: those whose time is less than `before`, in microseconds
@@ -495,7 +529,7 @@ impl OfflineStore {
                 // removed rows stay for a while as tombstones
                 Some(next) if rows.is_empty() => from = next,
                 _ => {
-                    self.remove(&keys).await?;
+                    self.delete(account, &keys).await?;
                     return Ok(keys.len());
                 }
             }
@@ -601,12 +635,12 @@ pub(super) fn key_in_account(key: &[u8]) -> &[u8] {
 }
 
 /// The deduplication id in a message's key.
-pub(super) fn dedup_id_of(key: &[u8]) -> DedupId {
+pub fn dedup_id_of(key: &[u8]) -> DedupId {
     key.last_chunk().map_or(0, |dedup_id| u64::from_be_bytes(*dedup_id))
 }
 
 /// The time in a message's key, in microseconds since 1970.
-pub(super) fn time_in(key: &[u8]) -> u64 {
+pub fn time_in(key: &[u8]) -> u64 {
     key.len().checked_sub(16).and_then(|start| time_of(&key[start..])).unwrap_or(0)
 }
 

@@ -20,7 +20,6 @@ use serde::{Deserialize, Serialize};
 use crate::dedup::DedupId;
 use crate::delivery_token::DeliveryToken;
 use crate::offline::{OfflineStore, message_key};
-use crate::offline_delivery::OfflineDelivery;
 use crate::recovery::RecoveryItem;
 use crate::session_ref::SessionRef;
 
@@ -55,15 +54,10 @@ pub struct OfflineCopy {
 struct State {
     stage: CopyStage,
     /// The timestamp under which the offline store keeps the copy, in microseconds since 1970. The
-    /// timestamp is part of the row key, and orders the account's stored messages.
+    /// timestamp is part of the row key, and orders the account's stored messages. 0 if this node
+    /// does not know it.
     time: u64,
     token: Option<DeliveryToken>,
-    /// The rows with this message that the home node has handed out to this node.
-    ///
-    /// The home node hands out a stored copy like any other offline message. The client was already
-    /// sent the message, so this node only keeps the row here, and removes it on the client's
-    /// acknowledgement. There are several rows only if the message was stored more than once.
-    rows: Vec<OfflineDelivery>,
     /// Whether the client has acknowledged the message, or the client's session has ended.
     is_over: bool,
     /// Whether the client has acknowledged the message, so that the copy must be removed.
@@ -117,53 +111,25 @@ impl OfflineCopies {
         self.0.entry(copy.dedup_id).or_default().push(Arc::downgrade(copy));
     }
 
-    /// Prevents a client from receiving a message twice: once directly, and once as its offline
-    /// copy.
-    ///
-    /// `delivery` is a stored message that the home node has handed out for `client`. This node may
-    /// already have written the same message to the client, and be waiting for the acknowledgement.
-    /// In that case, `delivery` is attached to the message's [`OfflineCopy`], and the caller must
-    /// not write it. If that copy is another row, the row of `delivery` is removed.
-    ///
-    /// # Errors
-    /// Returns `delivery` if it was not attached. The caller must then write it to the client.
-    pub fn attach(
-        &self,
-        client: &FullJid,
-        delivery: OfflineDelivery,
-    ) -> Result<(), OfflineDelivery> {
-        let copies: Vec<Arc<OfflineCopy>> = match self.0.get(&delivery.dedup_id()) {
+    /// Notes that the mailbox has a message under `time`. Returns whether that message is on its way
+    /// to `client` already, and is removed when the client acknowledges it.
+    pub fn attach(&self, client: &FullJid, dedup_id: DedupId, time: u64) -> bool {
+        let copies: Vec<Arc<OfflineCopy>> = match self.0.get(&dedup_id) {
             Some(copies) => copies.iter().filter_map(Weak::upgrade).collect(),
-            None => return Err(delivery),
+            None => return false,
         };
-        let copies: Vec<_> =
-            copies.iter().filter(|copy| *copy.resource == *client.resource()).collect();
-        let own = copies.iter().find(|copy| copy.state.lock().time == delivery.time());
-        // the home node may have stored the copy with another time, and may not have answered yet
-        let copy = own.or_else(|| copies.iter().find(|copy| !copy.is_stored()));
-        let Some(copy) = copy else {
-            if copies.iter().all(|copy| copy.state.lock().is_over) {
-                return Err(delivery);
-            }
-            // A second row of a message that has its copy. The session's deduplication window is
-            // too short to recognise it after a long handover.
-            delivery.delivered();
-            return Ok(());
-        };
-        let token = {
-            let mut state = copy.state.lock();
-            if state.is_over {
-                return Err(delivery);
-            }
-            delivery.note_written();
-            (state.stage, state.time) = (CopyStage::Stored, delivery.time());
-            state.rows.push(delivery);
-            state.token.take()
-        };
-        if let Some(token) = token {
-            token.stored();
+        let own = copies.iter().find(|copy| {
+            *copy.resource == *client.resource()
+                && copy.account.as_str() == client.as_jid().bare_str()
+                && !copy.state.lock().is_over
+        });
+        let Some(copy) = own else { return false };
+        // of two entries for one message, the one stays that is known to exist
+        if let Some(other) = copy.stored_time().filter(|other| *other != time) {
+            copy.remove(other);
         }
-        Ok(())
+        copy.note_stored(time);
+        true
     }
 }
 
@@ -176,8 +142,9 @@ impl OfflineCopy {
         (dedup_id, time): (DedupId, u64),
         token: DeliveryToken,
     ) -> Self {
-        let (stage, token, rows) = (CopyStage::Requested, Some(token), Vec::new());
-        let state = State { stage, time, token, rows, is_over: false, is_acknowledged: false };
+        let stage = CopyStage::Requested;
+        let state =
+            State { stage, time, token: Some(token), is_over: false, is_acknowledged: false };
         let (offline, state) = (Weak::clone(offline), Mutex::new(state));
         let (account, resource) = (client.bare(), client.resource().into());
         Self { offline, account, resource, dedup_id, was_stored: false, state }
@@ -188,12 +155,11 @@ impl OfflineCopy {
     pub(super) fn from_offline_store(
         offline: &Weak<OfflineStore>,
         client: &FullJid,
-        delivery: &OfflineDelivery,
+        (dedup_id, time): (DedupId, u64),
     ) -> Self {
-        let id_and_time = (delivery.dedup_id(), delivery.time());
-        let mut copy = Self::new(offline, client, id_and_time, DeliveryToken::default());
+        let mut copy = Self::new(offline, client, (dedup_id, time), DeliveryToken::default());
         copy.was_stored = true;
-        copy.note_stored(delivery.time());
+        copy.note_stored(time);
         copy
     }
 
@@ -202,17 +168,21 @@ impl OfflineCopy {
         self.state.lock().stage == CopyStage::Stored
     }
 
-    /// Makes the stored copy available to other sessions of the account. Called when the receiving
-    /// client has lost its connection.
-    pub fn release_rows(&self) {
-        let rows = std::mem::take(&mut self.state.lock().rows);
-        rows.into_iter().for_each(OfflineDelivery::keep);
+    fn stored_time(&self) -> Option<u64> {
+        let state = self.state.lock();
+        (state.stage == CopyStage::Stored && state.time != 0).then_some(state.time)
     }
 
-    /// Returns `true` if this node does not know whether the home node has stored the copy
-    /// ([`CopyStage::Unknown`]).
+    /// Whether the home node has not told this node what became of the copy, and is not about to.
     pub fn is_unknown(&self) -> bool {
-        self.state.lock().stage == CopyStage::Unknown
+        let state = self.state.lock();
+        state.stage == CopyStage::Unknown || state.time == 0
+    }
+
+    fn remove(&self, time: u64) {
+        if let Some(offline) = self.offline.upgrade() {
+            offline.remove_later(message_key(&self.account, time, self.dedup_id));
+        }
     }
 
     /// Notes that the copy is on disk, and ends the message's delivery token. `time` is the
@@ -227,8 +197,8 @@ impl OfflineCopy {
         if let Some(token) = token {
             token.stored();
         }
-        if is_acknowledged && let Some(offline) = self.offline.upgrade() {
-            offline.remove_later(message_key(&self.account, time, self.dedup_id));
+        if is_acknowledged {
+            self.remove(time);
         }
     }
 
@@ -280,6 +250,13 @@ impl OfflineCopy {
         }
     }
 
+    /// Ends the message's delivery token, because no sender must wait for a sleeping client.
+    pub fn end_sender_duty(&self) {
+        let token = self.state.lock().token.take().unwrap_or_default();
+        token.release_sender();
+        token.forwarded();
+    }
+
     /// Takes the message's delivery token back from this copy. Used when the copy is not known to
     /// be stored. The caller must then route the message again, or store another copy.
     pub fn take_token(&self) -> DeliveryToken {
@@ -291,37 +268,25 @@ impl OfflineCopy {
     /// Removes the copy from the offline store. Called when the client has acknowledged the
     /// message. The copy is removed even if the home node has not finished writing it.
     pub(super) fn note_acknowledged(&self) {
-        // set this first, so that a copy whose storing ends at the same time is removed too
-        self.state.lock().is_acknowledged = true;
-        let (rows, token, key) = self.end();
-        if let (Some(key), Some(offline)) = (key, self.offline.upgrade()) {
-            offline.remove_later(key);
+        let time = {
+            let mut state = self.state.lock();
+            state.is_acknowledged = true;
+            match state.stage {
+                CopyStage::Requested | CopyStage::Stored => Some(state.time),
+                CopyStage::Unknown => Some(0),
+                CopyStage::Refused => None,
+            }
+        };
+        let token = self.take_token();
+        if let Some(time) = time {
+            self.remove(time);
         }
-        rows.into_iter().for_each(OfflineDelivery::delivered);
         token.delivered();
     }
 
     /// Keeps the copy after the end of the session, so that another session gets the message.
     pub(super) fn keep(&self) {
-        let (rows, token, _) = self.end();
-        rows.into_iter().for_each(OfflineDelivery::keep);
-        token.stored();
-    }
-
-    /// Stops tracking the copy. Returns `(rows, token, key)` for the caller to clean up:
-    /// - `rows`: the message's rows that the home node has handed out to this node. There are
-    ///   several only if the message was stored more than once.
-    /// - `token`: the message's delivery token.
-    /// - `key`: the row key under which the home node has perhaps stored the copy. `None` if `rows`
-    ///   has an entry, if the home node has refused the copy, or if this node does not know the
-    ///   key.
-    fn end(&self) -> (Vec<OfflineDelivery>, DeliveryToken, Option<Vec<u8>>) {
-        let mut state = self.state.lock();
-        state.is_over = true;
-        let rows = std::mem::take(&mut state.rows);
-        let has_key = rows.is_empty() && state.stage != CopyStage::Refused && state.time != 0;
-        let key = has_key.then(|| message_key(&self.account, state.time, self.dedup_id));
-        (rows, state.token.take().unwrap_or_default(), key)
+        self.take_token().stored();
     }
 }
 

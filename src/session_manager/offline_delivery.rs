@@ -5,13 +5,14 @@
 //! message to the client, and ends the delivery with [`OfflineDelivery::delivered`]. If anything
 //! fails before that, the message is still stored, and is handed out again.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
+use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Reply, Service};
 use jabiru_host::thread::spawn_blocking;
 use jabiru_store::engine::StoreError;
@@ -27,7 +28,7 @@ use tokio::sync::mpsc;
 use crate::dedup::DedupId;
 use crate::offline::{BATCH_MESSAGES_MAX, OfflineStore, dedup_id_of, key_in_account, time_in};
 use crate::recovery::{RecoveryItem, TRIES_MAX};
-use crate::session_ref::SessionRef;
+use crate::session_ref::{SessionNumber, SessionRef};
 use crate::sync_wait::UnsyncedNodes;
 
 /// Asks an account's home node to hand out stored messages to a session.
@@ -36,11 +37,17 @@ pub const HAND_OUT: Service<OfflinePageRequest, OfflinePage> =
         .deadline(ANSWER_TIME_MAX)
         .repeatable();
 
-/// Asks an account's home node to remove the delivered messages with these keys.
+/// Asks an account's home node to remove the delivered messages with these keys. A key with the
+/// time 0 means the waiting message with its deduplication id.
 pub const DELIVERED: Service<Vec<Vec<u8>>, ()> =
     Service::new(11, "delivered offline messages", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(ANSWER_TIME_MAX)
         .repeatable();
+
+/// Tells the node of a session that the mailbox has refused or deleted these messages.
+pub const WITHDRAW: Service<(SessionNumber, Vec<DedupId>), ()> =
+    Service::new(77, "withdrawn offline messages", Codec::POSTCARD, Codec::POSTCARD)
+        .since(Protocol::V5);
 
 /// Maximum total size of the messages in one answer to a [`HAND_OUT`] request. A larger
 /// message is sent alone.
@@ -215,8 +222,61 @@ impl OfflineStore {
         });
     }
 
+    /// The other nodes at which a client may have just acknowledged messages of this mailbox.
+    pub fn nodes_with_readers(&self, request: &OfflinePageRequest) -> BTreeSet<NodeId> {
+        let entries = self.cluster.tables().sessions.find(&request.account);
+        let holders = self.handed_out.holders(&request.account);
+        let mut nodes: BTreeSet<NodeId> = entries.iter().map(|entry| entry.owner).collect_set();
+        nodes.extend(holders.iter().map(|holder| holder.owner));
+        nodes.retain(|node| *node != request.session_ref.owner && *node != self.cluster.me().id);
+        if !nodes.is_empty() && self.mailboxes.has_any(&request.account) == Ok(false) {
+            nodes.clear();
+        }
+        nodes
+    }
+
+    /// The keys of the waiting messages that have these ids.
+    pub(super) fn find_waiting(
+        &self,
+        account: &str,
+        mut dedup_ids: HashSet<DedupId>,
+    ) -> Result<Vec<Vec<u8>>, StoreError> {
+        let mut keys = Vec::new();
+        let mut from = Some(Vec::new());
+        while let Some(start) = from.filter(|_| !dedup_ids.is_empty()) {
+            let (rests, next): (Vec<Vec<u8>>, _) =
+                match self.mailboxes.page(account, &start, READ_ROWS) {
+                    Ok(page) => (page.rows.into_iter().map(|(rest, _)| rest).collect(), page.next),
+                    // the keys are known while the database is away
+                    Err(_) => (self.mailboxes.contents(account)?.into_keys().collect(), None),
+                };
+            let all = rests.iter().map(|rest| key_of(account, rest));
+            keys.extend(
+                all.filter(|key| {
+                    !self.removing.contains(key) && dedup_ids.remove(&dedup_id_of(key))
+                }),
+            );
+            from = next;
+        }
+        Ok(keys)
+    }
+
+    /// Replaces the keys without a time by those of their messages. All are of one account.
+    fn complete_keys(&self, mut keys: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
+        let account =
+            String::from_utf8_lossy(keys.first().map_or(&[], |key| owner_of(key))).into_owned();
+        let open = keys.extract_if(.., |key| time_in(key) == 0).map(|key| dedup_id_of(&key));
+        let open: HashSet<DedupId> = open.collect();
+        match self.find_waiting(&account, open) {
+            Ok(found) => keys.extend(found),
+            Err(error) => warn!(%error, "cannot remove delivered messages from the offline store"),
+        }
+        keys
+    }
+
     /// Answers a [`DELIVERED`] request.
     pub fn answer_delivered(self: Arc<Self>, keys: Vec<Vec<u8>>, reply: Reply<()>) {
+        let keys = self.complete_keys(keys);
         // mark the rows before they are removed from disk, because the account's next session may
         // request them in the meantime
         for key in &keys {
@@ -341,7 +401,7 @@ impl OfflineStore {
         let account = String::from_utf8_lossy(owner_of(first)).into_owned();
         if let Err(error) = self.cluster.call_home(DELIVERED, &account, &keys).await {
             debug!(%error, "the home node did not answer; removing messages from here");
-            if let Err(error) = self.remove(&keys).await {
+            if let Err(error) = self.remove(&self.complete_keys(keys.clone())).await {
                 warn!(%error, "cannot remove delivered messages from the offline store");
             }
         }
@@ -365,13 +425,10 @@ pub(super) async fn remove_delivered(
         for key in keys.drain(..) {
             by_owner.entry(owner_of(&key).to_vec()).or_default().push(key);
         }
-        let reports = by_owner.into_values().map(|keys| {
+        // no report waits for another one: the account's next login may be on its way
+        for keys in by_owner.into_values() {
             let offline = Arc::clone(&offline);
-            spawn(async move { offline.report_delivered(keys).await })
-        });
-        for report in reports.collect::<Vec<_>>() {
-            // a panic has been logged
-            let _ = report.await;
+            spawn(async move { offline.report_delivered(keys).await });
         }
     }
 }

@@ -24,6 +24,12 @@ pub fn decide_offline(stanza: &Stanza) -> OfflineDecision {
         Kind::Message(MessageType::Groupchat) => return OfflineDecision::Bounce,
         _ => return OfflineDecision::Ignore,
     }
+    // most texts need no parsing
+    if stanza.payload.starts_with(b"<body>")
+        && memchr::memmem::find(&stanza.payload, b"no-store").is_none()
+    {
+        return OfflineDecision::Store;
+    }
     let Ok(children) = stanza.elements() else { return OfflineDecision::Bounce };
     let has_hint = |name: &str| children.iter().any(|child| child.is(name, HINTS));
     let has_body = children.iter().any(|child| child.is("body", CLIENT));

@@ -36,7 +36,7 @@ use crate::delay_stamp::stamped;
 use crate::delivery_token::{DeliveryToken, Duty, Transit};
 use crate::ended_copies::{EndedCopies, EndedCopy};
 use crate::pep_interests::PepInterests;
-use crate::session_copy::{QueuePart, SessionStep};
+use crate::session_copy::{QueuePart, SessionCopy, SessionStep};
 use crate::session_mirror::{SessionMirror, written_attribute};
 pub use crate::session_ref::{SessionNumber, SessionRef};
 use crate::stream_life::{
@@ -58,7 +58,7 @@ pub const BLOCKING: u8 = 4;
 /// §5).
 ///
 /// While the account has no connected client that accepts messages, a message for this session goes
-/// to the offline store instead. This applies only to the kinds of messages that the store keeps.
+/// to the mailbox as well. This applies only to the kinds of messages that the store keeps.
 pub const DISCONNECTED: u8 = 8;
 
 /// Flag of a session row: the session continues an earlier one with the same full JID, which its
@@ -364,6 +364,41 @@ impl BoundSession {
         self.mirror().map(ids).unwrap_or_default()
     }
 
+    /// Whether a message with this id waits for the client, or for its acknowledgement. Known only if
+    /// the stream can be resumed.
+    pub fn is_queued(&self, dedup_id: DedupId) -> bool {
+        let has = |copy: &SessionCopy| copy.stanzas().any(|(_, queued)| *queued == dedup_id);
+        self.mirror().is_some_and(|mirror| mirror.copy(has))
+    }
+
+    /// The id under which the session has got a message, or its carbon copy.
+    pub fn known_id(&self, dedup_id: DedupId) -> Option<DedupId> {
+        let window = self.dedup_window();
+        [dedup_id, !dedup_id].into_iter().find(|id| window.contains(*id))
+    }
+
+    /// Drops the messages with these ids that wait for a sleeping client and stand for entries of the
+    /// mailbox. Returns their number.
+    pub fn withdraw(&self, dedup_ids: &HashSet<DedupId>) -> usize {
+        let csi_buffer = self.csi_buffer.lock();
+        let mirror = self.mirror().filter(|_| csi_buffer.state == CsiState::Disconnected);
+        let Some(mirror) = mirror else { return 0 };
+        // the copy must lose the same stanzas
+        let copied: HashSet<*const u8> = mirror.copy(|copy| {
+            let meant = copy.ready.iter().filter(|(_, dedup_id)| dedup_ids.contains(dedup_id));
+            meant.map(|(stanza, _)| stanza.as_ptr()).collect()
+        });
+        let items = self.outbox.remove_obsolete(|item| {
+            copied.contains(&item.bytes.as_ptr())
+                && matches!(item.token.duty(), Some(Duty::OfflineCopy(copy)) if copy.is_stored())
+        });
+        // a refused message may be sent again
+        self.dedup_window().remove_all(items.iter().map(|item| item.token.dedup_id()));
+        let count = items.len();
+        items.into_iter().for_each(|item| item.token.stored());
+        count
+    }
+
     /// The remembered ids of the messages that the client has acknowledged.
     pub fn delivered_ids(&self) -> Vec<DedupId> {
         let mut ids = self.dedup_window().dedup_ids();
@@ -509,7 +544,12 @@ impl BoundSession {
         if dedup_id != 0 && self.dedup_window().contains(dedup_id) {
             // a fetch of stored messages must not wait for the backup node
             token.note_written();
-            self.forward_when_mirrored(token);
+            if matches!(token.duty(), Some(Duty::OfflineCopy(_))) {
+                // the mailbox keeps the message until the client has the first one
+                token.stored();
+            } else {
+                self.forward_when_mirrored(token);
+            }
             return Ok(SessionWriteOutcome::Duplicate);
         }
         let is_disconnected = csi_buffer.state == CsiState::Disconnected;
@@ -579,11 +619,12 @@ impl BoundSession {
     /// written.
     pub fn set_csi_state(&self, state: CsiState) -> Result<(), SessionWriteError> {
         let mut csi_buffer = self.csi_buffer.lock();
-        csi_buffer.state = state;
-        match state {
+        let result = match state {
             CsiState::Active => self.push_deferred(&mut csi_buffer),
             CsiState::Inactive | CsiState::Disconnected => Ok(()),
-        }
+        };
+        csi_buffer.state = state;
+        result
     }
 
     /// Writes the stanzas that were held back for an inactive client. For a disconnected one, they
@@ -596,8 +637,8 @@ impl BoundSession {
         if csi_buffer.state == CsiState::Disconnected {
             let senders: HashSet<&[u8]> =
                 stanzas.iter().filter_map(|stanza| replaceable_sender(stanza)).collect();
-            let is_obsolete = |stanza: &[u8]| {
-                replaceable_sender(stanza).is_some_and(|sender| senders.contains(sender))
+            let is_obsolete = |item: &OutboxItem<DeliveryToken>| {
+                replaceable_sender(&item.bytes).is_some_and(|sender| senders.contains(sender))
             };
             self.outbox
                 .remove_obsolete(is_obsolete)
@@ -710,14 +751,6 @@ impl BoundSession {
         if let Err(OutboxError::Full(item)) = pushed {
             drop(self.outbox.push_returned_tagged(item, dedup_id));
         }
-    }
-
-    /// Like [`Self::take_waiting`], without the stanzas that are held back for an inactive client.
-    /// The caller puts them back.
-    pub fn take_queued(&self) -> Vec<OutboxItem<DeliveryToken>> {
-        let mut waiting = self.outbox.take_all();
-        waiting.retain(|item| is_stanza(&item.bytes));
-        waiting
     }
 
     /// Removes and returns all stanzas that are queued for the client. Queued elements that are not

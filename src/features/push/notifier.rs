@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use dashmap::DashMap;
 use jabiru_cluster::ephemeral_rows::SessionRow;
 use jabiru_cluster::ephemeral_table::TableEntry;
+use jabiru_cluster::protocol::Protocol;
 use jabiru_router::extension::{Effect, Modules, RouterHandle, WaitingPlace};
 use jabiru_session_manager::session::DISCONNECTED;
 use jabiru_session_manager::sessions::SessionEntries;
@@ -131,9 +132,17 @@ impl PushNotifier {
         let registrations = self.registrations.of(&modules.durable, account);
         let Some(registrations) = registrations.filter(|all| !all.is_empty()) else { return };
         let entries = modules.sessions.of(account.as_str());
+        // a session that has the messages in its queue wakes its client itself
+        let are_queued = matches!(place, WaitingPlace::OfflineStore)
+            && modules.cluster.members().version() >= Protocol::V5;
+        let has_them = |client: &str| {
+            are_queued
+                && sessions_of_client(client, &entries).any(|entry| entry.row.priority >= Some(0))
+        };
         let selected = registrations
             .iter()
-            .filter(|registration| is_recipient(&registration.stored.client, place, &entries));
+            .filter(|registration| is_recipient(&registration.stored.client, place, &entries))
+            .filter(|registration| !has_them(&registration.stored.client));
         let mut selected = selected.peekable();
         if selected.peek().is_none() {
             return;

@@ -22,7 +22,6 @@ use jabiru_cluster::node::{NodeId, NodeName};
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{CallError, Codec, Service};
 use jabiru_session_manager::congestion::is_from_own_account;
-use jabiru_session_manager::delivery_token::Transit;
 use jabiru_session_manager::offline_rules::{OfflineDecision, decide_offline};
 use jabiru_session_manager::session::{BoundSession, INTERESTED, MessageHold, SessionNumber};
 use jabiru_session_manager::session_backups::SessionBackups;
@@ -496,7 +495,7 @@ impl Absences {
             match self.consequence(&session, &report) {
                 Consequence::GoesOn => going_on.push(session),
                 Consequence::Fetches => {
-                    self.router.offline.fetch(&session, None, Transit::default());
+                    self.router.offline.fetch(&session, None);
                     going_on.push(session);
                 }
                 Consequence::NeedsMerge => unmerged.push(session),

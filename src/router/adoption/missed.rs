@@ -225,13 +225,13 @@ impl Adoption {
             }
             // the sender keeps a message until the client or the offline store has it
             let kept = if bytes.starts_with(b"<message") {
-                token.share()
+                self.router.offline.token_of_uncertain(session, &bytes, dedup_id, token.share())
             } else {
                 DeliveryToken::default()
             };
             match session.write_missed(OutboxItem { bytes: bytes.clone(), token: kept }, dedup_id) {
                 Ok(()) => is_taken = true,
-                Err(item) => item.token.forwarded(),
+                Err(item) => item.token.stored(),
             }
         }
         match is_taken {

@@ -61,10 +61,16 @@ pub fn without_forged_ids(message: Stanza, account: &BareJid) -> Result<Stanza, 
 
 /// Whether a message that has passed the account's archive is in it.
 pub(crate) fn has_stanza_id(message: &Stanza, account: &BareJid) -> bool {
-    let is_own = |child: &Element| {
+    stanza_id_of(message, account).is_some()
+}
+
+/// The id that [`with_stanza_id`] has added.
+pub(crate) fn stanza_id_of(message: &Stanza, account: &BareJid) -> Option<ArchiveId> {
+    let children = message.elements().ok()?;
+    let own = children.iter().find(|child| {
         child.is("stanza-id", STANZA_ID) && child.attribute("by") == Some(account.as_str())
-    };
-    message.elements().is_ok_and(|children| children.iter().any(is_own))
+    });
+    own?.attribute("id")?.parse().ok()
 }
 
 /// Adds the id that the message has in the account's archive.

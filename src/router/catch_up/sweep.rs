@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use jabiru_session_manager::delivery_token::Transit;
 use jabiru_session_manager::session::{BoundSession, MessageHold, SessionNumber};
 use jabiru_util::supervision::spawn;
 use jabiru_util::task::TaskSet;
@@ -130,8 +129,8 @@ impl Sweep {
     }
 
     fn finish(&mut self, router: &Router, session: &BoundSession, holds: &Holds) {
-        if session.is_available() && session.suspension().is_none() {
-            router.offline.fetch(session, None, Transit::default());
+        if session.is_available() {
+            router.offline.fetch(session, None);
         }
         holds.end(session.number, self.begin);
         self.due.remove(&session.number);

@@ -39,7 +39,7 @@ impl OfflineMessages {
     /// of the others.
     pub(super) async fn admit(&self, account: &BareJid, messages: &mut Messages) -> SenderCharges {
         let config = self.modules.settings::<Config>(account.domain());
-        // a session that waits to be resumed gets its messages from the store
+        // the messages of a sleeping session must outlive its nodes
         if includes(&config.without_offline_store, account.as_jid())
             && self.modules.sessions.of(account.as_str()).is_empty()
         {

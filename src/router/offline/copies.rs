@@ -205,8 +205,16 @@ impl OfflineMessages {
             let quota_owner = quotas.quota_owner(&self.modules.contacts, stanza.from.as_ref());
             let message = with_delay(&stanza, account.domain(), now);
             let (dedup_id, time) = (message_to_copy.dedup_id, message_to_copy.time);
+            let archived_at = self.archived_at(&stanza, account);
             Some((
-                OfflineMessage { message, quota_owner, dedup_id, time, is_repeated: true },
+                OfflineMessage {
+                    message,
+                    quota_owner,
+                    dedup_id,
+                    time,
+                    is_repeated: true,
+                    archived_at,
+                },
                 stanza,
             ))
         };
@@ -224,7 +232,7 @@ impl OfflineMessages {
             });
             if request.holder.is_none() {
                 // another session may have become available in the meantime
-                self.request_fetch(account);
+                self.offer_to_connected(account);
             }
         }
         Some(stored.times.into_iter().map(|time| (time != 0).then_some(time)).collect())

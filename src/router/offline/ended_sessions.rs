@@ -7,7 +7,8 @@ use jabiru_session_manager::session::CONTINUED;
 use jabiru_session_manager::session_copy::SessionCopy;
 use jabiru_session_manager::session_description::SessionDescription;
 
-use super::{OfflineMessages, is_worth_storing};
+use super::OfflineMessages;
+use super::copies::is_worth_storing;
 
 impl OfflineMessages {
     /// Routes the messages in the copy of a session without a row, unless a successor has them.

@@ -1,6 +1,7 @@
-//! Fetches stored messages for sessions of this node, and tells sessions to fetch them. The
-//! account's home node, which makes all changes of the account, has stored the messages
-//! (`session_manager/offline`).
+//! Brings messages from the mailbox to sessions of this node, and tells sessions to fetch them.
+//!
+//! A session fetches when it begins to accept messages, when it has come to this node without its
+//! client, and when the mailbox has got messages that passed it by. A resumption is no reason.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,18 +14,21 @@ use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Reply, Service};
 use jabiru_host::thread::spawn_blocking;
 use jabiru_net::outbox::OutboxItem;
-use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
+use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
+use jabiru_session_manager::offline::{dedup_id_of, time_in};
 use jabiru_session_manager::offline_delivery::{OfflinePage, OfflinePageRequest};
 use jabiru_session_manager::session::{
-    BoundSession, DISCONNECTED, MessageHold, SessionNumber, SessionRef, SessionWriteError,
+    BoundSession, CONTINUED, DISCONNECTED, MessageHold, SessionNumber, SessionRef,
+    SessionWriteError,
 };
 use jabiru_store::owner_of;
 use jabiru_util::supervision::{catch_panic, fault, spawn};
 use jabiru_util::{debug, warn};
 use jabiru_xmpp::jid::{BareJid, Jid};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
 use super::OfflineMessages;
+use super::queues::accepts_messages;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
 use crate::session_ref;
 
@@ -32,6 +36,12 @@ use crate::session_ref;
 pub(super) const OFFER: Service<Box<str>, ()> =
     Service::new(75, "offer of offline messages", Codec::POSTCARD, Codec::POSTCARD)
         .since(Protocol::V5);
+
+/// Asks the node of a successor to make the fetch that its predecessor has not finished.
+pub(super) const FETCH: Service<SessionNumber, ()> =
+    Service::new(78, "offline messages of a former session", Codec::POSTCARD, Codec::POSTCARD)
+        .since(Protocol::V5)
+        .repeatable();
 
 /// Maximum number of attempts to fetch messages from a home node that does not answer. Together
 /// with the pauses between them, the attempts take longer than the cluster needs to detect a lost
@@ -46,18 +56,23 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const OUTBOX_SHARE: usize = 4;
 
 impl OfflineMessages {
-    /// Handles changes to the session table. If a session on another node is new or changed and
-    /// accepts messages, tells one session of its account to fetch the stored messages. Only the
-    /// account's home node does this.
-    ///
-    /// For example, the sessions on the other side of a network split reappear in the table when
-    /// the split ends. They then fetch the messages that were stored during the split.
+    /// Handles changes to the session table at the home node. A session that begins to accept messages
+    /// is offered those that were stored while its row was on the way.
     pub(crate) fn handle_session_rows(&self, changes: &[RowChange]) {
-        for change in changes {
-            if change.owner != self.router.me()
-                && let Some(EphemeralRow::Session(row)) = &change.new
-            {
-                self.request_fetch_if_home(row);
+        for change in changes.iter().filter(|change| change.owner != self.router.me()) {
+            let Some(EphemeralRow::Session(row)) = &change.new else { continue };
+            let (has_accepted, was_away) = match &change.old {
+                Some(EphemeralRow::Session(old)) => {
+                    (accepts_messages(old), old.flags & DISCONNECTED != 0)
+                }
+                _ => (row.flags & CONTINUED != 0, true),
+            };
+            let Some(account) = self.account_at_home(row) else { continue };
+            if !has_accepted || !self.are_queues_complete() {
+                self.offer_to_connected(&account);
+            } else if was_away {
+                let resumed = SessionRef { owner: change.owner, number: change.number };
+                self.router.hooks.report_connected_session(&account, resumed);
             }
         }
     }
@@ -69,22 +84,17 @@ impl OfflineMessages {
         spawn_blocking(move || {
             let sessions = &this.modules.cluster.tables().sessions;
             sessions.for_each_of(node, |entry| {
-                catch_panic(|| this.request_fetch_if_home(&entry.row));
+                if let Some(account) = this.account_at_home(&entry.row) {
+                    catch_panic(|| this.request_fetch(&account));
+                }
             });
         });
     }
 
-    /// Tells a session to fetch the stored messages of its account, if this node is the account's
-    /// home node and the session accepts messages.
-    fn request_fetch_if_home(&self, row: &SessionRow) {
-        if row.priority.is_none_or(|priority| priority < 0) {
-            return;
-        }
-        if let Ok(account) = Jid::parse(&row.jid).map(|jid| jid.bare())
-            && self.is_home_node_of(&account)
-        {
-            self.request_fetch(&account);
-        }
+    /// The account of a session that accepts messages, if this node is its home node.
+    fn account_at_home(&self, row: &SessionRow) -> Option<BareJid> {
+        let account = accepts_messages(row).then(|| Jid::parse(&row.jid))?.ok()?.bare();
+        self.is_home_node_of(&account).then_some(account)
     }
 
     /// Tells sessions of `accounts` to fetch their offline messages. Called when replication has
@@ -102,15 +112,28 @@ impl OfflineMessages {
         home == self.router.me()
     }
 
-    /// Tells one session of the account to fetch the stored messages, if there are any. Chooses a
-    /// session that is connected and available, with a priority of 0 or more. Does nothing if no
-    /// session qualifies.
+    /// Offers the mailbox, which may have messages that no session has, to one connected session and to
+    /// all sleeping ones.
     pub(crate) fn request_fetch(&self, account: &BareJid) {
-        let entries = self.modules.sessions.of(account.as_str());
-        let available = entries.iter().find(|entry| {
-            entry.row.priority.is_some_and(|p| p >= 0) && entry.row.flags & DISCONNECTED == 0
-        });
-        let Some(session_ref) = available.map(session_ref) else { return };
+        self.offer(account, self.are_queues_complete());
+    }
+
+    /// Like [`Self::request_fetch`], for messages that the sleeping sessions have.
+    pub(super) fn offer_to_connected(&self, account: &BareJid) {
+        self.offer(account, false);
+    }
+
+    fn offer(&self, account: &BareJid, includes_sleepers: bool) {
+        let mut entries = self.modules.sessions.of(account.as_str());
+        entries.retain(|entry| accepts_messages(&entry.row));
+        let connected = entries.iter().find(|entry| entry.row.flags & DISCONNECTED == 0);
+        let sleepers =
+            entries.iter().filter(|entry| includes_sleepers && entry.row.flags & DISCONNECTED != 0);
+        let chosen: Vec<SessionRef> =
+            connected.into_iter().chain(sleepers).map(session_ref).collect();
+        if chosen.is_empty() {
+            return;
+        }
         let mailboxes = &self.modules.offline.mailboxes;
         if !mailboxes.is_kept_here(account.as_str()) && !self.is_home_node_of(account) {
             let home = self.router.home_node_of(account);
@@ -119,62 +142,84 @@ impl OfflineMessages {
         if !mailboxes.has_any(account.as_str()).unwrap_or(true) {
             return;
         }
-        if session_ref.owner == self.router.me() {
-            return self.fetch_from(session_ref, self.router.me());
-        }
-        let header = EnvelopeHeader::new(EnvelopeCommand::FetchOffline(session_ref), 1);
-        self.modules.cluster.deliver(session_ref.owner, header.pack(&Bytes::new()));
-    }
-
-    /// Fetches stored messages from the node `home` for a session of this node. Called when `home`,
-    /// as the account's home node, has told the session to fetch them. The fetch goes to `home`
-    /// even if this node does not yet count it as a member of the cluster.
-    pub(crate) fn fetch_from(&self, session_ref: SessionRef, home: NodeId) {
-        if let Some(session) = self.modules.sessions.local(session_ref.number) {
-            self.fetch(&session, Some(home), Transit::default());
+        for to in chosen {
+            if to.owner == self.router.me() {
+                self.fetch_for(to.number, Some(to.owner));
+            } else {
+                let header = EnvelopeHeader::new(EnvelopeCommand::FetchOffline(to), 1);
+                self.modules.cluster.deliver(to.owner, header.pack(&Bytes::new()));
+            }
         }
     }
 
-    /// Fetches stored messages for a session of this node. They are fetched from the node `home`,
-    /// or from the account's home node if `home` is `None`. Fetches for the same session run one
-    /// after the other. `first_batch` is kept until the first messages are in the session's queue.
-    pub(crate) fn fetch(&self, session: &BoundSession, home: Option<NodeId>, first_batch: Transit) {
+    /// Like [`Self::fetch`], for a session that may have been handed over.
+    pub(crate) fn fetch_for(&self, number: SessionNumber, home: Option<NodeId>) {
+        if let Some(session) = self.current_session(number) {
+            self.fetch(&session, home);
+        } else {
+            self.leave_to_successor(number);
+        }
+    }
+
+    fn leave_to_successor(&self, number: SessionNumber) {
+        if let Some(to) = self.router.resumption.successor_of(number) {
+            let asked = self.modules.cluster.call(FETCH, to.owner, &to.number);
+            // if that node is lost, the adopted session fetches
+            spawn(async move {
+                let _ = asked.await;
+            });
+        }
+    }
+
+    /// Fetches stored messages for a session of this node, which holds back new ones meanwhile. They
+    /// come from the account's home node, or from `home`, which need not be a member yet. Fetches for
+    /// the same session run one after the other.
+    pub fn fetch(&self, session: &BoundSession, home: Option<NodeId>) {
         let this = Arc::clone(&self.router.offline);
-        let (account, number) = (session.jid.bare(), session.number);
-        if self.router.resumption.awaits_predecessor(number) {
-            // fetched later, after the stanzas of the resumed session have arrived: some stored
-            // messages are copies of them
-            return;
-        }
-        let queue = format!("fetch {}", session.jid);
+        let account = session.jid.bare();
+        let number = session.number;
         let hold = session.hold_messages();
-        let job =
-            async move { this.fetch_pages((&account, number), home, hold, first_batch).await };
-        let queued = self.router.account_queues.push(&queue, job);
-        if queued.is_err() {
+        let job = async move {
+            // the stanzas of a predecessor are older, and the mailbox has copies of some
+            this.router.resumption.wait_for_handover(number).await;
+            this.fetch_pages(&account, number, home, hold).await;
+            this.leave_to_successor(number);
+        };
+        if self.router.account_queues.push(&queue_of(session), job).is_err() {
             debug!(jid = %session.jid, "fetch skipped: queued ones find the same messages");
+        }
+    }
+
+    /// Waits for the fetches that `session` has begun. Without a connection, they wait for no client.
+    pub(crate) async fn wait_for_fetches(&self, session: &BoundSession) {
+        let (turn, reached) = oneshot::channel::<()>();
+        if self.router.account_queues.push(&queue_of(session), async { drop(turn) }).is_ok() {
+            let _ = reached.await;
         }
     }
 
     async fn fetch_pages(
         &self,
-        (account, number): (&BareJid, SessionNumber),
+        account: &BareJid,
+        number: SessionNumber,
         home: Option<NodeId>,
         hold: MessageHold,
-        mut first_batch: Transit,
     ) {
         let session_ref = SessionRef { owner: self.router.me(), number };
         let mut after = Vec::new();
         let mut tries = 0;
         let mut hold = Some(hold);
-        while self.wants_messages(number) {
+        while self.current_session(number).is_some_and(|session| accepts_messages(&session.row())) {
+            let home = home.filter(|_| tries == 0);
             let Some(page) =
                 self.modules.offline.request_page(account, home, session_ref, after.clone()).await
             else {
-                // new messages must not wait for a home node that is lost
-                hold = None;
-                first_batch = Transit::default();
                 tries += 1;
+                if home.is_some() {
+                    continue;
+                }
+                // new messages must not wait for a mailbox that cannot be read
+                hold = None;
                 if tries == TRIES_MAX {
                     return warn!(%account, "stored messages not delivered: no answer from the home node");
                 }
@@ -185,63 +230,79 @@ impl OfflineMessages {
             if let Some((last, _)) = page.messages.last() {
                 after.clone_from(last);
             }
-            if !self.write_page(number, page, &mut first_batch).await || !has_more {
+            if !self.write_page(number, page).await || !has_more {
                 break;
             }
         }
         drop(hold);
     }
 
-    /// Writes stored messages to a session as fast as its client reads them. Returns `false` if the
-    /// session has ended or has lost its connection.
-    async fn write_page(
-        &self,
-        number: SessionNumber,
-        page: OfflinePage,
-        first_batch: &mut Transit,
-    ) -> bool {
+    /// Writes stored messages to a session as fast as its client reads them, or at once if it has no
+    /// connection. Returns `false` if the session has ended.
+    async fn write_page(&self, number: SessionNumber, page: OfflinePage) -> bool {
         let mut messages = page.messages.into_iter().peekable();
         while messages.peek().is_some() {
-            let session = self.modules.sessions.local(number);
-            let Some(session) = session.filter(|session| session.row().flags & DISCONNECTED == 0)
-            else {
-                return false;
-            };
+            let Some(session) = self.current_session(number) else { return false };
             let bytes_max = session.outbox_bytes_max() / OUTBOX_SHARE;
-            // each message holds a clone of `unwritten` until it is written, so the channel closes
-            // when all are written
+            // each message holds a clone of `unwritten` until it is written or the connection is lost
             let (unwritten, mut written) = mpsc::channel::<()>(1);
             let mut bytes = 0;
             while let Some((key, message)) =
                 messages.next_if(|(_, next)| bytes == 0 || bytes + next.len() <= bytes_max)
             {
-                let Some(delivery) = self.modules.offline.begin_delivery(&key, unwritten.clone())
-                else {
-                    continue;
-                };
-                // the message was written already, and waits for the client's acknowledgement
-                let Err(delivery) = self.modules.offline.copies.attach(&session.jid, delivery)
-                else {
-                    continue;
-                };
                 bytes += message.len();
-                fault("stored", &message);
-                self.router.resumption.share_stored(&session, &message, delivery.dedup_id());
-                let (dedup_id, token) =
-                    (delivery.dedup_id(), DeliveryToken::new(Duty::OfflineStore(delivery)));
-                let returned = match self.modules.sessions.write(number, message, token, dedup_id) {
-                    Ok(_) => continue,
+                let returned = match self.write_fetched(&session, key, message, &unwritten) {
+                    Ok(()) => continue,
                     Err(SessionWriteError::SessionEnded(item)) => vec![item],
                     Err(SessionWriteError::Overflow(items)) => items,
                 };
                 self.router.reroute_unwritten(returned);
                 return false;
             }
-            drop((unwritten, std::mem::take(first_batch)));
-            // this also ends if the client does not read, because it is disconnected then
-            let _ = written.recv().await;
+            drop(unwritten);
+            if session.suspension().is_none() {
+                let _ = written.recv().await;
+            }
         }
         true
+    }
+
+    fn write_fetched(
+        &self,
+        session: &BoundSession,
+        key: Vec<u8>,
+        message: Bytes,
+        unwritten: &mpsc::Sender<()>,
+    ) -> Result<(), SessionWriteError> {
+        let offline = &self.modules.offline;
+        let dedup_id = dedup_id_of(&key);
+        if offline.copies.attach(&session.jid, dedup_id, time_in(&key)) {
+            return Ok(());
+        }
+        let known = session.known_id(dedup_id);
+        let is_suspended = session.suspension().is_some();
+        // no end of a session stores a carbon copy again
+        if known.is_some_and(|id| (is_suspended || id != dedup_id) && session.is_queued(id)) {
+            return Ok(());
+        }
+        if is_suspended && known.is_none() {
+            self.share_stored(session, &message, dedup_id);
+            let token = offline.token_of_stored(&session.jid, dedup_id, time_in(&key));
+            let item = OutboxItem { bytes: message.clone(), token };
+            session.write_missed(item, dedup_id).map_err(SessionWriteError::SessionEnded)?;
+            if session.is_asleep() && self.are_queues_complete() {
+                self.router.hooks.report_messages_of_session(session, &[message]);
+            }
+            return Ok(());
+        }
+        let Some(delivery) = offline.begin_delivery(&key, unwritten.clone()) else { return Ok(()) };
+        fault("stored", &message);
+        if known.is_none() {
+            self.share_stored(session, &message, dedup_id);
+        }
+        // the session drops a known message, which then leaves the mailbox
+        let token = DeliveryToken::new(Duty::OfflineStore(delivery));
+        self.modules.sessions.write_to(session, message, token, known.unwrap_or(dedup_id)).map(drop)
     }
 
     /// Hands out stored messages to a session. The request passes the account queue, so that the
@@ -261,13 +322,24 @@ impl OfflineMessages {
                 .iter()
                 .any(|entry| session_ref(entry) == holder && entry.row.flags & DISCONNECTED == 0)
         };
+        let readers = self.modules.offline.nodes_with_readers(&request);
         let answer =
             Arc::clone(&self.modules.offline).answer_page_request(request, reply, is_connected);
-        // the answer may wait for other nodes, and must not hold up the queue
-        if self.router.account_queues.push(account.as_str(), async { drop(spawn(answer)) }).is_err()
-        {
-            debug!(%account, "account queue is full; the other node repeats its request");
-        }
+        spawn(async move {
+            for node in readers {
+                // its report of an acknowledgement may be on the way
+                self.modules.cluster.barrier_with(node).await;
+            }
+            // the answer may wait for other nodes, and must not hold up the queue
+            if self
+                .router
+                .account_queues
+                .push(account.as_str(), async { drop(spawn(answer)) })
+                .is_err()
+            {
+                debug!(%account, "account queue is full; the other node repeats its request");
+            }
+        });
     }
 
     /// Removes delivered messages. The request passes the account queue, where the request to store
@@ -281,9 +353,11 @@ impl OfflineMessages {
         }
     }
 
-    fn wants_messages(&self, number: SessionNumber) -> bool {
-        let row = self.modules.sessions.local(number).map(|session| session.row());
-        row.is_some_and(|row| row.priority.is_some_and(|p| p >= 0) && row.flags & DISCONNECTED == 0)
+    fn current_session(&self, number: SessionNumber) -> Option<Arc<BoundSession>> {
+        self.modules
+            .sessions
+            .local(number)
+            .filter(|_| self.router.resumption.successor_of(number).is_none())
     }
 
     /// Returns those of `items` that the caller must route again. `items` are stanzas that a
@@ -324,4 +398,8 @@ impl OfflineMessages {
         accounts.iter().for_each(|account| self.request_fetch(account));
         others
     }
+}
+
+fn queue_of(session: &BoundSession) -> String {
+    format!("fetch {}", session.jid)
 }

@@ -1,23 +1,24 @@
-//! Offline messages (XEP-0160): `storage` stores those for which no session is there, `copies` those
-//! that a client has not acknowledged, and `fetch` brings them to a session. The rows are in
-//! `session_manager/offline`.
+//! Offline messages (XEP-0160): `storage` stores those for which no device is connected, `queues` gives
+//! them to sleeping sessions too, `copies` stores those that a client has not acknowledged, and `fetch`
+//! brings them to a new session. The mailbox is in `session_manager/offline`.
 
 mod admission;
 mod copies;
 mod ended_sessions;
 mod fetch;
 mod postponed;
+mod queues;
 mod storage;
 
 use std::sync::Arc;
 
 use dashmap::DashMap;
 use jabiru_session_manager::offline_copies::STORE_COPIES;
-use jabiru_session_manager::offline_delivery::{DELIVERED, HAND_OUT};
+use jabiru_session_manager::offline_delivery::{DELIVERED, HAND_OUT, WITHDRAW};
 use parking_lot::Mutex;
 
-pub(crate) use self::copies::{PendingOfflineCopies, is_worth_storing};
 use self::postponed::{PostponedMessages, UnstoredMessages};
+pub(crate) use self::queues::{are_all_disconnected, needs_mailbox};
 pub(crate) use self::storage::with_delay;
 use crate::RouterRef;
 use crate::extension::Modules;
@@ -53,6 +54,10 @@ impl OfflineMessages {
         cluster.serve(STORE_COPIES, self, Self::answer_copy_request);
         cluster.serve(HAND_OUT, self, Self::answer_page_request);
         cluster.serve(DELIVERED, self, Self::answer_delivered);
+        cluster.serve_async(WITHDRAW, self, |this, (number, dedup_ids)| async move {
+            this.withdraw(number, dedup_ids).await;
+        });
+        cluster.serve_now(fetch::FETCH, self, |this: &Self, number| this.fetch_for(number, None));
         cluster.serve_now(fetch::OFFER, self, |this: &Self, account| {
             this.handle_stored_messages(&[account])
         });

@@ -29,7 +29,7 @@ use tokio::time::sleep;
 
 use super::OfflineMessages;
 use super::postponed::{RETRY_PAUSE, UnstoredMessages, bytes_of};
-use crate::archive::stanza_id::has_stanza_id;
+use crate::archive::stanza_id::{has_stanza_id, stanza_id_of};
 use crate::extension::WaitingPlace;
 use crate::route_context::RouteContext;
 
@@ -70,7 +70,9 @@ impl OfflineMessages {
                 StanzaCondition::ServiceUnavailable.into(),
             );
         };
-        match decide_offline(&stanza) {
+        let decision =
+            if context.is_queued { OfflineDecision::Store } else { decide_offline(&stanza) };
+        match decision {
             OfflineDecision::Store => {}
             OfflineDecision::Bounce => {
                 return self.router.return_to_sender(
@@ -156,12 +158,17 @@ impl OfflineMessages {
         }
         let now = SystemTime::now();
         let mut quotas = SenderQuotas::of(account);
-        let offline_message = |(stanza, context): &(Stanza, RouteContext)| OfflineMessage {
-            message: with_delay(stanza, account.domain(), now),
-            quota_owner: quotas.quota_owner(&self.modules.contacts, stanza.from.as_ref()),
-            dedup_id: context.dedup_id,
-            time: context.time,
-            is_repeated: context.is_repeated,
+        let offline_message = |(stanza, context): &(Stanza, RouteContext)| {
+            let archived_at =
+                if context.is_first { None } else { self.archived_at(stanza, account) };
+            OfflineMessage {
+                message: with_delay(stanza, account.domain(), now),
+                quota_owner: quotas.quota_owner(&self.modules.contacts, stanza.from.as_ref()),
+                dedup_id: context.dedup_id,
+                time: context.time,
+                is_repeated: context.is_repeated || archived_at.is_some(),
+                archived_at,
+            }
         };
         let offline_messages: Vec<OfflineMessage> = unstored.iter().map(offline_message).collect();
         let stored = self.modules.offline.store(account, &offline_messages, None).await;
@@ -193,9 +200,20 @@ impl OfflineMessages {
                 unstored.iter().map(|(stanza, _)| Cow::Borrowed(stanza))
             });
             // another session may have become available in the meantime
-            self.request_fetch(account);
+            if unstored.iter().all(|(_, context)| context.is_queued) {
+                self.offer_to_connected(account);
+            } else {
+                self.request_fetch(account);
+            }
             unstored.into_iter().for_each(|(stanza, context)| self.confirm(&stanza, context));
         }
+    }
+
+    /// The time of a message in the archive of `account`.
+    pub(super) fn archived_at(&self, message: &Stanza, account: &BareJid) -> Option<u64> {
+        // without archives, a sender's own element is not removed
+        let id = self.router.archive().is_on().then(|| stanza_id_of(message, account))??;
+        Some(id.micros)
     }
 
     /// Keeps messages that could not be stored for another try. Must run in the account's queue.

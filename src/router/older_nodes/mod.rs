@@ -1,3 +1,4 @@
 //! What only nodes of release 0.2.0 need for sessions. It goes with protocol 4.
 
 mod adoption;
+pub(crate) mod sleepers;

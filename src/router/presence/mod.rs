@@ -127,7 +127,7 @@ impl Presence {
             self.router.hooks.report_visible_accounts(session, &VisibleAccounts::All);
         }
         if starts_receiving {
-            self.router.offline.fetch(session, None, Transit::default());
+            self.router.offline.fetch(session, None);
         }
         drop(hold);
     }

@@ -262,7 +262,7 @@ fn stored_message_reaches_both_devices_when_they_resume() {
         device.raw = Raw::direct(&nodes.list[0]);
         device.raw.authenticate("romeo", "r0m30");
     }
-    // neither fetches the message before the other node has heard of its resumption
+    // the other node hears of both resumptions at once
     nodes.list[1].signal("-STOP");
     for ResumableClient { raw, id, handled, received } in &mut devices {
         raw.send(format!("<resume xmlns='{SM}' h='{handled}' previd='{id}'/>").as_bytes());

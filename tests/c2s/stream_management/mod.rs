@@ -11,6 +11,7 @@ mod silent_clients;
 mod sleeping_phones;
 mod splits;
 mod stored_copies;
+mod whole_queues;
 
 use jabiru::cluster::home_node::home_node;
 use jabiru::cluster::node::NodeName;

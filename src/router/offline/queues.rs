@@ -1,0 +1,319 @@
+//! Messages that are in the queue of a session and in the mailbox.
+//!
+//! A sleeping session gets its messages like any other, so its queue is complete and in order. If no
+//! device of the account is connected, the mailbox gets them too, for a new login and for the loss of
+//! the session. The first acknowledgement of any device removes them there.
+
+use std::collections::HashSet;
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use jabiru_cluster::ephemeral_rows::SessionRow;
+use jabiru_net::ack_window::AckWindow;
+use jabiru_net::outbox::OutboxItem;
+use jabiru_session_manager::csi::CsiState;
+use jabiru_session_manager::dedup::DedupId;
+use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
+use jabiru_session_manager::offline_copies::CopyStage;
+use jabiru_session_manager::offline_rules::{OfflineDecision, decide_offline};
+use jabiru_session_manager::session::{
+    BoundSession, CARBONS, CONTINUED, DISCONNECTED, RESUMABLE, SessionNumber, SessionRef,
+    SessionWriteError, SessionWriteOutcome, may_wake,
+};
+use jabiru_session_manager::session_mirror::written_attribute;
+use jabiru_session_manager::sessions::{SessionEntries, bound_at};
+use jabiru_util::unix_time::since_1970;
+use jabiru_xmpp::kind::{Kind, MessageType};
+use jabiru_xmpp::stanza::Stanza;
+
+use super::OfflineMessages;
+use super::copies::{PendingOfflineCopies, is_worth_storing};
+use crate::adoption::report::FOR_ALL;
+use crate::dispatch::{dedup_id, owner_nodes};
+use crate::envelope::{EnvelopeCommand, EnvelopeHeader, SessionRefs, StanzaEnvelopeToken};
+use crate::extension::{CopySide, Effect};
+use crate::older_nodes::sleepers;
+use crate::route_context::RouteContext;
+use crate::{Router, session_ref};
+
+impl OfflineMessages {
+    /// Whether all nodes queue the messages for sleeping sessions.
+    pub fn are_queues_complete(&self) -> bool {
+        !sleepers::are_passed_over(&self.modules.cluster.members())
+    }
+
+    /// Sends a message to the `chosen` sleeping sessions, its carbon `copies` to the others, and the
+    /// message to the mailbox. Its sender gets the mailbox's answer.
+    pub(crate) fn queue_and_store(
+        &self,
+        message: Stanza,
+        chosen: SessionRefs,
+        copies: Vec<Effect>,
+        mut context: RouteContext,
+    ) {
+        context.dedup_id = dedup_id(&message, &context);
+        if context.time == 0 {
+            context.time = self.modules.offline.next_sent_time();
+        }
+        self.send_stored(&message, chosen, copies, &context);
+        let context = RouteContext { is_queued: true, transit: Transit::default(), ..context };
+        self.router.send_to_home_node(message, context);
+    }
+
+    /// Takes a message that another node has queued further to the mailbox.
+    pub(crate) fn store_queued(&self, message: Stanza, context: RouteContext) {
+        if let Some(account) = self.router.loading.awaited(message.to.as_ref()) {
+            self.router.loading.wait(account, (message, context), Router::send_to_home_node);
+        } else {
+            self.router.send_to_home_node(message, context);
+        }
+    }
+
+    /// Gives a message that `session` fetches to the account's other sessions, unless they have it. It
+    /// may have been stored while they were out of reach, and only one session fetches it.
+    pub(super) fn share_stored(&self, session: &BoundSession, message: &Bytes, dedup_id: DedupId) {
+        let account = session.jid.as_jid().bare_str();
+        let mut entries = self.modules.sessions.of(account);
+        entries.retain(|entry| {
+            accepts_messages(&entry.row) && *entry.row.jid != *session.jid.as_str()
+        });
+        self.router.adoption.absences.note_missed(account, FOR_ALL, &entries);
+        if entries.is_empty() {
+            return;
+        }
+        let Ok(message) = Stanza::parse_bytes(message.clone()) else { return };
+        let is_for_all = message.kind == Kind::Message(MessageType::Chat)
+            && message.to.as_ref().is_some_and(|to| to.resource().is_none());
+        let without_carbons = entries
+            .iter()
+            .filter(|entry| is_for_all && entry.row.flags & (CARBONS | RESUMABLE) == RESUMABLE);
+        let chosen: SessionRefs = without_carbons.map(session_ref).collect();
+        let copies = self
+            .router
+            .local_router
+            .copies_for_sessions(&message, CopySide::Received(&entries, &chosen));
+        self.send_stored(
+            &message,
+            chosen,
+            copies,
+            &RouteContext { dedup_id, ..RouteContext::default() },
+        );
+    }
+
+    /// The copies get the id of the message, so that their acknowledgement counts too.
+    fn send_stored(
+        &self,
+        message: &Stanza,
+        chosen: SessionRefs,
+        copies: Vec<Effect>,
+        context: &RouteContext,
+    ) {
+        self.send_to_queues(message, chosen, context);
+        for copy in copies {
+            match copy {
+                Effect::Write(to, copy) => {
+                    self.send_to_queues(&copy, to.into_iter().collect(), context)
+                }
+                other => self.router.apply_effects(vec![other]),
+            }
+        }
+    }
+
+    fn send_to_queues(&self, stanza: &Stanza, to: SessionRefs, context: &RouteContext) {
+        let bytes = stanza.write();
+        let dedup_id = context.dedup_id;
+        for owner in owner_nodes(&to) {
+            // the message is kept until the queues are on two nodes, but that does not confirm it
+            let token = DeliveryToken::default().with_transit(Transit::delaying(&context.token));
+            if owner == self.router.me() {
+                self.write_stored(&to, &bytes, dedup_id, token);
+                continue;
+            }
+            let command = if self.are_queues_complete() {
+                EnvelopeCommand::Stored(to.clone())
+            } else {
+                EnvelopeCommand::Sessions(to.clone())
+            };
+            let envelope = EnvelopeHeader { command, hops: 1, dedup_id }.pack(&bytes);
+            let token =
+                StanzaEnvelopeToken::with_time(token, context.time, context.transit.clone());
+            self.modules.cluster.deliver_with_token(owner, envelope, token);
+        }
+    }
+
+    /// Queues a message of the mailbox for those of the sessions that are on this node. `sender` ends
+    /// when their backup nodes have it.
+    pub(crate) fn write_stored(
+        &self,
+        to: &[SessionRef],
+        bytes: &Bytes,
+        dedup_id: DedupId,
+        sender: DeliveryToken,
+    ) {
+        let Self { router, modules, .. } = self;
+        for to in
+            to.iter().filter(|to| to.owner == router.me() && !router.is_kept_from(**to, bytes))
+        {
+            let session = modules.sessions.local(to.number);
+            let Some(session) = session.or_else(|| router.resumption.former_session(to.number))
+            else {
+                continue;
+            };
+            let token = modules.offline.token_of_stored(&session.jid, dedup_id, 0);
+            let tag = session.known_id(dedup_id).unwrap_or(dedup_id);
+            match modules.sessions.write_to(&session, bytes.clone(), token, tag) {
+                Ok(SessionWriteOutcome::Written | SessionWriteOutcome::Duplicate) => {}
+                Ok(SessionWriteOutcome::AwaitsResumption(message)) => {
+                    router.hooks.report_messages_of_session(&session, &[message]);
+                }
+                Err(SessionWriteError::SessionEnded(item)) => {
+                    if let Err(item) = router.resumption.forward_to_successor(to.number, item) {
+                        item.token.stored();
+                    }
+                }
+                Err(SessionWriteError::Overflow(items)) => router.reroute_unwritten(items),
+            }
+            session.forward_when_mirrored(sender.share());
+        }
+        sender.forwarded();
+    }
+
+    /// Takes messages that the mailbox has refused or deleted out of the queue of a sleeping session.
+    pub(super) async fn withdraw(&self, number: SessionNumber, dedup_ids: Vec<DedupId>) {
+        let Some(session) = self.modules.sessions.local(number) else { return };
+        let dedup_ids: HashSet<DedupId> = dedup_ids.into_iter().collect();
+        if session.is_asleep() && session.withdraw(&dedup_ids) < dedup_ids.len() {
+            // a refusal can overtake its message
+            self.modules.cluster.barrier().await;
+            session.withdraw(&dedup_ids);
+        }
+    }
+
+    /// Wraps the token of a stanza that another node or session may have put into the mailbox, so
+    /// that the acknowledgement of the client of `session` removes it there.
+    pub fn token_of_uncertain(
+        &self,
+        session: &BoundSession,
+        stanza: &Bytes,
+        dedup_id: DedupId,
+        token: DeliveryToken,
+    ) -> DeliveryToken {
+        if dedup_id == 0
+            || !stanza.starts_with(b"<message")
+            || matches!(written_attribute(stanza, b" type='"), b"groupchat" | b"headline")
+            || matches!(token.duty(), Some(Duty::OfflineStore(_) | Duty::OfflineCopy(_)))
+        {
+            return token.with_dedup_id(dedup_id);
+        }
+        let copy = self.modules.offline.add_copy(&session.jid, (dedup_id, 0), token);
+        copy.note_failed(CopyStage::Unknown);
+        DeliveryToken::new(Duty::OfflineCopy(copy))
+    }
+
+    /// Applies [`Self::token_of_uncertain`] to a stanza of a session that has slept.
+    pub fn mark_uncertain(&self, session: &BoundSession, item: &mut OutboxItem<DeliveryToken>) {
+        let token = std::mem::take(&mut item.token);
+        item.token = self.token_of_uncertain(session, &item.bytes, token.dedup_id(), token);
+    }
+
+    /// Marks a session as disconnected, and releases the senders of its stanzas: the queued ones, and
+    /// the unacknowledged ones in `window`. If the account has no connected device, the mailbox gets
+    /// the messages.
+    ///
+    /// Sessions that were bound after `since` do not count as connected: they lack the messages. A
+    /// session that is marked already has come from another node, which has stored them.
+    ///
+    /// Returns the stanzas for which this node may have to wake the client.
+    pub fn handle_lost_connection(
+        &self,
+        session: &BoundSession,
+        window: &mut AckWindow<OutboxItem<DeliveryToken>>,
+        since: Option<SystemTime>,
+    ) -> Vec<Bytes> {
+        let was_asleep = session.is_asleep();
+        self.modules.sessions.set_flag(session, DISCONNECTED, true);
+        // this cannot fail, because nothing is written to a disconnected client
+        let _ = session.set_csi_state(CsiState::Disconnected);
+        let mut entries = self.modules.sessions.of(session.jid.as_jid().bare_str());
+        if let Some(since) = since.map(|since| since_1970(since).as_millis()) {
+            entries.retain(|entry| {
+                entry.row.flags & CONTINUED != 0 || u128::from(bound_at(entry.row.bound)) < since
+            });
+        }
+        // sessions that were adopted together are marked one after the other
+        entries.retain(|entry| {
+            let sibling = self.modules.sessions.local(entry.number);
+            entry.owner != self.router.me() || sibling.is_none_or(|it| it.adoption().is_none())
+        });
+        let is_alone = !was_asleep && are_all_disconnected(&entries);
+        let mut waking = Vec::new();
+        let mut pending = PendingOfflineCopies::new();
+        session.outbox().change_tokens(|queued| {
+            if let Some(mirror) = session.mirror() {
+                mirror.add_dedup_ids(window.items_mut().chain(&mut *queued));
+            }
+            for item in window.items_mut().chain(queued) {
+                let is_copied = is_alone && lacks_copy(item) && is_worth_storing(item);
+                if is_copied {
+                    pending.push(self.create_copy(session, item));
+                } else {
+                    self.release_sender(session, item);
+                }
+                if may_wake(&item.bytes) && (!is_copied || self.are_queues_complete()) {
+                    waking.push(item.bytes.clone());
+                }
+            }
+        });
+        self.store_copies(session.jid.bare(), None, pending);
+        // this session may have had stored messages reserved
+        self.offer_to_connected(&session.jid.bare());
+        waking
+    }
+
+    fn release_sender(&self, session: &BoundSession, item: &mut OutboxItem<DeliveryToken>) {
+        match item.token.duty() {
+            Some(Duty::OfflineStore(delivery)) => {
+                // another session of this node may fetch it from now on
+                let token = self.modules.offline.token_of_stored(
+                    &session.jid,
+                    delivery.dedup_id(),
+                    delivery.time(),
+                );
+                std::mem::replace(&mut item.token, token).stored();
+            }
+            Some(Duty::OfflineCopy(copy)) if copy.is_unknown() => copy.end_sender_duty(),
+            Some(Duty::OfflineCopy(_)) => {}
+            _ => {
+                item.token.release_sender();
+                item.token = std::mem::take(&mut item.token).without_sender_duty();
+                self.mark_uncertain(session, item);
+            }
+        }
+    }
+}
+
+fn lacks_copy(item: &OutboxItem<DeliveryToken>) -> bool {
+    match item.token.duty() {
+        Some(Duty::OfflineStore(_)) => false,
+        Some(Duty::OfflineCopy(copy)) => copy.is_unknown(),
+        _ => true,
+    }
+}
+
+/// Whether a session gets messages to the bare JID.
+pub(super) fn accepts_messages(row: &SessionRow) -> bool {
+    row.priority.is_some_and(|priority| priority >= 0)
+}
+
+/// Whether the mailbox must get a message for the `chosen` ones of an account's sessions too.
+pub(crate) fn needs_mailbox(message: &Stanza, chosen: &[usize], entries: &SessionEntries) -> bool {
+    let mut chosen = chosen.iter().filter_map(|index| entries.get(*index));
+    chosen.all(|entry| entry.row.flags & DISCONNECTED != 0)
+        && are_all_disconnected(entries)
+        && decide_offline(message) == OfflineDecision::Store
+}
+
+/// Whether the account has no connected client that accepts messages.
+pub(crate) fn are_all_disconnected(entries: &SessionEntries) -> bool {
+    entries.iter().all(|entry| !accepts_messages(&entry.row) || entry.row.flags & DISCONNECTED != 0)
+}

@@ -1,0 +1,74 @@
+//! A node of 0.2.0 puts a message for sleeping sessions only into the mailbox. While one is a member,
+//! all nodes do so, each resumed session fetches, and the home node wakes the clients.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use jabiru_cluster::ephemeral_rows::SessionRow;
+use jabiru_cluster::members::ClusterMembers;
+use jabiru_cluster::protocol::Protocol;
+use jabiru_cluster::services::{Codec, Service};
+use jabiru_session_manager::offline_rules::{OfflineDecision, decide_offline};
+use jabiru_session_manager::session::{BoundSession, DISCONNECTED};
+use jabiru_util::supervision::spawn;
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::Router;
+
+/// Asks a home node to answer when it has the messages that other nodes have sent it for storage.
+const AWAIT_MESSAGES: Service<(), ()> =
+    Service::new(122, "messages on their way to a home node", Codec::POSTCARD, Codec::POSTCARD)
+        .deadline(Duration::from_secs(5))
+        .repeatable();
+
+/// Whether the queues of sleeping sessions lack the messages of the mailbox.
+pub(crate) fn are_passed_over(members: &ClusterMembers) -> bool {
+    members.version() < Protocol::V5
+}
+
+/// Answers other nodes, and completes the queues whenever the last older node has left.
+pub(crate) fn serve(router: &Arc<Router>) {
+    let cluster = &router.modules.cluster;
+    cluster.serve_async(AWAIT_MESSAGES, router, |router, ()| async move {
+        router.modules.cluster.barrier().await;
+    });
+    let mut members = cluster.watch_members();
+    let router = Arc::clone(router);
+    spawn(async move {
+        while members.wait_for(|members| are_passed_over(members)).await.is_ok() {
+            if members.wait_for(|members| !are_passed_over(members)).await.is_err() {
+                return;
+            }
+            let mut sessions = router.modules.sessions.all_local();
+            sessions.retain(|session| session.is_asleep());
+            let holds: Vec<_> = sessions.iter().map(|session| session.hold_messages()).collect();
+            router.modules.cluster.barrier().await;
+            sessions.iter().for_each(|session| router.offline.fetch_for(session.number, None));
+            drop(holds);
+        }
+    });
+}
+
+/// Waits until the home node has the messages that were sent to it in place of a former session.
+pub(crate) async fn wait_for_home_node(router: &Router, former: &BoundSession) {
+    let cluster = &router.modules.cluster;
+    if former.is_asleep() && are_passed_over(&cluster.members()) {
+        let _ = cluster.call(AWAIT_MESSAGES, router.home_node_of(&former.jid.bare()), &()).await;
+    }
+}
+
+/// Whether this node, as home node, must store a message that another node has sent it for
+/// storage, although the client has resumed its session since. The sender's later messages go
+/// straight to the successor and would overtake this one, but they wait for stored ones.
+pub(crate) fn must_pass_store(router: &Router, stanza: &Stanza) -> bool {
+    let cluster = &router.modules.cluster;
+    let to = stanza.to.as_ref().filter(|_| are_passed_over(&cluster.members()));
+    let Some(to) = to else { return false };
+    let entries = cluster.tables().sessions.find(to.bare_str());
+    let is_replaced = |former: &SessionRow| {
+        entries.iter().any(|later| later.row.jid == former.jid && later.row.bound > former.bound)
+    };
+    entries.iter().any(|entry| entry.row.flags & DISCONNECTED != 0 && is_replaced(&entry.row))
+        && decide_offline(stanza) == OfflineDecision::Store
+        && router.home_node_of(&to.bare()) == router.me()
+}
