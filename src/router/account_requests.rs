@@ -9,8 +9,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use jabiru_accounts::guests::is_guest;
 use jabiru_cluster::events::{ClusterEvent, ClusterJob};
+use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::Protocol;
-use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
+use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
 use jabiru_session_manager::recovery::ReplyDuty;
 use jabiru_session_manager::session::{BoundSession, INTERESTED};
 use jabiru_store::budget::{Payer, Purpose};
@@ -58,11 +59,21 @@ struct Cause {
     /// the effects have left it.
     transit: Transit,
     is_repeated: bool,
+    /// The other node from which the stanza has come.
+    entry_node: Option<NodeId>,
 }
 
 impl Cause {
     fn of(context: &RouteContext) -> Self {
-        Self { transit: Transit::delaying(&context.token), is_repeated: context.is_repeated }
+        let entry_node = match context.token.of_sender().duty() {
+            Some(Duty::Ack(duty, _)) => Some(duty.from()),
+            _ => None,
+        };
+        Self {
+            transit: Transit::delaying(&context.token),
+            is_repeated: context.is_repeated,
+            entry_node,
+        }
     }
 
     fn attempt(&self) -> SubscriptionAttempt {
@@ -255,7 +266,7 @@ impl Router {
                             cause.attempt(),
                         )
                         .await;
-                        router.finish_subscription_change(&stanza, result, &cause);
+                        router.finish_subscription_change(&stanza, result, &cause).await;
                     },
                 );
             }
@@ -280,7 +291,7 @@ impl Router {
             move |router, stanza| async move {
                 let result =
                     subscriptions::send_request(&router.modules, &stanza, cause.attempt()).await;
-                router.finish_subscription_change(&stanza, result, &cause);
+                router.finish_subscription_change(&stanza, result, &cause).await;
             },
         );
     }
@@ -404,7 +415,7 @@ impl Router {
 
     /// Carries out the effects of a subscription stanza. It is in transit until it has
     /// reached the nodes of its recipient's sessions, or has left for another domain.
-    fn finish_subscription_change(
+    async fn finish_subscription_change(
         &self,
         stanza: &Stanza,
         result: Result<Vec<Effect>, StanzaError>,
@@ -424,7 +435,16 @@ impl Router {
                     let mut context = cause.context_for(&routed);
                     context.token =
                         context.token.with_transit(std::mem::take(&mut context.transit));
-                    self.route_with(routed, context);
+                    let is_leaving =
+                        routed.to.as_ref().is_some_and(|to| !self.modules.serves(to.domain()));
+                    if let Some(node) = cause.entry_node.filter(|_| is_leaving) {
+                        // earlier stanzas of the pair may still wait there
+                        let header = EnvelopeHeader::new(EnvelopeCommand::AccountQueue, 0);
+                        self.send_envelope(node, &header, &routed.write(), context.token);
+                        self.modules.cluster.barrier_with(node).await;
+                    } else {
+                        self.route_with(routed, context);
+                    }
                 }
                 other => self.apply_effects_of(cause, vec![other]),
             }

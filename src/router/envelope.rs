@@ -72,8 +72,8 @@ pub enum EnvelopeCommand {
     /// The receiving node has a connection to the recipient's server, or may be able to open one:
     /// send the stanza to that server.
     RemoteServer,
-    /// Route the stanza. No supported version begins this; the variant keeps the numbers of the
-    /// following ones.
+    /// Route the stanza, a subscription stanza for another domain that has entered the cluster at the
+    /// receiving node and has passed its sender's account queue.
     AccountQueue,
     /// Write the stanza to the given session, which has resumed a session of the sending node.
     ///

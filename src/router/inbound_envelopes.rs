@@ -84,6 +84,8 @@ impl Router {
                 });
             }
             EnvelopeCommand::AccountQueue => {
+                // wrapped, so that it counts as a stanza that enters the cluster here
+                let context = RouteContext { token: context.token.child(), ..context };
                 self.parse_for_routing(stanza, context, |stanza, context| {
                     self.route_with(stanza, context);
                 });

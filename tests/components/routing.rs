@@ -1,6 +1,8 @@
 //! Routing of stanzas to external components, to one of several instances, and back.
 
-use jabiru_simulator::simulated;
+use std::time::Duration;
+
+use jabiru_simulator::{network, simulated};
 
 use crate::irc::Irc;
 use crate::support::component::{self, Component};
@@ -313,6 +315,31 @@ fn requests_stay_in_order_while_a_component_restarts() {
         received.contains(" id='one'"),
         "the second request has overtaken the first: {received}"
     );
+}
+
+#[test]
+fn subscription_does_not_overtake_a_message_on_a_slow_link() {
+    simulated!();
+    let nodes = Nodes::start_with(3, CONFIG);
+    nodes.account("romeo", "r0m30");
+    // in one round, his home node is the third one
+    for (from, to) in [(0, 1), (1, 2), (2, 0)] {
+        let mut gateway = Component::online(&nodes.list[to], "gw.localhost", "s3cret");
+        wait_for_components(&nodes, 1);
+        let mut romeo = Raw::direct(&nodes.list[from]);
+        romeo.bind("romeo", "r0m30", "orchard");
+        let [one, other] = [from, to].map(|at| nodes.list[at].process().address());
+        network::set_delay(one, other, Duration::from_millis(100));
+        let bot = format!("to='bot{from}@gw.localhost'");
+        romeo.send(
+            format!("<message {bot} id='m{from}'/><presence {bot} type='subscribe'/>").as_bytes(),
+        );
+        let received = gateway.read_until(&format!("{bot} type='subscribe'"));
+        assert!(received.contains(&format!("id='m{from}'")), "{received}");
+        network::set_delay(one, other, Duration::ZERO);
+        drop(gateway);
+        wait_for_components(&nodes, 0);
+    }
 }
 
 #[test]
