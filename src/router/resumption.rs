@@ -20,6 +20,7 @@ use dashmap::DashMap;
 use jabiru_cluster::ephemeral_rows::SessionRow;
 use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::node::NodeId;
+use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_net::ack_tracker::OutboxToken;
 use jabiru_net::outbox::OutboxItem;
@@ -31,7 +32,7 @@ use jabiru_session_manager::session::{
 use jabiru_session_manager::sessions::bound_at;
 use jabiru_session_manager::stream_life::StreamEvent;
 use jabiru_util::compact::CompactSort;
-use jabiru_util::supervision::spawn;
+use jabiru_util::supervision::{is_fault_wanted, spawn};
 use jabiru_util::unix_time::since_1970;
 use jabiru_util::warn;
 use jabiru_xmpp::kind::Kind;
@@ -45,6 +46,7 @@ use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
 use crate::extension::Modules;
 use crate::offline::with_delay;
 use crate::older_nodes::sleepers;
+use crate::pair_order::WAIT_TIME_MAX;
 use crate::route_choices::RouteChoices;
 use crate::{RouterRef, session_ref};
 
@@ -60,14 +62,21 @@ pub const DISCONNECTED_AFTER: Duration = Duration::from_millis(500);
 /// successor. One that has moved without its client must also have a copy on its backup node.
 const AWAIT_ANNOUNCEMENT: Service<SessionNumber, ()> =
     Service::new(120, "announcement of a resumed session", Codec::POSTCARD, Codec::POSTCARD)
-        .deadline(HANDOVER_TIME_MAX)
+        .deadline(WAIT_TIME_MAX)
         .repeatable();
 
 /// Asks a node to answer when it knows this successor of a session of this account, and has queued
 /// all stanzas whose way it had chosen before.
 const AWAIT_CHOICES: Service<(Box<str>, SessionRef), ()> =
     Service::new(121, "last stanzas for a former session", Codec::POSTCARD, Codec::POSTCARD)
-        .deadline(HANDOVER_TIME_MAX)
+        .deadline(WAIT_TIME_MAX)
+        .repeatable();
+
+/// Asks a node whether it has more to send to this successor.
+const IS_HANDING_OVER: Service<SessionRef, bool> =
+    Service::new(79, "unfinished handover", Codec::POSTCARD, Codec::POSTCARD)
+        .since(Protocol::V5)
+        .deadline(WAIT_TIME_MAX)
         .repeatable();
 
 /// Maximum length of each of the two queues in which a former session collects late stanzas for its
@@ -114,17 +123,15 @@ struct Successor {
     announced: watch::Receiver<()>,
 }
 
-/// Upper bound for a step of a handover that fails although no node is lost. This is an unmeasured
-/// default. It limits how long:
-/// - the predecessor's node waits for the successor to appear in the session table,
-/// - that node waits for the client's rooms, and for each answer of another node,
-/// - a former session is remembered after the handover, for a stanza that a thread was just sending.
+/// How long the predecessor's node waits for the row of the successor before it asks for it, and how
+/// long a former session is remembered after the handover, for a stanza that a thread was just sending.
+/// This is an unmeasured default.
 pub const HANDOVER_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Upper bound for the time that a successor holds back new stanzas: two steps.
+/// How long a successor holds back new stanzas before it asks whether the handover still goes on.
 const HOLD_TIME_MAX: Duration = HANDOVER_TIME_MAX.saturating_mul(2);
 
-/// The same for an adopted session. Without a client, it waits for all sessions of the lost node, which
+/// Upper bound for the hold of an adopted session. Without a client, it waits for all sessions of the lost node, which
 /// takes longer the more there are. Ending thousands of sessions would make a busy cluster busier,
 /// and each wait for another node has its own bound. This is an unmeasured default.
 const ADOPTION_TIME_MAX: Duration = Duration::from_secs(300);
@@ -163,12 +170,18 @@ impl Resumption {
     /// Answers the nodes of predecessors.
     pub(super) fn serve(self: &Arc<Self>) {
         self.modules.cluster.serve_async(AWAIT_ANNOUNCEMENT, self, |this, number| async move {
-            this.wait_for_announcement(number).await;
+            while !this.wait_for_announcement(number).await {}
+        });
+        self.modules.cluster.serve_now(IS_HANDING_OVER, self, |this: &Self, to: SessionRef| {
+            this.unfinished.borrow().values().any(|successor| *successor == to)
         });
         self.modules.cluster.serve_async(AWAIT_CHOICES, self, |this, (account, to)| async move {
             let cluster = &this.modules.cluster;
             if !cluster.tables().sessions.find(&account).iter().any(|row| session_ref(row) == to) {
                 cluster.barrier_with(to.owner).await;
+            }
+            while is_fault_wanted("handover", b"slow") {
+                sleep(Duration::from_secs(1)).await;
             }
             this.choices.wait_for_open().await;
         });
@@ -457,11 +470,17 @@ impl Resumption {
         }
         spawn(async move {
             let begin = Instant::now();
-            if !this.wait_for_step(node, time_max, ended.changed()).await {
-                if !this.modules.cluster.members().contains(node) {
-                    // its last envelope may have arrived
-                    this.modules.cluster.barrier_with(node).await;
+            let cluster = &this.modules.cluster;
+            let own = SessionRef { owner: this.router.me(), number };
+            while !this.wait_for_step(node, time_max, ended.changed()).await {
+                if cluster.members().contains(node)
+                    && begin.elapsed() < ADOPTION_TIME_MAX
+                    && cluster.call(IS_HANDING_OVER, node, &own).await == Ok(true)
+                {
+                    continue;
                 }
+                // its last envelope may be on the way
+                cluster.barrier_with(node).await;
                 if this.awaits_predecessor(number) {
                     this.handle_broken_handover(&session, node, begin.elapsed());
                 }
@@ -587,7 +606,17 @@ impl Resumption {
                 self.router.adoption.wait_until_known(to.owner).await;
             }
         };
-        tokio::join!(self.wait_for_step(to.owner, HANDOVER_TIME_MAX, session.ended()), copied);
+        let replaced = async {
+            let cluster = &self.modules.cluster;
+            if !self.wait_for_step(to.owner, HANDOVER_TIME_MAX, session.ended()).await
+                && cluster.members().contains(to.owner)
+            {
+                // answered when the successor is published, or given up
+                let _ = cluster.call(AWAIT_ANNOUNCEMENT, to.owner, &to.number).await;
+                cluster.barrier_with(to.owner).await;
+            }
+        };
+        tokio::join!(replaced, copied);
         if !self.modules.cluster.members().contains(to.owner) {
             self.router.adoption.wait_until_known(to.owner).await;
         }

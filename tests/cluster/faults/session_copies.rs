@@ -127,6 +127,22 @@ fn session_outlives_the_node_to_which_it_is_being_handed_over() {
 }
 
 #[test]
+fn slow_handover_keeps_the_session_and_the_order() {
+    simulated!();
+    let (_hosts, nodes, [home, own, other]) = start(ROMEO, "handover:slow:12");
+    let mut juliet = juliet(&nodes, home);
+    let mut phone = device(&nodes, own, "phone");
+    send_numbered(&mut juliet, ROMEO, 1);
+    let begin = Instant::now();
+    resume(&mut phone, &nodes, other);
+    sleep(GAP);
+    send_numbered(&mut juliet, ROMEO, 2);
+    phone.read_until("word 2.");
+    assert!(begin.elapsed() >= Duration::from_secs(12), "it has not waited for all nodes");
+    assert_eq!(message_numbers(&phone.received), [1, 2]);
+}
+
+#[test]
 fn client_does_not_wait_for_the_adoption_of_other_sessions() {
     simulated!(0..6);
     let (_hosts, mut nodes, [home, own, other]) = start(ROMEO, "adoption:slow:8");
