@@ -503,9 +503,13 @@ impl Resumption {
     }
 
     /// Waits until a session without a connection may be handed over. It would pass on the stanzas of
-    /// its own predecessor in order, but not the messages that it is still fetching.
+    /// its own predecessor in order, but not the messages that it is still fetching or catching up on.
     pub async fn wait_until_resumable(&self, session: &BoundSession) {
-        let _ = timeout(SETTLE_TIME_MAX, self.router.offline.wait_for_fetches(session)).await;
+        let complete = async {
+            self.router.catch_up.wait_for_session(session.number).await;
+            self.router.offline.wait_for_fetches(session).await;
+        };
+        let _ = timeout(SETTLE_TIME_MAX, complete).await;
     }
 
     /// Like [`Self::wait_for_handover`], for at most [`SETTLE_TIME_MAX`].

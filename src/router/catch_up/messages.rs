@@ -72,7 +72,9 @@ impl Recipient {
             }
             return;
         }
-        let item = OutboxItem { bytes, token: DeliveryToken::default() };
+        let token =
+            router.offline.token_of_uncertain(session, &bytes, dedup_id, DeliveryToken::default());
+        let item = OutboxItem { bytes, token };
         // the caller notices a session that has ended or moved
         if !session.is_handed_over() && session.write_missed(item, dedup_id).is_ok() {
             // the message may still come in its other form

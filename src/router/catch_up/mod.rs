@@ -25,6 +25,7 @@ use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{CallError, Codec, Service};
 use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
+use jabiru_session_manager::session::SessionNumber;
 use jabiru_util::backoff::Backoff;
 use jabiru_util::{debug, info};
 use serde::{Deserialize, Serialize};
@@ -141,6 +142,11 @@ impl CatchUp {
         if self.modules.cluster.members().version() >= Protocol::V5 {
             self.holds.begin(&self.modules.sessions.all_local());
         }
+    }
+
+    /// Waits until a session no longer holds back messages for a round.
+    pub(crate) async fn wait_for_session(&self, number: SessionNumber) {
+        self.holds.wait(number).await;
     }
 
     /// Runs until the process ends.

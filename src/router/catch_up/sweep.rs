@@ -9,6 +9,7 @@ use jabiru_util::supervision::spawn;
 use jabiru_util::task::TaskSet;
 use jabiru_xmpp::jid::BareJid;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout_at};
 
 use super::messages::{self, Recipient};
@@ -27,14 +28,19 @@ const SETTLE_TIME_MAX: Duration = Duration::from_millis(500);
 /// Number of archives that are read at a time for one node. This is an unmeasured default.
 const READING_MAX: usize = 16;
 
-/// The sessions that hold back new messages until they have caught up, and since when.
+/// The sessions that hold back new messages until they have caught up, and since when. The
+/// channel closes with the hold.
 #[derive(Debug, Default)]
-pub(super) struct Holds(Mutex<HashMap<SessionNumber, (Instant, MessageHold)>>);
+pub(super) struct Holds(Mutex<HashMap<SessionNumber, (Instant, Hold)>>);
+
+type Hold = (MessageHold, watch::Sender<()>);
 
 impl Holds {
     pub(super) fn begin(self: &Arc<Self>, sessions: &[Arc<BoundSession>]) {
         let now = Instant::now();
-        let holds = sessions.iter().map(|session| (session.number, (now, session.hold_messages())));
+        let holds = sessions.iter().map(|session| {
+            (session.number, (now, (session.hold_messages(), watch::Sender::new(()))))
+        });
         self.0.lock().extend(holds);
         let this = Arc::clone(self);
         spawn(async move {
@@ -43,6 +49,14 @@ impl Holds {
             holds.retain(|_, (since, _)| *since > now);
             holds.shrink_to_fit();
         });
+    }
+
+    pub(super) async fn wait(&self, number: SessionNumber) {
+        loop {
+            let end = self.0.lock().get(&number).map(|(_, (_, end))| end.subscribe());
+            let Some(mut end) = end else { return };
+            let _ = end.changed().await;
+        }
     }
 
     /// A hold from after `begin` waits for a later round.

@@ -180,8 +180,9 @@ impl OfflineMessages {
         let number = session.number;
         let hold = session.hold_messages();
         let job = async move {
-            // the stanzas of a predecessor are older, and the mailbox has copies of some
+            // the mailbox has only some of the messages that these two bring in order
             this.router.resumption.wait_for_handover(number).await;
+            this.router.catch_up.wait_for_session(number).await;
             this.fetch_pages(&account, number, home, hold).await;
             this.leave_to_successor(number);
         };
