@@ -18,7 +18,7 @@ use jabiru_util::supervision::spawn;
 use jabiru_util::warn;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::yield_now;
-use tokio::time::{MissedTickBehavior, sleep, timeout};
+use tokio::time::{MissedTickBehavior, sleep};
 
 use crate::address;
 use crate::admission_check;
@@ -32,7 +32,6 @@ use crate::history::ClusterHistoryEvent;
 use crate::node::{ClusterNode, NodeId};
 use crate::proof::HandshakeError;
 use crate::seeds;
-use crate::standstill::Standstill;
 
 /// Maximum number of accepted connections that are in the handshake at a time. Further ones wait in
 /// the kernel.
@@ -113,7 +112,7 @@ pub(super) async fn run_core(cluster: &Arc<Cluster>, mut alarm: Alarm) -> io::Re
         if cluster.standstill.plan(next) {
             let cluster = Arc::clone(cluster);
             spawn(async move {
-                let _ = timeout(Standstill::ANSWER_TIME_MAX, cluster.barrier()).await;
+                cluster.wait_for_members().await;
                 cluster.standstill.note_answers();
             });
         }

@@ -144,6 +144,7 @@ impl ComponentStream {
         // the first tick is immediate
         let mut refresh = interval(disco_info::REFRESH_INTERVAL);
         loop {
+            self.listener.router.modules.cluster.standstill.settled().await;
             // this includes stanzas that arrived with the handshake, or that the rate limit held
             // back
             let rate_limited_until = match self.process_stanzas(connection) {

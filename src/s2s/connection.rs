@@ -155,6 +155,7 @@ impl<'a> S2sConnection<'a> {
             }
         }
         loop {
+            self.listener.modules.router.modules.cluster.standstill.settled().await;
             let paused_until = match self.process_frames(connection, deadline).await {
                 Ok(paused_until) => paused_until,
                 Err(end) => return end,

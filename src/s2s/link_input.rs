@@ -59,6 +59,7 @@ async fn route_link(router: Arc<Router>, mut channel: ReceivedS2sStanzas) {
     let stanzas = ::metrics::counter!(metrics::S2S_STANZAS_IN);
     let mut backpressure = ClusterBackpressure::default();
     while let Some(received) = channel.recv().await {
+        router.modules.cluster.standstill.settled().await;
         if let ReceivedS2sStanza::Stanza(stanza, _) = &*received {
             backpressure.count(stanza.payload.len(), &router.congestion().cluster);
         }

@@ -451,3 +451,19 @@ fn component_of_a_frozen_node_receives_the_presence_that_it_has_missed() {
     let received = component.read_until("<show>away</show></presence>");
     assert!(received.contains("<show>away</show>"), "the stream has ended: {received}");
 }
+
+#[test]
+fn thawed_node_routes_the_message_of_a_component_by_current_tables() {
+    simulated!(0..3);
+    let nodes = Nodes::start_with(2, OBSERVER);
+    let [n0, n1] = [&nodes.list[0], &nodes.list[1]];
+    nodes.account("romeo", "secret");
+    let mut component = Component::online(n0, "gw.localhost", "s3cret");
+    n0.signal("-STOP");
+    wait_for("n1 considers n0 failed", || n1.verdict().as_deref() == Some("1 node, alone"));
+    let mut romeo = available(n1, "romeo");
+    // only a node that knows the session delivers this
+    component.send("<message from='gw.localhost' to='romeo@localhost/r' type='headline'><body>news</body></message>");
+    n0.signal("-CONT");
+    assert!(romeo.read_until("</body>").contains("news"));
+}

@@ -3,12 +3,10 @@
 
 use std::sync::Arc;
 
-use jabiru_cluster::standstill::Standstill;
 use jabiru_net::connection::StreamConnection;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_xml::framer::Frame;
 use jabiru_xmpp::namespaces::{CLIENT, STREAM_MANAGEMENT};
-use tokio::time::timeout;
 
 use crate::listener::C2sListener;
 use crate::stream::{C2sStream, C2sStreamEnd, wait_for_takeover};
@@ -17,11 +15,8 @@ impl C2sListener {
     /// If this node has stood still, waits until it knows what the others have done meanwhile.
     pub(crate) async fn wait_after_standstill(&self) {
         if self.cluster.standstill.is_unsettled() {
-            let answers = async {
-                self.cluster.standstill.settled().await;
-                self.router.adoption.absences.wait_for_reports().await;
-            };
-            let _ = timeout(Standstill::ANSWER_TIME_MAX, answers).await;
+            self.cluster.standstill.settled().await;
+            self.router.adoption.absences.wait_for_reports().await;
         }
     }
 }

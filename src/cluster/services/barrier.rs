@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{CallError, Codec, Service};
 use crate::handle::Cluster;
-use crate::node::NodeId;
+use crate::node::{NodeId, NodeState};
 use crate::progress::Progress;
 
 /// The marker. The deadline is that of the first try, and doubles with each further one.
@@ -94,6 +94,36 @@ impl Cluster {
     pub async fn barrier_with(self: &Arc<Self>, node: NodeId) {
         if timeout(TIME_MAX, self.exchange_markers(node)).await.is_err() {
             warn!(%node, "a node is alive but has not caught up with this one for 30 seconds");
+        }
+    }
+
+    /// Like [`Self::barrier`], without a time limit. A member that is joining handles no events for
+    /// a while, and takes no work from this node unless all others are joining too.
+    pub(crate) async fn wait_for_members(self: &Arc<Self>) {
+        let mut asked = Vec::new();
+        loop {
+            let mut answers = TaskSet::new();
+            let asked_count = asked.len();
+            for member in self.members().others() {
+                let node = member.node.id;
+                if member.state == NodeState::Joining || asked.contains(&node) {
+                    continue;
+                }
+                asked.push(node);
+                let cluster = Arc::clone(self);
+                answers.spawn(async move {
+                    while timeout(TIME_MAX, cluster.exchange_markers(node)).await.is_err() {
+                        warn!(%node, "this node has stood still, and waits for a node that is alive but does not answer: restart that one");
+                    }
+                });
+            }
+            if asked.len() == asked_count {
+                break;
+            }
+            answers.join_all().await;
+        }
+        if asked.is_empty() {
+            self.barrier().await;
         }
     }
 
