@@ -267,6 +267,15 @@ impl AccountStore {
         Self { external, ..self }
     }
 
+    /// Must precede the check of a password or a token: this node's disk may lack their last change.
+    ///
+    /// # Errors
+    /// [`StoreError`]: the proof cannot be checked now.
+    pub async fn load_credentials(&self, account: &BareJid) -> Result<(), StoreError> {
+        self.durable.make_current(account.as_str(), TABLES).await?;
+        self.durable.load_or_fail(account.as_str()).await
+    }
+
     /// Whether the account exists.
     ///
     /// # Errors

@@ -351,8 +351,9 @@ async fn remove(admin: &Admin, OfToken { id }: OfToken) -> ActionResult {
 /// # Errors
 ///
 /// [`StoreError`].
-pub fn find_valid(admin: &Admin, token: &str) -> Result<Option<ValidApiToken>, StoreError> {
+pub async fn find_valid(admin: &Admin, token: &str) -> Result<Option<ValidApiToken>, StoreError> {
     let Some((id, secret)) = split_token(token) else { return Ok(None) };
+    admin.durable.make_current("", &[API_TOKENS.schema()]).await?;
     let row =
         admin.durable.global().get(&API_TOKENS, id)?.and_then(|row| StoredApiToken::decode(&row));
     Ok(row.and_then(|row| row.verify(id, secret, now_seconds())))

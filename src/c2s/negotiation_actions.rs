@@ -31,9 +31,11 @@ use crate::resumption::ResumedSession;
 use crate::stream::stream_management::EnableRequest;
 
 impl PendingClient<'_> {
-    /// Loads an account from the database. If that fails, so does the read that follows.
-    pub(super) async fn load_account(&mut self, account: &BareJid) {
-        let _ = self.listener.router.modules.durable.load_or_fail(account.as_str()).await;
+    async fn load_account(&mut self, account: &BareJid) -> Result<(), SaslFailure> {
+        self.listener.accounts.load_credentials(account).await.map_err(|error| {
+            info!(%error, "cannot read an account");
+            SaslFailure::TemporaryAuthFailure
+        })
     }
 
     /// Counts a successful authentication, which is a use of the account even without a session.
@@ -44,8 +46,8 @@ impl PendingClient<'_> {
         }
     }
 
-    pub(super) fn look_up_account(&mut self, account: &BareJid) -> SaslAccountLookup {
-        if self.note_login_state(account).is_err() {
+    pub(super) async fn look_up_account(&mut self, account: &BareJid) -> SaslAccountLookup {
+        if self.load_account(account).await.is_err() || self.note_login_state(account).is_err() {
             return SaslAccountLookup::Unavailable;
         }
         let is_administrator = self.listener.router.modules.administrators.contains(account);
@@ -160,7 +162,7 @@ impl PendingClient<'_> {
         &mut self,
         login: &FastTokenLogin,
     ) -> Result<VerifiedFastToken, SaslFailure> {
-        self.load_account(&login.account).await;
+        self.load_account(&login.account).await?;
         self.note_login_state(&login.account)?;
         let lifetime = self.listener.config.token_time_max.get();
         let (server_proof, new_token) = self.listener.accounts.redeem(login, lifetime).await?;

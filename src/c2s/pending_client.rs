@@ -401,8 +401,7 @@ impl<'a> PendingClient<'a> {
                     ClientStreamEvent::Secured(bindings)
                 }
                 ClientStreamAction::LookUpAccount(account) => {
-                    self.load_account(&account).await;
-                    ClientStreamEvent::AccountLookedUp(self.look_up_account(&account))
+                    ClientStreamEvent::AccountLookedUp(self.look_up_account(&account).await)
                 }
                 ClientStreamAction::VerifyPassword(check) => {
                     ClientStreamEvent::PasswordVerified(self.verify_password(check).await)

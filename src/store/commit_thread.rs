@@ -175,6 +175,14 @@ impl CommitHandle {
         self.health.error()
     }
 
+    pub(super) fn is_late(&self) -> bool {
+        self.health.is_late()
+    }
+
+    pub(super) fn submitted_count(&self) -> u64 {
+        *self.submitted.lock()
+    }
+
     pub(super) fn slow_commit(&self) -> Option<Duration> {
         self.health.slow_commit()
     }

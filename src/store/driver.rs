@@ -22,6 +22,7 @@ use crate::change::{ChangeConfirmation, ChangeError};
 use crate::clock::ClockReading;
 use crate::core::PAGE_TIME_MAX;
 use crate::events::{DurableAction, DurableEvent, DurableLogMessage};
+use crate::intent::Intent;
 use crate::maintenance::TICK_INTERVAL_MAX;
 use crate::read_requests;
 use crate::requests::{SERVICES, topic};
@@ -67,6 +68,7 @@ impl DurableTables {
                     (core.has_caught_up(), core.clock.is_local_in_sync(self.read_clocks()))
                 };
                 self.commit_handle.update_health(has_caught_up, is_clock_in_sync);
+                self.forget_written_rows();
             }
         }
     }
@@ -183,6 +185,9 @@ impl DurableTables {
                 drop(reply);
             }
             DurableAction::Write { intent_number, intent } => {
+                if let Intent::Merge(incoming) = &intent {
+                    self.keep_if_late(incoming);
+                }
                 if let Err(error) = self.commit_handle.submit(intent_number, intent) {
                     self.handle_event(DurableEvent::Written(vec![(intent_number, Err(error))]));
                 }

@@ -73,6 +73,7 @@ pub mod row_owners;
 mod stanza_errors;
 pub mod store_health;
 mod table_copy;
+mod unwritten_rows;
 pub mod value_cache;
 mod write_counters;
 
@@ -81,6 +82,7 @@ pub mod backup;
 pub mod budget;
 mod commit_thread;
 pub mod copies;
+mod current_rows;
 pub mod database;
 mod driver;
 pub mod index;
@@ -128,6 +130,7 @@ use crate::row::{DurableRow, hlc_from_millis};
 use crate::row_owners::RowOwnerCache;
 use crate::schema::TableRegistry;
 use crate::store_health::StoreHealth;
+use crate::unwritten_rows::UnwrittenRows;
 
 /// Fails if a test wants the reads of this key to fail.
 fn injected_fault(stored_key: &[u8]) -> Result<(), StoreError> {
@@ -163,7 +166,11 @@ pub struct DurableTables {
     store: Arc<dyn Store>,
     /// The same, for lookups.
     indexed: Arc<IndexedStore>,
-    /// Where rows are read: `store`, or `database` if there is one.
+    /// The same, with the rows that its disk has not taken.
+    unwritten: Arc<UnwrittenRows>,
+    /// After each standstill up to this time, this node has begun to catch up with the members.
+    standstills_checked: Mutex<Instant>,
+    /// Where rows are read: `unwritten`, or `database` if there is one.
     rows: Arc<dyn Store>,
     database: Option<Arc<Database>>,
     tables: Arc<TableRegistry>,
@@ -292,15 +299,18 @@ impl DurableTables {
                 };
                 Database::new(open, parts)
             });
+            let unwritten = Arc::new(UnwrittenRows::new(Arc::clone(&store), Arc::clone(&tables)));
             let rows: Arc<dyn Store> = match &database {
                 Some(database) => Arc::<Database>::clone(database),
-                None => Arc::clone(&store),
+                None => Arc::<UnwrittenRows>::clone(&unwritten),
             };
             Self {
                 weak_self: Weak::clone(weak_self),
                 cluster,
                 store,
                 indexed,
+                unwritten,
+                standstills_checked: Mutex::new(Instant::now()),
                 rows,
                 database,
                 tables,
@@ -389,7 +399,7 @@ impl DurableTables {
         let _permit = self.change_permits.acquire().await.map_err(|_| stopping())?;
         let (sender, receiver) = oneshot::channel();
         let number = self.register_waiter(sender);
-        let change_id = self.new_change_id(&*self.store, &changes);
+        let change_id = self.new_change_id(&*self.unwritten, &changes);
         self.handle_event(DurableEvent::Change { number, change_id, changes });
         receiver.await.unwrap_or_else(|_| Err(stopping()))
     }

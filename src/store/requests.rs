@@ -55,8 +55,11 @@ pub(super) const SERVICES: [Service<Bytes, Bytes>; 9] = [
     service(topic::FUTURE_ROWS, "rows from the future").repeatable(),
     service(topic::DAMAGED_ROW, "copy of a damaged row").long_answer(),
     service(topic::COMPARE, "compare rows").repeatable(),
-    service(topic::KEY_RANGES, "rows of key ranges").long_answer(),
+    KEY_RANGES,
 ];
+
+pub(super) const KEY_RANGES: Service<Bytes, Bytes> =
+    service(topic::KEY_RANGES, "rows of key ranges").long_answer();
 
 const fn service(topic: u8, name: &'static str) -> Service<Bytes, Bytes> {
     Service::new(topic, name, Codec::BYTES, Codec::BYTES)

@@ -20,6 +20,10 @@ const COMMIT_TIME_MAX: Duration = Duration::from_secs(5);
 /// A commit that takes longer than this is reported to operators. An unmeasured default.
 const SLOW_COMMIT_TIME: Duration = Duration::from_secs(3);
 
+/// Other nodes wait a second for this node's disk. A row that takes so long has waited for at least
+/// one commit of this length.
+const LATE_COMMIT_TIME: Duration = Duration::from_millis(400);
+
 /// How long a store must work after a failure before this node becomes a home node again. Without
 /// this delay, a nearly full disk that fails and recovers repeatedly would move accounts between
 /// nodes each time. This is an unmeasured default.
@@ -39,6 +43,8 @@ struct State {
     /// Start time of the commit (the write to the disk) that is in progress, or `None` if there is
     /// none.
     commit_started: Option<Instant>,
+    /// When the last commit ended that took [`LATE_COMMIT_TIME`].
+    late_at: Option<Instant>,
     /// Whether the running commit has taken longer than [`COMMIT_TIME_MAX`].
     is_hanging: bool,
     /// When the store recovered from a failure or a hanging commit. While this field is set, this
@@ -93,7 +99,11 @@ impl StoreHealth {
     pub fn end_commit(&self, now: Instant) {
         let mut state = self.lock();
         if let Some(started) = state.commit_started.take() {
-            metrics::record(metrics::COMMIT_TIME, now.saturating_duration_since(started));
+            let time = now.saturating_duration_since(started);
+            metrics::record(metrics::COMMIT_TIME, time);
+            if time >= LATE_COMMIT_TIME {
+                state.late_at = Some(now);
+            }
         }
         if std::mem::take(&mut state.is_hanging) {
             state.recovered_at = Some(now);
@@ -138,6 +148,15 @@ impl StoreHealth {
     /// For how long the running commit has waited for the disk, if that is too long.
     pub fn slow_commit(&self) -> Option<Duration> {
         Some(self.lock().commit_started?.elapsed()).filter(|time| *time >= SLOW_COMMIT_TIME)
+    }
+
+    /// Whether other nodes may confirm changes before this store has them.
+    pub(super) fn is_late(&self) -> bool {
+        let state = self.lock();
+        state.error.is_some()
+            || state.is_reported_down
+            || state.commit_started.is_some_and(|started| started.elapsed() >= LATE_COMMIT_TIME)
+            || state.late_at.is_some_and(|ended| ended.elapsed() < TRUSTED_AFTER)
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {

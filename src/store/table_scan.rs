@@ -5,7 +5,7 @@
 
 use jabiru_host::thread::spawn_blocking_on;
 
-use crate::engine::StoreError;
+use crate::engine::{StoreError, StoreReader};
 use crate::owner_rows::Page;
 use crate::schema::TableSchema;
 use crate::table::{OwnerTable, RowKey, RowValue};
@@ -77,7 +77,8 @@ impl DurableTables {
         self.on_blocking_thread(move |durable| {
             let mut rows = Vec::new();
             for _ in 0..limit {
-                let first = durable.store.scan(&prefix, &[&prefix[..], &from].concat(), 1)?.pop();
+                let first =
+                    durable.unwritten.scan(&prefix, &[&prefix[..], &from].concat(), 1)?.pop();
                 let Some((stored_key, _)) = first else { return Ok(Page { rows, next: None }) };
                 let key = position(&prefix, &stored_key);
                 // in the keys of this owner, a NUL follows its name
@@ -94,7 +95,7 @@ impl DurableTables {
     pub fn may_have_rows<K: ?Sized, V>(&self, table: &OwnerTable<K, V>) -> bool {
         self.is_in_database()
             || !self
-                .store
+                .unwritten
                 .scan(&table.schema.table_prefix(), b"", 1)
                 .is_ok_and(|rows| rows.is_empty())
     }

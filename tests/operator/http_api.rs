@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use jabiru_host::net::blocking::TcpStream;
-use jabiru_simulator::simulated;
+use jabiru_simulator::{disk, simulated};
 use serde_json::{Value, json};
 
 use crate::run_command;
@@ -506,4 +506,15 @@ fn answers_match_the_openapi_description() {
         .env("API_TOKEN", &all);
     deadline::succeed(&mut schemathesis, "");
     assert!(nodes.list[0].status().is_some(), "the node still serves");
+}
+
+#[test]
+fn removed_token_is_refused_by_a_node_with_a_failing_disk() {
+    simulated!();
+    let (nodes, ports) = nodes(2, "");
+    let token = &token(&nodes, "leaked", &["accounts:read"]);
+    check(ports[1], "GET /accounts", token, None, 200);
+    disk::fail_writes(nodes.list[1].folder.join("data"), true);
+    nodes.list[0].jabiru(&["api", "token", "remove", token.split('_').nth(1).expect("an id")], "");
+    check(ports[1], "GET /accounts", token, None, 401);
 }

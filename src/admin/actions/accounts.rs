@@ -118,6 +118,7 @@ pub async fn check_password(
     password: &str,
 ) -> Result<bool, ActionError> {
     let account = parse_account(account)?;
+    modules.accounts.load_credentials(&account).await?;
     let is_right = is_password_of(modules, &account, password).await?;
     if is_right {
         modules.uses.note(account.as_str());

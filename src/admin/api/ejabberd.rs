@@ -94,9 +94,10 @@ async fn run(
     if let Some(bearer) = request.headers().get(AUTHORIZATION).and_then(bearer_of_basic) {
         request.headers_mut().insert(AUTHORIZATION, bearer);
     }
-    let (reach, scopes, mut record) = authorize(state, scope, &request).map_err(|problem| {
-        refusal(problem, request.headers().contains_key(AUTHORIZATION), headers)
-    })?;
+    let (reach, scopes, mut record) =
+        authorize(state, scope, &mut request).await.map_err(|problem| {
+            refusal(problem, request.headers().contains_key(AUTHORIZATION), headers)
+        })?;
     let running = async {
         if request.method() == Method::GET && !scope.only_reads() {
             return Err(Failure::of_status(

@@ -121,8 +121,8 @@ fn build_router(
     for endpoint in endpoints {
         let state = Arc::clone(&state);
         let has_fields = Arc::new(LazyLock::new(move || openapi::has_fields(endpoint)));
-        let handler = move |request: Request| async move {
-            let (reach, _, mut record) = authorize(&state, endpoint.scope, &request)?;
+        let handler = move |mut request: Request| async move {
+            let (reach, _, mut record) = authorize(&state, endpoint.scope, &mut request).await?;
             let running = operation::run(&state.node, endpoint, **has_fields, request, &mut record);
             let result = reach.scope(running).await;
             let status = result.as_ref().map_or_else(|problem| problem.status, Response::status);
@@ -150,17 +150,18 @@ fn build_router(
 
 /// Refuses a request if its client exceeds the rate limit, or if its token is missing, invalid or
 /// lacks `scope`. Returns the reach and the scopes of the token, and the record for the log.
-fn authorize(
+async fn authorize(
     state: &ApiState,
     scope: Scope,
-    request: &Request,
+    // a shared reference is not `Send`
+    request: &mut Request,
 ) -> Result<(Reach, BTreeSet<Scope>, ActionRecord), Problem> {
     let token = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
     let token = token.and_then(|value| value.split_once(' '));
     let token = token.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
     let mut refusal = "the token is unknown or has expired: `jabiru api token add` creates one";
     let mut holder = match (token, state.page_access) {
-        (Some((_, token)), _) => api_tokens::find_valid(&state.admin, token.trim())?,
+        (Some((_, token)), _) => api_tokens::find_valid(&state.admin, token.trim()).await?,
         (None, None) => None,
         (None, Some(access)) => match page_access::check_without_token(access, request) {
             Ok(()) => Some(ValidApiToken {
