@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use jabiru_cluster::standstill::as_request;
 use jabiru_features::operator::ActionError;
 use jabiru_host::fs::{self, File};
 use jabiru_host::net::{UnixListener, UnixStream};
@@ -86,23 +87,39 @@ pub async fn serve(admin: Arc<Admin>, listener: UnixListener) {
 
 async fn handle_connection(admin: &Arc<Admin>, stream: UnixStream) -> io::Result<()> {
     let (request, file, mut writing) = receive(stream).await?;
-    match request {
-        Ok(request) => {
-            let is_action = matches!(request, ControlRequest::Action { .. });
-            let mut left = admin.durable.outage_wait_max();
-            let mut running = std::pin::pin!(run(admin, request, file));
-            // an action may wait for the database, and JSON may begin with spaces
-            while is_action && !left.is_zero() {
-                if let Ok(response) = timeout(KEEPALIVE_INTERVAL, &mut running).await {
-                    return write_line(&mut writing, response).await;
-                }
-                left = left.saturating_sub(KEEPALIVE_INTERVAL);
-                // the action goes on if its client has left
-                let _ = writing.write_all(b" ").await;
-            }
-            write_line(&mut writing, running.await).await
+    let request = match request {
+        Ok(request) => request,
+        Err(response) => return respond(&mut writing, &response).await,
+    };
+    let standstill = &admin.cluster.standstill;
+    let is_action = matches!(request, ControlRequest::Action { .. });
+    if !is_action && !matches!(request, ControlRequest::Ctl { .. }) {
+        if matches!(request, ControlRequest::Import { .. } | ControlRequest::Restore { .. }) {
+            standstill.settled().await;
         }
-        Err(response) => respond(&mut writing, &response).await,
+        return write_line(&mut writing, Box::pin(run(admin, request, file)).await).await;
+    }
+    let mut left = if is_action { admin.durable.outage_wait_max() } else { Duration::ZERO };
+    let mut running = Box::pin(as_request(run(admin, request, file)));
+    loop {
+        let mut step = std::pin::pin!(standstill.interrupting(running.as_mut()));
+        let response = loop {
+            match timeout(KEEPALIVE_INTERVAL, &mut step).await {
+                Ok(response) => break response,
+                Err(_) if left.is_zero() => {}
+                // an action may wait for the database, and JSON may begin with spaces
+                Err(_) => {
+                    left = left.saturating_sub(KEEPALIVE_INTERVAL);
+                    // the action goes on if its client has left
+                    let _ = writing.write_all(b" ").await;
+                }
+            }
+        };
+        match response {
+            Some(response) => return write_line(&mut writing, response).await,
+            // a client that has left during a standstill may have turned to another node
+            None => writing.write_all(b" ").await?,
+        }
     }
 }
 

@@ -9,6 +9,7 @@ use jabiru_accounts::account_commands::{
 use jabiru_accounts::accounts::AccountBan;
 use jabiru_accounts::guests::is_guest;
 use jabiru_accounts::vcards::VCARDS;
+use jabiru_cluster::standstill::request_start;
 use jabiru_sasl::credentials::Credentials;
 use jabiru_store::change::{ChangeConfirmation, ChangeError};
 use jabiru_util::info;
@@ -36,7 +37,10 @@ impl AccountCommands {
             COMMAND,
             (self, &self.router.account_queues),
             |(account, _)| account.as_str(),
-            |this, (account, command)| async move { this.execute(&account, command).await },
+            |this, (account, command)| async move {
+                let work = Box::pin(this.execute(&account, command));
+                this.modules.durable.unless_overtaken(account.as_str(), work).await?
+            },
         );
     }
 
@@ -82,7 +86,11 @@ impl AccountCommands {
             AccountCommand::ContactRemove(jid) => self
                 .contact_result(roster_admin::remove_contact(&self.modules, account, &jid).await),
             AccountCommand::OfflineClear => {
-                let count = self.modules.offline.clear(account).await?;
+                let offline = &self.modules.offline;
+                let count = match self.modules.durable.interruption(request_start()) {
+                    Some(found) => offline.remove_before(account, found.start_micros()).await?,
+                    None => offline.clear(account).await?,
+                };
                 Ok(self.deletion_result(count))
             }
             AccountCommand::Vcard(vcard) => {

@@ -11,6 +11,7 @@ use jabiru_accounts::guests::is_guest;
 use jabiru_cluster::events::{ClusterEvent, ClusterJob};
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::Protocol;
+use jabiru_cluster::standstill::as_request;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
 use jabiru_session_manager::recovery::ReplyDuty;
 use jabiru_session_manager::session::{BoundSession, INTERESTED};
@@ -360,31 +361,32 @@ impl Router {
         F: Future<Output = ()> + Send + 'static,
     {
         let router = self.shared();
-        let queued = self.account_queues.push_with(
-            account,
-            (stanza, context),
-            |(stanza, context)| async move {
-                // if the job ends early, some delivery tokens cause the stanza to be handled again;
-                // then its sender needs no error
-                let needs_error = !context.token.is_recoverable();
-                let reply_duty = needs_error.then(|| ReplyDuty::new(router.recovery(), &stanza));
-                router.wait_for_lost_node_changes().await;
-                // The row of a session can arrive after its request, if changes of rows were lost
-                // with a link. Without the row, the answer would be dropped.
-                if context.hops > 0 && is_from_unknown_session(&router, &stanza) {
-                    router.modules.cluster.barrier().await;
-                }
-                let payer = stanza.from.as_ref().map(|from| Payer::new(from, Purpose::Accounts));
-                let is_pushed = is_pushed_change(&stanza) || stanza.kind.is_subscription();
-                let backups = is_pushed.then(|| Arc::clone(&router.adoption.backups));
-                Payer::scope(payer, job(router, stanza)).await;
-                reply_duty.into_iter().for_each(ReplyDuty::done);
-                match backups {
-                    Some(backups) => backups.forward_when_mirrored(context.token),
-                    None => context.token.delivered(),
-                }
-            },
-        );
+        let queued =
+            self.account_queues.push_with(account, (stanza, context), |(stanza, context)| {
+                as_request(async move {
+                    // if the job ends early, some delivery tokens cause the stanza to be handled again;
+                    // then its sender needs no error
+                    let needs_error = !context.token.is_recoverable();
+                    let reply_duty =
+                        needs_error.then(|| ReplyDuty::new(router.recovery(), &stanza));
+                    router.wait_for_lost_node_changes().await;
+                    // The row of a session can arrive after its request, if changes of rows were lost
+                    // with a link. Without the row, the answer would be dropped.
+                    if context.hops > 0 && is_from_unknown_session(&router, &stanza) {
+                        router.modules.cluster.barrier().await;
+                    }
+                    let payer =
+                        stanza.from.as_ref().map(|from| Payer::new(from, Purpose::Accounts));
+                    let is_pushed = is_pushed_change(&stanza) || stanza.kind.is_subscription();
+                    let backups = is_pushed.then(|| Arc::clone(&router.adoption.backups));
+                    Payer::scope(payer, job(router, stanza)).await;
+                    reply_duty.into_iter().for_each(ReplyDuty::done);
+                    match backups {
+                        Some(backups) => backups.forward_when_mirrored(context.token),
+                        None => context.token.delivered(),
+                    }
+                })
+            });
         if let Err(AccountQueueFull((stanza, context))) = queued {
             debug!(%account, "account queue is full");
             self.return_to_sender(&stanza, context, StanzaCondition::ResourceConstraint.into());

@@ -88,6 +88,8 @@ pub struct DurableCore {
     pub(super) has_started_new: bool,
     pub(super) history: SyncHistory,
     pub(super) comparisons: Comparisons,
+    /// Changes with lower numbers were requested before the last standstill of this node.
+    pub(super) interrupted_below: u64,
     last_number: u64,
     pub(super) requests: BTreeMap<u64, PendingRowRequest>,
     pub(super) intents: BTreeMap<u64, PendingIntent>,
@@ -129,6 +131,7 @@ impl DurableCore {
             settings,
             members,
             comparisons: Comparisons::default(),
+            interrupted_below: 0,
             last_number: 0,
             requests: BTreeMap::new(),
             intents: BTreeMap::new(),
@@ -422,6 +425,10 @@ impl DurableCore {
         silent_home: Option<NodeId>,
         out: &mut Vec<DurableAction>,
     ) {
+        if change.number < self.interrupted_below {
+            let CallerChange { number, changes, .. } = change;
+            return out.push(DurableAction::ReturnChange { number, changes });
+        }
         if silent_home.is_none() && change.tries >= tries_max(&change) {
             let reason = "other nodes keep changing the same rows: try again";
             let answer = Err(ChangeError::Store(reason.into()));

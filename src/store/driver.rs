@@ -2,6 +2,7 @@
 //! does no I/O. This module passes events from the clock, the cluster and the store to it, and
 //! executes the actions that it returns.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -17,8 +18,6 @@ use jabiru_util::{info, warn};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
-use crate::DurableTables;
-use crate::change::{ChangeConfirmation, ChangeError};
 use crate::clock::ClockReading;
 use crate::core::PAGE_TIME_MAX;
 use crate::events::{DurableAction, DurableEvent, DurableLogMessage};
@@ -26,6 +25,7 @@ use crate::intent::Intent;
 use crate::maintenance::TICK_INTERVAL_MAX;
 use crate::read_requests;
 use crate::requests::{SERVICES, topic};
+use crate::{ChangeOutcome, DurableTables};
 
 /// Shortest pause before a regular [`DurableEvent::Tick`].
 const TICK_INTERVAL_MIN: Duration = Duration::from_millis(10);
@@ -83,6 +83,9 @@ impl DurableTables {
                     spawn_on(&runtime, durable.answer_read_request(topic, body, reply));
                     return;
                 }
+                if topic == topic::CHANGE && reply.is_outdated() {
+                    return;
+                }
                 let (number, from) = (durable.next_number(), reply.from());
                 durable.replies.lock().insert(number, reply);
                 durable.handle_event(DurableEvent::Request { number, from, topic, body });
@@ -137,10 +140,7 @@ impl DurableTables {
 
     /// Registers the channel on which a caller gets the result of its change. Returns the number
     /// that identifies the change in [`DurableAction::FinishChange`].
-    pub(super) fn register_waiter(
-        &self,
-        sender: oneshot::Sender<Result<ChangeConfirmation, ChangeError>>,
-    ) -> u64 {
+    pub(super) fn register_waiter(&self, sender: oneshot::Sender<ChangeOutcome>) -> u64 {
         let number = self.next_number();
         self.change_waiters.lock().insert(number, sender);
         number
@@ -151,6 +151,9 @@ impl DurableTables {
         let mut out = Vec::new();
         {
             let mut core = self.core.lock();
+            if self.cluster.standstill.take_new(&mut self.standstills_reported.lock()) {
+                core.interrupted_below = self.next_number();
+            }
             let checksums = self.checksums.read();
             core.handle(self.read_clocks(), &checksums, event, &mut out);
             self.clock_offset_millis.store(core.clock.offset_millis(), Ordering::Relaxed);
@@ -195,7 +198,12 @@ impl DurableTables {
             DurableAction::FinishChange { number, answer } => {
                 if let Some(caller) = self.change_waiters.lock().remove(&number) {
                     // the caller may be gone; the change is made nevertheless
-                    let _ = caller.send(answer);
+                    let _ = caller.send(ControlFlow::Break(answer));
+                }
+            }
+            DurableAction::ReturnChange { number, changes } => {
+                if let Some(caller) = self.change_waiters.lock().remove(&number) {
+                    let _ = caller.send(ControlFlow::Continue(changes));
                 }
             }
             DurableAction::AnnounceNewRows(keys) => self.announce_arrivals(&keys),

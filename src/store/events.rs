@@ -142,6 +142,13 @@ pub enum DurableAction {
         /// The result of the change.
         answer: Result<ChangeConfirmation, ChangeError>,
     },
+    /// Give back a change that needs a further attempt, and is from before a standstill of this node.
+    ReturnChange {
+        /// The number of the change in [`DurableEvent::Change`].
+        number: u64,
+        /// Its rows.
+        changes: Vec<DurableChange>,
+    },
     /// Tell other modules about new rows.
     ///
     /// Contains the store keys of rows that have arrived from other nodes and are now on the disk.

@@ -86,6 +86,7 @@ mod current_rows;
 pub mod database;
 mod driver;
 pub mod index;
+pub mod interrupted_changes;
 pub mod mailbox;
 pub mod owner_rows;
 mod queries;
@@ -96,6 +97,7 @@ pub mod table_scan;
 
 use std::borrow::Borrow;
 use std::collections::{BTreeMap, HashMap};
+use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicI64, AtomicU64};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
@@ -104,6 +106,7 @@ use bytes::Bytes;
 use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::services::Reply;
+use jabiru_cluster::standstill::request_start;
 use jabiru_util::info;
 use jabiru_util::log_rate_limiter::LogRateLimiter;
 use jabiru_util::supervision::is_fault_wanted;
@@ -155,7 +158,10 @@ pub fn key_of(owner: &str, rest: &[u8]) -> Vec<u8> {
 /// callers wait.
 const CHANGES_MAX: usize = 4_096;
 
-type ChangeWaiters = HashMap<u64, oneshot::Sender<Result<ChangeConfirmation, ChangeError>>>;
+/// The result of a change, or its rows after [`events::DurableAction::ReturnChange`].
+type ChangeOutcome = ControlFlow<Result<ChangeConfirmation, ChangeError>, Vec<DurableChange>>;
+
+type ChangeWaiters = HashMap<u64, oneshot::Sender<ChangeOutcome>>;
 
 /// The durable tables on this node. Rows are read from the local disk; changes are made at the home
 /// nodes of the rows' owners.
@@ -170,6 +176,8 @@ pub struct DurableTables {
     unwritten: Arc<UnwrittenRows>,
     /// After each standstill up to this time, this node has begun to catch up with the members.
     standstills_checked: Mutex<Instant>,
+    /// `core` knows of the standstills up to this time.
+    standstills_reported: Mutex<Instant>,
     /// Where rows are read: `unwritten`, or `database` if there is one.
     rows: Arc<dyn Store>,
     database: Option<Arc<Database>>,
@@ -310,6 +318,7 @@ impl DurableTables {
                 store,
                 indexed,
                 unwritten,
+                standstills_reported: Mutex::new(Instant::now()),
                 standstills_checked: Mutex::new(Instant::now()),
                 rows,
                 database,
@@ -392,16 +401,23 @@ impl DurableTables {
 
     async fn change_embedded(
         self: &Arc<Self>,
-        changes: Vec<DurableChange>,
+        mut changes: Vec<DurableChange>,
     ) -> Result<ChangeConfirmation, ChangeError> {
+        let start = request_start();
         let stopping = || ChangeError::Store("this node is stopping".into());
         // callers wait here while `CHANGES_MAX` other changes are in progress
         let _permit = self.change_permits.acquire().await.map_err(|_| stopping())?;
-        let (sender, receiver) = oneshot::channel();
-        let number = self.register_waiter(sender);
         let change_id = self.new_change_id(&*self.unwritten, &changes);
-        self.handle_event(DurableEvent::Change { number, change_id, changes });
-        receiver.await.unwrap_or_else(|_| Err(stopping()))
+        loop {
+            self.check_interrupted(start, &changes).await?;
+            let (sender, receiver) = oneshot::channel();
+            let number = self.register_waiter(sender);
+            self.handle_event(DurableEvent::Change { number, change_id, changes });
+            match receiver.await.map_err(|_| stopping())? {
+                ControlFlow::Break(result) => return result,
+                ControlFlow::Continue(returned) => changes = returned,
+            }
+        }
     }
 
     /// The cluster that these tables belong to.

@@ -1,6 +1,10 @@
 //! A node that lacks changes, because its disk fails or it was frozen, neither acts on the former
 //! state nor brings it back.
 
+use std::time::Duration;
+
+use jabiru::cluster::home_node::home_node;
+use jabiru::cluster::node::NodeName;
 use jabiru_simulator::{disk, seed, simulated};
 
 use crate::failed_writes::{log_in, say};
@@ -68,4 +72,83 @@ fn block_holds_at_a_node_with_a_failing_disk() {
     assert!(laptop.read_until("id='block'").contains("type='result'"));
     say(&mut phone, "juliet@localhost", "after");
     assert!(phone.read_until("</message>").contains("<blocked"));
+}
+
+/// Freezes Romeo's home node while `command` waits there for the disk, and runs `later` at the node
+/// that has repeated the command.
+fn interrupt(nodes: &Nodes, command: &[&str], later: impl FnOnce(&Node)) {
+    let names: Vec<NodeName> =
+        nodes.list.iter().map(|node| node.name.parse().expect("a name")).collect();
+    let home = home_node(ROMEO.as_bytes(), &names);
+    let at = names.iter().position(|name| Some(name) == home).expect("a home node");
+    let [home, other] = [at, at + 1].map(|at| &nodes.list[at % 3]);
+    disk::hang_syncs(home.folder.join("data"), true);
+    std::thread::scope(|scope| {
+        // the command waits behind another one, or has written its first rows
+        if seed() % 2 == 1 {
+            scope.spawn(|| other.run(&["roster", ROMEO, "add", "juliet@localhost"], ""));
+            wait_for("the first command runs", || {
+                other.jabiru(&["roster", ROMEO, "list"], "").contains("juliet")
+            });
+        }
+        scope.spawn(|| other.run(command, "second"));
+        // virtual time, in which the nodes do all that the disk does not hold up
+        std::thread::sleep(Duration::from_millis(300));
+        freeze(home, other);
+    });
+    later(other);
+    disk::hang_syncs(home.folder.join("data"), false);
+    home.signal("-CONT");
+    nodes.wait_until_all_agree();
+    // follows the interrupted commands in the account's queue
+    home.jabiru(&["roster", ROMEO, "add", "nurse@elsewhere"], "");
+}
+
+#[test]
+fn interrupted_command_does_not_undo_a_later_password() {
+    simulated!(0..2);
+    let nodes = start();
+    interrupt(&nodes, &["user", "password", ROMEO], |node| {
+        node.jabiru(&["user", "password", ROMEO], "third");
+    });
+    assert!(nodes.list.iter().all(|node| Raw::direct(node).can_log_in("romeo", "third")));
+}
+
+#[test]
+fn interrupted_command_does_not_undo_a_later_change_of_a_contact() {
+    simulated!(0..2);
+    let nodes = start();
+    let add = |name| ["roster", ROMEO, "add", "tybalt@elsewhere", "--name", name];
+    interrupt(&nodes, &add("friend"), |node| drop(node.jabiru(&add("foe"), "")));
+    for node in &nodes.list {
+        assert!(node.jabiru(&["roster", ROMEO, "list"], "").contains("foe"));
+    }
+}
+
+#[test]
+fn interrupted_removal_spares_the_next_account_of_that_name() {
+    simulated!();
+    let nodes = start();
+    interrupt(&nodes, &["user", "remove", ROMEO], |node| {
+        node.jabiru(&["user", "add", ROMEO], "third");
+        node.jabiru(&["roster", ROMEO, "add", "tybalt@elsewhere"], "");
+    });
+    for node in &nodes.list {
+        assert!(Raw::direct(node).can_log_in("romeo", "third"));
+        assert!(node.jabiru(&["roster", ROMEO, "list"], "").contains("tybalt"));
+    }
+}
+
+#[test]
+fn thawed_node_drops_a_command_whose_caller_has_given_up() {
+    simulated!();
+    let nodes = start();
+    let [frozen, other] = [0, 1].map(|at| &nodes.list[at]);
+    freeze(frozen, other);
+    assert!(!frozen.run(&["unban", ROMEO], "").status.success());
+    other.jabiru(&["ban", ROMEO], "");
+    frozen.signal("-CONT");
+    nodes.wait_until_all_agree();
+    frozen.jabiru(&["roster", ROMEO, "add", "nurse@elsewhere"], "");
+    assert!(!Raw::direct(other).can_log_in("romeo", "secret"));
 }

@@ -120,7 +120,7 @@ async fn run(
         }
         Ok(outcome?.into_json(command.shape, version))
     };
-    let outcome = running.await;
+    let outcome = super::run_request(state, running).await;
     record.finish(match &outcome {
         Ok(_) => StatusCode::OK.to_string(),
         Err(failure) => failure.for_log(),

@@ -22,6 +22,7 @@ use axum::http::StatusCode;
 use axum::http::header::{AUTHORIZATION, CONTENT_TYPE};
 use axum::response::Response;
 use axum::routing::{MethodFilter, get, on};
+use jabiru_cluster::standstill::as_request;
 use jabiru_features::operator::function::NodeParts;
 use jabiru_features::operator::reach::Reach;
 use jabiru_features::operator::scope::Scope;
@@ -124,7 +125,7 @@ fn build_router(
         let handler = move |mut request: Request| async move {
             let (reach, _, mut record) = authorize(&state, endpoint.scope, &mut request).await?;
             let running = operation::run(&state.node, endpoint, **has_fields, request, &mut record);
-            let result = reach.scope(running).await;
+            let result = run_request(&state, reach.scope(running)).await;
             let status = result.as_ref().map_or_else(|problem| problem.status, Response::status);
             record.finish(status.to_string());
             result
@@ -146,6 +147,16 @@ fn build_router(
         .method_not_allowed_fallback(async || {
             Problem::new(StatusCode::METHOD_NOT_ALLOWED, "the path does not support this method")
         })
+}
+
+/// Pauses `work` during a standstill. If its client has left meanwhile, the HTTP server drops it.
+async fn run_request<F: Future>(state: &ApiState, work: F) -> F::Output {
+    let mut work = Box::pin(as_request(work));
+    loop {
+        if let Some(output) = state.admin.cluster.standstill.interrupting(work.as_mut()).await {
+            return output;
+        }
+    }
 }
 
 /// Refuses a request if its client exceeds the rate limit, or if its token is missing, invalid or

@@ -13,6 +13,7 @@ use super::transport::{Caller, Refusal};
 use super::{Service, ServiceTerms};
 use crate::handle::Cluster;
 use crate::node::NodeId;
+use crate::standstill::as_request;
 
 type Handler = dyn Fn(Bytes, Caller) + Send + Sync;
 
@@ -42,6 +43,12 @@ impl<A> Reply<A> {
     /// The calling node.
     pub fn from(&self) -> NodeId {
         self.from
+    }
+
+    /// Whether the request has waited in the socket of this node during a standstill, for so long
+    /// that its caller may have had it carried out elsewhere.
+    pub fn is_outdated(&self) -> bool {
+        self.caller.as_ref().is_some_and(|caller| caller.is_outdated)
     }
 
     /// Sends the answer.
@@ -151,7 +158,7 @@ impl Cluster {
         let queues = Arc::clone(queues);
         self.serve(service, owner, move |owner, request, reply| {
             let key = key_of(&request).to_owned();
-            let answer = answer(owner, request);
+            let answer = as_request(answer(owner, request));
             if queues.push(&key, async move { reply.send(&answer.await) }).is_err() {
                 log_full_queue(&key);
             }

@@ -321,6 +321,7 @@ fn receive_request(cluster: &Arc<Cluster>, node: NodeId, message: Message, is_fr
         number,
         topic,
         home_key,
+        is_outdated: !is_fresh && cluster.standstill.is_unsettled(),
         is_remembered: false,
     };
     if caller.home_key.is_some() && !is_fresh {
@@ -442,6 +443,7 @@ pub(crate) struct Caller {
     number: u64,
     pub(crate) topic: u8,
     pub(crate) home_key: Option<Box<str>>,
+    pub(super) is_outdated: bool,
     is_remembered: bool,
 }
 

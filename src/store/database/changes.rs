@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_cluster::standstill::request_start;
 use jabiru_util::backoff::Jitter;
 use jabiru_util::compact::CompactCollect;
 use jabiru_util::supervision::spawn_critical;
@@ -40,6 +41,8 @@ struct WaitingChange {
     id: u64,
     changes: Vec<DurableChange>,
     begun: Instant,
+    /// When the request arrived that causes it.
+    requested: std::time::Instant,
     /// The rows from which it was computed, for the parts that fail on a conflict.
     read: FormerRows,
     /// Why the change is not made, according to the last plan.
@@ -95,7 +98,8 @@ impl Database {
             Some((key.clone(), self.cache.read(&owner, |copy| copy.get(key))??))
         });
         let (read, begun) = (read.collect_map(), Instant::now());
-        let waiting = WaitingChange { id, changes, begun, read, refusal: None, caller };
+        let requested = request_start();
+        let waiting = WaitingChange { id, changes, begun, requested, read, refusal: None, caller };
         let has_task = {
             let mut queues = self.change_queues.0.lock();
             let has_task = queues.contains_key(&owner);
@@ -244,7 +248,13 @@ impl Database {
         let (mut overlay, mut rows) = (CommitOverlay::new(&store), BTreeMap::new());
         let now = hlc_from_millis(self.now_millis());
         for waiting in batch.iter_mut().filter(|one| one.refusal != Some(ChangeError::Conflict)) {
-            waiting.refusal = None;
+            let durable = self.durable.upgrade();
+            let interruption = durable.and_then(|durable| durable.interruption(waiting.requested));
+            waiting.refusal =
+                interruption.and_then(|found| found.check(&store, &waiting.changes).err());
+            if waiting.refusal.is_some() {
+                continue;
+            }
             match self.planner.plan_change(
                 &mut overlay,
                 waiting.id,

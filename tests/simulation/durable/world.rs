@@ -604,6 +604,7 @@ impl World {
                 }
             }
             // for delivery of stored messages, which is not simulated
+            DurableAction::ReturnChange { .. } => panic!("the model reports no standstills"),
             DurableAction::AnnounceNewRows(_) => {}
             DurableAction::Log(message) => {
                 if matches!(message, DurableLogMessage::Discarded { .. }) {
