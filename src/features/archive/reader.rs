@@ -151,9 +151,11 @@ fn find_place(
     }
     let not_found = StanzaCondition::ItemNotFound;
     let id = id.parse::<ArchiveId>().ok().filter(|_| named != NamedAs::Wanted).ok_or(not_found)?;
-    // an older message was deleted, and its client must learn that others may be missing too
+    // the client of a deleted message must learn that others may be missing too
     let first = finder.messages.after(None, 1)?.into_iter().next();
-    first.filter(|first| first.id < id).ok_or(not_found)?;
+    if first.is_none_or(|first| first.id > id) && finder.messages.is_deleted(id)? {
+        return Err(not_found.into());
+    }
     let earlier = store.place_before_unknown(id)?.ok_or(not_found)?;
     origin.is_estimated = true;
     Ok(if named == NamedAs::LowerBound { earlier } else { id })

@@ -151,8 +151,6 @@ pub struct History {
     pub devices: Vec<DeviceHistory>,
     pub errands: ErrandHistory,
     pub archives: BTreeMap<String, Vec<Seen>>,
-    /// Sorts between the ids of the messages before the first fault, and those after it.
-    pub first_fault_id: String,
     pub probes: Vec<Probe>,
     /// What the room sends to a newcomer.
     pub room_history: Vec<Seen>,

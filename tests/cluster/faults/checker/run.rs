@@ -13,9 +13,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
-use jabiru::util::unix_time::since_1970;
 use jabiru_host::fs;
 use jabiru_simulator::is_active as is_simulated;
 use rand::rngs::StdRng;
@@ -117,10 +116,8 @@ pub async fn run(schedule: &Schedule, invariants: &[Invariant]) -> History {
         // their queues fill
         sleep(CALM_TIME).await;
     }
-    let mut first_fault = None;
     for step in &schedule.steps {
         run.take(step).await;
-        first_fault.get_or_insert_with(SystemTime::now);
     }
     run.end_faults();
     run.world.do_laptops_sleep.store(false, Ordering::Relaxed);
@@ -159,8 +156,6 @@ pub async fn run(schedule: &Schedule, invariants: &[Invariant]) -> History {
             break history;
         }
     };
-    let first_fault = since_1970(first_fault.unwrap_or_else(SystemTime::now));
-    history.first_fault_id = format!("{:016x}", first_fault.as_micros());
     tasks.shutdown().await;
     if run.database.is_some() {
         let stored = run.collect_from_database().await;

@@ -180,25 +180,12 @@ fn unstable_ids(history: &History) -> Vec<String> {
     let changed = changed.filter(|((archive, text), _)| *archive != ROOM && !is_resent(text));
     let mut found: Vec<String> =
         changed.map(|(message, ids)| format!("{message:?} has the ids {ids:?}")).collect();
-    // ids sort by time
-    let remark = |seen: &Seen| {
-        let mut archive = history.archives.get(&seen.archive).into_iter().flatten();
-        if archive.all(|stored| {
-            stored.id >= seen.id || stored.id.as_ref() >= Some(&history.first_fault_id)
-        }) {
-            ", with no older message from before the faults"
-        } else {
-            ""
-        }
-    };
     for device in &history.devices {
-        for id in &device.void_ids {
-            let seen = device.seen.iter().find(|seen| seen.id.as_ref() == Some(id));
-            found.push(format!("{id} was void for {}{}", device.jid(), seen.map_or("", remark)));
-        }
+        found
+            .extend(device.void_ids.iter().map(|id| format!("{id} was void for {}", device.jid())));
     }
     let refused = history.probes.iter().filter(|probe| probe.texts.is_none());
-    found.extend(refused.map(|probe| format!("{:?} is void{}", probe.after, remark(&probe.after))));
+    found.extend(refused.map(|probe| format!("{:?} is void", probe.after)));
     found
 }
 

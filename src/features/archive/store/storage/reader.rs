@@ -91,6 +91,15 @@ impl ArchiveReader<'_> {
         Ok(message.is_some_and(|message| message.keeps_place))
     }
 
+    /// Whether the message with this id, which the archive lacks, has expired or was deleted.
+    pub(crate) fn is_deleted(&self, id: ArchiveId) -> Result<bool, StoreError> {
+        let created_millis = self.view.account.map_or(0, |account| account.created_millis());
+        let place = record_id(id);
+        Ok(place < self.first_id.max(self.view.mark)
+            || id.micros / 1_000 < created_millis
+            || !self.log.records_with_removals(self.owner, place..=place, 1)?.is_empty())
+    }
+
     /// Whether numbers may be left out between two messages that follow each other: one of them
     /// has a number from elsewhere, or a message between them was removed or lost.
     pub(crate) fn explains_gap(&self, one: ArchiveId, next: ArchiveId) -> Result<bool, StoreError> {
