@@ -95,7 +95,7 @@ impl ComponentService {
         context: RouteContext,
     ) -> Option<(Stanza, RouteContext)> {
         // only a new stanza waits for earlier ones; a stanza that is being routed again never waits
-        let is_new = context.dedup_id == 0
+        let is_new = (context.dedup_id == 0 || context.is_first && stanza.kind.is_request())
             && context.tried.is_empty()
             && !context.is_repeated
             && !context.has_waited;

@@ -31,6 +31,7 @@ use crate::envelope::{EnvelopeCommand, EnvelopeHeader, StanzaEnvelopeToken};
 use crate::extension::{Effect, IqAddressee, IqResult};
 use crate::im::subscriptions::{self, SubscriptionAttempt};
 use crate::im::{roster, roster_admin};
+use crate::request_identity;
 use crate::route_context::RouteContext;
 use jabiru_util::account_queues::AccountQueueFull;
 
@@ -224,6 +225,7 @@ impl Router {
                     EnvelopeCommand::HomeNode { time: 0, is_repeated: context.is_repeated },
                     context.hops + 1,
                 );
+                let header = EnvelopeHeader { dedup_id: context.dedup_id, ..header };
                 let token = StanzaEnvelopeToken::with_time(context.token, 0, context.transit);
                 self.modules.cluster.deliver_with_token(home, header.pack(&stanza.write()), token);
                 return;
@@ -308,6 +310,7 @@ impl Router {
             self.modules.sessions.set_flag(session, flag_change.flag, flag_change.is_on);
         }
         let mut context = RouteContext {
+            dedup_id: request_identity::dedup_id(session, &stanza),
             follows_account_change: session.has_pending_change()
                 || self.modules.durable.store_error().is_some(),
             ..RouteContext::default()
@@ -379,7 +382,11 @@ impl Router {
                         stanza.from.as_ref().map(|from| Payer::new(from, Purpose::Accounts));
                     let is_pushed = is_pushed_change(&stanza) || stanza.kind.is_subscription();
                     let backups = is_pushed.then(|| Arc::clone(&router.adoption.backups));
-                    Payer::scope(payer, job(router, stanza)).await;
+                    Payer::scope(
+                        payer,
+                        request_identity::scope(context.dedup_id, job(router, stanza)),
+                    )
+                    .await;
                     reply_duty.into_iter().for_each(ReplyDuty::done);
                     match backups {
                         Some(backups) => backups.forward_when_mirrored(context.token),

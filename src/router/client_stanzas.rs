@@ -21,7 +21,7 @@ use jabiru_xmpp::stanza::Stanza;
 
 use crate::extension::{Effect, HookVerdict};
 use crate::route_context::RouteContext;
-use crate::{Router, embedded_requests};
+use crate::{Router, embedded_requests, request_identity};
 
 impl Router {
     /// Handles a stanza from a session of this node. The caller has verified the stanza's `from`.
@@ -68,7 +68,13 @@ impl Router {
             kind if kind.is_request() && *to == Jid::from(session.jid.bare()) => {
                 self.handle_own_account_request(session, stanza);
             }
-            _ => self.route(stanza),
+            // a room would leave the repetition without an answer
+            _ if self.modules.muc_domains.contains(to.domain()) => self.route(stanza),
+            _ => {
+                let dedup_id = request_identity::dedup_id(session, &stanza);
+                let context = RouteContext { is_first: true, dedup_id, ..RouteContext::default() };
+                self.route_with(stanza, context);
+            }
         }
     }
 
@@ -213,7 +219,7 @@ impl Router {
     /// Handles a stanza without `to`: it is for the sender's own account (RFC 6120 §10.3).
     fn route_unaddressed(&self, session: &BoundSession, stanza: Stanza, token: DeliveryToken) {
         if let Kind::Message(_) = stanza.kind {
-            let context = RouteContext { is_first: true, token, ..RouteContext::default() };
+            let context = RouteContext { is_first: true, ..RouteContext::of_client(token) };
             return match self.hooks.check_size(&stanza) {
                 Ok(()) => self.route_with(stanza, context),
                 Err(error) => self.return_to_sender(&stanza, context, error),

@@ -42,6 +42,7 @@ mod owner_loading;
 mod pair_order;
 pub mod presence;
 pub mod receipts;
+pub mod request_identity;
 pub mod resumption;
 mod route_choices;
 pub mod route_context;

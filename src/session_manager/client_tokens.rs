@@ -42,8 +42,8 @@ use crate::delay_stamp::unstamped;
 use crate::delivery_token::{DeliveryToken, Duty, Transit};
 use crate::recovery::{AbandonedMessage, RecoveryItem, RecoverySender};
 
-/// How long after a resumption a client's messages count as possibly sent before. A client sends
-/// those again at once. This is an unmeasured default.
+/// How long a resumed client's stanzas count as possibly sent before, from the first one. A client
+/// sends those again in a row. This is an unmeasured default.
 const RESEND_TIME: Duration = Duration::from_secs(5);
 
 /// Copies the count of a client's stanzas to the session's backup node.
@@ -107,6 +107,8 @@ struct StanzaCounts {
     mirrored: Option<u64>,
     /// Set while the client may send messages that another node has handled: when it has resumed.
     resending_since: Option<Instant>,
+    /// Whether the client has sent a stanza since its last resumption.
+    has_sent: bool,
     /// The first message that was refused for the moment, after [`ClientTokens::close`].
     first_refused: Option<u64>,
     /// Dropped when all stanzas are safe.
@@ -266,7 +268,9 @@ impl ClientTokens {
 
     /// Notes that the client is about to send messages again that may have been handled.
     pub fn expect_repetitions(&self) {
-        self.lock().resending_since = Some(Instant::now());
+        let mut count = self.lock();
+        count.resending_since = Some(Instant::now());
+        count.has_sent = false;
     }
 
     /// Whether the client may still have such messages to send.
@@ -277,6 +281,21 @@ impl ClientTokens {
     /// Whether a stanza that arrives now, and is not a message, may have been handled before.
     pub fn is_resending(&self) -> bool {
         self.lock().resending_since.is_some_and(|since| since.elapsed() <= RESEND_TIME)
+    }
+
+    /// The deduplication id of `request`, which is the stanza that was counted last.
+    pub fn id_of_request(&self, request: &Stanza) -> DedupId {
+        let name = stable_hash(request.id.as_deref().unwrap_or_default().as_bytes());
+        self.dedup_id(self.lock().received, name ^ recipient_hash(request))
+    }
+
+    /// SplitMix64, which distributes the bits evenly, so hash tables can use the id as its own hash.
+    fn dedup_id(&self, number: u64, hash: u64) -> DedupId {
+        let step = u64::from(to_wire_count(number)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let mut id = (self.seed ^ hash).wrapping_add(step);
+        id = (id ^ (id >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        id = (id ^ (id >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        (id ^ (id >> 31)).max(1)
     }
 
     fn report_count(&self, has_grown: bool) {
@@ -297,6 +316,7 @@ impl ClientTokens {
     pub fn unacknowledged_message(self: &Arc<Self>, message: Bytes) -> ClientToken {
         let (number, is_repeated) = {
             let mut count = self.lock();
+            count.note_stanza();
             // repetitions take a slower way, so the first new message waits for a pause
             let is_idle = count.safe == count.received;
             count.resending_since.take_if(|since| is_idle && since.elapsed() > RESEND_TIME);
@@ -321,6 +341,7 @@ impl ClientTokens {
     pub fn count_other(&self) {
         let number = {
             let mut count = self.lock();
+            count.note_stanza();
             count.received += 1;
             count.received
         };
@@ -349,7 +370,7 @@ impl ClientTokens {
         count.is_requested = false;
         count.acknowledge();
         // the client may have lost its connection before it could send anything again
-        count.resending_since = count.resending_since.map(|_| Instant::now());
+        count.has_sent = false;
         true
     }
 
@@ -434,6 +455,12 @@ impl StanzaCounts {
         self.taken().min(self.mirrored.unwrap_or(u64::MAX))
     }
 
+    fn note_stanza(&mut self) {
+        if !std::mem::replace(&mut self.has_sent, true) {
+            self.resending_since = self.resending_since.map(|_| Instant::now());
+        }
+    }
+
     fn taken(&self) -> u64 {
         self.first_refused
             .map_or(self.safe, |first| self.safe.min(first - 1).max(self.acknowledged))
@@ -445,13 +472,16 @@ impl StanzaCounts {
     }
 }
 
+fn recipient_hash(stanza: &Stanza) -> u64 {
+    stable_hash(stanza.to.as_ref().map_or("", Jid::as_str).as_bytes()).rotate_left(32)
+}
+
 impl ClientToken {
     /// Makes the deduplication id depend on the message, `stanza`, if the stream can be resumed: a
     /// client that does not send a message again gives its number to another one. Clients add a
     /// `<delay/>` to what they send again, so a message without an id counts without that.
     pub fn recognised_by(mut self, stanza: &Stanza) -> Self {
         if self.client_tokens.mirror.get().is_some() {
-            let to = stanza.to.as_ref().map_or("", Jid::as_str);
             let name = match &stanza.id {
                 Some(id) => stable_hash(id.as_bytes()),
                 None => {
@@ -459,7 +489,7 @@ impl ClientToken {
                     stable_hash(original.as_deref().unwrap_or(&self.message))
                 }
             };
-            self.hash = name ^ stable_hash(to.as_bytes()).rotate_left(32);
+            self.hash = name ^ recipient_hash(stanza);
         }
         self
     }
@@ -511,15 +541,8 @@ impl ClientToken {
 
     /// The message's deduplication id, by which a session recognises a message that arrives twice.
     /// The id stays the same if the router routes the message again after a failure.
-    ///
-    /// The id is computed from the stanza's number with SplitMix64. That distributes the bits
-    /// evenly, so hash tables can use the id as its own hash.
     pub fn dedup_id(&self) -> DedupId {
-        let (seed, number) = (self.client_tokens.seed ^ self.hash, to_wire_count(self.number));
-        let mut id = seed.wrapping_add(u64::from(number).wrapping_mul(0x9e37_79b9_7f4a_7c15));
-        id = (id ^ (id >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        id = (id ^ (id >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (id ^ (id >> 31)).max(1)
+        self.client_tokens.dedup_id(self.number, self.hash)
     }
 }
 

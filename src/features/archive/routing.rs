@@ -221,8 +221,10 @@ impl ArchiveRouter {
             return context.token.returned();
         };
         context.dedup_id = match (context.token.dedup_id(), party) {
-            // the answer of a component has the id of its request
-            _ if stanza.kind.is_answer() && context.dedup_id != 0 => context.dedup_id,
+            // a request has its id from its stream, and the answer of a component from its request
+            _ if (stanza.kind.is_request() || stanza.kind.is_answer()) && context.dedup_id != 0 => {
+                context.dedup_id
+            }
             (0, _) => rand::random(),
             (dedup_id, ArchiveParty::Recipient) => dedup_id,
             // each archive has its own deduplication id for the message

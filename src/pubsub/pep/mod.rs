@@ -28,6 +28,7 @@ use jabiru_router::extension::{
     AccountEndListener, Answer, Extension, ExtensionInfo, IqAddressee, IqContext, IqResult,
     MessageHooks, Modules, PresenceHooks, RouterHandle, VisibleAccounts,
 };
+use jabiru_router::request_identity::current_seed;
 use jabiru_session_manager::session::BoundSession;
 use jabiru_util::compact::CompactCollect;
 use jabiru_util::supervision::spawn_critical;
@@ -142,7 +143,7 @@ impl Extension for Pep {
             };
             let pubsub = jabiru_feature_base::child_of(request)?;
             let (account, actor) = (to.bare(), from.bare());
-            match PubsubRequest::read(request.kind, &pubsub)?.with_names(rand::random()) {
+            match PubsubRequest::read(request.kind, &pubsub)?.with_names(current_seed()) {
                 own
                 @ (PubsubRequest::Subscriptions { .. } | PubsubRequest::Affiliations { .. }) => {
                     Ok(own_list(&PepStore::of(&cx.modules.durable, &account), &actor, &own)?.into())

@@ -21,6 +21,8 @@ pub(super) struct Bursts(DashMap<Box<str>, VecDeque<Weak<QueuedStanza>>>);
 #[derive(Debug)]
 pub(super) struct QueuedStanza {
     pub(super) stanza: Stanza,
+    /// Names what the stanza creates.
+    pub(super) seed: u128,
     is_handled: AtomicBool,
 }
 
@@ -33,8 +35,8 @@ impl QueuedStanza {
 
 impl Bursts {
     /// Notes that `stanza` waits in `queue`, until the result is dropped or its turn begins.
-    pub(super) fn push(&self, queue: &str, stanza: Stanza) -> Arc<QueuedStanza> {
-        let queued = Arc::new(QueuedStanza { stanza, is_handled: AtomicBool::new(false) });
+    pub(super) fn push(&self, queue: &str, stanza: Stanza, seed: u128) -> Arc<QueuedStanza> {
+        let queued = Arc::new(QueuedStanza { stanza, seed, is_handled: AtomicBool::new(false) });
         self.0.entry(queue.into()).or_default().push_back(Arc::downgrade(&queued));
         queued
     }
@@ -72,7 +74,7 @@ mod tests {
         let bursts = Bursts::default();
         let [first, second, refused, get, last] = ["set", "set", "set", "get", "set"].map(|kind| {
             let iq = format!("<iq type='{kind}' id='1' to='pubsub.d'><a xmlns='b'/></iq>");
-            bursts.push("sender", Stanza::parse_bytes(iq.into()).expect("a stanza"))
+            bursts.push("sender", Stanza::parse_bytes(iq.into()).expect("a stanza"), 1)
         });
         drop(refused);
         let followers = bursts.begin_turn("sender", &first).expect("its turn");

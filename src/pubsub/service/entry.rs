@@ -7,6 +7,7 @@ use bytes::Bytes;
 use jabiru_accounts::access_model::AccessModel;
 use jabiru_router::Router;
 use jabiru_router::extension::Modules;
+use jabiru_router::request_identity;
 use jabiru_router::route_context::RouteContext;
 use jabiru_util::compact::CompactSort;
 use jabiru_util::debug;
@@ -41,7 +42,8 @@ const LISTED_MAX: usize = 1_000;
 pub(super) fn accept(router: &Router, stanza: Stanza, context: RouteContext) {
     let Some(from) = &stanza.from else { return context.token.returned() };
     let queue = format!("pubsub {from}");
-    let queued = Pubsub::of(&router.modules).bursts.push(&queue, stanza.clone());
+    let seed = request_identity::seed(context.dedup_id);
+    let queued = Pubsub::of(&router.modules).bursts.push(&queue, stanza.clone(), seed);
     router.run_in_account_queue(&queue.clone(), stanza, context, |router, stanza| async move {
         let Some(followers) = Pubsub::of(&router.modules).bursts.begin_turn(&queue, &queued) else {
             return;
@@ -50,7 +52,7 @@ pub(super) fn accept(router: &Router, stanza: Stanza, context: RouteContext) {
         if !Pubsub::of(&router.modules).is_own(&router, name).await {
             return router.route(stanza);
         }
-        match handle(&router, &stanza, &followers).await {
+        match handle(&router, &stanza, queued.seed, &followers).await {
             Ok(Some(payload)) => stanza.result(payload).into_iter().for_each(|it| router.route(it)),
             Ok(None) => {}
             Err(error) => router.bounce(&stanza, error),
@@ -62,6 +64,7 @@ pub(super) fn accept(router: &Router, stanza: Stanza, context: RouteContext) {
 async fn handle(
     router: &Arc<Router>,
     stanza: &Stanza,
+    seed: u128,
     followers: &[Arc<QueuedStanza>],
 ) -> Result<Option<Bytes>, StanzaError> {
     let (Some(from), Some(to), modules) = (&stanza.from, &stanza.to, &*router.modules) else {
@@ -79,7 +82,6 @@ async fn handle(
     if to.as_str() != to.domain() {
         return Err(StanzaCondition::ServiceUnavailable.into());
     }
-    let seed = rand::random();
     let job = Job::read(stanza, seed)?;
     let payload = match &job {
         Job::Request(PubsubRequest::Default) => {
@@ -109,10 +111,11 @@ async fn handle(
                     && Job::read(&next.stanza, 0).is_ok_and(|it| is_publication(&it))
             });
             let followers = &followers[..count.count()];
-            let further: Vec<&Stanza> = followers.iter().map(|next| &next.stanza).collect();
-            let result = home::call(modules, &owner, (stanza, Purpose::User), seed, &further).await;
+            let result =
+                home::call(modules, &owner, (stanza, Purpose::User), seed, followers).await;
             followers.iter().for_each(|next| next.note_handled());
             if let Err(error) = result {
+                let further = followers.iter().map(|next| &next.stanza);
                 [stanza].into_iter().chain(further).for_each(|one| router.bounce(one, error));
             }
             return Ok(None);

@@ -32,6 +32,7 @@ use crate::creator_mark::CreatorMark;
 use crate::node::{NodeContext, NodeLimits, NodeResult, NodeRules, Outcome};
 use crate::options::{NodeOptions, Origin};
 use crate::request::{self, NODE_BYTES_MAX, PubsubRequest};
+use crate::service::bursts::QueuedStanza;
 use crate::service::ledger::{self, Link};
 use crate::service::open_calls::{OpenCall, is_awaited};
 use crate::service::{Pubsub, fan_out, orphans};
@@ -154,10 +155,10 @@ pub(super) async fn call(
     node: &RowOwner,
     (stanza, purpose): (&Stanza, Purpose),
     seed: u128,
-    followers: &[&Stanza],
+    followers: &[Arc<QueuedStanza>],
 ) -> Result<Option<Bytes>, StanzaError> {
     let (time, _open) = (micros(SystemTime::now()), OpenCall::begin(modules, seed));
-    let followers = followers.iter().map(|next| (next.write(), rand::random())).collect();
+    let followers = followers.iter().map(|next| (next.stanza.write(), next.seed)).collect();
     let (name, stanza) = (node.name().to_owned(), stanza.write());
     let call = NodeCall { node: name, stanza, purpose, seed, time, followers };
     modules.cluster.call_home(REQUEST, node.name(), &call).await.map_err(|error| {

@@ -9,6 +9,7 @@ use jabiru::cluster::node::NodeName;
 use jabiru_simulator::{disk, seed, simulated};
 
 use super::net::TestNetwork;
+use crate::support::raw::Raw;
 use crate::support::resumption::{
     ResumableClient, SM, attribute, juliet, message_numbers, send_numbered,
 };
@@ -187,4 +188,101 @@ fn message_in_the_socket_of_a_thawed_node_is_not_archived_again() {
     phone.raw.send(b"<iq type='set' id='q'><query xmlns='urn:xmpp:mam:2'/></iq>");
     expect(&mut phone, "<fin");
     assert_eq!(message_numbers(&phone.received), [1]);
+}
+
+/// Kills the node of a [`device`] after it has handled `stanzas`, which its copy does not count.
+/// `check` gets Juliet and the device, which has sent them again after `pause`.
+fn send_twice(stanzas: &str, pause: Duration, check: impl FnOnce(Raw, ResumableClient)) {
+    let (network, mut nodes, [home, killed, other]) = start(ROMEO, "");
+    let juliet = juliet(&nodes, home);
+    let _laptop = device(&nodes, other, "laptop");
+    let mut phone = device(&nodes, killed, "phone");
+    // a status is counted when all nodes have it, and so is what follows it
+    network.cut(killed, other);
+    let stanzas = format!("{STATUS}{stanzas}");
+    phone.raw.send(stanzas.as_bytes());
+    sleep(GAP);
+    nodes.list[killed].kill();
+    let answer = phone.resume(&nodes, home);
+    assert!(answer.starts_with("<resumed"), "{answer}");
+    assert_eq!(attribute(&answer, " h"), LOGIN_STANZAS.to_string());
+    sleep(pause);
+    phone.raw.send(stanzas.as_bytes());
+    check(juliet, phone);
+}
+
+#[test]
+fn resent_request_reaches_a_session_once() {
+    simulated!();
+    const JULIET: &str = "juliet@localhost/balcony";
+    let request =
+        format!("<iq type='set' id='call' to='{JULIET}'><ring xmlns='urn:example'/></iq>");
+    send_twice(&request, Duration::ZERO, |mut juliet, mut phone| {
+        send_numbered(&mut phone.raw, JULIET, 1);
+        assert_eq!(juliet.read_until("word 1.").matches("<ring").count(), 1);
+    });
+}
+
+#[test]
+fn resent_publication_makes_one_item() {
+    simulated!();
+    const PUBSUB: &str = "http://jabber.org/protocol/pubsub";
+    let options = format!(
+        "<publish-options><x xmlns='jabber:x:data' type='submit'><field var='FORM_TYPE'>\
+         <value>{PUBSUB}#publish-options</value></field><field var='pubsub#max_items'>\
+         <value>9</value></field></x></publish-options>"
+    );
+    let request = |kind: &str, content: &str| {
+        format!("<iq type='{kind}' id='{kind}'><pubsub xmlns='{PUBSUB}'>{content}</pubsub></iq>")
+    };
+    let item = "<publish node='diary'><item><entry xmlns='urn:example'/></item></publish>";
+    send_twice(&request("set", &format!("{item}{options}")), Duration::ZERO, |_, mut phone| {
+        phone.raw.send(request("get", "<items node='diary'/>").as_bytes());
+        expect(&mut phone, "</items></pubsub>");
+        let (_, answer) = phone.received.split_once("id='get'").expect("an answer");
+        assert_eq!(answer.matches("<entry").count(), 1, "{answer}");
+    });
+}
+
+fn archived_numbers(client: &mut ResumableClient) -> Vec<usize> {
+    sleep(10 * GAP);
+    client.raw.send(b"<iq type='set' id='q'><query xmlns='urn:xmpp:mam:2'/></iq>");
+    expect(client, "<fin");
+    message_numbers(client.received.split_once("<result").map_or("", |(_, results)| results))
+}
+
+#[test]
+fn messages_that_a_slow_client_sends_again_are_archived_once() {
+    simulated!();
+    let messages = "<message to='juliet@localhost' type='chat'><body>word 1.</body></message>\
+                    <message type='chat'><body>word 2.</body></message>";
+    send_twice(messages, Duration::from_secs(20), |_juliet, mut phone| {
+        assert_eq!(archived_numbers(&mut phone), [1, 2]);
+    });
+}
+
+#[test]
+fn node_that_is_killed_after_its_thaw_doubles_no_message() {
+    simulated!(0..10);
+    let (_network, mut nodes, [home, frozen, _]) = start(ROMEO, "");
+    let mut juliet = juliet(&nodes, home);
+    let mut phone = device(&nodes, frozen, "phone");
+    let message = "<message to='juliet@localhost' type='chat'><body>word 1.</body></message>";
+    nodes.list[frozen].signal("-STOP");
+    phone.raw.send(message.as_bytes());
+    wait_for("the node is given up", || nodes.list[home].log().contains("node gone"));
+    let is_patient = seed() % 2 == 1;
+    if !is_patient {
+        resume_after(&mut phone, &nodes, home, message);
+    }
+    sleep(Duration::from_secs(6));
+    nodes.list[frozen].signal("-CONT");
+    sleep(Duration::from_millis(4u64.pow((seed() % 5) as u32) + seed() / 10));
+    nodes.list[frozen].kill();
+    if is_patient {
+        resume_after(&mut phone, &nodes, home, message);
+    }
+    send_numbered(&mut phone.raw, "juliet@localhost", 2);
+    assert_eq!(message_numbers(&juliet.read_until("word 2.")), [1, 2]);
+    assert_eq!(archived_numbers(&mut phone), [1, 2]);
 }
