@@ -101,7 +101,7 @@ async fn export_page(
             else {
                 return Ok(None);
             };
-            let archive_choice = admin.router.archive().room_choice(jid);
+            let archive_choice = admin.router.archive().room_choice(jid)?;
             let founder = stored_founder(&rows)?;
             for (account, entry) in Granted::all_by(rows.all(&MEMBERS)?, founder) {
                 room.affiliations.entry(account).or_insert(entry);

@@ -18,6 +18,7 @@ use jabiru_session_manager::session::{
     BoundSession, CARBONS, SessionRef, SessionWriteError, SessionWriteOutcome,
 };
 use jabiru_session_manager::session_mirror::written_attribute;
+use jabiru_store::engine::StoreError;
 use jabiru_util::supervision::{fault, spawn};
 use jabiru_util::{debug, trace, warn};
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
@@ -517,32 +518,32 @@ impl Router {
         let Some(session) = self.modules.sessions.local(session_ref.number) else { return false };
         let Ok(stanza) = Stanza::parse_bytes(bytes.clone()) else { return false };
         let Some(from) = stanza.from.as_ref().map(|from| from.bare()) else { return false };
-        if !stanza.kind.is_request() || self.may_see_session(&from, &session) {
+        if !stanza.kind.is_request() {
             return false;
         }
+        let error = match self.may_see_session(&from, &session) {
+            Ok(true) => return false,
+            Ok(false) => StanzaCondition::ServiceUnavailable.into(),
+            Err(error) => error.into(),
+        };
         trace!(%from, to = %session.jid, "refused a request: its sender has no subscription");
-        self.bounce(&stanza, StanzaCondition::ServiceUnavailable.into());
+        self.bounce(&stanza, error);
         true
     }
 
     /// Whether `viewer` may know that a session is online. This is allowed for the session's own
     /// account, for subscribed contacts, and for recipients of the session's directed presence. It
     /// is also allowed for services, meaning any address without a local part.
-    fn may_see_session(&self, viewer: &BareJid, session: &BoundSession) -> bool {
+    fn may_see_session(
+        &self,
+        viewer: &BareJid,
+        session: &BoundSession,
+    ) -> Result<bool, StoreError> {
         let account = session.jid.bare();
-        if viewer.local().is_none() || *viewer == account {
-            return true;
-        }
-        if session.sent_presence().directed_to.iter().any(|to| to.bare() == *viewer) {
-            return true;
-        }
-        match self.modules.contacts.contact(&account, viewer) {
-            Ok(contact) => contact.is_subscriber(),
-            Err(error) => {
-                warn!(%error, "cannot read a contact; its request is allowed");
-                true
-            }
-        }
+        Ok(viewer.local().is_none()
+            || *viewer == account
+            || session.sent_presence().directed_to.iter().any(|to| to.bare() == *viewer)
+            || self.modules.contacts.contact(&account, viewer)?.is_subscriber())
     }
 }
 

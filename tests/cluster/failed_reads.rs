@@ -5,10 +5,11 @@ use jabiru_simulator::simulated;
 use crate::support::Nodes;
 use crate::support::raw::{HEADER, Raw};
 
-/// The key spaces of accounts, subscriptions and block lists.
+/// The key spaces of accounts, subscriptions, block lists and archiving preferences.
 const ACCOUNTS: char = '\x01';
 const SUBSCRIPTIONS: char = '\x03';
 const BLOCKED: char = '\x07';
+const PREFERENCES: char = '\x0c';
 
 const MESSAGE: &[u8] =
     b"<message to='romeo@localhost' type='chat' id='m'><body>hi</body></message>";
@@ -77,5 +78,26 @@ fn unreadable_subscriptions_are_not_taken_for_none() {
     expect_wait(&mut romeo);
     let mut juliet = log_in(&nodes, "juliet");
     juliet.send(b"<iq type='get' id='l' to='romeo@localhost'><query xmlns='jabber:iq:last'/></iq>");
+    expect_wait(&mut juliet);
+}
+
+#[test]
+fn room_refuses_messages_while_it_cannot_read_whether_to_archive_them() {
+    simulated!();
+    const ROOM: &str = "romeo@conference.localhost";
+    let mut nodes = Nodes::start(1);
+    nodes.account("juliet", "secret");
+    let node = &mut nodes.list[0];
+    node.jabiru(&["ctl", "create_room", "romeo", "conference.localhost", "localhost"], "");
+    node.kill();
+    node.placement.set("JABIRU_FAULT", &format!("read:{PREFERENCES}romeo@:1000000"));
+    node.start();
+    let mut juliet = log_in(&nodes, "juliet");
+    let x = "<x xmlns='http://jabber.org/protocol/muc'/>";
+    juliet.send(format!("<presence to='{ROOM}/juliet'>{x}</presence>").as_bytes());
+    juliet.read_until("<subject");
+    juliet.send(
+        format!("<message to='{ROOM}' type='groupchat'><body>hi</body></message>").as_bytes(),
+    );
     expect_wait(&mut juliet);
 }

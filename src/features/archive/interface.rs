@@ -155,7 +155,7 @@ impl MessageArchive for ArchiveStore {
         self.take_over_room(room);
     }
 
-    fn room_choice(&self, room: &BareJid) -> Option<bool> {
+    fn room_choice(&self, room: &BareJid) -> Result<Option<bool>, StoreError> {
         self.room_choice(room)
     }
 

@@ -102,6 +102,13 @@ impl MucService {
         {
             return Err(EventQueueFull.into());
         }
+        if !is_stored
+            && input.stanza.kind == Kind::Message(MessageType::Groupchat)
+            && self.router.archive().is_on()
+        {
+            // the owner may have turned the archive off
+            self.router.archive().room_choice(name)?;
+        }
         let mut space = Ok(());
         let mut step = None;
         self.router.archive().with_room_archive(name, &mut |archive| {

@@ -290,9 +290,12 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
 
     /// Returns whether the owner of a room has turned its archive on (`true`) or off (`false`).
     /// Returns `None` if the owner has made no choice, so that the configured default applies.
-    fn room_choice(&self, room: &BareJid) -> Option<bool> {
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    fn room_choice(&self, room: &BareJid) -> Result<Option<bool>, StoreError> {
         let _ = room;
-        None
+        Ok(None)
     }
 
     /// Returns a database change that saves the room owner's choice to archive the room or not. The

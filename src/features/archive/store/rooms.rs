@@ -41,19 +41,18 @@ impl ArchiveStore {
     /// Whether a room is archived. If the room's owner has made no choice, the configured default
     /// applies.
     pub fn is_room_archived(&self, room: &BareJid) -> bool {
-        self.room_choice(room).unwrap_or(self.config_of(room.as_str()).rooms)
+        // an archived room refuses messages while the choice cannot be read
+        self.room_choice(room).unwrap_or(Some(true)).unwrap_or(self.config_of(room.as_str()).rooms)
     }
 
-    /// Whether the room's owner has turned its archive on (`true`) or off (`false`). Returns `None`
-    /// if the owner has made no choice. Implements `MessageArchive::room_choice`.
-    pub fn room_choice(&self, room: &BareJid) -> Option<bool> {
-        let Ok(settings) = self.settings(room) else {
-            // a room cannot refuse a message for this reason, and must not lose it
-            warn!(%room, "cannot read archiving preferences: archiving all messages");
-            return Some(true);
-        };
-        let preferences = settings.first()?.preferences.as_ref()?;
-        Some(preferences.default != ArchivePolicy::Never)
+    /// Implements `MessageArchive::room_choice`.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn room_choice(&self, room: &BareJid) -> Result<Option<bool>, StoreError> {
+        let settings = self.settings(room)?;
+        let preferences = settings.first().and_then(|settings| settings.preferences.as_ref());
+        Ok(preferences.map(|preferences| preferences.default != ArchivePolicy::Never))
     }
 
     /// Lets `handle` reserve a position in a room's archive while it processes a stanza. Implements
