@@ -233,7 +233,10 @@ impl Config {
     /// The text whose hash nodes compare. The keys from `creation` on are left out while they have
     /// their defaults, as in version 0.2.0.
     pub fn shared_json(&self) -> String {
-        let json = |config: &Self| serde_json::to_string(config).unwrap_or_default();
+        let json = |config: &Self| {
+            // version 0.2.0 lacks this key
+            serde_json::to_string(config).unwrap_or_default().replace(",\"registration\":true", "")
+        };
         let (own, usual) = (json(self), json(&Self::default()));
         let newer = usual.find(",\"creation\":").map(|at| &usual[at..]);
         newer
@@ -269,6 +272,7 @@ mod tests {
         let old = Config { history_max: 7, ..Config::default() }.shared_json();
         assert!(old.ends_with(r#""history_max":7,"history_bytes_max":"128KiB"}"#), "{old}");
         let new = Config { flood: FloodLimits::OFF, ..Config::default() }.shared_json();
+        assert!(!new.contains("registration"), "{new}");
         assert!(new.contains(r#""messages_per_minute_max":0"#), "{new}");
     }
 
