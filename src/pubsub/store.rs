@@ -8,11 +8,13 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use bytes::Bytes;
+use jabiru_router::archive::period::Period;
 use jabiru_store::DurableTables;
 use jabiru_store::budget::Need;
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
 use jabiru_store::owner_rows::OwnerRows;
+use jabiru_store::row::millis_from_hlc;
 use jabiru_store::schema::{AccountTest, IndexTerms, IndexedRow, Place, TableSchema};
 use jabiru_store::table::{OwnerTable, PostcardValue, RowValue};
 use jabiru_util::compact::CompactSort;
@@ -98,6 +100,9 @@ const BATCH_BYTES_MAX: usize = 480 << 10;
 
 /// Maximum number of changes in one transaction. This is an unmeasured default.
 const BATCH_MAX: usize = 1_024;
+
+/// Maximum number of removals in one node of which a session is told late. This is an unmeasured default.
+const LATE_REMOVALS_MAX: usize = 1_000;
 
 /// What a row takes besides its key and the payload: its timestamp, its entry in the engine, and
 /// the item's time. This is an unmeasured default. It also limits an account's number of items.
@@ -399,6 +404,38 @@ impl<'a> NodeStore<'a> {
             (b.time, b_id.as_str()).cmp(&(a.time, a_id.as_str()))
         });
         Ok(items)
+    }
+
+    /// The ids of the items that were removed from a node in `period`, each with that time.
+    pub(crate) fn removed_items(
+        &self,
+        node: &str,
+        period: Period,
+    ) -> Result<Vec<(String, u64)>, StoreError> {
+        let rows = self.rows()?;
+        let table = &self.tables().items;
+        let mut removed = Vec::new();
+        for key in rows.changed_in(table, &(period.first / 1_000..=period.last / 1_000))? {
+            let (of, id) = split_key(&key)?;
+            if of == node
+                && removed.len() < LATE_REMOVALS_MAX
+                && let Some(millis) = rows.removed_millis(table, key.as_str())?
+            {
+                removed.push((id.to_owned(), millis * 1_000));
+            }
+        }
+        Ok(removed)
+    }
+
+    /// When `reader` has last changed its subscription to a node, in milliseconds since 1970.
+    pub(crate) fn subscribed_millis(
+        &self,
+        node: &str,
+        reader: &BareJid,
+    ) -> Result<u64, StoreError> {
+        let row =
+            self.rows()?.stored_row(&self.tables().subscribers, &key_in(node, reader.as_str()))?;
+        Ok(row.map_or(u64::MAX, |row| millis_from_hlc(row.stamp.time)))
     }
 
     /// What an item counts towards the account's quota: its key, its payload and its row.

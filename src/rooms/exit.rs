@@ -4,7 +4,6 @@ use bytes::Bytes;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::session::SessionRef;
 use jabiru_xml::element::Element;
-use jabiru_xml::pieces::pieces;
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::kind::{Kind, MessageType, PresenceType};
@@ -102,10 +101,6 @@ impl RoomHandler<'_> {
     pub(super) fn handle_probe(&mut self) -> Result<(), StanzaError> {
         // the probes of clients and of other servers come without a session
         let Some(session_ref) = self.input.session_ref else { return self.answer_probe() };
-        if !self.input.stanza.payload.is_empty() {
-            self.confirm_exits();
-            return Ok(());
-        }
         let Some(mut occupant) = self.state.occupant_by_jid(&self.from).cloned() else {
             if let Some(address) = self.input.stanza.to.clone() {
                 self.reply(&stanzas::not_in_room(&address, &[110, 332, 333]));
@@ -120,21 +115,6 @@ impl RoomHandler<'_> {
             self.apply_change(RoomChange::Occupant(occupant));
         }
         Ok(())
-    }
-
-    /// Answers a node's probe whose payload is the unavailable presence of occupants, as one side of a
-    /// network split has seen it. The sender gets that of those who are not in the room.
-    fn confirm_exits(&mut self) {
-        if self.state.occupant_by_jid(&self.from).is_none() {
-            return;
-        }
-        for exit in pieces(&self.input.stanza.payload).unwrap_or_default() {
-            let Ok(exit) = Stanza::parse_bytes(exit.bytes) else { continue };
-            let nick = exit.from.as_ref().and_then(Jid::resource);
-            if nick.is_some_and(|nick| self.state.occupant_by_nick(nick).is_none()) {
-                self.reply(&exit);
-            }
-        }
     }
 
     /// Answers an occupant's probe with the presence of the probed nickname (§17.3). Others get the

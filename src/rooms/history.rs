@@ -98,6 +98,11 @@ pub(super) fn send_late(
     (!state.has_processed(dedup_id)).then(|| finish_step(state, step, is_persistent))
 }
 
+/// The deduplication id under which occupants have got an archived message of the history.
+pub(super) fn dedup_id_of(message: &Bytes, room: &BareJid) -> Option<DedupId> {
+    Some(archive_id(&HistoryMessage { step: 0, at: 0, message: message.clone() }, room)?.dedup_id)
+}
+
 fn archive_id(past: &HistoryMessage, room: &BareJid) -> Option<ArchiveId> {
     identify(past, room)?.0.parse().ok()
 }

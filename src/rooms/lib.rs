@@ -55,6 +55,7 @@ pub mod handler;
 mod departures;
 mod entry;
 mod exit;
+mod readmission;
 mod replica_merge;
 mod row_refresh;
 

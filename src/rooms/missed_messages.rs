@@ -28,7 +28,12 @@ pub(super) fn missed_messages(
         let only_here = sessions.filter(|session| {
             let mut there =
                 other.occupant_by_jid(&session.jid).into_iter().flat_map(|one| &one.sessions);
-            !there.any(|one| one.jid == session.jid && one.entry_step == session.entry_step)
+            !there.any(|one| {
+                one.jid == session.jid
+                    && (one.entry_step == session.entry_step
+                        || one.is_recalled()
+                        || session.is_recalled())
+            })
         });
         let is_known = |message: &Bytes| own.history.iter().any(|known| known.message == *message);
         let messages = || other.history.iter().map(|one| &one.message);

@@ -21,7 +21,7 @@ pub(crate) fn merge_replicas(
     other: RoomState,
     dedup_id: DedupId,
 ) -> RoomStep {
-    merge_replicas_by_row(state, other, None, |_, _, _| false, dedup_id)
+    merge_replicas_by_row(state, other, None, |_, _, _| false, &HashSet::new(), dedup_id)
 }
 
 /// Records in `state` the sessions with which its clients have gone on in `other`, and their presence.
@@ -51,8 +51,10 @@ fn follow_moved_sessions(
             let mut occupant = local.clone();
             if local.address == there.address {
                 occupant.sessions[at].session_ref = remote.session_ref;
-                occupant.sessions[at].presence =
-                    local.role.allowed_presence(remote.presence.clone());
+                if !remote.is_recalled() || !remote.presence.is_empty() {
+                    occupant.sessions[at].presence =
+                        local.role.allowed_presence(remote.presence.clone());
+                }
             } else {
                 occupant.sessions.remove(at);
             }
@@ -70,17 +72,39 @@ fn follow_moved_sessions(
     changes
 }
 
-/// Lets the sessions enter that only `other` has. `is_same_room`: the copies have a common past.
+/// Removes the sessions with these addresses, without telling the others.
+fn remove_sessions(state: &mut RoomState, left: &HashSet<Jid>) -> Vec<RoomChange> {
+    let mut changes = Vec::new();
+    for occupant in
+        state.occupants().filter(|it| it.sessions.iter().any(|it| left.contains(&it.jid)))
+    {
+        let mut occupant = occupant.clone();
+        occupant.sessions.retain(|session| !left.contains(&session.jid));
+        changes.push(if occupant.sessions.is_empty() {
+            RoomChange::Left(occupant.address.resource().into())
+        } else {
+            RoomChange::Occupant(occupant)
+        });
+    }
+    changes.iter().for_each(|change| state.apply(change));
+    changes
+}
+
+/// Lets the sessions enter that only `other` has, and that have not `left`. `is_same_room`: the copies
+/// have a common past.
 fn admit_sessions(
     state: &mut RoomState,
     other: &RoomState,
+    left: &HashSet<Jid>,
     is_same_room: bool,
     step: &mut RoomStep,
 ) {
     for remote in other.occupants() {
         let local = state.occupant_by_nick(remote.address.resource()).cloned();
         let mut sessions = remote.sessions.clone();
-        sessions.retain(|session| state.occupant_by_jid(&session.jid).is_none());
+        sessions.retain(|session| {
+            state.occupant_by_jid(&session.jid).is_none() && !left.contains(&session.jid)
+        });
         if sessions.is_empty() {
             continue;
         }
@@ -102,7 +126,9 @@ fn admit_sessions(
             step.outputs.push(RoomOutput::Stanza(to, state.subject_message()));
         }
         // they get the broadcasts of this step
-        sessions.iter_mut().for_each(|session| session.entry_step = state.steps);
+        for session in sessions.iter_mut().filter(|session| !session.is_recalled()) {
+            session.entry_step = state.steps.max(1);
+        }
         let role = local.as_ref().map_or(role, |local| local.role);
         let before = local.map(|local| local.sessions).unwrap_or_default();
         let sessions = before.into_iter().chain(sessions).collect();
@@ -170,12 +196,14 @@ fn differences(
 /// `state` keeps its own values. The histories are merged in a step of their own (`history`).
 ///
 /// `rows` are the room's row as `state` last knew it, and as it is with the
-/// changes of both sides. For `is_replaced`, see [`follow_moved_sessions`].
+/// changes of both sides. For `is_replaced`, see [`follow_moved_sessions`]. The sessions in `left` are no
+/// longer in the room, whatever a copy says.
 pub(super) fn merge_replicas_by_row(
     state: &mut RoomState,
     other: RoomState,
     rows: Option<(&StoredRoom, &StoredRoom)>,
     is_replaced: impl Fn(&Jid, SessionRef, SessionRef) -> bool,
+    left: &HashSet<Jid>,
     dedup_id: DedupId,
 ) -> RoomStep {
     let was_persistent = state.stored.settings.is_persistent;
@@ -210,9 +238,13 @@ pub(super) fn merge_replicas_by_row(
         _ => None,
     });
     let removed: HashSet<Box<str>> = removed.collect();
+    step.changes.extend(remove_sessions(state, left));
     step.changes.extend(follow_moved_sessions(state, &other, is_replaced));
     state.fork = None;
-    admit_sessions(state, &other, is_same_room, &mut step);
+    admit_sessions(state, &other, left, is_same_room, &mut step);
+    if let Some(known) = [&ours, &other].into_iter().find(|side| side.knows_occupants()) {
+        step.changes.extend(state.confirm_recalled(known));
+    }
     step.outputs.extend(differences(state, [&ours, &other], |nick| removed.contains(nick)));
     let step = finish_step(state, step, was_persistent);
     match step.row_before.clone() {

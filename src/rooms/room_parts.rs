@@ -72,6 +72,17 @@ pub struct Occupant {
     pub sessions: Vec<OccupantSession>,
 }
 
+/// A session that the room does not list, and whose client has not left.
+#[derive(Debug, Clone)]
+pub(super) struct LostSession {
+    /// With that one session.
+    pub(super) occupant: Occupant,
+    /// The role that it would have got by entering. It keeps its own while that stays the same.
+    pub(super) entry_role: Role,
+    /// The last step whose messages it has.
+    pub(super) step: u64,
+}
+
 /// A message of the room's history.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HistoryMessage {

@@ -11,7 +11,7 @@ use jabiru_xmpp::jid::BareJid;
 use crate::granted::Granted;
 use crate::options::RoomOptions;
 use crate::rates::Rates;
-use crate::room_parts::AffiliationEntry;
+use crate::room_parts::{AffiliationEntry, LostSession};
 use crate::row_access::RowAccess;
 use crate::tables::{Counted, DETAILS, Detail, FORMER_OWNERS, FormerOwner, HATS, Hat, WORN_HATS};
 
@@ -51,6 +51,8 @@ pub(super) struct HomeState {
     pub(super) use_recorded_at: u64,
     /// Whether a change waits for the store while other stanzas pass it.
     pub(super) awaits_store: bool,
+    /// The sessions that were removed because their nodes fell silent.
+    pub(super) lost: Vec<LostSession>,
     /// The account that has created the room at this node, or is creating it.
     pub(super) creator: Option<BareJid>,
 }

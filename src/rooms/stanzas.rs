@@ -170,6 +170,38 @@ pub(super) fn presence_to_others(
     ]
 }
 
+/// An occupant's presence for those of `viewers` that are sessions of other occupants.
+pub(super) fn presence_to(
+    state: &RoomState,
+    occupant: &Occupant,
+    viewers: &[Jid],
+) -> Vec<RoomOutput> {
+    let output = |sees_address: bool| {
+        let is_meant = |jid: &&Jid| {
+            state.occupant_by_jid(jid).is_some_and(|viewer| {
+                viewer.address != occupant.address
+                    && state.may_see_addresses(viewer) == sees_address
+            })
+        };
+        let to: Vec<Jid> = viewers.iter().filter(is_meant).cloned().collect();
+        (!to.is_empty()).then(|| {
+            let stanza =
+                presence(state, occupant, &PresenceDetails::default(), (sees_address, false));
+            RoomOutput::Stanza(RoomRecipients::Addresses(to), stanza.write())
+        })
+    };
+    [true, false].into_iter().filter_map(output).collect()
+}
+
+/// The unavailable presence of a former occupant, of whom only the address in the room is known.
+pub(super) fn exit_of(address: &Jid) -> Stanza {
+    let item = Element::new("item", MUC_USER)
+        .attr("affiliation", Affiliation::None.word())
+        .attr("role", Role::None.word());
+    let x = muc_user_element(item, None, std::iter::empty()).to_bytes(CLIENT);
+    Stanza::new(Kind::Presence(PresenceType::Unavailable), Some(address.clone()), None, x)
+}
+
 impl PresenceDetails {
     /// The details of an occupant who is removed, with the status code that says why.
     pub(super) fn removal(code: u16) -> Self {

@@ -25,9 +25,9 @@ use jabiru_xmpp::stanza::Stanza;
 
 use crate::UnfinishedWork;
 use crate::archive::ArchiveFuture;
-use crate::archive::period::Period;
 use crate::archive::rooms::Founder;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader, StanzaEnvelopeToken};
+use crate::extension::Separation;
 use crate::route_context::RouteContext;
 
 /// A module that routes the stanzas for some domains. The router calls the services in the order
@@ -107,7 +107,7 @@ pub trait DomainService: fmt::Debug + Send + Sync {
 
     /// Called before the queue of an adopted session goes to the session that its client has used
     /// meanwhile. The service removes from `queue` the presence that may be true only for this side of
-    /// a network split, and tells the client what is true of it.
+    /// a network split. [`Self::catch_up`] tells the client what is true.
     fn take_doubtful_presence(
         &self,
         session: &BoundSession,
@@ -124,10 +124,10 @@ pub trait DomainService: fmt::Debug + Send + Sync {
         let _ = (by, sessions);
     }
 
-    /// Called on each node after nodes were apart in `period`, when all have the same members again, and
-    /// the sessions of this one are merged and have their missed messages. It may be called again.
-    fn catch_up(&self, period: Period) {
-        let _ = period;
+    /// Gives sessions what they may have missed. Returns `false` if it has to be called again.
+    fn catch_up<'a>(&'a self, separation: &'a Separation) -> ArchiveFuture<'a, bool> {
+        let _ = separation;
+        Box::pin(std::future::ready(true))
     }
 
     /// Whether the addresses of `domain` are chat rooms of this service.

@@ -35,12 +35,13 @@ use jabiru_store::unanswered::UnansweredChanges;
 use jabiru_util::metrics::Metric;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
-use jabiru_xmpp::jid::{BareJid, Domain, Jid};
+use jabiru_xmpp::jid::{BareJid, Domain, FullJid, Jid};
 use jabiru_xmpp::stanza::{ChildName, Stanza};
 use serde::{Deserialize, Serialize};
 
-use crate::archive::MessageArchive;
+use crate::archive::period::Period;
 use crate::archive::routing::ArchiveRouting;
+use crate::archive::{ArchiveFuture, MessageArchive};
 use crate::domains::{Administrators, DomainOwner};
 
 /// Description of an extension, for service discovery and for `docs/protocols.md`.
@@ -802,6 +803,29 @@ pub trait PresenceHooks {
     ) {
         let _ = (router, node, access, event, is_home);
     }
+
+    /// Gives sessions what they may have missed. Returns `false` if it has to be called again.
+    fn catch_up(
+        &self,
+        router: &Arc<dyn RouterHandle>,
+        separation: &Arc<Separation>,
+    ) -> ArchiveFuture<'static, bool> {
+        let _ = (router, separation);
+        Box::pin(ready(true))
+    }
+}
+
+/// A time in which nodes were apart. All have the same members and rows again.
+#[derive(Debug)]
+pub struct Separation {
+    /// With a margin for the time that it took to notice.
+    pub period: Period,
+    /// Sessions of this node that are merged, and have their missed messages.
+    pub sessions: Vec<Arc<BoundSession>>,
+    /// The sessions and occupants whose presence has changed on any side, by account or room.
+    pub changed: BTreeMap<BareJid, BTreeSet<FullJid>>,
+    /// `false` if a node has lost what it kept in memory, so that others may have changed too.
+    pub is_complete: bool,
 }
 
 /// Creates the id of a request that the server itself sends. The id has three parts:

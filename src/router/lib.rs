@@ -211,6 +211,7 @@ impl Router {
         router.resumption.serve();
         router.adoption.serve();
         router.operator_stanzas.serve();
+        router.presence.serve();
         router.receipts.serve();
         router.catch_up.serve();
         older_nodes::sleepers::serve(&router);
@@ -316,6 +317,7 @@ impl Router {
                 Self::route_to_other_domain,
             );
         }
+        self.presence.note_withdrawal(&stanza, &to);
         match to.local() {
             None => {
                 self.handle_host_stanza(stanza);

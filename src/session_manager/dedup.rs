@@ -39,6 +39,10 @@ const EXTRA_IDS_MAX: usize = 4 << 20;
 pub(crate) struct ExtraIds(AtomicUsize);
 
 impl ExtraIds {
+    pub(crate) fn are_needed(&self) -> bool {
+        self.0.load(Ordering::Relaxed) > 0
+    }
+
     /// Shares the further ids among so many sessions. `None` if none are needed.
     pub(crate) fn share(&self, sessions: Option<usize>) {
         let each =

@@ -87,6 +87,8 @@ pub struct SentPresence {
     pub last: Option<Stanza>,
     /// Addresses that were sent directed presence (RFC 6121 §4.6).
     pub directed_to: BTreeSet<Jid>,
+    /// Those of them in rooms of this server that have not answered yet. Known only to this node.
+    pub entering: BTreeSet<Jid>,
 }
 
 /// A session that a client has bound on this node. It also exists while the client has lost its

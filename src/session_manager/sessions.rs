@@ -246,6 +246,11 @@ impl SessionRegistry {
         self.extra_ids.share(is_needed.then(|| self.count()));
     }
 
+    /// What [`Self::remember_more_ids`] has set.
+    pub fn may_have_to_catch_up(&self) -> bool {
+        self.extra_ids.are_needed()
+    }
+
     /// Makes a session the latest of its full JID, and later than the stamp `after`.
     pub fn renew(&self, session: &BoundSession, after: u64) {
         let bound = self.next_bind_stamp(&session.jid.bare()).max(after.saturating_add(1));

@@ -66,9 +66,13 @@ impl NodeContext<'_> {
         let mut index = self.keeper.indexes.take(store)?;
         let stored = self.store_item(&mut index, &publication, item.clone()).await;
         self.keeper.keep(store, index);
-        stored?;
+        let stored = stored?.map(|time| (id.to_owned(), time));
         let event = NodeEvent::published(store.address, &options, id, &item);
-        Ok(Outcome { payload: xml::publish_result(node, id), ..self.announce(&options, event) })
+        Ok(Outcome {
+            payload: xml::publish_result(node, id),
+            item: stored,
+            ..self.announce(&options, event)
+        })
     }
 
     pub(super) fn notify_without_item(&self) -> NodeResult {
@@ -99,13 +103,13 @@ impl NodeContext<'_> {
         if is_allowed { Ok(affiliation) } else { Err(StanzaCondition::Forbidden.into()) }
     }
 
-    /// Stores a published item, if the quotas allow it.
+    /// Stores a published item, if the quotas allow it. Returns its time, unless the node keeps no items.
     async fn store_item(
         &self,
         index: &mut ItemIndex,
         publication: &Publication<'_>,
         mut item: Item,
-    ) -> Result<(), StanzaError> {
+    ) -> Result<Option<u64>, StanzaError> {
         let (store, node, now) = (&self.store, self.node, micros(self.now));
         let Publication { options, is_new, affiliation, id } = *publication;
         index.remove_expired(store, self.modules.durable.deletion_time_micros()).await?;
@@ -140,9 +144,11 @@ impl NodeContext<'_> {
             }
         }
         item.time = index.next_time(node, now);
+        let time = (items_max > 0).then_some(item.time);
         let (new_options, item) =
             (is_new.then_some(options), (items_max > 0).then_some((id, item)));
-        Ok(index.write(store, NodeWrite { node, new_options, item, removed }).await?)
+        index.write(store, NodeWrite { node, new_options, item, removed }).await?;
+        Ok(time)
     }
 
     /// Checks the quota of one who writes by the publish model. In a full node, such a writer pushes

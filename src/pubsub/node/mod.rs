@@ -110,6 +110,8 @@ pub(crate) struct Outcome {
     pub(crate) event: Option<(Stanza, AccessModel)>,
     /// Messages for single recipients.
     pub(crate) messages: Vec<Stanza>,
+    /// The id and the time of the item that was stored.
+    pub(crate) item: Option<(String, u64)>,
 }
 
 impl From<Bytes> for Outcome {

@@ -66,7 +66,7 @@ impl NodeContext<'_> {
             store.commit(vec![store.put_subscriber(node, &self.actor, addresses)]).await?;
         }
         let payload = xml::answer(xml::subscription(PUBSUB, node, &jid, "subscribed"), None);
-        Ok(Outcome { payload, messages, event: None })
+        Ok(Outcome { payload, messages, ..Outcome::default() })
     }
 
     /// Returns the message for the address whose subscription ends to make room.
@@ -88,7 +88,7 @@ impl NodeContext<'_> {
         let owners = store.owners(node)?.into_iter();
         let messages = owners.map(|owner| self.approval_form(owner, &jid)).collect();
         let payload = xml::answer(xml::subscription(PUBSUB, node, &jid, "pending"), None);
-        Ok(Outcome { payload, messages, event: None })
+        Ok(Outcome { payload, messages, ..Outcome::default() })
     }
 
     /// The message that asks an owner to decide. It waits for an owner who is absent.

@@ -14,6 +14,7 @@ mod changes;
 pub mod displayed_sync;
 pub mod late_events;
 pub mod limits;
+mod missed_events;
 mod notifier;
 mod remote_clients;
 pub mod store;
@@ -24,9 +25,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use jabiru_accounts::access_model::AccessModel;
+use jabiru_router::archive::ArchiveFuture;
 use jabiru_router::extension::{
     AccountEndListener, Answer, Extension, ExtensionInfo, IqAddressee, IqContext, IqResult,
-    MessageHooks, Modules, PresenceHooks, RouterHandle, VisibleAccounts,
+    MessageHooks, Modules, PresenceHooks, RouterHandle, Separation, VisibleAccounts,
 };
 use jabiru_router::request_identity::current_seed;
 use jabiru_session_manager::session::BoundSession;
@@ -36,7 +38,9 @@ use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{IqType, Kind};
-use jabiru_xmpp::namespaces::{BOOKMARKS, CLIENT, OLD_BOOKMARKS, PUBSUB, PUBSUB_OWNER};
+use jabiru_xmpp::namespaces::{
+    AVATAR_METADATA, BOOKMARKS, CLIENT, OLD_BOOKMARKS, PUBSUB, PUBSUB_OWNER,
+};
 use jabiru_xmpp::stanza::{ChildName, Stanza};
 
 use crate::expiry::ItemKeeper;
@@ -262,6 +266,15 @@ impl PresenceHooks for Pep {
         self.notifier.remote_clients.clear();
     }
 
+    fn catch_up(
+        &self,
+        router: &Arc<dyn RouterHandle>,
+        separation: &Arc<Separation>,
+    ) -> ArchiveFuture<'static, bool> {
+        let done = Arc::clone(&self.notifier).catch_up(Arc::clone(router), Arc::clone(separation));
+        Box::pin(async move { done.await.is_some() })
+    }
+
     fn deliver_pep_event(
         &self,
         router: &Arc<dyn RouterHandle>,
@@ -269,7 +282,12 @@ impl PresenceHooks for Pep {
         event: &Stanza,
         is_home: bool,
     ) {
-        self.notifier.deliver_event(router, node, access, event);
+        if node == AVATAR_METADATA
+            && let Some(account) = &event.from
+        {
+            self.notifier.avatar_hashes.rebroadcast(&**router, &account.bare());
+        }
+        self.notifier.deliver_event(router, (node, access), event, &|_| true);
         if is_home {
             self.notifier.send_event_to_remote(&**router, node, access, event);
         }

@@ -22,7 +22,7 @@ use jabiru_util::supervision::spawn;
 use jabiru_util::warn;
 use jabiru_xmpp::circular::Circular;
 use jabiru_xmpp::jid::{BareJid, Jid};
-use jabiru_xmpp::namespaces::{AVATAR_METADATA, OLD_BOOKMARKS};
+use jabiru_xmpp::namespaces::OLD_BOOKMARKS;
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::access::may_read;
@@ -87,14 +87,11 @@ impl PepNotifier {
     pub(super) fn deliver_event(
         &self,
         router: &Arc<dyn RouterHandle>,
-        node: &str,
-        access: &AccessModel,
+        (node, access): (&str, &AccessModel),
         event: &Stanza,
+        is_meant: &dyn Fn(&BoundSession) -> bool,
     ) {
         let Some(account) = event.from.as_ref().map(Jid::bare) else { return };
-        if node == AVATAR_METADATA {
-            self.avatar_hashes.rebroadcast(&**router, &account);
-        }
         let modules = router.modules();
         let is_here = |jid: &BareJid| !modules.sessions.local_sessions(jid).is_empty();
         let readers = notified_accounts(modules, &account, (node, access), is_here);
@@ -113,7 +110,7 @@ impl PepNotifier {
         let wanting =
             sessions.iter().filter(|session| wants_event(session, &session.pep_interests()));
         let circular = Circular::new(&xml::event_for(event, wanting.count(), COPIES_BYTES_MAX));
-        for session in &sessions {
+        for session in sessions.iter().filter(|session| is_meant(session)) {
             // the lock is held while the event is written, so that the event follows the last item
             // that `send_last_items_of_account` sends
             let interests = session.pep_interests();

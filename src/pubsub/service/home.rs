@@ -34,6 +34,7 @@ use crate::options::{NodeOptions, Origin};
 use crate::request::{self, NODE_BYTES_MAX, PubsubRequest};
 use crate::service::bursts::QueuedStanza;
 use crate::service::ledger::{self, Link};
+use crate::service::missed_events::event_id;
 use crate::service::open_calls::{OpenCall, is_awaited};
 use crate::service::{Pubsub, fan_out, orphans};
 use crate::store::RowOwner;
@@ -191,12 +192,13 @@ async fn handle(router: Arc<Router>, mut call: NodeCall, reply: Reply<Option<Byt
             break;
         }
         call.seed = seed;
+        let first_time = time_of_repeated(&router, &owner, &stanza, &call).await;
         let (result, audience) = match carry_out(&router, &owner, &stanza, &call).await {
             Ok((outcome, audience)) => (Ok(outcome), audience),
             Err(error) => (Err(error), Arc::default()),
         };
         answer = send_answer(&router, &stanza, &call, &result);
-        let Outcome { event, messages, .. } = result.unwrap_or_default();
+        let Outcome { event, messages, item, .. } = result.unwrap_or_default();
         for message in messages {
             router.route(message);
             tokio::task::consume_budget().await;
@@ -204,8 +206,9 @@ async fn handle(router: Arc<Router>, mut call: NodeCall, reply: Reply<Option<Byt
         if let Some((event, _)) = event.filter(|_| !audience.is_empty()) {
             // see `EventDelivery::events`
             let event = Stanza { to: stanza.from.clone(), ..event };
+            let of_item = item.map(|(id, time)| event_id(&owner, &id, first_time.unwrap_or(time)));
             // never 0, which stands for no id
-            events.push((event, seed as u64 | 1));
+            events.push((event, of_item.unwrap_or(seed as u64 | 1)));
             recipients = audience;
         }
     }
@@ -218,6 +221,22 @@ async fn handle(router: Arc<Router>, mut call: NodeCall, reply: Reply<Option<Byt
         true => done(),
         false => fan_out::queue(&router, &owner, events, recipients, done),
     }
+}
+
+/// If a lost home node has carried out the publication `stanza`, the time that it gave the item.
+async fn time_of_repeated(
+    router: &Router,
+    owner: &RowOwner,
+    stanza: &Stanza,
+    call: &NodeCall,
+) -> Option<u64> {
+    let job = router.adoption.absences.is_recording().then(|| Job::read(stanza, call.seed))?;
+    let Ok(Job::Request(PubsubRequest::Publish { id: Some(id), payload, .. })) = job else {
+        return None;
+    };
+    let _rows = router.modules.durable.load(owner.name()).await.ok()?;
+    let item = owner.store(&router.modules.durable).item(owner.node(), &id).ok()??;
+    (item.payload == payload && item.time >= call.time).then_some(item.time)
 }
 
 /// Sends a user the answer to `stanza`. Returns the answer if it is for an operator.

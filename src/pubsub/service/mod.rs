@@ -13,6 +13,7 @@ mod fan_out;
 mod home;
 mod item_pages;
 pub mod ledger;
+mod missed_events;
 pub mod names;
 mod notifications;
 mod open_calls;
@@ -24,19 +25,22 @@ use std::sync::{Arc, OnceLock, Weak};
 use bytes::Bytes;
 use dashmap::{DashMap, DashSet};
 use jabiru_accounts::row_cache::AccountRowCache;
+use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_router::Router;
 use jabiru_router::adoption::AdoptedSessions;
+use jabiru_router::archive::ArchiveFuture;
 use jabiru_router::domain_service::{DomainService, ReturnedEnvelope};
 use jabiru_router::envelope::EnvelopeCommand;
-use jabiru_router::extension::{Modules, RouterHandle};
+use jabiru_router::extension::{Modules, RouterHandle, Separation};
 use jabiru_router::route_context::RouteContext;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_util::account_queues::AccountQueues;
 use jabiru_util::supervision::spawn_critical;
 use jabiru_xmpp::jid::{Domain, Jid};
 use jabiru_xmpp::stanza::Stanza;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::config::Config;
@@ -63,6 +67,8 @@ pub struct Pubsub {
     foreign_names: DashMap<Box<str>, watch::Receiver<Option<bool>>>,
     /// The seeds of the requests that this cluster node waits for.
     open_calls: DashSet<u128>,
+    /// The members of the cluster after their last change.
+    members: Mutex<Option<Arc<ClusterMembers>>>,
     bursts: bursts::Bursts,
     keeper: Arc<ItemKeeper>,
     subscriber_counts: AccountRowCache<usize>,
@@ -91,6 +97,7 @@ impl Pubsub {
             dns: OnceLock::new(),
             foreign_names: DashMap::new(),
             open_calls: DashSet::new(),
+            members: Mutex::default(),
             bursts: bursts::Bursts::default(),
             keeper: Arc::default(),
             subscriber_counts: AccountRowCache::new(CACHED_MAX),
@@ -184,6 +191,20 @@ impl DomainService for Pubsub {
         let Some(router) = self.router() else { return context.token.returned() };
         notifications::receive(&router, &content, None);
         router.adoption.backups.forward_when_mirrored(context.token);
+    }
+
+    fn members_changed(&self, members: &Arc<ClusterMembers>) {
+        let before = self.members.lock().replace(Arc::clone(members));
+        if let (Some(router), Some(before)) = (self.router(), before) {
+            missed_events::after_losses(&router, &before, members);
+        }
+    }
+
+    fn catch_up<'a>(&'a self, separation: &'a Separation) -> ArchiveFuture<'a, bool> {
+        Box::pin(async move {
+            let Some(router) = self.router() else { return false };
+            missed_events::after_separation(&router, separation).await
+        })
     }
 
     fn receive_for_adopted(&self, content: &Bytes, _: DedupId, adopted: &AdoptedSessions) {

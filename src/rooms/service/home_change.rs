@@ -42,6 +42,8 @@ const AWAITED_NODE_PAUSE: Duration = Duration::from_secs(1);
 pub struct RoomAtHome {
     pub(super) row: KnownRoomRow,
     pub(super) unstored: UnstoredMessages,
+    /// Whether the room was loaded while silent nodes may have had it (`silent_nodes`).
+    pub(super) is_stand_in: bool,
     /// [`MucService::latest_arrival`] when all members were last asked for their copies.
     pub(super) united_at: u64,
     /// The same when the room has last waited for a node that did not become a member.
@@ -112,6 +114,9 @@ impl Replicated for MucService {
         self.learn_occupants(&theirs).await;
         let catches_up = self.catches_up(&theirs.jid);
         let disputed = self.read_room(&theirs.jid, |ours| disputed_sessions(ours, &theirs));
+        let disputed = disputed.unwrap_or_default();
+        let left = self.find_leavers(&theirs, &disputed).await;
+        let mut missed_history = Vec::new();
         let merged = self.replicas.update(room, |home| {
             if stay_apart == Some(true) {
                 history.clear();
@@ -125,19 +130,26 @@ impl Replicated for MucService {
             let differ = theirs.stored != home.state.stored;
             let rows = home.local.row.content.as_ref().zip(row.as_ref());
             let is_replaced = |jid: &Jid, ours, theirs| self.is_replaced(jid, ours, theirs);
-            let mut step =
-                merge_replicas_by_row(&mut home.state, theirs, rows, is_replaced, rand::random());
+            let step = merge_replicas_by_row(
+                &mut home.state,
+                theirs,
+                rows,
+                is_replaced,
+                &left,
+                rand::random(),
+            );
             // Without a common state, the row says what was confirmed. A node that has waited for
             // its disk may have confirmed a change after another node took the room over.
             if differ && step.row_before.is_none() && home.state.stored.settings.is_persistent {
                 home.local.row.compare_with(&home.state.stored);
             }
-            step.outputs.extend(missed(&home.state));
+            missed_history = missed(&home.state);
             (home.state.jid.clone(), step)
         });
         if let Some((name, step)) = merged {
             self.carry_out_step(&name, step).await;
-            self.call_roll(&name, disputed.unwrap_or_default());
+            self.send_from_history(&name, missed_history).await;
+            self.call_roll(&name, disputed);
             let step = self.replicas.update(room, |home| {
                 merge_history(&mut home.state, self.config_of(&name), history, rand::random())
             });
@@ -173,6 +185,7 @@ impl Replicated for MucService {
                 has_awaited.set(has_awaited.get() || is_awaited);
                 !members.contains(owner) && !is_awaited
             };
+            home.state.remember_lost(|known| members.is_silent(known.owner) && is_lost(known));
             (remove_lost_sessions(&mut home.state, is_lost, rand::random()), has_awaited.get())
         });
         let Some((step, has_awaited)) = lost else { return };

@@ -12,6 +12,7 @@ use jabiru_router::archive::ArchiveFuture;
 use jabiru_router::archive::rooms::Founder;
 use jabiru_router::domain_service::{DomainService, ReturnedEnvelope};
 use jabiru_router::envelope::EnvelopeCommand;
+use jabiru_router::extension::Separation;
 use jabiru_router::route_context::RouteContext;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::DeliveryToken;
@@ -120,6 +121,7 @@ impl DomainService for MucService {
 
     fn members_changed(&self, members: &Arc<ClusterMembers>) {
         self.note_lost_nodes(members);
+        self.note_silent_nodes(members);
         self.note_returned_nodes(members);
         self.replicas.members_changed();
         self.probe_new_home_nodes(Arc::clone(members));
@@ -140,7 +142,11 @@ impl DomainService for MucService {
         session: &BoundSession,
         queue: &mut Vec<OutboxItem<DeliveryToken>>,
     ) {
-        self.verify_exits(session, queue);
+        self.drop_exits(session, queue);
+    }
+
+    fn catch_up<'a>(&'a self, separation: &'a Separation) -> ArchiveFuture<'a, bool> {
+        Box::pin(self.correct_lists(separation))
     }
 
     fn sessions_not_adopted(&self) {

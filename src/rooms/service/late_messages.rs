@@ -15,8 +15,9 @@ use jabiru_util::warn;
 use jabiru_xmpp::jid::{BareJid, Jid};
 use tokio::sync::{Semaphore, oneshot};
 
-use crate::history::{history_ids, late_messages, merge_history, send_late};
+use crate::history::{dedup_id_of, history_ids, late_messages, merge_history, send_late};
 use crate::service::MucService;
+use crate::step::{RoomOutput, RoomStep};
 
 /// Number of archives that a node reads at a time for this purpose. Each other room has one task that
 /// waits. Unmeasured default.
@@ -116,6 +117,16 @@ impl MucService {
             let entries = modules.sessions.of(jid.bare_str());
             let own = entries.iter().find(|entry| *entry.row.jid == *jid.as_str());
             is_read && own.is_some_and(|entry| entry.row.flags & READS_ARCHIVE != 0)
+        }
+    }
+
+    /// Sends messages of the history to single sessions, under the ids by which those recognise them.
+    pub(super) async fn send_from_history(&self, name: &BareJid, outputs: Vec<RoomOutput>) {
+        for output in outputs {
+            let RoomOutput::Stanza(_, message) = &output else { continue };
+            let dedup_id = dedup_id_of(message, name).unwrap_or_else(rand::random);
+            let step = RoomStep { dedup_id, outputs: vec![output], ..RoomStep::default() };
+            self.carry_out_step(name, step).await;
         }
     }
 

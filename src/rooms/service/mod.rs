@@ -20,6 +20,7 @@ mod hooks;
 mod inherited_wakes;
 mod late_messages;
 mod occupant_delivery;
+mod occupant_lists;
 mod operator_requests;
 mod passing;
 mod planned_writes;
@@ -30,6 +31,7 @@ mod reunion;
 mod roll_call;
 mod room_limits;
 mod room_rows;
+mod silent_nodes;
 mod upkeep;
 mod vcard;
 
@@ -138,6 +140,7 @@ pub struct MucService {
     wakes: Wakes,
     recent_losses: RecentLosses,
     history_checks: HistoryChecks,
+    silent_nodes: Mutex<silent_nodes::SilentNodes>,
     /// The rooms for which a job of `upkeep` is waiting.
     planned_upkeep: Mutex<HashSet<(BareJid, upkeep::Leftovers)>>,
 }
@@ -195,6 +198,7 @@ impl MucService {
             wakes: Wakes::default(),
             recent_losses: RecentLosses::default(),
             history_checks: HistoryChecks::default(),
+            silent_nodes: Mutex::default(),
             planned_upkeep: Mutex::default(),
         });
         network.serve(&service);
@@ -207,6 +211,13 @@ impl MucService {
             service.wake_here(request).await;
         });
         cluster.serve_now(roll_call::ROLL_CALL, &service, Self::answer_roll_call);
+        cluster.serve_now(roll_call::ATTENDANCE, &service, Self::answer_attendance);
+        cluster.serve_in_queue(
+            occupant_lists::CORRECT_LISTS,
+            (&service, &router.account_queues),
+            |lists| lists.room.as_str(),
+            Self::send_true_lists,
+        );
         cluster.serve_now(admin::ROOM_PAGE, &service, Self::rooms_in_memory);
         cluster.serve_now(admin::OCCUPIED_ROOMS, &service, Self::occupied_rooms_here);
         cluster.serve_in_queue(
@@ -432,6 +443,7 @@ impl MucService {
             return self.send_to_room_node(home, input, context, None);
         }
         let mut opened = self.open_room(name).await;
+        let mut must_wait = false;
         if opened.is_ok() && self.finds_absence(name, &input.stanza) {
             let caller = match context.token.duty() {
                 Some(Duty::Ack(ack_duty, _)) => ack_duty.from(),
@@ -444,10 +456,16 @@ impl MucService {
                 self.send_to_room_node(home, input, context, None);
                 return self.finish_changes(name).await;
             }
+            must_wait = opened.is_ok() && Box::pin(self.recall_or_wait(name, &input)).await;
         }
         let input = self.without_ended_session(input);
         let payer = input.stanza.from.as_ref().map(|from| Payer::new(from, Purpose::Rooms));
         let step = match opened {
+            // an error would make the client leave
+            Ok(()) if must_wait && matches!(input.stanza.kind, Kind::Presence(_)) => {
+                Ok(RoomStep::default())
+            }
+            Ok(()) if must_wait => Err(silent_nodes::out_of_reach()),
             Ok(()) => {
                 Payer::scope(payer.clone(), self.compute_step(name, &input, Origin::User)).await
             }
@@ -584,8 +602,11 @@ impl MucService {
                 let arrival =
                     (!self.replicas.contains(name.as_str())).then(|| self.latest_arrival());
                 self.replicas.become_home(name.as_str()).await?;
-                self.replicas
-                    .update(name.as_str(), |home| home.local.united_at = arrival.unwrap_or(0));
+                let has_silent_nodes = self.has_silent_nodes();
+                self.replicas.update(name.as_str(), |home| {
+                    home.local.united_at = arrival.unwrap_or(0);
+                    home.local.is_stand_in = has_silent_nodes && home.state.steps == 0;
+                });
             }
             self.apply_stored_row(name).await;
             let repair = |state: &mut RoomState| match state.home.rows.write_count {
@@ -620,6 +641,7 @@ impl MucService {
         archive_query: Option<(Stanza, SenderVisibility)>,
     ) -> bool {
         let is_stored = self.store_room_row(name, &step).await;
+        self.note_changed_occupants(name, &step);
         let latest = |state: &mut RoomState| {
             if step.is_replicated() {
                 self.record_use(state);

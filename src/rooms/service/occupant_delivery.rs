@@ -429,6 +429,13 @@ impl MucService {
             let circular = (recipients.len() > 1).then(|| Circular::new(&stanza));
             let is_own = matches!(stanza.kind, Kind::Presence(_))
                 && OWN_PRESENCE.find(&stanza.payload).is_some();
+            // the room's node may lose its own notes
+            if let (Kind::Presence(kind), Some(from)) = (stanza.kind, &stanza.from)
+                && (kind == PresenceType::Unavailable
+                    || self.modules.sessions.may_have_to_catch_up())
+            {
+                self.router.presence.note_change(from);
+            }
             for number in recipients {
                 let session = sessions.entry(*number).or_insert_with(|| {
                     let session = match adopted {
@@ -530,6 +537,14 @@ fn update_joined_rooms(session: &BoundSession, stanza: &Stanza, is_own: bool) {
         PresenceType::Error => {
             session.sent_presence().directed_to.remove(from);
         }
-        _ => {}
+        _ => return,
+    }
+    let mut sent_presence = session.sent_presence();
+    if sent_presence.entering.contains(from) {
+        sent_presence.entering.remove(from);
+        if sent_presence.entering.is_empty() {
+            // frees the last node of the set
+            sent_presence.entering.clear();
+        }
     }
 }

@@ -1,8 +1,8 @@
 //! Keeps what a room has concluded on one side of a network split from reaching the clients of the
 //! other side. A room tells a session that it is not in the room only after the copies are merged, and
-//! exits that were queued for an adopted session reach its client only if the merged room confirms them.
+//! exits that were queued for an adopted session are left to `occupant_lists`.
 
-use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,7 +12,7 @@ use jabiru_cluster::replicated::LoadFailed;
 use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::BoundSession;
-use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::kind::{Kind, MessageType, PresenceType};
 use jabiru_xmpp::namespaces::{MUC, MUC_USER};
 use jabiru_xmpp::stanza::Stanza;
@@ -20,12 +20,10 @@ use tokio::time::timeout;
 
 use crate::missed_messages::MESSAGES_MISSED_ID;
 use crate::service::MucService;
+use crate::service::silent_nodes::gives_up;
 
 /// Upper bound of a room's wait for nodes that are about to become members. Unmeasured default.
 const PENDING_TIME_MAX: Duration = Duration::from_secs(2);
-
-/// A probe that has this many bytes of exits is sent, so that it fits into an envelope.
-const PROBE_BYTES: usize = 128 << 10;
 
 /// Whether the answer to a stanza depends on its sender being an occupant.
 fn needs_occupant(stanza: &Stanza) -> bool {
@@ -51,17 +49,15 @@ impl MucService {
         self.modules.cluster.members().others().map(|member| member.arrival).max().unwrap_or(0)
     }
 
-    /// Whether this node's copy of a room would answer `stanza` with the absence of an occupant: that
-    /// of its sender, or those that [`Self::verify_exits`] asks about.
+    /// Whether this node's copy of a room would answer `stanza` with the absence of its sender.
     pub(super) fn finds_absence(&self, name: &BareJid, stanza: &Stanza) -> bool {
-        let has_exits =
-            stanza.kind == Kind::Presence(PresenceType::Probe) && !stanza.payload.is_empty();
         let from = stanza.from.as_ref().filter(|from| from.resource().is_some());
         let is_unknown = |from| {
-            self.read_room(name, |state| state.occupant_by_jid(from).is_none()) == Some(true)
+            self.read_room(name, |state| {
+                state.occupant_by_jid(from).is_none() || gives_up(stanza) && state.has_recalled()
+            }) == Some(true)
         };
-        (has_exits || from.is_some_and(is_unknown) && needs_occupant(stanza))
-            && !self.awaits_store(name)
+        from.is_some_and(is_unknown) && needs_occupant(stanza) && !self.awaits_store(name)
     }
 
     /// Waits for the nodes that are about to become members, whose copies and sessions are out of reach
@@ -96,12 +92,14 @@ impl MucService {
         }
         self.replicas.merge_with_members(key).await;
         self.replicas.update(key, |home| home.local.united_at = arrival);
-        self.open_room(name).await
+        self.open_room(name).await?;
+        self.take_back_lost(name).await;
+        Ok(())
     }
 
-    /// Takes the exits of occupants out of the queue of an adopted session, and asks their rooms to send
-    /// those that are true. The session that gets the queue asks itself whether it is in its rooms.
-    pub(super) fn verify_exits(
+    /// Takes exits out of the queue of an adopted session: its own, because the session that gets the queue
+    /// asks whether it is in its rooms, and those of others if its lists are about to be corrected.
+    pub(super) fn drop_exits(
         &self,
         session: &BoundSession,
         queue: &mut Vec<OutboxItem<DeliveryToken>>,
@@ -109,40 +107,27 @@ impl MucService {
         if self.modules.cluster.members().version() < Protocol::V5 {
             return;
         }
-        let ask = |room: Jid, exits: Vec<u8>| {
-            let from = Some(session.jid.as_jid().clone());
-            let probe =
-                Stanza::new(Kind::Presence(PresenceType::Probe), from, Some(room), exits.into());
-            self.route_session_presence(session, probe, DeliveryToken::default());
+        let is_back = |node| self.modules.cluster.members().contains(node);
+        let is_corrected = session.adoption().is_some_and(|from| is_back(from.node))
+            || self.modules.sessions.is_catching_up.load(Ordering::Relaxed);
+        let is_dropped = |stanza: &Bytes| {
+            self.doubtful_exit(stanza).is_some_and(|is_own| is_own || is_corrected)
         };
-        let mut by_room: BTreeMap<BareJid, Vec<u8>> = BTreeMap::new();
-        for item in std::mem::take(queue) {
-            let Some((room, is_own)) = self.doubtful_exit(&item.bytes) else {
-                queue.push(item);
-                continue;
-            };
-            if !is_own {
-                let exits = by_room.entry(room.clone()).or_default();
-                if exits.len() >= PROBE_BYTES {
-                    ask(room.into(), std::mem::take(exits));
-                }
-                exits.extend_from_slice(&item.bytes);
-            }
+        for item in queue.extract_if(.., |item| is_dropped(&item.bytes)) {
             item.token.delivered();
         }
-        by_room.into_iter().for_each(|(room, exits)| ask(room.into(), exits));
     }
 
     /// If a stanza is an exit that the loss of a node or the end of an adopted session can cause,
-    /// returns its room and whether it is the recipient's own.
-    fn doubtful_exit(&self, stanza: &Bytes) -> Option<(BareJid, bool)> {
+    /// returns whether it is the recipient's own.
+    fn doubtful_exit(&self, stanza: &Bytes) -> Option<bool> {
         let stanza = stanza.starts_with(b"<presence").then(|| stanza.clone())?;
         let exit = Stanza::parse_bytes(stanza).ok().filter(|stanza| {
             stanza.kind == Kind::Presence(PresenceType::Unavailable)
                 && stanza.id.as_deref() != Some(MESSAGES_MISSED_ID)
         })?;
-        let from = exit.from.as_ref().filter(|from| self.serves(from.domain()))?;
+        exit.from.as_ref().filter(|from| self.serves(from.domain()))?;
         let codes = status_codes(&exit);
-        (codes.is_empty() || codes.contains(&333)).then(|| (from.bare(), codes.contains(&110)))
+        (codes.is_empty() || codes.contains(&333)).then(|| codes.contains(&110))
     }
 }

@@ -3,7 +3,7 @@
 //! which rooms it is in, and corrects the room by ordinary presence, which keeps its order with the
 //! client's own.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
 use jabiru_cluster::node::NodeId;
@@ -30,6 +30,15 @@ pub(super) const ROLL_CALL: Service<Vec<ListedSession>, ()> =
         .repeatable()
         .since(Protocol::V5);
 
+/// Asks a node which of its sessions with these addresses take themselves for occupants of a room, and
+/// whether the room has confirmed each entry.
+pub(super) const ATTENDANCE: Service<(BareJid, Vec<Jid>), Vec<Attendee>> =
+    Service::new(54, "attendance of a room", Codec::POSTCARD, Codec::POSTCARD)
+        .repeatable()
+        .since(Protocol::V5);
+
+type Attendee = (ListedSession, bool);
+
 /// The interval of the rounds. The rooms of a node share their barriers. Unmeasured default.
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -53,6 +62,21 @@ impl ListedSession {
     }
 }
 
+/// The answers to [`ATTENDANCE`].
+#[derive(Debug, Default)]
+pub(super) struct Attendance {
+    present: BTreeMap<Jid, Attendee>,
+    /// Empty unless all nodes that may have the sessions have answered.
+    nodes: Vec<NodeId>,
+}
+
+impl Attendance {
+    /// The session with this address, if a copy of the room has let it enter.
+    pub(super) fn entered(&self, jid: &Jid) -> Option<&ListedSession> {
+        self.present.get(jid).filter(|(_, is_confirmed)| *is_confirmed).map(|(listed, _)| listed)
+    }
+}
+
 /// The addresses of the sessions that two copies of a room do not both list under one nickname.
 pub(super) fn disputed_sessions(ours: &RoomState, theirs: &RoomState) -> Vec<Jid> {
     let address =
@@ -62,6 +86,67 @@ pub(super) fn disputed_sessions(ours: &RoomState, theirs: &RoomState) -> Vec<Jid
 }
 
 impl MucService {
+    /// Asks all nodes about the sessions with these addresses. Must run in the room's queue.
+    pub(super) async fn take_attendance(&self, name: &BareJid, jids: Vec<Jid>) -> Attendance {
+        let mut attendance = Attendance::default();
+        if jids.is_empty() {
+            return attendance;
+        }
+        // a session must know that it was put out
+        self.replicas.drain(name.as_str()).await;
+        let cluster = &self.modules.cluster;
+        let answers = cluster.call_all(ATTENDANCE, &(name.clone(), jids)).await;
+        if answers.iter().all(|(_, answer)| answer.is_ok()) && !cluster.has_pending_members() {
+            attendance.nodes = answers.iter().map(|(node, _)| node.id).collect();
+        }
+        for attendee in answers.into_iter().flat_map(|(_, answer)| answer.unwrap_or_default()) {
+            if attendance.entered(&attendee.0.jid).is_none() {
+                attendance.present.insert(attendee.0.jid.clone(), attendee);
+            }
+        }
+        attendance
+    }
+
+    /// Handles [`ATTENDANCE`].
+    pub(super) fn answer_attendance(&self, (room, jids): (BareJid, Vec<Jid>)) -> Vec<Attendee> {
+        let members = self.modules.cluster.members();
+        let mut present = Vec::new();
+        for jid in jids {
+            let sessions = self.router.resumption.sessions_here(jid.bare_str());
+            let Some(session) = sessions.iter().find(|it| *it.jid.as_jid() == jid) else {
+                continue;
+            };
+            // the original knows better
+            if session.adoption().is_some_and(|from| members.contains(from.node)) {
+                continue;
+            }
+            let session_ref = SessionRef { owner: members.me(), number: session.number };
+            let sent = session.sent_presence();
+            for address in sent.directed_to.iter().filter(|to| to.bare_str() == room.as_str()) {
+                let listed =
+                    ListedSession { jid: jid.clone(), address: address.clone(), session_ref };
+                present.push((listed, !sent.entering.contains(address)));
+            }
+        }
+        present
+    }
+
+    /// Those of the `disputed` sessions that have left this node's copy of a room or `theirs`.
+    pub(super) async fn find_leavers(&self, theirs: &RoomState, disputed: &[Jid]) -> HashSet<Jid> {
+        let listed = |jid: &Jid| {
+            ListedSession::of(theirs, jid)
+                .or_else(|| self.read_room(&theirs.jid, |ours| ListedSession::of(ours, jid))?)
+        };
+        let mut listed: Vec<ListedSession> = disputed.iter().filter_map(listed).collect();
+        let jids = listed.iter().map(|one| one.jid.clone()).collect();
+        let Attendance { present, nodes } = self.take_attendance(&theirs.jid, jids).await;
+        listed.retain(|one| {
+            let mut sessions = self.sessions_with(&one.jid).into_iter().chain([one.session_ref]);
+            !present.contains_key(&one.jid) && sessions.all(|it| nodes.contains(&it.owner))
+        });
+        listed.into_iter().map(|one| one.jid).collect()
+    }
+
     /// The sessions with this full JID. There are several while one replaces another.
     fn sessions_with(&self, jid: &Jid) -> Vec<SessionRef> {
         let entries = self.modules.cluster.tables().sessions.find_reachable(jid.bare_str());

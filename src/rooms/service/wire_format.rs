@@ -26,8 +26,9 @@ use crate::service::absent_members::{AbsentMember, WakeRequest};
 use crate::service::admin::OCCUPIED_ROOMS;
 use crate::service::disco::{PublicPage, RoomNames};
 use crate::service::occupant_delivery::OccupantStanza;
+use crate::service::occupant_lists::{CORRECT_LISTS, DoubtfulLists};
 use crate::service::registered_nicks::{NickRegistration, REGISTER_NICK};
-use crate::service::roll_call::{ListedSession, ROLL_CALL};
+use crate::service::roll_call::{ATTENDANCE, ListedSession, ROLL_CALL};
 use crate::service::{REPLICA, REPLICA_PART};
 use crate::settings::{RoomSettings, Whois};
 use crate::state::RoomState;
@@ -256,6 +257,14 @@ fn formats_of_groups_are_stable() {
     let [jid, address] = ["a@b/c", "r@d/n"].map(|jid| Jid::parse(jid).expect("an address"));
     let listed = vec![ListedSession { jid, address, session_ref }];
     wire_format.check_encoding("roll call", &ROLL_CALL.sample(&listed, &()));
+    let viewers = vec![listed[0].jid.clone()];
+    let changed = listed[0].address.to_full().into_iter().collect();
+    let lists =
+        DoubtfulLists { room: listed[0].address.bare(), viewers, changed, is_complete: true };
+    wire_format.check_encoding("lists", &CORRECT_LISTS.sample(&lists, &Some(Vec::new())));
+    let present = listed.into_iter().map(|one| (one, true)).collect();
+    wire_format
+        .check_encoding("attendance", &ATTENDANCE.sample(&(lists.room, lists.viewers), &present));
     let place = PagePlace::Before(Some("hall".into()));
     let page = PublicPage { domain: "example.org".into(), place, limit: 300 };
     check_postcard(&mut wire_format, "page of public rooms", &page);

@@ -247,7 +247,12 @@ impl Absences {
     pub(crate) fn note_undelivered(&self, returned: &ReturnedEnvelope) {
         let stanza = || Stanza::parse_bytes(returned.content.clone()).ok();
         match &returned.header.command {
-            EnvelopeCommand::PepEvent { .. } => self.keep(returned.by, returned.envelope.clone()),
+            EnvelopeCommand::PepEvent { .. } if self.may_lack_older_node() => {
+                self.keep(returned.by, returned.envelope.clone())
+            }
+            EnvelopeCommand::PepEvent { .. } => {
+                self.keep_if_small(returned.by, returned.envelope.clone())
+            }
             EnvelopeCommand::Presence(accounts) => {
                 stanza().iter().for_each(|presence| self.keep_presence(presence, accounts.iter()));
             }
@@ -342,6 +347,11 @@ impl Absences {
         }
     }
 
+    /// Whether a node of 0.2.0 may be absent. The others correct presence and PEP items by themselves.
+    pub(crate) fn may_lack_older_node(&self) -> bool {
+        self.is_recording() && self.by_node.read().values().any(|one| one.notes_accounts)
+    }
+
     /// Keeps unavailable presence for the sessions that `accounts` have on absent nodes. Available
     /// presence is sent again in any case.
     pub(crate) fn keep_presence<'a>(
@@ -349,7 +359,8 @@ impl Absences {
         presence: &Stanza,
         accounts: impl Iterator<Item = &'a Jid> + Clone,
     ) {
-        if !self.is_recording() || presence.kind != Kind::Presence(PresenceType::Unavailable) {
+        if !self.may_lack_older_node() || presence.kind != Kind::Presence(PresenceType::Unavailable)
+        {
             return;
         }
         for node in self.nodes() {

@@ -257,9 +257,6 @@ impl CatchUp {
         if round.members != self.member_ids() || !sweep.pass(&self.router, &self.holds).await {
             return false;
         }
-        if !std::mem::replace(&mut sweep.has_told_services, true) {
-            self.router.services().for_each(|service| service.catch_up(round.period));
-        }
         // the debt must outlast the loss of this node until the copies of the sessions have it all
         let (guard, mirrored) = oneshot::channel::<()>();
         let token = DeliveryToken::default().with_transit(Transit::of(guard));

@@ -76,7 +76,6 @@ pub(super) struct Sweep {
     /// If one of these goes, its stream may go on at a node that has ended its pass.
     due: BTreeSet<SessionNumber>,
     done: BTreeSet<SessionNumber>,
-    pub(super) has_told_services: bool,
 }
 
 /// Whether `session` has its stream alone, and knows all that its client has got.
@@ -93,7 +92,7 @@ fn is_settled(router: &Router, session: &BoundSession) -> bool {
 impl Sweep {
     pub(super) fn new(router: &Router, period: Period) -> Self {
         let due = router.modules.sessions.all_local().iter().map(|one| one.number).collect();
-        Self { period, begin: Instant::now(), due, done: BTreeSet::new(), has_told_services: false }
+        Self { period, begin: Instant::now(), due, done: BTreeSet::new() }
     }
 
     /// Lets the sessions catch up that have not yet. Returns whether no further pass is needed.
@@ -121,6 +120,7 @@ impl Sweep {
                 archives.entry(owner).or_default().push(Arc::clone(&recipient));
             }
         }
+        let mut finished = Vec::new();
         let mut reading = TaskSet::new();
         loop {
             while reading.len() < READING_MAX
@@ -134,7 +134,14 @@ impl Sweep {
                 *count -= 1;
                 if *count == 0 && is_settled(router, &recipient.session) {
                     self.finish(router, &recipient.session, holds);
+                    finished.push(Arc::clone(&recipient.session));
                 }
+            }
+        }
+        if !finished.is_empty() && !correct_states(router, self.period, finished.clone()).await {
+            for session in finished {
+                self.done.remove(&session.number);
+                self.due.insert(session.number);
             }
         }
         let is_complete = self.due.is_empty();
@@ -150,6 +157,22 @@ impl Sweep {
         self.due.remove(&session.number);
         self.done.insert(session.number);
     }
+}
+
+/// Corrects the presence, occupants and published items that `sessions` show. Returns whether that is done.
+async fn correct_states(router: &Router, period: Period, sessions: Vec<Arc<BoundSession>>) -> bool {
+    let Some(separation) = router.presence.correct(period, sessions).await else { return false };
+    let handle = router.handle();
+    let mut steps: Vec<_> =
+        router.services().map(|service| service.catch_up(&separation)).collect();
+    for hooks in router.local_router.presence_hooks() {
+        steps.push(hooks.catch_up(&handle, &separation));
+    }
+    let mut is_done = true;
+    for step in steps {
+        is_done &= step.await;
+    }
+    is_done
 }
 
 /// Returns the recipients if they have got all that they lacked of `owner`.

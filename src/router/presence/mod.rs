@@ -1,10 +1,12 @@
 //! Delivers presence (RFC 6121 §4). Recipients on the same node are batched into one envelope,
 //! which is a message between nodes. `accounts/contacts` decides who the recipients are.
 
+mod corrections;
 mod last_activity;
 mod moved_sessions;
 mod node_changes;
 mod probes;
+mod recent;
 mod repair;
 mod size;
 
@@ -30,6 +32,7 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio::sync::Semaphore;
 
+use self::recent::RecentPresence;
 use self::repair::PresenceExchange;
 use crate::RouterRef;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader, StanzaEnvelopeToken, address_batches};
@@ -55,6 +58,7 @@ pub struct Presence {
     /// Wakes the connections that have presence of contacts to write.
     wakes: BeatWakes,
     waiting_probes: Arc<Semaphore>,
+    recent: Mutex<RecentPresence>,
 }
 
 impl Presence {
@@ -67,6 +71,7 @@ impl Presence {
             presence_exchanges: DashMap::default(),
             wakes: BeatWakes::default(),
             waiting_probes: Arc::new(Semaphore::new(moved_sessions::WAITING_PROBES_MAX)),
+            recent: Mutex::new(RecentPresence::new(Instant::now())),
         })
     }
 
@@ -141,13 +146,16 @@ impl Presence {
             let mut sent_presence = session.sent_presence();
             if stanza.kind == Kind::Presence(PresenceType::Unavailable) {
                 sent_presence.directed_to.remove(&to);
+                sent_presence.entering.remove(&to);
             } else if sent_presence.directed_to.len() >= DIRECTED_MAX
                 && !sent_presence.directed_to.contains(&to)
             {
                 drop(sent_presence);
                 return self.router.bounce(&stanza, StanzaCondition::ResourceConstraint.into());
-            } else {
-                sent_presence.directed_to.insert(to);
+            } else if sent_presence.directed_to.insert(to.clone())
+                && self.modules.muc_domains.contains(to.domain())
+            {
+                sent_presence.entering.insert(to);
             }
         }
         self.send_directed(session, stanza);
@@ -184,6 +192,7 @@ impl Presence {
         let (was_available, directed) = {
             let mut sent_presence = session.sent_presence();
             let directed = std::mem::take(&mut sent_presence.directed_to);
+            sent_presence.entering.clear();
             let was_available = sent_presence.last.take().is_some();
             let successor = self.modules.sessions.successor_of(session);
             if was_available
@@ -258,8 +267,13 @@ impl Presence {
     /// Like [`Self::broadcast`], and keeps `transit` until the other nodes have the stanza.
     fn broadcast_in_transit(&self, stanza: &Stanza, accounts: Vec<BareJid>, transit: &Transit) {
         let _choice = self.router.resumption.choices.begin();
+        if let Some(from) = &stanza.from {
+            self.note_change(from);
+        }
         let absences = &self.router.adoption.absences;
-        if absences.is_recording() && stanza.kind == Kind::Presence(PresenceType::Unavailable) {
+        if stanza.kind == Kind::Presence(PresenceType::Unavailable)
+            && absences.may_lack_older_node()
+        {
             let allowed = accounts.iter().map(|account| Jid::from(account.clone())).filter(|to| {
                 let copy = Stanza { to: Some(to.clone()), ..stanza.clone() };
                 self.router.local_router.filter_sent(&copy) == HookVerdict::Pass
@@ -382,6 +396,10 @@ impl Presence {
         if is_unavailable && superseded.is_some_and(|from| self.is_replaced(sender, from)) {
             return;
         }
+        // its node may lose its own notes
+        if let Some(from) = from.as_ref().filter(|_| is_unavailable) {
+            self.note_change(from.as_jid());
+        }
         let mut misled = Vec::new();
         let mut copy = stanza.clone();
         for account in accounts {
@@ -394,6 +412,9 @@ impl Presence {
             copy.to = Some(account.clone());
             if self.router.local_router.filter_arriving(&copy) != HookVerdict::Pass {
                 continue;
+            }
+            if let Some(from) = from.as_ref().filter(|_| !is_unavailable) {
+                self.note_if_unentitled(from, account);
             }
             for session in self.router.resumption.sessions_here(account.bare_str()) {
                 if !session.is_available() {

@@ -87,6 +87,7 @@ impl Presence {
             let Ok(jid) = FullJid::parse(&entry.row.jid) else { continue };
             all_sessions.push(jid.clone());
             if entry.row.priority.is_some() {
+                self.note_change(jid.as_jid());
                 lost.entry(jid.bare()).or_default().push(jid);
             }
         }

@@ -70,6 +70,8 @@ impl Presence {
     /// Sends the presence of a session, and fetches that of its contacts. To be called when it was
     /// merged with another session, which may have had or sent older presence.
     pub fn exchange_again(&self, session: &BoundSession) {
+        // the other queue may have shown them again
+        session.lost_sessions().clear();
         let account = session.jid.bare();
         let contacts = self.contacts(&account);
         match &session.sent_presence().last {

@@ -11,6 +11,7 @@ mod address_changes;
 mod archives;
 mod both_sides;
 mod checker;
+mod corrections;
 mod delay;
 mod flood;
 mod history;

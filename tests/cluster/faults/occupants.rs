@@ -11,34 +11,60 @@ use crate::support::raw::Raw;
 use crate::support::{Node, Nodes, wait_for};
 
 const MUC: &str = "http://jabber.org/protocol/muc";
+const RESUMABLE: &str = "<enable xmlns='urn:xmpp:sm:3' resume='true'/>";
 
 /// With these accounts, each node is the backup node of some session.
 const USERS: [&str; 6] = ["ann", "bob", "cyd", "dan", "eve", "fay"];
 
-struct Site {
-    nodes: Nodes,
-    network: TestNetwork,
-    rooms: [String; 3],
+pub(super) struct Site {
+    pub(super) nodes: Nodes,
+    pub(super) network: TestNetwork,
+    pub(super) rooms: [String; 3],
 }
 
-/// A client that can resume its stream, with all that it has received.
-struct Client {
-    raw: Raw,
-    received: String,
+/// A client, with all that it has received.
+pub(super) struct Client {
+    pub(super) raw: Raw,
+    pub(super) received: String,
 }
 
 impl Client {
-    fn wait_for(&mut self, text: &str) {
+    pub(super) fn wait_for(&mut self, text: &str) {
         if !self.received.contains(text) {
             self.received = self.raw.read_more_until(std::mem::take(&mut self.received), text);
         }
     }
 
     /// Sends a request to a room, and waits for the answer.
-    fn ask(&mut self, room: &str, kind: &str, child: &str) {
+    pub(super) fn ask(&mut self, room: &str, kind: &str, child: &str) {
         let id = format!("id='{:x}'", rand::random::<u64>());
         self.raw.send(format!("<iq type='{kind}' {id} to='{room}'>{child}</iq>").as_bytes());
         self.wait_for(&id);
+    }
+
+    fn say(&mut self, room: &str, text: &str) {
+        let message =
+            format!("<message to='{room}' type='groupchat'><body>{text}</body></message>");
+        self.raw.send(message.as_bytes());
+    }
+
+    fn configure(&mut self, room: &str, fields: &[(&str, &str)]) {
+        let field = |(name, value): &(&str, &str)| {
+            format!("<field var='muc#roomconfig_{name}'><value>{value}</value></field>")
+        };
+        let fields: String = fields.iter().map(field).collect();
+        let form = format!("<x xmlns='jabber:x:data' type='submit'>{fields}</x>");
+        self.ask(room, "set", &format!("<query xmlns='{MUC}#owner'>{form}</query>"));
+    }
+
+    /// For each presence that has come from an address, whether it was available.
+    pub(super) fn presence_of(&self, from: &str) -> Vec<bool> {
+        let from = format!(" from='{from}'");
+        let tags = self
+            .received
+            .split('<')
+            .filter(|tag| tag.starts_with("presence") && tag.contains(&from));
+        tags.map(|tag| !tag.contains("type=")).collect()
     }
 
     /// Reads all that a room has sent so far.
@@ -47,19 +73,16 @@ impl Client {
     }
 
     /// The nicknames that the client shows in a room.
-    fn occupants(&mut self, room: &str) -> Vec<&'static str> {
+    pub(super) fn occupants(&mut self, room: &str) -> Vec<&'static str> {
         self.catch_up(room);
-        let is_shown = |nick: &&str| {
-            let start = format!("presence from='{room}/{nick}'");
-            let latest = self.received.rsplit('<').find(|tag| tag.starts_with(&start));
-            latest.is_some_and(|tag| !tag.contains("type="))
-        };
+        let is_shown =
+            |nick: &&str| self.presence_of(&format!("{room}/{nick}")).pop() == Some(true);
         USERS.into_iter().filter(is_shown).collect()
     }
 }
 
 impl Site {
-    fn start() -> Self {
+    pub(super) fn start() -> Self {
         let network = TestNetwork::build(3);
         let mut nodes = Nodes::prepare_at(network.placements(), "");
         nodes.list.iter_mut().for_each(Node::spawn);
@@ -72,9 +95,20 @@ impl Site {
     }
 
     fn enter(&self, user: &str, at: usize, rooms: &[String]) -> Client {
+        self.enter_with(RESUMABLE, user, at, rooms)
+    }
+
+    /// The client sends `first` before it enters.
+    pub(super) fn enter_with(
+        &self,
+        first: &str,
+        user: &str,
+        at: usize,
+        rooms: &[String],
+    ) -> Client {
         let mut client = Client { raw: Raw::direct(&self.nodes.list[at]), received: String::new() };
         client.raw.bind(user, "secret", "pc");
-        client.raw.send(b"<enable xmlns='urn:xmpp:sm:3' resume='true'/>");
+        client.raw.send(first.as_bytes());
         for room in rooms {
             let presence = format!("<presence to='{room}/{user}'><x xmlns='{MUC}'/></presence>");
             client.raw.send(presence.as_bytes());
@@ -87,7 +121,7 @@ impl Site {
         client
     }
 
-    fn cut_off(&self) {
+    pub(super) fn cut_off(&self) {
         self.nodes.wait_until_all_agree();
         for other in [0, 1] {
             self.network.cut(2, other);
@@ -97,7 +131,7 @@ impl Site {
         wait_for("n2 is isolated", || views() == [Some(2), Some(2), Some(1)]);
     }
 
-    fn heal(&self) {
+    pub(super) fn heal(&self) {
         (0..3).for_each(|at| self.network.heal(at));
         self.nodes.wait_until_all_agree();
     }
@@ -156,7 +190,92 @@ fn entries_and_exits_on_both_sides_of_a_split_hold_and_leave_no_room_behind() {
         for (user, client) in &mut leaving {
             assert!(rooms.iter().all(|room| !client.occupants(room).contains(user)), "{user}");
         }
+        for (client, leaver) in clients.iter().zip(["cyd", "dan"]) {
+            for room in rooms {
+                let shown = client.presence_of(&format!("{room}/{leaver}"));
+                assert!(!shown.windows(2).any(|pair| pair == [false, true]), "{leaver}: {shown:?}");
+            }
+        }
         clients.iter_mut().for_each(|client| client.raw.send(b"</stream:stream>"));
         site.wait_for_rooms(0);
+    });
+}
+
+const PERSISTENT: (&str, &str) = ("persistentroom", "1");
+
+/// Cuts off two occupants, of whom one can resume, from both nodes of a room with these settings.
+fn check_half_without_the_room(settings: &[(&str, &str)], is_served: bool) {
+    let site = Site::start();
+    let rooms = &site.rooms[2..];
+    let room = &rooms[0];
+    let mut ann = site.enter("ann", 0, rooms);
+    let mut dan = site.enter("dan", 1, rooms);
+    let mut bob = site.enter("bob", 2, rooms);
+    let mut cyd = site.enter_with("<presence/>", "cyd", 2, rooms);
+    ann.configure(room, settings);
+    site.cut_off();
+    bob.say(room, "here");
+    if is_served {
+        cyd.wait_for(">here<");
+    } else {
+        bob.wait_for("<remote-server-timeout");
+    }
+    let mut stranger = site.enter("fay", 2, &[]);
+    stranger.raw.send(format!("<presence to='{room}/fay'/>").as_bytes());
+    stranger.wait_for("You are not in the room");
+    ann.say(room, "there");
+    dan.wait_for(">there<");
+    dan.raw.send(b"</stream:stream>");
+    site.heal();
+
+    let names = ["ann", "bob", "cyd"];
+    let mut clients = [ann, bob, cyd];
+    wait_for("all list each other", || clients.iter_mut().all(|it| it.occupants(room) == names));
+    clients[2].say(room, "together");
+    for (client, name) in clients.iter_mut().zip(names) {
+        client.wait_for(">together<");
+        let counts = [">here<", ">there<"].map(|text| client.received.matches(text).count());
+        assert_eq!(counts, [usize::from(is_served), 1], "{name}: {}", client.received);
+        assert!(
+            !client.presence_of(&format!("{room}/{name}")).contains(&false),
+            "{name} was put out"
+        );
+    }
+}
+
+#[test]
+fn occupants_chat_on_in_a_half_that_has_no_copy_of_their_room() {
+    simulated!(0..2);
+    run_alone(async { check_half_without_the_room(&[PERSISTENT], true) });
+}
+
+#[test]
+fn occupants_wait_for_a_temporary_room_that_is_out_of_reach() {
+    simulated!(0..2);
+    run_alone(async { check_half_without_the_room(&[], false) });
+}
+
+#[test]
+fn occupants_wait_for_a_room_with_a_password_that_is_out_of_reach() {
+    simulated!();
+    let settings = [PERSISTENT, ("passwordprotectedroom", "1"), ("roomsecret", "word")];
+    run_alone(async { check_half_without_the_room(&settings, false) });
+}
+
+#[test]
+fn occupants_leave_when_both_silent_nodes_of_their_room_have_restarted() {
+    simulated!();
+    run_alone(async {
+        let mut site = Site::start();
+        let rooms = ["kept", "brief"].map(|kind| room_with_home_nodes([0, 1], &site.nodes, kind));
+        let mut ann = site.enter("ann", 2, &rooms);
+        let _bob = site.enter_with("<presence/>", "bob", 0, &rooms);
+        ann.configure(&rooms[0], &[PERSISTENT]);
+        site.cut_off();
+        assert!(rooms.iter().all(|room| ann.occupants(room).contains(&"ann")));
+        site.nodes.list[..2].iter_mut().for_each(Node::kill);
+        (0..3).for_each(|at| site.network.heal(at));
+        site.nodes.list[..2].iter_mut().for_each(Node::start);
+        wait_for("ann is told", || rooms.iter().all(|room| !ann.occupants(room).contains(&"ann")));
     });
 }

@@ -1,0 +1,188 @@
+//! Gives sessions the events of stored items that have not reached them: after nodes were apart, and after
+//! the loss of a home node that was sending them. The id of such an event follows from its item, so no
+//! session gets it twice.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use jabiru_cluster::hash::stable_hash;
+use jabiru_cluster::members::ClusterMembers;
+use jabiru_cluster::node::{NodeId, NodeState};
+use jabiru_cluster::protocol::Protocol;
+use jabiru_router::Router;
+use jabiru_router::archive::period::Period;
+use jabiru_router::extension::Separation;
+use jabiru_session_manager::dedup::DedupId;
+use jabiru_session_manager::session::BoundSession;
+use jabiru_store::engine::StoreError;
+use jabiru_util::supervision::spawn;
+use jabiru_util::unix_time::micros;
+use jabiru_util::warn;
+use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::stanza::Stanza;
+use tokio::task::consume_budget;
+
+use crate::options::NodeOptions;
+use crate::service::{Pubsub, fan_out, notifications};
+use crate::store::{OF_SERVICES, RowOwner};
+use crate::xml::{self, NodeEvent};
+
+/// How long before its loss a home node may have stopped to deliver: longer than it takes to notice that.
+const UNSENT_MICROS: u64 = 10_000_000;
+
+/// Number of accounts whose subscriptions are looked up at once. This is an unmeasured default.
+const LOOKUP_ACCOUNTS: usize = 1_000;
+
+/// Why sessions may lack events.
+#[derive(Clone, Copy)]
+enum Cause<'a> {
+    /// Nodes were apart, and may have lost the events that they kept for each other.
+    Separation { has_lost_events: bool },
+    /// This one of these members has gone. Only the last events of its pubsub nodes can be missing.
+    Loss(NodeId, &'a ClusterMembers),
+}
+
+/// An event, with the time of its change in microseconds since 1970.
+type PastEvent = (u64, (Stanza, DedupId));
+
+/// The deduplication id of the event for the change of the item `id` at `time`.
+pub(super) fn event_id(node: &RowOwner, id: &str, time: u64) -> DedupId {
+    stable_hash(format!("{}\0{id}\0{time}", node.name()).as_bytes()) | 1
+}
+
+/// Implements `DomainService::catch_up`.
+pub(super) async fn after_separation(router: &Router, separation: &Separation) -> bool {
+    let cause = Cause::Separation { has_lost_events: !separation.is_complete };
+    // the events of older nodes have other ids
+    router.modules.cluster.members().version() < Protocol::V5
+        || deliver(router, &separation.sessions, separation.period, cause).await.is_ok()
+}
+
+/// Starts to deliver what the members of `before` that are gone `now` have left undelivered.
+pub(super) fn after_losses(
+    router: &Arc<Router>,
+    before: &Arc<ClusterMembers>,
+    now: &ClusterMembers,
+) {
+    let last = micros(SystemTime::now());
+    let period = Period { first: last.saturating_sub(UNSENT_MICROS), last };
+    let gone =
+        before.others().filter(|it| !now.contains(it.node.id) && it.state != NodeState::Leaving);
+    for lost in gone.map(|it| it.node.id).filter(|_| before.version() >= Protocol::V5) {
+        let router = Arc::clone(router);
+        let before = Arc::clone(before);
+        spawn(async move {
+            router.adoption.wait_until_known(lost).await;
+            router.wait_for_lost_node_changes().await;
+            let sessions = router.modules.sessions.all_local();
+            if let Err(error) =
+                deliver(&router, &sessions, period, Cause::Loss(lost, &before)).await
+            {
+                warn!(%error, "cannot read pubsub nodes: clients may lack the last events of a lost node");
+            }
+        });
+    }
+}
+
+async fn deliver(
+    router: &Router,
+    sessions: &[Arc<BoundSession>],
+    period: Period,
+    cause: Cause<'_>,
+) -> Result<(), StoreError> {
+    let modules = &router.modules;
+    let mut by_account = BTreeMap::<&str, Vec<&BoundSession>>::new();
+    for session in sessions {
+        by_account.entry(session.jid.as_jid().bare_str()).or_default().push(session);
+    }
+    let accounts: Vec<&str> = by_account.keys().copied().collect();
+    let mut names = BTreeSet::new();
+    for accounts in accounts.chunks(LOOKUP_ACCOUNTS) {
+        names.extend(
+            modules.durable.find_by_address(&OF_SERVICES.subscribers, accounts).await?.owners(),
+        );
+    }
+    if let Cause::Loss(lost, members) = cause {
+        names.retain(|name| members.home_node(name.as_bytes()) == lost);
+    }
+    for name in names {
+        let Some(owner) = RowOwner::parse(&name) else { continue };
+        modules.durable.refresh(&name).await?;
+        let _rows = modules.durable.load(&name).await?;
+        let store = owner.store(&modules.durable);
+        // events of the type `normal` are delivered like chat
+        let options =
+            store.node(owner.node())?.filter(|it| it.delivery.is_on && !it.delivery.is_normal);
+        let Some(options) = options else { continue };
+        let events = events_in(router, (&owner, &options), period, cause)?;
+        if events.is_empty() {
+            continue;
+        }
+        let audience = fan_out::audience(modules, &owner, &options)?;
+        for to in audience.iter() {
+            consume_budget().await;
+            let Some(sessions) = by_account.get(to.bare_str()) else { continue };
+            let subscribed = store.subscribed_millis(owner.node(), &to.bare())?;
+            for session in sessions.iter().filter(|it| notifications::reaches(to, &it.row())) {
+                let since = subscribed.max(session.login_millis());
+                let due = &events[events.partition_point(|(time, _)| time / 1_000 <= since)..];
+                write(router, due, (session, to), cause);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The events for the changes of items in `period`, the oldest first.
+fn events_in(
+    router: &Router,
+    (owner, options): (&RowOwner, &NodeOptions),
+    period: Period,
+    cause: Cause<'_>,
+) -> Result<Vec<PastEvent>, StoreError> {
+    let store = owner.store(&router.modules.durable);
+    let node = owner.node();
+    let event = |change: NodeEvent<'_>| xml::event(owner.address(), node, change);
+    let mut events = BTreeMap::new();
+    let ids: Vec<String> = Pubsub::of(&router.modules).keeper.indexes.inspect(&store, |index| {
+        let due =
+            index.items(node).filter(|item| (period.first..=period.last).contains(&item.time));
+        due.map(|item| item.id.clone()).collect()
+    })?;
+    for id in ids {
+        let Some(item) = store.item(node, &id)? else { continue };
+        let mut published = event(NodeEvent::published(owner.address(), options, &id, &item));
+        xml::add_delay(&mut published, item.time);
+        published.to = item.publisher.map(|by| by.jid.into());
+        events.insert((item.time, event_id(owner, &id, item.time)), published);
+    }
+    // the first event of a retraction has another id
+    if options.notify_retract && matches!(cause, Cause::Separation { has_lost_events: true }) {
+        for (id, time) in store.removed_items(node, period)? {
+            let retracted = event(NodeEvent::Retracted(std::slice::from_ref(&id)));
+            events.insert((time, event_id(owner, &id, time)), retracted);
+        }
+    }
+    Ok(events.into_iter().map(|((time, dedup_id), event)| (time, (event, dedup_id))).collect())
+}
+
+fn write(
+    router: &Router,
+    events: &[PastEvent],
+    (session, to): (&BoundSession, &Jid),
+    cause: Cause<'_>,
+) {
+    let is_known = |(_, (_, dedup_id)): &PastEvent| session.dedup_window().contains(*dedup_id);
+    let first = match cause {
+        Cause::Loss(..) => events.iter().rposition(is_known).unwrap_or(0),
+        Cause::Separation { .. } => 0,
+    };
+    for (_, (event, dedup_id)) in events.iter().skip(first).filter(|event| !is_known(event)) {
+        // without their payloads, the events do not overflow the queue
+        let space =
+            (session.outbox_bytes_max() / 2).saturating_sub(session.outbox().counted_bytes());
+        let fitting = [(xml::event_for(event, 1, space), *dedup_id)];
+        notifications::write(router, &fitting, (session, to), false);
+    }
+}

@@ -1,0 +1,137 @@
+//! Takes sessions back into a room that has lost them to a silent node. Their clients have never left, so
+//! they get no welcome.
+//!
+//! A **recalled** session is one that a copy of the room knows only from the session's node, because the
+//! nodes that have the list of occupants are out of reach. It stays recalled until it is merged with that list.
+
+use bytes::Bytes;
+use jabiru_session_manager::dedup::DedupId;
+use jabiru_session_manager::session::SessionRef;
+use jabiru_xmpp::jid::Jid;
+
+use crate::affiliation::Role;
+use crate::handler::finish_step;
+use crate::merge::entry_role;
+use crate::room_parts::{LostSession, Occupant, OccupantSession};
+use crate::stanzas;
+use crate::state::RoomState;
+use crate::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
+
+/// Maximum number of lost sessions that a room remembers. The earliest are forgotten, and are told that
+/// they have left if they come back. Unmeasured default.
+const LOST_MAX: usize = 2_000;
+
+impl RoomState {
+    pub(super) fn has_recalled(&self) -> bool {
+        self.occupants().flat_map(|occupant| &occupant.sessions).any(OccupantSession::is_recalled)
+    }
+
+    /// Whether this copy has followed the entries and exits that its clients have seen.
+    pub(super) fn knows_occupants(&self) -> bool {
+        self.steps > 0 && !self.has_recalled()
+    }
+
+    /// Makes the recalled sessions ordinary ones, with the roles and the presence that `known` has for them.
+    pub(super) fn confirm_recalled(&mut self, known: &Self) -> Vec<RoomChange> {
+        let mut changes = Vec::new();
+        for occupant in self.occupants().filter(|it| it.sessions.iter().any(|it| it.is_recalled()))
+        {
+            let mut occupant = occupant.clone();
+            for session in occupant.sessions.iter_mut().filter(|session| session.is_recalled()) {
+                session.entry_step = 1;
+                if let Some(former) = known.occupant_by_jid(&session.jid)
+                    && let Some(same) = former.sessions.iter().find(|it| it.jid == session.jid)
+                {
+                    if entry_role(known, former) == entry_role(self, former) {
+                        occupant.role = former.role;
+                    }
+                    if session.presence.is_empty() {
+                        session.presence = occupant.role.allowed_presence(same.presence.clone());
+                    }
+                }
+            }
+            changes.push(RoomChange::Occupant(occupant));
+        }
+        changes.iter().for_each(|change| self.apply(change));
+        changes
+    }
+
+    /// Remembers the sessions for which `is_silent` holds, before they are removed.
+    pub(super) fn remember_lost(&mut self, is_silent: impl Fn(SessionRef) -> bool) {
+        let mut lost = std::mem::take(&mut self.home.lost);
+        for occupant in self.occupants() {
+            for session in
+                occupant.sessions.iter().filter(|it| it.session_ref.is_some_and(&is_silent))
+            {
+                lost.push(LostSession {
+                    occupant: Occupant { sessions: vec![session.clone()], ..occupant.clone() },
+                    entry_role: entry_role(self, occupant),
+                    step: self.steps,
+                });
+            }
+        }
+        lost.drain(..lost.len().saturating_sub(LOST_MAX));
+        self.home.lost = lost;
+    }
+
+    /// The messages of the history after the step `number`, for the session `jid`.
+    pub(super) fn history_after(&self, number: u64, jid: &Jid) -> Vec<RoomOutput> {
+        let to = || RoomRecipients::Addresses(vec![jid.clone()]);
+        let later = self.history.iter().filter(|past| past.step > number);
+        later.map(|past| RoomOutput::Stanza(to(), past.message.clone())).collect()
+    }
+}
+
+impl OccupantSession {
+    pub(super) fn is_recalled(&self) -> bool {
+        self.entry_step == 0
+    }
+
+    /// A recalled session. Its presence is not known.
+    pub(super) fn recalled(jid: Jid, session_ref: SessionRef) -> Self {
+        Self { jid, session_ref: Some(session_ref), entry_step: 0, presence: Bytes::new() }
+    }
+}
+
+/// Adds a session to the room. Returns `None` if it is there, or may not be.
+pub(super) fn readmit(
+    state: &mut RoomState,
+    lost: LostSession,
+    dedup_id: DedupId,
+) -> Option<RoomStep> {
+    let mut returning = lost.occupant;
+    let session = returning.sessions.pop()?;
+    let nick = returning.address.resource();
+    let initial = entry_role(state, &returning);
+    state.check_nick(&returning.account, nick).ok()?;
+    if initial == Role::None || !state.exists() || state.occupant_by_jid(&session.jid).is_some() {
+        return None;
+    }
+    let role = if initial == lost.entry_role { returning.role } else { initial };
+    let has_new_role = !session.is_recalled() && role != returning.role;
+    let present = state.occupant_by_nick(nick).cloned();
+    let mut occupant = present.unwrap_or(Occupant { role, ..returning });
+    occupant.sessions.insert(0, session.clone());
+    let change = RoomChange::Occupant(occupant.clone());
+    state.check_size_limits(std::slice::from_ref(&change)).ok()?;
+    state.apply(&change);
+
+    let own = std::slice::from_ref(&session.jid);
+    let mut outputs = Vec::new();
+    if session.is_recalled() {
+        // recalled sessions list each other already
+        for other in state.occupants().filter(|it| !it.sessions.iter().all(|it| it.is_recalled())) {
+            outputs.extend(stanzas::presence_to(state, other, own));
+            outputs.extend(stanzas::presence_to(state, &occupant, &other.jids()));
+        }
+    } else {
+        outputs.extend(stanzas::presence_to_others(state, &occupant, &Default::default()));
+    }
+    if has_new_role {
+        let presence = stanzas::presence(state, &occupant, &Default::default(), (true, true));
+        outputs.push(RoomOutput::Stanza(RoomRecipients::Addresses(own.to_vec()), presence.write()));
+    }
+    let step = RoomStep { dedup_id, changes: vec![change], outputs, ..RoomStep::default() };
+    let is_persistent = state.stored.settings.is_persistent;
+    Some(finish_step(state, step, is_persistent))
+}

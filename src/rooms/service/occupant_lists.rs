@@ -1,0 +1,137 @@
+//! Corrects the lists of occupants that clients show, after nodes were apart. The node of the sessions
+//! names the occupants that may be wrong, and the merged room sends their present state.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use futures::stream::{self, StreamExt as _};
+use jabiru_cluster::protocol::Protocol;
+use jabiru_cluster::services::{CallError, Codec, Service};
+use jabiru_router::extension::Separation;
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_session_manager::session::BoundSession;
+use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
+use serde::{Deserialize, Serialize};
+
+use crate::service::MucService;
+use crate::stanzas;
+use crate::state::RoomState;
+use crate::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
+
+/// The answer has the viewers that are not in the room. It is `None` if the room cannot be opened there.
+pub(super) const CORRECT_LISTS: Service<DoubtfulLists, Option<Vec<Jid>>> =
+    Service::new(53, "lists of occupants", Codec::POSTCARD, Codec::POSTCARD)
+        .repeatable()
+        .since(Protocol::V5);
+
+/// Number of rooms that a node asks at a time. Unmeasured default.
+const ROOMS_MAX: usize = 4;
+
+/// Maximum number of exits that a viewer gets, so that they fit into its queue. Unmeasured default.
+const EXITS_MAX: usize = 2_000;
+
+/// The sessions of one node in a room, and what they may show wrongly.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct DoubtfulLists {
+    pub(super) room: BareJid,
+    pub(super) viewers: Vec<Jid>,
+    pub(super) changed: BTreeSet<FullJid>,
+    /// Whether all other occupants are shown correctly.
+    pub(super) is_complete: bool,
+}
+
+impl DoubtfulLists {
+    /// The stanzas for the viewers in the room, and the other viewers.
+    fn compare(&self, state: &RoomState) -> (Vec<RoomOutput>, Vec<Jid>) {
+        let (inside, outside): (Vec<Jid>, Vec<Jid>) =
+            self.viewers.iter().cloned().partition(|jid| state.occupant_by_jid(jid).is_some());
+        let gone = self.changed.iter().filter(|it| state.occupant_by_nick(it.resource()).is_none());
+        let exit = |address: &FullJid| {
+            let exit = stanzas::exit_of(address.as_jid()).write();
+            RoomOutput::Stanza(RoomRecipients::Addresses(inside.clone()), exit)
+        };
+        let mut outputs: Vec<RoomOutput> = gone.take(EXITS_MAX).map(exit).collect();
+        for occupant in state.occupants() {
+            if !self.is_complete || self.changed.contains(&occupant.address) {
+                outputs.extend(stanzas::presence_to(state, occupant, &inside));
+            }
+        }
+        (outputs, outside)
+    }
+}
+
+impl MucService {
+    /// Notes the occupants that a client lists wrongly if it misses `step`.
+    pub(super) fn note_changed_occupants(&self, name: &BareJid, step: &RoomStep) {
+        for change in &step.changes {
+            let address = match change {
+                RoomChange::Occupant(_) if step.outputs.is_empty() => None,
+                RoomChange::Occupant(occupant) => Some(occupant.address.clone()),
+                RoomChange::Left(nick) => name.with_resource(nick).ok(),
+                _ => None,
+            };
+            if let Some(address) = address {
+                self.router.presence.note_change(address.as_jid());
+            }
+        }
+    }
+
+    /// Implements `DomainService::catch_up`.
+    pub(super) async fn correct_lists(&self, separation: &Separation) -> bool {
+        let mut by_room = BTreeMap::<BareJid, BTreeMap<Jid, Arc<BoundSession>>>::new();
+        for session in &separation.sessions {
+            for to in session.sent_presence().directed_to.iter() {
+                if self.serves(to.domain()) && to.local().is_some() && to.resource().is_some() {
+                    let viewers = by_room.entry(to.bare()).or_default();
+                    viewers.insert(session.jid.as_jid().clone(), Arc::clone(session));
+                }
+            }
+        }
+        by_room.retain(|room, _| !separation.is_complete || separation.changed.contains_key(room));
+        let mut calls = Vec::new();
+        for (room, sessions) in by_room {
+            calls.push(self.correct_lists_in(room, sessions, separation));
+        }
+        let results: Vec<bool> = stream::iter(calls).buffer_unordered(ROOMS_MAX).collect().await;
+        !results.contains(&false)
+    }
+
+    async fn correct_lists_in(
+        &self,
+        room: BareJid,
+        sessions: BTreeMap<Jid, Arc<BoundSession>>,
+        separation: &Separation,
+    ) -> bool {
+        let lists = DoubtfulLists {
+            viewers: sessions.keys().cloned().collect(),
+            changed: separation.changed.get(&room).cloned().unwrap_or_default(),
+            is_complete: separation.is_complete,
+            room,
+        };
+        let name = lists.room.as_str();
+        let outside = match self.modules.cluster.call_home(CORRECT_LISTS, name, &lists).await {
+            Ok(Some(outside)) => outside,
+            answer => return answer == Err(CallError::OlderVersion),
+        };
+        // unlike this call, a probe keeps its order with the client's entry
+        for session in outside.iter().filter_map(|jid| sessions.get(jid)) {
+            self.probe_rooms(session, &DeliveryToken::default(), |room| room == name);
+        }
+        true
+    }
+
+    /// Handles [`CORRECT_LISTS`], in the room's queue.
+    pub(super) async fn send_true_lists(self: Arc<Self>, lists: DoubtfulLists) -> Option<Vec<Jid>> {
+        let name = &lists.room;
+        if self.router.home_node_of(name) != self.router.me() {
+            return None;
+        }
+        self.open_room(name).await.ok()?;
+        self.unite(name, self.router.me()).await.ok()?;
+        let (outputs, outside) = self.read_room(name, |state| lists.compare(state))?;
+        let step = RoomStep { dedup_id: rand::random(), outputs, ..RoomStep::default() };
+        self.carry_out_step(name, step).await;
+        self.finish_changes(name).await;
+        Some(outside)
+    }
+}

@@ -1,0 +1,206 @@
+//! Corrects the presence that clients show, after nodes were apart. The nodes pool their notes of what has
+//! changed (`recent`), and sessions get the present state of each such address that they see. If a node
+//! has lost its notes, they get that of all.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::protocol::Protocol;
+use jabiru_cluster::services::{CallError, Codec, Service};
+use jabiru_host::thread::spawn_blocking;
+use jabiru_session_manager::session::BoundSession;
+use jabiru_util::supervision::for_each_caught;
+use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
+use jabiru_xmpp::kind::{Kind, PresenceType};
+use jabiru_xmpp::stanza::Stanza;
+
+use super::Presence;
+use super::recent::Notes;
+use crate::archive::period::Period;
+use crate::extension::{HookVerdict, Separation};
+use crate::im::presence::empty_presence;
+
+/// Asks a node for its notes of so much past time.
+const NOTES: Service<Duration, Notes> =
+    Service::new(139, "recent changes of presence", Codec::POSTCARD, Codec::POSTCARD)
+        .since(Protocol::V5)
+        .repeatable();
+
+/// Number of sessions whose probes are under way at a time. This is an unmeasured default.
+const BATCH_SESSIONS: usize = 256;
+
+/// For each recipient, the senders that it may show without being entitled to.
+type FormerContacts = BTreeMap<Jid, BTreeSet<Jid>>;
+
+impl Presence {
+    pub(crate) fn serve(self: &Arc<Self>) {
+        self.modules
+            .cluster
+            .serve_now(NOTES, self, |this, time| this.recent.lock().of_last(time, Instant::now()));
+    }
+
+    /// Notes that the presence of a session or an occupant has changed, or that a client was told so.
+    pub fn note_change(&self, from: &Jid) {
+        self.note(from, None);
+    }
+
+    fn note(&self, from: &Jid, to: Option<&Jid>) {
+        let are_needed = self.modules.sessions.may_have_to_catch_up();
+        if are_needed || self.modules.cluster.members().count() > 1 {
+            self.recent.lock().insert((from.clone(), to.cloned()), Instant::now(), are_needed);
+        }
+    }
+
+    /// Notes a stanza for the local user `to`, if it ends the presence that `to` gets of another one.
+    pub(crate) fn note_withdrawal(&self, stanza: &Stanza, to: &Jid) {
+        if let Kind::Presence(PresenceType::Unavailable | PresenceType::Unsubscribed) = stanza.kind
+            && let Some(from) = stanza.from.as_ref().filter(|it| self.modules.serves(it.domain()))
+        {
+            self.note(from, Some(to));
+        }
+    }
+
+    /// Notes available presence that a returning node may have sent by an outdated roster.
+    pub(super) fn note_if_unentitled(&self, from: &FullJid, to: &Jid) {
+        if self.modules.sessions.is_catching_up.load(Ordering::Relaxed)
+            && self.modules.durable.is_loaded(from.as_jid().bare_str())
+            && !self.is_entitled(from, to)
+        {
+            self.note(from.as_jid(), Some(to));
+        }
+    }
+
+    fn is_entitled(&self, from: &FullJid, to: &Jid) -> bool {
+        let presence =
+            empty_presence(PresenceType::Available, from.clone().into(), Some(to.clone()));
+        self.modules.may_see(&from.bare(), to) != Ok(false)
+            && self.router.local_router.allows(&presence)
+    }
+
+    /// Gives `sessions` the true presence of their contacts. Returns what others need for their own
+    /// corrections, or `None` if it has failed.
+    pub(crate) async fn correct(
+        self: &Arc<Self>,
+        period: Period,
+        sessions: Vec<Arc<BoundSession>>,
+    ) -> Option<Arc<Separation>> {
+        let cluster = &self.modules.cluster;
+        let millis =
+            self.modules.durable.cluster_time_millis().saturating_sub(period.first / 1_000);
+        let mut is_complete = !self.router.adoption.absences.is_recording();
+        let mut changed = BTreeMap::<BareJid, BTreeSet<FullJid>>::new();
+        let mut former = FormerContacts::new();
+        for (_, answer) in cluster.call_all(NOTES, &Duration::from_millis(millis)).await {
+            let notes = match answer {
+                Err(CallError::OlderVersion) => Notes::default(),
+                answer => answer.ok()?,
+            };
+            is_complete &= notes.is_complete;
+            for (from, to) in notes.all {
+                if let Some(to) = to {
+                    former.entry(to).or_default().insert(from);
+                } else {
+                    changed.entry(from.bare()).or_default().extend(from.to_full());
+                }
+            }
+        }
+        let former = Arc::new(former);
+        let separation = Arc::new(Separation { period, sessions, changed, is_complete });
+        for batch in separation.sessions.chunks(BATCH_SESSIONS) {
+            let batch = batch.to_vec();
+            let this = Arc::clone(self);
+            let separation = Arc::clone(&separation);
+            let former = Arc::clone(&former);
+            let correct = move || {
+                for_each_caught(batch.iter().filter(|session| session.is_available()), |session| {
+                    this.correct_contacts(session, &separation);
+                    this.withdraw_former_contacts(session, &separation, &former);
+                });
+            };
+            spawn_blocking(correct).await.ok()?;
+            cluster.barrier().await;
+        }
+        Some(separation)
+    }
+
+    fn correct_contacts(&self, session: &BoundSession, separation: &Separation) {
+        let account = session.jid.bare();
+        let viewer = session.jid.as_jid();
+        let is_doubtful = |contact: &BareJid| {
+            separation.changed.contains_key(contact)
+                || !separation.is_complete && self.modules.is_online(contact)
+        };
+        let mut probed = BTreeMap::<NodeId, Vec<Jid>>::new();
+        for contact in self.contacts(&account).watched(&account, is_doubtful) {
+            if !self.modules.serves(contact.domain()) || !is_doubtful(&contact) {
+                continue;
+            }
+            // the lock keeps presence that is just arriving behind the farewell
+            let _order = session.directed_from();
+            for jid in separation.changed.get(&contact).into_iter().flatten() {
+                if !self.is_available(jid) && self.is_entitled(jid, viewer) {
+                    self.write_farewell(session, jid);
+                }
+            }
+            for owner in self.nodes_with_sessions(&contact) {
+                probed.entry(owner).or_default().push(contact.clone().into());
+            }
+        }
+        self.send_probes(viewer, probed);
+    }
+
+    fn withdraw_former_contacts(
+        &self,
+        session: &BoundSession,
+        separation: &Separation,
+        former: &FormerContacts,
+    ) {
+        let viewer = session.jid.as_jid();
+        let mut senders = BTreeSet::new();
+        for from in
+            [former.get(viewer), former.get(viewer.bare().as_jid())].into_iter().flatten().flatten()
+        {
+            if let Some(jid) = from.to_full() {
+                senders.insert(jid);
+            } else if self.modules.accounts.exists(&from.bare()) == Ok(false) {
+                // its sessions were out of reach when it was removed
+                senders.extend(separation.changed.get(&from.bare()).into_iter().flatten().cloned());
+            }
+        }
+        let directed_from = session.directed_from();
+        for jid in senders {
+            let is_viewer = directed_from.contains(&jid) || self.is_entitled(&jid, viewer);
+            if !is_viewer || !self.is_available(&jid) {
+                self.write_farewell(session, &jid);
+            }
+        }
+    }
+
+    fn write_farewell(&self, session: &BoundSession, from: &FullJid) {
+        let to = Some(session.jid.bare().into());
+        let farewell = empty_presence(PresenceType::Unavailable, from.clone().into(), to);
+        let was_told = session.lost_sessions().contains(from);
+        if !was_told && self.router.local_router.filter_arriving(&farewell) == HookVerdict::Pass {
+            self.router.write_to_session(session, farewell.write());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
+    use super::*;
+
+    #[test]
+    fn notes_of_presence_keep_their_wire_format() {
+        let [from, to] = ["a@b/c", "d@e"].map(|jid| Jid::parse(jid).expect("an address"));
+        let notes = Notes { all: vec![(from, Some(to))], is_complete: true };
+        let mut wire_format = WireFormatTest::load("router", "recent presence");
+        wire_format.check_encoding("notes", &NOTES.sample(&Duration::from_secs(2), &notes));
+        wire_format.finish();
+    }
+}

@@ -1,0 +1,118 @@
+//! The addresses whose presence has changed lately, as far as this node knows: sessions of this server,
+//! and occupants of its rooms. After nodes were apart, only these can be wrong on a client. Does no I/O.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use jabiru_xmpp::jid::Jid;
+use serde::{Deserialize, Serialize};
+
+/// How long a note is kept at least: longer than the margin of a period in which nodes were apart.
+const KEPT_TIME_MIN: Duration = Duration::from_secs(15);
+
+/// Maximum size of all notes. Further ones are dropped, and the rest counts as incomplete. This is an
+/// unmeasured default, enough for 60,000 addresses.
+const BYTES_MAX: usize = 8 << 20;
+
+/// The sender of presence and, if it may no longer be among the sender's viewers, a recipient.
+pub(super) type Note = (Jid, Option<Jid>);
+
+/// The notes since some time.
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Notes {
+    pub(super) all: Vec<Note>,
+    pub(super) is_complete: bool,
+}
+
+/// See the top of this file.
+#[derive(Debug)]
+pub(super) struct RecentPresence {
+    notes: HashMap<Note, Instant>,
+    bytes: usize,
+    complete_since: Instant,
+    pruned_at: Instant,
+}
+
+fn bytes_of((from, to): &Note) -> usize {
+    size_of::<(Note, Instant)>()
+        + from.as_str().len()
+        + to.as_ref().map_or(0, |to| to.as_str().len())
+}
+
+impl RecentPresence {
+    pub(super) fn new(now: Instant) -> Self {
+        Self { notes: HashMap::new(), bytes: 0, complete_since: now, pruned_at: now }
+    }
+
+    /// Adds a note. No earlier one is forgotten while they `are_needed`.
+    pub(super) fn insert(&mut self, note: Note, now: Instant, are_needed: bool) {
+        if !are_needed && now.duration_since(self.pruned_at) >= KEPT_TIME_MIN {
+            self.prune(now);
+        }
+        if let Some(at) = self.notes.get_mut(&note) {
+            *at = now;
+        } else if self.bytes < BYTES_MAX {
+            self.bytes += bytes_of(&note);
+            self.notes.insert(note, now);
+        } else {
+            self.complete_since = now;
+        }
+    }
+
+    /// Counts back from the previous call, because the node may have stood still since.
+    fn prune(&mut self, now: Instant) {
+        let previous = std::mem::replace(&mut self.pruned_at, now);
+        let Some(oldest) = previous.checked_sub(KEPT_TIME_MIN) else { return };
+        self.notes.retain(|_, at| *at >= oldest);
+        self.notes.shrink_to_fit();
+        self.bytes = self.notes.keys().map(bytes_of).sum();
+        self.complete_since = self.complete_since.max(oldest);
+    }
+
+    /// The notes of the last `time`.
+    pub(super) fn of_last(&self, time: Duration, now: Instant) -> Notes {
+        let recent = self.notes.iter().filter(|(_, at)| now.duration_since(**at) <= time);
+        Notes {
+            all: recent.map(|(note, _)| note.clone()).collect(),
+            is_complete: now.duration_since(self.complete_since) > time,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MINUTE: Duration = Duration::from_secs(60);
+
+    fn note(number: u32) -> Note {
+        (Jid::parse(&format!("a@b/{number}")).expect("an address"), None)
+    }
+
+    #[test]
+    fn recent_presence_is_forgotten_unless_it_is_needed() {
+        for (are_needed, count) in [(true, 5), (false, 2)] {
+            let start = Instant::now();
+            let mut recent = RecentPresence::new(start);
+            for minute in 2..=6 {
+                recent.insert(note(minute), start + minute * MINUTE, are_needed);
+            }
+            let notes = recent.of_last(5 * MINUTE, start + 6 * MINUTE);
+            assert_eq!((notes.all.len(), notes.is_complete), (count, are_needed));
+            let latest = recent.of_last(MINUTE / 2, start + 6 * MINUTE);
+            assert_eq!(latest, Notes { all: vec![note(6)], is_complete: true });
+        }
+    }
+
+    #[test]
+    fn recent_presence_is_incomplete_beyond_its_limit() {
+        let start = Instant::now();
+        let mut recent = RecentPresence::new(start);
+        let now = start + 2 * MINUTE;
+        for number in 0..150_000 {
+            recent.insert(note(number), now, true);
+        }
+        let notes = recent.of_last(MINUTE, now);
+        assert!(notes.all.len() < 150_000 && !notes.is_complete);
+    }
+}

@@ -1,0 +1,167 @@
+//! Clients show the true presence, occupants and items after a node was away, also if a further fault
+//! takes what the nodes have kept in memory.
+
+use std::time::Duration;
+
+use jabiru_simulator::simulated;
+
+use super::occupants::{Client, Site};
+use super::run_alone;
+use super::scenario::serving_node_count;
+use crate::support::wait_for;
+
+const PUBSUB: &str = "http://jabber.org/protocol/pubsub";
+
+/// A service and an account, each with a node `news`.
+const ADDRESSES: [&str; 2] = ["pubsub.localhost", "ann@localhost"];
+
+impl Site {
+    fn log_in(&self, user: &str, at: usize, rooms: &[String]) -> Client {
+        let mut client = self.enter_with("<presence/>", user, at, rooms);
+        client.wait_for(&format!("from='{user}@localhost/pc'"));
+        client
+    }
+
+    fn freeze_last(&self) {
+        self.nodes.wait_until_all_agree();
+        self.nodes.list[2].signal("-STOP");
+        let others = &self.nodes.list[..2];
+        wait_for("n2 is given up", || others.iter().all(|it| serving_node_count(it) == Some(2)));
+    }
+}
+
+impl Client {
+    fn watch(&mut self, own: &str, (name, other): (&str, &mut Client)) {
+        self.raw.send(format!("<presence to='{name}@localhost' type='subscribe'/>").as_bytes());
+        other.wait_for(&format!("from='{own}@localhost'"));
+        other.raw.send(format!("<presence to='{own}@localhost' type='subscribed'/>").as_bytes());
+        wait_for("the contact is shown", || self.shows(name));
+    }
+
+    fn shows(&mut self, user: &str) -> bool {
+        self.ask("localhost", "get", "<ping xmlns='urn:xmpp:ping'/>");
+        self.presence_of(&format!("{user}@localhost/pc")).pop() == Some(true)
+    }
+
+    fn tell_both_nodes(&mut self, request: &str) {
+        for to in ADDRESSES {
+            self.ask(to, "set", &format!("<pubsub xmlns='{PUBSUB}'>{request}</pubsub>"));
+        }
+        assert!(!self.received.contains("type='error'"), "{}", self.received);
+    }
+
+    fn publish(&mut self, id: &str) {
+        let item = format!("<item id='{id}'><a xmlns='urn:a'/></item>");
+        self.tell_both_nodes(&format!("<publish node='news'>{item}</publish>"));
+    }
+
+    /// The number of events with `text` from each of [`ADDRESSES`].
+    fn events_with(&mut self, text: &str) -> [usize; 2] {
+        self.ask("localhost", "get", "<ping xmlns='urn:xmpp:ping'/>");
+        ADDRESSES.map(|from| {
+            let from = format!(" from='{from}'");
+            self.received
+                .split("<message")
+                .filter(|it| it.contains(&from) && it.contains(text))
+                .count()
+        })
+    }
+}
+
+#[test]
+fn logout_reaches_a_frozen_node_although_its_own_node_has_restarted() {
+    simulated!(0..2);
+    run_alone(async {
+        let mut site = Site::start();
+        let rooms = [site.rooms[2].clone()];
+        let mut ann = site.log_in("ann", 0, &rooms);
+        let mut bob = site.log_in("bob", 1, &rooms);
+        let mut cyd = site.log_in("cyd", 2, &rooms);
+        cyd.watch("cyd", ("bob", &mut bob));
+        ann.watch("ann", ("bob", &mut bob));
+        site.freeze_last();
+        bob.raw.send(b"</stream:stream>");
+        wait_for("bob has gone", || !ann.shows("bob") && ann.occupants(&rooms[0]) == ["ann"]);
+        site.nodes.list[1].kill();
+        site.nodes.list[1].start();
+        site.nodes.list[2].signal("-CONT");
+        wait_for("cyd knows", || !cyd.shows("bob") && cyd.occupants(&rooms[0]) == ["ann", "cyd"]);
+    });
+}
+
+#[test]
+fn presence_that_has_not_changed_during_a_freeze_is_not_sent_again() {
+    simulated!();
+    run_alone(async {
+        let site = Site::start();
+        let rooms = &site.rooms[2..];
+        let mut ann = site.log_in("ann", 0, rooms);
+        let mut bob = site.log_in("bob", 1, rooms);
+        let mut cyd = site.log_in("cyd", 2, rooms);
+        ann.watch("ann", ("bob", &mut bob));
+        // what has changed just before a fault counts as doubtful
+        tokio::time::sleep(Duration::from_secs(15)).await;
+        site.freeze_last();
+        let _dan = site.log_in("dan", 1, rooms);
+        site.nodes.list[2].signal("-CONT");
+        for client in [&mut cyd, &mut ann] {
+            wait_for("all are listed", || {
+                client.occupants(&rooms[0]) == ["ann", "bob", "cyd", "dan"]
+            });
+            assert_eq!(client.presence_of(&format!("{}/bob", rooms[0])), [true]);
+        }
+        assert_eq!(ann.presence_of("bob@localhost/pc"), [true]);
+    });
+}
+
+#[test]
+fn account_that_is_removed_while_its_node_is_frozen_becomes_unavailable() {
+    simulated!(0..3);
+    run_alone(async {
+        let site = Site::start();
+        let mut ann = site.log_in("ann", 2, &[]);
+        let mut contacts = [("bob", 0), ("cyd", 2)].map(|(name, at)| {
+            let mut contact = site.log_in(name, at, &[]);
+            contact.watch(name, ("ann", &mut ann));
+            contact
+        });
+        site.freeze_last();
+        ann.raw.send(b"<presence><show>away</show></presence>");
+        site.nodes.list[0].jabiru(&["user", "remove", "ann@localhost"], "");
+        site.nodes.list[2].signal("-CONT");
+        ann.wait_for("</stream:stream>");
+        site.nodes.wait_until_all_agree();
+        wait_for("no contact shows ann", || contacts.iter_mut().all(|it| !it.shows("ann")));
+    });
+}
+
+#[test]
+fn events_of_a_node_that_has_died_alone_come_from_its_items() {
+    simulated!(0..2);
+    run_alone(async {
+        let mut site = Site::start();
+        let mut ann = site.log_in("ann", 2, &[]);
+        let mut bob = site.log_in("bob", 0, &[]);
+        let field =
+            |(var, value)| format!("<field var='pubsub#{var}'><value>{value}</value></field>");
+        let form =
+            [("access_model", "open"), ("max_items", "9"), ("notify_retract", "1")].map(field);
+        let form = format!("<x xmlns='jabber:x:data' type='submit'>{}</x>", form.concat());
+        ann.tell_both_nodes(&format!("<create node='news'/><configure>{form}</configure>"));
+        bob.tell_both_nodes("<subscribe node='news' jid='bob@localhost'/>");
+        site.nodes.wait_until_all_agree();
+        ann.publish("early");
+        ann.publish("wrong");
+        site.cut_off();
+        ann.tell_both_nodes("<retract node='news'><item id='wrong'/></retract>");
+        ann.publish("alone");
+        site.nodes.list[2].kill();
+        (0..3).for_each(|at| site.network.heal(at));
+        site.nodes.list[2].start();
+        for event in ["<retract id='wrong'", "<item id='alone'"] {
+            wait_for(event, || !bob.events_with(event).contains(&0));
+        }
+        let [of_service, _] = bob.events_with("<item id='early'");
+        assert_eq!(of_service, 1, "{}", bob.received);
+    });
+}
