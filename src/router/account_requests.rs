@@ -21,7 +21,7 @@ use jabiru_util::{debug, warn};
 use jabiru_xmpp::error::{StanzaCondition, StanzaError, StreamCondition, StreamError};
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{IqType, Kind, MessageType};
-use jabiru_xmpp::namespaces::{BLOCKING, CARBONS, ROSTER};
+use jabiru_xmpp::namespaces::{BLOCKING, CARBONS, PUBSUB, ROSTER};
 use jabiru_xmpp::stanza::Stanza;
 use tokio::sync::oneshot;
 
@@ -47,11 +47,14 @@ fn is_from_unknown_session(router: &Router, stanza: &Stanza) -> bool {
     from.resource().is_some() && router.modules.serves(from.domain()) && !is_known()
 }
 
-/// Whether `stanza` asks for a change of which the account's devices learn only by pushes. It is
+/// Whether `stanza` asks for a change of which devices learn only by pushes or events. It is
 /// handled again if a node is lost before they are safe.
 fn is_pushed_change(stanza: &Stanza) -> bool {
     stanza.kind == Kind::Iq(IqType::Set)
-        && stanza.child.as_ref().is_some_and(|child| matches!(&*child.ns, ROSTER | BLOCKING))
+        && stanza
+            .child
+            .as_ref()
+            .is_some_and(|child| matches!(&*child.ns, ROSTER | BLOCKING | PUBSUB))
 }
 
 /// What the effects of a change take over from the stanza that has asked for it.
@@ -479,7 +482,7 @@ impl Router {
                 }
                 Effect::SendPresence { account, viewer } => self.presence.show(&account, &viewer),
                 Effect::SendPepEvent { node, access, event } => {
-                    self.hooks.publish_pep_event(node, access, &event)
+                    self.hooks.publish_pep_event(node, access, &event, &cause.transit)
                 }
                 Effect::CloseSessions(account) => self.end_sessions(&account),
                 Effect::RemoveAccount(account) => self.removal.queue_removal(account),

@@ -20,7 +20,7 @@ use jabiru_xmpp::stanza::Stanza;
 use crate::archive::config::Config as ArchiveConfig;
 use crate::archive::content::is_conversation;
 use crate::archive::size;
-use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
+use crate::envelope::{EnvelopeCommand, EnvelopeHeader, StanzaEnvelopeToken};
 use crate::extension::{
     AccountJob, Effect, HookVerdict, Modules, PresenceHooks, RequestAnswer, RouterHandle,
     StreamEnd, VisibleAccounts, WaitingPlace,
@@ -199,8 +199,14 @@ impl ExtensionHooks {
     }
 
     /// Sends an event of a PEP node to all cluster nodes. Must be called at the account's home
-    /// node, in the account queue.
-    pub(super) fn publish_pep_event(&self, node: Box<str>, access: AccessModel, event: &Stanza) {
+    /// node, in the account queue. Keeps `transit` until they have it.
+    pub(super) fn publish_pep_event(
+        &self,
+        node: Box<str>,
+        access: AccessModel,
+        event: &Stanza,
+        transit: &Transit,
+    ) {
         self.deliver_pep_event((&node, &access), event, true);
         let envelope =
             EnvelopeHeader::new(EnvelopeCommand::PepEvent { node, access }, 1).pack(&event.write());
@@ -209,7 +215,9 @@ impl ExtensionHooks {
         let absent = self.router.adoption.absences.nodes().into_iter();
         let absent = absent.filter(|node| !members.contains(*node));
         for node in members.others().map(|member| member.node.id).chain(absent) {
-            self.modules.cluster.deliver(node, envelope.clone());
+            let token =
+                StanzaEnvelopeToken::with_time(DeliveryToken::default(), 0, transit.clone());
+            self.modules.cluster.deliver_with_token(node, envelope.clone(), token);
         }
     }
 
