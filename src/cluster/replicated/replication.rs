@@ -94,6 +94,13 @@ impl<R: Replicated> Replicas<R> {
         self.drain(key).await;
     }
 
+    /// Sends the backup node the unfinished steps again, because it replays only those that it has got
+    /// within ten seconds. Must run in the queue of `key`.
+    pub async fn renew_copy(&self, key: &str) {
+        self.update(key, |home| home.is_backup_outdated = true);
+        self.replicate(key).await;
+    }
+
     async fn wait_while(&self, key: &str, must_wait: impl Fn(&Pipeline<R::Effect>) -> bool) {
         while let Some(Some(progress)) =
             self.read(key, |home| must_wait(&home.pipeline).then(|| home.pipeline.progress()))

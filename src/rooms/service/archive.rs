@@ -46,6 +46,10 @@ const READING_MAX: usize = 32;
 /// unwritten messages, so the oldest can then be lost if this node fails.
 const DISK_TIME_MAX: Duration = Duration::from_secs(5);
 
+/// How often a room with unstored messages renews its copy. Two intervals and [`DISK_TIME_MAX`] are less
+/// than the age up to which steps are replayed.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
+
 /// How long a retraction or the creation of a room waits for the archive before it gets an error.
 /// This is an unmeasured default, longer than the cluster takes to give up a node.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(20);
@@ -67,6 +71,11 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The messages of a room that may not be on disk yet, oldest first: the number of the step, and a
 /// channel that closes when the archive is done with the message.
 pub(super) type UnstoredMessages = VecDeque<(u64, oneshot::Receiver<()>)>;
+
+fn forget_stored(unstored: &mut UnstoredMessages) {
+    while unstored.pop_front_if(|(_, done)| done.try_recv() != Err(TryRecvError::Empty)).is_some() {
+    }
+}
 
 /// Semaphores that enforce [`WAITING_MAX`] and [`READING_MAX`] for archive requests on this node.
 #[derive(Debug)]
@@ -235,20 +244,49 @@ impl MucService {
         name: &BareJid,
         latest: Option<oneshot::Receiver<()>>,
     ) {
+        let mut needs_watch = false;
         let oldest = self.replicas.update(name.as_str(), |home| {
+            needs_watch =
+                latest.is_some() && !std::mem::replace(&mut home.local.watches_unstored, true);
             let (unstored, steps) = (&mut home.local.unstored, home.state.steps);
-            let is_stored = |(_, done): &mut (u64, oneshot::Receiver<()>)| {
-                done.try_recv() != Err(TryRecvError::Empty)
-            };
-            while unstored.pop_front_if(is_stored).is_some() {}
+            forget_stored(unstored);
             unstored.extend(latest.map(|done| (steps, done)));
             unstored.pop_front_if(|(step, _)| *step + UNSTORED_STEPS_MAX <= steps)
         });
+        if needs_watch && let Some(service) = self.this.upgrade() {
+            spawn(service.watch_unstored(name.clone()));
+        }
         if let Some((_, done)) = oldest.flatten()
             && self.modules.durable.store_error().is_none()
             && timeout(DISK_TIME_MAX, done).await.is_err()
         {
             warn!(room = %name, "the disks are too slow for the messages of a room");
+            self.replicas.renew_copy(name.as_str()).await;
+        }
+    }
+
+    /// Keeps the backup node ready to archive the messages that wait for slow disks, until none is left.
+    async fn watch_unstored(self: Arc<Self>, name: BareJid) -> Option<()> {
+        loop {
+            let steps = self.read_room(&name, |state| state.steps)?;
+            sleep(RENEWAL_INTERVAL).await;
+            let oldest = self.replicas.update(name.as_str(), |home| {
+                forget_stored(&mut home.local.unstored);
+                home.local.watches_unstored = !home.local.unstored.is_empty();
+                home.local.unstored.front().map(|(step, _)| *step)
+            })??;
+            if oldest <= steps {
+                let service = Arc::clone(&self);
+                let room = name.clone();
+                let (guard, renewed) = oneshot::channel::<()>();
+                let job = async move {
+                    service.replicas.renew_copy(room.as_str()).await;
+                    drop(guard);
+                };
+                // a full queue is tried again
+                let _ = self.router.account_queues.push(name.as_str(), job);
+                let _ = renewed.await;
+            }
         }
     }
 

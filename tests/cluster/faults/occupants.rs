@@ -1,7 +1,9 @@
 //! What the occupants of rooms are told when the last of three nodes is cut off and comes back. It is the
 //! home node of one room, the backup node of another, and has no copy of a third.
 
-use jabiru_simulator::simulated;
+use std::time::Duration;
+
+use jabiru_simulator::{disk, simulated};
 
 use super::net::TestNetwork;
 use super::rooms::room_with_home_nodes;
@@ -277,5 +279,31 @@ fn occupants_leave_when_both_silent_nodes_of_their_room_have_restarted() {
         (0..3).for_each(|at| site.network.heal(at));
         site.nodes.list[..2].iter_mut().for_each(Node::start);
         wait_for("ann is told", || rooms.iter().all(|room| !ann.occupants(room).contains(&"ann")));
+    });
+}
+
+#[test]
+fn room_archives_a_message_that_has_long_waited_for_disks_when_its_node_dies() {
+    simulated!(0..2);
+    run_alone(async {
+        let mut site = Site::start();
+        let rooms = [site.rooms[0].clone()];
+        let mut ann = site.enter("ann", 1, &rooms);
+        site.nodes.wait_until_all_agree();
+        disk::hang_syncs("/", true);
+        // the first ones fill the batches that the other nodes get
+        for number in 0..40 {
+            ann.say(&rooms[0], &format!("slow {number}."));
+            ann.wait_for(&format!("slow {number}."));
+            tokio::time::sleep(Duration::from_millis(500)).await;
+        }
+        site.nodes.list[2].lose_power();
+        disk::hang_syncs("/", false);
+        wait_for("the archive has all messages", || {
+            ann.received.clear();
+            let page = "<set xmlns='http://jabber.org/protocol/rsm'><max>50</max></set>";
+            ann.ask(&rooms[0], "set", &format!("<query xmlns='urn:xmpp:mam:2'>{page}</query>"));
+            ann.received.matches("<result ").count() == 40
+        });
     });
 }
