@@ -37,7 +37,7 @@ pub fn phones(setup: &Setup, table: &mut Table) {
         build.nodes.account("romeo", "r0m30");
         build.nodes.account("juliet", "jul13t");
         let mut phone = ResumableClient::online(&build.nodes, 0, "phone");
-        let bytes = bystander_bytes_per_resumption(&build.nodes, &mut phone, 100);
+        let bytes = bystander_bytes_per_resumption(&build.nodes, &mut phone);
         let row = "six nodes: bytes from the four others for a resumption at the same node";
         table.add(row, build.name(), &bytes.into());
         let disks = disks_for_sleeping_phone(&build.nodes, phone);
@@ -50,7 +50,7 @@ pub fn phones(setup: &Setup, table: &mut Table) {
     for run in 0..setup.runs {
         for (load, subcommand, options) in LOADS {
             for build in builds(run, NODES) {
-                let args = [&["--managed", "--warm", "1", "--seconds", "4"], options].concat();
+                let args = [&["--managed", "--warm", "2", "--seconds", "4"], options].concat();
                 let results = setup.load_with_accounts(0, subcommand, &build, &args);
                 table.check_delivery(build.name(), &results);
                 let mut add = |what: &str, figure: &Value| {

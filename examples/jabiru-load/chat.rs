@@ -83,6 +83,8 @@ pub struct Shared {
     doubled: Cell<u64>,
     overtaken: Cell<u64>,
     latency: RefCell<Histogram<u64>>,
+    /// The time that the acknowledgements of recipients take.
+    ack_delay: Cell<Duration>,
     /// The time from a message to its acknowledgement.
     ack_latency: RefCell<Histogram<u64>>,
 }
@@ -145,6 +147,7 @@ impl Shared {
             arrived: Cell::new(0),
             doubled: Cell::new(0),
             overtaken: Cell::new(0),
+            ack_delay: Cell::default(),
             // up to a minute, in microseconds
             latency: RefCell::new(Histogram::new_with_max(60_000_000, 3)?),
             ack_latency: RefCell::new(Histogram::new_with_max(60_000_000, 3)?),
@@ -282,8 +285,8 @@ impl ChatClient {
         }
     }
 
-    /// Like [`Self::receive`], but each acknowledgement takes `delay` to reach the server.
-    async fn receive_far_away(mut self, delay: Duration) -> anyhow::Result<()> {
+    /// Like [`Self::receive`], but each acknowledgement takes its time to reach the server.
+    async fn receive_far_away(mut self) -> anyhow::Result<()> {
         let mut answers = VecDeque::<(Instant, u32)>::new();
         loop {
             let (due, count) = answers.front().copied().unwrap_or((Instant::now(), 0));
@@ -300,7 +303,7 @@ impl ChatClient {
             if let Some(state) = &mut self.ack_state
                 && std::mem::take(&mut state.is_ack_requested)
             {
-                answers.push_back((Instant::now() + delay, state.stanzas));
+                answers.push_back((Instant::now() + self.shared.ack_delay.get(), state.stanzas));
             }
         }
     }
@@ -419,6 +422,7 @@ pub async fn run_fixed_rate(
     let shared = Shared::new()?;
     let clients = connect_clients(target, chat).await?;
     let jids: Vec<String> = clients.iter().map(|client| client.jid.clone()).collect();
+    shared.ack_delay.set(ack_delay);
     let interval = Duration::from_secs(1) / u32::try_from(rate.max(1))?;
     let (mut senders, mut tasks) = (Vec::new(), Vec::<ClientTask>::new());
     for (number, client) in clients.into_iter().enumerate() {
@@ -426,7 +430,7 @@ pub async fn run_fixed_rate(
         match number % 2 {
             0 => senders.push(chat_client),
             _ if !ack_delay.is_zero() && number / 2 >= WATCHED_SENDERS => {
-                tasks.push(Box::pin(chat_client.receive_far_away(ack_delay)));
+                tasks.push(Box::pin(chat_client.receive_far_away()));
             }
             _ => tasks.push(Box::pin(chat_client.receive())),
         }
@@ -468,8 +472,8 @@ where
                 while shared.arrived.get() + shared.bounced.get() < shared.sent.get() {
                     tokio::time::sleep(Duration::from_millis(10)).await;
                 }
-                // duplicates arrive late
-                tokio::time::sleep(Duration::from_millis(200)).await;
+                // duplicates arrive late, and a server stores what is unacknowledged at the end
+                tokio::time::sleep(Duration::from_millis(200) + 3 * shared.ack_delay.get()).await;
             };
             let _ =
                 tokio::time::timeout(DRAIN_TIME_MAX, wait_while_running(&mut running, drain)).await;

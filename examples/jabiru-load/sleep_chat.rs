@@ -15,8 +15,9 @@ use crate::managed::{ManagedClient, attribute};
 use crate::report::Report;
 use crate::sessions::log_all_in;
 
-/// Time for the work that a server postpones.
-const SETTLE_TIME: Duration = Duration::from_secs(1);
+/// A server has done all its work when it takes less than a tenth of a core for this long.
+const SETTLE_STEP: Duration = Duration::from_secs(1);
+const SETTLE_STEPS_MAX: usize = 30;
 
 /// Fails unless each phone gets all of its messages in order.
 pub async fn run(target: &Target, chat: &Chat, rate: u32) -> anyhow::Result<()> {
@@ -38,7 +39,13 @@ pub async fn run(target: &Target, chat: &Chat, rate: u32) -> anyhow::Result<()> 
         phones.push(phone);
     }
     let settled_cpu = async || {
-        sleep(SETTLE_TIME).await;
+        for _ in 0..SETTLE_STEPS_MAX {
+            let before = usage(&target.pid).cpu;
+            sleep(SETTLE_STEP).await;
+            if usage(&target.pid).cpu - before < SETTLE_STEP.as_secs_f64() / 10.0 {
+                break;
+            }
+        }
         usage(&target.pid).cpu
     };
 

@@ -25,7 +25,7 @@ fn message_to_a_sleeping_phone_is_on_three_of_six_nodes() {
 fn resumption_at_the_same_node_calls_only_the_backup_node() {
     simulated!();
     let (nodes, mut phone) = phone_at_one_of_six_nodes();
-    let bytes = bystander_bytes_per_resumption(&nodes, &mut phone, 100);
+    let bytes = bystander_bytes_per_resumption(&nodes, &mut phone);
     // less than one answer of one node
     assert!(bytes < 8.0, "{bytes} bytes");
 }
