@@ -34,7 +34,7 @@ pub const TABLES: &[TableSchema] = &[
 ];
 
 /// Key of a push registration, unique within an account (XEP-0357 §5).
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct PushKey {
     /// Address of the push service.
     pub service: Jid,

@@ -4,6 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use jabiru::cluster::home_node::home_node;
+use jabiru::cluster::node::NodeName;
 use jabiru_simulator::simulated;
 
 use crate::client::{Client, log_in, online, wait_for_sessions};
@@ -401,4 +403,40 @@ fn messages_that_have_waited_for_a_resumption_say_when_they_came() {
         attribute(message, "stamp")
     });
     assert!(unread < asleep && unread < call, "{}", phone.received);
+}
+
+#[test]
+fn due_notifications_and_counts_outlive_their_node() {
+    simulated!();
+    let mut nodes = Nodes::start_with(2, CONFIG);
+    nodes.account("romeo", "secret");
+    nodes.account("juliet", "secret");
+    let names = [0, 1].map(|at| nodes.list[at].name.parse::<NodeName>().expect("a name"));
+    let home = usize::from(home_node(b"juliet@localhost", &names) == Some(&names[1]));
+    let mut service = Service::at(&nodes.list[1 - home]);
+    let mut romeo = online(&nodes.list[1 - home], "romeo", "garden");
+    romeo.send("<enable xmlns='urn:xmpp:sm:3'/>");
+    enable_and_disconnect(&nodes.list[home], "tablet", "offline");
+    let mut phone = log_in_resumable(&nodes.list[home], "phone");
+    phone.succeed("set", "", &enable("asleep"));
+    drop(phone);
+    wait_for("the phone is away", || nodes.list[home].jabiru(&["sessions"], "").contains("away"));
+    for count in 1..=6 {
+        romeo.send_chat("juliet@localhost", &format!("word {count}"));
+        romeo.send("<r xmlns='urn:xmpp:sm:3'/>");
+        romeo.read_until(&format!("h='{count}'"));
+        if count == 4 {
+            // in a pause of four seconds
+            nodes.list[home].kill();
+        }
+        for _ in 0..2 {
+            let notification = service.notification();
+            service.answer(&notification, None);
+        }
+        assert_eq!([service.notified["asleep"], service.notified["offline"]], [count; 2]);
+        if count == 5 {
+            nodes.list[home].start();
+            nodes.wait_until_all_agree();
+        }
+    }
 }

@@ -2,6 +2,7 @@
 //! service when messages wait for the client.
 
 mod answers;
+mod count_copies;
 mod filter;
 mod metrics;
 mod notification;
@@ -10,6 +11,7 @@ mod rate_limiter;
 mod registrations;
 mod rooms;
 mod sleepers;
+mod takeover;
 mod waking_clients;
 
 use std::borrow::Cow;
@@ -131,6 +133,7 @@ impl Extension for Push {
     }
 
     fn start(&self, router: &Arc<dyn RouterHandle>) {
+        self.notifier.start_copies(router);
         let wake = Arc::clone(&self.notifier).watch_sleepers(Arc::clone(router));
         jabiru_util::supervision::spawn(wake);
     }

@@ -22,10 +22,11 @@ use jabiru_xmpp::stanza::Stanza;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
+use crate::push::count_copies::{COUNTS, CountChange, CountCopies, backup_node};
 use crate::push::filter::{Urgency, urgency_of};
 use crate::push::metrics;
 use crate::push::notification::notification_payload;
-use crate::push::rate_limiter::PushRateLimiter;
+use crate::push::rate_limiter::{CountingNode, PushRateLimiter};
 use crate::push::registrations::{PushKey, PushRegistration, PushRegistrations};
 use crate::push::waking_clients::WakingClients;
 
@@ -39,13 +40,14 @@ const ACCOUNTS_MAX: usize = 250_000;
 /// Minimum delay of a push notification to a client that has lost its connection but still has a
 /// session. It gives the client time to reconnect by itself, for example over another network.
 /// Prosody uses the same value.
-const RETURN_TIME: Duration = Duration::from_secs(1);
+pub(super) const RETURN_TIME: Duration = Duration::from_secs(1);
 
 /// State of push notifications on this node.
 #[derive(Debug, Default)]
 pub(super) struct PushNotifier {
     pub(super) registrations: PushRegistrations,
-    rate_limiters: DashMap<BareJid, HashMap<PushKey, PushRateLimiter>>,
+    pub(super) copies: CountCopies,
+    pub(super) rate_limiters: DashMap<BareJid, HashMap<PushKey, PushRateLimiter>>,
     pub(super) pending_answers: DashMap<u64, SentPushNotification>,
     pub(super) waking: WakingClients,
     limiters_sweep: Sweep,
@@ -82,15 +84,51 @@ impl PushNotifier {
     /// scheduled, or if this node cannot track another account (`ACCOUNTS_MAX`).
     pub(super) fn add_messages(
         &self,
-        account: &BareJid,
-        key: &PushKey,
+        modules: &Modules,
+        (account, key): (&BareJid, &PushKey),
+        node: CountingNode,
         messages: usize,
         urgency: Urgency,
     ) -> Option<Duration> {
+        let wait = self.with_new_rate_limiter(account, key, |limiter| {
+            limiter.node = node;
+            match urgency {
+                Urgency::Message => limiter.add_messages(Instant::now(), messages),
+                Urgency::Call => limiter.add_call(Instant::now(), messages),
+            }
+        })??;
+        // not with the next batch, which may leave after the message is acknowledged
+        let members = modules.cluster.members();
+        if let Some(backup) = backup_node(&members, account, members.me()) {
+            modules.cluster.send_notice(COUNTS, backup, &vec![self.copy_of(account)]);
+        }
+        Some(wait)
+    }
+
+    /// This node's counts for an account, as its backup node gets them.
+    pub(super) fn copy_of(&self, account: &BareJid) -> CountChange {
+        let mut counts = Vec::new();
+        if let Some(limiters) = self.rate_limiters.get(account) {
+            for (key, limiter) in limiters.iter() {
+                counts.extend(limiter.count(true).map(|count| (key.clone(), count)));
+            }
+        }
+        CountChange::Copy(account.clone(), counts)
+    }
+
+    /// As [`Self::with_rate_limiter`], but creates a missing one if there is room.
+    pub(super) fn with_new_rate_limiter<T>(
+        &self,
+        account: &BareJid,
+        key: &PushKey,
+        update: impl FnOnce(&mut PushRateLimiter) -> T,
+    ) -> Option<T> {
         if self.rate_limiters.len() >= ACCOUNTS_MAX && !self.rate_limiters.contains_key(account) {
             if self.limiters_sweep.is_due() {
-                self.rate_limiters
-                    .retain(|_, limiters| limiters.values().any(PushRateLimiter::is_pending));
+                self.rate_limiters.retain(|account, limiters| {
+                    self.copies.note_change(account);
+                    limiters.values().any(PushRateLimiter::is_pending)
+                });
             }
             if self.rate_limiters.len() >= ACCOUNTS_MAX {
                 metrics::PUSH_NOTIFICATIONS.count("too many");
@@ -98,11 +136,8 @@ impl PushNotifier {
             }
         }
         let mut limiters = self.rate_limiters.entry(account.clone()).or_default();
-        let limiter = limiters.entry(key.clone()).or_default();
-        match urgency {
-            Urgency::Message => limiter.add_messages(Instant::now(), messages),
-            Urgency::Call => limiter.add_call(Instant::now(), messages),
-        }
+        self.copies.note_change(account);
+        Some(update(limiters.entry(key.clone()).or_default()))
     }
 
     /// Calls `update` with the rate limiter of the registration `key`, and returns the result.
@@ -115,7 +150,9 @@ impl PushNotifier {
         key: &PushKey,
         update: impl FnOnce(&mut PushRateLimiter) -> T,
     ) -> Option<T> {
-        self.rate_limiters.get_mut(account)?.get_mut(key).map(update)
+        let mut limiters = self.rate_limiters.get_mut(account)?;
+        self.copies.note_change(account);
+        limiters.get_mut(key).map(update)
     }
 
     /// Sends push notifications about `messages` to the affected clients of an account. `place` is
@@ -150,9 +187,17 @@ impl PushNotifier {
         let urgencies: Vec<Urgency> = messages.filter_map(|one| urgency_of(&one)).collect();
         let Some(&urgency) = urgencies.iter().max() else { return };
         for registration in selected {
-            let Some(wait) =
-                self.add_messages(account, &registration.key, urgencies.len(), urgency)
-            else {
+            let node = match place {
+                WaitingPlace::Session(client) => CountingNode::OfSession(client.into()),
+                _ => CountingNode::Home,
+            };
+            let Some(wait) = self.add_messages(
+                modules,
+                (account, &registration.key),
+                node,
+                urgencies.len(),
+                urgency,
+            ) else {
                 continue;
             };
             let has_session =
@@ -189,6 +234,7 @@ impl PushNotifier {
             limiters.retain(|key, limiter| {
                 if registrations.iter().any(|registration| is_of_client(registration, key)) {
                     limiter.reset();
+                    self.copies.note_change(account);
                 }
                 !limiter.is_idle()
             });
@@ -259,7 +305,7 @@ fn is_recipient(client: &str, place: WaitingPlace<'_>, entries: &SessionEntries)
 }
 
 /// The sessions in `entries` whose resource is `client`. There is usually at most one.
-fn sessions_of_client<'a>(
+pub(super) fn sessions_of_client<'a>(
     client: &'a str,
     entries: &'a SessionEntries,
 ) -> impl Iterator<Item = &'a TableEntry<SessionRow>> {

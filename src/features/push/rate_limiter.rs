@@ -5,6 +5,7 @@
 use std::time::{Duration, Instant};
 
 use jabiru_util::backoff::Backoff;
+use serde::{Deserialize, Serialize};
 
 /// Pause between the first notification and the second. All messages that arrive during the pause
 /// share the second notification. Prosody uses the same value.
@@ -31,11 +32,41 @@ const REFUSALS_MAX: u8 = 16;
 /// that, only a new message causes another attempt. This is an unmeasured default.
 const RETRY_TIME_MAX: Duration = Duration::from_secs(60 * 60);
 
+/// The node that counts the next messages for a client.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum CountingNode {
+    /// The one that has the count, until the push service has accepted a notification. Then the home node.
+    #[default]
+    Same,
+    /// The home node of the account.
+    Home,
+    /// The node of the session with this resource.
+    OfSession(Box<str>),
+}
+
+/// What another node needs to go on with a [`PushRateLimiter`]. Part of the protocol between nodes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct PushCount {
+    pub(super) series: u64,
+    pub(super) messages: usize,
+    /// Whether the push service may not have heard of all messages.
+    pub(super) is_due: bool,
+    pub(super) node: CountingNode,
+}
+
 /// Rate limiter for one client's notifications.
 #[derive(Debug, Default)]
 pub(super) struct PushRateLimiter {
     /// Number of messages that wait for the client.
     messages: usize,
+    /// Random. Counts of the same series have begun with the same messages, and others add up.
+    series: u64,
+    /// Where the limiter belongs.
+    pub(super) node: CountingNode,
+    /// Whether the push service has not answered the last notification.
+    is_unanswered: bool,
+    /// Whether any node has sent a notification with this count.
+    was_notified: bool,
     /// Number of notifications since the client was last connected.
     notifications: u32,
     /// Earliest time for the next notification. `None` if it may be sent at once.
@@ -59,6 +90,9 @@ impl PushRateLimiter {
     /// Adds `messages` to the number of messages that wait for the client. Returns the delay after
     /// which the caller must send a notification, or `None` if one is already scheduled.
     pub(super) fn add_messages(&mut self, now: Instant, messages: usize) -> Option<Duration> {
+        if self.messages == 0 {
+            self.series = rand::random();
+        }
         self.messages = self.messages.saturating_add(messages);
         let wait = self
             .next_allowed
@@ -105,7 +139,40 @@ impl PushRateLimiter {
         self.notifications = self.notifications.saturating_add(1);
         let pause = Backoff::new(PAUSE_MIN, PAUSE_MAX).pause_after(self.notifications);
         self.next_allowed = Some(now + pause);
-        Some(self.messages)
+        self.is_unanswered = true;
+        self.was_notified = true;
+        Some(self.messages.max(1))
+    }
+
+    /// The count for another node, if there is any. If this node `is_lost` by then, so may be its
+    /// last notification.
+    pub(super) fn count(&self, is_lost: bool) -> Option<PushCount> {
+        // until its first notification, a session reports its whole queue to its next node
+        let is_reported = matches!(self.node, CountingNode::OfSession(_)) && !self.was_notified;
+        let messages = if is_reported { 0 } else { self.messages };
+        let is_due = self.is_pending || is_lost && self.is_unanswered;
+        let node = self.node.clone();
+        (messages > 0 || is_due).then_some(PushCount {
+            series: self.series,
+            messages,
+            is_due,
+            node,
+        })
+    }
+
+    /// Goes on with the count of another node. Returns the same as [`Self::add_messages`].
+    pub(super) fn inherit(&mut self, now: Instant, count: PushCount) -> Option<Duration> {
+        let own = self.messages;
+        self.messages = if self.series == count.series {
+            own.max(count.messages)
+        } else {
+            own.saturating_add(count.messages)
+        };
+        self.series = count.series;
+        self.node = count.node;
+        self.was_notified |= count.messages > 0;
+        let is_new_number = self.messages > own.max(count.messages);
+        if count.is_due || is_new_number { self.add_messages(now, 0) } else { None }
     }
 
     /// Resets the message count and the pauses, and cancels a scheduled notification. The next
@@ -121,7 +188,7 @@ impl PushRateLimiter {
     /// Whether the limiter can be removed: no messages wait for the client, and the push service is
     /// not failing.
     pub(super) fn is_idle(&self) -> bool {
-        self.messages == 0 && self.failing_since.is_none() && self.refusals == 0
+        self.messages == 0 && !self.is_pending && self.failing_since.is_none() && self.refusals == 0
     }
 
     pub(super) fn is_pending(&self) -> bool {
@@ -131,6 +198,10 @@ impl PushRateLimiter {
     /// Records that the push service has accepted a notification.
     pub(super) fn note_accepted(&mut self) {
         (self.failing_since, self.refusals) = (None, 0);
+        if self.node == CountingNode::Same {
+            self.node = CountingNode::Home;
+        }
+        self.is_unanswered = false;
     }
 
     /// Records that the push service was unavailable.
@@ -142,6 +213,7 @@ impl PushRateLimiter {
     /// retried: otherwise a fault of some minutes would use up [`REFUSALS_MAX`] with one message.
     pub(super) fn note_refused(&mut self, now: Instant) -> AfterFailure {
         self.refusals += 1;
+        self.is_unanswered = false;
         match self.refusals {
             REFUSALS_MAX.. => {
                 // the client may register again
@@ -176,6 +248,22 @@ mod tests {
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
+
+    #[test]
+    fn count_that_comes_back_is_not_added_to_itself() {
+        let now = Instant::now();
+        let [mut frozen, mut backup] = [(); 2].map(|()| PushRateLimiter::default());
+        frozen.add_messages(now, 3);
+        frozen.start_notification(now);
+        assert!(frozen.count(true).is_some_and(|count| count.is_due), "it has no answer");
+        frozen.note_accepted();
+        backup.add_messages(now, 1);
+        backup.inherit(now, frozen.count(true).expect("a count"));
+        assert_eq!(backup.start_notification(now), Some(4));
+        assert_eq!(frozen.inherit(now, backup.count(false).expect("a count")), None);
+        frozen.add_messages(now, 1);
+        assert_eq!(frozen.start_notification(now), Some(5));
+    }
 
     #[test]
     fn first_message_is_notified_at_once_and_later_ones_together() {

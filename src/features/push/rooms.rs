@@ -8,6 +8,7 @@ use jabiru_xmpp::jid::BareJid;
 
 use crate::push::filter::Urgency;
 use crate::push::notifier::PushNotifier;
+use crate::push::rate_limiter::CountingNode;
 
 impl PushNotifier {
     /// Notifies each device of `account` whose resource is not in `present`.
@@ -23,9 +24,13 @@ impl PushNotifier {
         };
         for registration in registrations.iter().filter(|one| !present.contains(&one.stored.client))
         {
-            if let Some(wait) =
-                self.add_messages(account, &registration.key, messages, Urgency::Message)
-            {
+            if let Some(wait) = self.add_messages(
+                router.modules(),
+                (account, &registration.key),
+                CountingNode::Home,
+                messages,
+                Urgency::Message,
+            ) {
                 self.send_push_after(router, wait, account.clone(), registration.key.clone());
             }
         }

@@ -24,6 +24,7 @@ use tokio::time::sleep;
 use crate::account_tables::SLEEPING_STREAMS;
 use crate::push::filter::Urgency;
 use crate::push::notifier::PushNotifier;
+use crate::push::rate_limiter::CountingNode;
 use crate::push::registrations::PushKey;
 
 /// How long after the loss or the start of a node its clients are woken. Those that were connected
@@ -135,7 +136,11 @@ impl PushNotifier {
         }
         if self.waking.insert(client, end) {
             for key in keys {
-                if let Some(wait) = self.add_messages(&account, &key, 1, Urgency::Message) {
+                // this node waits for the answer
+                let node = CountingNode::Same;
+                if let Some(wait) =
+                    self.add_messages(modules, (&account, &key), node, 1, Urgency::Message)
+                {
                     self.send_push_after(router, wait, account.clone(), key);
                 }
             }

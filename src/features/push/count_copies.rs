@@ -1,0 +1,111 @@
+//! The copies of the counts of waiting messages, which an account's backup node keeps. `takeover`
+//! sends and uses them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use jabiru_cluster::members::ClusterMembers;
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::protocol::Protocol;
+use jabiru_cluster::services::{Codec, Service};
+use jabiru_xmpp::jid::BareJid;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
+
+use crate::push::rate_limiter::PushCount;
+use crate::push::registrations::PushKey;
+
+pub(super) const COUNTS: Service<Vec<CountChange>, ()> =
+    Service::new(225, "counts for push services", Codec::POSTCARD, Codec::POSTCARD)
+        .repeatable()
+        .since(Protocol::V5);
+
+/// Maximum number of copies on a node; further accounts get none. This is an unmeasured default,
+/// twice the accounts for which a node counts.
+const COPIES_MAX: usize = 500_000;
+
+/// The counts for the registrations of one account.
+pub(super) type Counts = Vec<(PushKey, PushCount)>;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum CountChange {
+    /// Replaces the copy of the sender's counts.
+    Copy(BareJid, Counts),
+    /// The receiver goes on with these counts.
+    Handover(BareJid, Counts),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct CountCopies {
+    /// By account and counting node.
+    of_others: Mutex<BTreeMap<(BareJid, NodeId), Counts>>,
+    /// The accounts whose counts at this node differ from their copies.
+    pub(super) changed: Mutex<BTreeSet<BareJid>>,
+    pub(super) has_changes: Notify,
+}
+
+/// The node that keeps the copy of the counts at `node`. It also has the copies of that node's
+/// sessions of the account.
+pub(super) fn backup_node(
+    members: &ClusterMembers,
+    account: &BareJid,
+    node: NodeId,
+) -> Option<NodeId> {
+    let backup = members.backup_node(account.as_str().as_bytes(), node);
+    backup.filter(|backup| members.protocol_of(*backup) >= Some(Protocol::V5))
+}
+
+impl CountCopies {
+    pub(super) fn note_change(&self, account: &BareJid) {
+        let mut changed = self.changed.lock();
+        if changed.is_empty() {
+            self.has_changes.notify_one();
+        }
+        changed.insert(account.clone());
+    }
+
+    pub(super) fn keep(&self, from: NodeId, account: BareJid, counts: Counts) {
+        let mut all = self.of_others.lock();
+        let key = (account, from);
+        all.remove(&key);
+        if !counts.is_empty() && all.len() < COPIES_MAX {
+            all.insert(key, counts);
+        }
+    }
+
+    /// Takes the copies of lost nodes, and drops those that have another backup node.
+    pub(super) fn take_orphans(&self, members: &ClusterMembers) -> Vec<(BareJid, Counts)> {
+        let mut orphans = Vec::new();
+        self.of_others.lock().retain(|(account, node), counts| {
+            if members.contains(*node) {
+                return backup_node(members, account, *node) == Some(members.me());
+            }
+            orphans.push((account.clone(), std::mem::take(counts)));
+            false
+        });
+        orphans
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
+    use super::*;
+    use crate::push::rate_limiter::CountingNode;
+
+    #[test]
+    fn counts_for_push_services_keep_their_format() {
+        let mut wire_format = WireFormatTest::load("xep", "push counts");
+        let account = BareJid::parse("a@b").expect("an address");
+        let key = PushKey { service: account.clone().into(), node: "n".into() };
+        let node = CountingNode::OfSession("r".into());
+        let count = PushCount { series: 7, messages: 3, is_due: true, node };
+        let changes = vec![
+            CountChange::Copy(account.clone(), Vec::new()),
+            CountChange::Handover(account, vec![(key, count)]),
+        ];
+        wire_format.check_encoding("changes", &COUNTS.sample(&changes, &()));
+        wire_format.finish();
+    }
+}

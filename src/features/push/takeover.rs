@@ -1,0 +1,154 @@
+//! Lets counts of waiting messages, and notifications that are due, outlive their node. The backup
+//! node takes over those of a lost node, and each node passes a count on if another one counts the
+//! client's next messages.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+use futures::future::join_all;
+use jabiru_cluster::members::ClusterMembers;
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::protocol::Protocol;
+use jabiru_router::extension::{Modules, RouterHandle};
+use jabiru_util::beat::Pace;
+use jabiru_util::supervision::spawn_critical;
+use jabiru_xmpp::jid::BareJid;
+
+use crate::push::count_copies::{COUNTS, CountChange, Counts, backup_node};
+use crate::push::notifier::{PushNotifier, RETURN_TIME, sessions_of_client};
+use crate::push::rate_limiter::CountingNode;
+
+/// Maximum number of accounts in one round of calls. This is an unmeasured default.
+const BATCH_ACCOUNTS_MAX: usize = 2_000;
+
+impl PushNotifier {
+    pub(super) fn start_copies(self: &Arc<Self>, router: &Arc<dyn RouterHandle>) {
+        let notifier = Arc::clone(self);
+        router.modules().cluster.serve(COUNTS, router, move |router, changes, reply| {
+            let from = reply.from();
+            for change in changes {
+                match change {
+                    CountChange::Copy(account, counts) => {
+                        notifier.copies.keep(from, account, counts)
+                    }
+                    CountChange::Handover(account, counts) => {
+                        notifier.inherit(&router, &account, counts);
+                    }
+                }
+            }
+            // the node may have been lost while its last request waited here
+            if !router.modules().cluster.members().contains(from) {
+                notifier.inherit_orphans(&router);
+            }
+            reply.send(&());
+        });
+        spawn_critical("copies of push counts", Arc::clone(self).keep_copies(Arc::clone(router)));
+    }
+
+    async fn keep_copies(self: Arc<Self>, router: Arc<dyn RouterHandle>) {
+        let mut members = router.modules().cluster.watch_members();
+        let mut pace = Pace::default();
+        loop {
+            tokio::select! {
+                biased;
+                Ok(()) = members.changed() => {
+                    self.inherit_orphans(&router);
+                    for entry in &self.rate_limiters {
+                        self.copies.note_change(entry.key());
+                    }
+                }
+                () = self.copies.has_changes.notified() => {
+                    pace.wait().await;
+                    self.send_changes(&router).await;
+                }
+            }
+        }
+    }
+
+    fn inherit_orphans(self: &Arc<Self>, router: &Arc<dyn RouterHandle>) {
+        for (account, counts) in self.copies.take_orphans(&router.modules().cluster.members()) {
+            self.inherit(router, &account, counts);
+        }
+    }
+
+    fn inherit(
+        self: &Arc<Self>,
+        router: &Arc<dyn RouterHandle>,
+        account: &BareJid,
+        counts: Counts,
+    ) {
+        for (key, count) in counts {
+            let wait = self.with_new_rate_limiter(account, &key, |limiter| {
+                limiter.inherit(Instant::now(), count)
+            });
+            if let Some(wait) = wait.flatten() {
+                self.send_push_after(router, wait.max(RETURN_TIME), account.clone(), key);
+            }
+        }
+    }
+
+    async fn send_changes(self: &Arc<Self>, router: &Arc<dyn RouterHandle>) {
+        let modules = router.modules();
+        let members = modules.cluster.members();
+        let mut batches: BTreeMap<NodeId, Vec<CountChange>> = BTreeMap::new();
+        for _ in 0..BATCH_ACCOUNTS_MAX {
+            let Some(account) = self.copies.changed.lock().pop_first() else { break };
+            for (node, counts) in self.take_misplaced(modules, &members, &account) {
+                batches
+                    .entry(node)
+                    .or_default()
+                    .push(CountChange::Handover(account.clone(), counts));
+            }
+            if let Some(backup) = backup_node(&members, &account, members.me()) {
+                batches.entry(backup).or_default().push(self.copy_of(&account));
+            }
+        }
+        if !self.copies.changed.lock().is_empty() {
+            self.copies.has_changes.notify_one();
+        }
+        let calls = batches.iter().map(|(to, changes)| modules.cluster.call(COUNTS, *to, changes));
+        let calls = Vec::from_iter(calls);
+        let answers = join_all(calls).await;
+        let failed = batches.into_values().zip(answers).filter(|(_, answer)| answer.is_err());
+        for change in failed.flat_map(|(changes, _)| changes) {
+            match change {
+                CountChange::Copy(account, _) => self.copies.note_change(&account),
+                CountChange::Handover(account, counts) => self.inherit(router, &account, counts),
+            }
+        }
+    }
+
+    /// Removes the counts that belong to other nodes.
+    fn take_misplaced(
+        &self,
+        modules: &Modules,
+        members: &ClusterMembers,
+        account: &BareJid,
+    ) -> BTreeMap<NodeId, Counts> {
+        let mut misplaced: BTreeMap<NodeId, Counts> = BTreeMap::new();
+        let entries = modules.sessions.of(account.as_str());
+        let other_node = |node: &CountingNode| {
+            let node = match node {
+                CountingNode::Same => return None,
+                CountingNode::Home => members.home_node(account.as_str().as_bytes()),
+                CountingNode::OfSession(client) => {
+                    let owners = sessions_of_client(client, &entries).map(|entry| entry.owner);
+                    owners.max_by_key(|owner| *owner == members.me())?
+                }
+            };
+            (node != members.me() && members.protocol_of(node) >= Some(Protocol::V5))
+                .then_some(node)
+        };
+        self.rate_limiters.remove_if_mut(account, |_, limiters| {
+            limiters.retain(|key, limiter| {
+                let Some(node) = other_node(&limiter.node) else { return true };
+                let count = limiter.count(false).map(|count| (key.clone(), count));
+                misplaced.entry(node).or_default().extend(count);
+                false
+            });
+            limiters.is_empty()
+        });
+        misplaced
+    }
+}
