@@ -89,10 +89,8 @@ fn check_fan_out(count: usize) {
     juliets[1].succeed("get", &service(), &pubsub("<items node='news'/>"));
     let other = started.elapsed();
     juliets.iter_mut().for_each(|juliet| drop(juliet.read_until("<item id='1'")));
-    gateway.read_until(&format!(
-        "to='u{:05}@{GATEWAY}' type='headline'><event xmlns='{PUBSUB}#event'><items",
-        count - 1
-    ));
+    gateway.read_until(&format!("to='u{:05}@{GATEWAY}' id='", count - 1));
+    gateway.read_until(&format!("' type='headline'><event xmlns='{PUBSUB}#event'><items"));
     println!(
         "result: {answered:?}, another user's: {other:?}, last event: {:?}",
         started.elapsed()

@@ -28,7 +28,7 @@ use crate::request::{AUTHORIZATION, PubsubRequest};
 use crate::service::bursts::QueuedStanza;
 use crate::service::home::{self, GET_PENDING, Job, Purpose};
 use crate::service::ledger::Link;
-use crate::service::{Pubsub, ledger, own_lists};
+use crate::service::{Pubsub, bounces, ledger, own_lists};
 use crate::store::RowOwner;
 use crate::{access, node_features, xml};
 
@@ -77,6 +77,10 @@ async fn handle(
         }
         Kind::Iq(IqType::Get | IqType::Set)
         | Kind::Message(MessageType::Normal | MessageType::Chat) => {}
+        Kind::Message(MessageType::Error) if to.as_str() == to.domain() => {
+            bounces::report(modules, stanza, (from, to));
+            return Ok(None);
+        }
         _ => return Ok(None),
     }
     if to.as_str() != to.domain() {

@@ -204,6 +204,9 @@ async fn handle(router: Arc<Router>, mut call: NodeCall, reply: Reply<Option<Byt
             tokio::task::consume_budget().await;
         }
         if let Some((event, _)) = event.filter(|_| !audience.is_empty()) {
+            let may_return = audience.iter().any(|jid| !router.modules.serves(jid.domain()));
+            let returned = &Pubsub::of(&router.modules).returned_events;
+            let event = Stanza { id: may_return.then(|| returned.next_id(&owner)), ..event };
             // see `EventDelivery::events`
             let event = Stanza { to: stanza.from.clone(), ..event };
             let of_item = item.map(|(id, time)| event_id(&owner, &id, first_time.unwrap_or(time)));

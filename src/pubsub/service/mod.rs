@@ -7,6 +7,7 @@
 //! `ledger` has the tables that span nodes.
 
 mod account_end;
+mod bounces;
 mod bursts;
 mod entry;
 mod fan_out;
@@ -19,6 +20,7 @@ mod notifications;
 mod open_calls;
 mod orphans;
 mod own_lists;
+mod returned_events;
 
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -70,6 +72,7 @@ pub struct Pubsub {
     /// The members of the cluster after their last change.
     members: Mutex<Option<Arc<ClusterMembers>>>,
     bursts: bursts::Bursts,
+    returned_events: returned_events::ReturnedEvents,
     keeper: Arc<ItemKeeper>,
     subscriber_counts: AccountRowCache<usize>,
     /// The subscribers of each node who may read it.
@@ -99,6 +102,7 @@ impl Pubsub {
             open_calls: DashSet::new(),
             members: Mutex::default(),
             bursts: bursts::Bursts::default(),
+            returned_events: returned_events::ReturnedEvents::default(),
             keeper: Arc::default(),
             subscriber_counts: AccountRowCache::new(CACHED_MAX),
             audiences: AccountRowCache::new(CACHED_MAX),
@@ -124,6 +128,7 @@ impl Pubsub {
         let (pubsub, cluster) = (Self::of(&router.modules), &router.modules.cluster);
         let _ = pubsub.router.set(Arc::downgrade(router));
         home::serve(router);
+        bounces::serve(router);
         fan_out::serve(router);
         item_pages::serve(router);
         ledger::serve(router);

@@ -2,8 +2,12 @@
 
 use jabiru_simulator::simulated;
 
-use super::{of_owner, operate, publication, pubsub, service, set, start, subscribe};
+use super::{GATEWAY, of_owner, operate, publication, pubsub, service, set, start, subscribe};
 use crate::client::{Client, online, wait_for_sessions};
+use crate::rooms::between;
+use crate::support::component::Component;
+use crate::support::postgres::{self, Postgres};
+use crate::support::wait_for;
 
 /// Reads up to the event of the item `last`, and returns the ids of all published items.
 #[track_caller]
@@ -89,4 +93,48 @@ fn blocked_user_does_not_reach_the_blocker_through_a_node() {
         let heard = juliet.read_until("<item id='last'");
         assert!(!heard.contains("romeo"), "{heard}");
     }
+}
+
+#[test]
+fn subscription_ends_if_its_address_is_gone_and_outlasts_an_outage() {
+    simulated!();
+    check_returned_events("");
+}
+
+#[test]
+fn subscription_ends_if_its_address_is_gone_and_outlasts_an_outage_in_a_database() {
+    let server = Postgres::start();
+    check_returned_events(&postgres::section(&server.url()).0);
+}
+
+fn check_returned_events(sections: &str) {
+    let nodes =
+        start(2, &format!("[component.domains.\"{GATEWAY}\"]\nsecret = \"s3cret\"\n{sections}"));
+    let mut gateway = Component::online(&nodes.list[1], GATEWAY, "s3cret");
+    let mut romeo = online(&nodes.list[0], "romeo", "a");
+    set(&mut romeo, &pubsub("<create node='all-news'/>"));
+    for user in ["away", "device", "left"] {
+        operate(&nodes.list[0], &format!("subscribe all-news {user}@{GATEWAY}"));
+        // the address is told
+        gateway.read_until("</message>");
+    }
+    for number in 0..20 {
+        set(&mut romeo, &publication("all-news", "1", "text"));
+        let [.., event] = [(); 3].map(|()| gateway.read_until("</message>"));
+        let id = between(&event, " id='", "'").expect("an id");
+        let last = if number == 19 { "gone" } else { "remote-server-not-found" };
+        for (user, resource, condition) in
+            [("away", "", "service-unavailable"), ("device", "/old", "gone"), ("left", "", last)]
+        {
+            gateway.send(&format!(
+                "<message type='error' id='{id}' from='{user}@{GATEWAY}{resource}' to='{}'>\
+                 <error type='cancel'><{condition} xmlns='urn:ietf:params:xml:ns:xmpp-stanzas'/>\
+                 </error></message>",
+                service()
+            ));
+        }
+    }
+    let has = |user: &str| operate(&nodes.list[0], "show all-news").contains(user);
+    wait_for("the subscription has ended", || !has("left@"));
+    assert!(has("away@") && has("device@"));
 }
