@@ -215,9 +215,12 @@ fn convert_user(
         },
         _ => store.put_pending(node, &jid),
     };
+    // as with a request, a ban takes none of the links of its user
+    if entry.name == "affiliation" && affiliation == Affiliation::Outcast {
+        return Ok(vec![change]);
+    }
     // otherwise whoever registers the name would get the rights
-    let is_ban = entry.name == "affiliation" && affiliation == Affiliation::Outcast;
-    if import.modules.serves(user.domain()) && user.local().is_some() && !is_ban {
+    if import.modules.serves(user.domain()) && user.local().is_some() {
         import.existing_account(user.as_str())?;
     }
     Ok(vec![LINKS.put(user.as_str(), owner.name(), &Link::ByUser), change])

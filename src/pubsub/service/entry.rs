@@ -167,7 +167,8 @@ async fn list_nodes(
     let open = Pubsub::of(modules).directories.get(service.as_str(), writes, read)?;
     let closed = Vec::from_iter(linked.iter().filter(|node| open.binary_search(node).is_err()));
     // of many closed nodes, only those on the page are loaded
-    let is_excerpt = closed.len() > own_lists::COUNTED_MAX && page.max > Some(0);
+    let is_excerpt = closed.len() > own_lists::COUNTED_MAX && page.max > Some(0)
+        || closed.len() > own_lists::WHOLE_MAX;
     let mut names: Vec<&String> = open.iter().filter(|node| !node.is_empty()).collect();
     for node in closed {
         if is_excerpt || listed_node(modules, user, service, node).await?.is_some() {
@@ -221,6 +222,7 @@ async fn pending_form(
     }
     let mut nodes = Vec::new();
     for node in own_lists::linked_names(modules, user, service).await?.iter() {
+        tokio::task::consume_budget().await;
         let owner = RowOwner::of_node(service, node);
         let store = owner.store(&modules.durable);
         if Pubsub::load_node(modules, &owner, node).await?.is_some()

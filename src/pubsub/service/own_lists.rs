@@ -9,6 +9,7 @@ use jabiru_store::engine::StoreError;
 use jabiru_util::compact::CompactSort;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::BareJid;
+use tokio::task::consume_budget;
 
 use crate::affiliation::Affiliation;
 use crate::node::{own_affiliations, own_subscriptions};
@@ -21,6 +22,10 @@ use crate::store::RowOwner;
 /// With more nodes than this, a page does not say how long the list is. This is an unmeasured
 /// default.
 pub(super) const COUNTED_MAX: usize = 50;
+
+/// With more nodes than this, a list comes in pages even if it is asked for whole. This is an
+/// unmeasured default.
+pub(super) const WHOLE_MAX: usize = 3 * LINKS_MAX;
 
 /// The sorted names of the nodes of `service` in which `user` may have an affiliation or a
 /// subscription, including those of the requests that have been answered.
@@ -44,7 +49,7 @@ pub(super) async fn linked_names(
         read,
     )?;
     let indexed = indexed.iter().filter_map(|name| name.strip_prefix(&prefix).map(String::from));
-    let unlinked = indexed.filter(|name| linked.binary_search(name).is_err()).take(LINKS_MAX);
+    let unlinked = indexed.filter(|name| linked.binary_search(name).is_err());
     let mut names: Vec<String> = linked.iter().cloned().chain(unlinked).collect();
     names.compact_sort();
     Ok(names.into())
@@ -61,12 +66,21 @@ pub(super) async fn answer(
     let all = linked_names(modules, user, service).await?;
     let mut names = Vec::from_iter(all.iter().map(String::as_str));
     names.retain(|name| request.node().is_none_or(|node| node == *name));
+    let is_long = names.len() > WHOLE_MAX;
+    let mut page = page.clone();
+    if is_long {
+        page.max = Some(page.max.unwrap_or(LINKS_MAX).min(LINKS_MAX));
+        page.is_explicit = true;
+    }
     let is_excerpt = names.len() > COUNTED_MAX
         && page.max > Some(0)
         && page.index.is_none()
         && (page.after.is_none() || page.before.is_none());
     if is_excerpt {
-        begin_at_page(&mut names, page)?;
+        begin_at_page(&mut names, &page)?;
+    } else if is_long {
+        return Err(StanzaError::from(StanzaCondition::FeatureNotImplemented)
+            .with_text("this list is too long to be counted: ask for one page after the other"));
     }
     let mut owners = Vec::new();
     for node in names {
@@ -74,6 +88,7 @@ pub(super) async fn answer(
         if is_excerpt && Some(owners.len()) > page.max {
             break;
         }
+        consume_budget().await;
         let owner = RowOwner::of_node(service, node);
         let exists = Pubsub::load_node(modules, &owner, node).await?.is_some();
         let store = owner.store(&modules.durable);
@@ -89,7 +104,7 @@ pub(super) async fn answer(
     owners.compact_sort_by(|one, other| one.node().cmp(other.node()));
     let nodes = Vec::from_iter(owners.iter().map(|it| (it.store(&modules.durable), it.node())));
     let list = if of_subscriptions { own_subscriptions } else { own_affiliations };
-    list(&nodes, user, &PageRequest { is_excerpt, ..page.clone() })
+    list(&nodes, user, &PageRequest { is_excerpt, ..page })
 }
 
 /// Leaves the names from the node of the request's id on, in the direction of the page.

@@ -5,6 +5,7 @@ use jabiru_simulator::simulated;
 use super::{publication, pubsub, service, set, start};
 use crate::client::{Client, online};
 use crate::rooms::between;
+use crate::support::Nodes;
 
 fn page(list: &str, max: usize, place: &str) -> String {
     let set = format!("<set xmlns='http://jabber.org/protocol/rsm'><max>{max}</max>{place}</set>");
@@ -88,4 +89,31 @@ fn page_of_own_list_reads_only_its_nodes() {
     }
     let all = romeo.request("get", &service(), &pubsub("<affiliations/>"));
     assert!(all.contains("type='error'"), "{all}");
+}
+
+/// Imports the nodes `n0000` and so on. A ban is found only by the index, like the rights of a user
+/// who was added among many.
+fn import_nodes_that_ban_juliet(nodes: &Nodes, count: usize) {
+    let mut xml = "<server-data xmlns='urn:xmpp:pie:0'><host jid='localhost'>".to_owned();
+    for number in 0..count {
+        let attributes = format!("xmlns='{}#owner' node='n{number:04}'", super::PUBSUB);
+        xml += &format!(
+            "<pubsub-node xmlns='urn:jabiru:pie:0' service='pubsub.localhost'>\
+             <configure {attributes}/><affiliations {attributes}>\
+             <affiliation jid='juliet@localhost' affiliation='outcast'/></affiliations></pubsub-node>"
+        );
+    }
+    let file = nodes.folder.path().join("nodes.xml");
+    jabiru_host::fs::write(&file, xml + "</host></server-data>").expect("writable");
+    nodes.list[0].jabiru(&["import", file.to_str().expect("text")], "");
+}
+
+#[test]
+fn own_list_has_all_nodes_that_only_the_index_finds() {
+    simulated!();
+    let nodes = start(1, "");
+    import_nodes_that_ban_juliet(&nodes, 5_002);
+    let mut juliet = online(&nodes.list[0], "juliet", "a");
+    let last = juliet.succeed("get", &service(), &page("<affiliations/>", 1, "<before/>"));
+    assert!(last.contains("node='n5001'"), "{last}");
 }
