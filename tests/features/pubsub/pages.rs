@@ -1,11 +1,14 @@
 //! Pages of items and of other lists (XEP-0059).
 
+use std::io::{BufRead, BufReader};
+use std::process::{Command, Stdio};
+
 use jabiru_simulator::simulated;
 
 use super::{publication, pubsub, service, set, start};
 use crate::client::{Client, online};
 use crate::rooms::between;
-use crate::support::Nodes;
+use crate::support::{JABIRU, Nodes};
 
 fn page(list: &str, max: usize, place: &str) -> String {
     let set = format!("<set xmlns='http://jabber.org/protocol/rsm'><max>{max}</max>{place}</set>");
@@ -116,4 +119,24 @@ fn own_list_has_all_nodes_that_only_the_index_finds() {
     let mut juliet = online(&nodes.list[0], "juliet", "a");
     let last = juliet.succeed("get", &service(), &page("<affiliations/>", 1, "<before/>"));
     assert!(last.contains("node='n5001'"), "{last}");
+}
+
+#[test]
+fn export_writes_nodes_before_it_has_read_all() {
+    const COUNT: usize = 500;
+    let nodes = start(1, "");
+    import_nodes_that_ban_juliet(&nodes, COUNT);
+    let node = &nodes.list[0];
+    let mut command = Command::new(JABIRU);
+    command.args(["export", "--socket", &node.socket()]).stdout(Stdio::piped());
+    let mut export = command.spawn().expect("a program");
+    let output = BufReader::new(export.stdout.take().expect("a pipe"));
+    let mut parts = output.lines().map_while(Result::ok).filter(|line| line.contains("<configure"));
+    parts.next().expect("the first node");
+    // the export waits at the full pipe
+    super::operate(node, &format!("set n{:04} --option title=Later", COUNT - 1));
+    let others = Vec::from_iter(parts);
+    assert!(export.wait().expect("an end").success());
+    assert_eq!(others.len(), COUNT - 1);
+    assert!(others[COUNT - 2].contains("Later"));
 }
