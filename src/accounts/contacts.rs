@@ -27,6 +27,7 @@ use crate::contact::{Contact, ContactSubscription, RosterItem};
 use crate::roster_summary::RosterSummary;
 use crate::row_cache::AccountRowCache;
 use crate::shared_contacts::{SharedContactView, SharedContacts, WriteRosterItem};
+use crate::unfinished_changes::UnfinishedChange;
 
 /// The name and the groups of each contact.
 pub const ROSTER: OwnerTable<BareJid, RosterItem> = OwnerTable::of_accounts(2, "roster")
@@ -326,7 +327,8 @@ impl ContactStore {
     }
 
     /// Stores a change to one of the account's own contacts. `before` and `after` are the contact's
-    /// old and new state. The `stated` parts are written even if they are the same in both.
+    /// old and new state. The `stated` parts are written even if they are the same in both. The row of
+    /// `unfinished` is written with them, if the budget has room for it.
     ///
     /// Call this only on the account's home node, from a job in the account's queue
     /// (`util::account_queues`), because changes to an account must not overlap.
@@ -339,8 +341,9 @@ impl ContactStore {
         before: &Contact,
         after: &Contact,
         stated: ContactParts,
+        unfinished: Option<&UnfinishedChange>,
     ) -> Result<ChangeConfirmation, ChangeError> {
-        self.write(account, (before, after), stated, std::convert::identity).await
+        self.write(account, (before, after), stated, unfinished, std::convert::identity).await
     }
 
     /// Removes a contact, with a subscription that only the other side of a split may know.
@@ -351,11 +354,12 @@ impl ContactStore {
         &self,
         account: &BareJid,
         before: &Contact,
+        unfinished: Option<&UnfinishedChange>,
     ) -> Result<ChangeConfirmation, ChangeError> {
         let after = Contact::stranger(before.jid.clone());
         // not always, because a tombstone without a row to replace takes from the budget
         let stated = ContactParts { item: true, subscription: self.durable.may_be_stale() };
-        self.save(account, before, &after, stated).await
+        self.save(account, before, &after, stated, unfinished).await
     }
 
     /// Like [`Self::save`], but fails if another node changes the contact at the same time. Use
@@ -372,8 +376,10 @@ impl ContactStore {
         before: &Contact,
         after: &Contact,
         stated: ContactParts,
+        unfinished: Option<&UnfinishedChange>,
     ) -> Result<ChangeConfirmation, ChangeError> {
-        self.write(account, (before, after), stated, DurableChange::fail_on_conflict).await
+        self.write(account, (before, after), stated, unfinished, DurableChange::fail_on_conflict)
+            .await
     }
 
     async fn write(
@@ -381,13 +387,19 @@ impl ContactStore {
         account: &BareJid,
         (before, after): (&Contact, &Contact),
         stated: ContactParts,
+        unfinished: Option<&UnfinishedChange>,
         prepare: fn(DurableChange) -> DurableChange,
     ) -> Result<ChangeConfirmation, ChangeError> {
         let from = self.change_counters(account)?;
         let parts = stated.with_differences(before, after);
         let to = (from.0 + u64::from(parts.item), from.1 + u64::from(parts.subscription));
         let rows = Vec::from_iter(parts.rows(account, after).into_iter().map(prepare));
-        let result = self.durable.change(rows).await;
+        let with_note = rows.iter().cloned().chain(unfinished.map(UnfinishedChange::row));
+        let with_note: Vec<_> = with_note.collect();
+        let mut result = self.durable.change(with_note).await;
+        if unfinished.is_some() && matches!(result, Err(ChangeError::OverBudget)) {
+            result = self.durable.change(rows).await;
+        }
         if matches!(result, Err(ChangeError::Store(_))) {
             self.unanswered.add(
                 &self.durable,

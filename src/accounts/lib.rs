@@ -18,6 +18,7 @@ pub mod row_cache;
 pub mod sha1_accounts;
 pub mod shared_contacts;
 pub mod subscription;
+pub mod unfinished_changes;
 pub mod vcards;
 #[cfg(test)]
 mod wire_format;
@@ -28,6 +29,7 @@ pub fn tables() -> Vec<jabiru_store::schema::TableSchema> {
         accounts::TABLES,
         &[cluster_secret::SECRETS.schema(), sha1_accounts::MARKS.schema()],
         &[contacts::ROSTER.schema(), contacts::SUBSCRIPTIONS.schema()],
+        &[unfinished_changes::UNFINISHED.schema()],
         &[last_activity::LAST_ACTIVITY.schema(), vcards::VCARDS.schema()],
     ];
     tables.concat()

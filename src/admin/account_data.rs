@@ -9,6 +9,7 @@ use clap::{Args, Subcommand};
 use jabiru_accounts::account_commands::AccountCommand;
 use jabiru_accounts::contact::{Contact, RosterItem};
 use jabiru_accounts::subscription::SubscriptionState;
+use jabiru_accounts::unfinished_changes::{ChangeKind, UnfinishedChange};
 use jabiru_accounts::vcards::VCARDS;
 use jabiru_features::operator::catalog::Catalog;
 use jabiru_features::operator::command::{ActionName, CommandResult, Printed, Terminal};
@@ -238,15 +239,27 @@ async fn add_contact(admin: &Admin, input: NewContact) -> ActionResult {
     }
     let item = (!is_silent).then_some(item);
     let command = AccountCommand::Contact { jid: contact.clone(), item, state };
-    let outcome = send_command(&admin.modules, jid.clone(), command).await?;
-    if let Some(state) = state.filter(|_| is_local) {
+    let durable = &admin.modules.durable;
+    let mutual = state.filter(|_| is_local);
+    let unfinished = mutual.map(|state| {
+        UnfinishedChange::new(durable, (&jid, &contact), ChangeKind::Mutual(state), Vec::new())
+    });
+    if let Some(unfinished) = &unfinished {
+        durable.change([unfinished.row()]).await?;
+    }
+    let mut outcome = send_command(&admin.modules, jid.clone(), command).await;
+    if let Some(state) = mutual.filter(|_| outcome.is_ok()) {
         let other =
             AccountCommand::Contact { jid: jid.clone(), item: None, state: Some(mirrored(state)) };
         if let Err(error) = send_command(&admin.modules, contact.clone(), other).await {
-            return Err(ActionError::Unable(format!("{jid} was changed, but not {error}")));
+            outcome = Err(ActionError::Unable(format!("{jid} was changed, but not {error}")));
         }
     }
-    stored(format!("{jid} has {contact} in its roster"), outcome.confirmation)
+    if let Some(unfinished) = unfinished {
+        // a row that stays only makes a later node repeat the second command
+        let _ = unfinished.finish(durable).await;
+    }
+    stored(format!("{jid} has {contact} in its roster"), outcome?.confirmation)
 }
 
 /// Checks that a contact's name and groups are within the roster limits and contain only characters

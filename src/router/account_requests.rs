@@ -31,6 +31,7 @@ use crate::envelope::{EnvelopeCommand, EnvelopeHeader, StanzaEnvelopeToken};
 use crate::extension::{Effect, IqAddressee, IqResult};
 use crate::im::subscriptions::{self, SubscriptionAttempt};
 use crate::im::{roster, roster_admin};
+use crate::interrupted_changes::track;
 use crate::request_identity;
 use crate::route_context::RouteContext;
 use jabiru_util::account_queues::AccountQueueFull;
@@ -58,7 +59,7 @@ fn is_pushed_change(stanza: &Stanza) -> bool {
 }
 
 /// What the effects of a change take over from the stanza that has asked for it.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 struct Cause {
     /// Keeps that stanza unacknowledged, so that it is handled again if this node is lost before
     /// the effects have left it.
@@ -66,6 +67,8 @@ struct Cause {
     is_repeated: bool,
     /// The other node from which the stanza has come.
     entry_node: Option<NodeId>,
+    /// Keeps the row of an [`Effect::Finish`].
+    unfinished: Transit,
 }
 
 impl Cause {
@@ -78,6 +81,7 @@ impl Cause {
             transit: Transit::delaying(&context.token),
             is_repeated: context.is_repeated,
             entry_node,
+            unfinished: Transit::default(),
         }
     }
 
@@ -89,8 +93,19 @@ impl Cause {
     }
 
     fn context_for(&self, effect: &Stanza) -> RouteContext {
+        let mut token = DeliveryToken::default();
+        let mut transit = self.transit.clone();
+        if !self.unfinished.is_empty() {
+            if effect.kind.is_subscription() {
+                // until the contact's roster has the change
+                token = token.with_transit(self.unfinished.clone());
+            } else {
+                transit = Transit::of((transit, self.unfinished.clone()));
+            }
+        }
         RouteContext {
-            transit: self.transit.clone(),
+            token,
+            transit,
             // the lost node may have been the contact's home node too
             is_repeated: self.is_repeated && effect.kind.is_subscription(),
             ..RouteContext::default()
@@ -415,6 +430,7 @@ impl Router {
     fn send_answer(&self, request: &Stanza, answer: IqResult, cause: &Cause) {
         match answer {
             Ok(reply) => {
+                let cause = &mut cause.clone();
                 self.apply_effects_of(cause, reply.effects_before);
                 if let Some(result) = request.result(reply.payload) {
                     self.route_with(result, RouteContext::default());
@@ -440,6 +456,7 @@ impl Router {
                 return self.bounce(stanza, error);
             }
         };
+        let cause = &mut cause.clone();
         let is_same = |other: &Stanza| other.kind == stanza.kind && other.from == stanza.from;
         for effect in effects {
             match effect {
@@ -465,16 +482,17 @@ impl Router {
 
     /// Carries out the effects that an extension has returned, in their order.
     pub fn apply_effects(&self, effects: Vec<Effect>) {
-        self.apply_effects_of(&Cause::default(), effects);
+        self.apply_effects_of(&mut Cause::default(), effects);
     }
 
-    fn apply_effects_of(&self, cause: &Cause, effects: Vec<Effect>) {
+    fn apply_effects_of(&self, cause: &mut Cause, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
                 Effect::Route(stanza) => {
                     let context = cause.context_for(&stanza);
                     self.route_with(stanza, context);
                 }
+                Effect::Finish(change) => cause.unfinished = track(self, change),
                 Effect::SendMessage(message) => self.route(message),
                 Effect::Write(session_refs, stanza) => {
                     let context = cause.context_for(&stanza);

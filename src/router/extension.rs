@@ -20,6 +20,7 @@ use jabiru_accounts::access_model::AccessModel;
 use jabiru_accounts::accounts::AccountStore;
 use jabiru_accounts::contacts::ContactStore;
 use jabiru_accounts::last_activity::LastSeen;
+use jabiru_accounts::unfinished_changes::UnfinishedChange;
 use jabiru_cluster::ephemeral_rows::SessionRow;
 use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::handle::Cluster;
@@ -183,6 +184,8 @@ pub enum Effect {
     SendMessage(Stanza),
     /// Writes this stanza to these sessions, unchanged and without routing it.
     Write(Vec<SessionRef>, Stanza),
+    /// Finishes this change when the stanzas of the following effects in the list have arrived.
+    Finish(UnfinishedChange),
     /// Sends the presence of all sessions of `account` to `viewer`.
     SendPresence {
         /// The account whose presence is sent.

@@ -30,6 +30,7 @@ pub mod extension_hooks;
 pub mod external_stanzas;
 pub mod im;
 pub mod inbound_envelopes;
+pub mod interrupted_changes;
 pub mod late_changes;
 pub mod local_router;
 pub mod node_changes;

@@ -13,6 +13,7 @@ use jabiru_feature_base::setup::provided;
 use jabiru_features::REGISTERED;
 use jabiru_net::tls::Certificates;
 use jabiru_router::Router;
+use jabiru_router::interrupted_changes::finish_interrupted_changes;
 use jabiru_router::late_changes::push_late_changes;
 use jabiru_session_manager::recovery::RecoveryReceiver;
 use jabiru_store::readiness::serve_when_ready;
@@ -41,6 +42,7 @@ pub(super) fn start_routing(
     );
     router.hooks.start_extensions();
     REGISTERED.iter().for_each(|feature| (feature.start)(router));
+    spawn_critical("interrupted changes", finish_interrupted_changes(Arc::clone(router)));
     spawn_critical("catching up", Arc::clone(&router.catch_up).run());
     spawn_critical("accounts of directories", Arc::clone(router).watch_directories());
     let modules = ClusterEventModules {

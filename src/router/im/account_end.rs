@@ -93,7 +93,10 @@ impl ContactsListener {
         if before.subscription.is_approved {
             let mut after = before.clone();
             after.subscription.is_approved = false;
-            modules.contacts.save_computed(account, &before, &after, ContactParts::NONE).await?;
+            modules
+                .contacts
+                .save_computed(account, &before, &after, ContactParts::NONE, None)
+                .await?;
             let pushes = subscriptions::push_if_changed(modules, account, &before, &after);
             router.apply_effects(pushes.map_err(failed)?);
         }

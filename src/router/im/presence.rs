@@ -74,7 +74,7 @@ pub fn unavailable_presence(modules: &Modules, account: &BareJid, to: &BareJid) 
 
 /// Returns an effect that sends presence from the bare address of an account. Unlike
 /// [`unavailable_presence`], it shows no sessions to a contact that may never have been subscribed.
-pub(super) fn of_account(kind: PresenceType, account: &BareJid, to: &BareJid) -> Effect {
+pub(crate) fn of_account(kind: PresenceType, account: &BareJid, to: &BareJid) -> Effect {
     Effect::Route(empty_presence(kind, account.clone().into(), Some(to.clone().into())))
 }
 

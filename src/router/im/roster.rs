@@ -11,7 +11,9 @@ use bytes::Bytes;
 use jabiru_accounts::contact::{Contact, ContactSubscription, RosterItem};
 use jabiru_accounts::contacts::{self, ContactParts};
 use jabiru_accounts::roster_summary::text_bytes;
+use jabiru_accounts::unfinished_changes::{ChangeKind, UnfinishedChange};
 use jabiru_session_manager::session::INTERESTED;
+use jabiru_store::change::{ChangeConfirmation, ChangeError};
 use jabiru_store::engine::StoreError;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
@@ -130,10 +132,12 @@ impl Roster {
         }
         let after = Contact { item: wanted, ..before.clone() };
         check_text_bytes(modules, account, &before, &after)?;
+        let unfinished = unfinished_push(modules, account, (&before, &after), 1);
         let stated = ContactParts { item: modules.durable.may_be_stale(), subscription: false };
-        modules.contacts.save(account, &before, &after, stated).await?;
+        modules.contacts.save(account, &before, &after, stated, unfinished.as_ref()).await?;
         // a roster set that changes nothing causes a push as well (§2.3.2)
-        let effects_before = push(modules, account, &after)?;
+        let mut effects_before = Vec::from_iter(unfinished.map(Effect::Finish));
+        effects_before.extend(push(modules, account, &after)?);
         Ok(IqReply { effects_before, ..IqReply::default() })
     }
 }
@@ -240,12 +244,52 @@ async fn remove(modules: &Modules, account: &BareJid, jid: &BareJid) -> IqResult
     if before.item.is_none() {
         return Err(StanzaCondition::ItemNotFound.into());
     }
-    let after =
-        Contact { item: None, subscription: ContactSubscription::default(), ..before.clone() };
-    modules.contacts.remove(account, &before).await?;
-    let effects_before = push(modules, account, &after)?;
+    let (_, effects_before) = store_removal::<StanzaError>(modules, account, &before).await?;
     let effects_after = presence::end_subscriptions(modules, account, &before);
     Ok(IqReply { effects_before, effects_after, ..IqReply::default() })
+}
+
+/// Stores the removal of a contact, and returns its pushes. The stanzas for the contact must follow them.
+pub(super) async fn store_removal<E: From<ChangeError> + From<StoreError>>(
+    modules: &Modules,
+    account: &BareJid,
+    before: &Contact,
+) -> Result<(ChangeConfirmation, Vec<Effect>), E> {
+    let endings = presence::end_subscriptions(modules, account, before).into_iter();
+    let stanzas = Vec::from_iter(endings.filter_map(|effect| match effect {
+        Effect::Route(stanza) if stanza.kind.is_subscription() => Some(stanza.write()),
+        _ => None,
+    }));
+    let is_announced = !stanzas.is_empty() || !interested_sessions(modules, account).is_empty();
+    let unfinished = is_announced.then(|| {
+        UnfinishedChange::new(
+            &modules.durable,
+            (account, &before.jid),
+            ChangeKind::Removal,
+            stanzas,
+        )
+    });
+    let confirmation = modules.contacts.remove(account, before, unfinished.as_ref()).await?;
+    let mut effects = Vec::from_iter(unfinished.map(Effect::Finish));
+    effects.extend(push(modules, account, &Contact::stranger(before.jid.clone()))?);
+    Ok((confirmation, effects))
+}
+
+/// The note for a change that is only pushed. `None` if no sessions are due the push but `asking_count`
+/// that have asked for the change: they repeat the request, or log in again.
+pub(super) fn unfinished_push(
+    modules: &Modules,
+    account: &BareJid,
+    (before, after): (&Contact, &Contact),
+    asking_count: usize,
+) -> Option<UnfinishedChange> {
+    let is_due = modules.sessions.of(account.as_str()).len() > asking_count
+        && !interested_sessions(modules, account).is_empty()
+        && looks_different(before, after);
+    let parties = (account, &after.jid);
+    is_due.then(|| {
+        UnfinishedChange::new(&modules.durable, parties, ChangeKind::Requested, Vec::new())
+    })
 }
 
 /// Answers a repeated request that has failed with `error`. If it removes a contact that has a tombstone,

@@ -51,8 +51,10 @@ pub async fn set_contact(
         None => before.subscription.clone(),
     };
     let after = Contact { item: Some(item), subscription, ..before.clone() };
-    let confirmation = modules.contacts.save(account, &before, &after, stated).await?;
-    let mut effects = Vec::new();
+    let unfinished = roster::unfinished_push(modules, account, (&before, &after), 0);
+    let confirmation =
+        modules.contacts.save(account, &before, &after, stated, unfinished.as_ref()).await?;
+    let mut effects = Vec::from_iter(unfinished.map(Effect::Finish));
     let old = modules.contacts.merge_shared(account, before);
     let new = modules.contacts.merge_shared(account, after.clone());
     if roster::looks_different(&old, &new) {
@@ -130,9 +132,8 @@ pub async fn remove_contact(
     if before.item.is_none() {
         return Err(AccountCommandError::NoContact);
     }
-    let after = Contact::stranger(contact.clone());
-    let confirmation = modules.contacts.remove(account, &before).await?;
-    let mut effects = roster::push(modules, account, &after)?;
+    let (confirmation, mut effects) =
+        roster::store_removal::<AccountCommandError>(modules, account, &before).await?;
     effects.extend(presence::end_subscriptions(modules, account, &before));
     Ok((confirmation, effects))
 }

@@ -6,6 +6,7 @@
 use jabiru_accounts::contact::{Contact, ContactSubscription, RosterItem};
 use jabiru_accounts::contacts::ContactParts;
 use jabiru_accounts::subscription::{SubscriptionStanza, SubscriptionState};
+use jabiru_accounts::unfinished_changes::{ChangeKind, UnfinishedChange};
 use jabiru_session_manager::session::SessionRef;
 use jabiru_store::change::ChangeError;
 use jabiru_util::{debug, trace};
@@ -99,7 +100,21 @@ pub async fn send_request(
     let grants = after.is_subscriber() || after.subscription.is_approved;
     let subscription = !is_wanted && !grants && modules.durable.may_be_stale();
     let stated = ContactParts { item: false, subscription };
-    match modules.contacts.save_computed(&account, &before, &after, stated).await {
+    let routed =
+        sent.is_routed.then(|| Stanza { to: Some(contact.clone().into()), ..stanza.clone() });
+    let unfinished = (after != before).then(|| {
+        let kind = match request {
+            SubscriptionStanza::Subscribe | SubscriptionStanza::Unsubscribe => ChangeKind::To,
+            SubscriptionStanza::Subscribed | SubscriptionStanza::Unsubscribed => ChangeKind::From,
+        };
+        let stanzas = routed.iter().map(stored_request).collect();
+        UnfinishedChange::new(&modules.durable, (&account, &contact), kind, stanzas)
+    });
+    match modules
+        .contacts
+        .save_computed(&account, &before, &after, stated, unfinished.as_ref())
+        .await
+    {
         // the other side of a network split has changed the contact as well: handle the request
         // again, with the new state
         Err(ChangeError::Conflict) => {
@@ -111,17 +126,14 @@ pub async fn send_request(
         |kind: SubscriptionStanza| attempt == SubscriptionAttempt::Repeated && request == kind;
     let pushes = push_for_attempt(modules, &account, (&before, &after), attempt)?;
     let (before, after) = merged(modules, &account, before, after);
-    let mut effects = Vec::new();
+    let mut effects = Vec::from_iter(unfinished.map(Effect::Finish));
     let loses_presence = before.is_subscriber() && !after.is_subscriber();
     if loses_presence {
         effects.extend(presence::unavailable_presence(modules, &account, &contact));
     } else if repeats(SubscriptionStanza::Unsubscribed) && !after.is_subscriber() {
         effects.push(presence::of_account(PresenceType::Unavailable, &account, &contact));
     }
-    if sent.is_routed {
-        let to = Some(contact.clone().into());
-        effects.push(Effect::Route(Stanza { to, ..stanza.clone() }));
-    }
+    effects.extend(routed.map(Effect::Route));
     effects.extend(pushes);
     let may_lack_presence = !before.is_subscriber() || repeats(SubscriptionStanza::Subscribed);
     if may_lack_presence && after.is_subscriber() && !modules.serves(contact.domain()) {
@@ -177,16 +189,39 @@ pub async fn receive_request(
     }
     let (old, new) = (before.subscription.state, after.subscription.state);
     trace!(%account, %contact, ?request, ?old, ?new, "request received");
-    match modules.contacts.save_computed(&account, &before, &after, ContactParts::NONE).await {
+    let repeats =
+        |kind: SubscriptionStanza| attempt == SubscriptionAttempt::Repeated && request == kind;
+    let asks_again = repeats(SubscriptionStanza::Subscribe);
+    // the lost home node may have accepted an invitation
+    let may_owe_request = asks_again && new == SubscriptionState::FromPendingOut;
+    let own_request = (subscribes_back || may_owe_request).then_some(SubscriptionStanza::Subscribe);
+    let answers = Vec::from_iter(received.reply.into_iter().chain(own_request).map(|answer| {
+        let kind = presence::presence_type(answer);
+        presence::empty_presence(kind, account.clone().into(), Some(contact.clone().into()))
+    }));
+    // an account of this server has a row of its own, by which its request is repeated
+    let is_last_copy = is_granted || !modules.serves(contact.domain());
+    let unfinished = (is_last_copy && roster::looks_different(&before, &after)).then(|| {
+        let stanzas = answers.iter().map(Stanza::write).collect();
+        UnfinishedChange::new(
+            &modules.durable,
+            (&account, &contact),
+            ChangeKind::Requested,
+            stanzas,
+        )
+    });
+    let stated = ContactParts::NONE;
+    match modules
+        .contacts
+        .save_computed(&account, &before, &after, stated, unfinished.as_ref())
+        .await
+    {
         Err(ChangeError::Conflict) => {
             return Box::pin(receive_request(modules, config, stanza, attempt)).await;
         }
         saved => saved?,
     };
-    let mut effects = Vec::new();
-    let repeats =
-        |kind: SubscriptionStanza| attempt == SubscriptionAttempt::Repeated && request == kind;
-    let asks_again = repeats(SubscriptionStanza::Subscribe);
+    let mut effects = Vec::from_iter(unfinished.map(Effect::Finish));
     // no roster push shows a request
     if received.is_delivered || (asks_again && new.is_pending_in()) {
         effects.push(Effect::Write(recipient_sessions(modules, &account, request), stanza.clone()));
@@ -198,14 +233,7 @@ pub async fn receive_request(
     } else if repeats(SubscriptionStanza::Unsubscribe) && !after.is_subscriber() {
         effects.push(presence::of_account(PresenceType::Unavailable, &account, &contact));
     }
-    // the lost home node may have accepted an invitation
-    let may_owe_request = asks_again && new == SubscriptionState::FromPendingOut;
-    let own_request = (subscribes_back || may_owe_request).then_some(SubscriptionStanza::Subscribe);
-    for answer in received.reply.into_iter().chain(own_request) {
-        let kind = presence::presence_type(answer);
-        let (from, to) = (account.clone().into(), Some(contact.clone().into()));
-        effects.push(Effect::Route(presence::empty_presence(kind, from, to)));
-    }
+    effects.extend(answers.into_iter().map(Effect::Route));
     // the contact's server needs the presence: the subscription is new, or the server has repeated
     // its request because it has lost its state
     if received.reply == Some(SubscriptionStanza::Subscribed) && !modules.serves(contact.domain()) {

@@ -444,3 +444,26 @@ fn device_catches_up_across_a_split_although_the_nodes_have_restarted_since() {
 fn device_catches_up_across_a_split_that_a_restart_has_ended() {
     check_catch_up_after_restart(|_, _| ());
 }
+
+#[test]
+fn connected_device_gets_the_messages_and_contacts_of_a_node_that_has_died_alone() {
+    let schema = Schema::anywhere();
+    let mut nodes = start(2, &schema.sections, &["romeo", "juliet"]);
+    let mut romeo = Person::online(&nodes.list[0], "romeo");
+    romeo.roster();
+    run_only(&nodes, 1);
+    let mut tablet = Raw::direct(&nodes.list[1]);
+    tablet.bind("romeo", "secret", "tablet");
+    tablet.send(b"<presence/>");
+    tablet.read_until("<presence");
+    let mut juliet = Person::online(&nodes.list[1], "juliet");
+    juliet.say("romeo", "missed");
+    tablet.read_until("<body>missed");
+    wait_for("the database has it", || schema.sql("SELECT count(*) FROM S.records") == "2");
+    nodes.list[1].jabiru(&["roster", "romeo@localhost", "add", "nurse@other.example"], "");
+    run_only(&nodes, 0);
+    nodes.list[1].kill();
+    nodes.list[1].start();
+    romeo.hear("nurse@other.example");
+    assert_eq!(bodies(&romeo.received), ["missed"]);
+}

@@ -155,7 +155,6 @@ fn resumed_session_stays_in_a_room_whose_node_thaws() {
     sleep(GAP);
     nodes.list[home].signal("-STOP");
     wait_for("the node is given up", || nodes.list[other].log().contains("node gone"));
-    // the former session is ended at the thaw, because it has missed a roster push
     assert!(phone.resume(&nodes, other).starts_with("<resumed"));
     phone.raw.send(ROSTER_SET.as_bytes());
     phone.read_until("id='add'");
@@ -285,4 +284,55 @@ fn node_that_is_killed_after_its_thaw_doubles_no_message() {
     send_numbered(&mut phone.raw, "juliet@localhost", 2);
     assert_eq!(message_numbers(&juliet.read_until("word 2.")), [1, 2]);
     assert_eq!(archived_numbers(&mut phone), [1, 2]);
+}
+
+/// Juliet's device, which has requested her roster.
+fn contact(nodes: &Nodes, at: usize) -> Raw {
+    let mut juliet = juliet(nodes, at);
+    juliet.send(b"<iq type='get' id='r'><query xmlns='jabber:iq:roster'/></iq>");
+    juliet.read_until("id='r'");
+    juliet
+}
+
+#[test]
+fn change_of_a_subscription_reaches_both_rosters_although_no_client_repeats_it() {
+    simulated!(0..2);
+    let (_network, mut nodes, [home, other, _]) = start(ROMEO, "");
+    let add = ["roster", ROMEO, "add", "juliet@localhost", "--subscription", "both"];
+    nodes.list[other].jabiru(&add, "");
+    let mut juliet = contact(&nodes, other);
+    let mut laptop = device(&nodes, home, "laptop");
+    let mut phone = device(&nodes, other, "phone");
+    let removal = ROSTER_SET.replace("nurse@localhost'", "juliet@localhost' subscription='remove'");
+    let [request, own, theirs] = if seed() % 2 == 1 {
+        [removal.as_str(), "remove", "none"]
+    } else {
+        ["<presence to='juliet@localhost' type='unsubscribed'/>", "to", "from"]
+    };
+    nodes.list.iter().for_each(|node| disk::set_sync_time(&node.folder, 2 * GAP));
+    laptop.raw.send(request.as_bytes());
+    sleep(GAP);
+    nodes.list[home].kill();
+    expect(&mut phone, &format!("subscription='{own}'"));
+    let push = format!("subscription='{theirs}'");
+    assert!(juliet.read_until(&push).contains(&push));
+}
+
+#[test]
+fn roster_that_is_answered_before_the_rows_of_the_other_side_is_completed_by_pushes() {
+    simulated!();
+    let (network, nodes, [home, alone, other]) = start(ROMEO, "");
+    network.cut(alone, home);
+    network.cut(alone, other);
+    nodes.wait_until_those_agree(&[alone]);
+    nodes.list[alone].jabiru(&["roster", ROMEO, "add", "nurse@other.example"], "");
+    for slow in [home, other] {
+        disk::set_sync_time(&nodes.list[slow].folder, Duration::from_secs(4));
+    }
+    let mut phone = ResumableClient::online(&nodes, other, "phone");
+    network.heal(alone);
+    phone.raw.send(b"<iq type='get' id='r'><query xmlns='jabber:iq:roster'/></iq>");
+    expect(&mut phone, "id='r'");
+    assert!(!phone.received.contains("nurse@"), "{}", phone.received);
+    expect(&mut phone, "nurse@other.example");
 }
