@@ -53,12 +53,12 @@ const MISSED: Service<MissedReport, ()> =
 /// Pause before a report is sent again to a member that cannot be reached yet.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
-/// How long a node notes what the sessions of an absent one miss, if that one seems to have ended, or
-/// beside nodes of 0.2.0. If it comes back later, they count as having missed everything. This is an unmeasured default.
+/// How long a node keeps stanzas and notes for an absent one. If that comes back later beside nodes of
+/// 0.2.0, its sessions count as having missed everything. This is an unmeasured default.
 const RECORD_TIME_MAX: Duration = Duration::from_secs(15 * 60);
 
-/// Maximum size of the presence and PEP events that are kept for an absent node. Beyond it, its
-/// sessions count as having missed everything. This is an unmeasured default.
+/// Maximum size of the presence and PEP events that are kept for an absent node. Beyond it, the
+/// same follows as after [`RECORD_TIME_MAX`]. This is an unmeasured default.
 const BACKLOG_BYTES_MAX: usize = 8 << 20;
 
 /// Maximum number of accounts that are noted for an absent node, which keeps its report at a few MiB.
@@ -118,7 +118,8 @@ impl Absence {
     }
 
     fn stop_recording(&mut self) {
-        (self.is_recording, self.report.is_incomplete) = (false, true);
+        self.is_recording = false;
+        self.report.is_incomplete = self.notes_accounts;
         self.report.by_account = HashMap::new();
         (self.accounts, self.backlog) = (Some(HashSet::new()), Vec::new());
     }
@@ -211,9 +212,8 @@ impl Absences {
         let this = Arc::clone(self);
         spawn(async move {
             sleep(RECORD_TIME_MAX).await;
-            let is_silent = this.modules.cluster.members().is_silent(node);
             this.change_of(node, |absence| {
-                if absence.since == since && (absence.notes_accounts || !is_silent) {
+                if absence.since == since {
                     absence.stop_recording();
                 }
             });

@@ -45,6 +45,9 @@ pub(super) struct Debt {
     /// has its records.
     #[serde(skip)]
     pub(super) is_swept: bool,
+    /// Whether the two have just met. They are apart until they know each other's sessions.
+    #[serde(skip)]
+    pub(super) is_lasting: bool,
 }
 
 /// See the top of this file.
@@ -94,7 +97,7 @@ impl Ledger {
             }
         }
         for (node, period) in &separations {
-            self.owe(node, *period);
+            self.owe(node, *period, now);
         }
         !separations.is_empty()
     }
@@ -131,20 +134,31 @@ impl Ledger {
     }
 
     /// Notes that this node and `node` were apart.
-    pub(super) fn owe(&mut self, node: &NodeName, period: Period) {
+    pub(super) fn owe(&mut self, node: &NodeName, period: Period, now: u64) {
+        let is_lasting = period.last.saturating_add(SLACK_MICROS) >= now;
         let is_same = |debt: &&mut Debt| debt.node == *node && debt.period.overlaps(period);
         if let Some(debt) = self.debts.iter_mut().find(is_same) {
             debt.is_swept &= debt.period.includes(period);
             debt.period = debt.period.joined(period);
+            debt.is_lasting |= is_lasting && !debt.is_swept;
         } else {
-            self.debts.push(Debt { node: node.clone(), period, is_swept: false });
+            self.debts.push(Debt { node: node.clone(), period, is_swept: false, is_lasting });
             self.debts.drain(..self.debts.len().saturating_sub(ENTRIES_MAX));
         }
     }
 
-    /// The next period for which sessions have to catch up.
+    /// Ends the lasting periods. To be called after a barrier with the present members.
+    pub(super) fn end_periods(&mut self, now: u64) {
+        for debt in self.debts.iter_mut().filter(|debt| debt.is_lasting) {
+            debt.period.last = debt.period.last.max(now);
+            debt.is_lasting = false;
+        }
+    }
+
+    /// The next period for which sessions have to catch up. The latest comes first: sessions hold back
+    /// messages for it, and an earlier one may wait for an archive that is out of reach.
     pub(super) fn next_period(&self) -> Option<Period> {
-        let open = self.debts.iter().filter(|debt| !debt.is_swept).map(|debt| debt.period);
+        let open = self.debts.iter().rev().filter(|debt| !debt.is_swept).map(|debt| debt.period);
         open.reduce(|all, next| if all.overlaps(next) { all.joined(next) } else { all })
     }
 }

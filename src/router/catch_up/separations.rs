@@ -81,8 +81,9 @@ impl Separations {
     pub(super) fn serve(self: &Arc<Self>) {
         self.modules.cluster.serve(COMPARE, self, |this, theirs, reply| {
             let ours = this.testimony();
-            for period in ours.periods_apart(&theirs, this.now()) {
-                this.change(|ledger| ledger.owe(&theirs.node, period));
+            let now = this.now();
+            for period in ours.periods_apart(&theirs, now) {
+                this.change(|ledger| ledger.owe(&theirs.node, period, now));
             }
             reply.send(&ours);
         });
@@ -138,6 +139,16 @@ impl Separations {
     /// Waits for a period for which sessions have to catch up.
     pub(super) async fn next_period(&self) -> Period {
         loop {
+            let is_lasting = self.ledger.lock().debts.iter().any(|debt| debt.is_lasting);
+            if is_lasting {
+                let members = self.modules.cluster.members();
+                self.modules.cluster.barrier().await;
+                if members.iter().eq(self.modules.cluster.members().iter()) {
+                    let now = self.now();
+                    self.change(|ledger| ledger.end_periods(now));
+                }
+                continue;
+            }
             let next = self.ledger.lock().next_period();
             if let Some(period) = next {
                 return period;
@@ -154,7 +165,7 @@ impl Separations {
     pub(super) fn note_swept(&self, period: Period) {
         self.change(|ledger| {
             for debt in &mut ledger.debts {
-                debt.is_swept |= period.includes(debt.period);
+                debt.is_swept |= !debt.is_lasting && period.includes(debt.period);
             }
         });
     }
@@ -236,9 +247,10 @@ impl Separations {
             Err(_) => None,
         };
         if let Some(periods) = periods {
+            let now = self.now();
             self.change(|ledger| {
                 for period in periods {
-                    ledger.owe(&node.name, period);
+                    ledger.owe(&node.name, period, now);
                 }
                 let is_compared = |one: &Absence| ours.of(&node.name).any(|told| told == one);
                 ledger.absences.retain(|absence| absence.is_lasting || !is_compared(absence));

@@ -29,7 +29,8 @@ fn catching_up_keeps_its_wire_format() {
     }];
     let testimony = Testimony { node: node.clone(), absences: absences.clone() };
     test.check_encoding("absences", &COMPARE.sample(&testimony, &testimony));
-    let ledger = Ledger { absences, debts: vec![Debt { node, period, is_swept: true }] };
+    let ledger =
+        Ledger { absences, debts: vec![Debt { node, period, is_swept: true, is_lasting: true }] };
     test.check_encoding("file", &postcard::to_stdvec(&ledger).expect("encoded"));
     let round = Round { number: 5, period, members: vec![id] };
     test.check_encoding("lead", &LEAD.sample(&(period, vec![id]), &true));

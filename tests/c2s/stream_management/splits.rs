@@ -79,6 +79,7 @@ fn session_without_a_copy_gets_the_messages_that_it_has_missed() {
     juliet.read_until("from='romeo@localhost/phone'");
     send_numbered(&mut sender(&nodes, 0), "romeo@localhost/phone", 1);
     let received = phone.read_until("word 1.");
+    nodes.wait_until_all_agree();
     freeze(&nodes, 0);
     send_numbered(&mut juliet, "romeo@localhost/desk", 9);
     send_numbered(&mut juliet, "romeo@localhost", 2);
@@ -403,6 +404,12 @@ fn occupant_gets_more_messages_of_a_node_that_has_died_alone_than_the_history_ho
             say(&mut juliet, number);
         }
         juliet.read_until("word 70.");
+        // the answer waits for the disk
+        let query = "<query xmlns='urn:xmpp:mam:2'/>";
+        juliet.send(
+            format!("<iq type='set' id='q' to='hall@conference.localhost'>{query}</iq>").as_bytes(),
+        );
+        juliet.read_until("<fin ");
     });
     for number in 1..=70 {
         phone.read_until(&format!("word {number}."));

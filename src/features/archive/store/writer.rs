@@ -29,7 +29,7 @@ use crate::archive::store::write_queue::{ArchiveWrite, to_logged};
 /// default.
 const RUNNING_MAX: usize = 10;
 
-/// How long a confirmation waits until the disk knows that a node has fallen silent. This is an
+/// How long a confirmation waits until the disk knows that a node is absent. This is an
 /// unmeasured default.
 const NOTE_TIME_MAX: Duration = Duration::from_secs(1);
 
@@ -102,7 +102,7 @@ impl ArchiveStore {
             }
             let is_noted = noted.wait_for(|noted| {
                 let members = durable.cluster().members();
-                !noted.others().any(|member| members.is_silent(member.node.id))
+                noted.others().all(|member| members.contains(member.node.id))
             });
             drop(timeout(NOTE_TIME_MAX, is_noted).await);
             writes.for_each(|write| write.token.stored());
