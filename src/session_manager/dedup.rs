@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use hashbrown::HashTable;
+use jabiru_cluster::hash::stable_hash;
 
 /// Number of deduplication ids that a session remembers whatever their age, besides those of its
 /// backlog. This is an unmeasured default, chosen to exceed the number of messages that a session
@@ -29,6 +30,12 @@ const GROUP_SIZE: usize = 64;
 /// route. 0 means that the message has no id. A message that has never left its first node needs no
 /// id, because no other node can send it again.
 pub type DedupId = u64;
+
+/// The id by which a session remembers that its client has fetched a message from the archive of `owner`.
+/// It differs from the message's own id, because a query does not replace a delivery.
+pub fn fetched_id(owner: &[u8], dedup_id: DedupId) -> DedupId {
+    stable_hash(&[owner, &dedup_id.to_be_bytes()[..]].concat())
+}
 
 /// How many further ids the sessions of a node remember together while they may have to catch up. An id
 /// takes about 25 bytes. This is an unmeasured default.

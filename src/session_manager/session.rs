@@ -31,7 +31,7 @@ use tokio::sync::Notify;
 
 use crate::client_tokens::ClientTokens;
 use crate::csi::{CsiBuffer, CsiState};
-use crate::dedup::{DedupId, DedupWindow};
+use crate::dedup::{DedupId, DedupWindow, fetched_id};
 use crate::delay_stamp::stamped;
 use crate::delivery_token::{DeliveryToken, Duty, Transit};
 use crate::ended_copies::{EndedCopies, EndedCopy};
@@ -554,6 +554,10 @@ impl BoundSession {
             }
             return Ok(SessionWriteOutcome::Duplicate);
         }
+        let may_catch_up = self.dedup_window().extra_count() > 0;
+        if may_catch_up && let Some(fetched) = fetched_id_in(&bytes) {
+            self.note_seen(fetched);
+        }
         let is_disconnected = csi_buffer.state == CsiState::Disconnected;
         // The client may stay disconnected for long, and the sender must not wait for it. Presence
         // and IQs have no id: once the backup node has them, they must not be sent again.
@@ -884,6 +888,14 @@ fn is_iq_set(stanza: &[u8]) -> bool {
 fn is_archive_result(message: &[u8]) -> bool {
     let content = memchr::memchr(b'>', message).and_then(|end| message.get(end + 1..));
     content.is_some_and(|content| content.starts_with(ARCHIVE_RESULT_START))
+}
+
+/// The [`fetched_id`] of an archive result. An archive id ends with the deduplication id.
+fn fetched_id_in(message: &[u8]) -> Option<DedupId> {
+    let content = message.get(memchr::memchr(b'>', message)? + 1..)?;
+    let id = written_attribute(content.strip_prefix(ARCHIVE_RESULT_START)?, b" id='");
+    let dedup_id = u64::from_str_radix(str::from_utf8(id.get(16..)?).ok()?, 16).ok()?;
+    Some(fetched_id(written_attribute(message, b" from='"), dedup_id))
 }
 
 fn slow_client_error() -> StreamError {

@@ -7,7 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{CallError, Codec, Service};
 use jabiru_net::outbox::OutboxItem;
-use jabiru_session_manager::dedup::DedupId;
+use jabiru_session_manager::dedup::{DedupId, fetched_id};
 use jabiru_session_manager::delivery::{self, DeliveryCandidate, DeliveryPlan};
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::{BoundSession, DISCONNECTED, READS_ARCHIVE, SessionRef};
@@ -55,11 +55,12 @@ impl Recipient {
         Self { session, since, written_bytes: AtomicUsize::new(0) }
     }
 
-    fn lacks(&self, message: &PeriodMessage) -> bool {
+    fn lacks(&self, owner: &BareJid, message: &PeriodMessage) -> bool {
         let known = self.session.dedup_window();
         message.micros >= self.since
             && !known.contains(message.dedup_id)
             && !known.contains(!message.dedup_id)
+            && !known.contains(fetched_id(owner.as_str().as_bytes(), message.dedup_id))
     }
 
     fn write(&self, router: &Router, message: &Stanza, dedup_id: DedupId) {
@@ -153,7 +154,7 @@ pub(super) async fn deliver(
             if !is_account && occupants.binary_search(session.jid.as_jid()).is_err() {
                 continue;
             }
-            for missed in page.messages.iter().filter(|message| recipient.lacks(message)) {
+            for missed in page.messages.iter().filter(|message| recipient.lacks(owner, message)) {
                 let form = if is_account {
                     for_device(router, session, missed)
                 } else {

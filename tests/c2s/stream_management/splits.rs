@@ -434,3 +434,20 @@ fn session_gets_no_message_from_before_its_login_again() {
     romeo.read_until("word 2.");
     assert_eq!(message_numbers(&romeo.received), [2]);
 }
+
+#[test]
+fn session_does_not_get_again_what_its_client_has_fetched_during_a_split() {
+    simulated!();
+    let nodes = start_with(2, "", ARCHIVES);
+    freeze(&nodes, 0);
+    let mut desk = ResumableClient::online(&nodes, 1, "desk");
+    let mut juliet = sender(&nodes, 1);
+    send_numbered(&mut juliet, "romeo@localhost", 1);
+    desk.read_until("word 1.");
+    desk.acknowledge();
+    let mut phone = reader(&nodes, 1, "phone");
+    thaw(&nodes, 0);
+    send_numbered(&mut juliet, "romeo@localhost", 2);
+    phone.read_until("word 2.");
+    assert_eq!(message_numbers(&phone.received), [1, 2]);
+}
