@@ -21,9 +21,9 @@ use jabiru_session_manager::session_mirror::written_attribute;
 use jabiru_store::engine::StoreError;
 use jabiru_util::supervision::{fault, spawn};
 use jabiru_util::{debug, trace, warn};
-use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::BareJid;
-use jabiru_xmpp::kind::Kind;
+use jabiru_xmpp::kind::{IqType, Kind};
 use jabiru_xmpp::stanza::Stanza;
 use smallvec::SmallVec;
 
@@ -53,6 +53,22 @@ impl FailedRecipient {
             Self::Node(failed) => session_ref.owner == failed,
         }
     }
+}
+
+/// Turns the end of a page of an archive into an error. Its results have ended with their session, and
+/// another session of the client would take the page for read.
+fn without_page_end(answer: Stanza) -> Stanza {
+    let is_page_end = answer.kind == Kind::Iq(IqType::Result)
+        && answer.payload.starts_with(b"<fin xmlns='urn:xmpp:mam:2'");
+    if !is_page_end {
+        return answer;
+    }
+    let query =
+        Stanza::new(Kind::Iq(IqType::Set), answer.to.clone(), answer.from.clone(), Bytes::new());
+    let error = StanzaError::from(StanzaCondition::InternalServerError)
+        .with_type(ErrorType::Wait)
+        .with_text("the results went to a session that has ended; send the query again");
+    Stanza { id: answer.id.clone(), ..query }.error(error).unwrap_or(answer)
 }
 
 impl Router {
@@ -356,7 +372,7 @@ impl Router {
                     trace!("dropped a carbon copy for a session that has ended");
                     context.token.returned();
                 }
-                false => self.route_with(stanza, context),
+                false => self.route_with(without_page_end(stanza), context),
             }
         });
     }
