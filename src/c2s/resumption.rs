@@ -14,6 +14,7 @@ use jabiru_net::ack;
 use jabiru_net::ack_tracker::OutboxToken;
 use jabiru_net::connection::StreamConnection;
 use jabiru_net::outbox::Outbox;
+use jabiru_router::older_nodes::adoption::wait_for_older_adopter;
 use jabiru_session_manager::client_tokens::ClientTokens;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::{BoundSession, SessionRef};
@@ -141,7 +142,7 @@ impl C2sListener {
             // of two resumptions at once, the one that comes second to take the stream gives up
             epoch = Some(found.description.facts.epoch);
             let facts = &found.description.facts;
-            if self.router.adoption.wait_for_older_adopter(found.from.owner, facts).await {
+            if wait_for_older_adopter(&self.router, found.from.owner, facts).await {
                 continue;
             }
             if self.router.adoption.absences.are_absent(&found.absent).await

@@ -3,7 +3,7 @@
 //! Each other node then tells it which of them were adopted. It holds back new stanzas until it has these
 //! reports, and until such a session is merged with the adopted one (`c2s/stream_contest`). What else
 //! sessions have missed comes from `catch_up`. Nodes of 0.2.0 lack that, so beside them a report also
-//! says which accounts have got something, and a session that lacks it is ended (`report`).
+//! says which accounts have got something, and a session that lacks it is ended (`older_nodes/report`).
 //!
 //! A session must not escape this by moving. So it stays on its node until it is judged, and moves only
 //! to a node from which the same nodes are absent.
@@ -38,11 +38,11 @@ use parking_lot::RwLock;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::report::{Consequence, Missed, MissedReport};
 use crate::RouterRef;
 use crate::domain_service::ReturnedEnvelope;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader, address_batches};
 use crate::extension::Modules;
+use crate::older_nodes::report::{Consequence, Missed, MissedReport};
 
 /// Tells a node that is back what its sessions have missed.
 const MISSED: Service<MissedReport, ()> =

@@ -9,13 +9,12 @@
 //!    resumed, or adopted again. Only sessions that no node has adopted are reported as lost.
 //!
 //! A session whose client asks for it takes these steps by itself, ahead of the rest (`waiting_clients`).
-//! `absence` and `report` have what happens if the lost node comes back.
+//! `absence` has what happens if the lost node comes back.
 
 pub mod absence;
 mod adoptees;
 mod lost_sessions;
 mod missed;
-pub(crate) mod report;
 mod turns;
 mod waiting_clients;
 

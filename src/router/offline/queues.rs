@@ -28,10 +28,10 @@ use jabiru_xmpp::stanza::Stanza;
 
 use super::OfflineMessages;
 use super::copies::{PendingOfflineCopies, is_worth_storing};
-use crate::adoption::report::FOR_ALL;
 use crate::dispatch::{dedup_id, owner_nodes};
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader, SessionRefs, StanzaEnvelopeToken};
 use crate::extension::{CopySide, Effect};
+use crate::older_nodes::report::FOR_ALL;
 use crate::older_nodes::sleepers;
 use crate::route_context::RouteContext;
 use crate::{Router, session_ref};

@@ -1,4 +1,5 @@
 //! What only nodes of release 0.2.0 need for sessions. It goes with protocol 4.
 
-mod adoption;
+pub mod adoption;
+pub(crate) mod report;
 pub(crate) mod sleepers;

@@ -1,5 +1,6 @@
 //! What the sessions of a node have missed while another node took it for lost, and what follows from
-//! that for each of them. Does no I/O.
+//! that for each of them. Does no I/O. Among newer nodes, a report has only its time and the adopted
+//! sessions: `catch_up` brings the rest.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
@@ -18,22 +19,22 @@ pub(crate) const STORED: u8 = 64;
 
 /// What one node has sent to the accounts of an absent one.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct MissedReport {
+pub(crate) struct MissedReport {
     /// By the hash of the account's name.
-    pub(super) by_account: HashMap<u64, Missed>,
+    pub(crate) by_account: HashMap<u64, Missed>,
     /// Sessions that have missed a stanza that was addressed to them.
-    pub(super) sessions: BTreeSet<SessionNumber>,
+    pub(crate) sessions: BTreeSet<SessionNumber>,
     /// Sessions that were adopted. Rooms have written to the adopted ones.
-    pub(super) adopted: BTreeSet<SessionNumber>,
+    pub(crate) adopted: BTreeSet<SessionNumber>,
     /// Whether they may have missed more.
-    pub(super) is_incomplete: bool,
+    pub(crate) is_incomplete: bool,
     /// For how long the node was absent.
-    pub(super) time: Duration,
+    pub(crate) time: Duration,
 }
 
 /// What was sent to one account.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Missed {
+pub(crate) struct Missed {
     kinds: u8,
     /// The hashes of the full JIDs whose sessions on this side have got all of it.
     served: Vec<u64>,
@@ -41,7 +42,7 @@ pub(super) struct Missed {
 
 /// What becomes of a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Consequence {
+pub(crate) enum Consequence {
     /// It has missed only what is sent again: presence and PEP events.
     GoesOn,
     /// It goes on after it has fetched the stored messages.
@@ -60,7 +61,7 @@ fn is_due(row: &SessionRow, kinds: u8) -> bool {
 
 impl Missed {
     /// A stanza of this `kind` for an account that has the sessions `rows`.
-    pub(super) fn new<'a>(kind: u8, rows: impl Iterator<Item = &'a SessionRow>) -> Self {
+    pub(crate) fn new<'a>(kind: u8, rows: impl Iterator<Item = &'a SessionRow>) -> Self {
         // the roster pushes of two sides do not add up to the merged roster
         let is_served = |row: &&SessionRow| {
             kind != INTERESTED && row.flags & RESUMABLE != 0 && is_due(row, kind)
@@ -70,11 +71,11 @@ impl Missed {
     }
 
     /// Whether adding `later` changes nothing.
-    pub(super) fn covers(&self, later: &Self) -> bool {
+    pub(crate) fn covers(&self, later: &Self) -> bool {
         later.kinds & !self.kinds == 0 && self.served.iter().all(|jid| later.served.contains(jid))
     }
 
-    pub(super) fn add(&mut self, later: &Self) {
+    pub(crate) fn add(&mut self, later: &Self) {
         self.kinds |= later.kinds;
         self.served.retain(|jid| later.served.contains(jid));
     }
@@ -82,7 +83,7 @@ impl Missed {
 
 impl MissedReport {
     /// Judges the session `number`. `rows` are all sessions of its account, on both sides.
-    pub(super) fn consequence<'a>(
+    pub(crate) fn consequence<'a>(
         &self,
         (number, row): (SessionNumber, &SessionRow),
         mut rows: impl Iterator<Item = &'a SessionRow>,
