@@ -336,3 +336,32 @@ fn roster_that_is_answered_before_the_rows_of_the_other_side_is_completed_by_pus
     assert!(!phone.received.contains("nurse@"), "{}", phone.received);
     expect(&mut phone, "nurse@other.example");
 }
+
+#[test]
+fn session_catches_up_although_its_node_dies_as_the_split_heals() {
+    simulated!(0..6);
+    let network = TestNetwork::build(4);
+    let mut nodes = Nodes::prepare_at(network.placements(), "");
+    nodes.list.iter_mut().for_each(Node::start);
+    nodes.wait_until_all_agree();
+    nodes.account("romeo", "r0m30");
+    nodes.account("juliet", "jul13t");
+    let mut laptop = device(&nodes, 3, "laptop");
+    (0..3).for_each(|other| network.cut(3, other));
+    nodes.wait_until_those_agree(&[0, 1, 2]);
+    let mut phone = device(&nodes, 0, "phone");
+    send_numbered(&mut laptop.raw, "juliet@localhost", 1);
+    laptop.raw.send(ROSTER_SET.as_bytes());
+    expect(&mut laptop, "id='add'");
+    // keeps the round from ending before the kill
+    nodes.list.iter().for_each(|node| disk::set_sync_time(&node.folder, GAP));
+    let joins = nodes.list[0].log().matches("node joined").count();
+    network.heal(3);
+    wait_for("the sides meet", || nodes.list[0].log().matches("node joined").count() > joins);
+    sleep(GAP * (1 + seed() % 6) as u32 / 2);
+    nodes.list[0].kill();
+    let answer = phone.resume(&nodes, 1);
+    assert!(answer.starts_with("<resumed"), "{answer}");
+    expect(&mut phone, "word 1.");
+    expect(&mut phone, "nurse@localhost");
+}
