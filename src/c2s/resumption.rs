@@ -207,7 +207,6 @@ impl C2sListener {
     /// Ends an unpublished session whose predecessor was not handed over.
     pub(super) fn discard_successor(&self, session: &BoundSession) {
         self.sessions.release(session);
-        self.router.resumption.end_predecessor_wait(session.number);
         self.router.reroute_unwritten(session.take_waiting());
         session.detach_mirror();
     }

@@ -89,7 +89,6 @@ impl C2sListener {
         let session = Arc::clone(&suspended.session);
         let entry = self.resumption_table.insert(id.to_owned(), session.jid.bare());
         let (Some(entry), Some(drain)) = (entry, self.shutdown_watch()) else {
-            self.router.resumption.end_predecessor_wait(session.number);
             self.expire(suspended);
             return false;
         };

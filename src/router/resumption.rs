@@ -30,7 +30,7 @@ use jabiru_session_manager::session::{
     BoundSession, CARBONS, DISCONNECTED, SessionNumber, SessionRef, SessionWriteError,
 };
 use jabiru_session_manager::sessions::bound_at;
-use jabiru_session_manager::stream_life::StreamEvent;
+use jabiru_session_manager::stream_life::{StreamEvent, StreamLife};
 use jabiru_util::compact::CompactSort;
 use jabiru_util::supervision::{is_fault_wanted, spawn};
 use jabiru_util::unix_time::since_1970;
@@ -113,14 +113,14 @@ struct FormerSession {
 /// forwarded immediately.
 type LateStanzas = Option<Vec<OutboxItem<DeliveryToken>>>;
 
-/// A session of this node that has resumed another one, and waits for its stanzas.
+/// Dropped when the domain services know this successor.
 #[derive(Debug)]
-struct Successor {
-    /// Dropped with this value, when all stanzas have arrived.
-    handover: watch::Sender<()>,
-    /// Taken to tell the domain services of the session, and dropped when they know it.
-    announcement: Option<watch::Sender<()>>,
-    announced: watch::Receiver<()>,
+struct Announcement(Arc<BoundSession>);
+
+impl Drop for Announcement {
+    fn drop(&mut self) {
+        self.0.apply(StreamEvent::Announce);
+    }
 }
 
 /// How long the predecessor's node waits for the row of the successor before it asks for it, and how
@@ -146,8 +146,6 @@ pub struct Resumption {
     modules: Arc<Modules>,
     /// The stanzas that may be about to go to a former session.
     pub(crate) choices: RouteChoices,
-    /// Sessions of this node that have resumed an earlier session, and still wait for its stanzas.
-    awaiting_predecessor: DashMap<SessionNumber, Successor>,
     /// Sessions of this node whose clients have resumed their streams in new sessions. A new
     /// session can be on any node.
     former_sessions: DashMap<SessionNumber, FormerSession>,
@@ -161,7 +159,6 @@ impl Resumption {
             router: router.clone(),
             modules: Arc::clone(modules),
             choices: RouteChoices::default(),
-            awaiting_predecessor: DashMap::default(),
             former_sessions: DashMap::default(),
             unfinished: watch::Sender::default(),
         })
@@ -223,7 +220,7 @@ impl Resumption {
         self.unfinished.send_modify(|all| _ = all.insert(session.number, to));
         // This is checked before the waiting messages are taken. If all stanzas of this session's
         // own predecessor have arrived, no later stanza belongs before the waiting messages.
-        let has_all = !self.awaits_predecessor(session.number);
+        let has_all = !session.awaits_predecessor();
         let [first, mut waiting] = session.take_split();
         // nothing may stay behind in the buffer for inactive clients, which has just been emptied
         if let Err(SessionWriteError::Overflow(unwritten)) = session.set_csi_state(CsiState::Active)
@@ -276,9 +273,7 @@ impl Resumption {
         numbers.compact_sort();
         let mut sessions = SmallVec::<[Arc<BoundSession>; 2]>::new();
         for number in numbers {
-            if let Some(session) =
-                self.modules.sessions.local(number).or_else(|| self.former_session(number))
-            {
+            if let Some(session) = self.current_or_former(number) {
                 sessions.retain(|earlier| earlier.jid != session.jid);
                 sessions.push(session);
             }
@@ -286,9 +281,8 @@ impl Resumption {
         sessions
     }
 
-    /// Whether the session `number` still waits for stanzas of its predecessor.
-    pub(super) fn awaits_predecessor(&self, number: SessionNumber) -> bool {
-        self.awaiting_predecessor.contains_key(&number)
+    fn current_or_former(&self, number: SessionNumber) -> Option<Arc<BoundSession>> {
+        self.modules.sessions.local(number).or_else(|| self.former_session(number))
     }
 
     /// Forwards a stanza that has arrived for the former session `number` to its successor. The
@@ -461,18 +455,17 @@ impl Resumption {
         }
         let (hold, number) = (session.hold_messages(), session.number);
         session.apply(StreamEvent::OpenGap);
-        let ((handover, mut ended), (announcement, announced)) =
-            (watch::channel(()), watch::channel(()));
-        self.awaiting_predecessor
-            .insert(number, Successor { handover, announcement: Some(announcement), announced });
+        let begin = Instant::now();
+        session.apply(StreamEvent::Inherit(begin));
         if session.suspension().is_some() || !self.router.offline.are_queues_complete() {
             self.router.offline.fetch(&session, None);
         }
         spawn(async move {
-            let begin = Instant::now();
+            let has_ended =
+                move |life: &StreamLife| life.inheritance().is_none_or(|it| it.since != begin);
             let cluster = &this.modules.cluster;
             let own = SessionRef { owner: this.router.me(), number };
-            while !this.wait_for_step(node, time_max, ended.changed()).await {
+            while !this.wait_for_step(node, time_max, session.wait_for(has_ended)).await {
                 if cluster.members().contains(node)
                     && begin.elapsed() < ADOPTION_TIME_MAX
                     && cluster.call(IS_HANDING_OVER, node, &own).await == Ok(true)
@@ -481,10 +474,10 @@ impl Resumption {
                 }
                 // its last envelope may be on the way
                 cluster.barrier_with(node).await;
-                if this.awaits_predecessor(number) {
+                if session.awaits_predecessor() {
                     this.handle_broken_handover(&session, node, begin.elapsed());
                 }
-                this.end_predecessor_wait(number);
+                session.apply(StreamEvent::EndInheritance);
             }
             session.apply(StreamEvent::CloseGap);
             drop(hold);
@@ -519,9 +512,8 @@ impl Resumption {
 
     /// Waits until the session `number` has all stanzas of its predecessor.
     pub async fn wait_for_handover(&self, number: SessionNumber) {
-        let ended = self.awaiting_predecessor.get(&number).map(|own| own.handover.subscribe());
-        if let Some(mut ended) = ended {
-            let _ = ended.changed().await;
+        if let Some(session) = self.current_or_former(number) {
+            session.wait_for(|life| life.inheritance().is_none()).await;
         }
     }
 
@@ -541,8 +533,7 @@ impl Resumption {
     /// Tells the domain services (chat rooms, components, other servers) that a client has resumed,
     /// on this node, a session that it had on another node. `session` is the new session.
     pub fn report_resumed_session(&self, session: &BoundSession) {
-        let successor = self.awaiting_predecessor.get_mut(&session.number);
-        let announcement = successor.and_then(|mut successor| successor.announcement.take());
+        let announcement = self.current_or_former(session.number).map(Announcement);
         let token = DeliveryToken::default().with_transit(Transit::of(announcement));
         self.router.services().for_each(|service| service.session_resumed(session, &token));
         match session.suspension().is_some() {
@@ -553,15 +544,17 @@ impl Resumption {
 
     /// Waits until the domain services know the successor `number`. Returns `false` after a timeout.
     pub(crate) async fn wait_for_announcement(&self, number: SessionNumber) -> bool {
-        let announced = self.awaiting_predecessor.get(&number).map(|one| one.announced.clone());
-        let Some(mut announced) = announced else { return true };
-        timeout(HANDOVER_TIME_MAX, announced.changed()).await.is_ok()
+        let Some(session) = self.current_or_former(number) else { return true };
+        let announced =
+            session.wait_for(|life| life.inheritance().is_none_or(|it| it.is_announced));
+        timeout(HANDOVER_TIME_MAX, announced).await.is_ok()
     }
 
     /// Lets the session `number` release what it has held back for the stanzas of its predecessor.
     pub fn end_predecessor_wait(&self, number: SessionNumber) {
-        // dropping the sender wakes the waiting task
-        drop(self.awaiting_predecessor.remove(&number));
+        if let Some(session) = self.current_or_former(number) {
+            session.apply(StreamEvent::EndInheritance);
+        }
     }
 
     /// Completes the handover that `begin_handover` has started. Ends `session`, and
@@ -579,6 +572,7 @@ impl Resumption {
         described: Vec<OutboxItem<DeliveryToken>>,
     ) {
         let has_moved = self.forward_rest(session, to, described).await;
+        session.apply(StreamEvent::EndInheritance);
         session.end_mirror();
         // a successor must not go on if it has not appeared in time, or if this session lacks stanzas
         if (has_moved || session.is_dismissed()) && !session.awaits_merge() {

@@ -247,6 +247,11 @@ impl BoundSession {
         }
     }
 
+    /// Whether the session still waits for stanzas of its predecessor.
+    pub fn awaits_predecessor(&self) -> bool {
+        self.life.lock().inheritance().is_some()
+    }
+
     /// See [`StreamLife::awaited_merge`].
     pub fn awaits_merge(&self) -> bool {
         self.life.lock().awaited_merge().is_some()

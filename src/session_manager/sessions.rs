@@ -329,8 +329,9 @@ impl SessionRegistry {
             if !session.keeps_row() {
                 self.cluster.remove_row(session.number);
             }
-            // otherwise the end of the handover deletes the copy
+            // otherwise the end of the handover does this
             if !session.is_handed_over() {
+                session.apply(StreamEvent::EndInheritance);
                 session.end_mirror();
             }
             info!(jid = %session.jid, session = session.number, "session released");

@@ -597,6 +597,7 @@ impl Absences {
             return false;
         }
         let text = "stanzas were missed while the server's nodes were separated; connect again";
+        let _hold = session.hold_messages();
         self.modules.sessions.release(session);
         let mut queued =
             session.outbox().abort(StreamError::new(StreamCondition::Reset, text).last_words());

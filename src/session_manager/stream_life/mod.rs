@@ -50,6 +50,15 @@ pub enum Successor {
     Remote,
 }
 
+/// A session waits for the stanzas of its predecessor.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Inheritance {
+    /// Distinguishes this wait from a later one.
+    pub since: Instant,
+    /// Whether the domain services, such as rooms, know the session.
+    pub is_announced: bool,
+}
+
 /// Whether a session and another one of its stream have joined their queues.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum MergePhase {
@@ -114,6 +123,12 @@ pub enum StreamEvent {
     Leave,
     /// Another session takes the stream.
     HandOver(Successor),
+    /// From this moment on, the session waits for the stanzas of a predecessor.
+    Inherit(Instant),
+    /// See [`Inheritance::is_announced`].
+    Announce,
+    /// The session has these stanzas, or will not get them.
+    EndInheritance,
     /// The client is asked to log in at another node.
     Redirect,
     /// The server closes the session.
@@ -144,6 +159,7 @@ pub struct StreamLife {
     gap_count: u16,
     is_being_adopted: bool,
     merge: MergePhase,
+    inheritance: Option<Inheritance>,
 }
 
 impl Role {
@@ -185,6 +201,11 @@ impl StreamLife {
         }
     }
 
+    /// See [`Inheritance`].
+    pub fn inheritance(&self) -> Option<Inheritance> {
+        self.inheritance
+    }
+
     /// See [`StreamEvent::Adopt`].
     pub fn is_being_adopted(&self) -> bool {
         self.is_being_adopted
@@ -207,6 +228,7 @@ impl StreamLife {
             E::Acknowledge(_) | E::Adopt | E::EndAdoption => Change::Facts,
             E::Offer | E::Contest | E::EndContest | E::Leave | E::HandOver(_) => Change::Local,
             E::DemandMerge(..) | E::Merge(_) | E::ForgoMerge => Change::Local,
+            E::Inherit(_) | E::Announce | E::EndInheritance => Change::Local,
             E::Redirect | E::Dismiss | E::OpenGap | E::CloseGap => Change::Local,
         };
         match (event, self.role, self.facts.as_deref_mut()) {
@@ -273,6 +295,14 @@ impl StreamLife {
             (E::Dismiss, R::Owner | R::Offered | R::Contested | R::Leaving | R::Redirected, _) => {
                 self.role = R::Dismissed;
             }
+            (E::Inherit(since), ..) => {
+                self.inheritance = Some(Inheritance { since, is_announced: false })
+            }
+            (E::Announce, ..) => match &mut self.inheritance {
+                Some(inheritance) => inheritance.is_announced = true,
+                None => return Change::Refused,
+            },
+            (E::EndInheritance, ..) if self.inheritance.is_some() => self.inheritance = None,
             (E::OpenGap, ..) => self.gap_count = self.gap_count.saturating_add(1),
             (E::CloseGap, ..) if self.gap_count > 0 => self.gap_count -= 1,
             _ => return Change::Refused,

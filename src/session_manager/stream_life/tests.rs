@@ -32,26 +32,29 @@ fn adopted(facts: StreamFacts, is_silent: bool) -> StreamFacts {
 
 fn events() -> impl Strategy<Value = Vec<StreamEvent>> {
     let event = prop_oneof![
-            4 => Just(suspend()),
-            4 => (0..3_u32).prop_map(E::Resume),
-            8 => prop::sample::select(vec![
-                E::Begin(Box::new(new_facts())),
-                E::Push(Since::now()),
-                E::Record,
-                E::Copy,
-                E::Fork { acknowledged: 1, marker: 4, is_asleep: true },
-                E::DemandMerge(Instant::now(), Duration::ZERO),
-                E::Merge(Instant::now()),
-                E::ForgoMerge,
-    E::EndFork,
-                E::Acknowledge(4),
-                E::Adopt,
-                E::EndAdoption,
-                E::OpenGap,
-                E::CloseGap,
-            ]),
-            3 => prop::sample::select(role_events().to_vec()),
-        ];
+                4 => Just(suspend()),
+                4 => (0..3_u32).prop_map(E::Resume),
+                8 => prop::sample::select(vec![
+                    E::Begin(Box::new(new_facts())),
+                    E::Push(Since::now()),
+                    E::Record,
+                    E::Copy,
+                    E::Fork { acknowledged: 1, marker: 4, is_asleep: true },
+                    E::DemandMerge(Instant::now(), Duration::ZERO),
+                    E::Merge(Instant::now()),
+                    E::ForgoMerge,
+    E::Inherit(Instant::now()),
+    E::Announce,
+    E::EndInheritance,
+        E::EndFork,
+                    E::Acknowledge(4),
+                    E::Adopt,
+                    E::EndAdoption,
+                    E::OpenGap,
+                    E::CloseGap,
+                ]),
+                3 => prop::sample::select(role_events().to_vec()),
+            ];
     prop::collection::vec(event, 0..40)
 }
 
