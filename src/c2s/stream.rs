@@ -114,8 +114,7 @@ impl Drop for C2sStreamGuard<'_> {
             let mut unwritten = window.map_or_else(Vec::new, |mut window| window.take_all());
             unwritten.extend(connection.take_unwritten());
             unwritten.extend(session.close());
-            unwritten.retain(|item| is_stanza(&item.bytes));
-            router.reroute_unwritten(unwritten);
+            router.reroute_unwritten(session.leftovers(unwritten));
         });
     }
 }
@@ -229,8 +228,7 @@ impl C2sStream<'_> {
             connection.take_window().map_or_else(Vec::new, |mut window| window.take_all());
         unwritten.extend(connection.shutdown().await);
         unwritten.extend(client.session.outbox().close());
-        unwritten.retain(|item| is_stanza(&item.bytes));
-        client.listener.router.reroute_unwritten(unwritten);
+        client.listener.router.reroute_unwritten(client.session.leftovers(unwritten));
     }
 
     /// Ends a stream that the client has closed while some of its messages are not safe. The last
@@ -247,8 +245,7 @@ impl C2sStream<'_> {
             connection.take_window().map_or_else(Vec::new, |mut window| window.take_all());
         unwritten.extend(connection.take_unwritten());
         unwritten.extend(self.session.outbox().close());
-        unwritten.retain(|item| is_stanza(&item.bytes));
-        self.listener.router.reroute_unwritten(unwritten);
+        self.listener.router.reroute_unwritten(self.session.leftovers(unwritten));
         if can_write {
             let _ = timeout(LAST_ACK_TIME_MAX, tokens.wait_until_safe()).await;
             let answer = ack::answer(tokens.last_count());

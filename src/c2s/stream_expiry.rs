@@ -139,7 +139,8 @@ impl C2sListener {
         self.note_stream_end(&session, true);
         let mut unwritten = window.take_all();
         unwritten.extend(session.close());
-        let (from_rooms, others): (Vec<_>, Vec<_>) = unwritten.into_iter().partition(is_from_room);
+        let (from_rooms, others): (Vec<_>, Vec<_>) =
+            session.leftovers(unwritten).into_iter().partition(is_from_room);
         let (router, since) = (&self.router, (lost_at(&session), silence));
         router.resumption.handle_expiry(&session, others, since);
         // a contact who sees that the client has left may write at once, and this message must not

@@ -643,7 +643,7 @@ impl Resumption {
             }
             described.extend(last.into_iter().chain(behind));
             self.router.presence.send_unavailable(session);
-            self.router.reroute_unwritten(described);
+            self.router.reroute_unwritten(session.leftovers(described));
             return false;
         }
         described.into_iter().for_each(|item| item.token.stored());

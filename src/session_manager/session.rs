@@ -784,6 +784,19 @@ impl BoundSession {
         self.outbox.put_back(items);
     }
 
+    /// The stanzas among `items`, which this session has not delivered. Messages get their
+    /// deduplication ids, by which the client's next session recognises them.
+    pub fn leftovers(
+        &self,
+        mut items: Vec<OutboxItem<DeliveryToken>>,
+    ) -> Vec<OutboxItem<DeliveryToken>> {
+        items.retain(|item| is_stanza(&item.bytes));
+        if let Some(mirror) = self.mirror() {
+            mirror.add_dedup_ids(items.iter_mut());
+        }
+        items
+    }
+
     /// Closes the outbox, and returns all stanzas that wait for the client.
     pub fn close(&self) -> Vec<OutboxItem<DeliveryToken>> {
         let mut waiting = self.take_waiting();

@@ -33,7 +33,7 @@ use jabiru_util::task::TaskSet;
 use jabiru_xmpp::error::{StreamCondition, StreamError};
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{IqType, Kind, PresenceType};
-use jabiru_xmpp::stanza::{Stanza, is_stanza};
+use jabiru_xmpp::stanza::Stanza;
 use parking_lot::RwLock;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -599,10 +599,9 @@ impl Absences {
         let text = "stanzas were missed while the server's nodes were separated; connect again";
         let _hold = session.hold_messages();
         self.modules.sessions.release(session);
-        let mut queued =
+        let queued =
             session.outbox().abort(StreamError::new(StreamCondition::Reset, text).last_words());
-        queued.retain(|item| is_stanza(&item.bytes));
-        self.router.reroute_in_task(queued);
+        self.router.reroute_in_task(session.leftovers(queued));
         true
     }
 }
