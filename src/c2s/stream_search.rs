@@ -9,6 +9,7 @@ use jabiru_cluster::node::NodeId;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_net::outbox::OutboxItem;
 use jabiru_router::resumption::{HANDOVER_TIME_MAX, SETTLE_TIME_MAX};
+use jabiru_session_manager::archive_order;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
 use jabiru_session_manager::session::{
     BoundSession, SessionNumber, SessionRef, keep_latest_presence,
@@ -419,6 +420,10 @@ impl C2sListener {
             if !matches!(purpose, Purpose::Resume(_)) {
                 // the successor may sleep, and must not take the place of the disk
                 items.iter_mut().for_each(keep_stored_copy);
+            }
+            if adoption.is_some() {
+                // several nodes have returned stanzas to it
+                archive_order::restore(items);
             }
             if session.is_asleep() {
                 keep_latest_presence(items);

@@ -499,6 +499,15 @@ impl<T> Outbox<T> {
         self.release();
     }
 
+    /// Lets `reorder` change the order of the items that are held back, under the lock. The tap is not
+    /// told.
+    pub fn reorder_held(&self, reorder: impl FnOnce(&mut Vec<OutboxItem<T>>)) {
+        let mut queue = self.queue.lock();
+        let mut items = Vec::from(std::mem::take(&mut queue.held_back));
+        reorder(&mut items);
+        queue.held_back = items.into();
+    }
+
     /// Removes and returns the items that are not held back.
     pub fn take_ready(&self) -> Vec<OutboxItem<T>> {
         let mut queue = self.queue.lock();

@@ -11,7 +11,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
@@ -29,6 +29,7 @@ use jabiru_xmpp::stanza::{Stanza, is_stanza};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
+use crate::archive_order;
 use crate::client_tokens::ClientTokens;
 use crate::csi::{CsiBuffer, CsiState};
 use crate::dedup::{DedupId, DedupWindow, fetched_id};
@@ -127,6 +128,8 @@ pub struct BoundSession {
     bound: Instant,
     /// Number of the client's changes of its account that this node's disk may not have yet.
     pending_changes: AtomicU32,
+    /// Number of [`SortingHold`]s. Changed under the lock of `csi_buffer`.
+    sorting_count: AtomicU32,
     /// No other lock is taken while this one is held.
     life: Mutex<StreamLife>,
     life_changed: Notify,
@@ -170,6 +173,32 @@ impl Drop for MessageHold {
     }
 }
 
+/// A [`MessageHold`] for missed messages too. They are released in the order of their archives.
+#[derive(Debug)]
+#[must_use]
+pub struct SortingHold {
+    session: Weak<BoundSession>,
+    _hold: MessageHold,
+}
+
+impl Drop for SortingHold {
+    fn drop(&mut self) {
+        let Some(session) = self.session.upgrade() else { return };
+        let _no_writes = session.csi_buffer.lock();
+        session.sorting_count.fetch_sub(1, Ordering::Relaxed);
+        session.outbox.reorder_held(|items| {
+            let mirror = session.mirror();
+            // they differ while the queue is being taken
+            if mirror.is_none_or(|mirror| mirror.copy(|copy| copy.held.len()) == items.len())
+                && let Some(order) = archive_order::restore(items)
+                && let Some(mirror) = mirror
+            {
+                mirror.note_reordered(&order);
+            }
+        });
+    }
+}
+
 impl BoundSession {
     /// Creates a session that is being bound.
     pub fn new(
@@ -196,6 +225,7 @@ impl BoundSession {
             unmanaged_tokens: OnceLock::new(),
             bound: Instant::now(),
             pending_changes: AtomicU32::new(0),
+            sorting_count: AtomicU32::new(0),
             life: Mutex::default(),
             life_changed: Notify::new(),
             mirror: OnceLock::new(),
@@ -671,6 +701,13 @@ impl BoundSession {
         MessageHold(Arc::clone(&self.outbox))
     }
 
+    /// Like [`Self::hold_messages`], while missed messages come from several places.
+    pub fn hold_and_sort(self: &Arc<Self>) -> SortingHold {
+        let _no_writes = self.csi_buffer.lock();
+        self.sorting_count.fetch_add(1, Ordering::Relaxed);
+        SortingHold { session: Arc::downgrade(self), _hold: self.hold_messages() }
+    }
+
     fn push(
         &self,
         item: OutboxItem<DeliveryToken>,
@@ -751,7 +788,15 @@ impl BoundSession {
             item.token.stored();
             return Ok(());
         }
-        self.outbox.push_returned_tagged(item, dedup_id)?;
+        let must_wait = self.sorting_count.load(Ordering::Relaxed) > 0
+            && archive_order::place_of(&item.bytes).is_some();
+        if !must_wait {
+            self.outbox.push_returned_tagged(item, dedup_id)?;
+        } else if let Err(OutboxError::Full(item) | OutboxError::Closed(item)) =
+            self.outbox.push_tagged(item, dedup_id, |_| HoldRule::Always(0))
+        {
+            self.outbox.push_returned_tagged(item, dedup_id)?;
+        }
         self.remember(dedup_id);
         Ok(())
     }

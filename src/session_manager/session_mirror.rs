@@ -303,6 +303,19 @@ impl SessionMirror {
         self.step(&mut self.state.lock(), step, payload);
     }
 
+    /// Notes that the held stanzas have a new order. `order` has the former index of each.
+    pub(super) fn note_reordered(&self, order: &[usize]) {
+        let mut state = self.state.lock();
+        let held = state.copy.held.clone();
+        // in this sequence, a copy that gets only some of the steps lacks nothing
+        for (stanza, dedup_id) in order.iter().filter_map(|index| held.get(*index)) {
+            self.step(&mut state, SessionStep::Queue(QueuePart::Held, *dedup_id), stanza.clone());
+        }
+        for _ in &held {
+            self.step(&mut state, SessionStep::Remove(QueuePart::Held, 0), Bytes::new());
+        }
+    }
+
     /// Notes that a stanza was dropped from a part of the queue.
     pub fn note_removed(&self, part: QueuePart, stanza: &Bytes) {
         let mut state = self.state.lock();

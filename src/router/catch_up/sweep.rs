@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use jabiru_session_manager::session::{BoundSession, MessageHold, SessionNumber};
+use jabiru_session_manager::session::{BoundSession, SessionNumber, SortingHold};
 use jabiru_util::supervision::spawn;
 use jabiru_util::task::TaskSet;
 use jabiru_xmpp::jid::BareJid;
@@ -33,13 +33,13 @@ const READING_MAX: usize = 16;
 #[derive(Debug, Default)]
 pub(super) struct Holds(Mutex<HashMap<SessionNumber, (Instant, Hold)>>);
 
-type Hold = (MessageHold, watch::Sender<()>);
+type Hold = (SortingHold, watch::Sender<()>);
 
 impl Holds {
     pub(super) fn begin(self: &Arc<Self>, sessions: &[Arc<BoundSession>]) {
         let now = Instant::now();
         let holds = sessions.iter().map(|session| {
-            (session.number, (now, (session.hold_messages(), watch::Sender::new(()))))
+            (session.number, (now, (session.hold_and_sort(), watch::Sender::new(()))))
         });
         self.0.lock().extend(holds);
         let this = Arc::clone(self);
