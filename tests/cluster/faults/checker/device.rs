@@ -558,6 +558,9 @@ impl Device {
         self.note_stanza(if is_archived { "fetches" } else { "gets" }, &seen.text);
         if !is_archived {
             self.history().delivered.push((self.sessions, seen.text.clone()));
+        } else {
+            let is_new = self.history().delivered.iter().all(|(_, text)| *text != seen.text);
+            self.history().first_fetched.extend(is_new.then(|| seen.text.clone()));
         }
         self.history().seen.push(seen);
     }

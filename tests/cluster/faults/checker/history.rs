@@ -59,6 +59,8 @@ pub struct DeviceHistory {
     pub seen: Vec<Seen>,
     /// The texts that it has not fetched from an archive, each with the number of its session.
     pub delivered: Vec<(usize, String)>,
+    /// The texts that it has first seen in an archive. A later delivery is a repetition.
+    pub first_fetched: BTreeSet<String>,
     pub published: Vec<Publication>,
     /// The ids of the items of which it was notified.
     pub events: BTreeSet<String>,

@@ -343,7 +343,8 @@ fn overtaken(history: &History) -> Vec<String> {
         let mut latest = BTreeMap::new();
         let mut known = BTreeSet::new();
         for (session, text) in device.delivered.iter().filter(|(_, text)| known.insert(text)) {
-            let Some((flow, place)) = places.get(text) else { continue };
+            let place = places.get(text).filter(|_| !device.first_fetched.contains(text));
+            let Some((flow, place)) = place else { continue };
             let before = latest.insert((session, flow), (place, text));
             if let Some((_, later)) = before.filter(|(before, _)| *before > place) {
                 found.push(format!("{} got {text} after {later}", device.jid()));
