@@ -448,7 +448,7 @@ impl OfflineStore {
             };
             let size = message.len();
             let from = Stanza::parse_bytes(message).ok().and_then(|stanza| stanza.from);
-            let quota_owner = senders.quota_owner(&self.contacts, from.as_ref());
+            let quota_owner = senders.quota_owner(&self.contacts, from.as_ref())?;
             usage.add(quota_owner, size, time_of(&rest).unwrap_or(0));
         }
         // the home node may have assigned the latest time, in place of the time at which the
@@ -570,21 +570,25 @@ impl<'a> SenderQuotas<'a> {
 
     /// Returns the quota that a sender's messages count against. A contact of the account has its
     /// own quota. Other senders ("strangers") share one quota per domain. A message without a
-    /// sender counts as coming from a stranger in the account's domain. If the account's contacts
-    /// cannot be read, the sender counts as a stranger.
-    pub fn quota_owner(&mut self, contacts: &ContactStore, sender: Option<&Jid>) -> QuotaOwner {
+    /// sender counts as coming from a stranger in the account's domain.
+    ///
+    /// # Errors
+    /// [`StoreError`] if the contact cannot be read.
+    pub fn quota_owner(
+        &mut self,
+        contacts: &ContactStore,
+        sender: Option<&Jid>,
+    ) -> Result<QuotaOwner, StoreError> {
         let Some(sender) = sender else {
-            return QuotaOwner::Strangers(self.account.domain().into());
+            return Ok(QuotaOwner::Strangers(self.account.domain().into()));
         };
         if let Some(quota_owner) = self.cache.get(sender.bare_str()) {
-            return quota_owner.clone();
+            return Ok(quota_owner.clone());
         }
         let is_self = sender.bare_str() == self.account.as_str();
         let is_contact = is_self || {
-            let contact = contacts.contact(self.account, &sender.bare());
-            contact.is_ok_and(|contact| {
-                contact.item.is_some() || contact.is_subscriber() || contact.is_subscribed_to()
-            })
+            let contact = contacts.contact(self.account, &sender.bare())?;
+            contact.item.is_some() || contact.is_subscriber() || contact.is_subscribed_to()
         };
         let quota_owner = match QuotaOwner::of(sender, is_contact) {
             // guests write only within their domain; another server can use any name
@@ -594,7 +598,7 @@ impl<'a> SenderQuotas<'a> {
             owner => owner,
         };
         self.cache.insert(sender.bare_str().into(), quota_owner.clone());
-        quota_owner
+        Ok(quota_owner)
     }
 }
 

@@ -101,3 +101,12 @@ fn room_refuses_messages_while_it_cannot_read_whether_to_archive_them() {
     );
     expect_wait(&mut juliet);
 }
+
+#[test]
+fn offline_message_is_refused_if_its_quota_cannot_be_read() {
+    simulated!();
+    let nodes = start(SUBSCRIPTIONS);
+    let mut juliet = log_in(&nodes, "juliet");
+    juliet.send(MESSAGE);
+    assert!(juliet.read_until("</error>").contains("type='wait'"));
+}

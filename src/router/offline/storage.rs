@@ -161,16 +161,23 @@ impl OfflineMessages {
         let offline_message = |(stanza, context): &(Stanza, RouteContext)| {
             let archived_at =
                 if context.is_first { None } else { self.archived_at(stanza, account) };
-            OfflineMessage {
+            Ok(OfflineMessage {
                 message: with_delay(stanza, account.domain(), now),
-                quota_owner: quotas.quota_owner(&self.modules.contacts, stanza.from.as_ref()),
+                quota_owner: quotas.quota_owner(&self.modules.contacts, stanza.from.as_ref())?,
                 dedup_id: context.dedup_id,
                 time: context.time,
                 is_repeated: context.is_repeated || archived_at.is_some(),
                 archived_at,
+            })
+        };
+        let prepared: Result<Vec<_>, ChangeError> = unstored.iter().map(offline_message).collect();
+        let offline_messages = match prepared {
+            Ok(messages) => messages,
+            Err(error) => {
+                self.refund_unstored(charges, &[]);
+                return self.postpone(account, unstored, error);
             }
         };
-        let offline_messages: Vec<OfflineMessage> = unstored.iter().map(offline_message).collect();
         let stored = self.modules.offline.store(account, &offline_messages, None).await;
         self.refund_unstored(charges, &stored.times);
         let failed = unstored.split_off(stored.count.min(unstored.len()));
