@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::replicated::{Job, LoadFailed, Replicas, Replicated, Unfinished};
@@ -46,6 +46,8 @@ pub struct RoomAtHome {
     pub(super) watches_unstored: bool,
     /// Whether the room was loaded while silent nodes may have had it (`silent_nodes`).
     pub(super) is_stand_in: bool,
+    /// When another copy was last merged into this one.
+    pub(super) merged_at: Option<Instant>,
     /// [`MucService::latest_arrival`] when all members were last asked for their copies.
     pub(super) united_at: u64,
     /// The same when the room has last waited for a node that did not become a member.
@@ -117,9 +119,11 @@ impl Replicated for MucService {
         let catches_up = self.catches_up(&theirs.jid);
         let disputed = self.read_room(&theirs.jid, |ours| disputed_sessions(ours, &theirs));
         let disputed = disputed.unwrap_or_default();
-        let left = self.find_leavers(&theirs, &disputed).await;
+        let leavers = self.find_leavers(&theirs, &disputed).await;
+        let left = leavers.iter().map(|one| one.jid.clone()).collect();
         let mut missed_history = Vec::new();
         let merged = self.replicas.update(room, |home| {
+            home.local.merged_at = Some(Instant::now());
             if stay_apart == Some(true) {
                 history.clear();
                 if home.state.stored.settings.is_persistent {
@@ -148,7 +152,8 @@ impl Replicated for MucService {
             missed_history = missed(&home.state);
             (home.state.jid.clone(), step)
         });
-        if let Some((name, step)) = merged {
+        if let Some((name, mut step)) = merged {
+            step.outputs.extend(leavers.iter().filter_map(|one| self.repeat_exit(one)));
             self.carry_out_step(&name, step).await;
             self.send_from_history(&name, missed_history).await;
             self.call_roll(&name, disputed);

@@ -142,7 +142,7 @@ impl DomainService for MucService {
         session: &BoundSession,
         queue: &mut Vec<OutboxItem<DeliveryToken>>,
     ) {
-        self.drop_exits(session, queue);
+        self.drop_doubtful_presence(session, queue);
     }
 
     fn catch_up<'a>(&'a self, separation: &'a Separation) -> ArchiveFuture<'a, bool> {
@@ -158,7 +158,8 @@ impl DomainService for MucService {
         let members = self.modules.cluster.members();
         let is_there =
             |room: &str| members.home_node(room.as_bytes()) == by && !self.replicas.is_home(room);
-        for session in sessions {
+        // an adopted session does not know which rooms its client has left
+        for session in sessions.iter().filter(|session| session.adoption().is_none()) {
             self.probe_rooms(session, &DeliveryToken::default(), is_there);
         }
     }

@@ -458,7 +458,11 @@ impl MucService {
             }
             must_wait = opened.is_ok() && Box::pin(self.recall_or_wait(name, &input)).await;
         }
-        let input = self.without_ended_session(input);
+        let mut probe = None;
+        if self.is_doubtful_end(name, &input) {
+            probe = Box::pin(self.probe_of_rival(name, &input)).await;
+        }
+        let input = probe.unwrap_or_else(|| self.without_ended_session(input));
         let payer = input.stanza.from.as_ref().map(|from| Payer::new(from, Purpose::Rooms));
         let step = match opened {
             // an error would make the client leave

@@ -421,7 +421,11 @@ impl MucService {
             HashMap::with_capacity(
                 stanzas.iter().map(|one| one.recipients.len()).max().unwrap_or(0),
             );
-        for OccupantStanza { recipients, stanza } in stanzas {
+        // what precedes a client's own presence is the list for its entry, and no change
+        let first_change = self.modules.sessions.may_have_to_catch_up().then(|| {
+            stanzas.iter().rposition(|one| OWN_PRESENCE.find(&one.stanza).is_some()).unwrap_or(0)
+        });
+        for (index, OccupantStanza { recipients, stanza }) in stanzas.iter().enumerate() {
             let Some(mut stanza) = parse_own(stanza) else {
                 warn!("cannot parse a stanza from a room");
                 continue;
@@ -432,7 +436,7 @@ impl MucService {
             // the room's node may lose its own notes
             if let (Kind::Presence(kind), Some(from)) = (stanza.kind, &stanza.from)
                 && (kind == PresenceType::Unavailable
-                    || self.modules.sessions.may_have_to_catch_up())
+                    || first_change.is_some_and(|first| index >= first))
             {
                 self.router.presence.note_change(from);
             }

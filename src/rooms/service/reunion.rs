@@ -1,6 +1,6 @@
 //! Keeps what a room has concluded on one side of a network split from reaching the clients of the
 //! other side. A room tells a session that it is not in the room only after the copies are merged, and
-//! exits that were queued for an adopted session are left to `occupant_lists`.
+//! presence that was queued for an adopted session is left to `occupant_lists`.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use jabiru_cluster::replicated::LoadFailed;
 use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::BoundSession;
-use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{Kind, MessageType, PresenceType};
 use jabiru_xmpp::namespaces::{MUC, MUC_USER};
 use jabiru_xmpp::stanza::Stanza;
@@ -41,6 +41,15 @@ fn status_codes(presence: &Stanza) -> Vec<u16> {
     let elements = presence.elements().unwrap_or_default();
     let children = elements.iter().filter(|x| x.is("x", MUC_USER)).flat_map(|x| x.elements());
     children.filter_map(|status| status.attribute("code")?.parse().ok()).collect()
+}
+
+/// Whether `stanza` is available presence from one of `addresses`.
+fn is_available_from(stanza: &Bytes, addresses: &[Jid]) -> bool {
+    stanza.starts_with(b"<presence")
+        && Stanza::parse_start_tag(stanza).is_ok_and(|presence| {
+            presence.kind == Kind::Presence(PresenceType::Available)
+                && presence.from.is_some_and(|from| addresses.contains(&from))
+        })
 }
 
 impl MucService {
@@ -97,9 +106,9 @@ impl MucService {
         Ok(())
     }
 
-    /// Takes exits out of the queue of an adopted session: its own, because the session that gets the queue
-    /// asks whether it is in its rooms, and those of others if its lists are about to be corrected.
-    pub(super) fn drop_exits(
+    /// Takes presence out of the queue of an adopted session: its own exits, because the session that gets the
+    /// queue asks whether it is in its rooms, and that of others if its lists are about to be corrected.
+    pub(super) fn drop_doubtful_presence(
         &self,
         session: &BoundSession,
         queue: &mut Vec<OutboxItem<DeliveryToken>>,
@@ -110,24 +119,40 @@ impl MucService {
         let is_back = |node| self.modules.cluster.members().contains(node);
         let is_corrected = session.adoption().is_some_and(|from| is_back(from.node))
             || self.modules.sessions.is_catching_up.load(Ordering::Relaxed);
-        let is_dropped = |stanza: &Bytes| {
-            self.doubtful_exit(stanza).is_some_and(|is_own| is_own || is_corrected)
-        };
-        for item in queue.extract_if(.., |item| is_dropped(&item.bytes)) {
-            item.token.delivered();
+        // an entry goes with the exit that follows it, which may have replaced a true one
+        let mut exited: Vec<Jid> = Vec::new();
+        for item in std::mem::take(queue).into_iter().rev() {
+            let is_dropped = if let Some((from, is_own)) = self.doubtful_presence(&item.bytes) {
+                self.router.presence.note_change(&from);
+                exited.extend(is_own.then_some(from));
+                is_own || is_corrected
+            } else {
+                is_available_from(&item.bytes, &exited)
+            };
+            if is_dropped {
+                item.token.delivered();
+            } else {
+                queue.push(item);
+            }
         }
+        queue.reverse();
     }
 
-    /// If a stanza is an exit that the loss of a node or the end of an adopted session can cause,
-    /// returns whether it is the recipient's own.
-    fn doubtful_exit(&self, stanza: &Bytes) -> Option<bool> {
+    /// If a stanza is an occupant's presence that may hold only for one side of a split, returns its sender
+    /// and whether it is the recipient's own.
+    fn doubtful_presence(&self, stanza: &Bytes) -> Option<(Jid, bool)> {
         let stanza = stanza.starts_with(b"<presence").then(|| stanza.clone())?;
-        let exit = Stanza::parse_bytes(stanza).ok().filter(|stanza| {
-            stanza.kind == Kind::Presence(PresenceType::Unavailable)
-                && stanza.id.as_deref() != Some(MESSAGES_MISSED_ID)
+        let presence = Stanza::parse_bytes(stanza).ok().filter(|stanza| {
+            matches!(
+                stanza.kind,
+                Kind::Presence(PresenceType::Available | PresenceType::Unavailable)
+            ) && stanza.id.as_deref() != Some(MESSAGES_MISSED_ID)
         })?;
-        exit.from.as_ref().filter(|from| self.serves(from.domain()))?;
-        let codes = status_codes(&exit);
-        (codes.is_empty() || codes.contains(&333)).then(|| codes.contains(&110))
+        let from = presence
+            .from
+            .clone()
+            .filter(|it| self.serves(it.domain()) && it.resource().is_some())?;
+        let codes = status_codes(&presence);
+        (codes.is_empty() || codes.contains(&333)).then(|| (from, codes.contains(&110)))
     }
 }

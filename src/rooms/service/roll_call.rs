@@ -3,7 +3,7 @@
 //! which rooms it is in, and corrects the room by ordinary presence, which keeps its order with the
 //! client's own.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use jabiru_cluster::node::NodeId;
@@ -17,12 +17,15 @@ use jabiru_session_manager::session::{CONTINUED, SessionRef};
 use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::supervision::spawn;
 use jabiru_xmpp::jid::{BareJid, Jid};
-use jabiru_xmpp::kind::PresenceType;
+use jabiru_xmpp::kind::{Kind, PresenceType};
 use serde::{Deserialize, Serialize};
 
 use crate::exit::SESSION_ENDED_ID;
+use crate::handler::RoomInput;
 use crate::service::MucService;
+use crate::stanzas;
 use crate::state::RoomState;
+use crate::step::{RoomOutput, RoomRecipients};
 
 /// Tells a node which of its sessions a room lists.
 pub(super) const ROLL_CALL: Service<Vec<ListedSession>, ()> =
@@ -44,6 +47,10 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Number of rounds after which a session that is still moving is left to the next roll call.
 const ROUNDS_MAX: usize = 60;
+
+/// How long after a merge a room may list the wrong one of two sessions with one address: longer than it
+/// takes to end the replaced one. Unmeasured default.
+const DOUBT_TIME: Duration = Duration::from_secs(30);
 
 /// A session as a room has recorded it.
 #[derive(Debug, Serialize, Deserialize)]
@@ -132,7 +139,11 @@ impl MucService {
     }
 
     /// Those of the `disputed` sessions that have left this node's copy of a room or `theirs`.
-    pub(super) async fn find_leavers(&self, theirs: &RoomState, disputed: &[Jid]) -> HashSet<Jid> {
+    pub(super) async fn find_leavers(
+        &self,
+        theirs: &RoomState,
+        disputed: &[Jid],
+    ) -> Vec<ListedSession> {
         let listed = |jid: &Jid| {
             ListedSession::of(theirs, jid)
                 .or_else(|| self.read_room(&theirs.jid, |ours| ListedSession::of(ours, jid))?)
@@ -144,7 +155,58 @@ impl MucService {
             let mut sessions = self.sessions_with(&one.jid).into_iter().chain([one.session_ref]);
             !present.contains_key(&one.jid) && sessions.all(|it| nodes.contains(&it.owner))
         });
-        listed.into_iter().map(|one| one.jid).collect()
+        if !listed.is_empty() {
+            // `repeat_exit` needs the rows of the sessions that the other side has adopted
+            self.modules.cluster.barrier().await;
+        }
+        listed
+    }
+
+    /// Confirms a leaver's exit again, if the queue of an adopted copy may show it as an occupant.
+    pub(super) fn repeat_exit(
+        &self,
+        ListedSession { jid, address, .. }: &ListedSession,
+    ) -> Option<RoomOutput> {
+        let entries = self.modules.sessions.of(jid.bare_str());
+        entries.iter().find(|it| *it.row.jid == *jid.as_str() && it.row.flags & CONTINUED != 0)?;
+        let exit = stanzas::not_in_room(address, &[110]).write();
+        Some(RoomOutput::Stanza(RoomRecipients::Addresses(vec![jid.clone()]), exit))
+    }
+
+    /// Whether `input` is the end of a session whose client may have entered the room with another one, on
+    /// the other side of a split.
+    pub(super) fn is_doubtful_end(
+        &self,
+        name: &BareJid,
+        RoomInput { stanza, session_ref, .. }: &RoomInput,
+    ) -> bool {
+        let is_end = stanza.kind == Kind::Presence(PresenceType::Unavailable)
+            && stanza.id.as_deref() == Some(SESSION_ENDED_ID)
+            && session_ref.is_some();
+        let Some(from) = stanza.from.as_ref().filter(|_| is_end) else { return false };
+        let has_rival =
+            self.modules.sessions.may_have_to_catch_up() && !self.sessions_with(from).is_empty();
+        let is_doubtful = self.replicas.read(name.as_str(), |home| {
+            home.state.occupant_by_jid(from).is_some()
+                && (has_rival || home.local.merged_at.is_some_and(|at| at.elapsed() < DOUBT_TIME))
+        });
+        is_doubtful == Some(true)
+    }
+
+    /// The probe that takes the place of such an end, if the client is in the room with another session.
+    pub(super) async fn probe_of_rival(
+        &self,
+        name: &BareJid,
+        end: &RoomInput,
+    ) -> Option<RoomInput> {
+        let from = end.stanza.from.as_ref()?;
+        let attendance = self.take_attendance(name, vec![from.clone()]).await;
+        let rival =
+            attendance.entered(from).filter(|it| Some(it.session_ref) != end.session_ref)?;
+        // it may be about to end too
+        self.call_roll(name, vec![from.clone()]);
+        let stanza = empty_presence(PresenceType::Probe, from.clone(), Some(rival.address.clone()));
+        Some(RoomInput { stanza, session_ref: Some(rival.session_ref), dedup_id: end.dedup_id })
     }
 
     /// The sessions with this full JID. There are several while one replaces another.

@@ -203,6 +203,32 @@ fn entries_and_exits_on_both_sides_of_a_split_hold_and_leave_no_room_behind() {
     });
 }
 
+#[test]
+fn occupant_who_logs_in_again_on_the_other_side_stays_when_the_former_session_ends() {
+    simulated!(0..6);
+    run_alone(async {
+        let site = Site::start();
+        let rooms = &site.rooms[..2];
+        let mut former =
+            [("ann", 0), ("bob", 1), ("cyd", 2)].map(|(user, at)| site.enter(user, at, rooms));
+        let _staying = [("dan", 0), ("eve", 2)].map(|(user, at)| site.enter(user, at, rooms));
+        site.cut_off();
+        let mut later =
+            [("ann", 2), ("bob", 2), ("cyd", 1)].map(|(user, at)| site.enter(user, at, rooms));
+        site.heal();
+        former.iter_mut().for_each(|client| client.wait_for("<conflict"));
+        site.wait_for_rooms(2);
+        for (client, user) in later.iter_mut().zip(USERS) {
+            for room in rooms {
+                wait_for("all are listed", || client.occupants(room) == USERS[..5]);
+                client.say(room, &format!("{user} in {room}"));
+                client.wait_for(&format!(">{user} in {room}<"));
+            }
+            assert!(!client.received.contains("not in the room"), "{}", client.received);
+        }
+    });
+}
+
 const PERSISTENT: (&str, &str) = ("persistentroom", "1");
 
 /// Cuts off two occupants, of whom one can resume, from both nodes of a room with these settings.
