@@ -155,6 +155,7 @@ impl DomainService for MucService {
 
     /// The rooms of the other node have removed the sessions, and say so when they are asked.
     fn sessions_were_given_up(&self, by: NodeId, sessions: &[Arc<BoundSession>]) {
+        self.check_all_rooms();
         let members = self.modules.cluster.members();
         let is_there =
             |room: &str| members.home_node(room.as_bytes()) == by && !self.replicas.is_home(room);

@@ -39,6 +39,7 @@ mod vcard;
 mod wire_format;
 
 use std::collections::HashSet;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
@@ -140,6 +141,8 @@ pub struct MucService {
     wakes: Wakes,
     recent_losses: RecentLosses,
     history_checks: HistoryChecks,
+    /// Whether a task is about to check the occupants of all rooms.
+    is_check_due: AtomicBool,
     silent_nodes: Mutex<silent_nodes::SilentNodes>,
     /// The rooms for which a job of `upkeep` is waiting.
     planned_upkeep: Mutex<HashSet<(BareJid, upkeep::Leftovers)>>,
@@ -198,6 +201,7 @@ impl MucService {
             wakes: Wakes::default(),
             recent_losses: RecentLosses::default(),
             history_checks: HistoryChecks::default(),
+            is_check_due: AtomicBool::new(false),
             silent_nodes: Mutex::default(),
             planned_upkeep: Mutex::default(),
         });

@@ -4,6 +4,7 @@
 //! client's own.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use jabiru_cluster::node::NodeId;
@@ -95,12 +96,40 @@ pub(super) fn disputed_sessions(ours: &RoomState, theirs: &RoomState) -> Vec<Jid
 impl MucService {
     /// Asks all nodes about the sessions with these addresses. Must run in the room's queue.
     pub(super) async fn take_attendance(&self, name: &BareJid, jids: Vec<Jid>) -> Attendance {
-        let mut attendance = Attendance::default();
         if jids.is_empty() {
-            return attendance;
+            return Attendance::default();
         }
         // a session must know that it was put out
         self.replicas.drain(name.as_str()).await;
+        self.ask_attendance(name, jids).await
+    }
+
+    /// Starts a roll call of the absent sessions in all rooms of this node, which was given up. Its rooms may
+    /// have ended on the other side, and left no copy to merge.
+    pub(super) fn check_all_rooms(&self) {
+        let is_new = !self.is_check_due.swap(true, Ordering::Relaxed);
+        let Some(service) = self.this.upgrade().filter(|_| is_new) else { return };
+        spawn(async move {
+            // the reports of all members share one check
+            aligned_sleep(ROUND_INTERVAL).await;
+            service.is_check_due.store(false, Ordering::Relaxed);
+            let mut names = Vec::new();
+            service.replicas.for_each(|state| names.push(state.jid.clone()));
+            for name in names {
+                let audience = service.read_room(&name, RoomState::audience).unwrap_or_default();
+                let local = audience.iter().filter(|one| one.session_ref.is_some());
+                let mut jids: Vec<Jid> = local.map(|one| one.jid.clone()).collect();
+                if !jids.is_empty() {
+                    let attendance = service.ask_attendance(&name, jids.clone()).await;
+                    jids.retain(|jid| !attendance.present.contains_key(jid));
+                    service.call_roll(&name, jids);
+                }
+            }
+        });
+    }
+
+    async fn ask_attendance(&self, name: &BareJid, jids: Vec<Jid>) -> Attendance {
+        let mut attendance = Attendance::default();
         let cluster = &self.modules.cluster;
         let answers = cluster.call_all(ATTENDANCE, &(name.clone(), jids)).await;
         if answers.iter().all(|(_, answer)| answer.is_ok()) && !cluster.has_pending_members() {

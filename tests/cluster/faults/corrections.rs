@@ -90,6 +90,24 @@ fn logout_reaches_a_frozen_node_although_its_own_node_has_restarted() {
 }
 
 #[test]
+fn room_that_has_ended_while_its_node_was_frozen_does_not_come_back() {
+    simulated!(0..2);
+    run_alone(async {
+        let site = Site::start();
+        let rooms = &site.rooms[..1];
+        let mut ann = site.log_in("ann", 0, rooms);
+        let mut bob = site.log_in("bob", 1, rooms);
+        site.freeze_last();
+        bob.raw.send(b"</stream:stream>");
+        ann.raw.send(format!("<presence to='{}/ann' type='unavailable'/>", rooms[0]).as_bytes());
+        assert!(!ann.occupants(&rooms[0]).contains(&"ann"));
+        wait_for("the room has ended", || site.nodes.list[0].metric("jabiru_muc_rooms") == 0.0);
+        site.nodes.list[2].signal("-CONT");
+        site.wait_for_rooms(0);
+    });
+}
+
+#[test]
 fn presence_that_has_not_changed_during_a_freeze_is_not_sent_again() {
     simulated!();
     run_alone(async {

@@ -138,7 +138,7 @@ impl Site {
         self.nodes.wait_until_all_agree();
     }
 
-    fn wait_for_rooms(&self, count: u32) {
+    pub(super) fn wait_for_rooms(&self, count: u32) {
         let open =
             || self.nodes.list.iter().map(|node| node.metric("jabiru_muc_rooms")).sum::<f64>();
         wait_for(&format!("{count} rooms are open"), || open() == f64::from(count));
