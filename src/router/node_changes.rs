@@ -56,6 +56,7 @@ impl NodeChanges {
         };
         for node in previous.difference(&current) {
             self.settle_loss();
+            self.router.presence.note_lost_node(*node);
             self.router.adoption.handle_lost_node(*node);
         }
         self.router.adoption.backups.members_changed(members);

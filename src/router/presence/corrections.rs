@@ -18,7 +18,7 @@ use jabiru_xmpp::kind::{Kind, PresenceType};
 use jabiru_xmpp::stanza::Stanza;
 
 use super::Presence;
-use super::recent::Notes;
+use super::recent::{Notes, were_clients_together};
 use crate::archive::period::Period;
 use crate::extension::{HookVerdict, Separation};
 use crate::im::presence::empty_presence;
@@ -35,16 +35,42 @@ const BATCH_SESSIONS: usize = 256;
 /// For each recipient, the senders that it may show without being entitled to.
 type FormerContacts = BTreeMap<Jid, BTreeSet<Jid>>;
 
+/// Whether a client uses `session` for more than messages: it has sent presence, or gets pushes.
+fn has_client_with_state(session: &BoundSession) -> bool {
+    let has_presence = {
+        let sent = session.sent_presence();
+        sent.last.is_some() || !sent.directed_to.is_empty()
+    };
+    session.adoption().is_none() && (has_presence || session.row().flags != 0)
+}
+
 impl Presence {
     pub(crate) fn serve(self: &Arc<Self>) {
-        self.modules
-            .cluster
-            .serve_now(NOTES, self, |this, time| this.recent.lock().of_last(time, Instant::now()));
+        self.modules.cluster.serve_now(NOTES, self, |this, time| {
+            let mut notes = this.recent.lock().of_last(time, Instant::now());
+            notes.had_clients |=
+                this.modules.sessions.all_local().iter().any(|it| has_client_with_state(it));
+            notes
+        });
     }
 
     /// Notes that the presence of a session or an occupant has changed, or that a client was told so.
     pub fn note_change(&self, from: &Jid) {
         self.note(from, None);
+    }
+
+    pub(crate) fn note_lost_node(&self, node: NodeId) {
+        self.recent.lock().insert_loss(node, Instant::now());
+    }
+
+    pub(super) fn note_merge(&self, session: &BoundSession) {
+        self.note(session.jid.as_jid(), Some(session.jid.as_jid()));
+    }
+
+    pub(super) fn note_end(&self, session: &BoundSession) {
+        if has_client_with_state(session) {
+            self.recent.lock().client_left_at = Some(Instant::now());
+        }
     }
 
     fn note(&self, from: &Jid, to: Option<&Jid>) {
@@ -85,7 +111,7 @@ impl Presence {
     pub(crate) async fn correct(
         self: &Arc<Self>,
         period: Period,
-        sessions: Vec<Arc<BoundSession>>,
+        mut sessions: Vec<Arc<BoundSession>>,
     ) -> Option<Arc<Separation>> {
         let cluster = &self.modules.cluster;
         let millis =
@@ -93,11 +119,16 @@ impl Presence {
         let mut is_complete = !self.router.adoption.absences.is_recording();
         let mut changed = BTreeMap::<BareJid, BTreeSet<FullJid>>::new();
         let mut former = FormerContacts::new();
-        for (_, answer) in cluster.call_all(NOTES, &Duration::from_millis(millis)).await {
+        let mut answers = Vec::new();
+        for (node, answer) in cluster.call_all(NOTES, &Duration::from_millis(millis)).await {
             let notes = match answer {
-                Err(CallError::OlderVersion) => Notes::default(),
+                Err(CallError::OlderVersion) => Notes { had_clients: true, ..Notes::default() },
                 answer => answer.ok()?,
             };
+            answers.push((node.id, notes));
+        }
+        let were_together = were_clients_together(&answers);
+        for (_, notes) in answers {
             is_complete &= notes.is_complete;
             for (from, to) in notes.all {
                 if let Some(to) = to {
@@ -106,6 +137,11 @@ impl Presence {
                     changed.entry(from.bare()).or_default().extend(from.to_full());
                 }
             }
+        }
+        if were_together {
+            let is_merged =
+                |jid: &Jid| former.get(jid).is_some_and(|senders| senders.contains(jid));
+            sessions.retain(|session| is_merged(session.jid.as_jid()));
         }
         let former = Arc::new(former);
         let separation = Arc::new(Separation { period, sessions, changed, is_complete });
@@ -198,7 +234,7 @@ mod tests {
     #[test]
     fn notes_of_presence_keep_their_wire_format() {
         let [from, to] = ["a@b/c", "d@e"].map(|jid| Jid::parse(jid).expect("an address"));
-        let notes = Notes { all: vec![(from, Some(to))], is_complete: true };
+        let notes = Notes { all: vec![(from, Some(to))], is_complete: true, ..Notes::default() };
         let mut wire_format = WireFormatTest::load("router", "recent presence");
         wire_format.check_encoding("notes", &NOTES.sample(&Duration::from_secs(2), &notes));
         wire_format.finish();

@@ -188,6 +188,7 @@ impl Presence {
     }
 
     fn end_presence(&self, session: &BoundSession, stanza: &Stanza) {
+        self.note_end(session);
         let account = session.jid.bare();
         let (was_available, directed) = {
             let mut sent_presence = session.sent_presence();

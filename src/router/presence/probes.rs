@@ -70,6 +70,7 @@ impl Presence {
     /// Sends the presence of a session, and fetches that of its contacts. To be called when it was
     /// merged with another session, which may have had or sent older presence.
     pub fn exchange_again(&self, session: &BoundSession) {
+        self.note_merge(session);
         // the other queue may have shown them again
         session.lost_sessions().clear();
         let account = session.jid.bare();

@@ -1,9 +1,10 @@
 //! The addresses whose presence has changed lately, as far as this node knows: sessions of this server,
 //! and occupants of its rooms. After nodes were apart, only these can be wrong on a client. Does no I/O.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
+use jabiru_cluster::node::NodeId;
 use jabiru_xmpp::jid::Jid;
 use serde::{Deserialize, Serialize};
 
@@ -14,7 +15,11 @@ const KEPT_TIME_MIN: Duration = Duration::from_secs(15);
 /// unmeasured default, enough for 60,000 addresses.
 const BYTES_MAX: usize = 8 << 20;
 
-/// The sender of presence and, if it may no longer be among the sender's viewers, a recipient.
+/// Maximum number of losses of nodes that are remembered. The oldest are forgotten.
+const LOSSES_MAX: usize = 1_024;
+
+/// The sender of presence and, if it may no longer be among the sender's viewers, a recipient. A session that
+/// is its own recipient was merged with another one.
 pub(super) type Note = (Jid, Option<Jid>);
 
 /// The notes since some time.
@@ -22,6 +27,9 @@ pub(super) type Note = (Jid, Option<Jid>);
 pub(super) struct Notes {
     pub(super) all: Vec<Note>,
     pub(super) is_complete: bool,
+    /// The nodes that this one has lost.
+    pub(super) lost: Vec<NodeId>,
+    pub(super) had_clients: bool,
 }
 
 /// See the top of this file.
@@ -31,6 +39,21 @@ pub(super) struct RecentPresence {
     bytes: usize,
     complete_since: Instant,
     pruned_at: Instant,
+    losses: VecDeque<(NodeId, Instant)>,
+    /// When a client of this node has last ended its presence.
+    pub(super) client_left_at: Option<Instant>,
+}
+
+/// Whether, by the notes of all members, a single node without clients was away, and is back. All clients
+/// were then on one side, and that side had a copy of each room.
+pub(super) fn were_clients_together(all: &[(NodeId, Notes)]) -> bool {
+    let losses =
+        || all.iter().flat_map(|(node, notes)| notes.lost.iter().map(move |lost| [*node, *lost]));
+    losses().next().is_some()
+        && losses().all(|[_, lost]| all.iter().any(|(node, _)| *node == lost))
+        && all
+            .iter()
+            .any(|(node, notes)| !notes.had_clients && losses().all(|pair| pair.contains(node)))
 }
 
 fn bytes_of((from, to): &Note) -> usize {
@@ -41,7 +64,19 @@ fn bytes_of((from, to): &Note) -> usize {
 
 impl RecentPresence {
     pub(super) fn new(now: Instant) -> Self {
-        Self { notes: HashMap::new(), bytes: 0, complete_since: now, pruned_at: now }
+        Self {
+            notes: HashMap::new(),
+            bytes: 0,
+            complete_since: now,
+            pruned_at: now,
+            losses: VecDeque::new(),
+            client_left_at: None,
+        }
+    }
+
+    pub(super) fn insert_loss(&mut self, node: NodeId, now: Instant) {
+        self.losses.push_front((node, now));
+        self.losses.truncate(LOSSES_MAX);
     }
 
     /// Adds a note. No earlier one is forgotten while they `are_needed`.
@@ -71,10 +106,18 @@ impl RecentPresence {
 
     /// The notes of the last `time`.
     pub(super) fn of_last(&self, time: Duration, now: Instant) -> Notes {
-        let recent = self.notes.iter().filter(|(_, at)| now.duration_since(**at) <= time);
+        let is_recent = |at: Instant| now.duration_since(at) <= time;
+        let recent = self.notes.iter().filter(|(_, at)| is_recent(**at));
         Notes {
             all: recent.map(|(note, _)| note.clone()).collect(),
-            is_complete: now.duration_since(self.complete_since) > time,
+            is_complete: !is_recent(self.complete_since),
+            lost: self
+                .losses
+                .iter()
+                .filter(|(_, at)| is_recent(*at))
+                .map(|(node, _)| *node)
+                .collect(),
+            had_clients: self.client_left_at.is_some_and(is_recent),
         }
     }
 }
@@ -100,7 +143,7 @@ mod tests {
             let notes = recent.of_last(5 * MINUTE, start + 6 * MINUTE);
             assert_eq!((notes.all.len(), notes.is_complete), (count, are_needed));
             let latest = recent.of_last(MINUTE / 2, start + 6 * MINUTE);
-            assert_eq!(latest, Notes { all: vec![note(6)], is_complete: true });
+            assert_eq!(latest, Notes { all: vec![note(6)], is_complete: true, ..Notes::default() });
         }
     }
 
