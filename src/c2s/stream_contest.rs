@@ -61,6 +61,7 @@ impl C2sListener {
         }
         session.apply(StreamEvent::Offer);
         self.router.resumption.wait_until_settled(rival).await;
+        self.wait_for_own_copy(&session, challenger).await;
         if session.is_handed_over() || self.sessions.local(rival).is_none() {
             return Verdict::Done;
         }
@@ -69,6 +70,15 @@ impl C2sListener {
         }
         self.take_queue(&session, id, challenger, 0).await;
         Verdict::Done
+    }
+
+    /// The session that stays must have a copy before the other one ends. Its former copy may have
+    /// become `other`, which this node learns from the report of that session's node.
+    async fn wait_for_own_copy(&self, session: &BoundSession, other: SessionRef) {
+        if session.adoption().is_none() {
+            self.cluster.barrier_with(other.owner).await;
+            self.router.adoption.backups.fill_ahead(session).await;
+        }
     }
 
     /// Gives `session` the queue of `other`, which has the bind stamp `after` and ends.
@@ -100,6 +110,7 @@ impl C2sListener {
     /// Finds out whether `rival` continues the stream of `session`, and merges the two if it does.
     pub(super) async fn contest(&self, session: &Arc<BoundSession>, rival: SessionRef) {
         self.router.resumption.wait_until_settled(session.number).await;
+        self.wait_for_own_copy(session, rival).await;
         let Some((id, rank)) = session.facts(|facts| (facts.id.clone(), facts.rank())) else {
             return;
         };

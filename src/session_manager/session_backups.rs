@@ -102,6 +102,7 @@ impl SessionBackups {
     /// Begins a copy of a resumable session, unless it has one or no other node can keep it.
     pub fn fill(self: &Arc<Self>, session: &BoundSession) {
         if session.mirror().is_some() {
+            self.fork_if_silent(session);
             begin_copy(session, self.link_for(session));
         }
     }
@@ -239,28 +240,33 @@ impl SessionBackups {
         self.refill().await;
     }
 
+    /// Must precede a new copy: see the top of this file.
+    fn fork_if_silent(&self, session: &BoundSession) {
+        let Some(mirror) = session.mirror().filter(|mirror| !mirror.has_backup()) else { return };
+        let former = mirror.last_backup_node();
+        if former.is_some_and(|former| self.cluster.members().is_silent(former)) {
+            send_marker(session);
+            let (acknowledged, queued) =
+                mirror.copy(|copy| (copy.acknowledged, copy.ready.len() as u32));
+            let (marker, is_asleep) = (acknowledged.wrapping_add(queued), session.is_asleep());
+            session.apply(StreamEvent::Fork { acknowledged, marker, is_asleep });
+        }
+    }
+
     /// Boxed, because a link refills when it ends, and a refill may begin a link.
     fn refill(self: Arc<Self>) -> std::pin::Pin<Box<dyn Future<Output = ()> + Send>> {
         Box::pin(async move {
             let _turn = self.refilling.lock().await;
             for session in self.sessions.all_local() {
                 consume_budget().await;
-                let Some(mirror) = session.mirror().filter(|mirror| !mirror.has_backup()) else {
+                if session.mirror().is_none_or(|mirror| mirror.has_backup()) {
                     continue;
-                };
+                }
                 let link = self.link_for(&session);
                 while link.as_ref().is_some_and(|link| link.is_busy()) {
                     sleep(BEAT).await;
                 }
-                let former = mirror.last_backup_node();
-                if former.is_some_and(|former| self.cluster.members().is_silent(former)) {
-                    send_marker(&session);
-                    let (acknowledged, queued) =
-                        mirror.copy(|copy| (copy.acknowledged, copy.ready.len() as u32));
-                    let (marker, is_asleep) =
-                        (acknowledged.wrapping_add(queued), session.is_asleep());
-                    session.apply(StreamEvent::Fork { acknowledged, marker, is_asleep });
-                }
+                self.fork_if_silent(&session);
                 begin_copy(&session, link);
             }
         })

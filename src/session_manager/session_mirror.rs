@@ -64,14 +64,14 @@ struct State {
     is_described: bool,
     phase: CopyPhase,
     /// Dropped when no copy is on its way.
-    on_copied: Option<oneshot::Sender<()>>,
+    on_copied: Vec<oneshot::Sender<()>>,
 }
 
 impl State {
     fn advance(&mut self, phase: CopyPhase) -> bool {
         let has_advanced = self.phase.advance(phase);
         if !self.phase.is_pending() {
-            self.on_copied = None;
+            self.on_copied = Vec::new();
         }
         has_advanced
     }
@@ -125,7 +125,7 @@ impl SessionMirror {
             is_touched: false,
             is_described: false,
             phase: CopyPhase::Missing,
-            on_copied: None,
+            on_copied: Vec::new(),
         });
         let mirror = Arc::new(Self { number, client_tokens, state });
         mirror.client_tokens.set_mirror(Arc::<Self>::downgrade(&mirror));
@@ -233,7 +233,7 @@ impl SessionMirror {
         link.hold(&mirrored);
     }
 
-    /// Waits until a backup node can adopt the session, or there is none. For one caller at a time.
+    /// Waits until a backup node can adopt the session, or there is none.
     pub async fn wait_for_copy(&self) {
         let copied = {
             let mut state = self.state.lock();
@@ -241,7 +241,8 @@ impl SessionMirror {
                 return;
             }
             let (on_copied, copied) = oneshot::channel();
-            state.on_copied = Some(on_copied);
+            state.on_copied.retain(|waiter| !waiter.is_closed());
+            state.on_copied.push(on_copied);
             copied
         };
         let _ = timeout(COPY_TIME_MAX, copied).await;
