@@ -422,7 +422,9 @@ fn due_notifications_and_counts_outlive_their_node() {
     drop(phone);
     wait_for("the phone is away", || nodes.list[home].jabiru(&["sessions"], "").contains("away"));
     for count in 1..=6 {
-        romeo.send_chat("juliet@localhost", &format!("word {count}"));
+        romeo.send(&format!(
+            "<message to='juliet@localhost' type='chat' id='{count}'><body>x</body></message>"
+        ));
         romeo.send("<r xmlns='urn:xmpp:sm:3'/>");
         romeo.read_until(&format!("h='{count}'"));
         if count == 4 {

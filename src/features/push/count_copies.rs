@@ -100,7 +100,7 @@ mod tests {
         let account = BareJid::parse("a@b").expect("an address");
         let key = PushKey { service: account.clone().into(), node: "n".into() };
         let node = CountingNode::OfSession("r".into());
-        let count = PushCount { series: 7, messages: 3, is_due: true, node };
+        let count = PushCount { series: 7, messages: 3, is_due: true, node, latest: vec![9] };
         let changes = vec![
             CountChange::Copy(account.clone(), Vec::new()),
             CountChange::Handover(account, vec![(key, count)]),

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use dashmap::DashMap;
 use jabiru_cluster::ephemeral_rows::SessionRow;
 use jabiru_cluster::ephemeral_table::TableEntry;
+use jabiru_cluster::hash::stable_hash;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_router::extension::{Effect, Modules, RouterHandle, WaitingPlace};
 use jabiru_session_manager::session::DISCONNECTED;
@@ -81,23 +82,25 @@ pub(super) struct SentPushNotification {
 impl PushNotifier {
     /// Increases the count of messages that wait for a client by `messages`. Returns the delay
     /// after which the caller must send a notification. Returns `None` if a notification is already
-    /// scheduled, or if this node cannot track another account (`ACCOUNTS_MAX`).
+    /// scheduled, or if this node cannot track another account (`ACCOUNTS_MAX`). `hashes` are of
+    /// those messages that may be reported again after the loss of a node.
     pub(super) fn add_messages(
         &self,
         modules: &Modules,
         (account, key): (&BareJid, &PushKey),
         node: CountingNode,
-        messages: usize,
+        (messages, hashes): (usize, &[u32]),
         urgency: Urgency,
     ) -> Option<Duration> {
         let wait = self.with_new_rate_limiter(account, key, |limiter| {
             limiter.node = node;
+            let messages = messages.saturating_sub(limiter.note_messages(hashes));
             match urgency {
                 Urgency::Message => limiter.add_messages(Instant::now(), messages),
                 Urgency::Call => limiter.add_call(Instant::now(), messages),
             }
         })??;
-        // not with the next batch, which may leave after the message is acknowledged
+        // not with the next batch, by which time no other node may have the message to route again
         let members = modules.cluster.members();
         if let Some(backup) = backup_node(&members, account, members.me()) {
             modules.cluster.send_notice(COUNTS, backup, &vec![self.copy_of(account)]);
@@ -184,7 +187,12 @@ impl PushNotifier {
         if selected.peek().is_none() {
             return;
         }
-        let urgencies: Vec<Urgency> = messages.filter_map(|one| urgency_of(&one)).collect();
+        let (urgencies, mut hashes): (Vec<Urgency>, Vec<u32>) =
+            messages.filter_map(|one| Some((urgency_of(&one)?, hash_of(&one)))).unzip();
+        if matches!(place, WaitingPlace::Session(_)) {
+            // a session drops repeated messages itself
+            hashes.clear();
+        }
         let Some(&urgency) = urgencies.iter().max() else { return };
         for registration in selected {
             let node = match place {
@@ -195,7 +203,7 @@ impl PushNotifier {
                 modules,
                 (account, &registration.key),
                 node,
-                urgencies.len(),
+                (urgencies.len(), &hashes[..]),
                 urgency,
             ) else {
                 continue;
@@ -284,6 +292,13 @@ impl PushNotifier {
         let notification = Stanza::new(Kind::Iq(IqType::Set), from, to, payload);
         router.apply_effects(vec![Effect::Route(Stanza { id, ..notification })]);
     }
+}
+
+/// Recognises a message that is routed again.
+fn hash_of(message: &Stanza) -> u32 {
+    let sender = message.from.as_ref().map_or("", |from| from.as_str());
+    let name = message.id.as_deref().map_or(&message.payload[..], str::as_bytes);
+    (stable_hash(sender.as_bytes()) ^ stable_hash(name)) as u32
 }
 
 /// Whether a client should be notified of messages that wait in `place`. `client` is the client's

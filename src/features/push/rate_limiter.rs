@@ -32,6 +32,10 @@ const REFUSALS_MAX: u8 = 16;
 /// that, only a new message causes another attempt. This is an unmeasured default.
 const RETRY_TIME_MAX: Duration = Duration::from_secs(60 * 60);
 
+/// Number of the latest messages by which a count recognises those that are routed again after the
+/// loss of its node. Earlier ones count twice. This is an unmeasured default.
+const LATEST_MAX: usize = 16;
+
 /// The node that counts the next messages for a client.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum CountingNode {
@@ -52,6 +56,8 @@ pub(super) struct PushCount {
     /// Whether the push service may not have heard of all messages.
     pub(super) is_due: bool,
     pub(super) node: CountingNode,
+    /// Hashes of the latest messages.
+    pub(super) latest: Vec<u32>,
 }
 
 /// Rate limiter for one client's notifications.
@@ -61,6 +67,9 @@ pub(super) struct PushRateLimiter {
     messages: usize,
     /// Random. Counts of the same series have begun with the same messages, and others add up.
     series: u64,
+    /// Hashes of the latest messages that this node has counted, and of those that another one has.
+    latest: Vec<u32>,
+    inherited: Vec<u32>,
     /// Where the limiter belongs.
     pub(super) node: CountingNode,
     /// Whether the push service has not answered the last notification.
@@ -144,6 +153,22 @@ impl PushRateLimiter {
         Some(self.messages.max(1))
     }
 
+    /// Remembers messages by their hashes. Returns how many of them another node has counted.
+    pub(super) fn note_messages(&mut self, hashes: &[u32]) -> usize {
+        let mut repeated = 0;
+        for hash in hashes {
+            if let Some(at) = self.inherited.iter().position(|other| other == hash) {
+                self.inherited.swap_remove(at);
+                repeated += 1;
+            }
+            if self.latest.len() == LATEST_MAX {
+                self.latest.remove(0);
+            }
+            self.latest.push(*hash);
+        }
+        repeated
+    }
+
     /// The count for another node, if there is any. If this node `is_lost` by then, so may be its
     /// last notification.
     pub(super) fn count(&self, is_lost: bool) -> Option<PushCount> {
@@ -157,16 +182,20 @@ impl PushRateLimiter {
             messages,
             is_due,
             node,
+            latest: self.latest.clone(),
         })
     }
 
     /// Goes on with the count of another node. Returns the same as [`Self::add_messages`].
     pub(super) fn inherit(&mut self, now: Instant, count: PushCount) -> Option<Duration> {
         let own = self.messages;
+        let (repeated, others): (Vec<u32>, Vec<u32>) =
+            count.latest.into_iter().partition(|hash| self.latest.contains(hash));
+        self.inherited = others;
         self.messages = if self.series == count.series {
             own.max(count.messages)
         } else {
-            own.saturating_add(count.messages)
+            own.saturating_sub(repeated.len()).saturating_add(count.messages)
         };
         self.series = count.series;
         self.node = count.node;

@@ -28,7 +28,7 @@ impl PushNotifier {
                 router.modules(),
                 (account, &registration.key),
                 CountingNode::Home,
-                messages,
+                (messages, &[]),
                 Urgency::Message,
             ) {
                 self.send_push_after(router, wait, account.clone(), registration.key.clone());

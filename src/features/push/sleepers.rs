@@ -139,7 +139,7 @@ impl PushNotifier {
                 // this node waits for the answer
                 let node = CountingNode::Same;
                 if let Some(wait) =
-                    self.add_messages(modules, (&account, &key), node, 1, Urgency::Message)
+                    self.add_messages(modules, (&account, &key), node, (1, &[]), Urgency::Message)
                 {
                     self.send_push_after(router, wait, account.clone(), key);
                 }
