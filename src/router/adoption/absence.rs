@@ -36,7 +36,7 @@ use jabiru_xmpp::kind::{IqType, Kind, PresenceType};
 use jabiru_xmpp::stanza::Stanza;
 use parking_lot::RwLock;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use crate::RouterRef;
 use crate::domain_service::ReturnedEnvelope;
@@ -547,10 +547,12 @@ impl Absences {
             waits.spawn(async move {
                 let _hold = hold;
                 let merged = session.wait_for(move |life| life.awaited_merge() != Some(now));
-                if timeout(MERGE_TIME_MAX, merged).await.is_ok() {
-                    return false;
-                }
-                let has_ended = forgo(&this, &session);
+                let has_ended = tokio::select! {
+                    biased;
+                    () = merged => return false,
+                    () = this.wait_until_standing_in(&session, node) => false,
+                    () = sleep(MERGE_TIME_MAX) => forgo(&this, &session),
+                };
                 session.apply(StreamEvent::ForgoMerge);
                 has_ended
             });
@@ -562,6 +564,17 @@ impl Absences {
             }
             log_ended(node, ended_count);
         });
+    }
+
+    /// Completes if `session` was adopted from `node`, and that is lost again before their merge.
+    async fn wait_until_standing_in(&self, session: &BoundSession, node: NodeId) {
+        if session.adoption().is_none_or(|from| from.node != node)
+            || self.has_older_nodes.load(Ordering::Relaxed)
+        {
+            return std::future::pending().await;
+        }
+        let mut members = self.modules.cluster.watch_members();
+        let _ = members.wait_for(|members| !members.contains(node)).await;
     }
 
     /// Lets a session go on whose adopted copy has not shown up: `catch_up` brings its messages.
