@@ -19,6 +19,7 @@ use jabiru_net::peer_tls::AnyCertificateVerifier;
 use jabiru_net::tls::Certificates;
 use jabiru_net::traffic_meters::TrafficMeters;
 use jabiru_router::Router;
+use jabiru_router::cluster_lag::ClusterLag;
 use jabiru_session_manager::node_drain::NodeDrain;
 use jabiru_session_manager::sessions::SessionRegistry;
 use jabiru_session_manager::stream_life::whereabouts::Whereabouts;
@@ -95,6 +96,7 @@ pub struct C2sListener {
     /// Traffic meters for rate limiting. Each rate-limited account has one, which all its clients
     /// share.
     pub(super) rates: TrafficMeters,
+    pub(super) cluster_lag: Arc<ClusterLag>,
     pub(super) refused_connections: RefusedConnections,
     pub(super) logins: Logins,
     /// Limits how many refused clients are being sent an error at the same time. There are
@@ -194,6 +196,7 @@ impl C2sListener {
             direct_tls,
             websocket_tls,
             rates: TrafficMeters::default(),
+            cluster_lag: Arc::default(),
             refused_connections: RefusedConnections::new("clients", metrics::CLIENTS_REFUSED),
             logins: Logins::default(),
             refusal_permits: Semaphore::new(REFUSALS_MAX),

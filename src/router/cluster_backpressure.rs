@@ -12,17 +12,23 @@ use jabiru_util::supervision::spawn;
 /// stream's input. If as many bytes follow before the confirmation arrives, reading pauses.
 ///
 /// This is an unmeasured default, much less than another node can queue for one recipient.
-const UNCONFIRMED_BYTES_MAX: usize = 128 << 10;
+const UNCONFIRMED_BYTES_MAX: u32 = 128 << 10;
 
 /// Upper bound of one pause, so that a node that stalls does not stop all streams. This is an
 /// unmeasured default.
 const PAUSE_TIME_MAX: Duration = Duration::from_secs(1);
 
+/// While the cluster [lags](crate::cluster_lag), a client gets this much time for each element. So a
+/// node that hangs does not stop people who type. This is an unmeasured default.
+const ELEMENT_TIME: Duration = Duration::from_millis(200);
+
 /// Counts the bytes from one stream that the other nodes may not have processed yet.
 #[derive(Debug, Default)]
 pub struct ClusterBackpressure {
     /// Bytes read since this node last asked the other nodes to confirm their progress.
-    bytes: usize,
+    bytes: u32,
+    /// Elements read during the current lag of the cluster, and in the last read before it.
+    elements: u32,
     /// Shows whether this node still waits for the other nodes to confirm that they have processed
     /// the stream's bytes. `None` if this node has never asked them.
     ///
@@ -35,7 +41,7 @@ impl ClusterBackpressure {
     /// Counts bytes that were read from the stream. After `UNCONFIRMED_BYTES_MAX` bytes, asks the
     /// other nodes to confirm that they have processed these bytes.
     pub fn count(&mut self, bytes: usize, cluster: &Arc<Cluster>) {
-        self.bytes = self.bytes.saturating_add(bytes);
+        self.bytes = self.bytes.saturating_add(u32::try_from(bytes).unwrap_or(u32::MAX));
         if self.bytes >= UNCONFIRMED_BYTES_MAX && self.is_confirmed() {
             self.bytes = 0;
             let pending = Arc::new(());
@@ -54,7 +60,34 @@ impl ClusterBackpressure {
         self.bytes >= UNCONFIRMED_BYTES_MAX && !self.is_confirmed()
     }
 
+    /// Counts elements that were read from a client while the cluster has this lag.
+    pub fn count_elements(&mut self, elements: u32, lag: Option<Duration>) {
+        self.elements = lag.map_or(0, |_| self.elements).saturating_add(elements);
+    }
+
+    /// Whether a client has sent its share for this lag of the cluster.
+    pub fn has_used_share(&self, lag: Option<Duration>) -> bool {
+        lag.is_some_and(|lag| lag < ELEMENT_TIME * self.elements)
+    }
+
     fn is_confirmed(&self) -> bool {
         self.pending_confirmation.as_ref().is_none_or(|pending| Arc::strong_count(pending) == 1)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_fast_clients_pause_and_only_during_a_lag() {
+        let lag = |seconds| Some(Duration::from_secs(seconds));
+        let mut client = ClusterBackpressure::default();
+        client.count_elements(100, None);
+        assert!(!client.has_used_share(None) && client.has_used_share(lag(1)));
+        client.count_elements(3, None);
+        assert!(!client.has_used_share(lag(1)));
+        client.count_elements(3, lag(1));
+        assert!(client.has_used_share(lag(1)) && !client.has_used_share(lag(2)));
     }
 }

@@ -18,6 +18,7 @@ pub mod authority;
 pub mod catch_up;
 pub mod client_stanzas;
 pub mod cluster_backpressure;
+pub mod cluster_lag;
 pub mod dispatch;
 pub mod domain_flow_control;
 pub mod domain_service;

@@ -1,7 +1,7 @@
 //! Flow control for clients. The server stops reading from a client while the account exceeds its
 //! rate limit, or while other nodes have not processed the client's stanzas. It reads slowly while
-//! the queues of the recipients are full. Unread data waits in the kernel. The server still writes
-//! to the client.
+//! the queues of the recipients are full, or the cluster lags. Unread data waits in the kernel. The
+//! server still writes to the client.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -52,13 +52,18 @@ impl C2sStream<'_> {
             meter.count(bytes, stanzas);
         }
         self.flow_control.backpressure.count(bytes, &self.listener.cluster);
+        self.listener.cluster_lag.count(stanzas, &self.listener.cluster);
+        self.flow_control.backpressure.count_elements(stanzas, self.listener.cluster_lag.get());
     }
 
     /// Returns a timer if the server must pause reading from the client, or `None` if it may read.
     /// When the timer fires, the caller must call this function again.
     pub(crate) fn read_pause(&self) -> ReadPause {
         let is_congested = || self.listener.sessions.congestion.must_wait(self.session.number);
-        let must_pause = self.flow_control.backpressure.must_pause() || is_congested();
+        let backpressure = &self.flow_control.backpressure;
+        let must_pause = backpressure.must_pause()
+            || backpressure.has_used_share(self.listener.cluster_lag.get())
+            || is_congested();
         let next_check = must_pause.then(|| Instant::now() + THROTTLE_CHECK_INTERVAL);
         let next_allowed =
             self.flow_control.meter.as_ref().and_then(|meter| meter.next_allowed_at());
