@@ -159,20 +159,51 @@ impl Sweep {
     }
 }
 
-/// Corrects the presence, occupants and published items that `sessions` show. Returns whether that is done.
-async fn correct_states(router: &Router, period: Period, sessions: Vec<Arc<BoundSession>>) -> bool {
-    let Some(separation) = router.presence.correct(period, sessions).await else { return false };
+/// Corrects the contacts, presence, occupants and published items that `sessions` show.
+/// Returns whether that is done.
+async fn correct_states(
+    router: &Arc<Router>,
+    period: Period,
+    sessions: Vec<Arc<BoundSession>>,
+) -> bool {
+    let Some(separation) = router.presence.correct(period, sessions.clone()).await else {
+        return false;
+    };
+    // The changes of a node without clients are pushed when their rows arrive. No rows arrive from a
+    // database.
+    let doubtful =
+        if router.modules.durable.is_in_database() { &sessions } else { &separation.sessions };
+    let accounts: BTreeSet<BareJid> = doubtful.iter().map(|session| session.jid.bare()).collect();
+    let mut is_done = push_rosters(router, period, accounts).await;
     let handle = router.handle();
     let mut steps: Vec<_> =
         router.services().map(|service| service.catch_up(&separation)).collect();
     for hooks in router.local_router.presence_hooks() {
         steps.push(hooks.catch_up(&handle, &separation));
     }
-    let mut is_done = true;
     for step in steps {
         is_done &= step.await;
     }
     is_done
+}
+
+async fn push_rosters(
+    router: &Arc<Router>,
+    period: Period,
+    mut accounts: BTreeSet<BareJid>,
+) -> bool {
+    let mut pushing = TaskSet::new();
+    let mut is_done = true;
+    loop {
+        while pushing.len() < READING_MAX
+            && let Some(account) = accounts.pop_first()
+        {
+            let router = Arc::clone(router);
+            pushing.spawn(async move { rosters::push_changed(&router, &account, period).await });
+        }
+        let Some(pushed) = pushing.join_next().await else { return is_done };
+        is_done &= matches!(pushed, Ok(true));
+    }
 }
 
 /// Returns the recipients if they have got all that they lacked of `owner`.
@@ -182,7 +213,6 @@ async fn catch_up(
     period: Period,
     recipients: Vec<Arc<Recipient>>,
 ) -> Vec<Arc<Recipient>> {
-    let has_messages = messages::deliver(&router, &owner, period, &recipients).await;
-    let has_contacts = rosters::push_changed(&router, &owner, period).await;
-    if has_messages && has_contacts { recipients } else { Vec::new() }
+    let is_served = messages::deliver(&router, &owner, period, &recipients).await;
+    if is_served { recipients } else { Vec::new() }
 }

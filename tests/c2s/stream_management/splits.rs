@@ -1,6 +1,9 @@
 //! Sessions of a node that the others have given up, and that comes back: each gets what it has missed.
 //! Two nodes that are frozen in turn are the two sides of a split.
 
+use std::thread::sleep;
+use std::time::Duration;
+
 use jabiru_simulator::simulated;
 
 use super::backups::{
@@ -12,6 +15,9 @@ use crate::support::resumption::{
     ResumableClient, SM, attribute, juliet, message_numbers, send_numbered,
 };
 use crate::support::{Nodes, wait_for};
+
+/// Virtual time that puts a delivery into the past: nodes have acknowledged it, and the clock has gone on.
+const SETTLING_TIME: Duration = Duration::from_millis(300);
 
 const ARCHIVES: &str = "[archive]\nenabled = true\n";
 
@@ -79,7 +85,7 @@ fn session_without_a_copy_gets_the_messages_that_it_has_missed() {
     juliet.read_until("from='romeo@localhost/phone'");
     send_numbered(&mut sender(&nodes, 0), "romeo@localhost/phone", 1);
     let received = phone.read_until("word 1.");
-    nodes.wait_until_all_agree();
+    sleep(SETTLING_TIME);
     freeze(&nodes, 0);
     send_numbered(&mut juliet, "romeo@localhost/desk", 9);
     send_numbered(&mut juliet, "romeo@localhost", 2);
@@ -426,6 +432,7 @@ fn session_gets_no_message_from_before_its_login_again() {
     send_numbered(&mut juliet, "romeo@localhost", 1);
     desk.read_until("word 1.");
     desk.acknowledge();
+    sleep(SETTLING_TIME);
     let mut romeo = romeo(&nodes);
     resume(&mut romeo, &nodes, 1);
     freeze(&nodes, 0);

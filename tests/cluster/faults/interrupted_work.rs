@@ -318,19 +318,25 @@ fn change_of_a_subscription_reaches_both_rosters_although_no_client_repeats_it()
     assert!(juliet.read_until(&push).contains(&push));
 }
 
+fn cut_off(network: &TestNetwork, alone: usize, others: &[usize]) {
+    for other in others {
+        network.cut(alone, *other);
+        network.cut(*other, alone);
+    }
+}
+
 #[test]
 fn roster_that_is_answered_before_the_rows_of_the_other_side_is_completed_by_pushes() {
     simulated!();
     let (network, nodes, [home, alone, other]) = start(ROMEO, "");
-    network.cut(alone, home);
-    network.cut(alone, other);
+    cut_off(&network, alone, &[home, other]);
     nodes.wait_until_those_agree(&[alone]);
     nodes.list[alone].jabiru(&["roster", ROMEO, "add", "nurse@other.example"], "");
     for slow in [home, other] {
         disk::set_sync_time(&nodes.list[slow].folder, Duration::from_secs(4));
     }
     let mut phone = ResumableClient::online(&nodes, other, "phone");
-    network.heal(alone);
+    (0..3).for_each(|at| network.heal(at));
     phone.raw.send(b"<iq type='get' id='r'><query xmlns='jabber:iq:roster'/></iq>");
     expect(&mut phone, "id='r'");
     assert!(!phone.received.contains("nurse@"), "{}", phone.received);
@@ -347,7 +353,7 @@ fn session_catches_up_although_its_node_dies_as_the_split_heals() {
     nodes.account("romeo", "r0m30");
     nodes.account("juliet", "jul13t");
     let mut laptop = device(&nodes, 3, "laptop");
-    (0..3).for_each(|other| network.cut(3, other));
+    cut_off(&network, 3, &[0, 1, 2]);
     nodes.wait_until_those_agree(&[0, 1, 2]);
     let mut phone = device(&nodes, 0, "phone");
     send_numbered(&mut laptop.raw, "juliet@localhost", 1);
@@ -356,7 +362,7 @@ fn session_catches_up_although_its_node_dies_as_the_split_heals() {
     // keeps the round from ending before the kill
     nodes.list.iter().for_each(|node| disk::set_sync_time(&node.folder, GAP));
     let joins = nodes.list[0].log().matches("node joined").count();
-    network.heal(3);
+    (0..4).for_each(|at| network.heal(at));
     wait_for("the sides meet", || nodes.list[0].log().matches("node joined").count() > joins);
     sleep(GAP * (1 + seed() % 6) as u32 / 2);
     nodes.list[0].kill();
