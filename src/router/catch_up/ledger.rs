@@ -66,7 +66,7 @@ impl Absence {
 }
 
 impl Ledger {
-    /// Notes a change of the members. Returns whether a process is back that was taken for lost.
+    /// Notes a change of the members. Returns whether a process has come that has run apart from this one.
     pub(super) fn note_members(
         &mut self,
         former: &ClusterMembers,
@@ -82,6 +82,7 @@ impl Ledger {
                 self.begin(&member.node.name, Some(id), present, now);
             }
         }
+        let mut meets_older = false;
         let mut separations = Vec::new();
         for absence in self.absences.iter_mut().filter(|absence| absence.is_lasting) {
             let Some(member) = present.named(&absence.node) else { continue };
@@ -90,6 +91,7 @@ impl Ledger {
             for debt in self.debts.iter_mut().filter(|debt| debt.node == absence.node) {
                 debt.is_swept = false;
             }
+            meets_older |= absence.process.is_none() && member.node.id < present.me();
             // it may have been frozen, and have no absence of its own
             if absence.process == Some(member.node.id) {
                 absence.is_silent = true;
@@ -99,7 +101,7 @@ impl Ledger {
         for (node, period) in &separations {
             self.owe(node, *period, now);
         }
-        !separations.is_empty()
+        meets_older || !separations.is_empty()
     }
 
     /// Notes that this node runs without `node`, unless that is known.

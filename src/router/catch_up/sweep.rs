@@ -25,6 +25,10 @@ const HOLD_TIME_MAX: Duration = Duration::from_secs(3);
 /// that take longer. This is an unmeasured default.
 const SETTLE_TIME_MAX: Duration = Duration::from_millis(500);
 
+/// A hold that begins within this time after a period belongs to it: nodes meet one after the other.
+/// This is an unmeasured default.
+const MEETING_TIME_MAX: Duration = Duration::from_secs(1);
+
 /// Number of archives that are read at a time for one node. This is an unmeasured default.
 const READING_MAX: usize = 16;
 
@@ -72,6 +76,7 @@ impl Holds {
 #[derive(Debug)]
 pub(super) struct Sweep {
     period: Period,
+    /// Later holds are for another period, or another round.
     begin: Instant,
     /// If one of these goes, its stream may go on at a node that has ended its pass.
     due: BTreeSet<SessionNumber>,
@@ -92,7 +97,10 @@ fn is_settled(router: &Router, session: &BoundSession) -> bool {
 impl Sweep {
     pub(super) fn new(router: &Router, period: Period) -> Self {
         let due = router.modules.sessions.all_local().iter().map(|one| one.number).collect();
-        Self { period, begin: Instant::now(), due, done: BTreeSet::new() }
+        let now = Duration::from_millis(router.modules.durable.cluster_time_millis());
+        let age = now.saturating_sub(Duration::from_micros(period.last) + MEETING_TIME_MAX);
+        let begin = Instant::now().checked_sub(age).unwrap_or_else(Instant::now);
+        Self { period, begin, due, done: BTreeSet::new() }
     }
 
     /// Lets the sessions catch up that have not yet. Returns whether no further pass is needed.
