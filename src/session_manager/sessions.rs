@@ -502,7 +502,22 @@ impl SessionRegistry {
                 && change.owner != self.me()
                 && let Ok(jid) = FullJid::parse(&row.jid)
             {
+                if change.old.is_none() && row.flags & CONTINUED != 0 {
+                    self.note_predecessors(jid.as_jid().bare_str(), row);
+                }
                 self.close_conflicting(&jid.bare());
+            }
+        }
+    }
+
+    /// Notes the sessions that a client has left for `successor`. That row may have gone again, so
+    /// that the table never shows both.
+    fn note_predecessors(&self, account: &str, successor: &SessionRow) {
+        for entry in self.cluster.tables().sessions.find_reachable(account) {
+            if entry.row.jid == successor.jid
+                && entry.row.bound.saturating_add(STAMP_STEP) <= successor.bound
+            {
+                self.replaced.lock().insert(&entry);
             }
         }
     }

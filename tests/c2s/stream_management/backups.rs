@@ -219,7 +219,7 @@ fn session_gets_another_backup_node() {
 
 #[test]
 fn session_stays_ended_when_its_former_node_is_killed() {
-    simulated!();
+    simulated!(0..12);
     let mut nodes = start(3, "");
     let mut romeo = ResumableClient::online(&nodes, 0, "garden");
     wait_for_ack(&mut romeo.raw, 1);
