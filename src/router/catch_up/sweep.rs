@@ -91,6 +91,8 @@ fn is_settled(router: &Router, session: &BoundSession) -> bool {
     sessions.local(session.number).is_some()
         && !session.is_handed_over()
         && !session.is_in_handover()
+        // a successor exists before its handover begins
+        && rows.iter().any(|entry| entry.owner == router.me() && entry.number == session.number)
         && rows.iter().filter(|entry| *entry.row.jid == *session.jid.as_str()).count() == 1
 }
 
