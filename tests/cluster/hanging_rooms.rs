@@ -40,6 +40,11 @@ fn ban_that_has_waited_for_the_disks_holds_in_the_open_room() {
     let query = format!("<query xmlns='{MUC}#admin'>{item}</query>");
     for (owner, room) in owners.iter_mut().zip(&rooms) {
         owner.send(format!("<iq type='set' id='ban' to='{room}'>{query}</iq>").as_bytes());
+        // if all nodes gave up their disks at the same moment, no room would move
+        if *room == rooms[0] {
+            let is_slow = |verdict: String| !verdict.ends_with("all agree");
+            wait_for("one disk is reported", || nodes.list[0].verdict().is_some_and(is_slow));
+        }
     }
     let has_taken_over = |node: &Node| node.log().contains("a request for its copy of a room");
     wait_for("a room is taken over", || nodes.list.iter().any(has_taken_over));
