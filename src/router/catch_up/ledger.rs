@@ -83,6 +83,9 @@ impl Ledger {
             }
         }
         let mut meets_older = false;
+        for (node, period) in self.joint_losses(present, now) {
+            self.owe(&node, period, now);
+        }
         let mut separations = Vec::new();
         for absence in self.absences.iter_mut().filter(|absence| absence.is_lasting) {
             let Some(member) = present.named(&absence.node) else { continue };
@@ -102,6 +105,26 @@ impl Ledger {
             self.owe(node, *period, now);
         }
         meets_older || !separations.is_empty()
+    }
+
+    /// The last moments of the restarted nodes that had fallen silent together with another one. Two
+    /// nodes confirm messages without this one, and may have died before they noticed its absence.
+    fn joint_losses(&self, present: &ClusterMembers, now: u64) -> Vec<(NodeName, Period)> {
+        let mut found = Vec::new();
+        for absence in self.absences.iter().filter(|one| one.is_lasting && one.is_silent) {
+            let Some(member) = present.named(&absence.node) else { continue };
+            let lost = absence.period.first;
+            let is_joint = self.absences.iter().any(|other| {
+                other.node != absence.node
+                    && other.process.is_some()
+                    && other.period.first.abs_diff(lost) <= SLACK_MICROS
+            });
+            if is_joint && absence.process != Some(member.node.id) {
+                let last = lost.saturating_add(SLACK_MICROS).min(now);
+                found.push((absence.node.clone(), Period { last, ..absence.with_margin() }));
+            }
+        }
+        found
     }
 
     /// Notes that this node runs without `node`, unless that is known.
