@@ -6,7 +6,7 @@ use std::os::unix::net::{SocketAddr, UnixListener};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU16, Ordering};
 
-use jabiru_host::net::blocking::TcpListener;
+use jabiru_host::net::blocking::{TcpListener, UdpSocket};
 
 const FIRST_PORT: u16 = 10_000;
 
@@ -33,10 +33,15 @@ pub fn free_port() -> u16 {
     loop {
         match reserved.next() {
             None => *reserved = reserve_ports(),
-            Some(port) if TcpListener::bind(("127.0.0.1", port)).is_ok() => return port,
+            Some(port) if is_free(port) => return port,
             Some(_) => {}
         }
     }
+}
+
+/// The resolvers of other tests' nodes choose their UDP ports from the whole range.
+fn is_free(port: u16) -> bool {
+    TcpListener::bind(("127.0.0.1", port)).is_ok() && UdpSocket::bind(("127.0.0.1", port)).is_ok()
 }
 
 /// Reserves 100 ports until this process ends. The kernel gives the name of an abstract socket to
