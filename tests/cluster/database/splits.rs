@@ -402,7 +402,7 @@ fn members_of_both_sides_are_counted_in_a_database() {
 fn check_catch_up_after_restart(end: fn(&Nodes, &Schema)) {
     let schema = Schema::anywhere();
     let mut nodes = start(2, &schema.sections, &["romeo", "juliet"]);
-    let mut ids = std::collections::BTreeMap::new();
+    let mut seen = String::new();
     for (at, text) in [(0, "missed"), (1, "seen")] {
         run_only(&nodes, at);
         let [mut romeo, mut juliet] =
@@ -415,27 +415,16 @@ fn check_catch_up_after_restart(end: fn(&Nodes, &Schema)) {
         assert_eq!(romeo.archive("").last().expect("a message"), text);
         let result = romeo.received.split("<result ").last().expect("a result");
         let id = result.split(" id='").nth(1).and_then(|rest| rest.split('\'').next());
-        ids.insert(text, id.expect("an id").to_owned());
+        seen = id.expect("an id").to_owned();
         wait_for_rows(&schema, 141, at + 1);
     }
     end(&nodes, &schema);
     nodes.list.iter_mut().for_each(Node::kill);
     start_all(&mut nodes);
-    let seen = &ids["seen"];
     let page = format!("<set xmlns='http://jabber.org/protocol/rsm'><after>{seen}</after></set>");
     let query = format!("<query xmlns='urn:xmpp:mam:2'>{page}</query>");
     let mut romeo = Person::online(&nodes.list[1], "romeo");
-    let received = romeo.ask("type='set'", &query);
-    let (results, live): (Vec<&str>, Vec<&str>) =
-        received.split_inclusive("</message>").partition(|one| one.contains("<result "));
-    assert_eq!(bodies(&results.concat()), ["missed"], "{received}");
-    // a session that begins while the nodes catch up also gets the messages of the split directly
-    for message in live {
-        for text in bodies(message) {
-            let id = &ids[&text[..]];
-            assert!(message.contains(&format!(" id='{id}'")), "not under {id}: {message}");
-        }
-    }
+    assert_eq!(bodies(&romeo.ask("type='set'", &query)), ["missed"]);
 }
 
 fn wait_for_rows(schema: &Schema, table: u8, count: usize) {
