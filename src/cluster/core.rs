@@ -425,6 +425,8 @@ impl ClusterCore {
         if changes.is_empty() {
             return;
         }
+        // the first event with the members already lacks all the lost ones
+        changes.iter().for_each(|change| self.note_silence(change));
         for change in changes {
             match change {
                 MembershipChange::Show(id, away) => self.show_peer(id, away, out),
@@ -445,11 +447,21 @@ impl ClusterCore {
         self.emit_members(out);
     }
 
+    fn note_silence(&mut self, change: &MembershipChange) {
+        match *change {
+            MembershipChange::Show(id, _) => self.silent.retain(|silent| *silent != id),
+            MembershipChange::Hide(id, DepartureCause::Silent | DepartureCause::Unreachable) => {
+                self.silent.insert(0, id);
+                self.silent.truncate(self.settings.nodes_max);
+            }
+            _ => {}
+        }
+    }
+
     fn show_peer(&mut self, id: NodeId, away: Option<Duration>, out: &mut Vec<CoreAction>) {
         if !self.replicator.add_replica(id) {
             self.counts.nodes_refused += 1;
         }
-        self.silent.retain(|silent| *silent != id);
         self.replicator.set_visible(id, true);
         if self.replicator.version_of(id) > 0 {
             self.counts.shown_again += 1;
@@ -463,10 +475,6 @@ impl ClusterCore {
 
     fn hide_peer(&mut self, id: NodeId, cause: DepartureCause, out: &mut Vec<CoreAction>) {
         self.counts.hidden += 1;
-        if matches!(cause, DepartureCause::Silent | DepartureCause::Unreachable) {
-            self.silent.insert(0, id);
-            self.silent.truncate(self.settings.nodes_max);
-        }
         if let Some(peer) = self.membership.peers.get(&id) {
             let (node, nodes) = (peer.node.clone(), self.membership.members().count());
             out.push(CoreAction::MemberLost { node, cause, nodes });
@@ -963,6 +971,25 @@ mod tests {
             sent.extend(out.iter().any(is_heartbeat).then_some(millis));
         }
         assert_eq!(sent, [0, 130, 230, 330, 430, 530, 630, 800, 900]);
+    }
+
+    #[test]
+    fn nodes_that_are_lost_together_are_all_silent_in_the_first_event() {
+        let tables = Arc::new(EphemeralTables::new(1));
+        let mut core = ClusterCore::new(node(1, "a"), CoreSettings::default(), tables, 1);
+        let others = [node(2, "b"), node(3, "c")];
+        open_link(&mut core, &others[0], 1);
+        open_link(&mut core, &others[1], 2);
+        let mut out = Vec::new();
+        for millis in (50..20_000).step_by(50) {
+            core.handle(Moment::from_micros(millis * 1_000), CoreEvent::Tick, &mut out);
+        }
+        let alone = out.iter().find_map(|action| match action {
+            CoreAction::Members(members) if members.count() == 1 => Some(members),
+            _ => None,
+        });
+        let alone = alone.expect("the others are given up");
+        assert!(others.iter().all(|other| alone.is_silent(other.id)));
     }
 
     #[test]
