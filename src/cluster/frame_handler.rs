@@ -3,12 +3,10 @@
 //! an envelope (a numbered message that must be acknowledged), which is refused if it arrives too
 //! late.
 
-use std::time::Duration;
-
 use super::core::{ClusterCore, emit_row_changes};
 use super::core_events::CoreAction;
 use super::frame::{FramePayload, Heartbeat, MeshFrame};
-use super::link::NodeLinkStage;
+use super::link::{LinkHealth, NodeLinkStage};
 use super::moment::Moment;
 use super::node::{LinkId, NodeId};
 use super::peer::{DepartureCause, LinkPath};
@@ -103,10 +101,13 @@ impl ClusterCore {
     ) {
         if let Some(link) = self.membership.links.get_mut(id) {
             link.peer_stamp = heartbeat.stamp;
-            if heartbeat.echo > 0 {
-                link.echoed_stamp = Some(heartbeat.echo);
-                let age = now.millis().saturating_sub(heartbeat.echo);
-                link.round_trip.note(now, Duration::from_millis(age));
+            if heartbeat.echo > 0
+                && link.note_echo(now, heartbeat.echo, &self.settings) == LinkHealth::Backlogged
+            {
+                self.membership.close_link(now, id, out);
+                self.update_membership(now, out);
+                self.membership.dial_due_peers(now, out);
+                return;
             }
         }
         let Some(peer) = self.membership.peers.get_mut(&from) else { return };

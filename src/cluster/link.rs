@@ -3,11 +3,16 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use super::core_settings::CoreSettings;
 use super::envelope_age::RoundTrip;
 use super::moment::Moment;
 use super::node::{LinkId, NodeId};
+
+/// How long heartbeats must keep arriving late until their link counts as backlogged. This is an
+/// unmeasured default, far longer than it takes to read what has piled up in a pause.
+const BACKLOGGED_AFTER: Duration = Duration::from_secs(2);
 
 /// A connection to another node, in use or being set up.
 #[derive(Clone, Debug)]
@@ -31,6 +36,17 @@ pub(super) struct NodeLink {
     pub(super) echoed_stamp: Option<u64>,
     /// Measured round-trip time.
     pub(super) round_trip: RoundTrip,
+    /// Since when each new echo has been older than `envelope_age_max`.
+    pub(super) late_since: Option<Moment>,
+}
+
+/// What the echo in a heartbeat shows about its link.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LinkHealth {
+    Usable,
+    /// Frames arrive, but so late that each envelope is refused. After heavy packet loss, TCP can
+    /// stay that slow for long. A new connection has neither the backlog nor the low rate.
+    Backlogged,
 }
 
 /// How far the setup of a connection has progressed.
@@ -120,16 +136,89 @@ impl NodeLinks {
     pub(super) fn reset_silence(&mut self, now: Moment) {
         for link in self.links.values_mut() {
             link.last_received = now;
+            link.late_since = None;
         }
     }
 }
 
 impl NodeLink {
+    /// Records the timestamp of this node that a heartbeat of the peer has echoed.
+    pub(super) fn note_echo(
+        &mut self,
+        now: Moment,
+        echo: u64,
+        settings: &CoreSettings,
+    ) -> LinkHealth {
+        let age = Duration::from_millis(now.millis().saturating_sub(echo));
+        self.round_trip.note(now, age);
+        // the echo stands still while one long frame passes a narrow link, and on a new connection
+        // that frame would only begin again
+        if self.echoed_stamp.replace(echo) == Some(echo) {
+            return LinkHealth::Usable;
+        }
+        if age <= settings.envelope_age_max {
+            self.late_since = None;
+        } else if now.since(*self.late_since.get_or_insert(now)) >= BACKLOGGED_AFTER {
+            return LinkHealth::Backlogged;
+        }
+        LinkHealth::Usable
+    }
+
     pub(super) fn rank(&self) -> LinkRank {
         let order = match self.stage {
             NodeLinkStage::Proposed { order } | NodeLinkStage::Open { order } => order,
             NodeLinkStage::AwaitingHello => 0,
         };
         (order, Reverse(self.dialer))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// When a link is first backlogged in a minute of heartbeats. All times are in milliseconds.
+    fn backlogged_at(echo_at: impl Fn(u64) -> u64) -> Option<u64> {
+        let peer = NodeId::new(1, 0);
+        let mut link = NodeLink {
+            peer,
+            dialer: peer,
+            stage: NodeLinkStage::Open { order: 1 },
+            last_received: Moment::START,
+            is_mid_frame: false,
+            peer_stamp: 0,
+            echoed_stamp: None,
+            round_trip: RoundTrip::default(),
+            late_since: None,
+        };
+        let settings = CoreSettings::default();
+        (0..60_000_u64).step_by(100).find(|&millis| {
+            let now = Moment::from_micros(millis * 1_000);
+            link.note_echo(now, echo_at(millis), &settings) == LinkHealth::Backlogged
+        })
+    }
+
+    #[test]
+    fn link_that_carries_half_of_its_traffic_is_backlogged() {
+        assert_eq!(backlogged_at(|now| now / 2), Some(8_100));
+    }
+
+    #[test]
+    fn slow_link_is_usable() {
+        assert_eq!(backlogged_at(|now| now.saturating_sub(3_000)), None);
+    }
+
+    #[test]
+    fn long_frames_on_a_narrow_link_are_no_backlog() {
+        assert_eq!(backlogged_at(|now| now - now % 20_000), None);
+    }
+
+    #[test]
+    fn short_backlogs_do_not_add_up() {
+        let echo_at = |now: u64| match now % 10_000 {
+            ..9_000 => now - now % 10_000,
+            _ => now - 4_000,
+        };
+        assert_eq!(backlogged_at(echo_at), None);
     }
 }

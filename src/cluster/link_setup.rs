@@ -56,6 +56,7 @@ impl Membership {
                 peer_stamp: 0,
                 echoed_stamp: None,
                 round_trip: RoundTrip::default(),
+                late_since: None,
             },
         );
     }
