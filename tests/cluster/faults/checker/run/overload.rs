@@ -24,9 +24,14 @@ use crate::support::{Node, STEP_TIME_MAX};
 /// Number of unacknowledged messages with which each client saturates the cluster.
 const WINDOW: usize = 16;
 
+/// How many times as much as is delivered the clients aim to write, and must have written. Their
+/// aim follows the deliveries with a delay.
+const OVERLOAD: f64 = 2.3;
+const OVERLOAD_MIN: f64 = 2.0;
+
 const MEASURING_TIME: Duration = Duration::from_secs(8);
 
-/// At its full speed, the cluster needs one minute for what is left of the overload.
+/// At its full speed, the cluster needs 80 seconds for what is left of the overload.
 const RECOVERY_TIME_MAX: Duration = Duration::from_secs(240);
 
 const TICK: Duration = Duration::from_millis(100);
@@ -170,6 +175,10 @@ impl Crowd {
         if refused > 0 && matches!(pace(rate), Pace::Saturating) {
             violations.push(format!("{refused} messages are refused without an overload"));
         }
+        let offered = sent as f64 / (end - begin).as_secs_f64();
+        if matches!(pace(rate), Pace::Fixed(_)) && offered < OVERLOAD_MIN * rate {
+            violations.push(format!("the clients have written only {offered:.0} a second"));
+        }
         tally.violations = violations;
         rate
     }
@@ -199,7 +208,7 @@ fn cluster_recovers_from_twice_its_capacity() {
         let capacity = crowd.write(|_| Pace::Saturating, MEASURING_TIME, nodes).await;
         let time = Duration::from_secs(size("JABIRU_SECONDS", 60) as u64);
         // with longer queues, or on a machine that has become idle, the cluster carries more
-        let pace = |rate| Pace::Fixed(2.0 * capacity.max(rate) / users.len() as f64);
+        let pace = |rate| Pace::Fixed(OVERLOAD * capacity.max(rate) / users.len() as f64);
         crowd.write(pace, time, nodes).await;
         let recovered = crowd.write(|_| Pace::Saturating, MEASURING_TIME, nodes).await;
         crowd.pace.send_replace(Pace::Finished);
