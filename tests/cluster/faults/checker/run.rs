@@ -477,7 +477,11 @@ impl<'a> Run<'a> {
             Fault::Upgrade => {
                 for at in all {
                     restart_with(&mut self.nodes, at, use_this_build);
-                    sleep(2 * CALM_TIME).await;
+                    sleep(CALM_TIME).await;
+                    self.world.is_busy.store(false, Ordering::Relaxed);
+                    wait_for_agreement(&self.nodes);
+                    self.world.is_busy.store(true, Ordering::Relaxed);
+                    sleep(CALM_TIME).await;
                 }
             }
             Fault::DeleteArchiveFile => self.damage_each(|data| {

@@ -81,6 +81,8 @@ async fn replace(nodes: &mut Nodes, load: &Load, at: usize, set_build: fn(&mut N
     load.set_endpoint(at, true);
 }
 
+/// Version 0.2.0 cannot compare rows while they change, so beside it the caller has to pause its
+/// clients to see that all agree.
 pub(super) fn restart_with(nodes: &mut Nodes, at: usize, set_build: fn(&mut Node)) {
     let node = &mut nodes.list[at];
     node.stop();
@@ -89,13 +91,9 @@ pub(super) fn restart_with(nodes: &mut Nodes, at: usize, set_build: fn(&mut Node
     if nodes.list.iter().all(|node| node.placement.program == support::JABIRU) {
         return nodes.wait_until_all_agree();
     }
-    // version 0.2.0 cannot compare rows while they change
-    let is_harmless =
-        |part: &str| part.ends_with("all agree") || part.contains("has other durable rows");
     for node in &nodes.list {
-        support::wait_for(&format!("{} agrees, but for rows", node.name), || {
+        support::wait_for(&format!("{} sees all nodes serve", node.name), || {
             serving_node_count(node) == Some(nodes.list.len())
-                && node.verdict().is_some_and(|verdict| verdict.split("; ").all(is_harmless))
         });
     }
 }
@@ -164,6 +162,10 @@ async fn upgrade_one_by_one() {
     tokio::time::sleep(CHAT_TIME).await;
 
     for (step, at) in [1, 0, 2, 1, 1].into_iter().enumerate() {
+        load.set_phase(Phase::Receiving);
+        nodes.wait_until_all_agree();
+        load.set_phase(Phase::Sending);
+        tokio::time::sleep(CHAT_TIME / 3).await;
         if step == 3 {
             check_protocol(&nodes, Protocol::NEWEST);
             replace(&mut nodes, &load, at, use_older_build).await;
