@@ -13,9 +13,8 @@ use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::congestion::is_from_own_account;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
-use jabiru_session_manager::offline_rules::{OfflineDecision, decide_offline};
 use jabiru_session_manager::session::{
-    BoundSession, CARBONS, SessionRef, SessionWriteError, SessionWriteOutcome,
+    BoundSession, SessionRef, SessionWriteError, SessionWriteOutcome,
 };
 use jabiru_session_manager::session_mirror::written_attribute;
 use jabiru_store::engine::StoreError;
@@ -158,13 +157,7 @@ impl Router {
         token: &DeliveryToken,
     ) {
         let _choice = self.resumption.choices.begin();
-        if let Some(from) = message.from.as_ref().filter(|_| self.adoption.absences.is_recording())
-            && decide_offline(message) == OfflineDecision::Store
-        {
-            // read before the copies are made, so these sessions get them
-            let served = self.modules.sessions.of(from.bare_str());
-            self.adoption.absences.note_missed(from.bare_str(), CARBONS, &served);
-        }
+        self.modules.missed_notes.note_sent(message);
         let copies = self.local_router.copies_for_sessions(message, CopySide::Sent);
         self.deliver_copies(copies, dedup_id, token.share());
     }

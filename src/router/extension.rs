@@ -44,6 +44,7 @@ use crate::archive::period::Period;
 use crate::archive::routing::ArchiveRouting;
 use crate::archive::{ArchiveFuture, MessageArchive};
 use crate::domains::{Administrators, DomainOwner};
+use crate::older_nodes::notes::MissedNotes;
 
 /// Description of an extension, for service discovery and for `docs/protocols.md`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -121,6 +122,8 @@ pub struct Modules {
     pub accounts: Arc<AccountStore>,
     /// The sessions of clients, on all nodes.
     pub sessions: Arc<SessionRegistry>,
+    /// What the sessions of absent nodes miss, while nodes of 0.2.0 take part.
+    pub missed_notes: MissedNotes,
     /// Rosters and subscriptions.
     pub contacts: Arc<ContactStore>,
     /// The offline store: messages that wait for accounts without a session.

@@ -62,9 +62,8 @@ use jabiru_cluster::node::NodeId;
 use jabiru_session_manager::congestion::Congestion;
 use jabiru_session_manager::delivery::{self, DeliveryCandidate, DeliveryPlan};
 use jabiru_session_manager::delivery_token::Transit;
-use jabiru_session_manager::offline_rules::{OfflineDecision, decide_offline};
 use jabiru_session_manager::recovery::RecoverySender;
-use jabiru_session_manager::session::{CARBONS, DISCONNECTED, SessionRef};
+use jabiru_session_manager::session::{DISCONNECTED, SessionRef};
 use jabiru_store::engine::StoreError;
 use jabiru_util::account_queues::AccountQueues;
 use jabiru_util::trace;
@@ -86,7 +85,6 @@ use crate::extension_hooks::ExtensionHooks;
 use crate::local_router::LocalRouter;
 use crate::node_changes::NodeChanges;
 use crate::offline::{OfflineMessages, needs_mailbox};
-use crate::older_nodes::report::{FOR_ALL, STORED};
 use crate::operator_stanzas::OperatorStanzas;
 use crate::ordered_routing::OrderedRouting;
 use crate::outbound_iq::OutboundIqs;
@@ -430,19 +428,7 @@ impl Router {
         }
         if matches!(plan, DeliveryPlan::Sessions(_) | DeliveryPlan::HomeNode) {
             stanza = accept(stanza);
-            let absences = &self.adoption.absences;
-            if is_message
-                && absences.is_recording()
-                && decide_offline(&stanza) == OfflineDecision::Store
-            {
-                let is_addressed = candidates.iter().any(|one| Some(one.resource) == to.resource());
-                let (kind, served) = match &plan {
-                    DeliveryPlan::Sessions(_) if is_addressed => (CARBONS, &entries[..]),
-                    DeliveryPlan::Sessions(_) => (FOR_ALL, &entries[..]),
-                    _ => (STORED, &[][..]),
-                };
-                absences.note_missed(to.bare_str(), kind, served);
-            }
+            self.modules.missed_notes.note_received((&stanza, to), &plan, &entries);
         }
         match plan {
             DeliveryPlan::Sessions(indexes) => {

@@ -6,8 +6,8 @@
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -100,12 +100,6 @@ impl ReplacedSessions {
 pub const PUSH_SENT: Service<SessionNumber, ()> =
     Service::new(124, "push for a sleeping session", Codec::POSTCARD, Codec::POSTCARD);
 
-/// Learns of roster pushes, which sessions of absent nodes miss.
-pub trait RosterObserver: Send + Sync {
-    /// The roster of `account` has changed.
-    fn roster_changed(&self, account: &BareJid);
-}
-
 /// The session rows of one account, each with the node and the number of its session.
 pub type SessionEntries = SmallVec<[TableEntry<SessionRow>; 2]>;
 
@@ -123,7 +117,6 @@ pub struct SessionRegistry {
     pub orders: StreamOrders,
     /// The copies that outlast their sessions.
     pub ended_copies: Arc<EndedCopies>,
-    roster_observer: OnceLock<Weak<dyn RosterObserver>>,
     /// Whether this node knows that sessions may have missed stanzas, and have not caught up yet.
     pub is_catching_up: AtomicBool,
     extra_ids: Arc<ExtraIds>,
@@ -153,7 +146,6 @@ impl SessionRegistry {
             config,
             orders: StreamOrders::default(),
             ended_copies: Arc::default(),
-            roster_observer: OnceLock::new(),
             is_catching_up: AtomicBool::new(false),
             extra_ids: Arc::default(),
             shared_interests: Mutex::default(),
@@ -226,19 +218,6 @@ impl SessionRegistry {
             shared.insert(Arc::clone(&nodes));
         }
         *session.pep_interests() = PepInterests { caps_hash: caps_hash.clone(), nodes };
-    }
-
-    /// Sets who learns of [`Self::note_roster_change`].
-    pub fn set_roster_observer(&self, observer: Weak<dyn RosterObserver>) {
-        // there is one router
-        let _ = self.roster_observer.set(observer);
-    }
-
-    /// Notes that the sessions of `account` are due a roster push.
-    pub fn note_roster_change(&self, account: &BareJid) {
-        if let Some(observer) = self.roster_observer.get().and_then(Weak::upgrade) {
-            observer.roster_changed(account);
-        }
     }
 
     /// Sets whether sessions remember more of their messages, because they may have to catch up.

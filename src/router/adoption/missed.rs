@@ -79,7 +79,7 @@ impl Adoption {
             return Some(returned);
         }
         let others = numbers.into_iter().filter(|number| !adopters.by_number.contains_key(number));
-        self.absences.note_missed_by(returned.by, others);
+        self.modules.missed_notes.note_sessions(returned.by, others);
         let (context, _) = retry_context(&returned.header, returned.token, returned.reason);
         for adopter in nodes {
             self.send_missed(adopter, &returned.envelope, returned.by, context.token.share());

@@ -327,7 +327,7 @@ pub fn push(
     account: &BareJid,
     contact: &Contact,
 ) -> Result<Vec<Effect>, StoreError> {
-    modules.sessions.note_roster_change(account);
+    modules.missed_notes.note_account(account.as_str(), INTERESTED, &[]);
     let interested = interested_sessions(modules, account);
     if interested.is_empty() {
         return Ok(Vec::new());

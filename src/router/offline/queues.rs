@@ -77,7 +77,7 @@ impl OfflineMessages {
         entries.retain(|entry| {
             accepts_messages(&entry.row) && *entry.row.jid != *session.jid.as_str()
         });
-        self.router.adoption.absences.note_missed(account, FOR_ALL, &entries);
+        self.modules.missed_notes.note_account(account, FOR_ALL, &entries);
         if entries.is_empty() {
             return;
         }

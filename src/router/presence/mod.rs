@@ -271,16 +271,11 @@ impl Presence {
         if let Some(from) = &stanza.from {
             self.note_change(from);
         }
-        let absences = &self.router.adoption.absences;
-        if stanza.kind == Kind::Presence(PresenceType::Unavailable)
-            && absences.may_lack_older_node()
-        {
-            let allowed = accounts.iter().map(|account| Jid::from(account.clone())).filter(|to| {
-                let copy = Stanza { to: Some(to.clone()), ..stanza.clone() };
-                self.router.local_router.filter_sent(&copy) == HookVerdict::Pass
-            });
-            absences.keep_presence(stanza, allowed.collect::<Vec<_>>().iter());
-        }
+        let allowed = accounts.iter().map(|account| Jid::from(account.clone())).filter(|to| {
+            let copy = Stanza { to: Some(to.clone()), ..stanza.clone() };
+            self.router.local_router.filter_sent(&copy) == HookVerdict::Pass
+        });
+        self.modules.missed_notes.keep_presence(&self.router, stanza, allowed);
         let mut nodes: BTreeMap<NodeId, (Vec<Jid>, Vec<WayGuard>)> = BTreeMap::new();
         let mut copy = stanza.clone();
         for account in accounts {
