@@ -27,7 +27,7 @@ use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::csi::CsiState;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
 use jabiru_session_manager::session::{
-    BoundSession, CARBONS, DISCONNECTED, SessionNumber, SessionRef, SessionWriteError,
+    BoundSession, CARBONS, DISCONNECTED, GapHold, SessionNumber, SessionRef, SessionWriteError,
 };
 use jabiru_session_manager::sessions::bound_at;
 use jabiru_session_manager::stream_life::{StreamEvent, StreamLife};
@@ -281,7 +281,7 @@ impl Resumption {
         sessions
     }
 
-    fn current_or_former(&self, number: SessionNumber) -> Option<Arc<BoundSession>> {
+    pub(crate) fn current_or_former(&self, number: SessionNumber) -> Option<Arc<BoundSession>> {
         self.modules.sessions.local(number).or_else(|| self.former_session(number))
     }
 
@@ -453,8 +453,7 @@ impl Resumption {
             // `false`: the client got the last PEP items in its previous session
             self.router.hooks.report_sent_presence(&session, &last, false);
         }
-        let (hold, number) = (session.hold_messages(), session.number);
-        session.apply(StreamEvent::OpenGap);
+        let hold = GapHold::new(Arc::clone(&session));
         let begin = Instant::now();
         session.apply(StreamEvent::Inherit(begin));
         if session.suspension().is_some() || !self.router.offline.are_queues_complete() {
@@ -464,7 +463,7 @@ impl Resumption {
             let has_ended =
                 move |life: &StreamLife| life.inheritance().is_none_or(|it| it.since != begin);
             let cluster = &this.modules.cluster;
-            let own = SessionRef { owner: this.router.me(), number };
+            let own = SessionRef { owner: this.router.me(), number: session.number };
             while !this.wait_for_step(node, time_max, session.wait_for(has_ended)).await {
                 if cluster.members().contains(node)
                     && begin.elapsed() < ADOPTION_TIME_MAX
@@ -479,7 +478,6 @@ impl Resumption {
                 }
                 session.apply(StreamEvent::EndInheritance);
             }
-            session.apply(StreamEvent::CloseGap);
             drop(hold);
         });
     }

@@ -11,7 +11,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
@@ -128,8 +128,6 @@ pub struct BoundSession {
     bound: Instant,
     /// Number of the client's changes of its account that this node's disk may not have yet.
     pending_changes: AtomicU32,
-    /// Number of [`SortingHold`]s. Changed under the lock of `csi_buffer`.
-    sorting_count: AtomicU32,
     /// No other lock is taken while this one is held.
     life: Mutex<StreamLife>,
     life_changed: Notify,
@@ -173,29 +171,34 @@ impl Drop for MessageHold {
     }
 }
 
-/// A [`MessageHold`] for missed messages too. They are released in the order of their archives.
+/// A [`MessageHold`] for all that would move a client past a gap: presence and roster pushes too.
 #[derive(Debug)]
 #[must_use]
-pub struct SortingHold {
-    session: Weak<BoundSession>,
-    _hold: MessageHold,
+pub struct GapHold {
+    session: Arc<BoundSession>,
+    _messages: MessageHold,
 }
 
-impl Drop for SortingHold {
+impl GapHold {
+    /// Opens a gap until the value is dropped.
+    pub fn new(session: Arc<BoundSession>) -> Self {
+        session.apply(StreamEvent::OpenGap);
+        Self { _messages: session.hold_messages(), session }
+    }
+}
+
+impl Drop for GapHold {
     fn drop(&mut self) {
-        let Some(session) = self.session.upgrade() else { return };
-        let _no_writes = session.csi_buffer.lock();
-        session.sorting_count.fetch_sub(1, Ordering::Relaxed);
-        session.outbox.reorder_held(|items| {
-            let mirror = session.mirror();
-            // they differ while the queue is being taken
-            if mirror.is_none_or(|mirror| mirror.copy(|copy| copy.held.len()) == items.len())
-                && let Some(order) = archive_order::restore(items)
-                && let Some(mirror) = mirror
-            {
-                mirror.note_reordered(&order);
-            }
-        });
+        self.session.apply(StreamEvent::CloseGap);
+    }
+}
+
+impl Drop for BoundSession {
+    fn drop(&mut self) {
+        // after a failed resumption, the connection goes on to use the outbox
+        if self.life.get_mut().awaits_round() {
+            self.outbox.release();
+        }
     }
 }
 
@@ -225,7 +228,6 @@ impl BoundSession {
             unmanaged_tokens: OnceLock::new(),
             bound: Instant::now(),
             pending_changes: AtomicU32::new(0),
-            sorting_count: AtomicU32::new(0),
             life: Mutex::default(),
             life_changed: Notify::new(),
             mirror: OnceLock::new(),
@@ -701,11 +703,32 @@ impl BoundSession {
         MessageHold(Arc::clone(&self.outbox))
     }
 
-    /// Like [`Self::hold_messages`], while missed messages come from several places.
-    pub fn hold_and_sort(self: &Arc<Self>) -> SortingHold {
+    /// Holds back new messages, and missed ones too, while those come from several places.
+    pub fn hold_for_round(&self, now: Instant) {
         let _no_writes = self.csi_buffer.lock();
-        self.sorting_count.fetch_add(1, Ordering::Relaxed);
-        SortingHold { session: Arc::downgrade(self), _hold: self.hold_messages() }
+        if !self.life.lock().awaits_round() {
+            self.outbox.hold_back();
+        }
+        self.apply(StreamEvent::AwaitRound(now));
+    }
+
+    /// Releases them in the order of their archives. See [`StreamEvent::EndRound`].
+    pub fn end_round_hold(&self, begin: Instant) {
+        let _no_writes = self.csi_buffer.lock();
+        if !self.apply(StreamEvent::EndRound(begin)) {
+            return;
+        }
+        self.outbox.reorder_held(|items| {
+            let mirror = self.mirror();
+            // they differ while the queue is being taken
+            if mirror.is_none_or(|mirror| mirror.copy(|copy| copy.held.len()) == items.len())
+                && let Some(order) = archive_order::restore(items)
+                && let Some(mirror) = mirror
+            {
+                mirror.note_reordered(&order);
+            }
+        });
+        self.outbox.release();
     }
 
     fn push(
@@ -788,8 +811,8 @@ impl BoundSession {
             item.token.stored();
             return Ok(());
         }
-        let must_wait = self.sorting_count.load(Ordering::Relaxed) > 0
-            && archive_order::place_of(&item.bytes).is_some();
+        let must_wait =
+            self.life.lock().awaits_round() && archive_order::place_of(&item.bytes).is_some();
         if !must_wait {
             self.outbox.push_returned_tagged(item, dedup_id)?;
         } else if let Err(OutboxError::Full(item) | OutboxError::Closed(item)) =

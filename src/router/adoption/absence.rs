@@ -18,7 +18,7 @@ use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::{NodeId, NodeName};
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{CallError, Codec, Service};
-use jabiru_session_manager::session::{BoundSession, MessageHold, SessionNumber};
+use jabiru_session_manager::session::{BoundSession, GapHold, SessionNumber};
 use jabiru_session_manager::session_backups::SessionBackups;
 use jabiru_session_manager::stream_life::StreamEvent;
 use jabiru_util::info;
@@ -59,26 +59,6 @@ const ABSENCES_MAX: usize = 256;
 /// How long a session waits for its merge. A merge takes a few round trips. This is an
 /// unmeasured default, below the time for which a client waits for `<resumed/>`.
 const MERGE_TIME_MAX: Duration = Duration::from_secs(5);
-
-/// Holds back all that would move a client past a gap: messages, and roster pushes too.
-#[derive(Debug)]
-struct GapHold {
-    session: Arc<BoundSession>,
-    _messages: MessageHold,
-}
-
-impl GapHold {
-    fn new(session: Arc<BoundSession>) -> Self {
-        session.apply(StreamEvent::OpenGap);
-        Self { _messages: session.hold_messages(), session }
-    }
-}
-
-impl Drop for GapHold {
-    fn drop(&mut self) {
-        self.session.apply(StreamEvent::CloseGap);
-    }
-}
 
 #[derive(Debug)]
 struct Absence {

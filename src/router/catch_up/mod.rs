@@ -34,7 +34,7 @@ use tokio::time::{sleep, timeout};
 
 use self::ledger::SLACK_MICROS;
 use self::separations::Separations;
-use self::sweep::{Holds, Sweep};
+use self::sweep::Sweep;
 use crate::RouterRef;
 use crate::archive::period::Period;
 use crate::extension::Modules;
@@ -91,7 +91,6 @@ pub struct CatchUp {
     router: RouterRef,
     modules: Arc<Modules>,
     separations: Arc<Separations>,
-    holds: Arc<Holds>,
     /// Locked while it runs, so that one round serves all nodes that ask.
     led: Mutex<Option<LedRound>>,
     /// With the number of its round. Locked during a pass.
@@ -104,7 +103,6 @@ impl CatchUp {
             router: router.clone(),
             modules: Arc::clone(modules),
             separations: Separations::new(router, modules),
-            holds: Arc::default(),
             led: Mutex::default(),
             sweep: Mutex::default(),
         })
@@ -140,13 +138,15 @@ impl CatchUp {
     /// Keeps new messages behind those that the next round brings.
     pub(crate) fn hold_messages(&self) {
         if self.modules.cluster.members().version() >= Protocol::V5 {
-            self.holds.begin(&self.modules.sessions.all_local());
+            sweep::hold_messages(&self.modules.sessions.all_local());
         }
     }
 
     /// Waits until a session no longer holds back messages for a round.
     pub(crate) async fn wait_for_session(&self, number: SessionNumber) {
-        self.holds.wait(number).await;
+        if let Some(session) = self.router.resumption.current_or_former(number) {
+            session.wait_for(|life| !life.awaits_round()).await;
+        }
     }
 
     /// Runs until the process ends.
@@ -254,7 +254,7 @@ impl CatchUp {
         let Some((_, sweep)) = latest.as_mut().filter(|(number, _)| *number == round.number) else {
             return false;
         };
-        if round.members != self.member_ids() || !sweep.pass(&self.router, &self.holds).await {
+        if round.members != self.member_ids() || !sweep.pass(&self.router).await {
             return false;
         }
         // the debt must outlast the loss of this node until the copies of the sessions have it all

@@ -1,15 +1,13 @@
 //! The part of one node in a round: it lets each of its sessions catch up.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use jabiru_session_manager::session::{BoundSession, SessionNumber, SortingHold};
+use jabiru_session_manager::session::{BoundSession, SessionNumber};
 use jabiru_util::supervision::spawn;
 use jabiru_util::task::TaskSet;
 use jabiru_xmpp::jid::BareJid;
-use parking_lot::Mutex;
-use tokio::sync::watch;
 use tokio::time::{sleep, timeout_at};
 
 use super::messages::{self, Recipient};
@@ -32,44 +30,19 @@ const MEETING_TIME_MAX: Duration = Duration::from_secs(1);
 /// Number of archives that are read at a time for one node. This is an unmeasured default.
 const READING_MAX: usize = 16;
 
-/// The sessions that hold back new messages until they have caught up, and since when. The
-/// channel closes with the hold.
-#[derive(Debug, Default)]
-pub(super) struct Holds(Mutex<HashMap<SessionNumber, (Instant, Hold)>>);
-
-type Hold = (SortingHold, watch::Sender<()>);
-
-impl Holds {
-    pub(super) fn begin(self: &Arc<Self>, sessions: &[Arc<BoundSession>]) {
-        let now = Instant::now();
-        let holds = sessions.iter().map(|session| {
-            (session.number, (now, (session.hold_and_sort(), watch::Sender::new(()))))
-        });
-        self.0.lock().extend(holds);
-        let this = Arc::clone(self);
-        spawn(async move {
-            sleep(HOLD_TIME_MAX).await;
-            let mut holds = this.0.lock();
-            holds.retain(|_, (since, _)| *since > now);
-            holds.shrink_to_fit();
-        });
+/// Lets `sessions` hold back new messages until they have caught up.
+pub(super) fn hold_messages(sessions: &[Arc<BoundSession>]) {
+    let now = Instant::now();
+    for session in sessions {
+        session.hold_for_round(now);
     }
-
-    pub(super) async fn wait(&self, number: SessionNumber) {
-        loop {
-            let end = self.0.lock().get(&number).map(|(_, (_, end))| end.subscribe());
-            let Some(mut end) = end else { return };
-            let _ = end.changed().await;
+    let sessions: Vec<Weak<BoundSession>> = sessions.iter().map(Arc::downgrade).collect();
+    spawn(async move {
+        sleep(HOLD_TIME_MAX).await;
+        for session in sessions.iter().filter_map(Weak::upgrade) {
+            session.end_round_hold(now);
         }
-    }
-
-    /// A hold from after `begin` waits for a later round.
-    fn end(&self, number: SessionNumber, begin: Instant) {
-        let mut holds = self.0.lock();
-        if holds.get(&number).is_some_and(|(since, _)| *since <= begin) {
-            holds.remove(&number);
-        }
-    }
+    });
 }
 
 /// See the top of this file.
@@ -106,7 +79,7 @@ impl Sweep {
     }
 
     /// Lets the sessions catch up that have not yet. Returns whether no further pass is needed.
-    pub(super) async fn pass(&mut self, router: &Arc<Router>, holds: &Holds) -> bool {
+    pub(super) async fn pass(&mut self, router: &Arc<Router>) -> bool {
         let mut sessions = router.modules.sessions.all_local();
         sessions.retain(|session| !self.done.contains(&session.number));
         self.due.extend(sessions.iter().map(|session| session.number));
@@ -143,7 +116,7 @@ impl Sweep {
                 let count = unread_counts.entry(recipient.session.number).or_insert(1);
                 *count -= 1;
                 if *count == 0 && is_settled(router, &recipient.session) {
-                    self.finish(router, &recipient.session, holds);
+                    self.finish(router, &recipient.session);
                     finished.push(Arc::clone(&recipient.session));
                 }
             }
@@ -159,11 +132,11 @@ impl Sweep {
         is_complete
     }
 
-    fn finish(&mut self, router: &Router, session: &BoundSession, holds: &Holds) {
+    fn finish(&mut self, router: &Router, session: &BoundSession) {
         if session.is_available() {
             router.offline.fetch(session, None);
         }
-        holds.end(session.number, self.begin);
+        session.end_round_hold(self.begin);
         self.due.remove(&session.number);
         self.done.insert(session.number);
     }

@@ -137,6 +137,10 @@ pub enum StreamEvent {
     OpenGap,
     /// Ends one [`Self::OpenGap`].
     CloseGap,
+    /// From this moment on, the session waits for the messages of a round of catching up.
+    AwaitRound(Instant),
+    /// Ends that wait, unless it has begun after this moment, and so is for a later round.
+    EndRound(Instant),
 }
 
 /// What an event has changed.
@@ -160,6 +164,7 @@ pub struct StreamLife {
     is_being_adopted: bool,
     merge: MergePhase,
     inheritance: Option<Inheritance>,
+    awaited_round: Option<Instant>,
 }
 
 impl Role {
@@ -201,6 +206,11 @@ impl StreamLife {
         }
     }
 
+    /// See [`StreamEvent::AwaitRound`].
+    pub fn awaits_round(&self) -> bool {
+        self.awaited_round.is_some()
+    }
+
     /// See [`Inheritance`].
     pub fn inheritance(&self) -> Option<Inheritance> {
         self.inheritance
@@ -229,6 +239,7 @@ impl StreamLife {
             E::Offer | E::Contest | E::EndContest | E::Leave | E::HandOver(_) => Change::Local,
             E::DemandMerge(..) | E::Merge(_) | E::ForgoMerge => Change::Local,
             E::Inherit(_) | E::Announce | E::EndInheritance => Change::Local,
+            E::AwaitRound(_) | E::EndRound(_) => Change::Local,
             E::Redirect | E::Dismiss | E::OpenGap | E::CloseGap => Change::Local,
         };
         match (event, self.role, self.facts.as_deref_mut()) {
@@ -303,6 +314,10 @@ impl StreamLife {
                 None => return Change::Refused,
             },
             (E::EndInheritance, ..) if self.inheritance.is_some() => self.inheritance = None,
+            (E::AwaitRound(now), ..) => self.awaited_round = self.awaited_round.max(Some(now)),
+            (E::EndRound(begin), ..) if self.awaited_round.is_some_and(|since| since <= begin) => {
+                self.awaited_round = None;
+            }
             (E::OpenGap, ..) => self.gap_count = self.gap_count.saturating_add(1),
             (E::CloseGap, ..) if self.gap_count > 0 => self.gap_count -= 1,
             _ => return Change::Refused,

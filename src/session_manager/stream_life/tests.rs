@@ -31,30 +31,34 @@ fn adopted(facts: StreamFacts, is_silent: bool) -> StreamFacts {
 }
 
 fn events() -> impl Strategy<Value = Vec<StreamEvent>> {
-    let event = prop_oneof![
-                4 => Just(suspend()),
-                4 => (0..3_u32).prop_map(E::Resume),
-                8 => prop::sample::select(vec![
-                    E::Begin(Box::new(new_facts())),
-                    E::Push(Since::now()),
-                    E::Record,
-                    E::Copy,
-                    E::Fork { acknowledged: 1, marker: 4, is_asleep: true },
-                    E::DemandMerge(Instant::now(), Duration::ZERO),
-                    E::Merge(Instant::now()),
-                    E::ForgoMerge,
-    E::Inherit(Instant::now()),
-    E::Announce,
-    E::EndInheritance,
+    let now = Instant::now();
+    let others = vec![
+        E::Begin(Box::new(new_facts())),
+        E::Push(Since::now()),
+        E::Record,
+        E::Copy,
+        E::Fork { acknowledged: 1, marker: 4, is_asleep: true },
+        E::DemandMerge(now, Duration::ZERO),
+        E::Merge(Instant::now()),
+        E::ForgoMerge,
+        E::Inherit(now),
+        E::Announce,
+        E::EndInheritance,
         E::EndFork,
-                    E::Acknowledge(4),
-                    E::Adopt,
-                    E::EndAdoption,
-                    E::OpenGap,
-                    E::CloseGap,
-                ]),
-                3 => prop::sample::select(role_events().to_vec()),
-            ];
+        E::Acknowledge(4),
+        E::Adopt,
+        E::EndAdoption,
+        E::OpenGap,
+        E::CloseGap,
+        E::AwaitRound(now),
+        E::EndRound(now),
+    ];
+    let event = prop_oneof![
+        4 => Just(suspend()),
+        4 => (0..3_u32).prop_map(E::Resume),
+        8 => prop::sample::select(others),
+        3 => prop::sample::select(role_events().to_vec()),
+    ];
     prop::collection::vec(event, 0..40)
 }
 
@@ -130,6 +134,17 @@ fn stream_awaits_no_merge_that_has_come_before_its_demand() {
         life.apply(E::DemandMerge(now, Duration::from_secs(seconds)));
         assert_eq!(life.awaited_merge(), awaited);
     }
+}
+
+#[test]
+fn stream_awaits_the_round_for_its_latest_separation() {
+    let mut life = StreamLife::default();
+    let first = Instant::now();
+    let second = first + Duration::from_secs(2);
+    life.apply(E::AwaitRound(first));
+    life.apply(E::AwaitRound(second));
+    let changes = [first, second, second].map(|begin| life.apply(E::EndRound(begin)));
+    assert_eq!(changes, [Change::Refused, Change::Local, Change::Refused]);
 }
 
 #[test]
