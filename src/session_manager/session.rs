@@ -548,6 +548,12 @@ impl BoundSession {
     /// Records that a change of the client is on this node's disk, or has failed.
     pub fn end_account_change(&self) {
         self.pending_changes.fetch_sub(1, Ordering::Release);
+        self.life_changed.notify_waiters();
+    }
+
+    /// Waits until [`Self::has_pending_change`] is false. A query of the archive counts as a change.
+    pub async fn wait_for_changes(&self) {
+        self.wait_for(|_| !self.has_pending_change()).await;
     }
 
     /// Whether the client has changed its account, and this node's disk may not have the change yet.

@@ -14,10 +14,12 @@ use jabiru_session_manager::session::{BoundSession, DISCONNECTED, READS_ARCHIVE,
 use jabiru_util::unix_time::now_millis;
 use jabiru_util::{debug, info};
 use jabiru_xmpp::jid::{BareJid, Jid};
-use jabiru_xmpp::namespaces::CLIENT;
+use jabiru_xmpp::namespaces::{CLIENT, MAM, RESULT_SET};
 use jabiru_xmpp::stanza::Stanza;
 use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
 
+use crate::archive::id::ArchiveId;
 use crate::archive::period::{Period, PeriodMessage, PeriodPage};
 use crate::extension::{CopySide, Effect, HookVerdict};
 use crate::offline::with_delay;
@@ -29,6 +31,10 @@ pub(super) const READ: Service<(BareJid, Period), Option<ReadPage>> =
         .since(Protocol::V5)
         .deadline(Duration::from_secs(45))
         .repeatable();
+
+/// How long missed messages wait for the answers to a client's queries. After that it may get a message
+/// in both ways. This is an unmeasured default.
+const QUERY_TIME_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct ReadPage {
@@ -43,6 +49,8 @@ pub(super) struct Recipient {
     pub(super) session: Arc<BoundSession>,
     /// Older messages are not for it, in microseconds of cluster time.
     since: u64,
+    /// When its client has logged in, in the same unit.
+    login: u64,
     written_bytes: AtomicUsize,
 }
 
@@ -50,9 +58,10 @@ impl Recipient {
     pub(super) fn new(router: &Router, session: Arc<BoundSession>) -> Self {
         let age = now_millis().saturating_sub(session.login_millis());
         let login = router.modules.durable.cluster_time_millis().saturating_sub(age);
+        let login = login.saturating_mul(1_000);
         // the archive may have lacked older messages when the client read it
-        let since = if reads_archive(&session) { 0 } else { login.saturating_mul(1_000) };
-        Self { session, since, written_bytes: AtomicUsize::new(0) }
+        let since = if reads_archive(&session) { 0 } else { login };
+        Self { session, since, login, written_bytes: AtomicUsize::new(0) }
     }
 
     fn lacks(&self, owner: &BareJid, message: &PeriodMessage) -> bool {
@@ -61,6 +70,13 @@ impl Recipient {
             && !known.contains(message.dedup_id)
             && !known.contains(!message.dedup_id)
             && !known.contains(fetched_id(owner.as_str().as_bytes(), message.dedup_id))
+    }
+
+    /// Lets a query that is under way bring the messages from before the login.
+    async fn wait_for_queries(&self, account: &BareJid, page: &PeriodPage) {
+        if page.messages.iter().any(|one| one.micros < self.login && self.lacks(account, one)) {
+            let _ = timeout(QUERY_TIME_MAX, self.session.wait_for_changes()).await;
+        }
     }
 
     fn write(&self, router: &Router, message: &Stanza, dedup_id: DedupId) {
@@ -86,6 +102,15 @@ impl Recipient {
 
 fn reads_archive(session: &BoundSession) -> bool {
     session.row().flags & READS_ARCHIVE != 0
+}
+
+/// The [`fetched_id`] of the message after which a query of the account's archive begins.
+pub(super) fn id_before_query(session: &BoundSession, request: &Stanza) -> Option<DedupId> {
+    let elements = request.elements().ok()?;
+    let query = elements.first().filter(|child| child.is("query", MAM))?;
+    let after = query.find("set", RESULT_SET)?.find("after", RESULT_SET)?;
+    let id: ArchiveId = after.own_text().parse().ok()?;
+    Some(fetched_id(session.jid.as_jid().bare_str().as_bytes(), id.dedup_id))
 }
 
 fn is_room(router: &Router, jid: &Jid) -> bool {
@@ -151,7 +176,9 @@ pub(super) async fn deliver(
         let Some(ReadPage { page, occupants }) = answer else { return false };
         for recipient in recipients {
             let session = &recipient.session;
-            if !is_account && occupants.binary_search(session.jid.as_jid()).is_err() {
+            if is_account {
+                recipient.wait_for_queries(owner, &page).await;
+            } else if occupants.binary_search(session.jid.as_jid()).is_err() {
                 continue;
             }
             for missed in page.messages.iter().filter(|message| recipient.lacks(owner, message)) {

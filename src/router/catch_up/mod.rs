@@ -25,9 +25,10 @@ use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{CallError, Codec, Service};
 use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
-use jabiru_session_manager::session::SessionNumber;
+use jabiru_session_manager::session::{BoundSession, SessionNumber};
 use jabiru_util::backoff::Backoff;
 use jabiru_util::{debug, info};
+use jabiru_xmpp::stanza::Stanza;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, oneshot};
 use tokio::time::{sleep, timeout};
@@ -128,6 +129,15 @@ impl CatchUp {
     /// To be called before a client logs in at this node.
     pub fn note_login(&self) {
         self.separations.note_session();
+    }
+
+    /// Notes what a request to its own account shows of the messages that a client has.
+    pub(crate) fn note_request(&self, session: &BoundSession, request: &Stanza) {
+        if self.modules.sessions.may_have_to_catch_up()
+            && let Some(known) = messages::id_before_query(session, request)
+        {
+            session.note_seen(known);
+        }
     }
 
     /// Whether this is the only node, so that no session will have to tell which messages it has had.
