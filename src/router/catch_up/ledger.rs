@@ -3,6 +3,7 @@
 
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::{NodeId, NodeName, NodeState};
+use jabiru_util::compact::CompactSort;
 use serde::{Deserialize, Serialize};
 
 use crate::archive::period::Period;
@@ -13,7 +14,7 @@ const SILENCE_MICROS: u64 = 10_000_000;
 
 /// The same for a node whose links were closed. It covers the difference of clocks too. This is an
 /// unmeasured default.
-pub(super) const SLACK_MICROS: u64 = 1_000_000;
+const SLACK_MICROS: u64 = 1_000_000;
 
 /// The stored end of a lasting absence is at least this far ahead, because a node cannot note its own
 /// death. It moves in growing steps, so a week takes about a hundred writes.
@@ -183,9 +184,21 @@ impl Ledger {
     /// The next period for which sessions have to catch up. The latest comes first: sessions hold back
     /// messages for it, and an earlier one may wait for an archive that is out of reach.
     pub(super) fn next_period(&self) -> Option<Period> {
-        let open = self.debts.iter().rev().filter(|debt| !debt.is_swept).map(|debt| debt.period);
-        open.reduce(|all, next| if all.overlaps(next) { all.joined(next) } else { all })
+        latest_period(self.debts.iter().filter(|debt| !debt.is_swept).map(|debt| debt.period))
     }
+
+    /// Whether the absence of a node that is back may still turn into a debt.
+    pub(super) fn awaits_comparison(&self, members: &ClusterMembers) -> bool {
+        self.absences.iter().any(|absence| members.named(&absence.node).is_some())
+    }
+}
+
+/// The one of `periods` that ends last, joined with all that are connected with it.
+pub(super) fn latest_period(periods: impl Iterator<Item = Period>) -> Option<Period> {
+    let mut periods: Vec<Period> = periods.collect();
+    periods.compact_sort_by_key(|period| period.last);
+    let join = |all: Period, next| if all.overlaps(next) { all.joined(next) } else { all };
+    periods.into_iter().rev().reduce(join)
 }
 
 /// What a node tells another one that it meets again.
@@ -256,6 +269,12 @@ mod tests {
         let periods = a.periods_apart(&b, u64::MAX);
         assert_eq!(periods, b.periods_apart(&a, u64::MAX));
         periods.iter().map(|period| (period.first / SECOND, period.last / SECOND)).collect()
+    }
+
+    #[test]
+    fn latest_period_takes_in_those_that_are_connected_with_it() {
+        let periods = [(3, 5), (7, 9), (4, 7), (1, 2)].map(|(first, last)| Period { first, last });
+        assert_eq!(latest_period(periods.into_iter()), Some(Period { first: 3, last: 9 }));
     }
 
     #[test]

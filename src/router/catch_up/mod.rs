@@ -18,7 +18,7 @@ mod wire_format;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
@@ -33,18 +33,25 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, oneshot};
 use tokio::time::{sleep, timeout};
 
-use self::ledger::SLACK_MICROS;
+use self::ledger::latest_period;
 use self::separations::Separations;
 use self::sweep::Sweep;
 use crate::RouterRef;
 use crate::archive::period::Period;
 use crate::extension::Modules;
 
-/// Asks for a round among these members. Each of the three answers says whether the work is done.
+/// Asks for a round among these members. The answer, as that of a step, says whether the work is done.
 const LEAD: Service<(Period, Vec<NodeId>), bool> =
     Service::new(145, "round of catching up", Codec::POSTCARD, Codec::POSTCARD)
         .since(Protocol::V5)
         .deadline(PASS_TIME_MAX)
+        .repeatable();
+
+/// Asks a node for the latest period that it knows to need a round.
+const OPEN: Service<(), Option<Period>> =
+    Service::new(148, "period to catch up on", Codec::POSTCARD, Codec::POSTCARD)
+        .since(Protocol::V5)
+        .deadline(Duration::from_secs(60))
         .repeatable();
 
 const PREPARE: Service<Round, bool> =
@@ -112,6 +119,11 @@ impl CatchUp {
     pub(crate) fn serve(self: &Arc<Self>) {
         let cluster = &self.modules.cluster;
         cluster.serve_async(LEAD, self, |this, (period, members)| this.lead(period, members));
+        cluster.serve_async(
+            OPEN,
+            self,
+            |this, ()| async move { this.separations.open_period().await },
+        );
         cluster.serve_async(PREPARE, self, Self::prepare);
         cluster.serve_async(SWEEP, self, Self::sweep);
         self.separations.serve();
@@ -191,19 +203,23 @@ impl CatchUp {
         }
     }
 
-    async fn lead(self: Arc<Self>, period: Period, members: Vec<NodeId>) -> bool {
+    async fn lead(self: Arc<Self>, asked: Period, members: Vec<NodeId>) -> bool {
         let mut latest = self.led.lock().await;
         let arrivals = self.arrivals();
         if members != self.member_ids() {
             return false;
         }
-        latest.take_if(|led| led.arrivals != arrivals || !led.round.period.includes(period));
+        latest.take_if(|led| led.arrivals != arrivals);
+        if latest.as_ref().is_some_and(|led| led.is_done && led.round.period.includes(asked)) {
+            return true;
+        }
+        // other nodes have timed the same separation a little differently, or know of a later one
+        let answers = self.modules.cluster.call_all(OPEN, &()).await;
+        let open = answers.into_iter().filter_map(|(_, answer)| answer.ok().flatten());
+        let period = latest_period(open.chain([asked])).unwrap_or(asked);
+        latest.take_if(|led| !led.round.period.includes(period));
         let led = latest.get_or_insert_with(|| {
-            // other nodes have timed the same separation a little differently
-            let first = period.first.saturating_sub(SLACK_MICROS);
-            let last =
-                self.separations.now().clamp(period.last, period.last.saturating_add(SLACK_MICROS));
-            let round = Round { number: rand::random(), period: Period { first, last }, members };
+            let round = Round { number: rand::random(), period, members };
             LedRound { round, arrivals, is_done: false }
         });
         if !led.is_done && self.run_round(&led.round).await && led.arrivals == self.arrivals() {
@@ -211,7 +227,7 @@ impl CatchUp {
             info!(seconds, "sessions have caught up on a time in which nodes were separated");
             led.is_done = true;
         }
-        led.is_done
+        led.is_done && led.round.period.includes(asked)
     }
 
     async fn run_round(&self, round: &Round) -> bool {
@@ -250,11 +266,16 @@ impl CatchUp {
         // a message that is still on its way would be taken for missed, and overtake held ones
         self.modules.cluster.barrier().await;
         self.router.adoption.absences.wait_for_reports().await;
+        // the holds that have begun so far end with this round, unless they are for a later one
+        let begin = Instant::now();
+        if self.separations.open_period().await.is_some_and(|open| open.last > round.period.last) {
+            return false;
+        }
         let is_ready = timeout(STORE_TIME_MAX, self.router.archive().flush()).await.is_ok()
             && self.modules.offline.wait_for_sync().await;
         let mut sweep = self.sweep.lock().await;
         if sweep.as_ref().is_none_or(|(number, _)| *number != round.number) {
-            *sweep = Some((round.number, Sweep::new(&self.router, round.period)));
+            *sweep = Some((round.number, Sweep::new(&self.router, round.period, begin)));
         }
         is_ready
     }

@@ -52,6 +52,8 @@ pub(super) struct Separations {
     pub(super) is_only_node: AtomicBool,
     has_changed: Notify,
     has_debts: Notify,
+    /// Wakes the callers of [`Self::open_period`].
+    comparisons: Notify,
 }
 
 fn read_ledger(path: &Path) -> Ledger {
@@ -75,6 +77,7 @@ impl Separations {
             is_only_node: AtomicBool::new(false),
             has_changed: Notify::new(),
             has_debts: Notify::new(),
+            comparisons: Notify::new(),
         })
     }
 
@@ -90,7 +93,7 @@ impl Separations {
     }
 
     /// The cluster time in microseconds since 1970, rounded up.
-    pub(super) fn now(&self) -> u64 {
+    fn now(&self) -> u64 {
         self.modules.durable.cluster_time_millis().saturating_mul(1_000).saturating_add(999)
     }
 
@@ -107,6 +110,7 @@ impl Separations {
         let sessions = &self.modules.sessions;
         sessions.remember_more_ids(*ledger != Ledger::default());
         sessions.is_catching_up.store(ledger.next_period().is_some(), Ordering::Relaxed);
+        self.comparisons.notify_waiters();
     }
 
     fn testimony(&self) -> Testimony {
@@ -139,21 +143,31 @@ impl Separations {
     /// Waits for a period for which sessions have to catch up.
     pub(super) async fn next_period(&self) -> Period {
         loop {
-            let is_lasting = self.ledger.lock().debts.iter().any(|debt| debt.is_lasting);
-            if is_lasting {
+            if let Some(period) = self.open_period().await {
+                return period;
+            }
+            self.has_debts.notified().await;
+        }
+    }
+
+    /// The latest such period, when this node has compared its absences with all members.
+    pub(super) async fn open_period(&self) -> Option<Period> {
+        loop {
+            let changed = self.comparisons.notified();
+            let known = Arc::clone(&self.members.lock());
+            let ledger = self.ledger.lock().clone();
+            if ledger.awaits_comparison(&known) {
+                changed.await;
+            } else if ledger.debts.iter().any(|debt| debt.is_lasting) {
                 let members = self.modules.cluster.members();
                 self.modules.cluster.barrier().await;
                 if members.iter().eq(self.modules.cluster.members().iter()) {
                     let now = self.now();
                     self.change(|ledger| ledger.end_periods(now));
                 }
-                continue;
+            } else {
+                return ledger.next_period();
             }
-            let next = self.ledger.lock().next_period();
-            if let Some(period) = next {
-                return period;
-            }
-            self.has_debts.notified().await;
         }
     }
 

@@ -23,10 +23,6 @@ const HOLD_TIME_MAX: Duration = Duration::from_secs(3);
 /// that take longer. This is an unmeasured default.
 const SETTLE_TIME_MAX: Duration = Duration::from_millis(500);
 
-/// A hold that begins within this time after a period belongs to it: nodes meet one after the other.
-/// This is an unmeasured default.
-const MEETING_TIME_MAX: Duration = Duration::from_secs(1);
-
 /// Number of archives that are read at a time for one node. This is an unmeasured default.
 const READING_MAX: usize = 16;
 
@@ -70,11 +66,8 @@ fn is_settled(router: &Router, session: &BoundSession) -> bool {
 }
 
 impl Sweep {
-    pub(super) fn new(router: &Router, period: Period) -> Self {
+    pub(super) fn new(router: &Router, period: Period, begin: Instant) -> Self {
         let due = router.modules.sessions.all_local().iter().map(|one| one.number).collect();
-        let now = Duration::from_millis(router.modules.durable.cluster_time_millis());
-        let age = now.saturating_sub(Duration::from_micros(period.last) + MEETING_TIME_MAX);
-        let begin = Instant::now().checked_sub(age).unwrap_or_else(Instant::now);
         Self { period, begin, due, done: BTreeSet::new() }
     }
 

@@ -9,7 +9,7 @@ use super::ledger::{Absence, Debt, Ledger, Testimony};
 use super::messages::{READ, ReadPage};
 use super::rosters::{LateContacts, PUSH};
 use super::separations::COMPARE;
-use super::{LEAD, PREPARE, Round, SWEEP};
+use super::{LEAD, OPEN, PREPARE, Round, SWEEP};
 use crate::archive::period::{Period, PeriodMessage, PeriodPage};
 
 #[test]
@@ -34,6 +34,7 @@ fn catching_up_keeps_its_wire_format() {
     test.check_encoding("file", &postcard::to_stdvec(&ledger).expect("encoded"));
     let round = Round { number: 5, period, members: vec![id] };
     test.check_encoding("lead", &LEAD.sample(&(period, vec![id]), &true));
+    test.check_encoding("open", &OPEN.sample(&(), &Some(period)));
     test.check_encoding("prepare", &PREPARE.sample(&round, &true));
     test.check_encoding("sweep", &SWEEP.sample(&round, &true));
     let messages =
