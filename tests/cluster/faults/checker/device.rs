@@ -9,15 +9,16 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use jabiru::xml::element::Element;
+use jabiru::xmpp::date;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::history::{DeviceHistory, DeviceKind, Publication, ROOM, Seen, Sent};
+use super::history::{DeviceHistory, DeviceKind, Passage, Publication, ROOM, Receipt, Seen, Sent};
 use super::timeline;
 use crate::support::wire::{Wire, attribute, trust};
 
@@ -100,6 +101,9 @@ pub struct Device {
     session_address: Option<SocketAddr>,
     resumption_id: Option<String>,
     sessions: usize,
+    connections: usize,
+    available_at: SystemTime,
+    entered_at: SystemTime,
     received: u32,
     acknowledged: u32,
     /// The unacknowledged stanzas, each with its index among the sent messages if it is one.
@@ -150,12 +154,28 @@ pub fn page_end(answer: &Element) -> Option<(Option<String>, bool)> {
     Some((last, fin.attribute("complete") == Some("true")))
 }
 
+/// The `<forwarded/>` of a carbon copy or an archive result.
+fn forwarded_in(outer: &Element) -> Option<&Element> {
+    outer.elements().find_map(|child| child.find("forwarded", "urn:xmpp:forward:0"))
+}
+
+fn unwrapped(outer: &Element) -> Option<&Element> {
+    forwarded_in(outer).map_or(Some(outer), |forwarded| forwarded.find("message", CLIENT))
+}
+
+/// The earliest time with which the server has stamped a message. The stamp of a sender has no `from`.
+fn stamp_in(outer: &Element) -> Option<SystemTime> {
+    let children = outer.elements().chain(unwrapped(outer)?.elements());
+    let of_server = children.filter(|child| child.attribute("from").is_some());
+    let all = of_server.chain(forwarded_in(outer).into_iter().flat_map(Element::elements));
+    let delays = all.filter(|child| child.is("delay", "urn:xmpp:delay"));
+    let micros = delays.filter_map(|delay| date::parse(delay.attribute("stamp")?)).min()?;
+    Some(UNIX_EPOCH + Duration::from_micros(micros.unsigned_abs()))
+}
+
 /// The text that a message brings to `user`, and whether it comes from an archive.
 pub fn seen_in(outer: &Element, user: &str) -> Option<(Seen, bool)> {
-    let is_wrapper = |child: &&Element| child.find("forwarded", "urn:xmpp:forward:0").is_some();
-    let wrapper = outer.elements().find(is_wrapper);
-    let inner = wrapper.and_then(|wrapper| wrapper.find("forwarded", "urn:xmpp:forward:0"));
-    let message = inner.map_or(Some(outer), |inner| inner.find("message", CLIENT))?;
+    let message = unwrapped(outer)?;
     let archive = if message.attribute("type") == Some("groupchat") { ROOM } else { user };
     let result = outer.find("result", MAM);
     let id = result.or_else(|| message.find("stanza-id", "urn:xmpp:sid:0"));
@@ -186,6 +206,9 @@ impl Device {
             session_address: None,
             resumption_id: None,
             sessions: 0,
+            connections: 0,
+            available_at: UNIX_EPOCH,
+            entered_at: UNIX_EPOCH,
             received: 0,
             acknowledged: 0,
             unacknowledged: VecDeque::new(),
@@ -210,6 +233,10 @@ impl Device {
 
     fn note_stanza(&self, verb: &str, name: &str) {
         timeline::note_stanza(&self.history().nickname(), verb, name);
+    }
+
+    fn passage(&self) -> Passage {
+        Passage { node: self.session_address.expect("a connection").ip(), at: SystemTime::now() }
     }
 
     fn interrupt(&self, what: String) {
@@ -320,6 +347,7 @@ impl Device {
         self.fall_behind(&user);
         self.fall_behind(ROOM);
         self.history().available_since = None;
+        (self.available_at, self.entered_at) = (SystemTime::now(), SystemTime::now());
         self.history().occupants.clear();
         self.note(&format!("has logged in at {node}"));
         if self.sessions > 1 {
@@ -339,8 +367,12 @@ impl Device {
     async fn converse(&mut self, wire: &mut Wire, address: SocketAddr) -> io::Result<()> {
         timeout(PATIENCE, self.begin(wire, address)).await??;
         self.session_address = Some(address);
+        self.connections += 1;
         if self.fails_to_resend() || self.has_bad_reception() {
             return Ok(());
+        }
+        for index in self.unacknowledged.iter().filter_map(|(_, index)| *index) {
+            self.history().sent[index].writes.push(self.passage());
         }
         let kind = self.history().kind;
         let mut cues = self.world.cues.subscribe();
@@ -475,7 +507,13 @@ impl Device {
             format!("<message to='{address}' type='{kind}'{id}><body>{text}</body></message>");
         self.note_stanza(&format!("writes to {to}:"), &text);
         let index = self.history().sent.len();
-        let sent = Sent { text, to: to.to_owned(), session: self.sessions, ..Sent::default() };
+        let sent = Sent {
+            text,
+            to: to.to_owned(),
+            session: self.sessions,
+            writes: vec![self.passage()],
+            ..Sent::default()
+        };
         self.history().sent.push(sent);
         self.output += &xml;
         self.unacknowledged.push_back((xml, Some(index)));
@@ -555,13 +593,24 @@ impl Device {
         if !is_archived && !bookmark.is_behind && seen.id.is_some() {
             bookmark.last.clone_from(&seen.id);
         }
-        self.note_stanza(if is_archived { "fetches" } else { "gets" }, &seen.text);
-        if !is_archived {
-            self.history().delivered.push((self.sessions, seen.text.clone()));
-        } else {
-            let is_new = self.history().delivered.iter().all(|(_, text)| *text != seen.text);
-            self.history().first_fetched.extend(is_new.then(|| seen.text.clone()));
-        }
+        let stamp = stamp_in(message);
+        let verb = if is_archived { "fetches" } else { "gets" };
+        let age = stamp.map(|stamp| stamp.elapsed().unwrap_or_default().as_secs_f64());
+        let age = age.map(|age| format!(", stamped {age:.3} s ago,")).unwrap_or_default();
+        self.note_stanza(&format!("{verb}{age}"), &seen.text);
+        let receipt = Receipt {
+            seen: seen.clone(),
+            passage: self.passage(),
+            origin_id: unwrapped(message)
+                .and_then(|inner| inner.attribute("id"))
+                .map(str::to_owned),
+            stamp,
+            is_fetched: is_archived,
+            session: self.sessions,
+            connection: self.connections,
+            listens_since: if seen.archive == ROOM { self.entered_at } else { self.available_at },
+        };
+        self.history().receipts.push(receipt);
         self.history().seen.push(seen);
     }
 
@@ -579,16 +628,21 @@ impl Device {
                 occupants.remove(nickname);
             }
         }
+        let is_own = from == self.history().jid();
+        if is_own && self.history().available_since.is_none() {
+            self.available_at = SystemTime::now();
+        }
         if from == self.occupant() {
             match kind {
-                None => self.is_in_room = true,
+                None if self.is_in_room => {}
+                None => (self.is_in_room, self.entered_at) = (true, SystemTime::now()),
                 Some(_) => self.leave_room(),
             }
         } else if !from.starts_with(ROOM) {
             let mut history = self.history();
             let status = presence.find("status", CLIENT).map(Element::own_text).unwrap_or_default();
             if kind.is_none() {
-                if from == history.jid() {
+                if is_own {
                     history.available_since.get_or_insert_with(std::time::Instant::now);
                 }
                 history.statuses.insert(from.to_owned(), status);

@@ -1,7 +1,11 @@
 //! What the clients of a run have recorded, and what the cluster has at its end.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Instant;
+use std::net::IpAddr;
+use std::ops::Range;
+use std::time::{Duration, Instant, SystemTime};
+
+use super::schedule::Fault;
 
 /// The room in which all devices are. Its archive has this name, those of accounts their user name.
 pub const ROOM: &str = "hall@conference.localhost";
@@ -32,6 +36,41 @@ pub struct Sent {
     pub is_resent: bool,
     /// The number of the device's session. A resumption does not change it.
     pub session: usize,
+    /// Where and when it was written, and written again.
+    pub writes: Vec<Passage>,
+}
+
+/// A message passes between a device and a node.
+#[derive(Debug, Clone, Copy)]
+pub struct Passage {
+    pub node: IpAddr,
+    pub at: SystemTime,
+}
+
+/// How a device has received a message.
+#[derive(Debug, Clone)]
+pub struct Receipt {
+    pub seen: Seen,
+    pub passage: Passage,
+    /// The `id` that its sender has given it.
+    pub origin_id: Option<String>,
+    /// The time in the server's `<delay/>`.
+    pub stamp: Option<SystemTime>,
+    /// Whether it is the result of an archive query.
+    pub is_fetched: bool,
+    /// The numbers of the device's session and connection.
+    pub session: usize,
+    pub connection: usize,
+    /// When the session became available, or entered the room if the message is from there.
+    pub listens_since: SystemTime,
+}
+
+/// A fault that is over.
+#[derive(Debug, Clone)]
+pub struct PastFault {
+    pub fault: Fault,
+    pub nodes: Vec<IpAddr>,
+    pub time: Range<SystemTime>,
 }
 
 /// A message that a client has received, at once or from an archive.
@@ -57,10 +96,7 @@ pub struct DeviceHistory {
     pub kind: DeviceKind,
     pub sent: Vec<Sent>,
     pub seen: Vec<Seen>,
-    /// The texts that it has not fetched from an archive, each with the number of its session.
-    pub delivered: Vec<(usize, String)>,
-    /// The texts that it has first seen in an archive. A later delivery is a repetition.
-    pub first_fetched: BTreeSet<String>,
+    pub receipts: Vec<Receipt>,
     pub published: Vec<Publication>,
     /// The ids of the items of which it was notified.
     pub events: BTreeSet<String>,
@@ -151,6 +187,9 @@ pub struct ErrandHistory {
 #[derive(Debug, Clone, Default)]
 pub struct History {
     pub devices: Vec<DeviceHistory>,
+    pub faults: Vec<PastFault>,
+    /// The delay of each packet between nodes.
+    pub link_delay: Duration,
     pub errands: ErrandHistory,
     pub archives: BTreeMap<String, Vec<Seen>>,
     pub probes: Vec<Probe>,

@@ -16,7 +16,9 @@ pub static KNOWN: LazyLock<KnownFailures> = LazyLock::new(|| {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct KnownFailures {
+    #[serde(default)]
     groups: BTreeMap<String, Vec<String>>,
+    #[serde(default)]
     pub failures: BTreeMap<String, KnownFailure>,
     #[serde(default)]
     pub mended: BTreeMap<String, KnownFailure>,

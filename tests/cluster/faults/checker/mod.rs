@@ -12,6 +12,7 @@
 
 mod crowd;
 mod database;
+mod deliveries;
 mod device;
 mod errands;
 mod history;

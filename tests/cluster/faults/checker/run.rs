@@ -29,7 +29,7 @@ use super::device::{
     roster_in, seen_in,
 };
 use super::errands::{ABSENT, Errands};
-use super::history::{DeviceHistory, DeviceKind, History, Probe, ROOM, Seen, Upload};
+use super::history::{DeviceHistory, DeviceKind, History, PastFault, Probe, ROOM, Seen, Upload};
 use super::schedule::{CALM_TIME, Fault, Schedule};
 use super::timeline;
 use super::verdict::{Invariant, judge};
@@ -56,7 +56,8 @@ const SIMULATED_TICK: Duration = Duration::from_millis(600);
 const SETTLING_TIME_MAX: Duration = Duration::from_secs(12);
 
 /// No wait ends a violation of these.
-const FINAL: [Invariant; 3] = [Invariant::Seamless, Invariant::Arrival, Invariant::Once];
+const FINAL: [Invariant; 4] =
+    [Invariant::Shown, Invariant::Seamless, Invariant::Arrival, Invariant::Once];
 
 /// Number of ids after which each archive is read at the end, besides those that it lacks.
 const PROBES: usize = 4;
@@ -92,6 +93,7 @@ struct Run<'a> {
     random: StdRng,
     world: Arc<World>,
     active: Vec<ActiveFault>,
+    past: Vec<PastFault>,
     /// The node that the latest fault has struck.
     struck: Option<usize>,
     errands: Arc<Errands>,
@@ -351,6 +353,7 @@ impl<'a> Run<'a> {
             random: StdRng::seed_from_u64(schedule.seed),
             world,
             active: Vec::new(),
+            past: Vec::new(),
             struck: None,
             errands: Arc::new(errands),
             devices: Vec::new(),
@@ -437,6 +440,7 @@ impl<'a> Run<'a> {
 
     /// Kills nodes, lets `change` work on the data directory of each, and starts them again.
     fn restart(&mut self, those: &[usize], change: impl Fn(&Path)) {
+        let since = Instant::now();
         self.kill(those);
         for node in those.iter().map(|at| &self.nodes.list[*at]) {
             timeline::note(&node.name, "is killed, and starts with a changed disk");
@@ -444,6 +448,7 @@ impl<'a> Run<'a> {
             sync(node);
         }
         those.iter().for_each(|at| self.nodes.list[*at].spawn());
+        self.record(Fault::KillRestart, those, since);
         those.iter().for_each(|at| wait_until_started(&mut self.nodes.list[*at]));
     }
 
@@ -555,7 +560,12 @@ impl<'a> Run<'a> {
 
     async fn collect(&mut self) -> History {
         let devices = self.devices.iter().map(|device| device.lock().expect("no panic").clone());
-        let mut history = History { devices: devices.collect(), ..History::default() };
+        let mut history = History {
+            devices: devices.collect(),
+            faults: self.past.clone(),
+            link_delay: self.schedule.delay,
+            ..History::default()
+        };
         for archive in USERS.into_iter().chain([ROOM]) {
             let mut visitor = self.visitor(if archive == ROOM { USERS[0] } else { archive }).await;
             let all = visitor.read(archive, None).await.unwrap_or_default();

@@ -22,10 +22,11 @@ const SEEDS: Range<u64> = 0..200;
 
 /// What must hold besides [`PROMISED`]. Real runs leave these out: they would meet the known
 /// failures by chance.
-const DEMANDED: [Invariant; 6] = [
+const DEMANDED: [Invariant; 7] = [
     Invariant::Occupants,
     Invariant::Items,
     Invariant::Events,
+    Invariant::Shown,
     Invariant::Arrival,
     Invariant::Once,
     Invariant::Sessions,

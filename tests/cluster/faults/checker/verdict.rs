@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use super::deliveries::{overtaken, repeated, wrongly_shown};
 use super::history::{DeviceHistory, DeviceKind, ErrandHistory, History, Publication, ROOM, Seen};
 
 /// Number of messages that a room sends to a newcomer.
@@ -50,9 +51,12 @@ pub enum Invariant {
     Items,
     /// A session is notified of every confirmed item that was published while it was available.
     Events,
-    /// A session gets the messages from one session to one address in their order.
+    /// A device shows each acknowledged message once, and in its sender's order.
+    Shown,
+    /// A session gets the messages from one session to one address in their order, unless the earlier
+    /// one is out of reach.
     Arrival,
-    /// A session gets no message twice.
+    /// A session gets no message twice, unless its node was lost just as it had written it.
     Once,
     /// Every node knows exactly one session of each device.
     Sessions,
@@ -91,6 +95,7 @@ pub fn judge(history: &History, invariants: &[Invariant]) -> Vec<Violation> {
             Invariant::Occupants => wrong_occupants(history),
             Invariant::Items => lost_items(history),
             Invariant::Events => missed_events(history),
+            Invariant::Shown => wrongly_shown(history),
             Invariant::Arrival => overtaken(history),
             Invariant::Once => repeated(history),
             Invariant::Sessions => wrong_sessions(history),
@@ -330,40 +335,6 @@ fn missed_events(history: &History) -> Vec<String> {
     found
 }
 
-fn overtaken(history: &History) -> Vec<String> {
-    let places: BTreeMap<&String, _> = history
-        .sent()
-        .enumerate()
-        .map(|(place, (device, sent))| {
-            (&sent.text, ((device.jid(), sent.session, &sent.to), place))
-        })
-        .collect();
-    let mut found = Vec::new();
-    for device in &history.devices {
-        let mut latest = BTreeMap::new();
-        let mut known = BTreeSet::new();
-        for (session, text) in device.delivered.iter().filter(|(_, text)| known.insert(text)) {
-            let place = places.get(text).filter(|_| !device.first_fetched.contains(text));
-            let Some((flow, place)) = place else { continue };
-            let before = latest.insert((session, flow), (place, text));
-            if let Some((_, later)) = before.filter(|(before, _)| *before > place) {
-                found.push(format!("{} got {text} after {later}", device.jid()));
-            }
-        }
-    }
-    found
-}
-
-fn repeated(history: &History) -> Vec<String> {
-    let mut found = Vec::new();
-    for device in &history.devices {
-        let mut known = BTreeSet::new();
-        let again = device.delivered.iter().filter(|delivery| !known.insert(*delivery));
-        found.extend(again.map(|(_, text)| format!("{} got {text} twice", device.jid())));
-    }
-    found
-}
-
 fn wrong_sessions(history: &History) -> Vec<String> {
     let mut found = Vec::new();
     for (node, sessions) in &history.sessions {
@@ -398,7 +369,6 @@ mod tests {
             kind,
             seen: [chat(user), vec![seen(ROOM, "3")]].concat(),
             statuses: [(format!("{other}@localhost/laptop"), String::new())].into(),
-            delivered: vec![(1, "1".into()), (1, "2".into())],
             occupants: ["a-laptop".into(), "b-laptop".into()].into(),
             events: ["item".into()].into(),
             available_since: Some(begin),
@@ -444,13 +414,11 @@ mod tests {
     #[test]
     fn each_invariant_notices_its_own_defect_and_no_other() {
         type Defect = fn(&mut History);
-        let defects: [(Invariant, Defect); 27] = [
+        let defects: [(Invariant, Defect); 25] = [
             (Invariant::Occupants, |all| all.devices[0].occupants.clear()),
             (Invariant::Occupants, |all| all.devices[0].occupants.extend(["c".to_owned()])),
             (Invariant::Items, |all| all.items.clear()),
             (Invariant::Events, |all| all.devices[1].events.clear()),
-            (Invariant::Arrival, |all| all.devices[1].delivered.reverse()),
-            (Invariant::Once, |all| all.devices[1].delivered.push((1, "1".into()))),
             (Invariant::Sessions, |all| all.sessions.extend([("n0".into(), Vec::new())])),
             (Invariant::Stored, |all| drop(all.archives.remove("c"))),
             (Invariant::Offline, |all| all.errands.delivered = Some(Vec::new())),

@@ -2,13 +2,14 @@
 //! run, because the timers of the runtime are too coarse; the devices run on others.
 
 use std::thread::{self, sleep};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use jabiru_host::fs;
 use jabiru_simulator::{disk, is_active as is_simulated, network};
 use tokio::time::timeout;
 
 use super::super::device::Cue;
+use super::super::history::PastFault;
 use super::super::schedule::{Fault, Start, Step, Target};
 use super::super::timeline::note;
 use super::{Run, address};
@@ -151,7 +152,7 @@ impl Run<'_> {
                         self.network.host(other).into(),
                     );
                 }
-                return;
+                return self.record(step.fault, &nodes, Instant::now());
             }
             Fault::Isolate | Fault::Split | Fault::CutLink | Fault::LosePackets => {}
             Fault::Freeze
@@ -173,10 +174,14 @@ impl Run<'_> {
     /// These faults end with the process that they have struck.
     fn forget_faults_of_processes(&mut self, nodes: &[usize]) {
         use Fault::{Drain, Freeze, ShiftClock, Starve, StopRestart};
-        self.active.retain(|active| {
-            !(matches!(active.step.fault, Drain | Freeze | ShiftClock | Starve | StopRestart)
-                && nodes.contains(&active.nodes[0]))
-        });
+        let has_ended = |active: &mut ActiveFault| {
+            matches!(active.step.fault, Drain | Freeze | ShiftClock | Starve | StopRestart)
+                && nodes.contains(&active.nodes[0])
+        };
+        let ended = Vec::from_iter(self.active.extract_if(.., has_ended));
+        for active in ended {
+            self.record(active.step.fault, &active.nodes, active.since);
+        }
     }
 
     fn end_next_fault(&mut self) {
@@ -216,6 +221,14 @@ impl Run<'_> {
             _ => switch(node, &active.step, false),
         }
         note(&self.names(&active.nodes), &format!("=== {:?} ends", active.step.fault));
+        self.record(active.step.fault, &active.nodes, active.since);
+    }
+
+    /// Adds a fault that ends now to the history.
+    pub(super) fn record(&mut self, fault: Fault, nodes: &[usize], since: Instant) {
+        let nodes = nodes.iter().map(|at| self.nodes.list[*at].placement.host).collect();
+        let now = SystemTime::now();
+        self.past.push(PastFault { fault, nodes, time: now - since.elapsed()..now });
     }
 
     /// Gives the network the faults that are active.
