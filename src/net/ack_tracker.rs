@@ -259,6 +259,13 @@ impl<T> AckTracker<T> {
         Ok(true)
     }
 
+    /// Makes an overdue acknowledgement be reported once more, as if a stanza had been written.
+    pub(super) fn repeat_overdue(&mut self) {
+        if let Some(request) = &mut self.pending_request {
+            request.has_newer_stanzas = true;
+        }
+    }
+
     /// Restarts the time limit for the peer's answer, after a pause in which the server did not
     /// read from the connection. The answer may have arrived during the pause.
     pub(super) fn restart_timeout(&mut self) {

@@ -226,6 +226,13 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
         Some(ack_tracker.items_mut().chain(&mut self.unwritten_items))
     }
 
+    /// Makes [`Self::take_overdue`] give the items again after a while, if they stay unacknowledged.
+    pub fn repeat_overdue(&mut self) {
+        if let Some(ack_tracker) = &mut self.ack_tracker {
+            ack_tracker.repeat_overdue();
+        }
+    }
+
     /// Whether the output is at a boundary between elements, with no element half written. Only
     /// then can the server send another element, such as a stream error, on this connection.
     pub fn is_between_items(&self) -> bool {
