@@ -7,6 +7,7 @@ use jabiru_simulator::{network, seed, simulated};
 
 use super::interrupted_work::{GAP, ROMEO, device, start};
 use super::net::TestNetwork;
+use crate::failed_writes::{acknowledged, with_acks};
 use crate::support::Nodes;
 use crate::support::crowds::{enter_room, open_room, room_message};
 use crate::support::raw::Raw;
@@ -178,4 +179,55 @@ fn client_does_not_wait_for_the_adoption_of_other_sessions() {
     for text in ["in the room", "id='once'"] {
         assert_eq!(phone.received.matches(text).count(), 1, "{}", phone.received);
     }
+}
+
+/// Kills the phone's node while its backup node stands still for `time`. The first message is
+/// acknowledged to its sender, and unread.
+fn kill_during_a_standstill(time: Duration) -> (TestNetwork, Nodes, usize, ResumableClient) {
+    let (hosts, mut nodes, [backup, own, other]) = start(ROMEO, "");
+    let mut phone = device(&nodes, own, "phone");
+    let mut juliet = with_acks(juliet(&nodes, other));
+    send_numbered(&mut juliet, ROMEO, 1);
+    phone.raw.read_until("word 1.");
+    sleep(GAP);
+    assert_eq!(acknowledged(&mut juliet), "1");
+    nodes.list[backup].signal("-STOP");
+    nodes.list[own].kill();
+    sleep(time);
+    nodes.list[backup].signal("-CONT");
+    (hosts, nodes, other, phone)
+}
+
+#[test]
+fn session_outlives_a_kill_while_its_backup_node_stalls() {
+    simulated!(0..4);
+    let time = Duration::from_millis(340 + 30 * seed());
+    let (_hosts, nodes, other, mut phone) = kill_during_a_standstill(time);
+    resume(&mut phone, &nodes, other);
+    send_numbered(&mut juliet(&nodes, other), ROMEO, 2);
+    phone.read_until("word 2.");
+    assert_eq!(message_numbers(&phone.received), [1, 2]);
+}
+
+#[test]
+fn messages_outlive_a_kill_while_their_backup_node_is_given_up() {
+    simulated!(0..2);
+    let (_hosts, nodes, other, _) = kill_during_a_standstill(Duration::from_secs(20));
+    let mut desk = ResumableClient::online(&nodes, other, "desk");
+    desk.read_until("word 1.");
+    assert_eq!(message_numbers(&desk.received), [1]);
+}
+
+#[test]
+fn copy_from_before_a_standstill_is_refused_to_a_client_that_has_gone_on() {
+    simulated!();
+    let (_hosts, mut nodes, [backup, own, other]) = start(ROMEO, "");
+    let mut phone = device(&nodes, own, "phone");
+    nodes.list[other].stop();
+    nodes.list[backup].signal("-STOP");
+    phone.read_until("id='backup'");
+    nodes.list[own].kill();
+    nodes.list[backup].signal("-CONT");
+    let answer = phone.resume(&nodes, backup);
+    assert!(answer.starts_with("<failed") && !answer.contains(" h="), "{answer}");
 }
