@@ -179,6 +179,24 @@ fn late_acknowledgements_store_nothing_and_delay_no_sender() {
 }
 
 #[test]
+fn overdue_acknowledgement_stores_no_message_whose_copy_is_on_its_way() {
+    simulated!();
+    let nodes = start_with_home_first(2, "");
+    let mut phone = ResumableClient::online(&nodes, 0, "phone");
+    let mut juliet = juliet_with_acks(&nodes, 0);
+    let [own, backup] = [0, 1].map(|at| nodes.list[at].process().address());
+    jabiru_simulator::network::set_delay(own, backup, Duration::from_millis(50));
+    for number in 1..=30 {
+        send_numbered(&mut juliet, "romeo@localhost", number);
+        // virtual time: at each moment, a message is on its way to the backup node
+        std::thread::sleep(Duration::from_millis(40));
+    }
+    wait_for_ack(&mut juliet, 30);
+    phone.read_until("word 30.");
+    assert_eq!(stored_count(&nodes, 0), 0);
+}
+
+#[test]
 fn unacknowledged_text_without_an_archive_survives_the_kill_of_all_nodes() {
     simulated!();
     let mut nodes = start_with(2, "", "[archive]\nenabled = false");
@@ -194,4 +212,16 @@ fn unacknowledged_text_without_an_archive_survives_the_kill_of_all_nodes() {
     }
     nodes.wait_until_all_agree();
     assert_eq!(stored_count(&nodes, 0), 1);
+}
+
+#[test]
+fn overdue_text_without_an_archive_is_stored_whichever_node_it_comes_from() {
+    simulated!();
+    let nodes = start_with(2, "", "[archive]\nenabled = false");
+    let mut phone = ResumableClient::online(&nodes, 0, "phone");
+    send_numbered(&mut juliet(&nodes, 1), "romeo@localhost", 1);
+    phone.read_until("word 1.");
+    wait_for("a copy is stored", || stored_count(&nodes, 0) == 1);
+    phone.acknowledge();
+    wait_for("the copy is deleted", || stored_count(&nodes, 0) == 0);
 }
