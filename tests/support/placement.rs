@@ -40,6 +40,17 @@ impl Placement {
     /// Changes its time of day by a span such as `-3h`, but not how fast its clock runs.
     pub fn shift_clock(&mut self, by: &str) {
         self.set("FAKETIME", by);
+        self.load_faketime();
+    }
+
+    /// Like [`Self::shift_clock`], by the span that `file` has at each moment. For real processes.
+    pub fn shift_clock_by_file(&mut self, file: &Path) {
+        self.set("FAKETIME_TIMESTAMP_FILE", &file.display().to_string());
+        self.set("FAKETIME_NO_CACHE", "1");
+        self.load_faketime();
+    }
+
+    fn load_faketime(&mut self) {
         if !jabiru_simulator::is_active() {
             assert!(
                 Path::new(FAKETIME).exists(),

@@ -254,9 +254,52 @@ fn offline_messages_are_spooled_within_their_quota_while_the_database_is_stopped
 }
 
 #[test]
-fn spooled_offline_messages_survive_the_kill_of_all_nodes_without_archives() {
+fn old_message_of_an_ending_session_is_spooled() {
     let mut schema = Schema::stoppable();
-    let sections = schema.sections.replace("[archive]", "[archive]\nenabled = false");
+    let mut nodes = Nodes::prepare(2, &schema.sections);
+    let [clock, later] = ["clock", "later"].map(|name| nodes.folder.path().join(name));
+    // after a smaller leap, each node would keep to the time that it last had from the other
+    std::fs::write(&clock, "-3d").expect("writable");
+    std::fs::write(&later, "+0").expect("writable");
+    nodes.list.iter_mut().for_each(|node| node.placement.shift_clock_by_file(&clock));
+    start_all(&mut nodes);
+    ["romeo", "juliet"].iter().for_each(|user| nodes.account(user, "secret"));
+    let [mut romeo, mut juliet] = ["romeo", "juliet"].map(|user| {
+        let mut person = Person::online(&nodes.list[0], user);
+        person.send("<enable xmlns='urn:xmpp:sm:3' resume='true'/>");
+        person.hear("<enabled");
+        person
+    });
+    romeo.say("juliet", "old");
+    romeo.send("<r xmlns='urn:xmpp:sm:3'/>");
+    romeo.hear("h='1'");
+    juliet.hear("<body>old");
+    std::fs::rename(&later, &clock).expect("it was written");
+    schema.set_running(false);
+    wait_until_away(&nodes, true);
+    juliet.send("</stream:stream>");
+    wait_for("it is stored", || {
+        nodes.list[0].jabiru(&["offline", "juliet@localhost", "count"], "") == "1\n"
+    });
+    nodes.list.iter_mut().for_each(Node::kill);
+    schema.set_running(true);
+    start_all(&mut nodes);
+    Person::online(&nodes.list[1], "juliet").hear("<body>old");
+}
+
+#[test]
+fn spooled_offline_messages_survive_the_kill_of_all_nodes() {
+    check_kill_with_spooled_messages("[archive]");
+}
+
+#[test]
+fn spooled_offline_messages_survive_the_kill_of_all_nodes_without_archives() {
+    check_kill_with_spooled_messages("[archive]\nenabled = false");
+}
+
+fn check_kill_with_spooled_messages(archive: &str) {
+    let mut schema = Schema::stoppable();
+    let sections = schema.sections.replace("[archive]", archive);
     let mut nodes = start(2, &sections, &["romeo", "juliet", "nurse"]);
     let mut romeo = Person::online(&nodes.list[0], "romeo");
     romeo.send("<enable xmlns='urn:xmpp:sm:3'/>");
