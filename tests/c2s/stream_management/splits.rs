@@ -10,6 +10,7 @@ use super::backups::{
     check_nobody_noticed, enter, meet, resume, say, store_for_two_devices, two_devices,
 };
 use super::{start, start_with, wait_for_ack};
+use crate::support::component::Component;
 use crate::support::raw::Raw;
 use crate::support::resumption::{
     ResumableClient, SM, attribute, juliet, message_numbers, send_numbered,
@@ -20,6 +21,9 @@ use crate::support::{Nodes, wait_for};
 const SETTLING_TIME: Duration = Duration::from_millis(300);
 
 const ARCHIVES: &str = "[archive]\nenabled = true\n";
+const PING: &str = "<ping xmlns='urn:xmpp:ping'/>";
+const ROMEO: (&str, &str) = ("romeo", "r0m30");
+const JULIET: (&str, &str) = ("juliet", "jul13t");
 
 /// Freezes one node and thaws the others, until they have given it up.
 fn freeze(nodes: &Nodes, frozen: usize) {
@@ -457,4 +461,138 @@ fn session_does_not_get_again_what_its_client_has_fetched_during_a_split() {
     send_numbered(&mut juliet, "romeo@localhost", 2);
     phone.read_until("word 2.");
     assert_eq!(message_numbers(&phone.received), [1, 2]);
+}
+
+/// An available client without stream management, which no other node adopts.
+fn plain(nodes: &Nodes, at: usize, (user, password): (&str, &str)) -> Raw {
+    let mut raw = Raw::direct(&nodes.list[at]);
+    raw.bind(user, password, &format!("at{at}"));
+    raw.send(b"<presence/>");
+    raw.read_until("<presence");
+    raw
+}
+
+/// Returns what has arrived up to the answer.
+fn ask(raw: &mut Raw, kind: &str, payload: &str) -> String {
+    raw.send(format!("<iq type='{kind}' id='asked'>{payload}</iq>").as_bytes());
+    raw.read_until("id='asked'")
+}
+
+fn block_list_change(verb: &str, user: &str) -> String {
+    format!("<{verb} xmlns='urn:xmpp:blocking'><item jid='{user}@localhost'/></{verb}>")
+}
+
+#[test]
+fn catch_up_pushes_changes_of_the_block_list() {
+    simulated!();
+    let nodes = start(2, "");
+    let [mut phone, mut desk] = [0, 1].map(|at| plain(&nodes, at, ROMEO));
+    ask(&mut desk, "set", &block_list_change("block", "nurse"));
+    ask(&mut phone, "get", "<blocklist xmlns='urn:xmpp:blocking'/>");
+    freeze(&nodes, 0);
+    let changes = [block_list_change("block", "tybalt"), block_list_change("unblock", "nurse")];
+    for change in &changes {
+        ask(&mut desk, "set", change);
+    }
+    thaw(&nodes, 0);
+    let received = phone.read_until(&changes[0]);
+    phone.read_more_until(received, &changes[1]);
+}
+
+#[test]
+fn catch_up_shows_no_presence_to_a_blocked_contact() {
+    simulated!();
+    let nodes = start(2, "");
+    let mut juliet = plain(&nodes, 1, JULIET);
+    ask(&mut juliet, "set", &block_list_change("block", "romeo"));
+    juliet.send(b"<presence><status>secret</status></presence>");
+    let mut romeo = plain(&nodes, 0, ROMEO);
+    freeze(&nodes, 0);
+    thaw(&nodes, 0);
+    wait_for("a round ends", || nodes.list.iter().any(|it| it.log().contains("have caught up")));
+    let received = ask(&mut romeo, "get", PING);
+    assert!(!received.contains("secret"), "{received}");
+}
+
+#[test]
+fn catch_up_brings_directed_presence_and_its_end() {
+    simulated!();
+    let nodes = start(2, "");
+    nodes.account("nurse", "secret");
+    let mut nurse = plain(&nodes, 0, ("nurse", "secret"));
+    let [mut romeo, mut juliet] = [ROMEO, JULIET].map(|user| plain(&nodes, 1, user));
+    romeo.send(b"<presence to='nurse@localhost'/>");
+    nurse.read_until("from='romeo@localhost/at1'");
+    nurse.send(b"<presence to='juliet@localhost'><status>here</status></presence>");
+    juliet.read_until("<status>here");
+    freeze(&nodes, 0);
+    juliet.read_until("type='unavailable'");
+    romeo.send(b"<presence to='nurse@localhost' type='unavailable'/>");
+    juliet.send(b"<presence to='nurse@localhost'><status>waiting</status></presence>");
+    ask(&mut romeo, "get", PING);
+    ask(&mut juliet, "get", PING);
+    thaw(&nodes, 0);
+    let received = nurse.read_until("<status>waiting");
+    nurse.read_more_until(received, "type='unavailable'");
+    juliet.read_until("<status>here");
+}
+
+#[test]
+fn catch_up_exchanges_presence_with_other_domains() {
+    simulated!();
+    let nodes = start_with(2, "", "[component.domains.\"gw.localhost\"]\nsecret = \"s3cret\"\n");
+    let add = ["roster", "romeo@localhost", "add", "paris@gw.localhost", "--subscription", "both"];
+    nodes.list[0].jabiru(&add, "");
+    let mut gateway = Component::online(&nodes.list[1], "gw.localhost", "s3cret");
+    let mut romeo = plain(&nodes, 0, ROMEO);
+    romeo.send(b"<presence><status>here</status></presence>");
+    gateway.read_until("<status>here");
+    let presence = "<presence from='paris@gw.localhost/a' to='romeo@localhost'";
+    gateway.send(&format!("{presence}/>"));
+    romeo.read_until("from='paris@gw.localhost/a'");
+    freeze(&nodes, 0);
+    gateway.read_until("type='unavailable'");
+    gateway.send(&format!("{presence} type='unavailable'/>"));
+    gateway.send(&format!("<iq type='get' id='p' from='gw.localhost' to='localhost'>{PING}</iq>"));
+    gateway.read_until("id='p'");
+    thaw(&nodes, 0);
+    romeo.read_until("type='unavailable'");
+    gateway.read_until("type='probe'");
+    gateway.read_until("<status>here");
+}
+
+#[test]
+fn catch_up_brings_the_private_message_of_a_room_once() {
+    simulated!();
+    let mut nodes = start_with(2, "", ARCHIVES);
+    let (mut romeo, mut juliet) = meet(&nodes);
+    send_numbered(&mut juliet, "hall@conference.localhost/Romeo", 1);
+    romeo.read_until("word 1.");
+    restart_after_work_alone(&mut nodes, |nodes| {
+        send_numbered(&mut juliet, "hall@conference.localhost/Romeo", 2);
+        say(&mut juliet, 9);
+        juliet.read_until("word 9.");
+        assert!(reader(nodes, 1, "desk").received.contains("word 2."));
+    });
+    romeo.read_until("word 2.");
+    assert_eq!(romeo.received.matches("word 1.").count(), 1, "{}", romeo.received);
+}
+
+#[test]
+fn catch_up_brings_more_than_the_queue_of_a_session_holds() {
+    simulated!();
+    let nodes = start_with(2, "", ARCHIVES);
+    let [mut phone, mut desk] = [0, 1].map(|at| plain(&nodes, at, ROMEO));
+    let mut juliet = sender(&nodes, 1);
+    freeze(&nodes, 0);
+    for number in 1..=50 {
+        let body = format!("<body>word {number}.{}</body>", "x".repeat(50_000));
+        juliet
+            .send(format!("<message to='romeo@localhost' type='chat'>{body}</message>").as_bytes());
+        desk.read_until("</message>");
+    }
+    thaw(&nodes, 0);
+    send_numbered(&mut juliet, "romeo@localhost", 51);
+    let received = phone.read_more_until_any(String::new(), &["word 51.", "<reset"]);
+    assert_eq!(message_numbers(&received), Vec::from_iter(1..=51));
 }

@@ -50,6 +50,15 @@ impl Client {
         assert!(!self.received.contains("type='error'"), "{}", self.received);
     }
 
+    fn create_nodes(&mut self) {
+        let field =
+            |(var, value)| format!("<field var='pubsub#{var}'><value>{value}</value></field>");
+        let form =
+            [("access_model", "open"), ("max_items", "9"), ("notify_retract", "1")].map(field);
+        let form = format!("<x xmlns='jabber:x:data' type='submit'>{}</x>", form.concat());
+        self.tell_both_nodes(&format!("<create node='news'/><configure>{form}</configure>"));
+    }
+
     fn publish(&mut self, id: &str) {
         let item = format!("<item id='{id}'><a xmlns='urn:a'/></item>");
         self.tell_both_nodes(&format!("<publish node='news'>{item}</publish>"));
@@ -160,12 +169,7 @@ fn events_of_a_node_that_has_died_alone_come_from_its_items() {
         let mut site = Site::start();
         let mut ann = site.log_in("ann", 2, &[]);
         let mut bob = site.log_in("bob", 0, &[]);
-        let field =
-            |(var, value)| format!("<field var='pubsub#{var}'><value>{value}</value></field>");
-        let form =
-            [("access_model", "open"), ("max_items", "9"), ("notify_retract", "1")].map(field);
-        let form = format!("<x xmlns='jabber:x:data' type='submit'>{}</x>", form.concat());
-        ann.tell_both_nodes(&format!("<create node='news'/><configure>{form}</configure>"));
+        ann.create_nodes();
         bob.tell_both_nodes("<subscribe node='news' jid='bob@localhost'/>");
         site.nodes.wait_until_all_agree();
         ann.publish("early");
@@ -181,5 +185,37 @@ fn events_of_a_node_that_has_died_alone_come_from_its_items() {
         }
         let [of_service, _] = bob.events_with("<item id='early'");
         assert_eq!(of_service, 1, "{}", bob.received);
+    });
+}
+
+#[test]
+fn item_that_both_sides_have_changed_ends_with_the_later_event() {
+    simulated!(0..2);
+    run_alone(async {
+        let site = Site::start();
+        let mut ann = site.log_in("ann", 2, &[]);
+        let mut bob = site.log_in("bob", 0, &[]);
+        ann.create_nodes();
+        bob.tell_both_nodes("<subscribe node='news' jid='bob@localhost'/>");
+        ann.publish("gone");
+        site.nodes.wait_until_all_agree();
+        site.cut_off();
+        ann.publish("kept");
+        ann.publish("gone");
+        let mut later = site.log_in("ann", 0, &[]);
+        later.tell_both_nodes("<retract node='news'><item id='gone'/></retract>");
+        let item = "<item id='kept'><b xmlns='urn:b'/></item>";
+        later.tell_both_nodes(&format!("<publish node='news'>{item}</publish>"));
+        (0..3).for_each(|at| site.network.heal(at));
+        let nodes = &site.nodes.list;
+        wait_for("a round ends", || nodes.iter().any(|it| it.log().contains("have caught up")));
+        bob.ask("localhost", "get", "<ping xmlns='urn:xmpp:ping'/>");
+        for from in ADDRESSES.map(|from| format!(" from='{from}'")) {
+            for (id, state) in [("id='kept'", "urn:b"), ("id='gone'", "<retract ")] {
+                let mut events = bob.received.rsplit("<message");
+                let last = events.find(|it| it.contains(&from) && it.contains(id));
+                assert!(last.is_some_and(|it| it.contains(state)), "{last:?}");
+            }
+        }
     });
 }
