@@ -442,3 +442,27 @@ fn due_notifications_and_counts_outlive_their_node() {
         }
     }
 }
+
+#[test]
+fn count_moves_with_a_sleeping_session_when_its_node_drains() {
+    simulated!();
+    let nodes = Nodes::start_with(2, CONFIG);
+    nodes.account("romeo", "secret");
+    nodes.account("juliet", "secret");
+    let mut service = Service::at(&nodes.list[1]);
+    let mut romeo = online(&nodes.list[1], "romeo", "garden");
+    let mut phone = log_in_resumable(&nodes.list[0], "phone");
+    phone.succeed("set", "", &enable("asleep"));
+    drop(phone);
+    wait_for("the phone is away", || nodes.list[0].jabiru(&["sessions"], "").contains("away"));
+    for count in 1..=4 {
+        romeo.send("<message to='juliet@localhost' type='chat'><body>x</body></message>");
+        let notification = service.notification();
+        service.answer(&notification, None);
+        assert_eq!(service.notified["asleep"], count);
+        if count == 2 {
+            nodes.list[0].jabiru(&["drain", "--deadline", "6s"], "");
+            wait_for("the session has moved", || nodes.list[0].log().contains("session released"));
+        }
+    }
+}

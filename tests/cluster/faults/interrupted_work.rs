@@ -4,7 +4,7 @@
 use std::thread::sleep;
 use std::time::Duration;
 
-use jabiru::cluster::home_node::home_node;
+use jabiru::cluster::home_node::{home_node, rendezvous_order};
 use jabiru::cluster::node::NodeName;
 use jabiru_simulator::{disk, seed, simulated};
 
@@ -190,8 +190,9 @@ fn message_in_the_socket_of_a_thawed_node_is_not_archived_again() {
 }
 
 /// Kills the node of a [`device`] after it has handled `stanzas`, which its copy does not count.
-/// `check` gets Juliet and the device, which has sent them again after `pause`.
-fn send_twice(stanzas: &str, pause: Duration, check: impl FnOnce(Raw, ResumableClient)) {
+/// `check` gets Juliet and the device, which has sent them again after `pause`. Returns the log of
+/// their node.
+fn send_twice(stanzas: &str, pause: Duration, check: impl FnOnce(Raw, ResumableClient)) -> String {
     let (network, mut nodes, [home, killed, other]) = start(ROMEO, "");
     let juliet = juliet(&nodes, home);
     let _laptop = device(&nodes, other, "laptop");
@@ -208,6 +209,7 @@ fn send_twice(stanzas: &str, pause: Duration, check: impl FnOnce(Raw, ResumableC
     sleep(pause);
     phone.raw.send(stanzas.as_bytes());
     check(juliet, phone);
+    nodes.list[home].log()
 }
 
 #[test]
@@ -225,7 +227,6 @@ fn resent_request_reaches_a_session_once() {
 #[test]
 fn resent_publication_makes_one_item() {
     simulated!();
-    const PUBSUB: &str = "http://jabber.org/protocol/pubsub";
     let options = format!(
         "<publish-options><x xmlns='jabber:x:data' type='submit'><field var='FORM_TYPE'>\
          <value>{PUBSUB}#publish-options</value></field><field var='pubsub#max_items'>\
@@ -241,6 +242,98 @@ fn resent_publication_makes_one_item() {
         let (_, answer) = phone.received.split_once("id='get'").expect("an answer");
         assert_eq!(answer.matches("<entry").count(), 1, "{answer}");
     });
+}
+
+const PUBSUB: &str = "http://jabber.org/protocol/pubsub";
+
+fn pubsub_set(id: &str, to: &str, content: &str) -> String {
+    let ns = if content.starts_with("<delete") { "#owner" } else { "" };
+    format!(
+        "<iq type='set' id='{id}' to='{to}'><pubsub xmlns='{PUBSUB}{ns}'>{content}</pubsub></iq>"
+    )
+}
+
+#[test]
+fn resent_creation_of_a_node_gets_no_conflict() {
+    simulated!();
+    let requests = pubsub_set("own", ROMEO, "<create node='diary'/>");
+    send_twice(&requests, Duration::ZERO, |_, mut phone| {
+        phone.raw.send(pubsub_set("last", ROMEO, "<create node='other'/>").as_bytes());
+        expect(&mut phone, "id='last'");
+        assert!(!phone.received.contains("<conflict"), "{}", phone.received);
+    });
+}
+
+#[test]
+fn resent_command_makes_one_invitation() {
+    simulated!();
+    let command = "<iq type='set' id='invite' to='localhost'><command \
+                   xmlns='http://jabber.org/protocol/commands' node='urn:xmpp:invite#invite'/></iq>";
+    let log = send_twice(command, Duration::ZERO, |_, mut phone| {
+        phone
+            .raw
+            .send(b"<iq type='get' id='last' to='localhost'><ping xmlns='urn:xmpp:ping'/></iq>");
+        expect(&mut phone, "id='last'");
+        assert!(phone.received.contains("preauth="), "{}", phone.received);
+    });
+    assert!(!log.contains("invitation created"), "the killed node has stored it");
+}
+
+#[test]
+fn resent_request_to_a_room_has_one_effect() {
+    simulated!();
+    let names = ["n0", "n1", "n2"].map(|name| name.parse::<NodeName>().expect("a name"));
+    let mut rooms = (0..99).map(|number| format!("hall{number}@conference.localhost"));
+    let home = |key: &str| home_node(key.as_bytes(), &names);
+    let room = rooms.find(|room| home(room) == home(ROMEO)).expect("a room");
+    let request = |id: &str, kind: &str| {
+        let vcard = "<vCard xmlns='vcard-temp'><FN>Hall</FN></vCard>";
+        format!("<iq type='{kind}' id='{id}' to='{room}'>{vcard}</iq>")
+    };
+    let x = "<x xmlns='http://jabber.org/protocol/muc'/>";
+    let stanzas = format!("<presence to='{room}/romeo'>{x}</presence>{}", request("card", "set"));
+    send_twice(&stanzas, Duration::ZERO, |_, mut phone| {
+        phone.raw.send(request("last", "get").as_bytes());
+        expect(&mut phone, "id='last'");
+        assert_eq!(phone.received.matches("code='104'").count(), 1, "{}", phone.received);
+    });
+}
+
+#[test]
+fn event_without_an_item_outlives_the_home_node_of_its_node() {
+    simulated!(0..4);
+    const SERVICE: &str = "pubsub.localhost";
+    let (network, mut nodes, [home, mut one, mut other]) = start("pubsub.localhost/news", "");
+    let names = [0, 1, 2].map(|at| nodes.list[at].name.parse::<NodeName>().expect("a name"));
+    if *rendezvous_order(b"pubsub.localhost/news", &names)[1] == names[other] {
+        std::mem::swap(&mut one, &mut other);
+    }
+    for words in ["add news", "affiliate news juliet@localhost owner"] {
+        let mut words = Vec::from_iter(words.split(' '));
+        words.insert(1, SERVICE);
+        words.insert(0, "pubsub");
+        nodes.list[home].jabiru(&words, "");
+    }
+    // from the home node itself, no other node repeats the request
+    let mut juliet = juliet(&nodes, if seed() % 4 < 2 { home } else { one });
+    let item = "<publish node='news'><item id='1'><entry xmlns='urn:example'/></item></publish>";
+    juliet.send(pubsub_set("item", SERVICE, item).as_bytes());
+    juliet.read_until("id='item'");
+    let mut phone = device(&nodes, other, "phone");
+    let subscribe = format!("<subscribe node='news' jid='{ROMEO}'/>");
+    phone.raw.send(pubsub_set("follow", SERVICE, &subscribe).as_bytes());
+    expect(&mut phone, "id='follow'");
+    let (request, event) = if seed() % 2 == 1 {
+        ("<delete node='news'/>", "<delete ")
+    } else {
+        ("<retract node='news' notify='1'><item id='1'/></retract>", "<retract ")
+    };
+    network.cut(home, other);
+    juliet.send(pubsub_set("last", SERVICE, request).as_bytes());
+    sleep(GAP);
+    assert!(nodes.list[other].metric("jabiru_pubsub_events_total") < 1.0, "the event is under way");
+    nodes.list[home].lose_power();
+    expect(&mut phone, event);
 }
 
 fn archived_numbers(client: &mut ResumableClient) -> Vec<usize> {

@@ -275,3 +275,42 @@ fn publication_on_the_other_side_does_not_open_a_pep_node() {
         }
     });
 }
+
+#[test]
+fn room_gets_neither_vcard_nor_hats_nor_options_of_its_namesake() {
+    simulated!();
+    run_alone(async {
+        const ROOM: &str = "hall@conference.localhost";
+        let hats = |name: &str, form: &str| {
+            let ns = "http://jabber.org/protocol/commands";
+            format!("<command xmlns='{ns}' node='urn:xmpp:hats:commands:{name}'>{form}</command>")
+        };
+        let (network, nodes) = split_cluster();
+        run(&nodes.list[0], "room create hall# --owner ann@");
+        run(&nodes.list[1], "room create hall# --owner eve@");
+        let mut eve = login(&nodes.list[1], "eve", "pc");
+        let uri = "<field var='hats#uri'><value>urn:hat</value></field></x>";
+        for request in [
+            "<vCard xmlns='vcard-temp'><FN>of-eve</FN></vCard>".to_owned(),
+            hats("create", &form("hats#title", "of-eve").replace("</x>", uri)),
+            format!("<query xmlns='{MUC}#owner'>{}</query>", form("muc#roomconfig_lang", "of-eve")),
+        ] {
+            assert!(!ask(&mut eve, "set", ROOM, &request).contains("type='error'"), "{request}");
+        }
+        run(&nodes.list[1], "room create last#");
+        (0..2).for_each(|at| network.heal(at));
+        nodes.wait_until_all_agree();
+        wait_for("the rows have arrived", || run(&nodes.list[0], "room list").contains("last@"));
+        wait_for("the first room stays", || shows(&nodes.list[1], "hall", "ann@ !eve@"));
+        let mut ann = login(&nodes.list[0], "ann", "pc");
+        for (kind, request) in [
+            ("get", "<vCard xmlns='vcard-temp'/>".to_owned()),
+            ("set", hats("list", "")),
+            ("get", format!("<query xmlns='{MUC}#owner'/>")),
+        ] {
+            let answer = ask(&mut ann, kind, ROOM, &request);
+            assert!(answer.contains("type='result'") && !answer.contains("of-eve"), "{answer}");
+        }
+        assert!(!run(&nodes.list[0], "export").contains("of-eve"));
+    });
+}

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use jabiru_simulator::{disk, simulated};
+use jabiru_simulator::{disk, seed, simulated};
 
 use super::net::TestNetwork;
 use super::rooms::room_with_home_nodes;
@@ -331,5 +331,85 @@ fn room_archives_a_message_that_has_long_waited_for_disks_when_its_node_dies() {
             ann.ask(&rooms[0], "set", &format!("<query xmlns='urn:xmpp:mam:2'>{page}</query>"));
             ann.received.matches("<result ").count() == 40
         });
+    });
+}
+
+#[test]
+fn room_takes_no_more_messages_than_its_next_node_can_archive() {
+    simulated!(0..2);
+    run_alone(async {
+        let mut site = Site::start();
+        let room = site.rooms[0].clone();
+        let mut ann = site.enter_with("<presence/>", "ann", 2, std::slice::from_ref(&room));
+        let mut bob = site.enter_with("<presence/>", "bob", 1, std::slice::from_ref(&room));
+        site.nodes.wait_until_all_agree();
+        disk::hang_syncs("/", true);
+        let text = "x".repeat(if seed() % 2 == 1 { 50_000 } else { 1 });
+        let mut exchange = |stanza: String, end: &str| {
+            ann.raw.send(stanza.as_bytes());
+            let is_taken = !ann.raw.read_until(end).contains("type='error'");
+            is_taken && bob.raw.read_until(end).contains(end)
+        };
+        let mut taken = 0;
+        while taken < 600 && taken * text.len() < 5 << 20 {
+            let id = format!("id='m{taken}'");
+            let body = format!("<body>{text}</body>");
+            if !exchange(
+                format!("<message {id} to='{room}' type='groupchat'>{body}</message>"),
+                &id,
+            ) {
+                break;
+            }
+            taken += 1;
+        }
+        // other stanzas go on, and do not push the messages out of the room's copy
+        for number in 0..520 {
+            let status = format!("<status>{number}</status>");
+            assert!(exchange(format!("<presence to='{room}/ann'>{status}</presence>"), &status));
+        }
+        site.nodes.list[2].lose_power();
+        disk::hang_syncs("/", false);
+        assert!(taken > 10);
+        wait_for("the archive has all messages", || {
+            bob.received.clear();
+            let page = "<set xmlns='http://jabber.org/protocol/rsm'><max>0</max></set>";
+            bob.ask(&room, "set", &format!("<query xmlns='urn:xmpp:mam:2'>{page}</query>"));
+            bob.received.contains(&format!("<count>{taken}<"))
+        });
+    });
+}
+
+/// Lets minutes pass, in which the clients show that they are alive.
+fn idle(minutes: usize, clients: &mut [&mut Client]) {
+    for _ in 0..3 * minutes {
+        std::thread::sleep(Duration::from_secs(20));
+        for client in &mut *clients {
+            client.ask("localhost", "get", "<ping xmlns='urn:xmpp:ping'/>");
+            let tags = ["<iq ", "<message ", "<presence "];
+            let count: usize = tags.iter().map(|tag| client.received.matches(tag).count()).sum();
+            client.raw.send(format!("<a xmlns='urn:xmpp:sm:3' h='{count}'/>").as_bytes());
+        }
+    }
+}
+
+#[test]
+fn occupants_stay_however_long_the_nodes_of_their_room_are_silent() {
+    simulated!();
+    run_alone(async {
+        let site = Site::start();
+        let rooms = ["kept", "brief"].map(|kind| room_with_home_nodes([0, 1], &site.nodes, kind));
+        let mut ann = site.enter("ann", 0, &rooms);
+        let mut bob = site.enter("bob", 2, &rooms);
+        ann.configure(&rooms[0], &[PERSISTENT]);
+        site.cut_off();
+        // also longer than the other side keeps the session that it has adopted
+        idle(6, &mut [&mut ann, &mut bob]);
+        site.heal();
+        for room in &rooms {
+            wait_for("both are listed", || {
+                [&mut ann, &mut bob].iter_mut().all(|it| it.occupants(room) == ["ann", "bob"])
+            });
+            assert!(!bob.presence_of(&format!("{room}/bob")).contains(&false), "{room}");
+        }
     });
 }

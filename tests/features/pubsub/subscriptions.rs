@@ -138,3 +138,32 @@ fn check_returned_events(sections: &str) {
     wait_for("the subscription has ended", || !has("left@"));
     assert!(has("away@") && has("device@"));
 }
+
+#[test]
+fn subscription_to_the_node_of_an_account_ends_if_its_address_is_gone() {
+    simulated!();
+    let nodes = start(2, &format!("[component.domains.\"{GATEWAY}\"]\nsecret = \"s3cret\"\n"));
+    let mut gateway = Component::online(&nodes.list[1], GATEWAY, "s3cret");
+    let run = |command: &str, rest: &[&str]| {
+        nodes.list[0]
+            .jabiru(&[&["pubsub", command, "romeo@localhost", "diary"][..], rest].concat(), "")
+    };
+    run("add", &["--option", "access_model=open"]);
+    let answers = [("away", "service-unavailable"), ("left", "gone")];
+    for (user, _) in answers {
+        run("subscribe", &[format!("{user}@{GATEWAY}").as_str()]);
+        gateway.read_until("</message>");
+    }
+    run("publish", &["1", "<entry xmlns='urn:example'/>"]);
+    for (user, condition) in answers {
+        let event = gateway.read_until("</message>");
+        let id = between(&event, " id='", "'").expect("an id");
+        gateway.send(&format!(
+            "<message type='error' id='{id}' from='{user}@{GATEWAY}' to='romeo@localhost'>\
+             <error type='cancel'><{condition} xmlns='urn:ietf:params:xml:ns:xmpp-stanzas'/>\
+             </error></message>"
+        ));
+    }
+    wait_for("the subscription has ended", || !run("show", &[]).contains("left@"));
+    assert!(run("show", &[]).contains("away@"));
+}
