@@ -499,12 +499,15 @@ impl<T> Outbox<T> {
         self.release();
     }
 
-    /// Lets `reorder` change the order of the items that are held back, under the lock. The tap is not
+    /// Lets `reorder` change the order and the bytes of the items that are held back, under the lock. The tap is not
     /// told.
     pub fn reorder_held(&self, reorder: impl FnOnce(&mut Vec<OutboxItem<T>>)) {
         let mut queue = self.queue.lock();
         let mut items = Vec::from(std::mem::take(&mut queue.held_back));
+        let size = |items: &[OutboxItem<T>]| items.iter().map(|it| it.bytes.len()).sum::<usize>();
+        let ready_bytes = queue.bytes.saturating_sub(size(&items));
         reorder(&mut items);
+        queue.bytes = ready_bytes.saturating_add(size(&items));
         queue.held_back = items.into();
     }
 

@@ -10,7 +10,7 @@ use jabiru_router::archive::id::ArchiveId;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_util::compact::CompactCollect;
 use jabiru_xml::element::Element;
-use jabiru_xmpp::date::utc;
+use jabiru_xmpp::date::utc_millis;
 use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::namespaces::{CLIENT, DELAY, STANZA_ID};
 use jabiru_xmpp::stanza::Stanza;
@@ -57,8 +57,9 @@ fn history_of(state: &RoomState, archived: Vec<(u64, Bytes)>) -> Vec<HistoryMess
             return None;
         }
         let time = UNIX_EPOCH.checked_add(Duration::from_millis(millis))?;
-        let delay =
-            Element::new("delay", DELAY).attr("from", state.jid.as_str()).attr("stamp", utc(time));
+        let delay = Element::new("delay", DELAY)
+            .attr("from", state.jid.as_str())
+            .attr("stamp", utc_millis(time));
         let payload = [&stanza.payload[..], &delay.to_bytes(CLIENT)].concat().into();
         let message = Stanza { payload, to: None, ..stanza }.write();
         Some(HistoryMessage { step: 0, at: millis / 1_000, message })
@@ -186,7 +187,9 @@ mod tests {
     fn history_from_the_archive_has_no_subjects_and_lets_the_room_rest() {
         let state = room_with(&[(1, "<body>a</body>"), (2, "<subject>b</subject>")]);
         let [past] = &Vec::from(state.history.clone())[..] else { panic!("{:?}", state.history) };
-        assert!(String::from_utf8_lossy(&past.message).contains("stamp='1970-01-01T00:00:01Z'"));
+        assert!(
+            String::from_utf8_lossy(&past.message).contains("stamp='1970-01-01T00:00:01.000Z'")
+        );
         assert!(state.is_idle());
     }
 

@@ -7,7 +7,7 @@ use jabiru_router::archive::content::{
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::rooms::{ArchivedRoomMessage, RoomArchiveState};
 use jabiru_xml::element::Element;
-use jabiru_xmpp::date::utc;
+use jabiru_xmpp::date::utc_millis;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::kind::{Kind, MessageType};
@@ -234,7 +234,7 @@ impl RoomHandler<'_> {
     fn with_delay(&self, message: &Stanza) -> Bytes {
         let delay = Element::new("delay", DELAY)
             .attr("from", self.state.jid.as_str())
-            .attr("stamp", utc(self.context.now))
+            .attr("stamp", utc_millis(self.context.now))
             .to_bytes(CLIENT);
         let payload = [&message.payload[..], &delay].concat().into();
         Stanza { payload, to: None, ..message.clone() }.write()

@@ -746,7 +746,8 @@ impl Resumption {
                 others.push(item);
                 continue;
             };
-            item.bytes = with_delay(&stanza, session.jid.as_jid().domain(), since);
+            item.bytes =
+                with_delay(&stanza, item.token.dedup_id(), session.jid.as_jid().domain(), since);
             others.push(item);
         }
         self.router.reroute_unwritten(others);

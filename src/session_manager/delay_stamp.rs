@@ -1,36 +1,93 @@
-//! Tells a client that resumes its session when the messages that have waited for it came
-//! (XEP-0203). Without that, it shows them as new, and an old call rings.
+//! Tells a client when a late message was sent (XEP-0203). Without that, it shows the message as new
+//! and behind later ones, and an old call rings. An archived message has the same stamp on every way.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use jabiru_util::unix_time::system_time;
 use jabiru_xml::element::Element;
 use jabiru_xml::pieces::pieces;
 use jabiru_xmpp::date::utc_millis;
 use jabiru_xmpp::namespaces::{CLIENT, DELAY};
+use memchr::memmem;
+
+use crate::dedup::DedupId;
+use crate::session_mirror::written_attribute;
+
+/// A message that has waited for less counts as undelayed: its client has only changed its network
+/// or its node. This is an unmeasured default.
+const DELAY_MIN: Duration = Duration::from_secs(1);
 
 const END: &[u8] = b"</message>";
 
+/// The archive that has the message `dedup_id`, and the time in its id there. `xml` is the message, its
+/// content or its carbon copy. Ids from other servers do not end with the deduplication id.
+fn archive_entry(xml: &[u8], dedup_id: DedupId) -> Option<(&[u8], SystemTime)> {
+    let tag = xml.get(memmem::rfind(xml, b"<stanza-id ")?..)?;
+    let id = str::from_utf8(written_attribute(tag, b" id='")).ok()?;
+    let (micros, own) = id.split_at_checked(16)?;
+    let time = system_time(Duration::from_micros(u64::from_str_radix(micros, 16).ok()?));
+    let is_own =
+        dedup_id != 0 && [dedup_id, !dedup_id].contains(&u64::from_str_radix(own, 16).ok()?);
+    is_own.then(|| (written_attribute(tag, b" by='"), time))
+}
+
+/// When the message `dedup_id` in `xml` was sent: the time in its archive id, or else `came`.
+pub fn sent_at(xml: &[u8], dedup_id: DedupId, came: SystemTime) -> SystemTime {
+    // after a wrong clock, ids lie in the future
+    archive_entry(xml, dedup_id).map_or(came, |(_, time)| time.min(SystemTime::now()))
+}
+
+/// Whether a message is old enough for a stamp.
+pub(super) fn is_late(stanza: &[u8], dedup_id: DedupId, came: SystemTime) -> bool {
+    sent_at(stanza, dedup_id, came).elapsed().is_ok_and(|age| age >= DELAY_MIN)
+}
+
+/// The `from` of each `<delay/>` in a stanza that this server has written.
+pub(super) fn stampers(stanza: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let tags = memmem::find_iter(stanza, b"<delay ").filter_map(|at| stanza.get(at..));
+    tags.map(|tag| written_attribute(tag, b" from='"))
+}
+
 /// A message that this server has written, with a `<delay/>` from `domain`. `None` for other
 /// stanzas, and for a message that has its time already, such as one from a room's history.
-pub(super) fn stamped(stanza: &[u8], domain: &str, came: SystemTime) -> Option<Bytes> {
+pub(super) fn stamped(
+    stanza: &[u8],
+    dedup_id: DedupId,
+    domain: &str,
+    came: SystemTime,
+) -> Option<Bytes> {
     let open = stanza.strip_suffix(END)?;
-    if memchr::memmem::find(open, b"<delay ").is_some() {
+    // clients do not sort by the stamp of a sender
+    let is_of_server = |from: &[u8]| {
+        from == domain.as_bytes() || archive_entry(open, dedup_id).is_none_or(|(by, _)| by == from)
+    };
+    if stampers(open).any(is_of_server) {
         return None;
     }
-    let delay = Element::new("delay", DELAY).attr("from", domain).attr("stamp", utc_millis(came));
+    let stamp = utc_millis(sent_at(open, dedup_id, came));
+    let delay = Element::new("delay", DELAY).attr("from", domain).attr("stamp", stamp);
     Some([open, &delay.to_bytes(CLIENT), END].concat().into())
+}
+
+/// Stamps an archived message that [is late](is_late).
+pub(super) fn stamp_if_late(stanza: &mut Bytes, dedup_id: DedupId, domain: &str) {
+    let now = SystemTime::now();
+    if is_late(stanza, dedup_id, now)
+        && let Some(bytes) = stamped(stanza, dedup_id, domain, now)
+    {
+        *stanza = bytes;
+    }
 }
 
 /// A client's `message`, whose content is `payload`, without the `<delay/>` elements that the client
 /// may add when it sends the message again. `None` if it has none.
 pub(super) fn unstamped(message: &[u8], payload: &Bytes) -> Option<Vec<u8>> {
-    memchr::memmem::find(payload, DELAY.as_bytes())?;
+    memmem::find(payload, DELAY.as_bytes())?;
     let mut kept = Vec::with_capacity(message.len());
     let mut rest = message;
     for child in pieces(payload).ok()? {
-        let (before, from_child) =
-            rest.split_at_checked(memchr::memmem::find(rest, &child.bytes)?)?;
+        let (before, from_child) = rest.split_at_checked(memmem::find(rest, &child.bytes)?)?;
         rest = from_child.get(child.bytes.len()..)?;
         kept.extend_from_slice(before);
         if !child.is("delay", DELAY, CLIENT) {
@@ -44,6 +101,19 @@ pub(super) fn unstamped(message: &[u8], payload: &Bytes) -> Option<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn late_message_gets_the_time_of_its_own_archive_id_once() {
+        let is_stamped = |content: &str, dedup_id: DedupId| {
+            let id = format!("<stanza-id by='room@muc' id='{:016x}{:016x}'/>", 1_500_000, 7);
+            let mut message = Bytes::from(format!("<message>{content}{id}</message>"));
+            stamp_if_late(&mut message, dedup_id, "im");
+            message.ends_with(b"from='im' stamp='1970-01-01T00:00:01.500Z'/></message>")
+        };
+        assert!(is_stamped("", 7) && is_stamped("", !7) && is_stamped("<delay stamp='1'/>", 7));
+        assert!(!is_stamped("", 8), "the id is of another server");
+        assert!(!is_stamped("<delay from='im'/>", 7) && !is_stamped("<delay from='room@muc'/>", 7));
+    }
 
     #[test]
     fn only_the_delays_of_the_message_itself_are_removed() {

@@ -15,7 +15,7 @@ pub mod conflict;
 pub mod congestion;
 pub mod csi;
 pub mod dedup;
-mod delay_stamp;
+pub mod delay_stamp;
 pub mod delivery;
 pub mod delivery_token;
 pub mod ended_copies;

@@ -17,6 +17,7 @@ use std::time::{Duration, Instant, SystemTime};
 use bytes::Bytes;
 use jabiru_cluster::ephemeral_rows::SessionRow;
 pub use jabiru_cluster::ephemeral_table::RESUMABLE;
+use jabiru_cluster::handle::Cluster;
 use jabiru_net::ack_tracker::OutboxToken;
 use jabiru_net::outbox::{HoldRule, Outbox, OutboxError, OutboxItem};
 use jabiru_store::row_owners::AccountIncarnation;
@@ -33,7 +34,7 @@ use crate::archive_order;
 use crate::client_tokens::ClientTokens;
 use crate::csi::{CsiBuffer, CsiState};
 use crate::dedup::{DedupId, DedupWindow, fetched_id};
-use crate::delay_stamp::stamped;
+use crate::delay_stamp::{stamp_if_late, stamped};
 use crate::delivery_token::{DeliveryToken, Duty, Transit};
 use crate::ended_copies::{EndedCopies, EndedCopy};
 use crate::pep_interests::PepInterests;
@@ -134,6 +135,8 @@ pub struct BoundSession {
     /// Set if the stream can be resumed.
     mirror: OnceLock<Arc<SessionMirror>>,
     ended_copy: OnceLock<Arc<EndedCopy>>,
+    /// `None` outside a registry.
+    pub(crate) cluster: Option<Arc<Cluster>>,
 }
 
 /// A locked part of a session's description. The backup node learns of changes to it.
@@ -160,14 +163,26 @@ impl<T> DerefMut for DescribedPart<'_, T> {
 }
 
 /// A guard that holds back a session's new messages, so that messages from the offline store are
-/// delivered first. Dropping the guard releases the new messages.
+/// delivered first. Dropping the guard releases the new messages, with stamps if they are late.
 #[derive(Debug)]
 #[must_use]
-pub struct MessageHold(Arc<Outbox<DeliveryToken>>);
+pub struct MessageHold {
+    outbox: Arc<Outbox<DeliveryToken>>,
+    mirror: Option<Arc<SessionMirror>>,
+    jid: FullJid,
+}
 
 impl Drop for MessageHold {
     fn drop(&mut self) {
-        self.0.release();
+        self.outbox.reorder_held(|items| {
+            if let Some(mirror) = self.mirror.as_ref().filter(|_| !items.is_empty()) {
+                mirror.add_dedup_ids(items.iter_mut());
+            }
+            for item in items {
+                stamp_if_late(&mut item.bytes, item.token.dedup_id(), self.jid.domain());
+            }
+        });
+        self.outbox.release();
     }
 }
 
@@ -232,6 +247,7 @@ impl BoundSession {
             life_changed: Notify::new(),
             mirror: OnceLock::new(),
             ended_copy: OnceLock::new(),
+            cluster: None,
         }
     }
 
@@ -581,7 +597,7 @@ impl BoundSession {
     /// [`SessionWriteError`], with the stanzas that the caller must route again.
     pub fn write(
         &self,
-        bytes: Bytes,
+        mut bytes: Bytes,
         token: DeliveryToken,
         dedup_id: DedupId,
     ) -> Result<SessionWriteOutcome, SessionWriteError> {
@@ -600,6 +616,12 @@ impl BoundSession {
         let may_catch_up = self.dedup_window().extra_count() > 0;
         if may_catch_up && let Some(fetched) = fetched_id_in(&bytes) {
             self.note_seen(fetched);
+        }
+        // only around a fault: otherwise an old id means load, or clocks that differ
+        let has_stood_still =
+            || self.cluster.as_ref().is_some_and(|it| it.standstill.is_unsettled());
+        if dedup_id != 0 && (may_catch_up || has_stood_still()) {
+            stamp_if_late(&mut bytes, dedup_id, self.jid.domain());
         }
         let is_disconnected = csi_buffer.state == CsiState::Disconnected;
         // The client may stay disconnected for long, and the sender must not wait for it. Presence
@@ -641,7 +663,7 @@ impl BoundSession {
             return full.map(|()| SessionWriteOutcome::Written);
         }
         // stamped here, so that the time is in the session's copy
-        let stamp = || stamped(&bytes, self.jid.domain(), SystemTime::now());
+        let stamp = || stamped(&bytes, dedup_id, self.jid.domain(), SystemTime::now());
         let bytes = is_disconnected.then(stamp).flatten().unwrap_or(bytes);
         let unread = (is_disconnected && may_wake(&bytes)).then(|| bytes.clone());
         self.push(OutboxItem { bytes, token }, dedup_id)?;
@@ -706,7 +728,15 @@ impl BoundSession {
     /// not overtake older ones (RFC 6120 §10.1).
     pub fn hold_messages(&self) -> MessageHold {
         self.outbox.hold_back();
-        MessageHold(Arc::clone(&self.outbox))
+        self.guard_of_hold()
+    }
+
+    fn guard_of_hold(&self) -> MessageHold {
+        MessageHold {
+            outbox: Arc::clone(&self.outbox),
+            mirror: self.mirror().cloned(),
+            jid: self.jid.clone(),
+        }
     }
 
     /// Holds back new messages, and missed ones too, while those come from several places.
@@ -734,7 +764,7 @@ impl BoundSession {
                 mirror.note_reordered(&order);
             }
         });
-        self.outbox.release();
+        drop(self.guard_of_hold());
     }
 
     fn push(
@@ -806,7 +836,7 @@ impl BoundSession {
     /// Returns the stanza if the session has ended or is ending.
     pub fn write_missed(
         &self,
-        item: OutboxItem<DeliveryToken>,
+        mut item: OutboxItem<DeliveryToken>,
         dedup_id: DedupId,
     ) -> Result<(), OutboxItem<DeliveryToken>> {
         let _no_writes = self.csi_buffer.lock();
@@ -817,6 +847,7 @@ impl BoundSession {
             item.token.stored();
             return Ok(());
         }
+        stamp_if_late(&mut item.bytes, dedup_id, self.jid.domain());
         let must_wait =
             self.life.lock().awaits_round() && archive_order::place_of(&item.bytes).is_some();
         if !must_wait {

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 
 use crate::client_tokens::{ClientTokens, CountMirror};
 use crate::dedup::DedupId;
-use crate::delay_stamp::stamped;
+use crate::delay_stamp::{is_late, stamped, stampers};
 use crate::delivery_token::{DeliveryToken, TokenWatch};
 use crate::session_copy::{QueuePart, SessionCopy, SessionStep};
 use crate::session_ref::SessionNumber;
@@ -30,10 +30,6 @@ const REQUESTS_MAX: usize = 32;
 
 /// Requests with a longer id are not followed.
 const REQUEST_ID_BYTES_MAX: usize = 128;
-
-/// A message that has waited for less counts as undelayed: its client has only changed its network
-/// or its node. This is an unmeasured default.
-const DELAY_MIN: Duration = Duration::from_secs(1);
 
 /// Upper bound of [`SessionMirror::wait_for_copy`], for a backup node that is neither lost nor answers.
 /// This is an unmeasured default, below the 5 s for which Smack waits for an answer.
@@ -368,11 +364,15 @@ impl SessionMirror {
         self.add_dedup_ids(items.iter_mut());
         let times: HashMap<DedupId, SystemTime> =
             self.state.lock().queued_at.iter().copied().collect();
-        for item in items {
-            let came = times.get(&item.token.dedup_id()).copied().unwrap_or(otherwise);
-            if came.elapsed().is_ok_and(|waited| waited >= DELAY_MIN)
-                && let Some(bytes) = stamped(&item.bytes, domain, came)
-            {
+        let mut needs_stamp = false;
+        // a client would show a stamped message before earlier ones without a stamp
+        for item in items.iter_mut().rev().filter(|item| item.bytes.starts_with(b"<message")) {
+            let dedup_id = item.token.dedup_id();
+            let came = times.get(&dedup_id).copied().unwrap_or(otherwise);
+            needs_stamp = needs_stamp
+                || is_late(&item.bytes, dedup_id, came)
+                || stampers(&item.bytes).any(|from| from == domain.as_bytes());
+            if needs_stamp && let Some(bytes) = stamped(&item.bytes, dedup_id, domain, came) {
                 item.bytes = bytes;
             }
         }

@@ -289,7 +289,8 @@ impl SessionRegistry {
         let row = SessionRow { jid: jid.as_str().into(), priority, flags, bound };
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         let incarnation = self.accounts.incarnation(&jid.bare()).unwrap_or_default();
-        let session = BoundSession::new(number, jid, address, incarnation, outbox, row);
+        let mut session = BoundSession::new(number, jid, address, incarnation, outbox, row);
+        session.cluster = Some(Arc::clone(&self.cluster));
         session.dedup_window().extra = Some(Arc::clone(&self.extra_ids));
         let session = Arc::new(session);
         self.local.insert(number, Arc::clone(&session));

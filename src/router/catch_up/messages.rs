@@ -200,7 +200,7 @@ pub(super) async fn deliver(
 fn delayed(missed: &PeriodMessage, by: &str) -> Option<Stanza> {
     let message = Stanza::parse_bytes(missed.message.clone()).ok()?;
     let sent = UNIX_EPOCH.checked_add(Duration::from_micros(missed.micros))?;
-    Stanza::parse_bytes(with_delay(&message, by, sent)).ok()
+    Stanza::parse_bytes(with_delay(&message, missed.dedup_id, by, sent)).ok()
 }
 
 fn for_occupant(

@@ -204,7 +204,7 @@ impl OfflineMessages {
             let stanza = Stanza::parse_bytes(message_to_copy.message).ok()?;
             let quota_owner =
                 quotas.quota_owner(&self.modules.contacts, stanza.from.as_ref()).ok()?;
-            let message = with_delay(&stanza, account.domain(), now);
+            let message = with_delay(&stanza, message_to_copy.dedup_id, account.domain(), now);
             let (dedup_id, time) = (message_to_copy.dedup_id, message_to_copy.time);
             let archived_at = self.archived_at(&stanza, account);
             Some((

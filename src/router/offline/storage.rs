@@ -10,6 +10,8 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use jabiru_session_manager::dedup::DedupId;
+use jabiru_session_manager::delay_stamp::sent_at;
 use jabiru_session_manager::delivery_token::Transit;
 use jabiru_session_manager::offline::{OfflineMessage, SenderQuotas};
 use jabiru_session_manager::offline_rules::{OfflineDecision, decide_offline};
@@ -19,7 +21,7 @@ use jabiru_util::metrics;
 use jabiru_util::supervision::{fault, spawn};
 use jabiru_util::warn;
 use jabiru_xml::element::Element;
-use jabiru_xmpp::date::utc;
+use jabiru_xmpp::date::utc_millis;
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::kind::Kind;
@@ -162,7 +164,7 @@ impl OfflineMessages {
             let archived_at =
                 if context.is_first { None } else { self.archived_at(stanza, account) };
             Ok(OfflineMessage {
-                message: with_delay(stanza, account.domain(), now),
+                message: with_delay(stanza, context.dedup_id, account.domain(), now),
                 quota_owner: quotas.quota_owner(&self.modules.contacts, stanza.from.as_ref())?,
                 dedup_id: context.dedup_id,
                 time: context.time,
@@ -298,9 +300,14 @@ fn leaves_space(unstored: &UnstoredMessages, stanza: &Stanza) -> bool {
     unstored.len() < UNSTORED_MAX / 2 || unstored.iter().filter(is_own).count() < UNSTORED_MAX / 4
 }
 
-/// Serialises a message with a `<delay/>` element (XEP-0203) whose timestamp is `now`. If the
+/// Serialises a message with a `<delay/>` element (XEP-0203) with the time [`sent_at`]. If the
 /// message already has a `<delay/>` from `domain`, no second one is added.
-pub(crate) fn with_delay(stanza: &Stanza, domain: &str, now: SystemTime) -> Bytes {
+pub(crate) fn with_delay(
+    stanza: &Stanza,
+    dedup_id: DedupId,
+    domain: &str,
+    came: SystemTime,
+) -> Bytes {
     let is_own_delay = |child: &Element| {
         child.is("delay", DELAY) && child.attribute("from").is_some_and(|from| from == domain)
     };
@@ -310,7 +317,7 @@ pub(crate) fn with_delay(stanza: &Stanza, domain: &str, now: SystemTime) -> Byte
     }
     let delay = Element::new("delay", DELAY)
         .attr("from", domain)
-        .attr("stamp", utc(now))
+        .attr("stamp", utc_millis(sent_at(&stanza.payload, dedup_id, came)))
         .text("Offline Storage")
         .to_bytes(CLIENT);
     let mut payload = BytesMut::with_capacity(stanza.payload.len() + delay.len());
