@@ -19,6 +19,10 @@ use crate::replicated::{Replicated, ReplicatedState, StepOf, Unfinished};
 /// treated as finished. This is an unmeasured default, twice as many as a pipeline holds.
 const RECENT_STEPS_MAX: usize = 512;
 
+/// If this many of the recent steps are finished, they make room instead of the oldest one, at the
+/// cost of a snapshot. This is an unmeasured default.
+const SKIPPED_STEPS_MIN: usize = 32;
+
 /// Maximum total size of the recent steps in a snapshot. If they are larger, only the latest are
 /// included.
 const RECENT_STEPS_BYTES_MAX: usize = 4 << 20;
@@ -93,7 +97,15 @@ impl<R: Replicated> HomeReplica<R> {
 
     /// Remembers the latest step of the state until `unfinished` is dropped.
     pub(super) fn record_step(&mut self, step: StepOf<R>, unfinished: &Unfinished) {
-        while self.recent_steps.front().is_some_and(|(.., watch)| watch.strong_count() == 0)
+        let is_finished = |(.., watch): &(u64, StepOf<R>, Weak<()>)| watch.strong_count() == 0;
+        if self.recent_steps.len() >= RECENT_STEPS_MAX
+            && !self.recent_steps.front().is_some_and(is_finished)
+            && self.recent_steps.iter().filter(|one| is_finished(one)).count() >= SKIPPED_STEPS_MIN
+        {
+            self.recent_steps.retain(|one| !is_finished(one));
+            self.is_backup_outdated = true;
+        }
+        while self.recent_steps.front().is_some_and(is_finished)
             || self.recent_steps.len() >= RECENT_STEPS_MAX
         {
             self.recent_steps.pop_front();

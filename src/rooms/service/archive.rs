@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use jabiru_router::archive::DISKS_BEHIND;
 use jabiru_router::archive::content::is_archivable_in_room;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::rooms::{Founder, RoomArchiveState, SenderVisibility};
@@ -19,14 +20,16 @@ use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::kind::{IqType, Kind, MessageType};
 use jabiru_xmpp::stanza::Stanza;
+use postcard::experimental::serialized_size;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::{Semaphore, oneshot};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::affiliation::Role;
 use crate::handler::{self, Origin, RoomContext, RoomInput};
 use crate::retraction;
 use crate::row_access::RowAccess;
+use crate::service::occupant_delivery::RoomEffect;
 use crate::service::{MucService, unavailable};
 use crate::state::RoomState;
 use crate::step::RoomStep;
@@ -42,8 +45,8 @@ const READING_MAX: usize = 32;
 
 /// The longest time that a room waits for the writes of its archive to catch up.
 ///
-/// If writes take longer, the room continues. Its backup node keeps only a limited number of
-/// unwritten messages, so the oldest can then be lost if this node fails.
+/// If writes take longer, the room continues, and refuses the messages that its backup node could not
+/// keep.
 const DISK_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// How often a room with unstored messages renews its copy. Two intervals and [`DISK_TIME_MAX`] are less
@@ -61,6 +64,10 @@ const REQUEST_TIME_MAX: Duration = Duration::from_secs(20);
 /// A new home node replays at most 512 steps, and a session recognises only its last 512 stanzas.
 const UNSTORED_STEPS_MAX: u64 = 448;
 
+/// The same for the size of the steps of these messages. With one more, they fit into the 4 MiB of a
+/// snapshot.
+const UNSTORED_BYTES_MAX: usize = 2 << 20;
+
 /// Number of a room's latest messages among which the corrections of a retracted one are looked
 /// for. This is an unmeasured default.
 const CORRECTIONS_AMONG: usize = 200;
@@ -68,12 +75,45 @@ const CORRECTIONS_AMONG: usize = 200;
 /// Pause between attempts to delete an archive if the disks fail.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// The messages of a room that may not be on disk yet, oldest first: the number of the step, and a
-/// channel that closes when the archive is done with the message.
-pub(super) type UnstoredMessages = VecDeque<(u64, oneshot::Receiver<()>)>;
+#[derive(Debug)]
+struct UnstoredMessage {
+    step: u64,
+    step_bytes: usize,
+    /// Closes when the archive is done with the message.
+    done: oneshot::Receiver<()>,
+}
 
-fn forget_stored(unstored: &mut UnstoredMessages) {
-    while unstored.pop_front_if(|(_, done)| done.try_recv() != Err(TryRecvError::Empty)).is_some() {
+/// The messages of a room that may not be on disk yet.
+#[derive(Debug, Default)]
+pub(super) struct UnstoredMessages {
+    /// The oldest first.
+    messages: VecDeque<UnstoredMessage>,
+    bytes: usize,
+    /// Whether the room has waited in vain for the oldest one.
+    is_stalled: bool,
+    /// Whether a task looks for messages that stay unstored.
+    is_watched: bool,
+}
+
+impl UnstoredMessages {
+    fn forget_stored(&mut self) {
+        while let Some(stored) =
+            self.messages.pop_front_if(|one| one.done.try_recv() != Err(TryRecvError::Empty))
+        {
+            self.bytes -= stored.step_bytes;
+            self.is_stalled = false;
+        }
+    }
+
+    fn is_full(&self) -> bool {
+        self.messages.len() as u64 > UNSTORED_STEPS_MAX || self.bytes >= UNSTORED_BYTES_MAX
+    }
+
+    /// Takes the message for which a room with so many `steps` has to wait. It must be put back.
+    fn take_overdue(&mut self, steps: u64) -> Option<UnstoredMessage> {
+        self.forget_stored();
+        let is_behind = self.is_full() || self.messages.front()?.step + UNSTORED_STEPS_MAX <= steps;
+        if is_behind && !self.is_stalled { self.messages.pop_front() } else { None }
     }
 }
 
@@ -124,7 +164,7 @@ impl MucService {
             if !is_stored
                 && matches!(archive, RoomArchiveState::On(_))
                 && input.stanza.kind == Kind::Message(MessageType::Groupchat)
-                && let Err(error) = self.router.archive().check_space(false)
+                && let Err(error) = self.check_archive_space(name)
                 && is_archivable_in_room(&input.stanza)
             {
                 space = Err(error);
@@ -234,34 +274,81 @@ impl MucService {
         Ok(())
     }
 
+    /// Refuses a message for which the room's backup node, or the archive's queue, has no space.
+    fn check_archive_space(&self, name: &BareJid) -> Result<(), StanzaError> {
+        let is_full = self.replicas.update(name.as_str(), |home| {
+            home.local.unstored.forget_stored();
+            home.local.unstored.is_full()
+        });
+        if is_full == Some(true) {
+            return Err(StanzaError::from(StanzaCondition::ResourceConstraint).with_text(DISKS_BEHIND));
+        }
+        self.router.archive().check_space(false)
+    }
+
+    /// Notes the message of the room's latest step as unstored. If the step has none and the disks
+    /// hang, returns a channel that closes when `effect` is delivered: unfinished steps would push the
+    /// messages out of the room's copy.
+    pub(super) fn track_step(
+        &self,
+        name: &BareJid,
+        step: &RoomStep,
+        effect: &mut RoomEffect,
+    ) -> Option<oneshot::Receiver<()>> {
+        let has_message = step.archived_message().is_some();
+        self.replicas.update(name.as_str(), |home| {
+            let unstored = &mut home.local.unstored;
+            if !(has_message || unstored.is_stalled && step.is_replicated()) {
+                return None;
+            }
+            let (on_done, done) = oneshot::channel();
+            effect.on_done = Some(on_done);
+            if !has_message {
+                return Some(done);
+            }
+            let step_bytes = serialized_size(step).expect("postcard knows its fields");
+            unstored.bytes += step_bytes;
+            unstored.messages.push_back(UnstoredMessage { step: home.state.steps, step_bytes, done });
+            None
+        })?
+    }
+
     /// Pauses a room if too many of its messages are still waiting to be written to the archive.
     ///
     /// Until a message is on disk, the room's backup node keeps it in case this node fails. The
-    /// backup node can keep only a limited number of such messages. `latest` stands for the
-    /// message of the latest step, if it has one.
+    /// backup node can keep only a limited number of such messages. `delivered` is the result of
+    /// [`Self::track_step`].
     pub(super) async fn wait_for_disks(
         &self,
         name: &BareJid,
-        latest: Option<oneshot::Receiver<()>>,
+        delivered: Option<oneshot::Receiver<()>>,
     ) {
-        let mut needs_watch = false;
-        let oldest = self.replicas.update(name.as_str(), |home| {
-            needs_watch =
-                latest.is_some() && !std::mem::replace(&mut home.local.watches_unstored, true);
-            let (unstored, steps) = (&mut home.local.unstored, home.state.steps);
-            forget_stored(unstored);
-            unstored.extend(latest.map(|done| (steps, done)));
-            unstored.pop_front_if(|(step, _)| *step + UNSTORED_STEPS_MAX <= steps)
-        });
-        if needs_watch && let Some(service) = self.this.upgrade() {
-            spawn(service.watch_unstored(name.clone()));
+        let key = name.as_str();
+        let deadline = Instant::now() + DISK_TIME_MAX;
+        if let Some(delivered) = delivered {
+            let _ = timeout_at(deadline, delivered).await;
         }
-        if let Some((_, done)) = oldest.flatten()
-            && self.modules.durable.store_error().is_none()
-            && timeout(DISK_TIME_MAX, done).await.is_err()
+        while let Some(Some(mut oldest)) =
+            self.replicas.update(key, |home| home.local.unstored.take_overdue(home.state.steps))
         {
-            warn!(room = %name, "the disks are too slow for the messages of a room");
-            self.replicas.renew_copy(name.as_str()).await;
+            let is_stalled = timeout_at(deadline, &mut oldest.done).await.is_err();
+            self.replicas.update(key, |home| {
+                home.local.unstored.messages.push_front(oldest);
+                home.local.unstored.is_stalled = is_stalled;
+            });
+            if is_stalled {
+                warn!(room = %name, "the disks are too slow for the messages of a room");
+                self.replicas.renew_copy(key).await;
+            }
+        }
+        let needs_watch = self.replicas.update(key, |home| {
+            let unstored = &mut home.local.unstored;
+            !unstored.messages.is_empty() && !std::mem::replace(&mut unstored.is_watched, true)
+        });
+        if needs_watch == Some(true)
+            && let Some(service) = self.this.upgrade()
+        {
+            spawn(service.watch_unstored(name.clone()));
         }
     }
 
@@ -271,9 +358,10 @@ impl MucService {
             let steps = self.read_room(&name, |state| state.steps)?;
             sleep(RENEWAL_INTERVAL).await;
             let oldest = self.replicas.update(name.as_str(), |home| {
-                forget_stored(&mut home.local.unstored);
-                home.local.watches_unstored = !home.local.unstored.is_empty();
-                home.local.unstored.front().map(|(step, _)| *step)
+                let unstored = &mut home.local.unstored;
+                unstored.forget_stored();
+                unstored.is_watched = !unstored.messages.is_empty();
+                unstored.messages.front().map(|oldest| oldest.step)
             })??;
             if oldest <= steps {
                 let service = Arc::clone(&self);

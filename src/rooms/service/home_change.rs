@@ -42,8 +42,6 @@ const AWAITED_NODE_PAUSE: Duration = Duration::from_secs(1);
 pub struct RoomAtHome {
     pub(super) row: KnownRoomRow,
     pub(super) unstored: UnstoredMessages,
-    /// Whether a task looks for messages that stay unstored.
-    pub(super) watches_unstored: bool,
     /// Whether the room was loaded while silent nodes may have had it (`silent_nodes`).
     pub(super) is_stand_in: bool,
     /// When another copy was last merged into this one.

@@ -76,7 +76,6 @@ use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{Kind, MessageType, PresenceType};
 use jabiru_xmpp::stanza::Stanza;
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
 
 use crate::actions;
 use crate::config::Config;
@@ -669,12 +668,12 @@ impl MucService {
             return is_stored;
         };
         effect.token = token;
-        let (on_stored, stored) = step.archived_message().map(|_| oneshot::channel()).unzip();
-        (effect.archive_query, effect.on_stored) = (archive_query, on_stored);
+        effect.archive_query = archive_query;
+        let delivered = self.track_step(name, &step, &mut effect);
         let bytes = effect.stanzas.bytes;
         let step = self.update_room(name, |state| state.step_for_backup(step)).flatten();
         self.replicas.commit(name.as_str(), step, effect, bytes).await;
-        self.wait_for_disks(name, stored).await;
+        self.wait_for_disks(name, delivered).await;
         if is_unused {
             self.replicas.unload(name.as_str()).await;
         }

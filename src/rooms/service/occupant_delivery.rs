@@ -70,8 +70,8 @@ pub struct RoomEffect {
     dedup_id: DedupId,
     pub(super) stanzas: StepStanzas,
     archived_message: Option<ArchivedRoomMessage>,
-    /// Dropped when the archive is done with `archived_message`.
-    pub(super) on_stored: Option<oneshot::Sender<()>>,
+    /// Dropped when the archive is done with `archived_message`; without one, when the stanzas have arrived.
+    pub(super) on_done: Option<oneshot::Sender<()>>,
     private_message: Option<Stanza>,
     /// The message to all occupants. After a failover it is known only if it is archived.
     said: Option<SaidMessage>,
@@ -103,7 +103,7 @@ impl RoomEffect {
             stanzas,
             is_token_kept: !step.is_replicated() || archived_message.is_some(),
             archived_message,
-            on_stored: None,
+            on_done: None,
             private_message: step.private_message.clone(),
             said,
             retracted: step.retracted.clone(),
@@ -201,12 +201,14 @@ impl MucService {
     pub(super) fn deliver_effect(&self, effect: RoomEffect, unfinished: Unfinished) {
         let RoomEffect { room, dedup_id, stanzas, token, .. } = effect;
         let kept = if effect.is_token_kept { token.share() } else { DeliveryToken::default() };
-        let delivery_token = kept.with_transit(Transit::of(unfinished));
+        let mut delivery_token = kept.with_transit(Transit::of(unfinished));
         if let Some(message) = &effect.archived_message {
-            let token = delivery_token.share().with_transit(Transit::of(effect.on_stored));
+            let token = delivery_token.share().with_transit(Transit::of(effect.on_done));
             // open rooms are merged with their messages
             let founder = if effect.is_private { effect.founder } else { Founder::ANY };
             self.router.archive().archive_room_message(&room, founder, dedup_id, message, token);
+        } else if let Some(on_done) = effect.on_done {
+            delivery_token = delivery_token.with_transit(Transit::of(on_done));
         }
         if let Some(said) = &effect.said {
             let (sender, message) = (&said.author, &said.message);
