@@ -74,6 +74,33 @@ impl RoomState {
         self.home.lost = lost;
     }
 
+    /// Notes the session of `jid` before another one takes its place, if its node `is_silent`.
+    pub(super) fn note_adoption(&mut self, jid: &Jid, is_silent: impl Fn(SessionRef) -> bool) {
+        let session = self.occupant_by_jid(jid).and_then(|it| it.sessions.iter().find(|it| it.jid == *jid));
+        if let Some(original) = session.and_then(|it| it.session_ref).filter(|it| is_silent(*it)) {
+            if self.home.adopted.len() >= LOST_MAX {
+                self.home.adopted.pop_first();
+            }
+            self.home.adopted.insert(jid.clone(), (original, self.steps));
+        }
+    }
+
+    /// Before `jid` leaves, remembers its original session as lost, if that `may_return`.
+    pub(super) fn end_adoption(&mut self, jid: &Jid, may_return: impl Fn(SessionRef) -> bool) {
+        if let Some((original, step)) = self.home.adopted.remove(jid)
+            && may_return(original)
+            && self.home.lost.len() < LOST_MAX
+            && let Some(mut occupant) = self.occupant_by_jid(jid).cloned()
+        {
+            occupant.sessions.retain(|session| session.jid == *jid);
+            for session in &mut occupant.sessions {
+                session.session_ref = Some(original);
+            }
+            let entry_role = entry_role(self, &occupant);
+            self.home.lost.push(LostSession { occupant, entry_role, step });
+        }
+    }
+
     /// The messages of the history after the step `number`, for the session `jid`.
     pub(super) fn history_after(&self, number: u64, jid: &Jid) -> Vec<RoomOutput> {
         let to = || RoomRecipients::Addresses(vec![jid.clone()]);

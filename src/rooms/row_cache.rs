@@ -4,9 +4,10 @@
 use std::collections::{BTreeMap, HashMap};
 
 use jabiru_router::archive::rooms::Founder;
+use jabiru_session_manager::session::SessionRef;
 use jabiru_store::engine::StoreError;
 use jabiru_util::compact::CompactCollect;
-use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::jid::{BareJid, Jid};
 
 use crate::granted::Granted;
 use crate::options::RoomOptions;
@@ -53,6 +54,8 @@ pub(super) struct HomeState {
     pub(super) awaits_store: bool,
     /// The sessions that were removed because their nodes fell silent.
     pub(super) lost: Vec<LostSession>,
+    /// For each session that goes on in place of one on a silent node: that one, and its last step.
+    pub(super) adopted: BTreeMap<Jid, (SessionRef, u64)>,
     /// The account that has created the room at this node, or is creating it.
     pub(super) creator: Option<BareJid>,
 }

@@ -465,6 +465,7 @@ impl MucService {
         if self.is_doubtful_end(name, &input) {
             probe = Box::pin(self.probe_of_rival(name, &input)).await;
         }
+        self.follow_adoption(name, probe.as_ref().unwrap_or(&input));
         let input = probe.unwrap_or_else(|| self.without_ended_session(input));
         let payer = input.stanza.from.as_ref().map(|from| Payer::new(from, Purpose::Rooms));
         let step = match opened {
@@ -609,7 +610,7 @@ impl MucService {
                 let arrival =
                     (!self.replicas.contains(name.as_str())).then(|| self.latest_arrival());
                 self.replicas.become_home(name.as_str()).await?;
-                let has_silent_nodes = self.has_silent_nodes();
+                let has_silent_nodes = self.has_silent_nodes(name.as_str());
                 self.replicas.update(name.as_str(), |home| {
                     home.local.united_at = arrival.unwrap_or(0);
                     home.local.is_stand_in = has_silent_nodes && home.state.steps == 0;

@@ -1,8 +1,8 @@
 //! Keeps sessions in their rooms while nodes are silent. If both nodes of a room are out of reach, a
 //! **stand-in** is loaded from the disk, and recalls the sessions that turn to it (`readmission`). Where it
-//! cannot check their right to enter, they wait. Only when those nodes are given up do they leave.
+//! cannot check their right to enter, they wait. They leave only when those nodes have restarted or were removed.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use jabiru_cluster::members::ClusterMembers;
@@ -14,13 +14,13 @@ use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::SessionRef;
 use jabiru_util::supervision::{for_each_caught, spawn};
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
-use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{Kind, PresenceType};
 use jabiru_xmpp::stanza::Stanza;
 use tokio::time::sleep;
 
 use crate::affiliation::Role;
-use crate::exit::remove_lost_sessions;
+use crate::exit::{SESSION_ENDED_ID, remove_lost_sessions};
 use crate::handler::RoomInput;
 use crate::occupant_id::occupant_id;
 use crate::readmission::readmit;
@@ -31,18 +31,48 @@ use crate::stanzas;
 use crate::state::RoomState;
 use crate::step::{RoomOutput, RoomRecipients};
 
-/// After this time a silent node counts as dead for rooms. Unmeasured default.
-const SILENCE_TIME_MAX: Duration = Duration::from_secs(5 * 60);
+/// For this time a silent node may have any room. Afterwards, only those count of which it was the home
+/// node or the backup node, so that a dead host does not hide the loss of other rooms. Unmeasured default.
+const ANY_ROOM_TIME: Duration = Duration::from_secs(5 * 60);
+
+/// How often this node looks whether a silent one was removed from the cluster. Unmeasured default.
+const REVIEW_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The id of a probe by which a node says that it has given up the silent nodes.
 const GIVEN_UP_ID: &str = "jabiru-nodes-given-up";
 
+#[derive(Debug)]
+struct SilentNode {
+    node: ClusterNode,
+    /// The last members that included it.
+    members: Arc<ClusterMembers>,
+    /// When it fell silent, until [`ANY_ROOM_TIME`] is over.
+    since: Option<Instant>,
+}
+
+impl SilentNode {
+    fn may_have(&self, room: &str) -> bool {
+        let home = self.members.home_node(room.as_bytes());
+        self.since.is_some()
+            || home == self.node.id
+            || self.members.backup_node(room.as_bytes(), home) == Some(self.node.id)
+    }
+}
+
 /// The former members that may still have rooms.
 #[derive(Debug, Default)]
 pub(super) struct SilentNodes {
-    since: Vec<(ClusterNode, Instant)>,
+    nodes: Vec<SilentNode>,
+    /// Whether a task reviews them.
+    is_watched: bool,
     /// Whether one was given up, and the rooms have not been told.
     has_lost_one: bool,
+}
+
+impl SilentNodes {
+    fn may_have(&self, room: &str) -> bool {
+        self.nodes.iter().any(|node| node.may_have(room))
+    }
 }
 
 /// Whether `stanza` is a probe with [`GIVEN_UP_ID`].
@@ -60,31 +90,46 @@ pub(super) fn out_of_reach() -> StanzaError {
 impl MucService {
     /// Must be called before the rooms learn that the members of the cluster are `now`.
     pub(super) fn note_silent_nodes(&self, now: &ClusterMembers) {
-        let before = self.members.lock().clone();
-        for member in before.iter().flat_map(|before| before.others()) {
-            if now.is_silent(member.node.id) {
-                self.silent_nodes.lock().since.push((member.node.clone(), Instant::now()));
-                let this = self.this.clone();
-                spawn(async move {
-                    sleep(SILENCE_TIME_MAX).await;
-                    if let Some(service) = this.upgrade() {
-                        service.review_silent_nodes(&service.modules.cluster.members());
-                    }
-                });
+        let Some(before) = self.members.lock().clone() else { return };
+        for member in before.others().filter(|member| now.is_silent(member.node.id)) {
+            let mut silent = self.silent_nodes.lock();
+            silent.nodes.push(SilentNode {
+                node: member.node.clone(),
+                members: Arc::clone(&before),
+                since: Some(Instant::now()),
+            });
+            if !std::mem::replace(&mut silent.is_watched, true) {
+                spawn(Self::watch_silent_nodes(self.this.clone()));
             }
         }
         self.review_silent_nodes(now);
     }
 
+    async fn watch_silent_nodes(this: Weak<Self>) {
+        loop {
+            sleep(REVIEW_INTERVAL).await;
+            let Some(service) = this.upgrade() else { return };
+            service.review_silent_nodes(&service.modules.cluster.members());
+            let mut silent = service.silent_nodes.lock();
+            if silent.nodes.is_empty() {
+                silent.is_watched = false;
+                return;
+            }
+        }
+    }
+
     fn review_silent_nodes(&self, now: &ClusterMembers) {
         let mut silent = self.silent_nodes.lock();
-        silent.since.retain(|(node, _)| !now.contains(node.id));
-        let count = silent.since.len();
-        silent.since.retain(|(node, at)| {
-            now.named(&node.name).is_none() && at.elapsed() < SILENCE_TIME_MAX
+        silent.nodes.retain(|it| !now.contains(it.node.id));
+        let mut has_lost_one = false;
+        silent.nodes.retain_mut(|it| {
+            let name = &it.node.name;
+            let is_gone = now.named(name).is_some() || self.modules.cluster.is_removed(name);
+            has_lost_one |= is_gone || it.since.take_if(|at| at.elapsed() >= ANY_ROOM_TIME).is_some();
+            !is_gone
         });
-        silent.has_lost_one |= silent.since.len() < count;
-        if silent.since.is_empty()
+        silent.has_lost_one |= has_lost_one;
+        if silent.nodes.iter().all(|it| it.since.is_none())
             && std::mem::take(&mut silent.has_lost_one)
             && let Some(service) = self.this.upgrade()
         {
@@ -93,9 +138,12 @@ impl MucService {
     }
 
     fn give_up_silent_nodes(self: Arc<Self>) {
+        let is_given_up = |to: &Jid| {
+            self.serves(to.domain()) && !self.silent_nodes.lock().may_have(to.bare_str())
+        };
         for_each_caught(self.modules.sessions.all_local(), |session| {
             let directed = session.sent_presence().directed_to.clone();
-            for to in directed.into_iter().filter(|to| self.serves(to.domain())) {
+            for to in directed.into_iter().filter(|to| is_given_up(to)) {
                 let mut probe =
                     empty_presence(PresenceType::Probe, session.jid.clone().into(), Some(to));
                 probe.id = Some(GIVEN_UP_ID.into());
@@ -105,11 +153,11 @@ impl MucService {
     }
 
     /// Whether a room that no member has may be running on a node that is out of reach.
-    pub(super) fn has_silent_nodes(&self) -> bool {
+    pub(super) fn has_silent_nodes(&self, room: &str) -> bool {
         let now = self.modules.cluster.members();
         let before = self.members.lock().clone();
         let is_new = before.is_some_and(|all| all.others().any(|it| now.is_silent(it.node.id)));
-        now.version() >= Protocol::V5 && (is_new || !self.silent_nodes.lock().since.is_empty())
+        now.version() >= Protocol::V5 && (is_new || self.silent_nodes.lock().may_have(room))
     }
 
     /// Recalls the sender of `input`, if the room is a stand-in and the sender's client takes itself for an
@@ -120,7 +168,7 @@ impl MucService {
             return false;
         }
         let from = input.stanza.from.as_ref().filter(|from| self.modules.serves(from.domain()));
-        let Some(from) = from.filter(|_| self.has_silent_nodes()) else { return false };
+        let Some(from) = from.filter(|_| self.has_silent_nodes(name.as_str())) else { return false };
         let is_unknown = self.replicas.read(name.as_str(), |home| {
             (home.local.is_stand_in || home.state.has_recalled())
                 && home.state.closed.is_none()
@@ -146,6 +194,26 @@ impl MucService {
         let occupant = Occupant { address, account, role: Role::None, id, sessions };
         self.take_back(name, LostSession { occupant, entry_role: Role::None, step: 0 }).await;
         false
+    }
+
+    /// Lets the room remember a session of a silent node beyond the end of its adopted copy. The client
+    /// may still be connected to that node.
+    pub(super) fn follow_adoption(&self, name: &BareJid, input: &RoomInput) {
+        let Some(from) = input.stanza.from.as_ref().filter(|_| input.session_ref.is_some()) else {
+            return;
+        };
+        let is_silent = |known: SessionRef| self.modules.cluster.members().is_silent(known.owner);
+        let has_ended = input.stanza.id.as_deref() == Some(SESSION_ENDED_ID);
+        match input.stanza.kind {
+            Kind::Presence(PresenceType::Probe) => {
+                self.update_room(name, |state| state.note_adoption(from, is_silent));
+            }
+            Kind::Presence(PresenceType::Unavailable) => {
+                let may_return = |known: SessionRef| has_ended && is_silent(known);
+                self.update_room(name, |state| state.end_adoption(from, may_return));
+            }
+            _ => {}
+        }
     }
 
     /// Takes back the sessions that were removed with a silent node, and are within reach again. Must run
