@@ -708,6 +708,11 @@ pub trait OfflineClientHooks {
         let _ = (router, client);
     }
 
+    /// Called when a sleeping stream of this node has gone to another session.
+    fn stream_moved(&self, client: &jabiru_xmpp::jid::FullJid) {
+        let _ = client;
+    }
+
     /// Called when a stream that has slept ends.
     fn stream_ended(
         &self,

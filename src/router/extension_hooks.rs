@@ -329,6 +329,13 @@ impl ExtensionHooks {
         }
     }
 
+    /// Tells the extensions that a sleeping stream of this node has gone to another session.
+    pub(super) fn report_moved_stream(&self, client: &FullJid) {
+        for hooks in self.router.local_router.offline_client_hooks() {
+            hooks.stream_moved(client);
+        }
+    }
+
     /// Tells the extensions that a stream that has slept has ended.
     pub fn report_stream_end(&self, client: &FullJid, end: StreamEnd) {
         for hooks in self.router.local_router.offline_client_hooks() {

@@ -624,6 +624,8 @@ impl Resumption {
             .is_none_or(|row| row.flags & DISCONNECTED == 0)
         {
             self.router.hooks.report_connected_client(session);
+        } else {
+            self.router.hooks.report_moved_stream(&session.jid);
         }
         self.modules.sessions.release(session);
         // whether a session with the same full JID exists: `to`, or a session that has resumed `to`

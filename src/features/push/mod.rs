@@ -181,6 +181,14 @@ impl OfflineClientHooks for Push {
         sleepers::record(router, client);
     }
 
+    fn stream_moved(&self, client: &FullJid) {
+        let account = client.bare();
+        if self.notifier.rate_limiters.contains_key(&account) {
+            // `takeover` passes the count on to the session's node
+            self.notifier.copies.note_change(&account);
+        }
+    }
+
     fn stream_ended(&self, router: &Arc<dyn RouterHandle>, client: &FullJid, end: StreamEnd) {
         self.notifier.handle_stream_end(router, client, end);
     }
