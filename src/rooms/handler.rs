@@ -109,8 +109,8 @@ pub(super) struct RoomHandler<'a> {
     pub(super) defers_departures: bool,
 }
 
-/// Handles a stanza and updates the room's state. Returns an empty step if the room has handled the
-/// same stanza before.
+/// Handles a stanza and updates the room's state. Changes nothing if the room has handled the same
+/// stanza before.
 pub fn handle_stanza(
     state: &mut RoomState,
     input: &RoomInput,
@@ -134,7 +134,7 @@ pub fn handle_with_rows(
     let Some(from) = input.stanza.from.clone() else { return RoomStep::default() };
     // after the loss of a node, a stanza may arrive again although it was handled completely
     if state.has_processed(input.dedup_id) {
-        return RoomStep::default();
+        return confirm_repetition(input, from);
     }
     let was_persistent = state.stored.settings.is_persistent;
     let step = RoomStep { dedup_id: input.dedup_id, ..RoomStep::default() };
@@ -159,6 +159,17 @@ pub fn handle_with_rows(
     let RoomHandler { mut step, last_outputs, .. } = handler;
     step.outputs.extend(last_outputs);
     finish_step(state, step, was_persistent)
+}
+
+/// The step for a stanza that has had its effect. A request gets a result, in case the first was lost.
+fn confirm_repetition(input: &RoomInput, from: Jid) -> RoomStep {
+    let request = Some(&input.stanza).filter(|stanza| stanza.kind.is_request());
+    let Some(result) = request.and_then(|request| request.result(Bytes::new())) else {
+        return RoomStep::default();
+    };
+    let outputs = vec![stanza_output(RoomRecipients::Addresses(vec![from]), &result)];
+    // with the same id, a session could drop the stanzas of the first step for it
+    RoomStep { dedup_id: !input.dedup_id, outputs, ..RoomStep::default() }
 }
 
 /// Does the bookkeeping at the end of a step. The step's changes must already be applied to

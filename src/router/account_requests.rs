@@ -12,6 +12,7 @@ use jabiru_cluster::events::{ClusterEvent, ClusterJob};
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::standstill::as_request;
+use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
 use jabiru_session_manager::recovery::ReplyDuty;
 use jabiru_session_manager::session::{BoundSession, INTERESTED};
@@ -21,7 +22,7 @@ use jabiru_util::{debug, warn};
 use jabiru_xmpp::error::{StanzaCondition, StanzaError, StreamCondition, StreamError};
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{IqType, Kind, MessageType};
-use jabiru_xmpp::namespaces::{BLOCKING, CARBONS, PUBSUB, ROSTER};
+use jabiru_xmpp::namespaces::{BLOCKING, CARBONS, PUBSUB, PUBSUB_OWNER, ROSTER};
 use jabiru_xmpp::stanza::Stanza;
 use tokio::sync::oneshot;
 
@@ -32,7 +33,7 @@ use crate::extension::{Effect, IqAddressee, IqResult};
 use crate::im::subscriptions::{self, SubscriptionAttempt};
 use crate::im::{roster, roster_admin};
 use crate::interrupted_changes::track;
-use crate::request_identity;
+use crate::request_identity::{self, RequestIdentity};
 use crate::route_context::RouteContext;
 use jabiru_util::account_queues::AccountQueueFull;
 
@@ -55,7 +56,7 @@ fn is_pushed_change(stanza: &Stanza) -> bool {
         && stanza
             .child
             .as_ref()
-            .is_some_and(|child| matches!(&*child.ns, ROSTER | BLOCKING | PUBSUB))
+            .is_some_and(|child| matches!(&*child.ns, ROSTER | BLOCKING | PUBSUB | PUBSUB_OWNER))
 }
 
 /// What the effects of a change take over from the stanza that has asked for it.
@@ -116,7 +117,7 @@ impl Cause {
 impl Router {
     /// Handles a stanza that is addressed to one of this server's domains, or to the subdomain of
     /// an extension.
-    pub(super) fn handle_host_stanza(&self, stanza: Stanza) {
+    pub(super) fn handle_host_stanza(&self, stanza: Stanza, dedup_id: DedupId) {
         if let Kind::Message(MessageType::Chat | MessageType::Normal | MessageType::Groupchat) =
             stanza.kind
         {
@@ -151,7 +152,7 @@ impl Router {
         self.run_in_account_queue(
             &key,
             stanza,
-            RouteContext::default(),
+            RouteContext { dedup_id, ..RouteContext::default() },
             |router, stanza| async move {
                 let answer = router.local_router.answer(&stanza, IqAddressee::Host).await;
                 router.send_answer(&stanza, answer, &Cause::default());
@@ -399,11 +400,12 @@ impl Router {
                     }
                     let payer =
                         stanza.from.as_ref().map(|from| Payer::new(from, Purpose::Accounts));
+                    let identity = RequestIdentity { dedup_id: context.dedup_id, is_repeated: context.is_repeated };
                     let is_pushed = is_pushed_change(&stanza) || stanza.kind.is_subscription();
                     let backups = is_pushed.then(|| Arc::clone(&router.adoption.backups));
                     Payer::scope(
                         payer,
-                        request_identity::scope(context.dedup_id, job(router, stanza)),
+                        request_identity::scope(identity, job(router, stanza)),
                     )
                     .await;
                     reply_duty.into_iter().for_each(ReplyDuty::done);

@@ -68,8 +68,6 @@ impl Router {
             kind if kind.is_request() && *to == Jid::from(session.jid.bare()) => {
                 self.handle_own_account_request(session, stanza);
             }
-            // a room would leave the repetition without an answer
-            _ if self.modules.muc_domains.contains(to.domain()) => self.route(stanza),
             _ => {
                 let dedup_id = request_identity::dedup_id(session, &stanza);
                 let context = RouteContext { is_first: true, dedup_id, ..RouteContext::default() };

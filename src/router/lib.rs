@@ -320,7 +320,7 @@ impl Router {
         self.presence.note_withdrawal(&stanza, &to);
         match to.local() {
             None => {
-                self.handle_host_stanza(stanza);
+                self.handle_host_stanza(stanza, context.dedup_id);
                 context.token.delivered();
             }
             Some(_) if self.needs_account_lookup(&to) => {
@@ -341,7 +341,7 @@ impl Router {
         });
         let Some((stanza, context)) = unrouted else { return };
         if stanza.to.as_ref().is_some_and(|to| self.serves_subdomain(to)) {
-            self.handle_host_stanza(stanza);
+            self.handle_host_stanza(stanza, context.dedup_id);
             return context.token.delivered();
         }
         self.return_to_sender(&stanza, context, StanzaCondition::RemoteServerNotFound.into());

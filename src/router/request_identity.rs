@@ -7,7 +7,13 @@ use jabiru_xmpp::kind::{IqType, Kind};
 use jabiru_xmpp::stanza::Stanza;
 
 tokio::task_local! {
-    static CURRENT: DedupId;
+    static CURRENT: RequestIdentity;
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct RequestIdentity {
+    pub(crate) dedup_id: DedupId,
+    pub(crate) is_repeated: bool,
 }
 
 /// The deduplication id of the stanza that `session` has just sent. It is 0 unless that is a request
@@ -17,9 +23,9 @@ pub(crate) fn dedup_id(session: &BoundSession, stanza: &Stanza) -> DedupId {
     mirror.map_or(0, |mirror| mirror.client_tokens.id_of_request(stanza))
 }
 
-/// Runs the handler of the request with this id.
-pub(crate) fn scope<F: Future>(dedup_id: DedupId, handler: F) -> impl Future<Output = F::Output> {
-    CURRENT.scope(dedup_id, handler)
+/// Runs the handler of a request.
+pub(crate) fn scope<F: Future>(request: RequestIdentity, handler: F) -> impl Future<Output = F::Output> {
+    CURRENT.scope(request, handler)
 }
 
 /// A random number for naming what a request creates. A repetition gets the same one.
@@ -33,5 +39,10 @@ pub fn seed(dedup_id: DedupId) -> u128 {
 
 /// The [`seed`] of the request that this job of an account queue handles.
 pub fn current_seed() -> u128 {
-    seed(CURRENT.try_with(|dedup_id| *dedup_id).unwrap_or(0))
+    seed(CURRENT.try_with(|request| request.dedup_id).unwrap_or(0))
+}
+
+/// Whether a lost node may have carried out the request that this job of an account queue handles.
+pub fn is_repeated() -> bool {
+    CURRENT.try_with(|request| request.is_repeated).unwrap_or(false)
 }

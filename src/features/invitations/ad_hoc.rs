@@ -1,10 +1,16 @@
 //! Ad-hoc commands that create invitations (XEP-0401), and decide about waiting registrations.
 
+use std::sync::Arc;
+
+use jabiru_accounts::cluster_secret::ClusterSecret;
+use jabiru_feature_base::setup::provided;
 use jabiru_router::extension::Modules;
+use jabiru_router::request_identity::current_seed;
 use jabiru_util::info;
 use jabiru_xmpp::date::utc;
 use jabiru_xmpp::error::StanzaError;
 
+use crate::invitations::invitation::InvitationToken;
 use crate::invitations::{InviteError, InviteOptions, Invites, actions};
 use crate::operator::OfAccount;
 use crate::operator::ad_hoc::{
@@ -111,7 +117,9 @@ async fn invite(request: AdHocRequest<'_>, purpose: AdHocInvitation) -> AdHocRes
         adds_contact: is_for_contact || wants_contact,
         ..InviteOptions::default()
     };
-    match Invites::of(modules).create(options).await {
+    let secret: Arc<ClusterSecret> = provided(&modules.shared);
+    let token = InvitationToken::of_request(&*secret.secret(), user.account.as_str(), current_seed());
+    match Invites::of(modules).create_with_token(options, token).await {
         Ok(invitation) => {
             let page = invitation.page.map(|page| ("landing-url", FormFieldType::Text, vec![page]));
             let mut fields = vec![("uri", FormFieldType::Text, vec![invitation.uri])];

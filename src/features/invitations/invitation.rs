@@ -71,9 +71,19 @@ impl InvitationToken {
     pub(super) fn new() -> Option<Self> {
         let mut random = Zeroizing::new([0; TOKEN_CHARACTERS]);
         rand::rngs::OsRng.try_fill_bytes(&mut *random).ok()?;
+        Some(Self::of_bytes(&*random))
+    }
+
+    /// The token for a request, which gets the same one if it is repeated. `key` is secret.
+    pub(super) fn of_request(key: &[u8], inviter: &str, seed: u128) -> Self {
+        let name = format!("invitation {seed} {inviter}");
+        Self::of_bytes(&Zeroizing::new(HashFunction::Sha256.hmac(key, name.as_bytes())))
+    }
+
+    fn of_bytes(random: &[u8]) -> Self {
         // 32 divides 256, so all characters are equally likely
         let character = |byte: &u8| char::from(ALPHABET[usize::from(byte % 32)]);
-        Some(Self(Zeroizing::new(random.iter().map(character).collect())))
+        Self(Zeroizing::new(random.iter().take(TOKEN_CHARACTERS).map(character).collect()))
     }
 
     /// Parses a token that may have been typed by hand: ignores case and surrounding spaces.

@@ -395,6 +395,20 @@ impl Invites {
     /// # Errors
     /// [`InviteError`].
     pub async fn create(&self, options: InviteOptions) -> Result<CreatedInvitation, InviteError> {
+        let token = InvitationToken::new();
+        let token = token.ok_or_else(|| InviteError::Unable("there are no random bytes".into()))?;
+        self.create_with_token(options, token).await
+    }
+
+    /// As [`Self::create`]. If an invitation has this token already, returns that one.
+    async fn create_with_token(
+        &self,
+        options: InviteOptions,
+        token: InvitationToken,
+    ) -> Result<CreatedInvitation, InviteError> {
+        if let Some(invitation) = self.all().get(&token.invitation_id()) {
+            return Ok(self.with_links(invitation, &token));
+        }
         let domain = self.resolve_domain(&options);
         let policy = self.policy(domain.as_ref().map_or("", Domain::as_str));
         let lifetime = options.lifetime.unwrap_or(policy.config.keep.get());
@@ -433,8 +447,6 @@ impl Invites {
         {
             return Err(InviteError::Inviter(inviter.clone()));
         }
-        let token = InvitationToken::new();
-        let token = token.ok_or_else(|| InviteError::Unable("there are no random bytes".into()))?;
         let purpose =
             if options.is_for_contact { LinkPurpose::Contact } else { LinkPurpose::Account };
         let invitation = Invitation {
@@ -452,8 +464,16 @@ impl Invites {
         let change = INVITATIONS.put(&id, &invitation.encode().into());
         self.durable.change([change.with_precondition(Precondition::Absent)]).await?;
         info!(%id, inviter, "invitation created");
-        let (uri, page) = (invitation.uri(&token), self.page_url(&invitation, &token));
-        Ok(CreatedInvitation { id, uri, page, expires_at: invitation.expiry_time() })
+        Ok(self.with_links(&invitation, &token))
+    }
+
+    fn with_links(&self, invitation: &Invitation, token: &InvitationToken) -> CreatedInvitation {
+        CreatedInvitation {
+            id: token.invitation_id(),
+            uri: invitation.uri(token),
+            page: self.page_url(invitation, token),
+            expires_at: invitation.expiry_time(),
+        }
     }
 
     fn resolve_domain(&self, options: &InviteOptions) -> Result<Domain, InviteError> {

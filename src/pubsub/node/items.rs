@@ -209,7 +209,9 @@ impl NodeContext<'_> {
                 Some(item)
                     if affiliation != Affiliation::Outcast && self.is_publisher_of(&item)? => {}
                 None if is_told && (is_owner || self.check_publish(&options).is_ok()) => {
-                    return Err(StanzaCondition::ItemNotFound.into());
+                    if !self.is_repeated {
+                        return Err(StanzaCondition::ItemNotFound.into());
+                    }
                 }
                 _ => return Err(StanzaCondition::Forbidden.into()),
             }

@@ -98,6 +98,8 @@ pub(crate) struct NodeContext<'a> {
     pub(crate) actor: BareJid,
     /// Whether the actor has the rights of an owner without being one.
     pub(crate) is_privileged: bool,
+    /// Whether a lost node may have carried out the request. It then succeeds if it finds its result.
+    pub(crate) is_repeated: bool,
     pub(crate) now: SystemTime,
 }
 

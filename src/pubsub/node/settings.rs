@@ -27,6 +27,11 @@ impl NodeContext<'_> {
         match store.node(node)? {
             // this very request, which was repeated because the home node was lost
             Some(existing) if existing.origin.is_some() && existing.origin == defaults.origin => {}
+            Some(existing)
+                if self.is_repeated
+                    && self.affiliation()? == Affiliation::Owner
+                    && self.apply_form(&existing, form)? == existing
+                    && self.apply_form(&defaults, form)?.access == existing.access => {}
             Some(_) => return Err(StanzaCondition::Conflict.into()),
             None => {
                 let options = self.apply_form(&defaults, form)?;
@@ -83,7 +88,7 @@ impl NodeContext<'_> {
         // clients send all fields in order to change one, operators only those that they mean
         let stated = form.filter(|_| may_be_stale && (after == before || self.is_privileged));
         let stated = stated.map(NodeOptions::parts_named_in).unwrap_or_default();
-        if after == before {
+        if after == before && !(self.is_repeated && after.delivery.notify_config) {
             if !stated.is_empty() && store.node(node)?.is_some() {
                 store.commit(vec![store.update_node(node, &after)?.stating(stated)]).await?;
             }
@@ -135,6 +140,9 @@ impl NodeContext<'_> {
 
     pub(super) async fn delete(&self, redirect: Option<&str>) -> NodeResult {
         let (store, node) = (&self.store, self.node);
+        if self.is_repeated && self.is_host() && store.node(node)?.is_none() {
+            return Ok(Outcome::default());
+        }
         let options = self.owned_node()?;
         store.node(node)?.ok_or(StanzaCondition::ItemNotFound)?;
         let mut outcome = match options.notify_delete {

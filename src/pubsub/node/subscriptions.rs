@@ -117,6 +117,9 @@ impl NodeContext<'_> {
         let ended = addresses.remove(jid);
         if ended.is_empty() {
             if store.pending(node, &self.actor)?.is_none() {
+                if self.is_repeated {
+                    return Ok(Outcome::default());
+                }
                 let error = pubsub_error(StanzaCondition::UnexpectedRequest, "not-subscribed");
                 return Err(error.with_type(ErrorType::Cancel));
             }

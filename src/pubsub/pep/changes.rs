@@ -3,6 +3,7 @@
 
 use jabiru_accounts::guests::is_guest;
 use jabiru_router::extension::{Effect, HookVerdict, IqContext, IqReply, IqResult};
+use jabiru_router::request_identity;
 use jabiru_store::budget::{Payer, Purpose};
 use jabiru_store::engine::StoreError;
 use jabiru_xmpp::error::StanzaCondition;
@@ -90,6 +91,7 @@ impl Pep {
             user_lists: &Pubsub::of(cx.modules).user_lists,
             actor: actor.clone(),
             is_privileged: false,
+            is_repeated: request_identity::is_repeated(),
             now: cx.now,
         }
     }

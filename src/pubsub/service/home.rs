@@ -6,7 +6,8 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
-use jabiru_cluster::services::{Codec, Reply, Service};
+use jabiru_cluster::protocol::Protocol;
+use jabiru_cluster::services::{CallError, Codec, Reply, Service};
 use jabiru_router::Router;
 use jabiru_router::extension::Modules;
 use jabiru_router::route_context::RouteContext;
@@ -80,6 +81,8 @@ pub(super) enum Purpose {
     Operator { creator: Option<BareJid> },
     /// It is the presence of a client that has come online.
     LastItem,
+    /// As `User`, but a lost node may have carried it out. From protocol 5 on.
+    UserAgain,
 }
 
 /// What a stanza asks of the service.
@@ -160,9 +163,26 @@ pub(super) async fn call(
 ) -> Result<Option<Bytes>, StanzaError> {
     let (time, _open) = (micros(SystemTime::now()), OpenCall::begin(modules, seed));
     let followers = followers.iter().map(|next| (next.stanza.write(), next.seed)).collect();
+    let is_resent = stanza.from.as_ref().is_some_and(|from| {
+        let sessions = modules.sessions.local_sessions(&from.bare());
+        sessions.iter().any(|session| session.jid.as_jid() == from && session.is_resending())
+    });
     let (name, stanza) = (node.name().to_owned(), stanza.write());
-    let call = NodeCall { node: name, stanza, purpose, seed, time, followers };
-    modules.cluster.call_home(REQUEST, node.name(), &call).await.map_err(|error| {
+    let mut call = NodeCall { node: name, stanza, purpose, seed, time, followers };
+    let mark_repeated = |call: &mut NodeCall| {
+        if call.purpose == Purpose::User && modules.cluster.members().version() >= Protocol::V5 {
+            call.purpose = Purpose::UserAgain;
+        }
+    };
+    if is_resent {
+        mark_repeated(&mut call);
+    }
+    let mut answer = modules.cluster.call_home_once(REQUEST, node.name(), &call).await;
+    if matches!(answer, Err(CallError::Lost)) {
+        mark_repeated(&mut call);
+        answer = modules.cluster.call_home(REQUEST, node.name(), &call).await;
+    }
+    answer.map_err(|error| {
         debug!(%error, node = node.name(), "a request to a pubsub node has failed");
         StanzaError::from(StanzaCondition::ResourceConstraint).with_type(ErrorType::Wait)
     })
@@ -256,7 +276,7 @@ fn send_answer(
     match call.purpose {
         Purpose::Operator { .. } => return Some(answer.write()),
         Purpose::LastItem => {}
-        Purpose::User => {
+        Purpose::User | Purpose::UserAgain => {
             // the call is repeated if this node is lost before it has replied
             let dedup_id = (call.seed >> 64) as u64 | 1;
             router.route_with(
@@ -320,6 +340,7 @@ async fn carry_out(
         user_lists: &pubsub.user_lists,
         actor,
         is_privileged,
+        is_repeated: call.purpose == Purpose::UserAgain,
         now: SystemTime::now(),
     };
     let outcome = match (&call.purpose, Job::read(stanza, call.seed)) {
@@ -341,7 +362,7 @@ async fn carry_out(
             }
             cx.check_newcomers(&request).await?;
             let (mut outcome, audience) = match call.purpose {
-                Purpose::User => {
+                Purpose::User | Purpose::UserAgain => {
                     let payer = Some(ledger::payer(&cx)?);
                     Payer::scope(payer, create_and_change(router, &mut cx, owner, request)).await?
                 }
@@ -411,6 +432,10 @@ async fn change(
             check_creation(cx)?;
             ledger::open(modules, &payer, owner).await?;
             gains.extend((payer != *owner.address()).then(|| (payer.clone(), Link::ByUser)));
+        }
+        (R::Delete { .. }, None) if cx.is_repeated => {
+            ledger::close(modules, &payer, owner).await?;
+            return Ok((Outcome::default(), Arc::default()));
         }
         (_, None) => return Err(StanzaCondition::ItemNotFound.into()),
         (R::Publish { id, payload, .. }, Some(options)) => {
