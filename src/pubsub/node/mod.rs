@@ -200,7 +200,7 @@ impl NodeContext<'_> {
     }
 
     /// The configuration, if the actor has the rights of an owner.
-    fn owned_node(&self) -> Result<NodeOptions, StanzaError> {
+    pub(crate) fn owned_node(&self) -> Result<NodeOptions, StanzaError> {
         let options = self.node_to_change()?;
         match self.affiliation()? {
             Affiliation::Owner => Ok(options),
@@ -242,7 +242,7 @@ impl NodeContext<'_> {
     }
 
     /// The outcome of a change that is this event.
-    fn announce(&self, options: &NodeOptions, change: NodeEvent<'_>) -> Outcome {
+    pub(crate) fn announce(&self, options: &NodeOptions, change: NodeEvent<'_>) -> Outcome {
         let event = options.delivery.is_on.then(|| {
             let event = xml::configured_event(self.store.address, (self.node, options), change);
             (event, options.access.clone())

@@ -34,11 +34,13 @@ use crate::node::{NodeContext, NodeLimits, NodeResult, NodeRules, Outcome};
 use crate::options::{NodeOptions, Origin};
 use crate::request::{self, NODE_BYTES_MAX, PubsubRequest};
 use crate::service::bursts::QueuedStanza;
+use crate::service::event_copies::{self, CopyGuard};
 use crate::service::ledger::{self, Link};
 use crate::service::missed_events::event_id;
 use crate::service::open_calls::{OpenCall, is_awaited};
 use crate::service::{Pubsub, fan_out, orphans};
 use crate::store::RowOwner;
+use crate::xml::NodeEvent;
 
 /// Carries out a request at the home node of its node. Only an operator gets the answer this way.
 const REQUEST: Service<NodeCall, Option<Bytes>> =
@@ -70,6 +72,13 @@ struct NodeCall {
     time: u64,
     /// Further publications of the same sender, each with its seed.
     followers: Vec<(Bytes, u128)>,
+}
+
+impl NodeCall {
+    /// The deduplication id of an event that leaves no item. Never 0, which stands for no id.
+    fn event_id(&self) -> u64 {
+        self.seed as u64 | 1
+    }
 }
 
 /// Why a stanza is sent to a home node.
@@ -205,6 +214,7 @@ async fn handle(router: Arc<Router>, mut call: NodeCall, reply: Reply<Option<Byt
     // publications do not change who gets their events
     let (mut answer, mut events, mut recipients) = (None, Vec::new(), Arc::default());
     let mut is_complete = true;
+    let mut copies: Vec<CopyGuard> = Vec::new();
     for (stanza, seed) in requests {
         let Ok(stanza) = Stanza::parse_bytes(stanza) else { return };
         is_complete = is_awaited(&router, reply.from(), first, time).await;
@@ -213,29 +223,35 @@ async fn handle(router: Arc<Router>, mut call: NodeCall, reply: Reply<Option<Byt
         }
         call.seed = seed;
         let first_time = time_of_repeated(&router, &owner, &stanza, &call).await;
-        let (result, audience) = match carry_out(&router, &owner, &stanza, &call).await {
+        let mut copy = None;
+        let (mut result, audience) = match carry_out(&router, &owner, &stanza, &call, &mut copy).await {
             Ok((outcome, audience)) => (Ok(outcome), audience),
             Err(error) => (Err(error), Arc::default()),
         };
-        answer = send_answer(&router, &stanza, &call, &result);
-        let Outcome { event, messages, item, .. } = result.unwrap_or_default();
-        for message in messages {
-            router.route(message);
-            tokio::task::consume_budget().await;
-        }
-        if let Some((event, _)) = event.filter(|_| !audience.is_empty()) {
+        if let Ok(Outcome { event, item, .. }) = &mut result
+            && let Some((event, _)) = event.take().filter(|_| !audience.is_empty())
+        {
             let may_return = audience.iter().any(|jid| !router.modules.serves(jid.domain()));
             let returned = &Pubsub::of(&router.modules).returned_events;
             let event = Stanza { id: may_return.then(|| returned.next_id(&owner)), ..event };
             // see `EventDelivery::events`
             let event = Stanza { to: stanza.from.clone(), ..event };
-            let of_item = item.map(|(id, time)| event_id(&owner, &id, first_time.unwrap_or(time)));
-            // never 0, which stands for no id
-            events.push((event, of_item.unwrap_or(seed as u64 | 1)));
+            let of_item = item.take().map(|(id, time)| event_id(&owner, &id, first_time.unwrap_or(time)));
+            if of_item.is_none() && copy.is_none() {
+                copy = event_copies::copy(&router, &owner, (&event, call.event_id()), None).await;
+            }
+            copies.extend(copy);
+            events.push((event, of_item.unwrap_or(call.event_id())));
             recipients = audience;
+        }
+        answer = send_answer(&router, &stanza, &call, &result);
+        for message in result.unwrap_or_default().messages {
+            router.route(message);
+            tokio::task::consume_budget().await;
         }
     }
     let done = move || {
+        drop(copies);
         if is_complete {
             reply.send(&answer);
         }
@@ -297,12 +313,14 @@ impl NodeRules for ServiceRules {
     }
 }
 
-/// Also returns those who get the event.
+/// Also returns those who get the event. That of a deletion gets its `copy` first, because no row has
+/// them afterwards.
 async fn carry_out(
     router: &Router,
     owner: &RowOwner,
     stanza: &Stanza,
     call: &NodeCall,
+    copy: &mut Option<CopyGuard>,
 ) -> Result<(Outcome, Arc<[Jid]>), StanzaError> {
     let (modules, service) = (&*router.modules, owner.address());
     let (pubsub, from) =
@@ -361,6 +379,15 @@ async fn carry_out(
                 return Err(StanzaCondition::Forbidden.into());
             }
             cx.check_newcomers(&request).await?;
+            if let PubsubRequest::Delete { redirect, .. } = &request
+                && let Ok(options) = cx.owned_node()
+                && options.notify_delete
+                && let Some((event, _)) = cx.announce(&options, NodeEvent::Deleted(redirect.as_deref())).event
+            {
+                let event = Stanza { to: Some(from.clone()), ..event };
+                let audience = Some(fan_out::audience(modules, owner, &options)?.to_vec());
+                *copy = event_copies::copy(router, owner, (&event, call.event_id()), audience).await;
+            }
             let (mut outcome, audience) = match call.purpose {
                 Purpose::User | Purpose::UserAgain => {
                     let payer = Some(ledger::payer(&cx)?);

@@ -10,6 +10,7 @@ mod account_end;
 mod bounces;
 mod bursts;
 mod entry;
+mod event_copies;
 mod fan_out;
 mod home;
 mod item_pages;
@@ -72,6 +73,7 @@ pub struct Pubsub {
     /// The members of the cluster after their last change.
     members: Mutex<Option<Arc<ClusterMembers>>>,
     bursts: bursts::Bursts,
+    event_copies: event_copies::EventCopies,
     returned_events: returned_events::ReturnedEvents,
     keeper: Arc<ItemKeeper>,
     subscriber_counts: AccountRowCache<usize>,
@@ -102,6 +104,7 @@ impl Pubsub {
             open_calls: DashSet::new(),
             members: Mutex::default(),
             bursts: bursts::Bursts::default(),
+event_copies: event_copies::EventCopies::default(),
             returned_events: returned_events::ReturnedEvents::default(),
             keeper: Arc::default(),
             subscriber_counts: AccountRowCache::new(CACHED_MAX),
@@ -129,6 +132,7 @@ impl Pubsub {
         let _ = pubsub.router.set(Arc::downgrade(router));
         home::serve(router);
         bounces::serve(router);
+        event_copies::serve(router);
         fan_out::serve(router);
         item_pages::serve(router);
         ledger::serve(router);
@@ -199,6 +203,9 @@ impl DomainService for Pubsub {
     }
 
     fn members_changed(&self, members: &Arc<ClusterMembers>) {
+        if let Some(router) = self.router() {
+            event_copies::take_over(&router, members);
+        }
         let before = self.members.lock().replace(Arc::clone(members));
         if let (Some(router), Some(before)) = (self.router(), before) {
             missed_events::after_losses(&router, &before, members);

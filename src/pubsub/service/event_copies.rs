@@ -1,0 +1,148 @@
+//! Keeps an event that leaves no item on a second cluster node until it is delivered. That node delivers
+//! it if the home node is lost. Other events follow from the stored items (`missed_events`).
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use jabiru_cluster::members::ClusterMembers;
+use jabiru_cluster::handle::Cluster;
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::protocol::Protocol;
+use jabiru_cluster::services::{Codec, Service};
+use jabiru_router::Router;
+use jabiru_session_manager::dedup::DedupId;
+use jabiru_util::warn;
+use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::stanza::Stanza;
+use serde::{Deserialize, Serialize};
+use parking_lot::Mutex;
+
+use crate::service::{Pubsub, fan_out};
+use crate::store::RowOwner;
+
+/// Sets the copy of the event with this id, or removes it.
+const COPY: Service<(DedupId, Option<EventCopy>), ()> =
+    Service::new(167, "copies of pubsub events", Codec::POSTCARD, Codec::POSTCARD)
+        .repeatable()
+        .since(Protocol::V5);
+
+/// Maximum number of copies on a node; further events get none. This is an unmeasured default.
+const COPIES_MAX: usize = 4_096;
+
+/// After this time a copy is dropped, in case its removal was lost. No request takes longer.
+const KEPT_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// The copies on this node, in the order of their events.
+#[derive(Debug, Default)]
+pub(super) struct EventCopies(Mutex<Vec<KeptCopy>>);
+
+#[derive(Debug)]
+struct KeptCopy {
+    home: NodeId,
+    dedup_id: DedupId,
+    since: Instant,
+    copy: EventCopy,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct EventCopy {
+    /// [`RowOwner::name`].
+    node: String,
+    event: Bytes,
+    /// The subscribers of a node that is about to be deleted. They get the event only if it is gone.
+    last_audience: Option<Vec<Jid>>,
+}
+
+/// Removes the copy of an event when it is dropped.
+pub(super) struct CopyGuard {
+    cluster: Arc<Cluster>,
+    backup: NodeId,
+    dedup_id: DedupId,
+}
+
+impl Drop for CopyGuard {
+    fn drop(&mut self) {
+        self.cluster.send_notice(COPY, self.backup, &(self.dedup_id, None));
+    }
+}
+
+/// Returns when a second node has the event, or `None` if there is no such node.
+pub(super) async fn copy(
+    router: &Router,
+    owner: &RowOwner,
+    (event, dedup_id): (&Stanza, DedupId),
+    last_audience: Option<Vec<Jid>>,
+) -> Option<CopyGuard> {
+    let cluster = &router.modules.cluster;
+    let members = Some(cluster.members()).filter(|members| members.version() >= Protocol::V5)?;
+    let backup = members.backup_node(owner.name().as_bytes(), members.me())?;
+    let copy = EventCopy { node: owner.name().to_owned(), event: event.write(), last_audience };
+    // this node delivers the event in any case
+    let _ = cluster.call(COPY, backup, &(dedup_id, Some(copy))).await;
+    Some(CopyGuard { cluster: Arc::clone(cluster), backup, dedup_id })
+}
+
+pub(super) fn serve(router: &Arc<Router>) {
+    router.modules.cluster.serve(COPY, router, |router, (dedup_id, copy), reply| {
+        let home = reply.from();
+        let mut copies = Pubsub::of(&router.modules).event_copies.0.lock();
+        let since = Instant::now();
+        copies.retain(|kept| {
+            (kept.home, kept.dedup_id) != (home, dedup_id) && since < kept.since + KEPT_TIME_MAX
+        });
+        if copies.len() < COPIES_MAX {
+            copies.extend(copy.map(|copy| KeptCopy { home, dedup_id, since, copy }));
+        }
+        drop(copies);
+        reply.send(&());
+    });
+}
+
+/// Delivers the events of home nodes that are not among the `members`.
+pub(super) fn take_over(router: &Arc<Router>, members: &ClusterMembers) {
+    let mut copies = Pubsub::of(&router.modules).event_copies.0.lock();
+    copies.retain(|kept| kept.since.elapsed() < KEPT_TIME_MAX);
+    for kept in copies.extract_if(.., |kept| !members.contains(kept.home)) {
+        let node = kept.copy.node.clone();
+        let shared = Arc::clone(router);
+        let job = async move {
+            deliver(&shared, kept.copy, kept.dedup_id).await;
+        };
+        if router.account_queues.push(&node, job).is_err() {
+            warn!(%node, "an event is dropped: too many wait");
+        }
+    }
+}
+
+async fn deliver(router: &Arc<Router>, copy: EventCopy, dedup_id: DedupId) -> Option<()> {
+    let owner = RowOwner::parse(&copy.node)?;
+    let event = Stanza::parse_bytes(copy.event).ok()?;
+    let modules = &*router.modules;
+    router.wait_for_lost_node_changes().await;
+    let _rows = modules.durable.load(owner.name()).await.ok()?;
+    let options = owner.store(&modules.durable).node(owner.node()).ok()?;
+    let audience: Arc<[Jid]> = match (options, copy.last_audience) {
+        (Some(options), None) => fan_out::audience(modules, &owner, &options).ok()?,
+        (None, Some(audience)) => audience.into(),
+        _ => return None,
+    };
+    fan_out::queue(router, &owner, vec![(event, dedup_id)], audience, || {});
+    Some(())
+}
+
+#[cfg(test)]
+mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
+    use super::*;
+
+    #[test]
+    fn format_of_copies_of_events_is_stable() {
+        let mut wire_format = WireFormatTest::load("xep", "copies of events");
+        let last_audience = Some(vec![Jid::parse("a@b").expect("an address")]);
+        let copy = EventCopy { node: "s/n".into(), event: Bytes::from_static(b"e"), last_audience };
+        wire_format.check_encoding("a copy", &COPY.sample(&(7, Some(copy)), &()));
+        wire_format.finish();
+    }
+}
