@@ -69,7 +69,7 @@ use jabiru_util::account_queues::AccountQueues;
 use jabiru_util::trace;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::Jid;
-use jabiru_xmpp::kind::{Kind, PresenceType};
+use jabiru_xmpp::kind::{Kind, MessageType, PresenceType};
 use jabiru_xmpp::stanza::Stanza;
 use smallvec::SmallVec;
 
@@ -369,6 +369,8 @@ impl Router {
         }
         if context.tried.is_empty() && matches!(stanza.kind, Kind::Presence(_)) {
             self.privileged_hooks().for_each(|hooks| hooks.presence_received(to, &stanza));
+            self.hooks.report_remote_stanza(&stanza);
+        } else if context.is_first && stanza.kind == Kind::Message(MessageType::Error) {
             self.hooks.report_remote_stanza(&stanza);
         }
         if context.is_first

@@ -25,6 +25,7 @@ use crate::pep::notifier::{
     COPIES_BYTES_MAX, PepNotifier, RemotePepClients, is_event_allowed, is_subscribed, last_event,
     notified_accounts, subscribers,
 };
+use crate::service::bounces;
 use crate::xml;
 
 /// Maximum number of accounts for which this cluster node records remote clients. If one more
@@ -37,11 +38,12 @@ const ACCOUNTS_MAX: usize = 20_000;
 const CLIENTS_MAX: usize = 1_000;
 
 /// Whether a stanza from a client on another server reports the client's availability or
-/// capabilities. The capabilities show which PEP events the client wants.
+/// capabilities, or returns an event. The capabilities show which PEP events the client wants.
 pub(super) fn is_about_client(stanza: &Stanza) -> bool {
     match stanza.kind {
         Kind::Presence(PresenceType::Available) => ClientCaps::in_presence(stanza).is_some(),
         Kind::Presence(PresenceType::Unavailable) => true,
+        Kind::Message(_) => bounces::is_bounce(stanza),
         _ => is_capabilities_answer(stanza),
     }
 }
@@ -61,6 +63,7 @@ impl PepNotifier {
             Kind::Presence(PresenceType::Available) => {
                 self.add_remote_client(router, account, client, stanza)
             }
+            Kind::Message(_) => bounces::report(router.modules(), stanza, (from, to)),
             Kind::Presence(_) => {
                 if let Some(mut remote) = self.remote_clients.get_mut(account.as_str()) {
                     remote.clients.remove(&client);
@@ -205,7 +208,10 @@ impl PepNotifier {
             recipients.extend(interested.map(|(client, _)| client.clone()));
             was_complete = std::mem::replace(&mut remote.is_complete, true);
         }
-        let event = xml::event_for(event, recipients.len(), COPIES_BYTES_MAX);
+        let mut event = xml::event_for(event, recipients.len(), COPIES_BYTES_MAX);
+        if !subscribers.is_empty() {
+            event.id = Some(bounces::next_id(modules, &account, node));
+        }
         for recipient in recipients {
             if is_event_allowed(router, &event, &recipient.bare()) {
                 let to = Some(recipient);

@@ -7,11 +7,11 @@ use std::time::Instant;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_router::Router;
-use jabiru_router::extension::Modules;
+use jabiru_router::extension::{IqAddressee, Modules, RouterHandle};
 use jabiru_util::debug;
 use jabiru_xml::element::Element;
-use jabiru_xmpp::jid::Jid;
-use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::kind::{IqType, Kind, MessageType};
 use jabiru_xmpp::namespaces::{CLIENT, PUBSUB, STANZA_ERRORS};
 use jabiru_xmpp::stanza::Stanza;
 use serde::{Deserialize, Serialize};
@@ -34,9 +34,24 @@ struct Bounce {
     is_gone: bool,
 }
 
-/// Handles a message of type `error` for a service. Subscriptions of this server's accounts end with
-/// those.
-pub(super) fn report(modules: &Modules, error: &Stanza, (from, to): (&Jid, &Jid)) {
+/// The id for the next event of an account's node, by which its errors are recognised.
+pub(crate) fn next_id(modules: &Modules, account: &BareJid, node: &str) -> Box<str> {
+    Pubsub::of(modules).returned_events.next_id(&RowOwner::of_node(account, node))
+}
+
+/// Whether a stanza may be the error for an event.
+pub(crate) fn is_bounce(stanza: &Stanza) -> bool {
+    stanza.kind == Kind::Message(MessageType::Error) && stanza.id.as_deref().and_then(parse_id).is_some()
+}
+
+/// The owner of the rows of `node`, which may be that of an account.
+fn rows_of(node: &RowOwner) -> RowOwner {
+    if node.address().local().is_some() { RowOwner::of_account(node.address()) } else { node.clone() }
+}
+
+/// Handles a message of type `error` for a service or an account. Subscriptions of this server's
+/// accounts end with those.
+pub(crate) fn report(modules: &Modules, error: &Stanza, (from, to): (&Jid, &Jid)) {
     let Some((number, node)) = error.id.as_deref().and_then(parse_id) else { return };
     if modules.serves(from.domain()) || !(1..=NODE_BYTES_MAX).contains(&node.len()) {
         return;
@@ -46,7 +61,7 @@ pub(super) fn report(modules: &Modules, error: &Stanza, (from, to): (&Jid, &Jid)
     let is_gone = error.elements().unwrap_or_default().iter().any(is_gone);
     let owner = RowOwner::of_node(&to.bare(), node);
     let bounce = Bounce { subscription: (owner.name().to_owned(), from.clone()), number, is_gone };
-    let home = modules.cluster.members().home_node(owner.name().as_bytes());
+    let home = modules.cluster.members().home_node(rows_of(&owner).name().as_bytes());
     modules.cluster.send_notice(BOUNCE, home, &bounce);
 }
 
@@ -55,9 +70,10 @@ pub(super) fn serve(router: &Arc<Router>) {
 }
 
 async fn is_subscribed(modules: &Modules, owner: &RowOwner, jid: &Jid) -> bool {
-    let loaded = modules.durable.load_or_fail(owner.name()).await;
+    let rows = rows_of(owner);
+    let loaded = modules.durable.load_or_fail(rows.name()).await;
     let found =
-        loaded.and_then(|()| owner.store(&modules.durable).subscriber(owner.node(), &jid.bare()));
+        loaded.and_then(|()| rows.store(&modules.durable).subscriber(owner.node(), &jid.bare()));
     // the error of one device says nothing about a subscription of the bare address
     matches!(found, Ok(Some(addresses)) if addresses.0.contains(jid))
 }
@@ -68,16 +84,22 @@ async fn handle(router: Arc<Router>, Bounce { subscription, number, is_gone }: B
     if is_subscribed(&router.modules, &owner, &subscription.1).await
         && (is_gone || returned.note(subscription.clone(), number, Instant::now()))
     {
-        let queue = format!("bounces {}", owner.name());
-        let job = unsubscribe(Arc::clone(&router.modules), owner, subscription);
+        // a request to a service waits for the queue of its node
+        let queue = if owner.address().local().is_some() {
+            owner.address().to_string()
+        } else {
+            format!("bounces {}", owner.name())
+        };
+        let job = unsubscribe(Arc::clone(&router), owner, subscription);
         // if the queue is full, the next error tries again
         let _ = router.account_queues.push(&queue, job);
     }
 }
 
-async fn unsubscribe(modules: Arc<Modules>, owner: RowOwner, subscription: (String, Jid)) {
+async fn unsubscribe(router: Arc<Router>, owner: RowOwner, subscription: (String, Jid)) {
+    let modules = &*router.modules;
     let jid = &subscription.1;
-    if !is_subscribed(&modules, &owner, jid).await {
+    if !is_subscribed(modules, &owner, jid).await {
         return;
     }
     let action =
@@ -86,9 +108,17 @@ async fn unsubscribe(modules: Arc<Modules>, owner: RowOwner, subscription: (Stri
     let service = Some(owner.address().clone().into());
     let request = Stanza::new(Kind::Iq(IqType::Set), Some(jid.clone()), service, payload);
     let request = Stanza { id: Some("bounce".into()), ..request };
-    let answer = Pubsub::operate(&modules, &owner, &request, Some(jid.bare())).await;
-    if matches!(answer, Ok(Some(answer)) if answer.kind == Kind::Iq(IqType::Result)) {
-        Pubsub::of(&modules).returned_events.forget(&subscription);
+    let has_ended = if owner.address().local().is_some() {
+        // only a parsed request knows its child
+        let Ok(request) = Stanza::parse_bytes(request.write()) else { return };
+        let reply = router.local_router.answer(&request, IqAddressee::Account).await;
+        reply.map(|reply| RouterHandle::apply_effects(&*router, reply.effects_after)).is_ok()
+    } else {
+        let answer = Pubsub::operate(modules, &owner, &request, Some(jid.bare())).await;
+        matches!(answer, Ok(Some(answer)) if answer.kind == Kind::Iq(IqType::Result))
+    };
+    if has_ended {
+        Pubsub::of(modules).returned_events.forget(&subscription);
         debug!(node = owner.name(), %jid, "subscription ended: its events come back");
     }
 }

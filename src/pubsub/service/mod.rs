@@ -7,7 +7,7 @@
 //! `ledger` has the tables that span nodes.
 
 mod account_end;
-mod bounces;
+pub(crate) mod bounces;
 mod bursts;
 mod entry;
 mod event_copies;
