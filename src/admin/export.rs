@@ -15,7 +15,7 @@ use jabiru_pubsub::transfer;
 use jabiru_rooms::closed_room;
 use jabiru_rooms::fields::ROOMS as ROOM_ROWS;
 use jabiru_rooms::granted::Granted;
-use jabiru_rooms::namesakes::stored_founder;
+use jabiru_rooms::namesakes::{own_vcard, stored_founder};
 use jabiru_rooms::row_access::RowAccess;
 use jabiru_rooms::row_cache::RowCache;
 use jabiru_rooms::tables::MEMBERS;
@@ -108,7 +108,8 @@ async fn export_page(
             }
             let room = room
                 .export(archive_choice, &RowCache::read(RowAccess::of(&rows), founder)?.options);
-            let elements = std::iter::once(room).chain(vcard(admin, jid)?);
+            let vcard = own_vcard(&rows, founder)?.and_then(|it| Element::parse(&it, CLIENT).ok());
+            let elements = std::iter::once(room).chain(vcard);
             (elements.collect(), Some(ExportCursor::Archive(Vec::new())))
         }
         None => match first_page_elements(admin, jid)? {
@@ -236,8 +237,7 @@ fn pep_nodes(pep_store: &PepStore<'_>) -> Result<Element, StoreError> {
     Ok(all)
 }
 
-/// Reads the vCard of an account or a chat room, if it has one. A room's vCard contains the room's
-/// avatar.
+/// Reads the vCard of an account, if it has one.
 fn vcard(admin: &Admin, jid: &BareJid) -> Result<Option<Element>, StoreError> {
     let vcard = admin.durable.loaded(jid.as_str())?.get(&VCARDS, &())?;
     Ok(vcard.and_then(|vcard| Element::parse(&vcard, CLIENT).ok()))

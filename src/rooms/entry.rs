@@ -1,6 +1,7 @@
 //! Entering a room, changing the nickname and changing the presence (XEP-0045 §7.2, §7.6, §7.7).
 
 use bytes::Bytes;
+use jabiru_router::archive::rooms::Founder;
 use jabiru_router::archive::rooms::RoomArchiveState;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::date;
@@ -123,7 +124,8 @@ impl RoomHandler<'_> {
         }
         let options = defaults.options();
         let mut rows = RowChanges::new(&self.state.jid, self.access);
-        rows.set_options(&RoomOptions::default(), &options);
+        // a namesake has the same defaults
+        rows.set_options(Founder::ANY, &RoomOptions::default(), &options);
         self.store_room(&changes);
         if !self.store_rows(rows)? {
             return Ok(false);

@@ -1,10 +1,10 @@
-//! Rows that grant rights in a room, and count only for the room that has written them.
+//! Rows that count only for the room that has written them.
 
 use bytes::Bytes;
 use jabiru_router::archive::rooms::Founder;
 use jabiru_store::table::RowValue;
 
-/// The value of a row that grants rights, with the founder of the room that has written it.
+/// The value of a row, with the founder of the room that has written it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Granted<V>(pub V, pub Founder);
 

@@ -12,6 +12,7 @@ use jabiru_xmpp::namespaces::{CLIENT, COMMANDS, DATA, DISCO_ITEMS};
 use crate::affiliation::Affiliation;
 use crate::entry::SelfPresence;
 use crate::fan_out::FanOut;
+use crate::granted::Granted;
 use crate::handler::RoomHandler;
 use crate::limits::ID_LIMIT;
 use crate::room_parts::Occupant;
@@ -232,8 +233,10 @@ impl RoomHandler<'_> {
             }
             None
         };
+        let [old, new] =
+            [&before, &after].map(|hat| hat.clone().map(|hat| Granted(hat, self.state.founder)));
         changes.stating(|changes| {
-            changes.set((&HATS, Counted::Hats), uri.as_str(), before.as_ref(), after.as_ref());
+            changes.set((&HATS, Counted::Hats), uri.as_str(), old.as_ref(), new.as_ref());
         });
         if !self.store_rows(changes)? {
             return Ok(false);

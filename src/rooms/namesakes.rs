@@ -1,7 +1,9 @@
 //! Rooms of one name that both sides of a network split have created. Those of the same owners become
-//! one room. Otherwise one stays: a private one, or else the first. The members and the private
+//! one room. Otherwise one stays: a private one, or else the first. The further rows and the private
 //! messages of the other have the same keys in the store, and are hidden by their [`Founder`].
 
+use bytes::Bytes;
+use jabiru_accounts::vcards::VCARDS;
 use jabiru_router::archive::rooms::Founder;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_store::engine::StoreError;
@@ -15,6 +17,10 @@ use crate::room_parts::StoredRoom;
 use crate::stanzas;
 use crate::state::RoomState;
 use crate::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
+use crate::tables::DETAILS;
+
+/// The key of an empty row in [`DETAILS`] that has the founder of the vCard, which is plain XML.
+pub(super) const VCARD_MARK: &str = "vcard";
 
 /// The founder in a row of [`ROOMS`].
 pub fn founder_in(row: &[u8]) -> Founder {
@@ -27,6 +33,16 @@ pub fn founder_in(row: &[u8]) -> Founder {
 /// [`StoreError`].
 pub fn stored_founder(rows: &OwnerRows<'_>) -> Result<Founder, StoreError> {
     Ok(rows.get(&ROOMS, &())?.map_or(Founder::ANY, |row| founder_in(&row)))
+}
+
+/// The vCard of this founder's room.
+///
+/// # Errors
+/// [`StoreError`].
+pub fn own_vcard(rows: &OwnerRows<'_>, founder: Founder) -> Result<Option<Bytes>, StoreError> {
+    let Some(vcard) = rows.get(&VCARDS, &())? else { return Ok(None) };
+    let mark = rows.get(&DETAILS, VCARD_MARK)?;
+    Ok(mark.is_none_or(|mark| mark.by(founder).is_some()).then_some(vcard))
 }
 
 /// Gives a running room the founder of its row. If that is a namesake's row and one of the two is

@@ -76,7 +76,7 @@ impl RoomHandler<'_> {
                 let old_options = &self.state.home.rows.options;
                 let options = old_options.with_form(form, self.context.config.history_max)?;
                 let mut changes = RowChanges::new(&self.state.jid, self.access);
-                changes.set_options(old_options, &options);
+                changes.set_options(self.state.founder, old_options, &options);
                 let before = self.context.archive.is_on();
                 let choice = form::archive_choice(form)?.filter(|_| before.is_some());
                 let is_same = settings == self.state.stored.settings
@@ -89,7 +89,7 @@ impl RoomHandler<'_> {
                 if restates {
                     let names =
                         Vec::from_iter(unchecked_fields(form).map(|it| it.var().to_owned()));
-                    changes.restate_options(&options, &names);
+                    changes.restate_options(self.state.founder, &options, &names);
                     self.step.stated_fields.extend(names.iter().filter_map(|it| setting_field(it)));
                 }
                 let choice = choice.filter(|_| restates || choice != before);

@@ -76,7 +76,8 @@ impl RoomState {
 
     /// Notes the session of `jid` before another one takes its place, if its node `is_silent`.
     pub(super) fn note_adoption(&mut self, jid: &Jid, is_silent: impl Fn(SessionRef) -> bool) {
-        let session = self.occupant_by_jid(jid).and_then(|it| it.sessions.iter().find(|it| it.jid == *jid));
+        let session =
+            self.occupant_by_jid(jid).and_then(|it| it.sessions.iter().find(|it| it.jid == *jid));
         if let Some(original) = session.and_then(|it| it.session_ref).filter(|it| is_silent(*it)) {
             if self.home.adopted.len() >= LOST_MAX {
                 self.home.adopted.pop_first();

@@ -184,20 +184,33 @@ impl<'a> RowChanges<'a> {
     }
 
     /// Changes the options that differ.
-    pub fn set_options(&mut self, before: &RoomOptions, after: &RoomOptions) {
+    pub fn set_options(&mut self, founder: Founder, before: &RoomOptions, after: &RoomOptions) {
         let values = before.values().into_iter().zip(after.values());
         for (name, (before, after)) in OPTION_FIELDS.into_iter().zip(values) {
             if before != after {
-                self.write(&DETAILS, name, (!after.is_empty()).then_some(Detail(after)).as_ref());
+                self.write(
+                    &DETAILS,
+                    name,
+                    (!after.is_empty()).then_some(Granted(Detail(after), founder)).as_ref(),
+                );
             }
         }
     }
 
     /// Writes the options whose fields are among `names`.
-    pub(super) fn restate_options(&mut self, options: &RoomOptions, names: &[String]) {
+    pub(super) fn restate_options(
+        &mut self,
+        founder: Founder,
+        options: &RoomOptions,
+        names: &[String],
+    ) {
         for (name, value) in OPTION_FIELDS.into_iter().zip(options.values()) {
             if names.iter().any(|stated| stated == name) {
-                self.write(&DETAILS, name, (!value.is_empty()).then_some(Detail(value)).as_ref());
+                self.write(
+                    &DETAILS,
+                    name,
+                    (!value.is_empty()).then_some(Granted(Detail(value), founder)).as_ref(),
+                );
             }
         }
     }
@@ -216,10 +229,10 @@ impl<'a> RowChanges<'a> {
         let mut changes = Vec::new();
         for (counted, growth) in self.growth {
             let before = self.access.get(&DETAILS, counted.key())?;
-            let before = before.and_then(|Detail(number)| number.parse::<u64>().ok());
+            let before = before.and_then(|Granted(Detail(number), _)| number.parse::<u64>().ok());
             let after = before.unwrap_or(0).saturating_add_signed(growth);
             if before != Some(after) {
-                let number = Detail(after.to_string());
+                let number = Granted(Detail(after.to_string()), Founder::ANY);
                 changes.push(DETAILS.put(self.room.as_str(), counted.key(), &number));
             }
         }

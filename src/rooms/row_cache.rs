@@ -76,7 +76,7 @@ impl RowCache {
     pub fn read(access: RowAccess<'_>, founder: Founder) -> Result<Self, StoreError> {
         let mut cache = Self {
             founder,
-            details: access.all(&DETAILS)?.into_iter().collect_map(),
+            details: Granted::all_by(access.all(&DETAILS)?, founder).collect_map(),
             ..Self::default()
         };
         for (name, Detail(value)) in &cache.details {
@@ -84,7 +84,7 @@ impl RowCache {
             let _ = cache.options.set(name, value);
         }
         if cache.may_have(Counted::Hats) {
-            cache.hats = access.all(&HATS)?.into_iter().collect_map();
+            cache.hats = Granted::all_by(access.all(&HATS)?, founder).collect_map();
         }
         if cache.may_have(Counted::FormerOwners) {
             cache.former_owners = Granted::all_by(access.all(&FORMER_OWNERS)?, founder).collect();

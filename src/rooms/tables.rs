@@ -28,10 +28,10 @@ pub const NICKS: OwnerTable<[u8], NickHolder> =
     OwnerTable::of_names(152, "nicknames in rooms").with_need(Need::Optional);
 
 /// The options of a room, and the numbers of its rows ([`Counted`]), by name.
-pub const DETAILS: OwnerTable<str, Detail> = OwnerTable::of_names(153, "details of rooms");
+pub const DETAILS: OwnerTable<str, Granted<Detail>> = OwnerTable::of_names(153, "details of rooms");
 
 /// The hats of a room (XEP-0317), by URI.
-pub const HATS: OwnerTable<str, Hat> =
+pub const HATS: OwnerTable<str, Granted<Hat>> =
     OwnerTable::of_names(154, "hats of rooms").with_need(Need::Optional);
 
 /// For each account of this server, the persistent rooms with which it may have an affiliation.

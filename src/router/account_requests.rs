@@ -400,14 +400,14 @@ impl Router {
                     }
                     let payer =
                         stanza.from.as_ref().map(|from| Payer::new(from, Purpose::Accounts));
-                    let identity = RequestIdentity { dedup_id: context.dedup_id, is_repeated: context.is_repeated };
+                    let identity = RequestIdentity {
+                        dedup_id: context.dedup_id,
+                        is_repeated: context.is_repeated,
+                    };
                     let is_pushed = is_pushed_change(&stanza) || stanza.kind.is_subscription();
                     let backups = is_pushed.then(|| Arc::clone(&router.adoption.backups));
-                    Payer::scope(
-                        payer,
-                        request_identity::scope(identity, job(router, stanza)),
-                    )
-                    .await;
+                    Payer::scope(payer, request_identity::scope(identity, job(router, stanza)))
+                        .await;
                     reply_duty.into_iter().for_each(ReplyDuty::done);
                     match backups {
                         Some(backups) => backups.forward_when_mirrored(context.token),

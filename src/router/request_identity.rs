@@ -24,7 +24,10 @@ pub(crate) fn dedup_id(session: &BoundSession, stanza: &Stanza) -> DedupId {
 }
 
 /// Runs the handler of a request.
-pub(crate) fn scope<F: Future>(request: RequestIdentity, handler: F) -> impl Future<Output = F::Output> {
+pub(crate) fn scope<F: Future>(
+    request: RequestIdentity,
+    handler: F,
+) -> impl Future<Output = F::Output> {
     CURRENT.scope(request, handler)
 }
 

@@ -4,6 +4,7 @@ use jabiru_rooms::affiliation::Affiliation;
 use jabiru_rooms::options::{OPTION_FIELDS, RoomOptions};
 use jabiru_rooms::room_parts::StoredRoom;
 use jabiru_rooms::row_access::{RowAccess, RowChanges};
+use jabiru_router::archive::rooms::Founder;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::namespaces::{DATA, MUC_ADMIN};
@@ -54,7 +55,7 @@ impl ImportConverter<'_> {
             entries.filter(|entry| entry.affiliation == Affiliation::Outcast).count()
         };
         let mut rows = RowChanges::new(self.account, RowAccess::default());
-        rows.set_options(&RoomOptions::default(), &options.unwrap_or_default());
+        rows.set_options(Founder::ANY, &RoomOptions::default(), &options.unwrap_or_default());
         self.changes.extend(rows.finish().map_err(|error| error.to_string())?);
         let members = stored.split_off_members(self.account);
         self.changes.extend(members.map_err(|error| error.to_string())?);

@@ -118,7 +118,8 @@ async fn invite(request: AdHocRequest<'_>, purpose: AdHocInvitation) -> AdHocRes
         ..InviteOptions::default()
     };
     let secret: Arc<ClusterSecret> = provided(&modules.shared);
-    let token = InvitationToken::of_request(&*secret.secret(), user.account.as_str(), current_seed());
+    let token =
+        InvitationToken::of_request(&*secret.secret(), user.account.as_str(), current_seed());
     match Invites::of(modules).create_with_token(options, token).await {
         Ok(invitation) => {
             let page = invitation.page.map(|page| ("landing-url", FormFieldType::Text, vec![page]));

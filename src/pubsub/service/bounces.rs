@@ -41,12 +41,17 @@ pub(crate) fn next_id(modules: &Modules, account: &BareJid, node: &str) -> Box<s
 
 /// Whether a stanza may be the error for an event.
 pub(crate) fn is_bounce(stanza: &Stanza) -> bool {
-    stanza.kind == Kind::Message(MessageType::Error) && stanza.id.as_deref().and_then(parse_id).is_some()
+    stanza.kind == Kind::Message(MessageType::Error)
+        && stanza.id.as_deref().and_then(parse_id).is_some()
 }
 
 /// The owner of the rows of `node`, which may be that of an account.
 fn rows_of(node: &RowOwner) -> RowOwner {
-    if node.address().local().is_some() { RowOwner::of_account(node.address()) } else { node.clone() }
+    if node.address().local().is_some() {
+        RowOwner::of_account(node.address())
+    } else {
+        node.clone()
+    }
 }
 
 /// Handles a message of type `error` for a service or an account. Subscriptions of this server's

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::handle::Cluster;
+use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
@@ -15,8 +15,8 @@ use jabiru_session_manager::dedup::DedupId;
 use jabiru_util::warn;
 use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::stanza::Stanza;
-use serde::{Deserialize, Serialize};
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 use crate::service::{Pubsub, fan_out};
 use crate::store::RowOwner;

@@ -224,10 +224,11 @@ async fn handle(router: Arc<Router>, mut call: NodeCall, reply: Reply<Option<Byt
         call.seed = seed;
         let first_time = time_of_repeated(&router, &owner, &stanza, &call).await;
         let mut copy = None;
-        let (mut result, audience) = match carry_out(&router, &owner, &stanza, &call, &mut copy).await {
-            Ok((outcome, audience)) => (Ok(outcome), audience),
-            Err(error) => (Err(error), Arc::default()),
-        };
+        let (mut result, audience) =
+            match carry_out(&router, &owner, &stanza, &call, &mut copy).await {
+                Ok((outcome, audience)) => (Ok(outcome), audience),
+                Err(error) => (Err(error), Arc::default()),
+            };
         if let Ok(Outcome { event, item, .. }) = &mut result
             && let Some((event, _)) = event.take().filter(|_| !audience.is_empty())
         {
@@ -236,7 +237,8 @@ async fn handle(router: Arc<Router>, mut call: NodeCall, reply: Reply<Option<Byt
             let event = Stanza { id: may_return.then(|| returned.next_id(&owner)), ..event };
             // see `EventDelivery::events`
             let event = Stanza { to: stanza.from.clone(), ..event };
-            let of_item = item.take().map(|(id, time)| event_id(&owner, &id, first_time.unwrap_or(time)));
+            let of_item =
+                item.take().map(|(id, time)| event_id(&owner, &id, first_time.unwrap_or(time)));
             if of_item.is_none() && copy.is_none() {
                 copy = event_copies::copy(&router, &owner, (&event, call.event_id()), None).await;
             }
@@ -382,11 +384,13 @@ async fn carry_out(
             if let PubsubRequest::Delete { redirect, .. } = &request
                 && let Ok(options) = cx.owned_node()
                 && options.notify_delete
-                && let Some((event, _)) = cx.announce(&options, NodeEvent::Deleted(redirect.as_deref())).event
+                && let Some((event, _)) =
+                    cx.announce(&options, NodeEvent::Deleted(redirect.as_deref())).event
             {
                 let event = Stanza { to: Some(from.clone()), ..event };
                 let audience = Some(fan_out::audience(modules, owner, &options)?.to_vec());
-                *copy = event_copies::copy(router, owner, (&event, call.event_id()), audience).await;
+                *copy =
+                    event_copies::copy(router, owner, (&event, call.event_id()), audience).await;
             }
             let (mut outcome, audience) = match call.purpose {
                 Purpose::User | Purpose::UserAgain => {

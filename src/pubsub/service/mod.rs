@@ -104,7 +104,7 @@ impl Pubsub {
             open_calls: DashSet::new(),
             members: Mutex::default(),
             bursts: bursts::Bursts::default(),
-event_copies: event_copies::EventCopies::default(),
+            event_copies: event_copies::EventCopies::default(),
             returned_events: returned_events::ReturnedEvents::default(),
             keeper: Arc::default(),
             subscriber_counts: AccountRowCache::new(CACHED_MAX),

@@ -281,7 +281,9 @@ impl MucService {
             home.local.unstored.is_full()
         });
         if is_full == Some(true) {
-            return Err(StanzaError::from(StanzaCondition::ResourceConstraint).with_text(DISKS_BEHIND));
+            return Err(
+                StanzaError::from(StanzaCondition::ResourceConstraint).with_text(DISKS_BEHIND)
+            );
         }
         self.router.archive().check_space(false)
     }
@@ -308,7 +310,11 @@ impl MucService {
             }
             let step_bytes = serialized_size(step).expect("postcard knows its fields");
             unstored.bytes += step_bytes;
-            unstored.messages.push_back(UnstoredMessage { step: home.state.steps, step_bytes, done });
+            unstored.messages.push_back(UnstoredMessage {
+                step: home.state.steps,
+                step_bytes,
+                done,
+            });
             None
         })?
     }

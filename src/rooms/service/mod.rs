@@ -536,7 +536,11 @@ impl MucService {
             }
             None => None,
         };
-        let vcard = if needs_vcard(&input.stanza) { self.read_vcard(name).await? } else { None };
+        let vcard = if needs_vcard(&input.stanza) {
+            self.read_vcard(name, self.founder_of(name).await?).await?
+        } else {
+            None
+        };
         let is_nick_taken = is_entering && self.is_nick_of_another(name, &input.stanza).await?;
         let nonce = self.nonce_of_newcomer(name, &input.stanza).await?;
         let secret = self.occupant_id_key();

@@ -293,7 +293,10 @@ impl MucService {
         }
         let mut options = RowChanges::new(room, RowAccess::default());
         let chosen = config.defaults.options().with_form(&form, config.history_max)?;
-        options.set_options(&RoomOptions::default(), &chosen);
+        let founder = Founder::of(room, owner.as_ref());
+        // a namesake has the same defaults
+        let chosen_by = if chosen == config.defaults.options() { Founder::ANY } else { founder };
+        options.set_options(chosen_by, &RoomOptions::default(), &chosen);
         let mut rows = options.finish()?;
         let is_archived = archive_choice(&form)?;
         rows.extend(
@@ -303,7 +306,7 @@ impl MucService {
             owner.iter().map(|one| (one.clone(), AffiliationEntry::of(Affiliation::Owner)));
         let stored =
             StoredRoom { settings, affiliations: owners.collect_map(), subject: Bytes::new() };
-        let row = Founder::of(room, owner.as_ref()).append_to(stored.encode());
+        let row = founder.append_to(stored.encode());
         rows.push(ROOMS.put(room.as_str(), &(), &row.into()));
         self.clear_for_creation(room).await?;
         self.modules.durable.change(rows).await?;

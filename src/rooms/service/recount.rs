@@ -17,6 +17,7 @@ use jabiru_xmpp::namespaces::{COMMANDS, MUC_ADMIN, REGISTER};
 use jabiru_xmpp::stanza::Stanza;
 use tokio::task::yield_now;
 
+use crate::granted::Granted;
 use crate::service::MucService;
 use crate::state::RoomState;
 use crate::tables::{Counted, DETAILS, Detail, MEMBERS, REGISTRATIONS, WORN_HATS};
@@ -103,7 +104,7 @@ impl MucService {
         ];
         let mut changes = Vec::new();
         for (kind, number) in KINDS.into_iter().zip(numbers) {
-            let number = Detail(number.to_string());
+            let number = Granted(Detail(number.to_string()), Founder::ANY);
             if rows.get(&DETAILS, kind.key())?.is_some_and(|stored| stored != number) {
                 changes.push(DETAILS.put(name.as_str(), kind.key(), &number));
             }

@@ -125,7 +125,8 @@ impl MucService {
         silent.nodes.retain_mut(|it| {
             let name = &it.node.name;
             let is_gone = now.named(name).is_some() || self.modules.cluster.is_removed(name);
-            has_lost_one |= is_gone || it.since.take_if(|at| at.elapsed() >= ANY_ROOM_TIME).is_some();
+            has_lost_one |=
+                is_gone || it.since.take_if(|at| at.elapsed() >= ANY_ROOM_TIME).is_some();
             !is_gone
         });
         silent.has_lost_one |= has_lost_one;
@@ -168,7 +169,9 @@ impl MucService {
             return false;
         }
         let from = input.stanza.from.as_ref().filter(|from| self.modules.serves(from.domain()));
-        let Some(from) = from.filter(|_| self.has_silent_nodes(name.as_str())) else { return false };
+        let Some(from) = from.filter(|_| self.has_silent_nodes(name.as_str())) else {
+            return false;
+        };
         let is_unknown = self.replicas.read(name.as_str(), |home| {
             (home.local.is_stand_in || home.state.has_recalled())
                 && home.state.closed.is_none()

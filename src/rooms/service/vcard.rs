@@ -2,21 +2,29 @@
 
 use bytes::Bytes;
 use jabiru_accounts::vcards::VCARDS;
+use jabiru_router::archive::rooms::Founder;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_util::warn;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::BareJid;
 
+use crate::granted::Granted;
 use crate::handler::RoomInput;
+use crate::namesakes::{VCARD_MARK, own_vcard};
 use crate::service::MucService;
 use crate::step::RoomStep;
+use crate::tables::{DETAILS, Detail};
 use crate::vcard::announce_vcard;
 
 impl MucService {
-    pub(super) async fn read_vcard(&self, name: &BareJid) -> Result<Option<Bytes>, StoreError> {
+    pub(super) async fn read_vcard(
+        &self,
+        name: &BareJid,
+        founder: Founder,
+    ) -> Result<Option<Bytes>, StoreError> {
         let rows = self.modules.durable.load(name.as_str()).await;
-        let vcard = rows.and_then(|rows| rows.get(&VCARDS, &()));
+        let vcard = rows.and_then(|rows| own_vcard(&rows, founder));
         vcard.inspect_err(|error| warn!(%error, room = %name, "cannot read the vCard of a room"))
     }
 
@@ -38,11 +46,14 @@ impl MucService {
     }
 
     async fn store_vcard(&self, name: &BareJid, vcard: &Bytes) -> Result<(), ChangeError> {
-        let change = match vcard.is_empty() {
-            true => VCARDS.remove(name.as_str(), &()),
-            false => VCARDS.put(name.as_str(), &(), vcard),
+        let room = name.as_str();
+        let changes = if vcard.is_empty() {
+            vec![VCARDS.remove(room, &())]
+        } else {
+            let mark = Granted(Detail(String::new()), self.founder_of(name).await?);
+            vec![VCARDS.put(room, &(), vcard), DETAILS.put(room, VCARD_MARK, &mark)]
         };
-        let result = self.modules.durable.change([change]).await;
+        let result = self.modules.durable.change(changes).await;
         result
             .map(drop)
             .inspect_err(|error| warn!(%error, room = %name, "cannot store the vCard of a room"))
@@ -54,7 +65,7 @@ impl MucService {
     /// with the same name may have left data behind.
     pub(super) async fn clear_archive_and_vcard(&self, name: &BareJid) -> Result<(), ChangeError> {
         self.clear_archive(name).await?;
-        if !matches!(self.read_vcard(name).await, Ok(None)) {
+        if !matches!(self.read_vcard(name, Founder::ANY).await, Ok(None)) {
             self.store_vcard(name, &Bytes::new()).await?;
         }
         Ok(())
