@@ -195,7 +195,8 @@ impl NodeContext<'_> {
         Ok(account.is_none_or(|account| account.created_millis() <= publisher.verified_millis))
     }
 
-    pub(super) async fn retract(&self, ids: &[String], notifies: bool) -> NodeResult {
+    /// Checks that the actor may retract these items, and returns the node's configuration.
+    pub(crate) fn check_retract(&self, ids: &[String]) -> Result<NodeOptions, StanzaError> {
         let (options, affiliation) = (self.node_to_change()?, self.affiliation()?);
         let is_owner = affiliation == Affiliation::Owner;
         // whether an item exists is not told to those who may neither read nor publish
@@ -216,6 +217,11 @@ impl NodeContext<'_> {
                 _ => return Err(StanzaCondition::Forbidden.into()),
             }
         }
+        Ok(options)
+    }
+
+    pub(super) async fn retract(&self, ids: &[String], notifies: bool) -> NodeResult {
+        let options = self.check_retract(ids)?;
         self.remove_items(ids.to_vec()).await?;
         Ok(match notifies || options.notify_retract {
             true => self.announce(&options, NodeEvent::Retracted(ids)),

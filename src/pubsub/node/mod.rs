@@ -200,7 +200,7 @@ impl NodeContext<'_> {
     }
 
     /// The configuration, if the actor has the rights of an owner.
-    pub(crate) fn owned_node(&self) -> Result<NodeOptions, StanzaError> {
+    fn owned_node(&self) -> Result<NodeOptions, StanzaError> {
         let options = self.node_to_change()?;
         match self.affiliation()? {
             Affiliation::Owner => Ok(options),

@@ -12,14 +12,19 @@ use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_router::Router;
 use jabiru_session_manager::dedup::DedupId;
+use jabiru_store::engine::StoreError;
 use jabiru_util::warn;
 use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::stanza::Stanza;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use crate::affiliation::Affiliation;
+use crate::node::NodeContext;
+use crate::request::PubsubRequest;
 use crate::service::{Pubsub, fan_out};
 use crate::store::RowOwner;
+use crate::xml::NodeEvent;
 
 /// Sets the copy of the event with this id, or removes it.
 const COPY: Service<(DedupId, Option<EventCopy>), ()> =
@@ -50,8 +55,50 @@ struct EventCopy {
     /// [`RowOwner::name`].
     node: String,
     event: Bytes,
-    /// The subscribers of a node that is about to be deleted. They get the event only if it is gone.
-    last_audience: Option<Vec<Jid>>,
+    /// Set if the change was not stored yet. The event is then delivered only if this is gone.
+    removal: Option<Removal>,
+}
+
+/// What a request is about to remove.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Removal {
+    /// The node, with these subscribers.
+    Node(Vec<Jid>),
+    /// The item with this id, and perhaps others.
+    Item(String),
+}
+
+/// The event that `request` will cause, if it is a removal that has subscribers.
+pub(super) fn planned_removal(
+    cx: &NodeContext<'_>,
+    owner: &RowOwner,
+    request: &PubsubRequest,
+) -> Result<Option<(Stanza, Removal)>, StoreError> {
+    use PubsubRequest as R;
+    if !matches!(request, R::Delete { .. } | R::Purge { .. } | R::Retract { .. }) {
+        return Ok(None);
+    }
+    let Some(options) = cx.store.node(cx.node)? else { return Ok(None) };
+    let audience = fan_out::audience(cx.modules, owner, &options)?;
+    let is_owner = cx.affiliation()? == Affiliation::Owner;
+    let (change, removal) = match request {
+        _ if audience.is_empty() => return Ok(None),
+        R::Delete { redirect, .. } if is_owner && options.notify_delete => {
+            (NodeEvent::Deleted(redirect.as_deref()), Some(Removal::Node(audience.to_vec())))
+        }
+        R::Purge { .. } if is_owner && options.notify_retract => {
+            let latest =
+                cx.with_index(|index| index.items(cx.node).next().map(|it| it.id.clone()))?;
+            (NodeEvent::Purged, latest.map(Removal::Item))
+        }
+        R::Retract { ids, notifies, .. }
+            if (*notifies || options.notify_retract) && cx.check_retract(ids).is_ok() =>
+        {
+            (NodeEvent::Retracted(ids), ids.first().cloned().map(Removal::Item))
+        }
+        _ => return Ok(None),
+    };
+    Ok(cx.announce(&options, change).event.map(|(event, _)| event).zip(removal))
 }
 
 /// Removes the copy of an event when it is dropped.
@@ -72,12 +119,12 @@ pub(super) async fn copy(
     router: &Router,
     owner: &RowOwner,
     (event, dedup_id): (&Stanza, DedupId),
-    last_audience: Option<Vec<Jid>>,
+    removal: Option<Removal>,
 ) -> Option<CopyGuard> {
     let cluster = &router.modules.cluster;
     let members = Some(cluster.members()).filter(|members| members.version() >= Protocol::V5)?;
     let backup = members.backup_node(owner.name().as_bytes(), members.me())?;
-    let copy = EventCopy { node: owner.name().to_owned(), event: event.write(), last_audience };
+    let copy = EventCopy { node: owner.name().to_owned(), event: event.write(), removal };
     // this node delivers the event in any case
     let _ = cluster.call(COPY, backup, &(dedup_id, Some(copy))).await;
     Some(CopyGuard { cluster: Arc::clone(cluster), backup, dedup_id })
@@ -121,10 +168,16 @@ async fn deliver(router: &Arc<Router>, copy: EventCopy, dedup_id: DedupId) -> Op
     let modules = &*router.modules;
     router.wait_for_lost_node_changes().await;
     let _rows = modules.durable.load(owner.name()).await.ok()?;
-    let options = owner.store(&modules.durable).node(owner.node()).ok()?;
-    let audience: Arc<[Jid]> = match (options, copy.last_audience) {
-        (Some(options), None) => fan_out::audience(modules, &owner, &options).ok()?,
-        (None, Some(audience)) => audience.into(),
+    let store = owner.store(&modules.durable);
+    let options = store.node(owner.node()).ok()?;
+    let audience: Arc<[Jid]> = match (options, copy.removal) {
+        (_, Some(Removal::Item(id))) if store.item(owner.node(), &id).ok()?.is_some() => {
+            return None;
+        }
+        (Some(options), None | Some(Removal::Item(_))) => {
+            fan_out::audience(modules, &owner, &options).ok()?
+        }
+        (None, Some(Removal::Node(audience))) => audience.into(),
         _ => return None,
     };
     fan_out::queue(router, &owner, vec![(event, dedup_id)], audience, || {});
@@ -140,8 +193,8 @@ mod tests {
     #[test]
     fn format_of_copies_of_events_is_stable() {
         let mut wire_format = WireFormatTest::load("xep", "copies of events");
-        let last_audience = Some(vec![Jid::parse("a@b").expect("an address")]);
-        let copy = EventCopy { node: "s/n".into(), event: Bytes::from_static(b"e"), last_audience };
+        let removal = Some(Removal::Node(vec![Jid::parse("a@b").expect("an address")]));
+        let copy = EventCopy { node: "s/n".into(), event: Bytes::from_static(b"e"), removal };
         wire_format.check_encoding("a copy", &COPY.sample(&(7, Some(copy)), &()));
         wire_format.finish();
     }

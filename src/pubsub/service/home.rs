@@ -40,7 +40,6 @@ use crate::service::missed_events::event_id;
 use crate::service::open_calls::{OpenCall, is_awaited};
 use crate::service::{Pubsub, fan_out, orphans};
 use crate::store::RowOwner;
-use crate::xml::NodeEvent;
 
 /// Carries out a request at the home node of its node. Only an operator gets the answer this way.
 const REQUEST: Service<NodeCall, Option<Bytes>> =
@@ -315,8 +314,7 @@ impl NodeRules for ServiceRules {
     }
 }
 
-/// Also returns those who get the event. That of a deletion gets its `copy` first, because no row has
-/// them afterwards.
+/// Also returns those who get the event. That of a removal gets its `copy` before the change is stored.
 async fn carry_out(
     router: &Router,
     owner: &RowOwner,
@@ -381,16 +379,10 @@ async fn carry_out(
                 return Err(StanzaCondition::Forbidden.into());
             }
             cx.check_newcomers(&request).await?;
-            if let PubsubRequest::Delete { redirect, .. } = &request
-                && let Ok(options) = cx.owned_node()
-                && options.notify_delete
-                && let Some((event, _)) =
-                    cx.announce(&options, NodeEvent::Deleted(redirect.as_deref())).event
-            {
+            if let Some((event, removal)) = event_copies::planned_removal(&cx, owner, &request)? {
                 let event = Stanza { to: Some(from.clone()), ..event };
-                let audience = Some(fan_out::audience(modules, owner, &options)?.to_vec());
-                *copy =
-                    event_copies::copy(router, owner, (&event, call.event_id()), audience).await;
+                *copy = event_copies::copy(router, owner, (&event, call.event_id()), Some(removal))
+                    .await;
             }
             let (mut outcome, audience) = match call.purpose {
                 Purpose::User | Purpose::UserAgain => {

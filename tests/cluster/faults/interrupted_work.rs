@@ -193,7 +193,8 @@ fn message_in_the_socket_of_a_thawed_node_is_not_archived_again() {
 /// `check` gets Juliet and the device, which has sent them again after `pause`. Returns the log of
 /// their node.
 fn send_twice(stanzas: &str, pause: Duration, check: impl FnOnce(Raw, ResumableClient)) -> String {
-    let (network, mut nodes, [home, killed, other]) = start(ROMEO, "");
+    // in this order, the cut spares the home node of invitations
+    let (network, mut nodes, [home, other, killed]) = start(ROMEO, "");
     let juliet = juliet(&nodes, home);
     let _laptop = device(&nodes, other, "laptop");
     let mut phone = device(&nodes, killed, "phone");
