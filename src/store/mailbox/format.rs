@@ -41,7 +41,11 @@ pub(super) const ROW_REMOVALS_MAX: usize = 48;
 
 /// A floor stays this far behind the clock, and a new record at most half as far. Removals are
 /// needed as long as a node may repeat their messages. Unmeasured default.
-pub(super) const FLOOR_LAG_MICROS: u64 = 1_200_000_000;
+const FLOOR_LAG_MICROS: u64 = 1_200_000_000;
+
+/// The same with a database. Its spool must take the oldest message of an ending session, and has
+/// removals only from outages. Half of it is ten times the default sleep of a session.
+const SPOOL_FLOOR_LAG_MICROS: u64 = 60 * 86_400_000_000;
 
 /// The lowest floor. The log does not compare records from the first minutes of 1970.
 const FLOOR_MICROS_MIN: u64 = 86_400_000_000;
@@ -51,6 +55,10 @@ const FLOOR_MICROS_MIN: u64 = 86_400_000_000;
 pub struct Floor(pub(super) u64);
 
 impl PostcardValue for Floor {}
+
+pub(super) fn floor_lag_micros(durable: &DurableTables) -> u64 {
+    if durable.database.is_some() { SPOOL_FLOOR_LAG_MICROS } else { FLOOR_LAG_MICROS }
+}
 
 pub(super) fn id_of(key: &[u8]) -> Option<RecordId> {
     let (time, dedup_id) = key.split_first_chunk()?;
@@ -140,8 +148,9 @@ impl Recipient {
 
     /// Like [`Self::record`], but also `None` if the floor may pass the message while it is written,
     /// or if this node does not know the account.
-    pub(super) fn new_record(&self, entry: &Entry, now_micros: u64) -> Option<OwnedRecord> {
-        let oldest = now_micros.saturating_sub(FLOOR_LAG_MICROS / 2);
+    pub(super) fn new_record(&self, entry: &Entry, durable: &DurableTables) -> Option<OwnedRecord> {
+        let now = durable.cluster_time_millis().saturating_mul(1_000);
+        let oldest = now.saturating_sub(floor_lag_micros(durable) / 2);
         self.record(entry).filter(|owned| self.exists && owned.record.id.micros() >= oldest)
     }
 

@@ -141,8 +141,7 @@ impl Mailboxes {
         let database = self.durable.used_database().filter(|_| self.have_all_a_log());
         if self.uses_log() || database.is_some() {
             let recipient = Recipient::read(&self.durable, account)?;
-            let now = self.durable.cluster_time_millis().saturating_mul(1_000);
-            let records = messages.iter().map(|entry| recipient.new_record(entry, now));
+            let records = messages.iter().map(|entry| recipient.new_record(entry, &self.durable));
             if let Some(records) = records.collect() {
                 check_change_fault(rows())?;
                 return match database {

@@ -15,8 +15,8 @@ use jabiru_util::supervision::is_fault_wanted;
 use jabiru_util::warn;
 
 use super::format::{
-    FLOOR_LAG_MICROS, FLOORS, Floor, Floors, OFFLINE, REMOVALS, ROW_REMOVALS_MAX, Recipient,
-    first_id_from, removal, removals_row,
+    FLOORS, Floor, Floors, OFFLINE, REMOVALS, ROW_REMOVALS_MAX, Recipient, first_id_from,
+    floor_lag_micros, removal, removals_row,
 };
 use super::{Mailboxes, READ_MAX, failure, is_home};
 use crate::change::ChangeError;
@@ -308,7 +308,8 @@ impl Mailboxes {
         if !is_home || !exists || before(oldest).len() < REMOVALS_MIN {
             return Ok(is_done);
         }
-        let limit = self.durable.deletion_time_micros().saturating_sub(FLOOR_LAG_MICROS);
+        let limit =
+            self.durable.deletion_time_micros().saturating_sub(floor_lag_micros(&self.durable));
         let passed = before(oldest.min(limit));
         if let Some(last) = passed.last().filter(|_| has_all && passed.len() >= REMOVALS_MIN) {
             self.raise_floor(account, last.micros() + 1).await?;
