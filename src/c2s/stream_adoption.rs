@@ -178,7 +178,7 @@ impl C2sListener {
         let queued = u32::try_from(copy.ready.len()).ok()?;
         let silence =
             if facts.suspension().is_none() { UNNOTICED_LOSS_TIME } else { Duration::ZERO };
-        let is_silent = self.cluster.members().is_silent(lost);
+        let is_silent = self.router.adoption.may_have_gone_on(lost);
         let from = AdoptedFrom { node: lost, known_count: queued, is_silent };
         description.facts = description.facts.adopted(from, copy.acknowledged, Since::now());
         if !self.may_continue(&description) {

@@ -83,6 +83,8 @@ pub struct Absences {
     unreported_count: watch::Sender<usize>,
     /// Number of reports after which this node has not heard from all members yet.
     given_up_count: AtomicUsize,
+    /// Number of all reports so far.
+    report_count: AtomicUsize,
 }
 
 impl Absences {
@@ -99,6 +101,7 @@ impl Absences {
             members: RwLock::new(Arc::new(modules.cluster.members().with_others(|_| false))),
             unreported_count: watch::Sender::new(0),
             given_up_count: AtomicUsize::new(0),
+            report_count: AtomicUsize::new(0),
         })
     }
 
@@ -244,6 +247,11 @@ impl Absences {
         self.given_up_count.load(Ordering::SeqCst) > 0
     }
 
+    /// A number that rises whenever a node says that it had given this one up.
+    pub(super) fn report_count(&self) -> usize {
+        self.report_count.load(Ordering::SeqCst)
+    }
+
     /// Waits until the members that may have taken this node for lost have said so.
     pub async fn wait_for_reports(&self) {
         let _ = self.unreported_count.subscribe().wait_for(|count| *count == 0).await;
@@ -300,6 +308,7 @@ impl Absences {
     }
 
     fn handle_report(self: Arc<Self>, from: NodeId, report: MissedReport) {
+        self.report_count.fetch_add(1, Ordering::SeqCst);
         self.backups.begin_anew(from);
         // a node that was frozen has lost no other, and does not know that they have given it up too
         self.hold_until_reported(None);

@@ -27,6 +27,7 @@ use jabiru_cluster::core_events::ReturnReason;
 use jabiru_cluster::ephemeral_rows::SessionRow;
 use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::events::{ClusterEvent, ClusterJob};
+use jabiru_cluster::history::ClusterHistoryEvent;
 use jabiru_cluster::node::{ClusterNode, NodeId};
 use jabiru_cluster::services::{CallError, Codec, Service};
 use jabiru_host::thread::spawn_blocking;
@@ -39,6 +40,7 @@ pub use jabiru_session_manager::stream_orders::AdoptedSessions;
 use jabiru_session_manager::stream_orders::StreamOrder;
 use jabiru_util::compact::CompactSort;
 use jabiru_util::supervision::{for_each_caught, is_fault_wanted, spawn};
+use jabiru_util::unix_time::now_millis;
 use jabiru_util::{info, metrics};
 use jabiru_xmpp::jid::FullJid;
 use parking_lot::Mutex;
@@ -85,6 +87,10 @@ const STEP_TRIES_MAX: usize = 8;
 /// Further ones are handled as if no session had been adopted.
 const PARKED_MAX: usize = 262_144;
 
+/// The longest stall in which no node gives this one up: 600 ms of silence, less a tick and the gap
+/// between two heartbeats.
+const SHORT_STALL_MILLIS_MAX: u64 = 425;
+
 /// See the top of this file.
 #[derive(Debug)]
 pub struct Adoption {
@@ -101,6 +107,8 @@ pub struct Adoption {
 #[derive(Debug)]
 struct Loss {
     stage: watch::Sender<Stage>,
+    /// Whether this node has stood still, and has not heard from the lost one since.
+    is_after_standstill: bool,
     adoptees: Mutex<Adoptees>,
     /// Holds one for each request to resume a stream, until the next turn.
     wishes: mpsc::UnboundedSender<Wish>,
@@ -197,6 +205,12 @@ impl Adoption {
         self.wait_for_stage(node, Stage::Forwarded).await;
     }
 
+    /// Whether the lost `node` may have served its clients without the copies that are here.
+    pub fn may_have_gone_on(&self, node: NodeId) -> bool {
+        self.modules.cluster.members().is_silent(node)
+            || self.loss_of(node).is_some_and(|loss| loss.is_after_standstill)
+    }
+
     /// Whether this node still has envelopes parked for the sessions of `node`.
     pub(crate) fn is_adopting(&self, node: NodeId) -> bool {
         self.loss_of(node).is_some_and(|loss| *loss.stage.borrow() < Stage::Forwarded)
@@ -265,6 +279,7 @@ impl Adoption {
         let (wishes, wished) = mpsc::unbounded_channel();
         let loss = Arc::new(Loss {
             stage: watch::Sender::new(Stage::Noticed),
+            is_after_standstill: self.modules.cluster.standstill.is_unsettled(),
             adoptees: Mutex::default(),
             wishes,
             announced: Mutex::default(),
@@ -274,14 +289,7 @@ impl Adoption {
         });
         self.absences.begin(node);
         let (this, mut copies) = (Arc::clone(self), self.backups.copies.take(node));
-        let cluster = &self.modules.cluster;
-        // It may have given this node up, and gone on without these copies. Those of a silent node
-        // are provisional in any case.
-        let may_be_outdated =
-            cluster.standstill.is_unsettled() && !cluster.members().is_silent(node);
-        if may_be_outdated || self.absences.is_returning() {
-            copies.clear();
-        }
+        let was_given_up = self.was_given_up(node, loss.is_after_standstill);
         let mut current = self.loss_or(node, &loss);
         spawn(async move {
             // The node may have come back and gone again. Its former loss must answer the questions
@@ -290,11 +298,46 @@ impl Adoption {
                 current.reach(Stage::Settled).await;
                 current = this.loss_or(node, &loss);
             }
+            // the others have adopted newer copies, or have reported these sessions as lost
+            let outdated =
+                if was_given_up.await { std::mem::take(&mut copies) } else { HashMap::new() };
             let resumable = this.adopt_here(node, &loss, copies, wished).await;
             this.settle(node, &loss, resumable).await;
+            for_each_caught(outdated.values(), |copy| this.router.offline.route_messages_of(copy));
             this.losses.lock().remove(&node);
             loss.stage.send_replace(Stage::Settled);
         });
+    }
+
+    /// Whether this node may have been given up before it lost `node`, which it has just done.
+    fn was_given_up(
+        self: &Arc<Self>,
+        node: NodeId,
+        is_after_standstill: bool,
+    ) -> impl Future<Output = bool> + use<> {
+        let this = Arc::clone(self);
+        let report_count = self.absences.report_count();
+        let is_returning = self.absences.is_returning();
+        let former = self.modules.cluster.members();
+        async move {
+            // by the time that a node counts as silent, the reports have come
+            if is_returning || !is_after_standstill || former.is_silent(node) {
+                return is_returning;
+            }
+            this.modules.cluster.standstill.settled().await;
+            let members = this.modules.cluster.members();
+            let has_witness = former.others().any(|member| members.contains(member.node.id));
+            this.absences.report_count() != report_count || !has_witness && this.has_stalled_long()
+        }
+    }
+
+    /// Whether a long stall has ended within the time that it takes to notice a loss.
+    fn has_stalled_long(&self) -> bool {
+        self.modules.cluster.history.entries().iter().any(|entry| {
+            let ClusterHistoryEvent::Stalled { milliseconds } = entry.event else { return false };
+            let age = Duration::from_millis(now_millis().saturating_sub(entry.at));
+            milliseconds > SHORT_STALL_MILLIS_MAX && age < STEP_TIME_MAX
+        })
     }
 
     /// The loss of `node` that is being settled. If there is none, that is `next` from now on.

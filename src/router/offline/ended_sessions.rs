@@ -1,5 +1,5 @@
-//! Routes the messages of sessions that had just ended when their node was lost. Their copies are
-//! still here (`session_manager/ended_copies`).
+//! Routes the messages in copies that are not adopted: of sessions that had just ended when their node
+//! was lost (`session_manager/ended_copies`), or that were lost while this node was given up.
 
 use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::delivery_token::DeliveryToken;

@@ -67,7 +67,7 @@ pub struct AdoptedFrom {
     pub node: NodeId,
     /// Number of stanzas at the beginning of the queue that that node has had too.
     pub known_count: u32,
-    /// Whether that node fell silent, and so may have gone on serving the client.
+    /// Whether that node fell silent or the adopting one stood still, so that it may have gone on serving the client.
     pub is_silent: bool,
 }
 

@@ -219,6 +219,19 @@ fn messages_outlive_a_kill_while_their_backup_node_is_given_up() {
 }
 
 #[test]
+fn session_outlives_a_kill_while_the_only_other_node_stalls() {
+    simulated!();
+    let (_hosts, mut nodes, [backup, own, other]) = start(ROMEO, "");
+    nodes.list[other].stop();
+    let mut phone = device(&nodes, own, "phone");
+    nodes.list[backup].signal("-STOP");
+    nodes.list[own].kill();
+    sleep(Duration::from_millis(400));
+    nodes.list[backup].signal("-CONT");
+    resume(&mut phone, &nodes, backup);
+}
+
+#[test]
 fn copy_from_before_a_standstill_is_refused_to_a_client_that_has_gone_on() {
     simulated!();
     let (_hosts, mut nodes, [backup, own, other]) = start(ROMEO, "");
