@@ -78,9 +78,15 @@ pub struct MirroredDuty {
     /// What this node routes again if the message is abandoned after that.
     message: Option<Bytes>,
     recovery: RecoverySender,
+    was_overdue: AtomicBool,
 }
 
 impl MirroredDuty {
+    /// Notes that the client's acknowledgement is overdue. Returns whether that is the first time.
+    pub fn note_overdue(&self) -> bool {
+        !self.was_overdue.swap(true, Ordering::Relaxed)
+    }
+
     /// Takes the token with which the message has come, because the message leaves the queue.
     pub fn take_sender(&self) -> DeliveryToken {
         std::mem::take(&mut *self.sender.lock())
@@ -391,6 +397,7 @@ impl DeliveryToken {
             sender: Mutex::new(self),
             message: Some(message.clone()),
             recovery: recovery.clone(),
+            was_overdue: AtomicBool::new(false),
         }))
     }
 

@@ -173,7 +173,9 @@ impl C2sStream<'_> {
             state.reported_count += messages.len();
             router.hooks.report_messages_of_session(&self.session, &messages);
         }
-        router.offline.copy_unacknowledged(&self.session, items.into_iter());
+        if !router.offline.copy_unacknowledged(&self.session, items.into_iter()) {
+            connection.repeat_overdue();
+        }
     }
 
     /// Handles `<enable/>`, `<resume/>`, `<r/>` or `<a/>` from the client. Any other element is an

@@ -1,11 +1,6 @@
-//! Copies messages to the offline store if the recipient's client does not acknowledge them in
-//! time. Once a copy is stored, the message can be acknowledged to its sender, and other nodes can
-//! stop keeping it. Without the copy, the sender and those nodes would have to wait until the
-//! client's connection is known to be lost.
-//!
-//! The home node of an account makes all changes of the account, and stores its offline messages.
-//! The holder of a stanza's delivery token is responsible for the stanza, until a client, another
-//! node or a store has taken it over.
+//! Copies messages from a session's queue to the mailbox, so that no sender waits for a client: if
+//! the acknowledgement is overdue and no backup node has released the sender, or if the account's
+//! last device falls asleep (`queues`).
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -30,9 +25,8 @@ use super::OfflineMessages;
 use super::storage::with_delay;
 use crate::extension::WaitingPlace;
 
-/// Limit for the envelopes that this node has received but not yet acknowledged, from all nodes
-/// together. Normally, messages from other nodes are not copied to the offline store. Above the
-/// limit they are, so that this node can acknowledge them without waiting for the client.
+/// Number of unacknowledged envelopes from all nodes above which none waits for a client, even if the
+/// mailbox has refused its message.
 ///
 /// An acknowledgement between nodes covers all envelopes up to a sequence number, except for a list
 /// of unprocessed ones. Slow clients could fill that list, and so block all later acknowledgements.
@@ -47,43 +41,33 @@ const REQUEST_BYTES_MAX: usize = 256 << 10;
 pub(crate) type PendingOfflineCopies = Vec<(Arc<OfflineCopy>, MessageToCopy)>;
 
 impl OfflineMessages {
-    /// Copies messages to the offline store if a client has not acknowledged them in time.
-    ///
-    /// This concerns only messages whose senders the session's backup node has not released.
-    ///
-    /// A message that came through another node is normally not copied. Two nodes already have it
-    /// in memory, so it can be acknowledged to its sender without a copy. It is copied only if this
-    /// node owes other nodes more than `PENDING_ACKS_MAX` acknowledgements, or if the two may be in one zone.
+    /// Releases the clients and nodes that still wait for `items`, whose acknowledgement is overdue.
+    /// Returns `false` if some are left for a later call.
     pub fn copy_unacknowledged<'a>(
         &self,
         session: &BoundSession,
         items: impl Iterator<Item = &'a mut OutboxItem<DeliveryToken>>,
-    ) {
-        let do_nodes_wait = self.has_too_many_pending_acks() || self.do_nodes_share_a_zone();
+    ) -> bool {
+        let has_backup = session.mirror().is_some_and(|mirror| mirror.backup_node().is_some());
         let mut pending = PendingOfflineCopies::new();
-        for item in items {
-            let is_awaited = item.token.is_awaited() || (do_nodes_wait && item.token.needs_ack());
-            if !is_awaited {
-                continue;
-            }
-            match is_worth_storing(item) {
-                true => pending.push(self.create_copy(session, item)),
-                // the offline store does not keep such messages, or the sender does not want this
-                // one stored
-                false => item.token.release_sender(),
+        let mut is_done = true;
+        for item in items.filter(|item| item.token.is_awaited() || item.token.needs_ack()) {
+            let duty = item.token.duty();
+            if has_backup && matches!(duty, Some(Duty::Mirrored(duty)) if duty.note_overdue()) {
+                // it may have been written a moment ago
+                is_done = false;
+            } else if is_worth_storing(item) {
+                pending.push(self.create_copy(session, item));
+            } else if has_backup && !matches!(duty, Some(Duty::OfflineCopy(_))) {
+                session.forward_when_mirrored(item.token.share());
+                item.token = std::mem::take(&mut item.token).without_sender_duty();
+            } else {
+                item.token.release_sender();
             }
         }
         let holder = SessionRef { owner: self.router.me(), number: session.number };
         self.store_copies(session.jid.bare(), Some(holder), pending);
-    }
-
-    /// Whether one of several zones has two nodes. A sender at one of them is not acknowledged when
-    /// the other has its message, but when the envelope ends.
-    fn do_nodes_share_a_zone(&self) -> bool {
-        let members = self.modules.cluster.members();
-        let names = || Vec::from_iter(members.iter().map(|member| &member.node.name));
-        !members.zones().is_empty()
-            && (2..members.count()).contains(&members.zones().count(&names()))
+        is_done
     }
 
     pub(crate) fn has_too_many_pending_acks(&self) -> bool {
