@@ -57,6 +57,9 @@ struct State {
     /// timestamp is part of the row key, and orders the account's stored messages. 0 if this node
     /// does not know it.
     time: u64,
+    /// The times of further entries for the message, as after a split. Any of them may be gone, so
+    /// none is removed before the acknowledgement.
+    other_times: Vec<u64>,
     token: Option<DeliveryToken>,
     /// Whether the client has acknowledged the message, or the client's session has ended.
     is_over: bool,
@@ -124,10 +127,6 @@ impl OfflineCopies {
                 && !copy.state.lock().is_over
         });
         let Some(copy) = own else { return false };
-        // of two entries for one message, the one stays that is known to exist
-        if let Some(other) = copy.stored_time().filter(|other| *other != time) {
-            copy.remove(other);
-        }
         copy.note_stored(time);
         true
     }
@@ -143,8 +142,14 @@ impl OfflineCopy {
         token: DeliveryToken,
     ) -> Self {
         let stage = CopyStage::Requested;
-        let state =
-            State { stage, time, token: Some(token), is_over: false, is_acknowledged: false };
+        let state = State {
+            stage,
+            time,
+            other_times: Vec::new(),
+            token: Some(token),
+            is_over: false,
+            is_acknowledged: false,
+        };
         let (offline, state) = (Weak::clone(offline), Mutex::new(state));
         let (account, resource) = (client.bare(), client.resource().into());
         Self { offline, account, resource, dedup_id, was_stored: false, state }
@@ -168,11 +173,6 @@ impl OfflineCopy {
         self.state.lock().stage == CopyStage::Stored
     }
 
-    fn stored_time(&self) -> Option<u64> {
-        let state = self.state.lock();
-        (state.stage == CopyStage::Stored && state.time != 0).then_some(state.time)
-    }
-
     /// Whether the home node has not told this node what became of the copy, and is not about to.
     pub fn is_unknown(&self) -> bool {
         let state = self.state.lock();
@@ -190,7 +190,12 @@ impl OfflineCopy {
     pub fn note_stored(&self, time: u64) {
         let (token, is_acknowledged) = {
             let mut state = self.state.lock();
-            (state.stage, state.time) = (CopyStage::Stored, time);
+            let other = std::mem::replace(&mut state.time, time);
+            state.other_times.retain(|known| *known != time);
+            if state.stage == CopyStage::Stored && other != 0 && other != time {
+                state.other_times.push(other);
+            }
+            state.stage = CopyStage::Stored;
             let token = if state.is_over { None } else { state.token.take() };
             (token, state.is_acknowledged)
         };
@@ -278,7 +283,8 @@ impl OfflineCopy {
             }
         };
         let token = self.take_token();
-        if let Some(time) = time {
+        let other_times = std::mem::take(&mut self.state.lock().other_times);
+        for time in time.into_iter().chain(other_times) {
             self.remove(time);
         }
         token.delivered();
