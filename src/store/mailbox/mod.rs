@@ -30,12 +30,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use jabiru_cluster::hash::stable_hash;
-use jabiru_util::beat::Pace;
+use jabiru_util::beat::{BEAT, Pace};
 use jabiru_util::compact::CompactCollect;
 use jabiru_util::supervision::{spawn, spawn_critical};
 use jabiru_util::{debug, error};
 use tokio::sync::{RwLock, mpsc, oneshot};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 pub use self::format::{FLOORS, OFFLINE, REMOVALS};
 use self::format::{Floors, Recipient, first_id_from, id_of, key_of_id, removal};
@@ -49,6 +49,10 @@ use crate::{DurableTables, check_change_fault};
 
 /// Maximum number of writes that wait for the next batch. Further callers wait for a place.
 const WRITES_MAX: usize = 4_096;
+
+/// A busy node writes on every second beat. A batch costs two calls and three syncs however small it
+/// is, and no delivery to a session waits for it.
+const BATCHES: Pace = Pace::behind_beat(Duration::ZERO, BEAT.saturating_mul(2));
 
 /// Number of messages that are read at a time. One can have 512 KiB.
 const READ_MAX: usize = 64;
@@ -160,6 +164,7 @@ impl Mailboxes {
     pub async fn remove(&self, account: &str, keys: &[&[u8]]) -> Result<(), ChangeError> {
         let _no_move = self.move_lock(account).read().await;
         let uses_log = self.uses_log();
+        let has_rows = uses_log && self.durable.loaded(account)?.has_any(&OFFLINE, b"")?;
         let owner = Arc::from(account);
         let mut records = Vec::new();
         let mut rows: Vec<DurableChange> = Vec::new();
@@ -167,7 +172,8 @@ impl Mailboxes {
             if uses_log || self.record(account, key)?.is_some_and(|record| record.value.is_some()) {
                 records.extend(id_of(key).map(|id| removal(&owner, id)));
             }
-            if !uses_log || self.durable.loaded(account)?.get(&OFFLINE, key)?.is_some() {
+            if !uses_log || has_rows && self.durable.loaded(account)?.get(&OFFLINE, key)?.is_some()
+            {
                 rows.push(OFFLINE.remove(account, key));
             }
         }
@@ -326,14 +332,11 @@ fn all_pages(
     Ok(all)
 }
 
-/// Appends the records of all accounts in one batch for each beat.
+/// Appends the records of all accounts in common batches.
 async fn write_batches(log: Arc<ReplicatedLog>, mut waiting: mpsc::Receiver<Write>) {
-    let mut pace = Pace::default();
+    let mut pace = BATCHES;
     while let Some((mut records, caller)) = waiting.recv().await {
-        let pause = pace.pause();
-        if !pause.is_zero() {
-            sleep(pause).await;
-        }
+        pace.wait().await;
         let mut callers = vec![caller];
         while callers.len() < WRITES_MAX
             && let Ok((further, caller)) = waiting.try_recv()
