@@ -110,7 +110,7 @@ pub struct OfflineStore {
     /// Used for quotas, because contacts get more space than other senders.
     contacts: Arc<ContactStore>,
     /// Quotas of the accounts whose home node is this node.
-    quotas: OfflineQuotas,
+    pub(super) quotas: OfflineQuotas,
     /// The messages that were handed out to sessions. Used at the home node.
     pub(super) handed_out: HandedOutMessages<SessionRef>,
     /// Keys of delivered messages that are being removed. Used at the home node.
@@ -259,7 +259,12 @@ impl OfflineStore {
         // a duplicate is better than a loss
         let waiting = self.find_waiting(account.as_str(), repeated).unwrap_or_default();
         let mut result = OfflineStoreResult::default();
-        let mut usage = match self.quotas.take_usage(account, || self.count_usage(account)) {
+        let admits = |usage: &OfflineUsage| match messages {
+            [only] => self.quotas.fits(usage, &only.quota_owner, only.message.len()),
+            _ => false,
+        };
+        let mut usage = match self.quotas.take_usage(account, admits, || self.count_usage(account))
+        {
             Ok(usage) => usage,
             Err(error) => return OfflineStoreResult { failed: Some(error.into()), ..result },
         };

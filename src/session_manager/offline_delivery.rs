@@ -330,6 +330,7 @@ impl OfflineStore {
     /// Must be called when the members of the cluster change. A record is normally removed when the
     /// delivery is reported, but those reports go to the new home node.
     pub fn home_nodes_changed(&self, members: &ClusterMembers) {
+        self.quotas.clear();
         let me = self.cluster.me().id;
         self.handed_out.retain_accounts(|account| members.home_node(account.as_bytes()) == me);
     }

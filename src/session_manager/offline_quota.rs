@@ -15,12 +15,18 @@ use dashmap::DashMap;
 use jabiru_accounts::guests::is_guest;
 use jabiru_store::engine::StoreError;
 use jabiru_xmpp::jid::{BareJid, Jid};
+use parking_lot::Mutex;
 
 use crate::config::Config;
 
 /// How long the count of an account's stored messages is cached. This is an unmeasured default,
 /// chosen to be longer than most bursts of messages.
 const COUNT_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// A count reads all messages. So one of at least this many stays for longer, but refuses no message
+/// then: it misses what other nodes change. Unmeasured defaults.
+const LARGE_COUNT_MIN: usize = 16;
+const LARGE_COUNT_TIME_MAX: Duration = Duration::from_secs(600);
 
 /// Factor that limits how much of an account's space one contact can fill. A contact's next message
 /// is accepted only if `used <= CONTACT_SHARE * free`. Here `used` is the space that the contact's
@@ -141,6 +147,8 @@ impl OfflineUsage {
 pub struct OfflineQuotas {
     limit: Amount,
     cached: DashMap<Box<str>, CachedUsage>,
+    /// When old counts were last dropped.
+    swept: Mutex<Instant>,
 }
 
 /// How much is stored for one account, as [`OfflineQuotas`] remembers it.
@@ -155,7 +163,8 @@ enum CachedUsage {
 impl CachedUsage {
     fn is_fresh(&self) -> bool {
         let (Self::Counted(OfflineUsage { counted: since, .. }) | Self::InUse(since)) = self;
-        since.elapsed() < COUNT_TIME_MAX
+        let is_large = matches!(self, Self::Counted(it) if it.total.messages >= LARGE_COUNT_MIN);
+        since.elapsed() < if is_large { LARGE_COUNT_TIME_MAX } else { COUNT_TIME_MAX }
     }
 }
 
@@ -164,11 +173,16 @@ impl OfflineQuotas {
     /// empty.
     pub fn new(config: &Config) -> Self {
         let (messages, bytes) = (config.offline_messages_max, config.offline_bytes_max.bytes());
-        Self { limit: Amount { messages, bytes }, cached: DashMap::new() }
+        Self {
+            limit: Amount { messages, bytes },
+            cached: DashMap::new(),
+            swept: Mutex::new(Instant::now()),
+        }
     }
 
     /// Takes an account's usage (how much is stored for it) out of the cache. If it is not cached,
     /// `count` computes it. The caller must return the updated usage with [`Self::put_back`].
+    /// An old count is used only if it `admits` the new messages.
     ///
     /// The cache stays correct for two reasons. Only the home node stores messages, one call at a
     /// time. And every removal of messages calls [`Self::invalidate`].
@@ -178,17 +192,28 @@ impl OfflineQuotas {
     pub fn take_usage(
         &self,
         account: &BareJid,
+        admits: impl Fn(&OfflineUsage) -> bool,
         count: impl FnOnce() -> Result<OfflineUsage, StoreError>,
     ) -> Result<OfflineUsage, StoreError> {
         let cached =
             self.cached.insert(account.as_str().into(), CachedUsage::InUse(Instant::now()));
-        match cached.filter(CachedUsage::is_fresh) {
-            Some(CachedUsage::Counted(usage)) => Ok(usage),
-            _ => {
-                self.cached.retain(|_, cached| cached.is_fresh());
-                count()
-            }
+        if let Some(CachedUsage::Counted(usage)) = cached.filter(CachedUsage::is_fresh)
+            && (usage.counted.elapsed() < COUNT_TIME_MAX || admits(&usage))
+        {
+            return Ok(usage);
         }
+        if let Some(mut swept) = self.swept.try_lock()
+            && swept.elapsed() >= COUNT_TIME_MAX
+        {
+            *swept = Instant::now();
+            self.cached.retain(|_, cached| cached.is_fresh());
+        }
+        count()
+    }
+
+    /// Drops all counts, because other nodes may have been the home nodes.
+    pub fn clear(&self) {
+        self.cached.clear();
     }
 
     /// Puts an account's usage back into the cache. `usage` is the result of [`Self::take_usage`],
@@ -297,15 +322,18 @@ mod tests {
         let quotas = quotas(2);
         let account = BareJid::parse("a@b").expect("an address");
         let never = || -> Result<OfflineUsage, StoreError> { panic!("it is cached") };
-        let mut usage =
-            quotas.take_usage(&account, || Ok(OfflineUsage::default())).expect("counted");
+        let mut usage = quotas
+            .take_usage(&account, |_| false, || Ok(OfflineUsage::default()))
+            .expect("counted");
         usage.add(owner("c@d", true), 5, 7);
         quotas.put_back(&account, usage);
-        let usage = quotas.take_usage(&account, never).expect("cached");
+        let usage = quotas.take_usage(&account, |_| false, never).expect("cached");
         assert_eq!(usage.latest, 7);
         quotas.put_back(&account, usage);
         quotas.invalidate("a@b");
-        let usage = quotas.take_usage(&account, || Ok(OfflineUsage::default())).expect("counted");
+        let usage = quotas
+            .take_usage(&account, |_| false, || Ok(OfflineUsage::default()))
+            .expect("counted");
         assert_eq!(usage.latest, 0, "messages were removed in the meantime");
         quotas.invalidate("a@b");
         quotas.put_back(&account, usage);
@@ -314,7 +342,25 @@ mod tests {
             is_counted = true;
             Ok(OfflineUsage::default())
         };
-        quotas.take_usage(&account, count).expect("counted");
+        quotas.take_usage(&account, |_| false, count).expect("counted");
         assert!(is_counted, "messages were removed while others were stored");
+    }
+
+    #[test]
+    fn old_count_of_many_offline_messages_only_admits() {
+        let quotas = quotas(100);
+        let account = BareJid::parse("a@b").expect("an address");
+        let take = |admits: bool| {
+            quotas
+                .take_usage(&account, |_| admits, || Ok(OfflineUsage::default()))
+                .expect("counted")
+        };
+        for (messages, admits, expected) in [(20, true, 20), (20, false, 0), (1, true, 0)] {
+            let mut usage = take(false);
+            usage.total.messages = messages;
+            usage.counted -= COUNT_TIME_MAX;
+            quotas.put_back(&account, usage);
+            assert_eq!(take(admits).total.messages, expected);
+        }
     }
 }
