@@ -344,7 +344,13 @@ impl Presence {
     }
 
     fn send_to_node(&self, owner: NodeId, stanza: &Stanza, accounts: &[Jid]) {
-        self.send_in_transit(owner, stanza, accounts, &Transit::default());
+        let mut allowed = accounts.to_vec();
+        allowed.retain(|to| self.may_send(&Stanza { to: Some(to.clone()), ..stanza.clone() }));
+        self.send_in_transit(owner, stanza, &allowed, &Transit::default());
+    }
+
+    fn may_send(&self, stanza: &Stanza) -> bool {
+        self.router.local_router.filter_sent(stanza) == HookVerdict::Pass
     }
 
     /// Sends presence to the sessions of `accounts` on one node, and keeps `transit` until that
