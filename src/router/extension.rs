@@ -475,6 +475,21 @@ pub trait Extension: fmt::Debug + Send + Sync {
         None
     }
 
+    /// The pushes with the present state of what `account` has changed in `period`, when nodes were
+    /// apart. Its rows are loaded.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    fn missed_pushes(
+        &self,
+        modules: &Modules,
+        account: &BareJid,
+        period: Period,
+    ) -> Result<Vec<Effect>, StoreError> {
+        let _ = (modules, account, period);
+        Ok(Vec::new())
+    }
+
     /// Starts the tasks that the extension needs as long as the server runs. Called once.
     fn start(&self, router: &Arc<dyn RouterHandle>) {
         let _ = router;

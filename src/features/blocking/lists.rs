@@ -76,7 +76,7 @@ impl AccountBlockList {
         self.0.is_empty()
     }
 
-    fn contains(&self, address: &str) -> bool {
+    pub(super) fn contains(&self, address: &str) -> bool {
         self.0.binary_search_by(|entry| (**entry).cmp(address)).is_ok()
     }
 

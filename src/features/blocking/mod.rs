@@ -10,6 +10,7 @@ use bytes::Bytes;
 use jabiru_accounts::contact::Contact;
 use jabiru_cluster::ephemeral_rows::SessionRow;
 use jabiru_cluster::ephemeral_table::TableEntry;
+use jabiru_router::archive::period::Period;
 use jabiru_router::extension::{
     Answer, Effect, Extension, ExtensionInfo, HookVerdict, IqContext, IqReply, IqResult, LateCheck,
     Modules, SessionFlagChange, StanzaHooks,
@@ -27,6 +28,7 @@ use jabiru_xmpp::namespaces::{BLOCKING, BLOCKING_ERRORS, CLIENT, MUC_USER};
 use jabiru_xmpp::stanza::{ChildName, Stanza};
 
 use crate::abuse::reporting;
+use crate::account_tables::BLOCKED;
 use crate::blocking::lists::{
     AccountBlockList, AccountBlockLists, BlockListChange, is_self_or_server,
 };
@@ -40,6 +42,9 @@ limit!(
     1_000,
     1..=100_000
 );
+
+/// Maximum number of addresses in a push of missed changes, which keeps it below 256 KiB.
+const PUSHED_MAX: usize = 64;
 
 /// Manages the block lists and filters stanzas by them.
 #[derive(Debug, Clone)]
@@ -96,6 +101,26 @@ impl Extension for Blocking {
                 _ => Err(StanzaCondition::BadRequest.into()),
             }
         })
+    }
+
+    fn missed_pushes(
+        &self,
+        modules: &Modules,
+        account: &BareJid,
+        period: Period,
+    ) -> Result<Vec<Effect>, StoreError> {
+        let millis = period.first / 1_000..=period.last / 1_000;
+        let changed = modules.durable.loaded(account.as_str())?.changed_in(&BLOCKED, &millis)?;
+        let list = self.block_lists.of(&modules.durable, account.as_str())?;
+        let (blocked, unblocked): (Vec<&str>, Vec<&str>) =
+            changed.iter().map(String::as_str).partition(|address| list.contains(address));
+        let mut effects = Vec::new();
+        for (name, addresses) in [("block", blocked), ("unblock", unblocked)] {
+            for part in addresses.chunks(PUSHED_MAX) {
+                effects.extend(pushes(modules, account, &item_list(name, part.iter().copied())));
+            }
+        }
+        Ok(effects)
     }
 
     fn stanza_hooks(&self) -> Option<Arc<dyn StanzaHooks>> {

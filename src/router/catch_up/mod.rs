@@ -4,7 +4,7 @@
 //!    notes, and find the periods in which they were apart (`ledger`, `separations`).
 //! 2. They ask the oldest member for a round. In it, all nodes first store and deliver what is under way.
 //! 3. Each node then reads the archives and rosters of its sessions for the period, and gives each
-//!    session what it has not had (`sweep`, `messages`, `rosters`).
+//!    session what it has not had (`sweep`, `messages`, `rosters`, `settings`).
 //! 4. The period stays on the two disks until a round has ended with the members that it began with. A
 //!    repeated round delivers no message again, because sessions know the ids.
 
@@ -12,6 +12,7 @@ mod ledger;
 mod messages;
 mod rosters;
 mod separations;
+mod settings;
 mod sweep;
 #[cfg(test)]
 mod wire_format;
@@ -129,6 +130,7 @@ impl CatchUp {
         self.separations.serve();
         messages::serve(&self.router);
         rosters::serve(&self.router);
+        settings::serve(&self.router);
     }
 
     /// Must be called in order with the events of the cluster.

@@ -11,7 +11,7 @@ use jabiru_xmpp::jid::BareJid;
 use tokio::time::{sleep, timeout_at};
 
 use super::messages::{self, Recipient};
-use super::rosters;
+use super::{rosters, settings};
 use crate::Router;
 use crate::archive::period::Period;
 
@@ -150,7 +150,7 @@ async fn correct_states(
     let doubtful =
         if router.modules.durable.is_in_database() { &sessions } else { &separation.sessions };
     let accounts: BTreeSet<BareJid> = doubtful.iter().map(|session| session.jid.bare()).collect();
-    let mut is_done = push_rosters(router, period, accounts).await;
+    let mut is_done = push_changes(router, period, accounts).await;
     let handle = router.handle();
     let mut steps: Vec<_> =
         router.services().map(|service| service.catch_up(&separation)).collect();
@@ -163,7 +163,7 @@ async fn correct_states(
     is_done
 }
 
-async fn push_rosters(
+async fn push_changes(
     router: &Arc<Router>,
     period: Period,
     mut accounts: BTreeSet<BareJid>,
@@ -175,7 +175,7 @@ async fn push_rosters(
             && let Some(account) = accounts.pop_first()
         {
             let router = Arc::clone(router);
-            pushing.spawn(async move { rosters::push_changed(&router, &account, period).await });
+            pushing.spawn(async move { rosters::push_changed(&router, &account, period).await && settings::push_changed(&router, &account, period).await });
         }
         let Some(pushed) = pushing.join_next().await else { return is_done };
         is_done &= matches!(pushed, Ok(true));

@@ -9,6 +9,7 @@ use super::ledger::{Absence, Debt, Ledger, Testimony};
 use super::messages::{READ, ReadPage};
 use super::rosters::{LateContacts, PUSH};
 use super::separations::COMPARE;
+use super::settings::PUSH_SETTINGS;
 use super::{LEAD, OPEN, PREPARE, Round, SWEEP};
 use crate::archive::period::{Period, PeriodMessage, PeriodPage};
 
@@ -42,6 +43,7 @@ fn catching_up_keeps_its_wire_format() {
     let page = PeriodPage { messages, rest: Some(period) };
     let answer = ReadPage { page, occupants: vec![contact.clone().into()] };
     test.check_encoding("messages", &READ.sample(&(account.clone(), period), &Some(answer)));
+    test.check_encoding("settings", &PUSH_SETTINGS.sample(&(account.clone(), period), &true));
     let late = LateContacts { account, contacts: [(contact, true)].into() };
     test.check_encoding("contacts", &PUSH.sample(&(late, "v".to_owned()), &true));
     test.finish();

@@ -1,0 +1,67 @@
+//! Pushes what an account has changed in a period besides its roster: its block list. The home node makes
+//! the pushes, in order with the other changes of the account.
+
+use std::sync::Arc;
+
+use jabiru_cluster::protocol::Protocol;
+use jabiru_cluster::services::{CallError, Codec, Service};
+use jabiru_session_manager::session::BLOCKING;
+use jabiru_store::engine::StoreError;
+use jabiru_xmpp::jid::BareJid;
+
+use crate::Router;
+use crate::archive::period::Period;
+use crate::extension::Effect;
+
+/// The answer says whether the pushes are sent.
+pub(super) const PUSH_SETTINGS: Service<(BareJid, Period), bool> =
+    Service::new(149, "late changes of settings", Codec::POSTCARD, Codec::POSTCARD)
+        .since(Protocol::V5)
+        .repeatable();
+
+pub(super) fn serve(router: &Arc<Router>) {
+    router.modules.cluster.serve_in_queue(
+        PUSH_SETTINGS,
+        (router, &router.account_queues),
+        |(account, _)| account.as_str(),
+        async |router, (account, period)| {
+            let pushes = pushes_of(&router, &account, period).await;
+            pushes.map(|pushes| router.apply_effects(pushes)).is_ok()
+        },
+    );
+}
+
+async fn pushes_of(
+    router: &Router,
+    account: &BareJid,
+    period: Period,
+) -> Result<Vec<Effect>, StoreError> {
+    let modules = &router.modules;
+    modules.durable.refresh(account.as_str()).await?;
+    let _rows = modules.durable.load(account.as_str()).await?;
+    let mut pushes = Vec::new();
+    for extension in router.local_router.extensions() {
+        pushes.extend(extension.missed_pushes(modules, account, period)?);
+    }
+    Ok(pushes)
+}
+
+/// Returns whether the sessions of this node lack no push any more.
+pub(super) async fn push_changed(router: &Router, account: &BareJid, period: Period) -> bool {
+    let sessions = router.modules.sessions.local_sessions(account);
+    if sessions.iter().all(|session| session.row().flags & BLOCKING == 0) {
+        return true;
+    }
+    let Ok(pushes) = pushes_of(router, account, period).await else { return false };
+    if pushes.is_empty() {
+        return true;
+    }
+    let request = (account.clone(), period);
+    match router.modules.cluster.call_home(PUSH_SETTINGS, account.as_str(), &request).await {
+        Err(CallError::OlderVersion) => {
+            router.apply_effects(pushes);
+            true
+        }
+        answer => answer == Ok(true),
+    }
+}
