@@ -317,7 +317,7 @@ impl Router {
                 Self::route_to_other_domain,
             );
         }
-        self.presence.note_withdrawal(&stanza, &to);
+        self.presence.note_routed(&stanza, &to);
         match to.local() {
             None => {
                 self.handle_host_stanza(stanza, context.dedup_id);

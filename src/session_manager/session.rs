@@ -6,7 +6,7 @@
 //! stanza. A message that is sent again keeps its deduplication id, so that the session can drop
 //! the second copy.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
@@ -91,6 +91,8 @@ pub struct SentPresence {
     pub directed_to: BTreeSet<Jid>,
     /// Those of them in rooms of this server that have not answered yet. Known only to this node.
     pub entering: BTreeSet<Jid>,
+    /// The content that users of this server among them have got. Known only to this node.
+    pub directed_content: BTreeMap<Jid, Bytes>,
 }
 
 /// A session that a client has bound on this node. It also exists while the client has lost its

@@ -7,11 +7,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{CallError, Codec, Service};
 use jabiru_host::thread::spawn_blocking;
-use jabiru_session_manager::session::BoundSession;
+use jabiru_session_manager::session::{BoundSession, SentPresence};
 use jabiru_util::supervision::for_each_caught;
 use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
 use jabiru_xmpp::kind::{Kind, PresenceType};
@@ -32,6 +33,10 @@ const NOTES: Service<Duration, Notes> =
 /// Number of sessions whose probes are under way at a time. This is an unmeasured default.
 const BATCH_SESSIONS: usize = 256;
 
+/// Maximum size of the directed presence that a session keeps. Further recipients are told only that it is
+/// available. This is an unmeasured default.
+const DIRECTED_BYTES_MAX: usize = 16 << 10;
+
 /// For each recipient, the senders that it may show without being entitled to.
 type FormerContacts = BTreeMap<Jid, BTreeSet<Jid>>;
 
@@ -42,6 +47,12 @@ fn has_client_with_state(session: &BoundSession) -> bool {
         sent.last.is_some() || !sent.directed_to.is_empty()
     };
     session.adoption().is_none() && (has_presence || session.row().flags != 0)
+}
+
+/// Whether `session` may have changed its presence, or have been reported as gone.
+fn may_be_misreported(session: &BoundSession, separation: &Separation) -> bool {
+    !separation.is_complete
+        || separation.changed.get(&session.jid.bare()).is_some_and(|all| all.contains(&session.jid))
 }
 
 impl Presence {
@@ -80,12 +91,29 @@ impl Presence {
         }
     }
 
-    /// Notes a stanza for the local user `to`, if it ends the presence that `to` gets of another one.
-    pub(crate) fn note_withdrawal(&self, stanza: &Stanza, to: &Jid) {
-        if let Kind::Presence(PresenceType::Unavailable | PresenceType::Unsubscribed) = stanza.kind
-            && let Some(from) = stanza.from.as_ref().filter(|it| self.modules.serves(it.domain()))
+    /// Notes a stanza for the local user `to`, if it ends the presence that `to` gets of another one, or is
+    /// a broadcast from another domain.
+    pub(crate) fn note_routed(&self, stanza: &Stanza, to: &Jid) {
+        let (Kind::Presence(kind), Some(from)) = (stanza.kind, &stanza.from) else { return };
+        let is_local = self.modules.serves(from.domain());
+        match kind {
+            _ if !is_local && to.resource().is_some() => {}
+            PresenceType::Unavailable | PresenceType::Unsubscribed => self.note(from, Some(to)),
+            PresenceType::Available if !is_local => self.note(from.bare().as_jid(), Some(to)),
+            _ => {}
+        }
+    }
+
+    /// Keeps what a session directs to a user of this server.
+    pub(super) fn note_directed(&self, sent: &mut SentPresence, stanza: &Stanza, to: &Jid) {
+        let kept = &mut sent.directed_content;
+        kept.remove(to);
+        let bytes: usize = kept.iter().map(|(to, content)| to.as_str().len() + content.len()).sum();
+        if stanza.kind == Kind::Presence(PresenceType::Available)
+            && self.modules.serves(to.domain())
+            && bytes + stanza.payload.len() <= DIRECTED_BYTES_MAX
         {
-            self.note(from, Some(to));
+            kept.insert(to.clone(), Bytes::copy_from_slice(&stanza.payload));
         }
     }
 
@@ -119,6 +147,8 @@ impl Presence {
         let mut is_complete = !self.router.adoption.absences.is_recording();
         let mut changed = BTreeMap::<BareJid, BTreeSet<FullJid>>::new();
         let mut former = FormerContacts::new();
+        let mut foreign = FormerContacts::new();
+        let mut withdrawn = BTreeMap::<Jid, BTreeSet<Jid>>::new();
         let mut answers = Vec::new();
         for (node, answer) in cluster.call_all(NOTES, &Duration::from_millis(millis)).await {
             let notes = match answer {
@@ -131,35 +161,130 @@ impl Presence {
         for (_, notes) in answers {
             is_complete &= notes.is_complete;
             for (from, to) in notes.all {
-                if let Some(to) = to {
-                    former.entry(to).or_default().insert(from);
-                } else {
-                    changed.entry(from.bare()).or_default().extend(from.to_full());
+                match to {
+                    Some(to) if self.modules.serves(from.domain()) => {
+                        withdrawn.entry(from.clone()).or_default().insert(to.clone());
+                        former.entry(to).or_default().insert(from);
+                    }
+                    Some(to) => {
+                        foreign.entry(to).or_default().insert(from);
+                    }
+                    None => changed.entry(from.bare()).or_default().extend(from.to_full()),
                 }
             }
         }
+        let all_sessions = sessions.clone();
         if were_together {
             let is_merged =
                 |jid: &Jid| former.get(jid).is_some_and(|senders| senders.contains(jid));
             sessions.retain(|session| is_merged(session.jid.as_jid()));
         }
-        let former = Arc::new(former);
         let separation = Arc::new(Separation { period, sessions, changed, is_complete });
-        for batch in separation.sessions.chunks(BATCH_SESSIONS) {
+        let shared = Arc::clone(&separation);
+        self.correct_each(&separation.sessions, move |this, session| {
+            if session.is_available() {
+                this.correct_contacts(session, &shared);
+                this.withdraw_former_contacts(session, &shared, &former);
+            }
+            this.direct_again(session, &shared, withdrawn.get(session.jid.as_jid()));
+        })
+        .await?;
+        // a node without clients talks to other servers too
+        let shared = Arc::clone(&separation);
+        self.correct_each(&all_sessions, move |this, session| {
+            this.correct_other_domains(session, &shared, &foreign);
+        })
+        .await?;
+        Some(separation)
+    }
+
+    async fn correct_each(
+        self: &Arc<Self>,
+        sessions: &[Arc<BoundSession>],
+        correct: impl Fn(&Self, &BoundSession) + Send + Sync + 'static,
+    ) -> Option<()> {
+        let correct = Arc::new(correct);
+        for batch in sessions.chunks(BATCH_SESSIONS) {
             let batch = batch.to_vec();
             let this = Arc::clone(self);
-            let separation = Arc::clone(&separation);
-            let former = Arc::clone(&former);
-            let correct = move || {
-                for_each_caught(batch.iter().filter(|session| session.is_available()), |session| {
-                    this.correct_contacts(session, &separation);
-                    this.withdraw_former_contacts(session, &separation, &former);
-                });
-            };
-            spawn_blocking(correct).await.ok()?;
-            cluster.barrier().await;
+            let correct = Arc::clone(&correct);
+            let run = move || for_each_caught(batch, |session| correct(&this, &session));
+            spawn_blocking(run).await.ok()?;
+            self.modules.cluster.barrier().await;
         }
-        Some(separation)
+        Some(())
+    }
+
+    fn route_if_allowed(&self, stanza: Stanza) {
+        if self.may_send(&stanza) {
+            self.router.route(stanza);
+        }
+    }
+
+    /// Repeats the directed presence of `session`, or its end, for local users who get no broadcasts of it.
+    fn direct_again(
+        &self,
+        session: &BoundSession,
+        separation: &Separation,
+        withdrawn: Option<&BTreeSet<Jid>>,
+    ) {
+        // the lock keeps the session's next presence behind this one
+        let sent = session.sent_presence();
+        let is_stranger = |to: &&Jid| {
+            self.modules.serves(to.domain())
+                && to.bare_str() != session.jid.as_jid().bare_str()
+                && (sent.last.is_none() || !self.is_entitled(&session.jid, to))
+        };
+        let presence =
+            |kind, to: &Jid| empty_presence(kind, session.jid.clone().into(), Some(to.clone()));
+        for to in withdrawn.into_iter().flatten().filter(is_stranger) {
+            if !sent.directed_to.contains(to) {
+                self.route_if_allowed(presence(PresenceType::Unavailable, to));
+            }
+        }
+        for to in sent.directed_to.iter().filter(is_stranger) {
+            let content = sent.directed_content.get(to).cloned();
+            if content.is_some() || may_be_misreported(session, separation) {
+                let payload = content.unwrap_or_default();
+                self.route_if_allowed(Stanza { payload, ..presence(PresenceType::Available, to) });
+            }
+        }
+    }
+
+    /// Exchanges presence again with contacts at other servers and at components.
+    fn correct_other_domains(
+        &self,
+        session: &BoundSession,
+        separation: &Separation,
+        foreign: &FormerContacts,
+    ) {
+        let account = session.jid.bare();
+        let senders = foreign.get(account.as_jid());
+        let is_doubtful = may_be_misreported(session, separation);
+        if !session.is_available() || senders.is_none() && !is_doubtful {
+            return;
+        }
+        let contacts = self.contacts(&account);
+        let is_foreign = |contact: &BareJid| !self.modules.serves(contact.domain());
+        let watched: BTreeSet<BareJid> =
+            contacts.watched(&account, |_| false).into_iter().filter(is_foreign).collect();
+        let mut probed = if separation.is_complete { BTreeSet::new() } else { watched.clone() };
+        for sender in senders.into_iter().flatten().filter(|it| watched.contains(&it.bare())) {
+            // the answer to a probe names only the resources that are available
+            if let Some(gone) = sender.to_full() {
+                self.write_farewell(session, &gone);
+            }
+            probed.insert(sender.bare());
+        }
+        for contact in probed {
+            let from = account.clone().into();
+            self.route_if_allowed(empty_presence(PresenceType::Probe, from, Some(contact.into())));
+        }
+        let sent = session.sent_presence();
+        let Some(last) = sent.last.as_ref().filter(|_| is_doubtful) else { return };
+        for contact in contacts.watchers(&account, |_| false).into_iter().filter(is_foreign) {
+            self.route_if_allowed(Stanza { to: Some(contact.into()), ..last.clone() });
+        }
     }
 
     fn correct_contacts(&self, session: &BoundSession, separation: &Separation) {

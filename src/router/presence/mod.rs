@@ -144,6 +144,7 @@ impl Presence {
         let stanza = self.router.local_router.complete_presence(&account, &stanza).into_owned();
         {
             let mut sent_presence = session.sent_presence();
+            self.note_directed(&mut sent_presence, &stanza, &to);
             if stanza.kind == Kind::Presence(PresenceType::Unavailable) {
                 sent_presence.directed_to.remove(&to);
                 sent_presence.entering.remove(&to);
@@ -194,6 +195,7 @@ impl Presence {
             let mut sent_presence = session.sent_presence();
             let directed = std::mem::take(&mut sent_presence.directed_to);
             sent_presence.entering.clear();
+            sent_presence.directed_content.clear();
             let was_available = sent_presence.last.take().is_some();
             let successor = self.modules.sessions.successor_of(session);
             if was_available

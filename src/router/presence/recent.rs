@@ -19,7 +19,8 @@ const BYTES_MAX: usize = 8 << 20;
 const LOSSES_MAX: usize = 1_024;
 
 /// The sender of presence and, if it may no longer be among the sender's viewers, a recipient. A session that
-/// is its own recipient was merged with another one.
+/// is its own recipient was merged with another one. A sender of another domain always has its recipient, and
+/// has its resource only if that has become unavailable.
 pub(super) type Note = (Jid, Option<Jid>);
 
 /// The notes since some time.
