@@ -29,6 +29,7 @@ use jabiru_router::dispatch::HOPS_MAX;
 use jabiru_router::envelope::{ArchiveParty, EnvelopeCommand, EnvelopeHeader};
 use jabiru_router::extension::HookVerdict;
 use jabiru_router::route_context::RouteContext;
+use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
 use jabiru_util::account_queues::{AccountQueueFull, JobOrder};
 use jabiru_util::flow_order::{FlowGuard, FlowOrder, FlowWaiter};
@@ -127,7 +128,7 @@ impl ArchiveRouting for ArchiveRouter {
         }
     }
 
-    fn archive_room_message(&self, router: &Router, stanza: &Stanza, receipt: Transit) {
+    fn archive_room_message(&self, router: &Router, stanza: &Stanza, dedup_id: DedupId, receipt: Transit) {
         let is_recipient_local =
             stanza.to.as_ref().is_some_and(|to| router.modules.serves(to.domain()));
         if is_recipient_local
@@ -140,6 +141,7 @@ impl ArchiveRouting for ArchiveRouter {
                 ArchiveParty::RoomReader,
                 RouteContext {
                     token: DeliveryToken::default().with_transit(receipt),
+                    dedup_id,
                     ..RouteContext::default()
                 },
             );
@@ -225,6 +227,7 @@ impl ArchiveRouter {
             _ if (stanza.kind.is_request() || stanza.kind.is_answer()) && context.dedup_id != 0 => {
                 context.dedup_id
             }
+            (_, ArchiveParty::RoomReader) if context.dedup_id != 0 => context.dedup_id,
             (0, _) => rand::random(),
             (dedup_id, ArchiveParty::Recipient) => dedup_id,
             // each archive has its own deduplication id for the message

@@ -7,6 +7,7 @@
 use std::fmt;
 use std::sync::Arc;
 
+use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::Transit;
 use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::stanza::Stanza;
@@ -33,8 +34,8 @@ pub trait ArchiveRouting: fmt::Debug + Send + Sync {
     fn route_via_archive(&self, router: &Router, stanza: Stanza, to: &Jid, context: RouteContext);
 
     /// Archives a private message that a chat room has delivered, if its recipient is an account of
-    /// this server. `receipt` is kept until it is stored.
-    fn archive_room_message(&self, router: &Router, message: &Stanza, receipt: Transit);
+    /// this server. Its sessions know it by `dedup_id`. `receipt` is kept until it is stored.
+    fn archive_room_message(&self, router: &Router, message: &Stanza, dedup_id: DedupId, receipt: Transit);
 
     /// Archives and delivers a message on this node. Called when this node considers itself the
     /// account's home node. `party` says whose archive the message belongs in, such as the sender's

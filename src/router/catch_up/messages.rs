@@ -238,11 +238,13 @@ fn for_device(
     if to.bare_str() != session.jid.as_jid().bare_str() {
         return copy(&message, CopySide::Sent);
     }
-    // a room delivers private messages under other ids than the archive has
-    if is_room(router, message.from.as_ref()?)
-        || router.local_router.filter_arriving(&message) != HookVerdict::Pass
-    {
+    if router.local_router.filter_arriving(&message) != HookVerdict::Pass {
         return None;
+    }
+    if message.from.as_ref().is_some_and(|from| from.resource().is_some() && is_room(router, from)) {
+        // a room of 0.2.0 delivers private messages under other ids than the archive has
+        let has_same_id = router.modules.cluster.members().version() >= Protocol::V5;
+        return (has_same_id && to == *session.jid.as_jid()).then_some((message, missed.dedup_id));
     }
     let entries = router.modules.sessions.of(to.bare_str());
     let candidates = entries.iter().map(|entry| DeliveryCandidate {
