@@ -838,8 +838,39 @@ impl BoundSession {
     /// Returns the stanza if the session has ended or is ending.
     pub fn write_missed(
         &self,
+        item: OutboxItem<DeliveryToken>,
+        dedup_id: DedupId,
+    ) -> Result<(), OutboxItem<DeliveryToken>> {
+        self.queue_missed(item, dedup_id, true)
+    }
+
+    /// Like [`Self::write_missed`], but the message does not wait for the end of a round.
+    ///
+    /// # Errors
+    /// Returns the stanza if the session has ended or is ending.
+    pub fn write_ahead(
+        &self,
+        item: OutboxItem<DeliveryToken>,
+        dedup_id: DedupId,
+    ) -> Result<(), OutboxItem<DeliveryToken>> {
+        self.queue_missed(item, dedup_id, false)
+    }
+
+    /// The time of the oldest message that is held back and is in the archive of `owner`.
+    pub fn oldest_held_micros(&self, owner: &str) -> Option<u64> {
+        let mut oldest = None;
+        self.outbox.reorder_held(|items| {
+            let places = items.iter().filter_map(|item| archive_order::place_of(&item.bytes));
+            oldest = places.filter(|(by, _)| *by == owner.as_bytes()).map(|(_, time)| time).min();
+        });
+        oldest
+    }
+
+    fn queue_missed(
+        &self,
         mut item: OutboxItem<DeliveryToken>,
         dedup_id: DedupId,
+        may_wait: bool,
     ) -> Result<(), OutboxItem<DeliveryToken>> {
         let _no_writes = self.csi_buffer.lock();
         // an answer of a component has the id of its request
@@ -850,7 +881,7 @@ impl BoundSession {
             return Ok(());
         }
         stamp_if_late(&mut item.bytes, dedup_id, self.jid.domain());
-        let must_wait =
+        let must_wait = may_wait &&
             self.life.lock().awaits_round() && archive_order::place_of(&item.bytes).is_some();
         if !must_wait {
             self.outbox.push_returned_tagged(item, dedup_id)?;

@@ -1,7 +1,7 @@
 //! Gives sessions of this node the messages of an archive whose ids they do not know.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
 use jabiru_cluster::protocol::Protocol;
@@ -17,7 +17,7 @@ use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::namespaces::{CLIENT, MAM, RESULT_SET};
 use jabiru_xmpp::stanza::Stanza;
 use serde::{Deserialize, Serialize};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::archive::id::ArchiveId;
 use crate::archive::period::{Period, PeriodMessage, PeriodPage};
@@ -36,6 +36,12 @@ pub(super) const READ: Service<(BareJid, Period), Option<ReadPage>> =
 /// in both ways. This is an unmeasured default.
 const QUERY_TIME_MAX: Duration = Duration::from_secs(2);
 
+/// The pause after which a queue that is full of missed messages is looked at again.
+const QUEUE_PAUSE: Duration = Duration::from_millis(10);
+
+/// Number of such pauses for one session, 30 s in all. It is ended then, because the round waits for it.
+const QUEUE_PAUSES_MAX: u32 = 3_000;
+
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct ReadPage {
     pub(super) page: PeriodPage,
@@ -51,7 +57,7 @@ pub(super) struct Recipient {
     since: u64,
     /// When its client has logged in, in the same unit.
     login: u64,
-    written_bytes: AtomicUsize,
+    pause_count: AtomicU32,
 }
 
 impl Recipient {
@@ -61,7 +67,7 @@ impl Recipient {
         let login = login.saturating_mul(1_000);
         // the archive may have lacked older messages when the client read it
         let since = if reads_archive(&session) { 0 } else { login };
-        Self { session, since, login, written_bytes: AtomicUsize::new(0) }
+        Self { session, since, login, pause_count: AtomicU32::new(0) }
     }
 
     fn lacks(&self, owner: &BareJid, message: &PeriodMessage) -> bool {
@@ -79,21 +85,35 @@ impl Recipient {
         }
     }
 
-    fn write(&self, router: &Router, message: &Stanza, dedup_id: DedupId) {
+    /// Waits until the client has read enough of its missed messages. Ends the session, and returns
+    /// `false`, if it does not.
+    async fn wait_for_space(&self, router: &Router) -> bool {
+        let session = &self.session;
+        let outbox = session.outbox();
+        while outbox.len().saturating_sub(outbox.counted_bytes()) > outbox.bytes_max() {
+            if session.row().flags & DISCONNECTED != 0
+                || self.pause_count.fetch_add(1, Ordering::Relaxed) >= QUEUE_PAUSES_MAX
+            {
+                if router.adoption.absences.end(session) {
+                    info!(jid = %session.jid, "ended a session that has missed more than its queue holds");
+                }
+                return false;
+            }
+            sleep(QUEUE_PAUSE).await;
+        }
+        true
+    }
+
+    /// Unless it `is_next`, the message is sorted with those that are held back, as long as they fit.
+    fn write(&self, router: &Router, message: &Stanza, dedup_id: DedupId, is_next: bool) {
         let session = &self.session;
         let bytes = message.write();
-        let written = self.written_bytes.fetch_add(bytes.len(), Ordering::Relaxed);
-        if written > session.outbox().bytes_max() {
-            if router.adoption.absences.end(session) {
-                info!(jid = %session.jid, "ended a session that has missed more than its queue holds");
-            }
-            return;
-        }
         let token =
             router.offline.token_of_uncertain(session, &bytes, dedup_id, DeliveryToken::default());
         let item = OutboxItem { bytes, token };
         // the caller notices a session that has ended or moved
-        if !session.is_handed_over() && session.write_missed(item, dedup_id).is_ok() {
+        let write = if is_next { BoundSession::write_ahead } else { BoundSession::write_missed };
+        if !session.is_handed_over() && write(session, item, dedup_id).is_ok() {
             // the message may still come in its other form
             session.note_seen(!dedup_id);
         }
@@ -165,6 +185,7 @@ pub(super) async fn deliver(
 ) -> bool {
     let is_account = router.modules.serves(owner.domain());
     let mut rest = router.archive().is_on().then_some(period);
+    let mut is_long = false;
     while let Some(period) = rest {
         let request = (owner.clone(), period);
         let answer = match router.modules.cluster.call_home(READ, owner.as_str(), &request).await {
@@ -174,6 +195,7 @@ pub(super) async fn deliver(
             answer => answer.ok().flatten(),
         };
         let Some(ReadPage { page, occupants }) = answer else { return false };
+        is_long |= page.rest.is_some();
         for recipient in recipients {
             let session = &recipient.session;
             if is_account {
@@ -181,14 +203,24 @@ pub(super) async fn deliver(
             } else if occupants.binary_search(session.jid.as_jid()).is_err() {
                 continue;
             }
-            for missed in page.messages.iter().filter(|message| recipient.lacks(owner, message)) {
+            // what may not fit into the queue goes out at once, if no older message is held back
+            let outbox = session.outbox();
+            let ahead_until = if is_long || outbox.counted_bytes() > outbox.bytes_max() / 4 {
+                session.oldest_held_micros(owner.as_str()).unwrap_or(u64::MAX)
+            } else {
+                0
+            };
+            for missed in &page.messages {
+                if !recipient.lacks(owner, missed) || !recipient.wait_for_space(router).await {
+                    continue;
+                }
                 let form = if is_account {
                     for_device(router, session, missed)
                 } else {
                     for_occupant(router, session, owner, missed)
                 };
                 if let Some((message, dedup_id)) = form {
-                    recipient.write(router, &message, dedup_id);
+                    recipient.write(router, &message, dedup_id, missed.micros < ahead_until);
                 }
             }
         }
