@@ -881,8 +881,9 @@ impl BoundSession {
             return Ok(());
         }
         stamp_if_late(&mut item.bytes, dedup_id, self.jid.domain());
-        let must_wait = may_wait &&
-            self.life.lock().awaits_round() && archive_order::place_of(&item.bytes).is_some();
+        let must_wait = may_wait
+            && self.life.lock().awaits_round()
+            && archive_order::place_of(&item.bytes).is_some();
         if !must_wait {
             self.outbox.push_returned_tagged(item, dedup_id)?;
         } else if let Err(OutboxError::Full(item) | OutboxError::Closed(item)) =

@@ -128,7 +128,13 @@ impl ArchiveRouting for ArchiveRouter {
         }
     }
 
-    fn archive_room_message(&self, router: &Router, stanza: &Stanza, dedup_id: DedupId, receipt: Transit) {
+    fn archive_room_message(
+        &self,
+        router: &Router,
+        stanza: &Stanza,
+        dedup_id: DedupId,
+        receipt: Transit,
+    ) {
         let is_recipient_local =
             stanza.to.as_ref().is_some_and(|to| router.modules.serves(to.domain()));
         if is_recipient_local

@@ -81,12 +81,7 @@ impl PepNotifier {
             // a change during the pass may have been overtaken by an older item
             for _ in 0..2 {
                 let write_count = store.write_count()?;
-                let events = events_in(
-                    &store,
-                    (&node, &options),
-                    separation.period,
-                    separation.is_complete,
-                )?;
+                let events = events_in(&store, (&node, &options), separation.period)?;
                 for event in &events {
                     self.deliver_event(router, (&node, &options.access), event, &is_meant);
                 }
@@ -125,20 +120,18 @@ impl Readers {
     }
 }
 
-/// The events for the changes of a node in `period`. The last one is that of its latest item. Retractions
-/// are left out if the nodes `have_kept` their events for each other.
+/// The events for the changes of a node in `period`. The last one is that of its latest item.
 fn events_in(
     store: &PepStore<'_>,
     (node, options): (&str, &NodeOptions),
     period: Period,
-    have_kept: bool,
 ) -> Result<Vec<Stanza>, StoreError> {
     let event =
         |change: NodeEvent<'_>| xml::configured_event(store.account, (node, options), change);
     let items = store.items(node)?;
     let mut events = Vec::new();
     // an item that its successor has pushed out is no news
-    if !have_kept && options.notify_retract && (items.is_empty() || options.items_max != Some(1)) {
+    if options.notify_retract && (items.is_empty() || options.items_max != Some(1)) {
         for (id, _) in store.removed_items(node, period)? {
             events.push(event(NodeEvent::Retracted(&[id])));
         }

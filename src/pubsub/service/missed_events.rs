@@ -1,6 +1,6 @@
 //! Gives sessions the events of stored items that have not reached them: after nodes were apart, and after
 //! the loss of a home node that was sending them. The id of such an event follows from its item, so no
-//! session gets it twice.
+//! session gets it twice, unless an outdated event of the item has followed it (`late_events`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,6 +24,7 @@ use jabiru_xmpp::stanza::Stanza;
 use tokio::task::consume_budget;
 
 use crate::options::NodeOptions;
+use crate::service::late_events::{DeliveredEvents, NotedEvent, item_key};
 use crate::service::{Pubsub, fan_out, notifications};
 use crate::store::{OF_SERVICES, RowOwner};
 use crate::xml::{self, NodeEvent};
@@ -43,8 +44,34 @@ enum Cause<'a> {
     Loss(NodeId, &'a ClusterMembers),
 }
 
-/// An event, with the time of its change in microseconds since 1970.
-type PastEvent = (u64, (Stanza, DedupId));
+/// The event for the present state of an item.
+struct PastEvent {
+    /// Of the change, in microseconds since 1970.
+    time: u64,
+    stanza: Stanza,
+    dedup_id: DedupId,
+    /// See [`item_key`].
+    item: u64,
+    is_retraction: bool,
+}
+
+impl PastEvent {
+    /// The id under which `session` needs this event again, because it has got an outdated one last.
+    fn correction_id(&self, session: &BoundSession, noted: &[NotedEvent]) -> Option<DedupId> {
+        let is_outdated = |one: &NotedEvent| {
+            one.dedup_id != self.dedup_id && !(one.is_retraction && self.is_retraction)
+        };
+        if !noted.iter().any(is_outdated) {
+            return None;
+        }
+        let by_id: BTreeMap<DedupId, &NotedEvent> =
+            noted.iter().map(|one| (one.dedup_id, one)).collect();
+        let known = session.dedup_window().dedup_ids();
+        let mut later = known.iter().rev().take_while(|id| **id != self.dedup_id);
+        let last = *later.find_map(|id| by_id.get(id))?;
+        is_outdated(last).then_some(self.dedup_id ^ last.dedup_id)
+    }
+}
 
 /// The deduplication id of the event for the change of the item `id` at `time`.
 pub(super) fn event_id(node: &RowOwner, id: &str, time: u64) -> DedupId {
@@ -106,6 +133,8 @@ async fn deliver(
     if let Cause::Loss(lost, members) = cause {
         names.retain(|name| members.home_node(name.as_bytes()) == lost);
     }
+    // before the rows are read, so that these have all the changes
+    let noted = Pubsub::of(modules).delivered_events.lock().clone();
     for name in names {
         let Some(owner) = RowOwner::parse(&name) else { continue };
         modules.durable.refresh(&name).await?;
@@ -126,8 +155,8 @@ async fn deliver(
             let subscribed = store.subscribed_millis(owner.node(), &to.bare())?;
             for session in sessions.iter().filter(|it| notifications::reaches(to, &it.row())) {
                 let since = subscribed.max(session.login_millis());
-                let due = &events[events.partition_point(|(time, _)| time / 1_000 <= since)..];
-                write(router, due, (session, to), cause);
+                let due = &events[events.partition_point(|event| event.time / 1_000 <= since)..];
+                write(router, (due, &noted), (session, to), cause);
             }
         }
     }
@@ -145,6 +174,11 @@ fn events_in(
     let node = owner.node();
     let event = |change: NodeEvent<'_>| xml::event(owner.address(), node, change);
     let mut events = BTreeMap::new();
+    let mut add = |id: &str, time: u64, stanza: Stanza, is_retraction: bool| {
+        let dedup_id = event_id(owner, id, time);
+        let item = item_key(owner.address().as_str(), node, id);
+        events.insert((time, dedup_id), PastEvent { time, stanza, dedup_id, item, is_retraction });
+    };
     let ids: Vec<String> = Pubsub::of(&router.modules).keeper.indexes.inspect(&store, |index| {
         let due =
             index.items(node).filter(|item| (period.first..=period.last).contains(&item.time));
@@ -155,34 +189,48 @@ fn events_in(
         let mut published = event(NodeEvent::published(owner.address(), options, &id, &item));
         xml::add_delay(&mut published, item.time);
         published.to = item.publisher.map(|by| by.jid.into());
-        events.insert((item.time, event_id(owner, &id, item.time)), published);
+        add(&id, item.time, published, false);
     }
-    // the first event of a retraction has another id
-    if options.notify_retract && matches!(cause, Cause::Separation { has_lost_events: true }) {
+    if options.notify_retract && matches!(cause, Cause::Separation { .. }) {
         for (id, time) in store.removed_items(node, period)? {
             let retracted = event(NodeEvent::Retracted(std::slice::from_ref(&id)));
-            events.insert((time, event_id(owner, &id, time)), retracted);
+            add(&id, time, retracted, true);
         }
     }
-    Ok(events.into_iter().map(|((time, dedup_id), event)| (time, (event, dedup_id))).collect())
+    Ok(events.into_values().collect())
 }
 
 fn write(
     router: &Router,
-    events: &[PastEvent],
+    (events, noted): (&[PastEvent], &DeliveredEvents),
     (session, to): (&BoundSession, &Jid),
     cause: Cause<'_>,
 ) {
-    let is_known = |(_, (_, dedup_id)): &PastEvent| session.dedup_window().contains(*dedup_id);
+    let is_known = |event: &PastEvent| session.dedup_window().contains(event.dedup_id);
     let first = match cause {
         Cause::Loss(..) => events.iter().rposition(is_known).unwrap_or(0),
         Cause::Separation { .. } => 0,
     };
-    for (_, (event, dedup_id)) in events.iter().skip(first).filter(|event| !is_known(event)) {
+    for event in events.iter().skip(first) {
+        let noted = noted.of(event.item);
+        // the first event of a retraction has another id
+        let may_be_lost =
+            !event.is_retraction || matches!(cause, Cause::Separation { has_lost_events: true });
+        let dedup_id = if may_be_lost && !is_known(event) {
+            event.dedup_id
+        } else if let Cause::Separation { .. } = cause
+            && let Some(dedup_id) = event.correction_id(session, noted)
+            // otherwise the item has changed again
+            && Pubsub::of(&router.modules).delivered_events.lock().of(event.item) == noted
+        {
+            dedup_id
+        } else {
+            continue;
+        };
         // without their payloads, the events do not overflow the queue
         let space =
             (session.outbox_bytes_max() / 2).saturating_sub(session.outbox().counted_bytes());
-        let fitting = [(xml::event_for(event, 1, space), *dedup_id)];
+        let fitting = [(xml::event_for(&event.stanza, 1, space), dedup_id)];
         notifications::write(router, &fitting, (session, to), false);
     }
 }

@@ -14,6 +14,7 @@ mod event_copies;
 mod fan_out;
 mod home;
 mod item_pages;
+mod late_events;
 pub mod ledger;
 mod missed_events;
 pub mod names;
@@ -75,6 +76,7 @@ pub struct Pubsub {
     bursts: bursts::Bursts,
     event_copies: event_copies::EventCopies,
     returned_events: returned_events::ReturnedEvents,
+    delivered_events: Mutex<late_events::DeliveredEvents>,
     keeper: Arc<ItemKeeper>,
     subscriber_counts: AccountRowCache<usize>,
     /// The subscribers of each node who may read it.
@@ -106,6 +108,7 @@ impl Pubsub {
             bursts: bursts::Bursts::default(),
             event_copies: event_copies::EventCopies::default(),
             returned_events: returned_events::ReturnedEvents::default(),
+            delivered_events: Mutex::default(),
             keeper: Arc::default(),
             subscriber_counts: AccountRowCache::new(CACHED_MAX),
             audiences: AccountRowCache::new(CACHED_MAX),

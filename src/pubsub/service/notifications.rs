@@ -27,6 +27,8 @@ use tokio::task::yield_now;
 
 use crate::blocks;
 use crate::metrics::{EVENTS_RECEIVED, NOTIFICATIONS};
+use crate::service::Pubsub;
+use crate::service::late_events::DeliveredEvents;
 
 /// Maximum number of copies that one envelope asks for. They are made without a pause, in order with the
 /// other events of the cluster. This is an unmeasured default.
@@ -125,6 +127,7 @@ pub(super) fn handle_returned(router: &Router, returned: ReturnedEnvelope) {
 fn deliver(router: &Router, content: Notifications, adopted: Option<&AdoptedSessions>) {
     let parse = |(event, dedup_id)| Some((Stanza::parse_bytes(event).ok()?, dedup_id));
     let events: Vec<(Stanza, DedupId)> = content.events.into_iter().filter_map(parse).collect();
+    note_delivery(router, &events);
     if content.is_first && adopted.is_none() {
         EVENTS_RECEIVED.add(events.len());
     }
@@ -142,6 +145,15 @@ fn deliver(router: &Router, content: Notifications, adopted: Option<&AdoptedSess
         }
     }
     NOTIFICATIONS.add(count);
+}
+
+fn note_delivery(router: &Router, events: &[(Stanza, DedupId)]) {
+    let mut delivered = Pubsub::of(&router.modules).delivered_events.lock();
+    if router.modules.sessions.may_have_to_catch_up() {
+        events.iter().for_each(|(event, dedup_id)| delivered.note(event, *dedup_id));
+    } else {
+        *delivered = DeliveredEvents::default();
+    }
 }
 
 /// Whether `to` has not blocked the user who has caused `events`.

@@ -231,7 +231,12 @@ impl MucService {
         if let Some(message) = &effect.private_message
             && let Some(archive) = self.router.archive_routing()
         {
-            archive.archive_room_message(&self.router, message, dedup_id, Transit::delaying(&token));
+            archive.archive_room_message(
+                &self.router,
+                message,
+                dedup_id,
+                Transit::delaying(&token),
+            );
         }
         if let Some(id) = &effect.retracted {
             self.wakes.with_texts(&room, |texts| texts.retract(&room, id));

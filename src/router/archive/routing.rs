@@ -35,7 +35,13 @@ pub trait ArchiveRouting: fmt::Debug + Send + Sync {
 
     /// Archives a private message that a chat room has delivered, if its recipient is an account of
     /// this server. Its sessions know it by `dedup_id`. `receipt` is kept until it is stored.
-    fn archive_room_message(&self, router: &Router, message: &Stanza, dedup_id: DedupId, receipt: Transit);
+    fn archive_room_message(
+        &self,
+        router: &Router,
+        message: &Stanza,
+        dedup_id: DedupId,
+        receipt: Transit,
+    );
 
     /// Archives and delivers a message on this node. Called when this node considers itself the
     /// account's home node. `party` says whose archive the message belongs in, such as the sender's

@@ -273,7 +273,8 @@ fn for_device(
     if router.local_router.filter_arriving(&message) != HookVerdict::Pass {
         return None;
     }
-    if message.from.as_ref().is_some_and(|from| from.resource().is_some() && is_room(router, from)) {
+    if message.from.as_ref().is_some_and(|from| from.resource().is_some() && is_room(router, from))
+    {
         // a room of 0.2.0 delivers private messages under other ids than the archive has
         let has_same_id = router.modules.cluster.members().version() >= Protocol::V5;
         return (has_same_id && to == *session.jid.as_jid()).then_some((message, missed.dedup_id));

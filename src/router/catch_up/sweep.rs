@@ -175,7 +175,10 @@ async fn push_changes(
             && let Some(account) = accounts.pop_first()
         {
             let router = Arc::clone(router);
-            pushing.spawn(async move { rosters::push_changed(&router, &account, period).await && settings::push_changed(&router, &account, period).await });
+            pushing.spawn(async move {
+                rosters::push_changed(&router, &account, period).await
+                    && settings::push_changed(&router, &account, period).await
+            });
         }
         let Some(pushed) = pushing.join_next().await else { return is_done };
         is_done &= matches!(pushed, Ok(true));
