@@ -634,3 +634,19 @@ fn catch_up_brings_more_than_the_queue_of_a_session_holds() {
     let received = phone.read_more_until_any(String::new(), &["word 51.", "<reset"]);
     assert_eq!(message_numbers(&received), Vec::from_iter(1..=51));
 }
+
+#[test]
+fn catch_up_gives_the_session_of_a_removed_account_nothing_of_its_namesake() {
+    simulated!();
+    let nodes = start_with(2, "", ARCHIVES);
+    let mut former = plain(&nodes, 0, ROMEO);
+    freeze(&nodes, 0);
+    nodes.list[1].jabiru(&["user", "remove", "romeo@localhost"], "");
+    nodes.list[1].jabiru(&["user", "add", "romeo@localhost"], "other\n");
+    let mut namesake = plain(&nodes, 1, ("romeo", "other"));
+    send_numbered(&mut sender(&nodes, 1), "romeo@localhost", 1);
+    namesake.read_until("word 1.");
+    thaw(&nodes, 0);
+    let received = former.read_until_closed();
+    assert!(!received.contains("word 1."), "{received}");
+}
