@@ -534,3 +534,17 @@ fn replicated_state_is_fetched_from_a_node_that_reports_it_before_it_is_a_member
         assert_eq!(world.finish().await.0.inputs, (1..=10).collect::<Vec<_>>());
     });
 }
+
+#[test]
+fn replicated_state_has_one_home_after_two_new_nodes_have_fetched_it_at_once() {
+    in_simulated_time(async {
+        let world = World::start(&[2, 3]).await;
+        world.run(Duration::from_secs(1), 10).await;
+        for rank in [1, 0] {
+            world.start_node(rank);
+            world.node(rank).expect("it runs").submit(world.next_input());
+            world.run(TICK, 0).await;
+        }
+        assert_eq!(world.finish().await.0.known, (1..=12).collect());
+    });
+}

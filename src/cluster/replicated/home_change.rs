@@ -20,6 +20,9 @@ use crate::replicated::{LoadFailed, Replicas, Replicated, ReplicatedState, Unfin
 /// How long to wait before asking a node for its replica again, if the node did not answer.
 const MERGE_RETRY_PAUSE: Duration = Duration::from_secs(60);
 
+/// How long a report waits whose sender knows of other members than this node. Unmeasured default.
+const EARLY_REPORT_PAUSE: Duration = Duration::from_millis(500);
+
 /// The replicas of a state on all nodes.
 struct FoundReplicas<S: ReplicatedState> {
     /// The best comes first: the state itself before backup copies, and newer ones before older
@@ -53,10 +56,10 @@ impl<R: Replicated> Replicas<R> {
         self.run_later(pause, key, |replicas, key| replicas.queue_check(key, None));
     }
 
-    /// Asks a node that did not answer for its replica again, later. If that node is lost until
-    /// then, the loss starts a check of its own.
-    fn ask_later(&self, key: &str, node: NodeId) {
-        self.run_later(MERGE_RETRY_PAUSE, key, move |replicas, key| {
+    /// Asks a node for its replica after `pause`. If that node is lost until then, the loss starts a
+    /// check of its own.
+    fn ask_later(&self, key: &str, node: NodeId, pause: Duration) {
+        self.run_later(pause, key, move |replicas, key| {
             if replicas.network.members().contains(node) {
                 replicas.queue_check(key, Some(node));
             }
@@ -93,6 +96,9 @@ impl<R: Replicated> Replicas<R> {
         if home != members.me() {
             if reporter.is_none() && must_report {
                 self.send(home, key, &ReplicaMessage::HasReplica);
+            } else if let Some(other) = reporter.filter(|_| self.is_home(key)) {
+                // if `home` is about to be lost, both nodes would go on running the state
+                self.ask_later(key, other, EARLY_REPORT_PAUSE);
             }
             return;
         }
@@ -147,7 +153,7 @@ impl<R: Replicated> Replicas<R> {
         let Some(best) = replicas.next().filter(|best| best.snapshot.state.is_in_use()) else {
             let mut home = HomeReplica::new(feature.load(key).await?, 0, VecDeque::new());
             home.may_exist_elsewhere = may_exist_elsewhere;
-            self.by_key.insert_if(key, Replica::Home(home), |_| true);
+            self.begin_to_run(&feature, key, home, &members);
             return Ok(());
         };
         debug!(key, was_lost = best.copy_of.is_some(), "became a {}'s home node", R::NAME);
@@ -195,7 +201,7 @@ impl<R: Replicated> Replicas<R> {
                 // a node that was lost in the meantime is not waited for
                 if self.network.members().contains(node) {
                     may_exist_elsewhere = true;
-                    self.ask_later(key, node);
+                    self.ask_later(key, node, MERGE_RETRY_PAUSE);
                 }
                 continue;
             };
@@ -233,7 +239,17 @@ impl<R: Replicated> Replicas<R> {
             feature.replay(state, &latest, (number, step), unfinished);
         });
         let home = HomeReplica::new(latest, copy.epoch + 1, recent_steps);
+        self.begin_to_run(feature, key, home, members);
+    }
+
+    /// `asked` are the members from before the state was fetched. A change since then has found no
+    /// state here to check.
+    fn begin_to_run(&self, feature: &R, key: &str, home: HomeReplica<R>, asked: &ClusterMembers) {
         self.by_key.insert_if(key, Replica::Home(home), |_| true);
+        let members = self.network.members();
+        if !members.iter().eq(asked.iter()) || feature.home_node(&members, key) != members.me() {
+            self.queue_check(key, None);
+        }
     }
 
     /// Merges the replicas that other members run into this node's, without waiting for their reports.
@@ -251,7 +267,7 @@ impl<R: Replicated> Replicas<R> {
     /// Merges a state with the replica that another node had during a network split.
     async fn merge_with_node(&self, feature: &R, key: &str, other: NodeId) {
         let Ok(replica) = self.request_replica(key, other).await else {
-            return self.ask_later(key, other);
+            return self.ask_later(key, other, MERGE_RETRY_PAUSE);
         };
         let has_replica = replica.is_some();
         if let Some(HandedOver { snapshot, copy_of: None }) = replica {
