@@ -4,13 +4,12 @@
 
 use std::borrow::Cow;
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use jabiru_cluster::services::Reply;
 use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::congestion::is_from_own_account;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
-use jabiru_session_manager::offline::{OfflineMessage, SenderQuotas};
+use jabiru_session_manager::offline::SenderQuotas;
 use jabiru_session_manager::offline_copies::{
     CopyStage, MessageToCopy, OfflineCopy, OfflineCopyAnswer, OfflineCopyRequest, STORE_COPIES,
 };
@@ -22,8 +21,8 @@ use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::stanza::Stanza;
 
 use super::OfflineMessages;
-use super::storage::with_delay;
 use crate::extension::WaitingPlace;
+use crate::route_context::RouteContext;
 
 /// Number of unacknowledged envelopes from all nodes above which none waits for a client, even if the
 /// mailbox has refused its message.
@@ -182,30 +181,16 @@ impl OfflineMessages {
         if !self.modules.accounts.exists(account).ok()? {
             return Some(vec![None; request.messages.len()]);
         }
-        let now = SystemTime::now();
         let mut quotas = SenderQuotas::of(account);
-        let prepare = |message_to_copy: MessageToCopy| {
-            let stanza = Stanza::parse_bytes(message_to_copy.message).ok()?;
-            let quota_owner =
-                quotas.quota_owner(&self.modules.contacts, stanza.from.as_ref()).ok()?;
-            let message = with_delay(&stanza, message_to_copy.dedup_id, account.domain(), now);
-            let (dedup_id, time) = (message_to_copy.dedup_id, message_to_copy.time);
-            let archived_at = self.archived_at(&stanza, account);
-            Some((
-                OfflineMessage {
-                    message,
-                    quota_owner,
-                    dedup_id,
-                    time,
-                    is_repeated: true,
-                    archived_at,
-                },
-                stanza,
-            ))
-        };
-        let messages: Option<Vec<(OfflineMessage, Stanza)>> =
-            request.messages.into_iter().map(prepare).collect();
-        let (messages, stanzas): (Vec<OfflineMessage>, Vec<Stanza>) = messages?.into_iter().unzip();
+        let mut messages = Vec::new();
+        let mut stanzas = Vec::new();
+        for MessageToCopy { dedup_id, time, message } in request.messages {
+            let stanza = Stanza::parse_bytes(message).ok()?;
+            let context =
+                RouteContext { dedup_id, time, is_repeated: true, ..RouteContext::default() };
+            messages.push(self.offline_message(account, &mut quotas, &stanza, &context).ok()?);
+            stanzas.push(stanza);
+        }
         let stored = self.modules.offline.store(account, &messages, request.holder).await;
         if let Some(error) = stored.failed {
             warn!(%error, "cannot store copies of messages");

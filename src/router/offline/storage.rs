@@ -158,19 +158,9 @@ impl OfflineMessages {
         if unstored.is_empty() {
             return;
         }
-        let now = SystemTime::now();
         let mut quotas = SenderQuotas::of(account);
         let offline_message = |(stanza, context): &(Stanza, RouteContext)| {
-            let archived_at =
-                if context.is_first { None } else { self.archived_at(stanza, account) };
-            Ok(OfflineMessage {
-                message: with_delay(stanza, context.dedup_id, account.domain(), now),
-                quota_owner: quotas.quota_owner(&self.modules.contacts, stanza.from.as_ref())?,
-                dedup_id: context.dedup_id,
-                time: context.time,
-                is_repeated: context.is_repeated || archived_at.is_some(),
-                archived_at,
-            })
+            self.offline_message(account, &mut quotas, stanza, context)
         };
         let prepared: Result<Vec<_>, ChangeError> = unstored.iter().map(offline_message).collect();
         let offline_messages = match prepared {
@@ -218,8 +208,27 @@ impl OfflineMessages {
         }
     }
 
+    /// A message as the mailbox gets it.
+    pub(super) fn offline_message(
+        &self,
+        account: &BareJid,
+        quotas: &mut SenderQuotas<'_>,
+        stanza: &Stanza,
+        context: &RouteContext,
+    ) -> Result<OfflineMessage, ChangeError> {
+        let archived_at = if context.is_first { None } else { self.archived_at(stanza, account) };
+        Ok(OfflineMessage {
+            message: with_delay(stanza, context.dedup_id, account.domain(), SystemTime::now()),
+            quota_owner: quotas.quota_owner(&self.modules.contacts, stanza.from.as_ref())?,
+            dedup_id: context.dedup_id,
+            time: context.time,
+            is_repeated: context.is_repeated || archived_at.is_some(),
+            archived_at,
+        })
+    }
+
     /// The time of a message in the archive of `account`.
-    pub(super) fn archived_at(&self, message: &Stanza, account: &BareJid) -> Option<u64> {
+    fn archived_at(&self, message: &Stanza, account: &BareJid) -> Option<u64> {
         // without archives, a sender's own element is not removed
         let id = self.router.archive().is_on().then(|| stanza_id_of(message, account))??;
         Some(id.micros)

@@ -1,9 +1,13 @@
 //! The database is stopped, frozen and replaced while people chat.
 
 use std::process::Command;
+use std::time::{Duration, SystemTime};
+
+use jabiru::xmpp::date::utc;
 
 use super::*;
 use crate::support::raw::HEADER;
+use crate::support::resumption::attribute;
 use crate::support::{deadline, wait_for};
 
 pub(super) fn wait_until_away(nodes: &Nodes, is_away: bool) {
@@ -201,7 +205,7 @@ fn account_command_waits_as_long_as_other_changes() {
             .spawn(|| nodes.list[0].jabiru(&["roster", "juliet@localhost", "add", "a@b.test"], ""));
         scope.spawn(|| nodes.account("romeo", "secret"));
         // the length of the outage
-        std::thread::sleep(std::time::Duration::from_secs(18));
+        std::thread::sleep(Duration::from_secs(18));
         server.run();
     });
     assert_eq!(nodes.list[0].accounts(), ["juliet@localhost", "romeo@localhost"]);
@@ -284,7 +288,11 @@ fn old_message_of_an_ending_session_is_spooled() {
     nodes.list.iter_mut().for_each(Node::kill);
     schema.set_running(true);
     start_all(&mut nodes);
-    Person::online(&nodes.list[1], "juliet").hear("<body>old");
+    let mut juliet = Person::online(&nodes.list[1], "juliet");
+    juliet.hear("</delay>");
+    assert_eq!(bodies(&juliet.received), ["old"]);
+    let yesterday = utc(SystemTime::now() - Duration::from_secs(86_400));
+    assert!(attribute(&juliet.received, " stamp") < yesterday, "{}", juliet.received);
 }
 
 #[test]
