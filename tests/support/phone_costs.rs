@@ -30,10 +30,13 @@ pub fn disks_with(nodes: &Nodes, text: &str) -> usize {
 /// Romeo's phone falls asleep. Returns the number of nodes that store a message for it.
 pub fn disks_for_sleeping_phone(nodes: &Nodes, phone: ResumableClient) -> usize {
     drop(phone);
-    sleep(SETTLE_TIME);
+    wait_for("all nodes know that it sleeps", || {
+        nodes.list.iter().all(|node| node.jabiru(&["sessions"], "").contains("away"))
+    });
     let mut juliet = juliet(nodes, 1);
     send_numbered(&mut juliet, "romeo@localhost", 1);
-    wait_for("the message is stored", || disks_with(nodes, "word 1.") > 0);
+    wait_for("the message is stored", || disks_with(nodes, "word 1.") >= 3);
+    // no state shows that no further node will store it
     sleep(SETTLE_TIME);
     disks_with(nodes, "word 1.")
 }
