@@ -86,6 +86,12 @@ impl Cluster {
             CoreAction::UnackedMessageLost { to, channel, body } => {
                 self.services.requests.handle_unsent(to, channel, body)
             }
+            // a link can outlast the membership of its node, and takes requests meanwhile
+            CoreAction::PathChanged { to }
+                if !state.core.has_path_to(to) && !self.members.borrow().contains(to) =>
+            {
+                self.services.requests.end_all_to(to)
+            }
             CoreAction::PathChanged { to } => self.services.requests.path_changed(to),
             CoreAction::Members(members) => {
                 self.services.requests.retain_members(&members);

@@ -15,14 +15,15 @@ use tokio::time::timeout;
 
 use super::{CallError, Codec, Service, VALUE_BYTES_MAX};
 use crate::config::Config;
-use crate::core_events::CoreEvent;
+use crate::core_events::{CoreEvent, LinkOrigin};
 use crate::driver::{self, ClusterThread};
 use crate::envelope_token::{EnvelopeObserver, EnvelopeToken};
 use crate::ephemeral_rows::{EphemeralRow, SessionRow};
 use crate::events::ClusterEvent;
+use crate::frame::{Hello, MeshFrame};
 use crate::handle::Cluster;
 use crate::keyring::Keyring;
-use crate::node::{ClusterNode, NodeId, NodeState};
+use crate::node::{ClusterNode, LinkId, NodeId, NodeState};
 use crate::protocol::Protocol;
 
 /// Time limit for each wait.
@@ -292,4 +293,24 @@ async fn barrier_waits_for_a_stalled_member_until_it_is_lost() {
     assert!(!barrier.is_finished());
     c.stop().await;
     in_time(barrier).await.expect("no panic");
+}
+
+#[tokio::test]
+async fn call_to_a_lost_node_ends_with_its_link() {
+    let protocol = Protocol::NEWEST;
+    let [caller] = start([protocol]).await;
+    let lost = NodeId::new(2, 2);
+    let node = ClusterNode { id: lost, name: "n2".parse().expect("a name") };
+    let link = LinkId(1_000);
+    let hello = Hello { order: 1, stamp: 0, age_millis_max: 0, state: NodeState::Serving };
+    caller.cluster.handle_events([
+        CoreEvent::LinkUp { node, link, dialed: LinkOrigin::Theirs, protocol },
+        CoreEvent::FrameReceived { link, frame: MeshFrame::Hello(hello) },
+        CoreEvent::FrameReceived { link, frame: MeshFrame::Goodbye },
+    ]);
+    assert!(!caller.cluster.members().contains(lost));
+    let request = String::new();
+    let call = caller.cluster.call(NAME.repeatable(), lost, &request);
+    caller.cluster.handle_events([CoreEvent::LinkLost { link }]);
+    assert!(matches!(in_time(call).await, Err(CallError::Lost)));
 }

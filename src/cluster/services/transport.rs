@@ -210,6 +210,11 @@ impl Requests {
         self.waiting.lock().requests.retain(|_, request| members.contains(request.to));
     }
 
+    /// Ends the requests to the node `to`; they fail with [`CallError::Lost`].
+    pub(crate) fn end_all_to(&self, to: NodeId) {
+        self.waiting.lock().requests.retain(|_, request| request.to != to);
+    }
+
     /// Marks the repeatable requests to the node `to`, so that they are sent again. Called when the
     /// path to that node has changed, because requests or answers may have been lost on the old
     /// path.
