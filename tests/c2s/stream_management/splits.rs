@@ -251,6 +251,61 @@ fn client_that_returns_from_the_other_side_is_not_resumed() {
     assert!(failed.starts_with("<failed") && !failed.contains(" h="), "{failed}");
 }
 
+/// Acknowledges all stanzas, and waits until the server has that as the client's stanza `number`.
+fn acknowledge_all(client: &mut ResumableClient, number: u32) {
+    client.acknowledge();
+    let filler = format!("<iq type='result' id='none' to='localhost'/><r xmlns='{SM}'/>");
+    client.raw.send(filler.as_bytes());
+    client.read_until(&format!("h='{number}'"));
+}
+
+/// Resumes on a connection that fails before it has brought a stanza.
+fn resume_in_vain(client: &mut ResumableClient, nodes: &Nodes, at: usize) {
+    let handled = client.handled;
+    resume(client, nodes, at);
+    client.read_until("id='backup'");
+    client.handled = handled;
+}
+
+#[test]
+fn side_that_the_client_has_left_loses_although_it_was_resumed_more_often() {
+    simulated!();
+    let nodes = start(2, "");
+    let mut romeo = romeo(&nodes);
+    acknowledge_all(&mut romeo, 2);
+    freeze(&nodes, 1);
+    resume_in_vain(&mut romeo, &nodes, 0);
+    resume_in_vain(&mut romeo, &nodes, 0);
+    freeze(&nodes, 0);
+    resume(&mut romeo, &nodes, 1);
+    romeo.read_until("id='backup'");
+    acknowledge_all(&mut romeo, 3);
+    thaw(&nodes, 0);
+    wait_for("one session is left", || nodes.list[0].sessions().len() == 1);
+    send_numbered(&mut sender(&nodes, 0), "romeo@localhost", 1);
+    romeo.read_until("word 1.");
+    assert_eq!(message_numbers(&romeo.received), [1], "the connection stays");
+}
+
+#[test]
+fn client_that_returns_to_the_adopting_side_is_not_resumed() {
+    simulated!();
+    let nodes = start(2, "");
+    let mut romeo = romeo(&nodes);
+    acknowledge_all(&mut romeo, 2);
+    freeze(&nodes, 1);
+    freeze(&nodes, 0);
+    resume_in_vain(&mut romeo, &nodes, 1);
+    freeze(&nodes, 1);
+    resume(&mut romeo, &nodes, 0);
+    romeo.read_until("id='backup'");
+    acknowledge_all(&mut romeo, 3);
+    freeze(&nodes, 0);
+    // the second node would say `h='2'`, and take that stanza for one of its own
+    let failed = romeo.resume(&nodes, 1);
+    assert!(failed.starts_with("<failed") && !failed.contains(" h="), "{failed}");
+}
+
 #[test]
 fn session_with_the_connection_stays_and_gets_the_queue_of_the_other_side() {
     simulated!();
