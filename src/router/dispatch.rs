@@ -16,7 +16,7 @@ use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
 use jabiru_session_manager::session::{
     BoundSession, SessionRef, SessionWriteError, SessionWriteOutcome,
 };
-use jabiru_session_manager::session_mirror::written_attribute;
+use jabiru_session_manager::written_stanza::written_attribute;
 use jabiru_store::engine::StoreError;
 use jabiru_util::supervision::{fault, spawn};
 use jabiru_util::{debug, trace, warn};

@@ -9,7 +9,7 @@ use jabiru_util::compact::CompactSort;
 use jabiru_util::unix_time::micros;
 
 use crate::delivery_token::DeliveryToken;
-use crate::session_mirror::written_attribute;
+use crate::written_stanza::written_attribute;
 
 /// An id of this server begins with its time. That of another server hardly looks like one of these
 /// 50 days.

@@ -12,7 +12,7 @@ use jabiru_xmpp::namespaces::{CLIENT, DELAY};
 use memchr::memmem;
 
 use crate::dedup::DedupId;
-use crate::session_mirror::written_attribute;
+use crate::written_stanza::written_attribute;
 
 /// A message that has waited for less counts as undelayed: its client has only changed its network
 /// or its node. This is an unmeasured default.

@@ -11,8 +11,9 @@ use dashmap::DashMap;
 use jabiru_cluster::replicated::mirror::CopyChange;
 
 use crate::delivery_token::Transit;
-use crate::session_mirror::{BackupLink, written_attribute};
+use crate::session_mirror::BackupLink;
 use crate::session_ref::SessionNumber;
+use crate::written_stanza::written_attribute;
 
 /// The copies of this node's ended sessions, by account.
 #[derive(Debug, Default)]

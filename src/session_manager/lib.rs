@@ -45,6 +45,7 @@ mod sync_wait;
 #[cfg(test)]
 mod wire_format;
 pub mod write_outcome;
+pub mod written_stanza;
 
 /// The durable tables of this layer.
 pub fn tables() -> Vec<jabiru_store::schema::TableSchema> {

@@ -39,12 +39,13 @@ use crate::delivery_token::{DeliveryToken, Duty, Transit};
 use crate::ended_copies::{EndedCopies, EndedCopy};
 use crate::pep_interests::PepInterests;
 use crate::session_copy::{QueuePart, SessionCopy, SessionStep};
-use crate::session_mirror::{SessionMirror, written_attribute};
+use crate::session_mirror::SessionMirror;
 pub use crate::session_ref::{SessionNumber, SessionRef};
 use crate::stream_life::{
     AdoptedFrom, Change, Epoch, Role, StreamEvent, StreamFacts, StreamLife, Successor, Suspension,
 };
 pub use crate::write_outcome::{SessionWriteError, SessionWriteOutcome};
+use crate::written_stanza::written_attribute;
 
 /// Flag of a session row: the client has requested the roster and gets roster pushes (RFC 6121
 /// §2.2).

@@ -23,6 +23,7 @@ use crate::delivery_token::{DeliveryToken, TokenWatch};
 use crate::session_copy::{QueuePart, SessionCopy, SessionStep};
 use crate::session_ref::SessionNumber;
 use crate::stream_life::CopyPhase;
+use crate::written_stanza::written_attribute;
 
 /// Maximum number of a client's unanswered requests that are followed. Beyond it, the oldest is
 /// forgotten. This is an unmeasured default.
@@ -447,12 +448,4 @@ impl OutboxTap<DeliveryToken> for SessionMirror {
     fn removed(&self, item: &OutboxItem<DeliveryToken>) {
         self.note_removed(QueuePart::Ready, &item.bytes);
     }
-}
-
-/// An attribute of a stanza that this server has written, still escaped; empty if it has none.
-/// `start` is what precedes the value, such as ` from='`.
-pub fn written_attribute<'a>(stanza: &'a [u8], start: &[u8]) -> &'a [u8] {
-    let tag = stanza.split(|byte| *byte == b'>').next().unwrap_or_default();
-    let value = memchr::memmem::find(tag, start).and_then(|at| tag.get(at + start.len()..));
-    value.and_then(|value| value.split(|byte| *byte == b'\'').next()).unwrap_or_default()
 }

@@ -20,8 +20,8 @@ use jabiru_session_manager::session::{
     BoundSession, CARBONS, CONTINUED, DISCONNECTED, RESUMABLE, SessionNumber, SessionRef,
     SessionWriteError, SessionWriteOutcome, may_wake,
 };
-use jabiru_session_manager::session_mirror::written_attribute;
 use jabiru_session_manager::sessions::{SessionEntries, bound_at};
+use jabiru_session_manager::written_stanza::written_attribute;
 use jabiru_util::unix_time::since_1970;
 use jabiru_xmpp::kind::{Kind, MessageType};
 use jabiru_xmpp::stanza::Stanza;
