@@ -89,6 +89,62 @@ fn rows_that_both_sides_create_are_merged_after_restarts() {
     }
 }
 
+#[test]
+fn room_that_both_sides_have_created_stays_closed() {
+    simulated!();
+    run_alone(async {
+        let (network, nodes) = split_cluster();
+        for node in &nodes.list {
+            run(node, "room create ended# --owner ann@");
+        }
+        run(&nodes.list[0], "room close ended#\nroom create anew# --owner ann@\nroom close anew#");
+        run(&nodes.list[1], "room create anew# --owner ann@");
+        (0..2).for_each(|at| network.heal(at));
+        nodes.wait_until_all_agree();
+        for node in &nodes.list {
+            wait_for("the later request holds", || {
+                let listed = run(node, "room list");
+                listed.contains("anew") && !listed.contains("ended")
+            });
+        }
+    });
+}
+
+#[test]
+fn merge_of_two_sides_undoes_no_later_ban_of_a_third() {
+    simulated!();
+    run_alone(async {
+        let network = TestNetwork::build(3);
+        let mut nodes = Nodes::prepare_at(network.placements(), "");
+        nodes.list.iter_mut().for_each(Node::spawn);
+        nodes.list.iter_mut().for_each(Node::wait_until_serving);
+        nodes.wait_until_all_agree();
+        ["ann", "bob", "eve"].iter().for_each(|user| nodes.account(user, "secret"));
+        let cut = |pairs: &[(usize, usize)], counts: [_; 3]| {
+            (0..3).for_each(|at| network.heal(at));
+            for &(one, other) in pairs {
+                network.cut(one, other);
+                network.cut(other, one);
+            }
+            wait_for("the sides", || {
+                nodes.list.iter().map(serving_node_count).eq(counts.map(Some))
+            });
+        };
+        run(&nodes.list[0], "room create hall# --owner ann@");
+        cut(&[(0, 2), (1, 2)], [2, 2, 1]);
+        let _ann = occupant(&nodes.list[0], "ann", "hall", "");
+        let _bob = occupant(&nodes.list[1], "bob", "hall", "");
+        cut(&[(0, 1), (0, 2), (1, 2)], [1, 1, 1]);
+        run(&nodes.list[1], "room affiliate hall# member eve@");
+        run(&nodes.list[2], "room affiliate hall# outcast eve@");
+        cut(&[(0, 2), (1, 2)], [2, 2, 1]);
+        wait_for("the merge", || nodes.list.iter().any(|it| it.log().contains("merging a room")));
+        run(&nodes.list[0], "room set hall# --name Merged");
+        cut(&[], [3, 3, 3]);
+        wait_for("the ban holds", || shows(&nodes.list[0], "hall", "outcast Merged"));
+    });
+}
+
 fn entry(user: &str, room: &str, password: &str) -> String {
     let x = format!("<x xmlns='{MUC}'><password>{password}</password></x>");
     format!("<presence to='{room}@conference.localhost/{user}'>{x}</presence>")
