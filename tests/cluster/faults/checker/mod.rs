@@ -99,9 +99,7 @@ fn archives_survive_the_kill_of_all_nodes_and_forget_a_removed_account() {
 
 /// No device may notice a rolling upgrade.
 pub(super) fn check_upgrade() {
-    let mut unnoticed = vec![Invariant::Seamless, Invariant::Occupants];
-    // busy nodes of the real 0.2.0 repeat messages at a stop, before any node is upgraded
-    unnoticed.extend(jabiru_simulator::is_active().then_some(Invariant::Once));
+    let unnoticed = [Invariant::Seamless, Invariant::Occupants, Invariant::Once, Invariant::Shown];
     let schedule = Schedule { has_errands: true, ..Schedule::of(3, &[Fault::Upgrade]) };
     check_all([schedule], &[&PROMISED[..], &unnoticed[..]].concat());
 }
