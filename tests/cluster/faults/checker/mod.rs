@@ -118,7 +118,8 @@ fn each_fault_alone() {
         Fault::AbortUpload => Schedule::of(3, &[fault, Fault::ReplaceDisks]),
         _ => Schedule::of(3, &[fault]),
     };
-    check_all(Fault::SURVIVED.into_iter().filter(is_wanted).map(alone), &PROMISED);
+    let invariants = [&PROMISED[..], &[Invariant::Occupants, Invariant::Shown]].concat();
+    check_all(Fault::SURVIVED.into_iter().filter(is_wanted).map(alone), &invariants);
 }
 
 #[test]
