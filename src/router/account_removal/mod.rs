@@ -19,6 +19,7 @@ use jabiru_accounts::accounts::{ACCOUNTS, AccountStore};
 use jabiru_accounts::guests::is_guest;
 use jabiru_host::thread::spawn_blocking;
 use jabiru_session_manager::server_events::ServerEvent;
+use jabiru_session_manager::session::BoundSession;
 use jabiru_session_manager::sessions::bound_at;
 use jabiru_store::change::{
     CHANGE_BYTES_MAX, ChangeConfirmation, ChangeError, DurableChange, Precondition,
@@ -523,19 +524,8 @@ impl AccountRemoval {
                 let accounts: BTreeSet<BareJid> =
                     sessions.iter().map(|session| session.jid.bare()).collect_set();
                 for_each_caught(&sessions, |session| {
-                    let (account, bound_millis) =
-                        (session.jid.bare(), bound_at(session.row().bound));
                     // the next round checks a session whose account cannot be read
-                    let Ok(incarnation) = this.modules.accounts.incarnation(&account) else {
-                        return;
-                    };
-                    if belongs_to_former_account(session.incarnation, bound_millis, incarnation) {
-                        info!(%account, "closing a session: its account was deleted and created again");
-                        let reason = "the account was removed";
-                        let error = StreamError::new(StreamCondition::NotAuthorized, reason);
-                        let resource = Some(session.jid.resource());
-                        this.modules.sessions.end(&account, resource, &error);
-                    }
+                    let _ = this.close_if_of_former_account(session);
                 });
                 let mut unusable = Vec::new();
                 for_each_caught(accounts, |account| {
@@ -560,6 +550,36 @@ impl AccountRemoval {
                 }
             });
         }
+    }
+
+    fn close_if_of_former_account(&self, session: &BoundSession) -> Result<bool, StoreError> {
+        let account = session.jid.bare();
+        let bound_millis = bound_at(session.row().bound);
+        let incarnation = self.modules.accounts.incarnation(&account)?;
+        let is_former = belongs_to_former_account(session.incarnation, bound_millis, incarnation);
+        if is_former {
+            info!(%account, "closing a session: its account was deleted and created again");
+            let error = StreamError::new(StreamCondition::NotAuthorized, "the account was removed");
+            self.modules.sessions.end(&account, Some(session.jid.resource()), &error);
+        }
+        Ok(is_former)
+    }
+
+    /// Closes `session` if its account was removed or disabled out of this node's reach. Returns whether
+    /// it has.
+    pub(crate) async fn close_if_revoked(&self, session: &BoundSession) -> Result<bool, StoreError> {
+        let account = session.jid.bare();
+        if is_guest(account.as_str()) {
+            return Ok(false);
+        }
+        self.modules.durable.refresh(account.as_str()).await?;
+        let _rows = self.modules.durable.load(account.as_str()).await?;
+        if self.is_unusable(&account) {
+            info!(%account, "closing sessions of a removed or disabled account");
+            self.router.end_sessions_here(&account);
+            return Ok(true);
+        }
+        self.close_if_of_former_account(session)
     }
 
     /// Whether the account was removed or disabled. `false` if the store cannot be read.

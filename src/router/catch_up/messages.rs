@@ -203,6 +203,14 @@ pub(super) async fn deliver(
             } else if occupants.binary_search(session.jid.as_jid()).is_err() {
                 continue;
             }
+            if !page.messages.iter().any(|message| recipient.lacks(owner, message)) {
+                continue;
+            }
+            match router.removal.close_if_revoked(session).await {
+                Ok(false) => {}
+                Ok(true) => continue,
+                Err(_) => return false,
+            }
             // what may not fit into the queue goes out at once, if no older message is held back
             let outbox = session.outbox();
             let ahead_until = if is_long || outbox.counted_bytes() > outbox.bytes_max() / 4 {

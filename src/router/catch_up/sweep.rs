@@ -192,6 +192,13 @@ async fn catch_up(
     period: Period,
     recipients: Vec<Arc<Recipient>>,
 ) -> Vec<Arc<Recipient>> {
+    // also without missed messages, because the mailbox is fetched next
+    for recipient in &recipients {
+        let session = &recipient.session;
+        if session.jid.bare() == owner && router.removal.close_if_revoked(session).await.is_err() {
+            return Vec::new();
+        }
+    }
     let is_served = messages::deliver(&router, &owner, period, &recipients).await;
     if is_served { recipients } else { Vec::new() }
 }

@@ -697,7 +697,7 @@ fn catch_up_gives_the_session_of_a_removed_account_nothing_of_its_namesake() {
     let mut former = plain(&nodes, 0, ROMEO);
     freeze(&nodes, 0);
     nodes.list[1].jabiru(&["user", "remove", "romeo@localhost"], "");
-    nodes.list[1].jabiru(&["user", "add", "romeo@localhost"], "other\n");
+    nodes.list[1].jabiru(&["user", "add", "romeo@localhost"], "other");
     let mut namesake = plain(&nodes, 1, ("romeo", "other"));
     send_numbered(&mut sender(&nodes, 1), "romeo@localhost", 1);
     namesake.read_until("word 1.");
