@@ -26,7 +26,7 @@ use jabiru_util::supervision::{for_each_caught, spawn};
 use jabiru_util::task::TaskSet;
 use jabiru_xmpp::error::{StreamCondition, StreamError};
 use parking_lot::RwLock;
-use tokio::sync::watch;
+use tokio::sync::{OnceCell, watch};
 use tokio::time::sleep;
 
 use crate::RouterRef;
@@ -353,9 +353,11 @@ impl Absences {
         let now = Instant::now();
         sessions.retain(|session| session.apply(StreamEvent::DemandMerge(now, time)));
         let mut waits = TaskSet::new();
+        let has_rows = Arc::new(OnceCell::new());
         for session in sessions {
             let this = Arc::clone(self);
             let hold = GapHold::new(Arc::clone(&session));
+            let has_rows = Arc::clone(&has_rows);
             waits.spawn(async move {
                 let _hold = hold;
                 let merged = session.wait_for(move |life| life.awaited_merge() != Some(now));
@@ -363,6 +365,7 @@ impl Absences {
                     biased;
                     () = merged => return false,
                     () = this.wait_until_standing_in(&session, node) => false,
+                    () = this.wait_until_unrivalled(&session, node, &has_rows) => forgo(&this, &session),
                     () = sleep(MERGE_TIME_MAX) => forgo(&this, &session),
                 };
                 session.apply(StreamEvent::ForgoMerge);
@@ -385,6 +388,29 @@ impl Absences {
         }
         let mut members = self.modules.cluster.watch_members();
         let _ = members.wait_for(|members| !members.contains(node)).await;
+    }
+
+    /// Completes if the copy of `session` that `node` had adopted has ended, so that no merge will come.
+    /// The sessions of one report share `has_rows`.
+    async fn wait_until_unrivalled(&self, session: &BoundSession, node: NodeId, has_rows: &OnceCell<()>) {
+        let cluster = &self.modules.cluster;
+        if session.adoption().is_none() && cluster.members().contains(node) && !self.has_older_nodes() {
+            let fetch_rows = || async {
+                self.wait_for_reports().await;
+                Arc::clone(&self.router.adoption).wait_for_other_nodes().await;
+                cluster.barrier().await;
+            };
+            has_rows.get_or_init(fetch_rows).await;
+            let rows = cluster.tables().sessions.find(session.jid.as_jid().bare_str());
+            // the copy may have moved to a node that is still out of reach
+            if rows.iter().filter(|entry| *entry.row.jid == *session.jid.as_str()).count() == 1
+                && !session.awaits_predecessor()
+                && !self.nodes().iter().any(|node| cluster.members().is_silent(*node))
+            {
+                return;
+            }
+        }
+        std::future::pending().await
     }
 
     /// Lets a session go on whose adopted copy has not shown up: `catch_up` brings its messages.

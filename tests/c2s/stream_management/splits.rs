@@ -2,7 +2,7 @@
 //! Two nodes that are frozen in turn are the two sides of a split.
 
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use jabiru_simulator::simulated;
 
@@ -197,7 +197,9 @@ fn session_goes_on_if_its_adopted_copy_has_expired() {
     let mut juliet = sender(&nodes, 1);
     send_numbered(&mut juliet, "romeo@localhost", 1);
     thaw(&nodes, 0);
+    let thawed = Instant::now();
     romeo.read_until("word 1.");
+    assert!(thawed.elapsed() < Duration::from_secs(2), "it has waited for a merge");
     send_numbered(&mut juliet, "romeo@localhost", 2);
     romeo.read_until("word 2.");
     assert_eq!(message_numbers(&romeo.received), [1, 2]);
@@ -667,8 +669,12 @@ fn catch_up_brings_the_private_message_of_a_room_once() {
         juliet.read_until("word 9.");
         assert!(reader(nodes, 1, "desk").received.contains("word 2."));
     });
-    romeo.read_until("word 2.");
-    assert_eq!(romeo.received.matches("word 1.").count(), 1, "{}", romeo.received);
+    wait_for("a round ends", || nodes.list[0].log().contains("have caught up"));
+    send_numbered(&mut sender(&nodes, 0), "romeo@localhost", 3);
+    romeo.read_until("word 3.");
+    let mut numbers = message_numbers(&romeo.received);
+    numbers.retain(|number| *number != 9);
+    assert_eq!(numbers, [1, 2, 3]);
 }
 
 #[test]
