@@ -456,6 +456,7 @@ impl Resumption {
         let hold = GapHold::new(Arc::clone(&session));
         let begin = Instant::now();
         session.apply(StreamEvent::Inherit(begin));
+        self.router.catch_up.hold_successor(&session);
         if session.suspension().is_some() || !self.router.offline.are_queues_complete() {
             self.router.offline.fetch(&session, None);
         }

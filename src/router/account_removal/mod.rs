@@ -567,7 +567,10 @@ impl AccountRemoval {
 
     /// Closes `session` if its account was removed or disabled out of this node's reach. Returns whether
     /// it has.
-    pub(crate) async fn close_if_revoked(&self, session: &BoundSession) -> Result<bool, StoreError> {
+    pub(crate) async fn close_if_revoked(
+        &self,
+        session: &BoundSession,
+    ) -> Result<bool, StoreError> {
         let account = session.jid.bare();
         if is_guest(account.as_str()) {
             return Ok(false);

@@ -392,9 +392,17 @@ impl Absences {
 
     /// Completes if the copy of `session` that `node` had adopted has ended, so that no merge will come.
     /// The sessions of one report share `has_rows`.
-    async fn wait_until_unrivalled(&self, session: &BoundSession, node: NodeId, has_rows: &OnceCell<()>) {
+    async fn wait_until_unrivalled(
+        &self,
+        session: &BoundSession,
+        node: NodeId,
+        has_rows: &OnceCell<()>,
+    ) {
         let cluster = &self.modules.cluster;
-        if session.adoption().is_none() && cluster.members().contains(node) && !self.has_older_nodes() {
+        if session.adoption().is_none()
+            && cluster.members().contains(node)
+            && !self.has_older_nodes()
+        {
             let fetch_rows = || async {
                 self.wait_for_reports().await;
                 Arc::clone(&self.router.adoption).wait_for_other_nodes().await;

@@ -67,7 +67,7 @@ impl Absence {
 }
 
 impl Ledger {
-    /// Notes a change of the members. Returns whether a process has come that has run apart from this one.
+    /// Notes a change of the members. Returns whether a node has come that may have run apart from this one.
     pub(super) fn note_members(
         &mut self,
         former: &ClusterMembers,
@@ -83,7 +83,7 @@ impl Ledger {
                 self.begin(&member.node.name, Some(id), present, now);
             }
         }
-        let mut meets_older = false;
+        let mut may_owe = false;
         for (node, period) in self.joint_losses(present, now) {
             self.owe(&node, period, now);
         }
@@ -94,8 +94,9 @@ impl Ledger {
             absence.period.last = now.max(absence.period.first);
             for debt in self.debts.iter_mut().filter(|debt| debt.node == absence.node) {
                 debt.is_swept = false;
+                may_owe = true;
             }
-            meets_older |= absence.process.is_none() && member.node.id < present.me();
+            may_owe |= absence.is_silent || absence.process.is_none();
             // it may have been frozen, and have no absence of its own
             if absence.process == Some(member.node.id) {
                 absence.is_silent = true;
@@ -105,7 +106,7 @@ impl Ledger {
         for (node, period) in &separations {
             self.owe(node, *period, now);
         }
-        meets_older || !separations.is_empty()
+        may_owe || !separations.is_empty()
     }
 
     /// The last moments of the restarted nodes that had fallen silent together with another one. Two

@@ -8,6 +8,7 @@
 //! 4. The period stays on the two disks until a round has ended with the members that it began with. A
 //!    repeated round delivers no message again, because sessions know the ids.
 
+mod holds;
 mod ledger;
 mod messages;
 mod rosters;
@@ -34,6 +35,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, oneshot};
 use tokio::time::{sleep, timeout};
 
+use self::holds::Holds;
 use self::ledger::latest_period;
 use self::separations::Separations;
 use self::sweep::Sweep;
@@ -79,6 +81,9 @@ const STORE_TIME_MAX: Duration = Duration::from_secs(5);
 /// The pauses between passes, and between requests for a round.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(10));
 
+/// The pauses between the questions whether sessions still have to hold back messages.
+const OPEN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Round {
     number: u64,
@@ -100,6 +105,7 @@ pub struct CatchUp {
     router: RouterRef,
     modules: Arc<Modules>,
     separations: Arc<Separations>,
+    holds: Holds,
     /// Locked while it runs, so that one round serves all nodes that ask.
     led: Mutex<Option<LedRound>>,
     /// With the number of its round. Locked during a pass.
@@ -112,6 +118,7 @@ impl CatchUp {
             router: router.clone(),
             modules: Arc::clone(modules),
             separations: Separations::new(router, modules),
+            holds: Holds::default(),
             led: Mutex::default(),
             sweep: Mutex::default(),
         })
@@ -162,8 +169,13 @@ impl CatchUp {
     /// Keeps new messages behind those that the next round brings.
     pub(crate) fn hold_messages(&self) {
         if self.modules.cluster.members().version() >= Protocol::V5 {
-            sweep::hold_messages(&self.modules.sessions.all_local());
+            self.holds.begin(&self.modules.sessions.all_local());
         }
+    }
+
+    /// The same for a session that continues a stream which may not have caught up.
+    pub(crate) fn hold_successor(&self, session: &Arc<BoundSession>) {
+        self.holds.include(session);
     }
 
     /// Waits until a session no longer holds back messages for a round.
@@ -175,7 +187,31 @@ impl CatchUp {
 
     /// Runs until the process ends.
     pub async fn run(self: Arc<Self>) {
-        tokio::join!(self.separations.keep(), self.request_rounds());
+        tokio::join!(self.separations.keep(), self.request_rounds(), self.end_holds());
+    }
+
+    async fn end_holds(&self) {
+        loop {
+            self.holds.end_next(self.wait_until_no_period_is_open()).await;
+        }
+    }
+
+    async fn wait_until_no_period_is_open(&self) {
+        let cluster = &self.modules.cluster;
+        cluster.barrier().await;
+        let mut backoff = OPEN_BACKOFF;
+        loop {
+            if self.separations.open_period().await.is_none() {
+                let answers = cluster.call_all(OPEN, &()).await;
+                if answers
+                    .iter()
+                    .all(|(_, open)| matches!(open, Ok(None) | Err(CallError::OlderVersion)))
+                {
+                    return;
+                }
+            }
+            sleep(backoff.next_pause()).await;
+        }
     }
 
     fn member_ids(&self) -> Vec<NodeId> {

@@ -1,23 +1,18 @@
 //! The part of one node in a round: it lets each of its sessions catch up.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use jabiru_session_manager::session::{BoundSession, SessionNumber};
-use jabiru_util::supervision::spawn;
 use jabiru_util::task::TaskSet;
 use jabiru_xmpp::jid::BareJid;
-use tokio::time::{sleep, timeout_at};
+use tokio::time::timeout_at;
 
 use super::messages::{self, Recipient};
 use super::{rosters, settings};
 use crate::Router;
 use crate::archive::period::Period;
-
-/// How long new messages wait for the missed ones. After that they overtake them. This is an
-/// unmeasured default.
-const HOLD_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// How long one pass waits for the sessions that are being resumed or merged. The next pass has those
 /// that take longer. This is an unmeasured default.
@@ -25,21 +20,6 @@ const SETTLE_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// Number of archives that are read at a time for one node. This is an unmeasured default.
 const READING_MAX: usize = 16;
-
-/// Lets `sessions` hold back new messages until they have caught up.
-pub(super) fn hold_messages(sessions: &[Arc<BoundSession>]) {
-    let now = Instant::now();
-    for session in sessions {
-        session.hold_for_round(now);
-    }
-    let sessions: Vec<Weak<BoundSession>> = sessions.iter().map(Arc::downgrade).collect();
-    spawn(async move {
-        sleep(HOLD_TIME_MAX).await;
-        for session in sessions.iter().filter_map(Weak::upgrade) {
-            session.end_round_hold(now);
-        }
-    });
-}
 
 /// See the top of this file.
 #[derive(Debug)]
@@ -74,7 +54,10 @@ impl Sweep {
     /// Lets the sessions catch up that have not yet. Returns whether no further pass is needed.
     pub(super) async fn pass(&mut self, router: &Arc<Router>) -> bool {
         let mut sessions = router.modules.sessions.all_local();
-        sessions.retain(|session| !self.done.contains(&session.number));
+        for served in sessions.extract_if(.., |session| self.done.contains(&session.number)) {
+            // it may have been merged with another one since
+            served.end_round_hold(self.begin);
+        }
         self.due.extend(sessions.iter().map(|session| session.number));
         let deadline = tokio::time::Instant::now() + SETTLE_TIME_MAX;
         let mut archives = BTreeMap::<(bool, BareJid), Vec<Arc<Recipient>>>::new();
