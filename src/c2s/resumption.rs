@@ -194,6 +194,9 @@ impl C2sListener {
         }
         if adoption.is_some_and(|from| from.is_silent) {
             send_marker(&session);
+            // the client may go back to the silent node before it gets the marker
+            let marker = claim.h.wrapping_add(1);
+            session.apply(StreamEvent::Fork { acknowledged: claim.h, marker, is_asleep: false });
         }
         self.router.hooks.report_connected_client(&session);
         if is_local {

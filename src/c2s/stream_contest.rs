@@ -10,7 +10,7 @@ use jabiru_router::resumption::SETTLE_TIME_MAX;
 use jabiru_session_manager::session::{BoundSession, SessionNumber, SessionRef};
 use jabiru_session_manager::stream_life::{StreamEvent, StreamFacts, StreamRank};
 use jabiru_util::debug;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use tokio::time::sleep;
 
 use crate::listener::C2sListener;
@@ -32,6 +32,17 @@ struct Challenge {
     challenger: SessionRef,
     rank: StreamRank,
     rival: SessionNumber,
+    /// The client's last count there. Nodes of 0.2.0 do not send it.
+    #[serde(deserialize_with = "appended")]
+    acknowledged: Option<u32>,
+}
+
+fn appended<'de, D: Deserializer<'de>>(input: D) -> Result<Option<u32>, D::Error> {
+    Ok(Option::<u32>::deserialize(input).unwrap_or_default())
+}
+
+fn acknowledged_count(session: &BoundSession) -> Option<u32> {
+    session.mirror().map(|mirror| mirror.copy(|copy| copy.acknowledged))
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,7 +65,8 @@ impl C2sListener {
         );
     }
 
-    async fn judge(&self, Challenge { id, challenger, rank, rival }: Challenge) -> Verdict {
+    async fn judge(&self, challenge: Challenge) -> Verdict {
+        let Challenge { id, challenger, rank, rival, acknowledged } = challenge;
         let Some(session) = self.sessions.local(rival) else { return Verdict::Done };
         if session.facts(|facts| facts.id == id) != Some(true) {
             return Verdict::OtherStream;
@@ -65,7 +77,10 @@ impl C2sListener {
         if session.is_handed_over() || self.sessions.local(rival).is_none() {
             return Verdict::Done;
         }
-        if Some(rank) > session.facts(StreamFacts::rank) {
+        // each side of a split counts its own epochs, but the client's count only grows
+        let counts = acknowledged.zip(acknowledged_count(&session));
+        let lead = counts.map_or(0, |(theirs, ours)| theirs.wrapping_sub(ours) as i32);
+        if (lead, Some(rank)) > (0, session.facts(StreamFacts::rank)) {
             return Verdict::ChallengerStays(session.row().bound);
         }
         self.take_queue(&session, id, challenger, 0).await;
@@ -115,7 +130,8 @@ impl C2sListener {
             return;
         };
         let challenger = SessionRef { owner: self.cluster.me().id, number: session.number };
-        let challenge = Challenge { id, challenger, rank, rival: rival.number };
+        let acknowledged = acknowledged_count(session);
+        let challenge = Challenge { id, challenger, rank, rival: rival.number, acknowledged };
         let is_current =
             || !session.is_handed_over() && self.sessions.local(session.number).is_some();
         let verdict = self.cluster.call(CONTEST, rival.owner, &challenge).await;
@@ -137,5 +153,22 @@ impl C2sListener {
         }
         session.apply(StreamEvent::EndContest);
         self.sessions.close_conflicting(&session.jid.bare());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use jabiru_cluster::node::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn challenge_is_read_with_and_without_the_count_of_the_client() {
+        let challenger = SessionRef { owner: NodeId::new(1, 2), number: 3 };
+        let older = ("id", challenger, StreamRank::default(), 4_u64);
+        let count =
+            |bytes: Vec<u8>| postcard::from_bytes::<Challenge>(&bytes).unwrap().acknowledged;
+        assert_eq!(count(postcard::to_stdvec(&older).unwrap()), None);
+        assert_eq!(count(postcard::to_stdvec(&(older, Some(5_u32))).unwrap()), Some(5));
     }
 }
