@@ -222,11 +222,18 @@ pub(super) fn merge_replicas_by_row(
         if let Some((known, row)) = rows {
             theirs = merge::where_row_has_base((row, &base), &base, &other.stored);
             base = merge::where_row_has_base((row, &base), known, &base);
+            // it may have the changes of a third side too
+            let changes = merge::merge_changes(&base, &state.stored, row);
+            merge::apply_merged_changes(state, changes, &mut step);
         }
         let ours = state.stored.clone();
         let changes = merge::merge_changes(&base, &ours, &theirs);
         merge::apply_merged_changes(state, changes, &mut step);
-        step.row_before = Some(merge::row_to_overwrite(&state.stored, &ours, &theirs));
+        // a field that is written again would undo a later change on a third side
+        step.row_before = Some(match rows {
+            Some((_, row)) => row.clone(),
+            None => merge::row_to_overwrite(&state.stored, &ours, &theirs),
+        });
         if state.locked_since.is_some() && other.locked_since.is_none() {
             state.apply(&RoomChange::Locked(None));
             step.changes.push(RoomChange::Locked(None));
