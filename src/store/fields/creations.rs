@@ -65,12 +65,20 @@ impl CreationRules {
 
     /// Merges two incarnations of a row. Returns `None` if `later` wins as a whole.
     pub(super) fn merge(&self, earlier: &LiveRow, later: &LiveRow) -> Option<LiveRow> {
-        if earlier.times.existed_at <= later.times.default_time
-            || self.has_ended(&earlier.field_values)
-        {
+        if earlier.times.existed_at <= later.times.default_time {
             return None;
         }
-        if creator_mark(earlier)? == creator_mark(later)? {
+        let has_same_creator = creator_mark(earlier)? == creator_mark(later)?;
+        if self.has_ended(&earlier.field_values) {
+            // the end of one creator's row is also that of its repetition, unless this has come later
+            let ended_at = *earlier.times.fields.values().max()?;
+            let life = earlier.times.existed_at..ended_at;
+            let is_meant = has_same_creator
+                && life.contains(&later.times.existed_at)
+                && !self.has_ended(&later.field_values);
+            return is_meant.then(|| supersede(earlier, later));
+        }
+        if has_same_creator {
             return (!self.has_ended(&later.field_values)).then(|| self.combine(earlier, later));
         }
         let standing = self.standing?;
@@ -80,12 +88,7 @@ impl CreationRules {
         if later.times.former_tags.contains(&tag) || rank(earlier) <= rank(later) {
             return None;
         }
-        // Removals tell incarnations apart by the millisecond. The tag keeps two rows apart that
-        // have both won against `later`.
-        let next = hlc_from_millis(millis_from_hlc(later.times.incarnation).saturating_add(1));
-        let mut winner = earlier.clone();
-        winner.times.incarnation = next | (u64::from(tag) % hlc_from_millis(1));
-        Some(winner.with_former_incarnation(later))
+        Some(supersede(earlier, later))
     }
 
     fn combine(&self, earlier: &LiveRow, later: &LiveRow) -> LiveRow {
@@ -109,6 +112,17 @@ impl CreationRules {
         }
         later.merged(&taken, None)
     }
+}
+
+/// `earlier`, with an incarnation that wins over `later`.
+fn supersede(earlier: &LiveRow, later: &LiveRow) -> LiveRow {
+    let tag = incarnation_tag(earlier.times.incarnation);
+    // Removals tell incarnations apart by the millisecond. The tag keeps two rows apart that
+    // have both won against `later`.
+    let next = hlc_from_millis(millis_from_hlc(later.times.incarnation).saturating_add(1));
+    let mut winner = earlier.clone();
+    winner.times.incarnation = next | (u64::from(tag) % hlc_from_millis(1));
+    winner.with_former_incarnation(later)
 }
 
 fn creator_mark(row: &LiveRow) -> Option<&Vec<u8>> {
