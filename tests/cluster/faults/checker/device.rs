@@ -528,6 +528,10 @@ impl Device {
                 "the server's count goes back from {}: {element}",
                 self.acknowledged
             ));
+            // as Conversations does, it counts on from there
+            if element.starts_with("<resumed") {
+                self.acknowledged = count;
+            }
         }
         while self.acknowledged < count {
             self.acknowledged += 1;
