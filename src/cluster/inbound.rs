@@ -18,9 +18,14 @@ use super::moment::Moment;
 /// Maximum number of unprocessed envelopes that one acknowledgement lists. If there are more, all
 /// envelopes after the last listed one count as unprocessed too, and stay in the peer's queue.
 ///
-/// This is an unmeasured default. Unprocessed envelopes can pile up: a stanza for a client stays
-/// unprocessed until the client acknowledges it (XEP-0198), and some clients never do.
-const UNPROCESSED_MAX: usize = 1_024;
+/// It is more than the peer's queue holds, because an envelope may wait for the acknowledgement of
+/// a later one in the other direction: with shorter lists, two nodes would wait for each other. A
+/// frame holds this many numbers of seven bytes, which last for 17 years.
+const UNPROCESSED_MAX: usize = 280_000;
+
+/// Pause after an acknowledgement for each full thousand of envelopes that it lists. It bounds the
+/// work for long lists. This is an unmeasured default.
+const PAUSE_PER_THOUSAND: Duration = Duration::from_millis(2);
 
 /// Minimum time between two acknowledgements to the same peer. The pause saves work, because each
 /// acknowledgement wakes both nodes. An acknowledgement is sent sooner if it can travel with other
@@ -62,6 +67,8 @@ pub(super) struct InboundEnvelopes {
     ack_due: Option<Moment>,
     /// When the last acknowledgement was sent.
     acked_at: Moment,
+    /// No acknowledgement is sent before this time: see [`PAUSE_PER_THOUSAND`].
+    paused_until: Moment,
     /// Whether the last two acknowledgements were sent in quick succession, so that more envelopes
     /// are likely to follow.
     ///
@@ -130,7 +137,7 @@ impl InboundEnvelopes {
 
     /// Makes the next acknowledgement due at once, if there is anything to acknowledge.
     pub(super) fn hasten_ack(&mut self, now: Moment) {
-        self.ack_due = self.ack_due.map(|due| due.min(now));
+        self.ack_due = self.ack_due.map(|due| due.min(now.max(self.paused_until)));
     }
 
     fn plan_ack(&mut self, now: Moment) {
@@ -138,6 +145,7 @@ impl InboundEnvelopes {
     }
 
     fn ack_by(&mut self, time: Moment) {
+        let time = time.max(self.paused_until);
         self.ack_due = Some(self.ack_due.map_or(time, |due| due.min(time)));
     }
 
@@ -159,7 +167,7 @@ impl InboundEnvelopes {
     /// acknowledgement is then due sooner, so that it can travel with those frames.
     pub(super) fn take_ack(&mut self, now: Moment, is_shared: bool) -> Option<EnvelopeAck> {
         let since_last = now.since(self.acked_at);
-        let is_early = is_shared && since_last >= SHARED_ACK_INTERVAL;
+        let is_early = is_shared && since_last >= SHARED_ACK_INTERVAL && now >= self.paused_until;
         self.ack_due.take_if(|due| is_early || *due <= now)?;
         // timers are a little late
         self.is_busy = since_last <= 2 * ACK_INTERVAL;
@@ -169,6 +177,8 @@ impl InboundEnvelopes {
         // lost.
         let unprocessed = self.unprocessed.range(..self.processed_max);
         let unprocessed: Vec<u64> = unprocessed.take(UNPROCESSED_MAX).copied().collect();
+        let thousands = u32::try_from(unprocessed.len() / 1_000).unwrap_or(u32::MAX);
+        self.paused_until = now.after(PAUSE_PER_THOUSAND * thousands);
         let known_until = match unprocessed.last() {
             Some(last) if unprocessed.len() == UNPROCESSED_MAX => *last,
             _ => {
@@ -184,6 +194,9 @@ impl InboundEnvelopes {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::core_settings::CoreSettings;
+    use crate::frame::{FramePayload, MeshFrame};
+    use crate::protocol::Protocol;
 
     fn at(millis: u64) -> Moment {
         Moment::from_micros(millis * 1_000)
@@ -218,13 +231,26 @@ mod tests {
     }
 
     #[test]
-    fn number_of_listed_envelopes_is_limited() {
+    fn envelope_behind_a_full_queue_is_acknowledged_and_a_pause_follows() {
         let mut inbound = InboundEnvelopes::default();
-        assert!((1..=2_000).all(|number| receive(&mut inbound, 100, number)));
-        inbound.mark_processed(at(100), 1);
-        inbound.mark_processed(at(100), 2_000);
+        let waiting = CoreSettings::default().queue_envelopes_max;
+        let last = waiting as u64 + 1;
+        assert!((1..=last).all(|number| receive(&mut inbound, 100, number)));
+        inbound.mark_processed(at(100), last);
         let ack = inbound.take_ack(at(100), false).expect("due");
-        assert_eq!((ack.unprocessed.len(), ack.known_until), (UNPROCESSED_MAX, 1_025));
+        assert_eq!((ack.unprocessed.len(), ack.known_until), (waiting, last));
+        inbound.mark_processed(at(200), 1);
+        inbound.hasten_ack(at(200));
+        assert!(inbound.take_ack(at(200), true).is_none());
+        assert_eq!(inbound.next_ack(at(200)), Some(at(624)));
+    }
+
+    #[test]
+    fn longest_list_fits_in_a_frame() {
+        let unprocessed = vec![(1 << 49) - 1; UNPROCESSED_MAX];
+        let payload = FramePayload::Ack(EnvelopeAck { unprocessed, ..EnvelopeAck::default() });
+        let frame = MeshFrame::Direct { echo: u64::MAX, payload };
+        assert_eq!(frame.encode(Protocol::OLDEST, &mut Vec::new()), Ok(()));
     }
 
     #[test]

@@ -28,8 +28,8 @@ use crate::route_context::RouteContext;
 /// mailbox has refused its message.
 ///
 /// An acknowledgement between nodes covers all envelopes up to a sequence number, except for a list
-/// of unprocessed ones. Slow clients could fill that list, and so block all later acknowledgements.
-/// The value is a quarter of the list's capacity (`UNPROCESSED_MAX` in `cluster/inbound`).
+/// of unprocessed ones. Slow clients could make that list long, and so delay all later acknowledgements.
+/// The value is a quarter of the length at which that begins (`PAUSE_PER_THOUSAND` in `cluster/inbound`).
 const PENDING_ACKS_MAX: usize = 256;
 
 /// Approximate maximum size of the messages in one request to store copies.
