@@ -137,20 +137,24 @@ impl<K: Eq + Hash + Clone, R: Copy + Eq> FlowWaiter<K, R> {
     /// Waits until the stanza can be sent without overtaking an earlier one, or until `time_max`
     /// has passed. Then registers the stanza as in transit, and returns its route and its guard.
     /// The closure `route` is called on each check, and must return the route that the stanza would
-    /// take at that moment.
+    /// take at that moment. A standstill of the process does not count: the earlier stanza has stood
+    /// still too.
     pub async fn wait(&self, time_max: Duration, route: impl Fn() -> R) -> (R, FlowGuard<K, R>) {
-        let deadline = Instant::now() + time_max;
+        let mut time_left = time_max;
         loop {
             let route = route();
             let drained = {
                 let mut flow = self.order.lock(&self.key, route);
-                if flow.is_free_for(route) || Instant::now() >= deadline {
+                if flow.is_free_for(route) || time_left.is_zero() {
                     return (route, self.order.guard(&self.key, route, &mut flow));
                 }
                 // created under the lock, so that no notification is missed
                 Arc::clone(flow.drained.get_or_insert_default()).notified_owned()
             };
-            let _ = timeout_at(deadline.min(Instant::now() + ROUTE_CHECK_INTERVAL), drained).await;
+            let begin = Instant::now();
+            let pause = time_left.min(ROUTE_CHECK_INTERVAL);
+            let _ = timeout_at(begin + pause, drained).await;
+            time_left -= begin.elapsed().min(pause);
         }
     }
 }
@@ -244,6 +248,17 @@ mod tests {
         let _second = waiter.wait(TIME_MAX, || "old").await;
         drop(waiter);
         assert!(order.begin(&1, "old").is_ok(), "the second is on this route");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn standstill_does_not_end_the_wait() {
+        let order = order();
+        let _first = order.begin(&1, "old").expect("it is the first");
+        let waiter = order.begin(&1, "new").expect_err("one is in transit");
+        let mut waiting = pin!(waiter.wait(TIME_MAX, || "new"));
+        assert!(timeout(Duration::ZERO, &mut waiting).await.is_err());
+        tokio::time::advance(4 * TIME_MAX).await;
+        assert!(timeout(TIME_MAX / 2, &mut waiting).await.is_err());
     }
 
     #[tokio::test(start_paused = true)]
