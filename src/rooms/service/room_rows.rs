@@ -176,19 +176,43 @@ impl MucService {
     /// The room's row with the changes of both sides of a split that has just healed, if it is
     /// needed in order to merge `theirs` and arrives in time.
     pub(super) async fn read_merged_row(&self, theirs: &RoomState) -> Option<StoredRoom> {
-        let durable = &self.modules.durable;
         let is_needed = |ours: &RoomState| {
             [ours, theirs].iter().all(|side| side.stored.settings.is_persistent)
                 && ours.stored != theirs.stored
         };
         self.read_room(&theirs.jid, is_needed).filter(|is_needed| *is_needed)?;
+        self.read_current_row(&theirs.jid).await
+    }
+
+    /// The room's row with the changes of all members, if it arrives in time. A room that has come from
+    /// another node is compared with it at the next read.
+    async fn read_current_row(&self, name: &BareJid) -> Option<StoredRoom> {
+        let durable = &self.modules.durable;
         let read = async {
             self.modules.offline.wait_for_sync().await;
-            durable.refresh(theirs.jid.as_str()).await.ok()?;
-            self.read_stored_room(&theirs.jid).await.ok()?
+            durable.flush().await;
+            durable.refresh(name.as_str()).await.ok()?;
+            self.read_stored_room(name).await.ok()?
         };
         let row = tokio::time::timeout(MERGED_ROW_TIME_MAX, read).await.ok()?;
-        row.filter(|_| durable.has_caught_up() && durable.store_error().is_none())
+        let row = row.filter(|_| durable.has_caught_up() && durable.store_error().is_none())?;
+        self.replicas.update(name.as_str(), |home| {
+            if home.local.row.content.is_none() {
+                home.local.row.compare_with(&home.state.stored);
+            }
+        });
+        Some(row)
+    }
+
+    /// Whether a persistent room has come from another node, and differs from `row`. Either may be
+    /// ahead, or both.
+    fn has_inherited_other(&self, name: &BareJid, row: &[u8]) -> bool {
+        let differs = self.replicas.read(name.as_str(), |home| {
+            home.local.row.content.is_none()
+                && home.state.stored.settings.is_persistent
+                && !row.starts_with(&home.state.stored.encode())
+        });
+        differs == Some(true) && !self.modules.durable.is_in_database()
     }
 
     /// Sets up a room that no node has in memory: as its row says, or as one that does not exist.
@@ -347,7 +371,11 @@ impl MucService {
         if before.is_none_or(|before| before == count && count.is_some()) {
             return;
         }
-        let stored = self.read_row(name).await;
+        let mut stored = self.read_row(name).await;
+        if matches!(&stored, Ok(Some((_, row))) if self.has_inherited_other(name, row)) {
+            Box::pin(self.read_current_row(name)).await;
+            stored = self.read_row(name).await;
+        }
         let (stamp, row) = match stored {
             Ok(Some(stored)) => stored,
             Ok(None) => return self.store_again_if_lost(name).await,

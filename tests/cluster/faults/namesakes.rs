@@ -145,6 +145,32 @@ fn merge_of_two_sides_undoes_no_later_ban_of_a_third() {
     });
 }
 
+#[test]
+fn room_that_returns_to_a_restarted_node_keeps_the_changes_of_that_node() {
+    simulated!();
+    let mut nodes = Nodes::start_with(2, "");
+    ["ann", "bob", "eve"].iter().for_each(|user| nodes.account(user, "secret"));
+    // several, so that either node is home to some
+    let rooms = ["a", "b", "c", "d"];
+    let run_in_all = |node: &Node, command: &str| {
+        for room in rooms {
+            run(node, &command.replace("ROOM", room));
+        }
+    };
+    run_in_all(&nodes.list[0], "room create ROOM# --owner ann@");
+    nodes.list[1].stop();
+    run_in_all(&nodes.list[0], "room affiliate ROOM# outcast eve@");
+    nodes.list[0].stop();
+    nodes.list[1].start();
+    let _occupants = rooms.map(|room| occupant(&nodes.list[1], "ann", room, ""));
+    nodes.list[0].start();
+    nodes.wait_until_all_agree();
+    run_in_all(&nodes.list[0], "room affiliate ROOM# member bob@");
+    for room in rooms {
+        assert!(shows(&nodes.list[0], room, "eve@ bob@"), "{room}");
+    }
+}
+
 fn entry(user: &str, room: &str, password: &str) -> String {
     let x = format!("<x xmlns='{MUC}'><password>{password}</password></x>");
     format!("<presence to='{room}@conference.localhost/{user}'>{x}</presence>")
