@@ -138,7 +138,8 @@ pub(super) fn merge_history(
             (None, Some((id, _))) => id.into_bytes(),
             (None, None) => past.message.to_vec(),
         };
-        let place = (archived.map_or(past.at.saturating_mul(1_000_000), |id| id.micros), index);
+        let unarchived = (past.at.saturating_mul(1_000_000), 0);
+        let place = (archived.map_or(unarchived, |id| (id.micros, id.dedup_id)), index);
         // the archive keeps the first copy
         let rank = (is_tombstone, Reverse(place.0));
         if by_identity.get(&key).is_none_or(|(other, _, _)| rank > *other) {
@@ -172,7 +173,8 @@ mod tests {
         stored.settings.is_persistent = true;
         let mut state = RoomState::new(BareJid::parse("r@c").expect("an address"), stored);
         let archived = |(micros, content): &(u64, &str)| {
-            let id = ArchiveId { micros: *micros, dedup_id: micros % 100 };
+            // neighbours share their time, as messages of two sides may
+            let id = ArchiveId { micros: micros / 2, dedup_id: micros % 100 };
             let id = format!("<stanza-id xmlns='{STANZA_ID}' by='r@c' id='{id}'/>");
             (
                 1_000,
@@ -202,5 +204,7 @@ mod tests {
         assert!(merge_history(&mut ours, &Config::default(), theirs.clone(), 7).is_some());
         assert_eq!(ours.history, merged);
         assert!(merge_history(&mut ours, &Config::default(), theirs, 8).is_none());
+        merge_history(&mut ours, &Config::default(), room_with(&[(0, text)]).history, 9);
+        assert_eq!(history_ids(&ours), [0, 1, 2, 3, 4, 5]);
     }
 }
