@@ -22,6 +22,12 @@ use crate::room_parts::HistoryMessage;
 use crate::state::RoomState;
 use crate::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
 
+/// Number of the latest messages in which [`is_in_history`] looks: more than the default history has.
+const SEARCHED_MAX: usize = 64;
+
+/// The stanza id is within so many bytes of the end of a message, even in a room with the longest address.
+const TAIL_BYTES: usize = 2_560;
+
 /// The latest of `messages` that the history of `state` has room for.
 fn fitting(
     state: &RoomState,
@@ -84,6 +90,18 @@ pub(super) fn late_messages(
 /// The deduplication ids of the archived messages in the history.
 pub(super) fn history_ids(state: &RoomState) -> Vec<DedupId> {
     state.history.iter().filter_map(|past| Some(archive_id(past, &state.jid)?.dedup_id)).collect()
+}
+
+/// Whether the history has the archived message with this id. A room that was loaded or merged has
+/// messages that it has not handled itself.
+pub(super) fn is_in_history(state: &RoomState, dedup_id: DedupId) -> bool {
+    let digits = format!("{dedup_id:016x}");
+    let finder = memchr::memmem::Finder::new(digits.as_bytes());
+    state.history.iter().rev().take(SEARCHED_MAX).any(|past| {
+        let tail = past.message.rchunks(TAIL_BYTES).next().unwrap_or_default();
+        finder.find(tail).is_some()
+            && archive_id(past, &state.jid).is_some_and(|id| id.dedup_id == dedup_id)
+    })
 }
 
 /// Sends the occupants a message that another copy of the room has sent with this deduplication id.
@@ -193,6 +211,12 @@ mod tests {
             String::from_utf8_lossy(&past.message).contains("stamp='1970-01-01T00:00:01.000Z'")
         );
         assert!(state.is_idle());
+    }
+
+    #[test]
+    fn loaded_room_recognises_the_messages_of_its_history() {
+        let state = room_with(&[(7, "<body>0000000000000008</body>")]);
+        assert_eq!([7, 8].map(|dedup_id| is_in_history(&state, dedup_id)), [true, false]);
     }
 
     #[test]

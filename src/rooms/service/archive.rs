@@ -27,6 +27,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::affiliation::Role;
 use crate::handler::{self, Origin, RoomContext, RoomInput};
+use crate::history::is_in_history;
 use crate::retraction;
 use crate::row_access::RowAccess;
 use crate::service::occupant_delivery::RoomEffect;
@@ -142,6 +143,11 @@ impl MucService {
         room_context: RoomContext<'_>,
         (origin, is_stored): (Origin, bool),
     ) -> Result<RoomStep, StanzaError> {
+        if input.stanza.kind == Kind::Message(MessageType::Groupchat)
+            && self.read_room(name, |state| is_in_history(state, input.dedup_id)) == Some(true)
+        {
+            return Ok(RoomStep::default());
+        }
         let rows = self.modules.durable.load(name.as_str()).await?;
         let access = RowAccess { rows: Some(&rows), is_stored };
         if let Some(listener) = self.modules.sessions.events.listener_for(EventKind::RoomMessage)
