@@ -34,7 +34,7 @@ use self::verdict::{Invariant, Violation};
 use super::run_alone;
 
 /// What must hold after any schedule.
-const PROMISED: [Invariant; 13] = [
+const PROMISED: [Invariant; 16] = [
     Invariant::Stored,
     Invariant::Offline,
     Invariant::Changes,
@@ -48,6 +48,9 @@ const PROMISED: [Invariant; 13] = [
     Invariant::Rooms,
     Invariant::Roster,
     Invariant::Presence,
+    Invariant::Occupants,
+    Invariant::Shown,
+    Invariant::Sessions,
 ];
 
 /// Runs a schedule, prints a line about it, and returns its violations of `invariants`.
@@ -99,7 +102,7 @@ fn archives_survive_the_kill_of_all_nodes_and_forget_a_removed_account() {
 
 /// No device may notice a rolling upgrade.
 pub(super) fn check_upgrade() {
-    let unnoticed = [Invariant::Seamless, Invariant::Occupants, Invariant::Once, Invariant::Shown];
+    let unnoticed = [Invariant::Seamless, Invariant::Once];
     let schedule = Schedule { has_errands: true, ..Schedule::of(3, &[Fault::Upgrade]) };
     check_all([schedule], &[&PROMISED[..], &unnoticed[..]].concat());
 }
@@ -118,8 +121,7 @@ fn each_fault_alone() {
         Fault::AbortUpload => Schedule::of(3, &[fault, Fault::ReplaceDisks]),
         _ => Schedule::of(3, &[fault]),
     };
-    let invariants = [&PROMISED[..], &[Invariant::Occupants, Invariant::Shown]].concat();
-    check_all(Fault::SURVIVED.into_iter().filter(is_wanted).map(alone), &invariants);
+    check_all(Fault::SURVIVED.into_iter().filter(is_wanted).map(alone), &PROMISED);
 }
 
 #[test]

@@ -163,7 +163,7 @@ pub async fn run(schedule: &Schedule, invariants: &[Invariant]) -> History {
         let stored = run.collect_from_database().await;
         // new nodes must not hide what the old ones have shown. Devices see each other leave
         if invariants.is_empty() || judge(&history, invariants).is_empty() {
-            history = History { devices: history.devices, ..stored };
+            history = History { devices: history.devices, sessions: history.sessions, ..stored };
         } else {
             history.errands.delivered = stored.errands.delivered;
         }
@@ -604,10 +604,8 @@ impl<'a> Run<'a> {
                 ..upload.clone()
             });
         }
-        if self.world.is_demanding {
-            let running = self.nodes.list.iter().filter(|node| node.is_running());
-            history.sessions = running.map(|node| (node.name.clone(), node.sessions())).collect();
-        }
+        let running = self.nodes.list.iter().filter(|node| node.is_running());
+        history.sessions = running.map(|node| (node.name.clone(), node.sessions())).collect();
         if self.schedule.has_errands {
             history.errands = self.errands.history().clone();
             history.errands.states =

@@ -20,17 +20,10 @@ use super::{PROMISED, run, run_alone, timeline};
 
 const SEEDS: Range<u64> = 0..200;
 
-/// What must hold besides [`PROMISED`]. Real runs leave these out: they would meet the known
-/// failures by chance.
-const DEMANDED: [Invariant; 7] = [
-    Invariant::Occupants,
-    Invariant::Items,
-    Invariant::Events,
-    Invariant::Shown,
-    Invariant::Arrival,
-    Invariant::Once,
-    Invariant::Sessions,
-];
+/// What must hold besides [`PROMISED`]. Real runs leave these out: their devices publish nothing, and
+/// a busy machine does not keep the times by which the wire is judged.
+const DEMANDED: [Invariant; 4] =
+    [Invariant::Items, Invariant::Events, Invariant::Arrival, Invariant::Once];
 
 const WITHOUT: &str = "JABIRU_WITHOUT";
 
