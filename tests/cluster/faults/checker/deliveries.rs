@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
-use super::history::{History, Passage, PastFault, Receipt, Sent};
+use super::history::{History, Passage, PastFault, ROOM, Receipt, Seen, Sent};
 use super::schedule::Fault;
 
 /// A message without a stamp was sent at most this long before it arrived. The server leaves the
@@ -68,13 +68,22 @@ pub fn wrongly_shown(history: &History) -> Vec<String> {
             };
             if chat.iter().any(|(place, _)| *place == origin.place) {
                 found.push(format!("{} shows {text} twice", device.jid()));
-            } else if let Some((_, shown)) = chat.iter().find(is_misplaced) {
-                found.push(format!("{} swaps {text} and {}", device.jid(), shown.seen.text));
+            } else if let Some((place, shown)) = chat.iter().find(is_misplaced) {
+                let earlier = if *place < origin.place { &shown.seen } else { &receipt.seen };
+                let why =
+                    if has_second_id(history, earlier) { " by a room's second id" } else { "" };
+                found.push(format!("{} swaps {text} and {}{why}", device.jid(), shown.seen.text));
             }
             chat.push((origin.place, receipt));
         }
     }
     found
+}
+
+/// Whether the room has also given this message an earlier id.
+fn has_second_id(history: &History, seen: &Seen) -> bool {
+    let mut all = history.devices.iter().flat_map(|device| &device.seen);
+    seen.archive == ROOM && all.any(|it| it.text == seen.text && it.id.is_some() && it.id < seen.id)
 }
 
 fn sorts_before(new: &Receipt, shown: &Receipt) -> bool {
@@ -222,7 +231,7 @@ impl PastFault {
 mod tests {
     use std::time::UNIX_EPOCH;
 
-    use super::super::history::{DeviceHistory, Seen};
+    use super::super::history::DeviceHistory;
     use super::*;
 
     type Change = fn(&mut History);
