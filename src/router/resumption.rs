@@ -412,10 +412,7 @@ impl Resumption {
                     }
                     false => token,
                 };
-                let result = match members.contains(from) {
-                    true => session.write_missed(OutboxItem { bytes: stanza, token }, dedup_id),
-                    false => session.write_undelivered(stanza, token),
-                };
+                let result = session.write_missed(OutboxItem { bytes: stanza, token }, dedup_id);
                 session.forward_when_mirrored(sender);
                 result
             }
