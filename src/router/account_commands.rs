@@ -46,6 +46,9 @@ impl AccountCommands {
 
     async fn execute(&self, account: &BareJid, command: AccountCommand) -> AccountCommandResult {
         let accounts = &self.modules.accounts;
+        // after a standstill or a split, only other nodes may have the account
+        self.modules.durable.make_current(account.as_str(), &[]).await?;
+        self.modules.offline.wait_for_sync().await;
         // waits for a database that is away
         self.modules.durable.load(account.as_str()).await?;
         self.modules.durable.refresh(account.as_str()).await?;

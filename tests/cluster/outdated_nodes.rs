@@ -152,3 +152,20 @@ fn thawed_node_drops_a_command_whose_caller_has_given_up() {
     frozen.jabiru(&["roster", ROMEO, "add", "nurse@elsewhere"], "");
     assert!(!Raw::direct(other).can_log_in("romeo", "secret"));
 }
+
+#[test]
+fn thawed_node_removes_an_account_that_was_created_without_it() {
+    simulated!();
+    let nodes = start();
+    let names = Vec::from_iter(nodes.list.iter().map(|it| it.name.parse::<NodeName>().unwrap()));
+    let home = home_node(b"nurse@localhost", &names);
+    let at = names.iter().position(|name| Some(name) == home).unwrap();
+    let [frozen, other] = [at, at + 1].map(|at| &nodes.list[at % 3]);
+    freeze(frozen, other);
+    other.jabiru(&["user", "add", "nurse@localhost"], "secret");
+    disk::set_sync_time(frozen.folder.join("data"), Duration::from_millis(150));
+    frozen.signal("-CONT");
+    frozen.jabiru(&["ctl", "unregister", "nurse", "localhost"], "");
+    nodes.wait_until_all_agree();
+    assert!(!Raw::direct(other).can_log_in("nurse", "secret"));
+}
