@@ -45,7 +45,9 @@ pub(super) fn is_late(stanza: &[u8], dedup_id: DedupId, came: SystemTime) -> boo
 
 /// The `from` of each `<delay/>` in a stanza that this server has written.
 pub(super) fn stampers(stanza: &[u8]) -> impl Iterator<Item = &[u8]> {
-    let tags = memmem::find_iter(stanza, b"<delay ").filter_map(|at| stanza.get(at..));
+    // in a CDATA section, thousands of them can precede the next `>`
+    let tags = memmem::find_iter(stanza, b"<delay ")
+        .filter_map(|at| stanza.get(at + 1..)?.split(|byte| *byte == b'<').next());
     tags.map(|tag| written_attribute(tag, b" from='"))
 }
 
@@ -58,9 +60,10 @@ pub(super) fn stamped(
     came: SystemTime,
 ) -> Option<Bytes> {
     let open = stanza.strip_suffix(END)?;
-    // clients do not sort by the stamp of a sender
+    let entry = archive_entry(open, dedup_id);
+    // not every client trusts the stamp of a sender
     let is_of_server = |from: &[u8]| {
-        from == domain.as_bytes() || archive_entry(open, dedup_id).is_none_or(|(by, _)| by == from)
+        from == domain.as_bytes() || entry.is_none_or(|(by, _)| by == from)
     };
     if stampers(open).any(is_of_server) {
         return None;
@@ -113,6 +116,12 @@ mod tests {
         assert!(is_stamped("", 7) && is_stamped("", !7) && is_stamped("<delay stamp='1'/>", 7));
         assert!(!is_stamped("", 8), "the id is of another server");
         assert!(!is_stamped("<delay from='im'/>", 7) && !is_stamped("<delay from='room@muc'/>", 7));
+    }
+
+    #[test]
+    fn search_for_stamps_reads_no_text_twice() {
+        let found: Vec<&[u8]> = stampers(b"<![CDATA[<delay <delay from='im']]>").collect();
+        assert_eq!(found, ["", "im"].map(str::as_bytes));
     }
 
     #[test]
