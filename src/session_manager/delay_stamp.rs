@@ -62,9 +62,8 @@ pub(super) fn stamped(
     let open = stanza.strip_suffix(END)?;
     let entry = archive_entry(open, dedup_id);
     // not every client trusts the stamp of a sender
-    let is_of_server = |from: &[u8]| {
-        from == domain.as_bytes() || entry.is_none_or(|(by, _)| by == from)
-    };
+    let is_of_server =
+        |from: &[u8]| from == domain.as_bytes() || entry.is_none_or(|(by, _)| by == from);
     if stampers(open).any(is_of_server) {
         return None;
     }
