@@ -5,6 +5,7 @@
 //! nodes that have the list of occupants are out of reach. It stays recalled until it is merged with that list.
 
 use bytes::Bytes;
+use jabiru_router::archive::rooms::Founder;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::session::SessionRef;
 use jabiru_xmpp::jid::Jid;
@@ -16,10 +17,6 @@ use crate::room_parts::{LostSession, Occupant, OccupantSession};
 use crate::stanzas;
 use crate::state::RoomState;
 use crate::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
-
-/// Maximum number of lost sessions that a room remembers. The earliest are forgotten, and are told that
-/// they have left if they come back. Unmeasured default.
-const LOST_MAX: usize = 2_000;
 
 impl RoomState {
     pub(super) fn has_recalled(&self) -> bool {
@@ -56,50 +53,33 @@ impl RoomState {
         changes
     }
 
-    /// Remembers the sessions for which `is_silent` holds, before they are removed.
-    pub(super) fn remember_lost(&mut self, is_silent: impl Fn(SessionRef) -> bool) {
-        let mut lost = std::mem::take(&mut self.home.lost);
-        for occupant in self.occupants() {
-            for session in
-                occupant.sessions.iter().filter(|it| it.session_ref.is_some_and(&is_silent))
-            {
-                lost.push(LostSession {
-                    occupant: Occupant { sessions: vec![session.clone()], ..occupant.clone() },
-                    entry_role: entry_role(self, occupant),
-                    step: self.steps,
-                });
-            }
-        }
-        lost.drain(..lost.len().saturating_sub(LOST_MAX));
-        self.home.lost = lost;
+    /// The records of the sessions for which `is_silent` holds, before they are removed.
+    pub(super) fn lost_sessions(&self, is_silent: impl Fn(SessionRef) -> bool) -> Vec<LostSession> {
+        let sessions = self.occupants().flat_map(|occupant| &occupant.sessions);
+        let record = |session: &OccupantSession| {
+            let known = session.session_ref.filter(|it| is_silent(*it))?;
+            self.lost_session(&session.jid, known, self.steps)
+        };
+        sessions.filter_map(record).collect()
     }
 
-    /// Notes the session of `jid` before another one takes its place, if its node `is_silent`.
-    pub(super) fn note_adoption(&mut self, jid: &Jid, is_silent: impl Fn(SessionRef) -> bool) {
-        let session =
-            self.occupant_by_jid(jid).and_then(|it| it.sessions.iter().find(|it| it.jid == *jid));
-        if let Some(original) = session.and_then(|it| it.session_ref).filter(|it| is_silent(*it)) {
-            if self.home.adopted.len() >= LOST_MAX {
-                self.home.adopted.pop_first();
-            }
-            self.home.adopted.insert(jid.clone(), (original, self.steps));
-        }
-    }
-
-    /// Before `jid` leaves, remembers its original session as lost, if that `may_return`.
-    pub(super) fn end_adoption(&mut self, jid: &Jid, may_return: impl Fn(SessionRef) -> bool) {
-        if let Some((original, step)) = self.home.adopted.remove(jid)
-            && may_return(original)
-            && self.home.lost.len() < LOST_MAX
-            && let Some(mut occupant) = self.occupant_by_jid(jid).cloned()
-        {
-            occupant.sessions.retain(|session| session.jid == *jid);
-            for session in &mut occupant.sessions {
-                session.session_ref = Some(original);
-            }
-            let entry_role = entry_role(self, &occupant);
-            self.home.lost.push(LostSession { occupant, entry_role, step });
-        }
+    /// The record of `jid`, whose session `original` has the messages up to `step`.
+    pub(super) fn lost_session(
+        &self,
+        jid: &Jid,
+        original: SessionRef,
+        step: u64,
+    ) -> Option<LostSession> {
+        let mut occupant = self.occupant_by_jid(jid)?.clone();
+        occupant.sessions.retain(|session| session.jid == *jid);
+        occupant.sessions.first_mut()?.session_ref = Some(original);
+        Some(LostSession {
+            entry_role: entry_role(self, &occupant),
+            occupant,
+            step,
+            founder: self.founder.0,
+            was_private: self.stored.settings.is_private(),
+        })
     }
 
     /// The messages of the history after the step `number`, for the session `jid`.
@@ -127,15 +107,21 @@ pub(super) fn readmit(
     lost: LostSession,
     dedup_id: DedupId,
 ) -> Option<RoomStep> {
+    let is_namesake = state.founder.differs_from(Founder(lost.founder));
+    if is_namesake && (lost.was_private || state.stored.settings.is_private()) {
+        return None;
+    }
     let mut returning = lost.occupant;
-    let session = returning.sessions.pop()?;
+    let mut session = returning.sessions.pop()?;
+    // the room may have been loaded again, and count its steps anew
+    session.entry_step = session.entry_step.min(state.steps + 1);
     let nick = returning.address.resource();
     let initial = entry_role(state, &returning);
     state.check_nick(&returning.account, nick).ok()?;
-    if initial == Role::None || !state.exists() || state.occupant_by_jid(&session.jid).is_some() {
+    if initial == Role::None || state.occupant_by_jid(&session.jid).is_some() {
         return None;
     }
-    let role = if initial == lost.entry_role { returning.role } else { initial };
+    let role = if initial == lost.entry_role && !is_namesake { returning.role } else { initial };
     let has_new_role = !session.is_recalled() && role != returning.role;
     let present = state.occupant_by_nick(nick).cloned();
     let mut occupant = present.unwrap_or(Occupant { role, ..returning });

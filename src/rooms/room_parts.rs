@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use jabiru_cluster::node::NodeId;
 use jabiru_session_manager::session::SessionRef;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::StanzaError;
@@ -73,7 +74,7 @@ pub struct Occupant {
 }
 
 /// A session that the room does not list, and whose client has not left.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct LostSession {
     /// With that one session.
     pub(super) occupant: Occupant,
@@ -81,6 +82,16 @@ pub(super) struct LostSession {
     pub(super) entry_role: Role,
     /// The last step whose messages it has.
     pub(super) step: u64,
+    /// The founder of the room that it was in.
+    pub(super) founder: u32,
+    /// Whether that room was members-only or had a password.
+    pub(super) was_private: bool,
+}
+
+impl LostSession {
+    pub(super) fn node(&self) -> Option<NodeId> {
+        Some(self.occupant.sessions.first()?.session_ref?.owner)
+    }
 }
 
 /// A message of the room's history.

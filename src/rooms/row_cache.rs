@@ -4,15 +4,14 @@
 use std::collections::{BTreeMap, HashMap};
 
 use jabiru_router::archive::rooms::Founder;
-use jabiru_session_manager::session::SessionRef;
 use jabiru_store::engine::StoreError;
 use jabiru_util::compact::CompactCollect;
-use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::jid::BareJid;
 
 use crate::granted::Granted;
 use crate::options::RoomOptions;
 use crate::rates::Rates;
-use crate::room_parts::{AffiliationEntry, LostSession};
+use crate::room_parts::AffiliationEntry;
 use crate::row_access::RowAccess;
 use crate::tables::{Counted, DETAILS, Detail, FORMER_OWNERS, FormerOwner, HATS, Hat, WORN_HATS};
 
@@ -52,10 +51,6 @@ pub(super) struct HomeState {
     pub(super) use_recorded_at: u64,
     /// Whether a change waits for the store while other stanzas pass it.
     pub(super) awaits_store: bool,
-    /// The sessions that were removed because their nodes fell silent.
-    pub(super) lost: Vec<LostSession>,
-    /// For each session that goes on in place of one on a silent node: that one, and its last step.
-    pub(super) adopted: BTreeMap<Jid, (SessionRef, u64)>,
     /// The account that has created the room at this node, or is creating it.
     pub(super) creator: Option<BareJid>,
 }

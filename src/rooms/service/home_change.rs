@@ -48,6 +48,8 @@ pub struct RoomAtHome {
     pub(super) merged_at: Option<Instant>,
     /// [`MucService::latest_arrival`] when all members were last asked for their copies.
     pub(super) united_at: u64,
+    /// The same when they were last asked for the sessions that the room awaits.
+    pub(super) collected_at: u64,
     /// The same when the room has last waited for a node that did not become a member.
     pub(super) waited_in_vain_at: Option<u64>,
     /// The number of returns of nodes when the history was last compared with the archive.
@@ -190,10 +192,16 @@ impl Replicated for MucService {
                 has_awaited.set(has_awaited.get() || is_awaited);
                 !members.contains(owner) && !is_awaited
             };
-            home.state.remember_lost(|known| members.is_silent(known.owner) && is_lost(known));
-            (remove_lost_sessions(&mut home.state, is_lost, rand::random()), has_awaited.get())
+            let silent =
+                home.state.lost_sessions(|known| members.is_silent(known.owner) && is_lost(known));
+            (
+                remove_lost_sessions(&mut home.state, is_lost, rand::random()),
+                silent,
+                has_awaited.get(),
+            )
         });
-        let Some((step, has_awaited)) = lost else { return };
+        let Some((step, silent, has_awaited)) = lost else { return };
+        self.await_sessions(&name, silent);
         if has_awaited {
             self.replicas.check_later(room, AWAITED_NODE_PAUSE);
         }

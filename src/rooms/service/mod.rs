@@ -11,6 +11,7 @@ mod absent_members;
 mod account_end;
 pub mod admin;
 mod archive;
+mod awaited;
 mod bookmark;
 mod disco;
 mod forwarded_texts;
@@ -213,6 +214,8 @@ impl MucService {
         cluster.serve_async(WAKE, &service, |service: Arc<Self>, request| async move {
             service.wake_here(request).await;
         });
+        cluster.serve_now(awaited::AWAIT, &service, Self::change_awaited_here);
+        cluster.serve_now(awaited::COLLECT, &service, Self::take_awaited_here);
         cluster.serve_now(roll_call::ROLL_CALL, &service, Self::answer_roll_call);
         cluster.serve_now(roll_call::ATTENDANCE, &service, Self::answer_attendance);
         cluster.serve_in_queue(
@@ -584,7 +587,7 @@ impl MucService {
         if has_ended && self.awaits_store(name) {
             // the change that waits may make the room persistent
             self.plan_clearing(name);
-        } else if has_ended {
+        } else if has_ended && !self.awaits_silent_node(name) {
             self.clear_room_data(name).await;
         }
         is_stored
@@ -672,6 +675,9 @@ impl MucService {
             token.returned();
             return is_stored;
         };
+        if is_unused && step.is_replicated() {
+            self.note_emptied(name, &step);
+        }
         effect.token = token;
         effect.archive_query = archive_query;
         let delivered = self.track_step(name, &step, &mut effect);

@@ -94,15 +94,18 @@ impl MucService {
         self.wait_for_members(name, caller).await;
         let (cluster, key) = (&self.modules.cluster, name.as_str());
         let arrival = self.latest_arrival();
-        if cluster.members().home_node(key.as_bytes()) != self.router.me()
-            || self.replicas.read(key, |home| home.local.united_at < arrival) != Some(true)
-        {
+        if cluster.members().home_node(key.as_bytes()) != self.router.me() {
             return Ok(());
         }
-        self.replicas.merge_with_members(key).await;
-        self.replicas.update(key, |home| home.local.united_at = arrival);
-        self.open_room(name).await?;
-        self.take_back_lost(name).await;
+        if self.replicas.read(key, |home| home.local.united_at < arrival) == Some(true) {
+            self.replicas.merge_with_members(key).await;
+            self.replicas.update(key, |home| home.local.united_at = arrival);
+            self.open_room(name).await?;
+        }
+        if self.replicas.read(key, |home| home.local.collected_at < arrival) == Some(true) {
+            self.replicas.update(key, |home| home.local.collected_at = arrival);
+            Box::pin(self.take_back_lost(name)).await;
+        }
         Ok(())
     }
 

@@ -6,9 +6,10 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use jabiru_cluster::members::ClusterMembers;
-use jabiru_cluster::node::ClusterNode;
+use jabiru_cluster::node::{ClusterNode, NodeId};
 use jabiru_cluster::protocol::Protocol;
 use jabiru_host::thread::spawn_blocking;
+use jabiru_router::archive::rooms::Founder;
 use jabiru_router::im::presence::empty_presence;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::SessionRef;
@@ -27,9 +28,10 @@ use crate::readmission::readmit;
 use crate::room_parts::{LostSession, Occupant, OccupantSession};
 use crate::row_access::RowAccess;
 use crate::service::MucService;
+use crate::service::awaited::{AWAIT, Awaited, AwaitedByRoom, AwaitedChange, COLLECT, EmptiedRoom};
 use crate::stanzas;
 use crate::state::RoomState;
-use crate::step::{RoomOutput, RoomRecipients};
+use crate::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
 
 /// For this time a silent node may have any room. Afterwards, only those count of which it was the home
 /// node or the backup node, so that a dead host does not hide the loss of other rooms. Unmeasured default.
@@ -63,6 +65,7 @@ impl SilentNode {
 #[derive(Debug, Default)]
 pub(super) struct SilentNodes {
     nodes: Vec<SilentNode>,
+    awaited: AwaitedByRoom,
     /// Whether a task reviews them.
     is_watched: bool,
     /// Whether one was given up, and the rooms have not been told.
@@ -98,11 +101,15 @@ impl MucService {
                 members: Arc::clone(&before),
                 since: Some(Instant::now()),
             });
-            if !std::mem::replace(&mut silent.is_watched, true) {
-                spawn(Self::watch_silent_nodes(self.this.clone()));
-            }
+            self.start_watching(&mut silent);
         }
         self.review_silent_nodes(now);
+    }
+
+    fn start_watching(&self, silent: &mut SilentNodes) {
+        if !std::mem::replace(&mut silent.is_watched, true) {
+            spawn(Self::watch_silent_nodes(self.this.clone()));
+        }
     }
 
     async fn watch_silent_nodes(this: Weak<Self>) {
@@ -111,7 +118,9 @@ impl MucService {
             let Some(service) = this.upgrade() else { return };
             service.review_silent_nodes(&service.modules.cluster.members());
             let mut silent = service.silent_nodes.lock();
-            if silent.nodes.is_empty() {
+            let SilentNodes { nodes, awaited, .. } = &mut *silent;
+            awaited.expire(|node| nodes.iter().any(|it| it.node.id == node));
+            if nodes.is_empty() && awaited.is_empty() {
                 silent.is_watched = false;
                 return;
             }
@@ -195,7 +204,14 @@ impl MucService {
         let id = occupant_id(&self.occupant_id_key(), name, &account, nonce);
         let sessions = vec![OccupantSession::recalled(from.clone(), listed.session_ref)];
         let occupant = Occupant { address, account, role: Role::None, id, sessions };
-        self.take_back(name, LostSession { occupant, entry_role: Role::None, step: 0 }).await;
+        let lost = LostSession {
+            occupant,
+            entry_role: Role::None,
+            step: 0,
+            founder: Founder::ANY.0,
+            was_private: false,
+        };
+        self.take_back(name, lost).await;
         false
     }
 
@@ -209,46 +225,137 @@ impl MucService {
         let has_ended = input.stanza.id.as_deref() == Some(SESSION_ENDED_ID);
         match input.stanza.kind {
             Kind::Presence(PresenceType::Probe) => {
-                self.update_room(name, |state| state.note_adoption(from, is_silent));
+                let adoption = self.read_room(name, |state| {
+                    let session =
+                        state.occupant_by_jid(from)?.sessions.iter().find(|it| it.jid == *from)?;
+                    let original = session.session_ref.filter(|it| is_silent(*it))?;
+                    Some(AwaitedChange::Adopted(from.clone(), original, state.steps))
+                });
+                if let Some(change) = adoption.flatten() {
+                    self.change_awaited(name, change);
+                }
             }
             Kind::Presence(PresenceType::Unavailable) => {
-                let may_return = |known: SessionRef| has_ended && is_silent(known);
-                self.update_room(name, |state| state.end_adoption(from, may_return));
+                let adopted = self.silent_nodes.lock().awaited.take_adopted(name, from);
+                if let Some((original, step)) = adopted
+                    && has_ended
+                    && is_silent(original)
+                {
+                    let lost =
+                        self.read_room(name, |state| state.lost_session(from, original, step));
+                    self.await_sessions(name, Vec::from_iter(lost.flatten()));
+                }
             }
             _ => {}
         }
     }
 
-    /// Takes back the sessions that were removed with a silent node, and are within reach again. Must run
-    /// in the room's queue, after its copies are merged.
-    pub(super) async fn take_back_lost(&self, name: &BareJid) {
+    pub(super) fn await_sessions(&self, name: &BareJid, lost: Vec<LostSession>) {
+        if !lost.is_empty() {
+            self.change_awaited(name, AwaitedChange::Lost(lost));
+        }
+    }
+
+    /// Must be called before a room is unloaded because of `step`.
+    pub(super) fn note_emptied(&self, name: &BareJid, step: &RoomStep) {
+        if !self.silent_nodes.lock().awaited.awaits(name, |_| true) {
+            return;
+        }
+        // see `RoomState::close`
+        if step.has_room_ended
+            && step.changes.iter().any(|it| matches!(it, RoomChange::Settings(_)))
+        {
+            return self.change_awaited(name, AwaitedChange::Destroyed);
+        }
+        let emptied = self
+            .read_room(name, |state| step.has_room_ended.then(|| Box::new(EmptiedRoom::of(state))));
+        self.change_awaited(name, AwaitedChange::Emptied(emptied.flatten()));
+    }
+
+    pub(super) fn awaits_silent_node(&self, name: &BareJid) -> bool {
+        let silent = self.silent_nodes.lock();
+        silent.awaited.awaits(name, |node| silent.nodes.iter().any(|it| it.node.id == node))
+    }
+
+    fn change_awaited(&self, name: &BareJid, change: AwaitedChange) {
+        let notice = (name.clone(), change);
         let members = self.modules.cluster.members();
-        let is_back = |lost: &mut LostSession| {
-            lost.occupant
-                .sessions
-                .iter()
-                .filter_map(|it| it.session_ref)
-                .all(|it| members.contains(it.owner))
-        };
-        let take = |state: &mut RoomState| {
-            let mut back = Vec::from_iter(state.home.lost.extract_if(.., is_back));
-            back.retain(|lost| {
-                lost.occupant.sessions.iter().all(|it| state.occupant_by_jid(&it.jid).is_none())
-            });
-            back
-        };
-        let back = self.update_room(name, take).unwrap_or_default();
-        let jids = back.iter().flat_map(|lost| lost.occupant.jids()).collect();
-        let attendance = self.take_attendance(name, jids).await;
-        for mut lost in back {
-            if let [session] = &mut lost.occupant.sessions[..]
-                && let Some(listed) = attendance.entered(&session.jid)
-                && listed.address == *lost.occupant.address.as_jid()
-            {
-                session.session_ref = Some(listed.session_ref);
-                self.take_back(name, lost).await;
+        if members.version() >= Protocol::V5 {
+            for member in members.others() {
+                self.modules.cluster.send_notice(AWAIT, member.node.id, &notice);
             }
         }
+        self.change_awaited_here(notice);
+    }
+
+    /// Handles [`AWAIT`].
+    pub(super) fn change_awaited_here(&self, (room, change): (BareJid, AwaitedChange)) {
+        let mut silent = self.silent_nodes.lock();
+        silent.awaited.apply(room, change);
+        self.start_watching(&mut silent);
+    }
+
+    /// Handles [`COLLECT`].
+    pub(super) fn take_awaited_here(&self, (room, nodes): (BareJid, Vec<NodeId>)) -> Awaited {
+        self.silent_nodes.lock().awaited.take(&room, &nodes)
+    }
+
+    /// The awaited sessions that are within reach, and whose clients take themselves for occupants.
+    async fn collect_returning(&self, name: &BareJid) -> Awaited {
+        let cluster = &self.modules.cluster;
+        let nodes: Vec<NodeId> = cluster.members().iter().map(|it| it.node.id).collect();
+        let mut back = Awaited::default();
+        for (_, answer) in cluster.call_all(COLLECT, &(name.clone(), nodes)).await {
+            let mut answer = answer.unwrap_or_default();
+            back.lost.append(&mut answer.lost);
+            back.emptied = back.emptied.or(answer.emptied);
+        }
+        self.read_room(name, |state| {
+            back.lost.retain(|jid, _| state.occupant_by_jid(jid).is_none())
+        });
+        let jids: Vec<Jid> = back.lost.keys().cloned().collect();
+        let attendance = self.take_attendance(name, jids).await;
+        back.lost.retain(|jid, (lost, _)| {
+            let Some(listed) = attendance.entered(jid) else { return false };
+            for session in &mut lost.occupant.sessions {
+                session.session_ref = Some(listed.session_ref);
+            }
+            listed.address == *lost.occupant.address.as_jid()
+        });
+        back
+    }
+
+    /// Takes back the sessions that were removed with a silent node, and are within reach again. A temporary
+    /// room that has ended without them goes on. Must run in the room's queue, after its copies are merged.
+    pub(super) async fn take_back_lost(&self, name: &BareJid) -> Option<()> {
+        let back = self.collect_returning(name).await;
+        if back.lost.is_empty() {
+            return None;
+        }
+        let mut vacant = None;
+        if !self.room_exists_here(name) {
+            let emptied = back.emptied?;
+            vacant = Some(self.read_room(name, EmptiedRoom::of)?);
+            self.update_room(name, |state| emptied.restore(state));
+            // a failure is logged, and the next stanza reads again
+            let _ = self.refresh_rows(name).await;
+        }
+        for (mut lost, unloads) in back.lost.into_values() {
+            if unloads != u8::from(vacant.is_some()) {
+                lost.step = 0;
+            }
+            self.take_back(name, lost).await;
+        }
+        let vacant = vacant?;
+        self.update_room(name, |state| {
+            // their numbers are those of the room that has ended
+            state.history.iter_mut().for_each(|past| past.step = 0);
+            if !state.exists() {
+                vacant.restore(state);
+            }
+        });
+        self.replicas.renew_copy(name.as_str()).await;
+        Some(())
     }
 
     async fn take_back(&self, name: &BareJid, lost: LostSession) -> Option<()> {

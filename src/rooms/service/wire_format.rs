@@ -24,6 +24,7 @@ use crate::requests::RoomRequest;
 use crate::room_parts::{AffiliationEntry, HistoryMessage, Occupant, OccupantSession, StoredRoom};
 use crate::service::absent_members::{AbsentMember, WakeRequest};
 use crate::service::admin::OCCUPIED_ROOMS;
+use crate::service::awaited::{AWAIT, Awaited, AwaitedChange, COLLECT};
 use crate::service::disco::{PublicPage, RoomNames};
 use crate::service::occupant_delivery::OccupantStanza;
 use crate::service::occupant_lists::{CORRECT_LISTS, DoubtfulLists};
@@ -262,9 +263,14 @@ fn formats_of_groups_are_stable() {
     let lists =
         DoubtfulLists { room: listed[0].address.bare(), viewers, changed, is_complete: true };
     wire_format.check_encoding("lists", &CORRECT_LISTS.sample(&lists, &Some(Vec::new())));
-    let present = listed.into_iter().map(|one| (one, true)).collect();
+    let present: Vec<_> = listed.into_iter().map(|one| (one, true)).collect();
     wire_format
         .check_encoding("attendance", &ATTENDANCE.sample(&(lists.room, lists.viewers), &present));
+    let name = BareJid::parse("r@d").expect("an address");
+    let adopted = AwaitedChange::Adopted(present[0].0.jid.clone(), session_ref, 9);
+    wire_format.check_encoding("awaited", &AWAIT.sample(&(name.clone(), adopted), &()));
+    wire_format
+        .check_encoding("returning", &COLLECT.sample(&(name, vec![NODE]), &Awaited::default()));
     let place = PagePlace::Before(Some("hall".into()));
     let page = PublicPage { domain: "example.org".into(), place, limit: 300 };
     check_postcard(&mut wire_format, "page of public rooms", &page);

@@ -290,6 +290,90 @@ fn occupants_wait_for_a_room_with_a_password_that_is_out_of_reach() {
     run_alone(async { check_half_without_the_room(&settings, false) });
 }
 
+/// Cuts bob off from a room with a password, which is persistent for odd seeds. Returns whether he is in
+/// it after ann's side has done `meanwhile`.
+fn stays_after(meanwhile: impl FnOnce(&mut Site, &mut Client, &str)) -> bool {
+    let mut site = Site::start();
+    let rooms = [site.rooms[2].clone()];
+    let room = &rooms[0];
+    let mut ann = site.enter_with("<presence/>", "ann", 1, &rooms);
+    let mut bob = site.enter_with("<presence/>", "bob", 2, &rooms);
+    let persistence = ("persistentroom", if seed() % 2 == 1 { "1" } else { "0" });
+    ann.configure(room, &[persistence, ("passwordprotectedroom", "1"), ("roomsecret", "word")]);
+    site.cut_off();
+    wait_for("bob is removed", || ann.occupants(room) == ["ann"]);
+    meanwhile(&mut site, &mut ann, room);
+    site.heal();
+    bob.raw.send(
+        format!("<message to='{room}' type='groupchat' id='back'><body>.</body></message>")
+            .as_bytes(),
+    );
+    bob.wait_for("id='back'");
+    let stays = bob.occupants(room).contains(&"bob") && !bob.received.contains("type='error'");
+    if stays {
+        assert!(site.enter("fay", 0, &rooms).occupants(room).is_empty(), "the password holds");
+        let has_ann = ann.occupants(room).contains(&"ann");
+        wait_for("bob's list is true", || bob.occupants(room).contains(&"ann") == has_ann);
+        if ann.received.contains(">missed<") {
+            bob.wait_for(">missed<");
+        }
+    }
+    stays
+}
+
+fn leave_as_ann(ann: &mut Client, room: &str) {
+    ann.raw.send(format!("<presence to='{room}/ann' type='unavailable'/>").as_bytes());
+    assert!(ann.occupants(room).is_empty());
+}
+
+#[test]
+fn cut_off_occupant_stays_in_a_room_that_is_emptied() {
+    simulated!(0..3);
+    run_alone(async {
+        assert!(stays_after(|_, ann, room| {
+            if seed() % 3 == 2 {
+                ann.say(room, "missed");
+            }
+            leave_as_ann(ann, room);
+        }));
+    });
+}
+
+#[test]
+fn cut_off_occupant_stays_in_a_room_that_moves() {
+    simulated!(0..2);
+    run_alone(async {
+        assert!(stays_after(|site, ann, room| {
+            site.nodes.list[0].kill();
+            assert_eq!(ann.occupants(room), ["ann"]);
+            site.nodes.list[0].start();
+        }));
+    });
+}
+
+#[test]
+fn cut_off_occupant_brings_no_destroyed_room_back() {
+    simulated!(0..2);
+    run_alone(async {
+        assert!(!stays_after(|_, ann, room| {
+            ann.ask(room, "set", &format!("<query xmlns='{MUC}#owner'><destroy/></query>"));
+        }));
+    });
+}
+
+#[test]
+fn cut_off_occupant_of_a_private_room_is_not_put_into_its_namesake() {
+    simulated!();
+    run_alone(async {
+        let mut eve = None;
+        let stays = stays_after(|site, ann, room| {
+            leave_as_ann(ann, room);
+            eve = Some(site.enter("eve", 1, &[room.to_owned()]));
+        });
+        assert_eq!(stays, seed() % 2 == 1, "only a temporary room can be created again");
+    });
+}
+
 #[test]
 fn occupants_leave_when_both_silent_nodes_of_their_room_have_restarted() {
     simulated!();
