@@ -71,6 +71,18 @@ impl AccountBlockList {
         self.contains(address.as_str())
     }
 
+    /// This list without `addresses`.
+    pub(super) fn without(&self, addresses: &[&str]) -> Self {
+        let removed: BTreeSet<&str> = addresses.iter().copied().collect();
+        Self(
+            self.addresses()
+                .into_iter()
+                .filter(|it| !removed.contains(it))
+                .map(Box::from)
+                .collect(),
+        )
+    }
+
     /// Whether the list has no entry.
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()

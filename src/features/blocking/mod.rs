@@ -114,7 +114,9 @@ impl Extension for Blocking {
         let list = self.block_lists.of(&modules.durable, account.as_str())?;
         let (blocked, unblocked): (Vec<&str>, Vec<&str>) =
             changed.iter().map(String::as_str).partition(|address| list.contains(address));
-        let mut effects = Vec::new();
+        // the side that has made a block has hidden only the sessions that it knew
+        let new: Vec<Jid> = blocked.iter().filter_map(|it| Jid::parse(it).ok()).collect();
+        let mut effects = hide_presence(modules, account, &list.without(&blocked), &list, &new)?;
         for (name, addresses) in [("block", blocked), ("unblock", unblocked)] {
             for part in addresses.chunks(PUSHED_MAX) {
                 effects.extend(pushes(modules, account, &item_list(name, part.iter().copied())));

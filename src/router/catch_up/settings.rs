@@ -1,5 +1,5 @@
 //! Pushes what an account has changed in a period besides its roster: its block list. The home node makes
-//! the pushes, in order with the other changes of the account.
+//! the pushes and hides the sessions from blocked contacts, in order with the other changes of the account.
 
 use std::sync::Arc;
 
@@ -49,7 +49,8 @@ async fn pushes_of(
 /// Returns whether the sessions of this node lack no push any more.
 pub(super) async fn push_changed(router: &Router, account: &BareJid, period: Period) -> bool {
     let sessions = router.modules.sessions.local_sessions(account);
-    if sessions.iter().all(|session| session.row().flags & BLOCKING == 0) {
+    if sessions.iter().all(|session| session.row().flags & BLOCKING == 0 && !session.is_available())
+    {
         return true;
     }
     let Ok(pushes) = pushes_of(router, account, period).await else { return false };

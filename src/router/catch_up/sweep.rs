@@ -128,12 +128,13 @@ async fn correct_states(
     let Some(separation) = router.presence.correct(period, sessions.clone()).await else {
         return false;
     };
-    // The changes of a node without clients are pushed when their rows arrive. No rows arrive from a
+    // The contacts of a node without clients are pushed when their rows arrive. No rows arrive from a
     // database.
     let doubtful =
         if router.modules.durable.is_in_database() { &sessions } else { &separation.sessions };
-    let accounts: BTreeSet<BareJid> = doubtful.iter().map(|session| session.jid.bare()).collect();
-    let mut is_done = push_changes(router, period, accounts).await;
+    let rosters: BTreeSet<BareJid> = doubtful.iter().map(|session| session.jid.bare()).collect();
+    let accounts: BTreeSet<BareJid> = sessions.iter().map(|session| session.jid.bare()).collect();
+    let mut is_done = push_changes(router, period, accounts, rosters).await;
     let handle = router.handle();
     let mut steps: Vec<_> =
         router.services().map(|service| service.catch_up(&separation)).collect();
@@ -150,6 +151,7 @@ async fn push_changes(
     router: &Arc<Router>,
     period: Period,
     mut accounts: BTreeSet<BareJid>,
+    doubtful_rosters: BTreeSet<BareJid>,
 ) -> bool {
     let mut pushing = TaskSet::new();
     let mut is_done = true;
@@ -158,8 +160,9 @@ async fn push_changes(
             && let Some(account) = accounts.pop_first()
         {
             let router = Arc::clone(router);
+            let has_roster = !doubtful_rosters.contains(&account);
             pushing.spawn(async move {
-                rosters::push_changed(&router, &account, period).await
+                (has_roster || rosters::push_changed(&router, &account, period).await)
                     && settings::push_changed(&router, &account, period).await
             });
         }

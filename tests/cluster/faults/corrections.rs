@@ -8,6 +8,7 @@ use jabiru_simulator::simulated;
 use super::occupants::{Client, Site};
 use super::run_alone;
 use super::scenario::serving_node_count;
+use crate::support::raw::Raw;
 use crate::support::wait_for;
 
 const PUBSUB: &str = "http://jabber.org/protocol/pubsub";
@@ -159,6 +160,25 @@ fn account_that_is_removed_while_its_node_is_frozen_becomes_unavailable() {
         ann.wait_for("</stream:stream>");
         site.nodes.wait_until_all_agree();
         wait_for("no contact shows ann", || contacts.iter_mut().all(|it| !it.shows("ann")));
+    });
+}
+
+#[test]
+fn contact_that_is_blocked_during_a_split_sees_no_session_of_the_other_side() {
+    simulated!(0..2);
+    run_alone(async {
+        let site = Site::start();
+        let mut ann = site.log_in("ann", 2, &[]);
+        let mut bob = site.log_in("bob", 2, &[]);
+        bob.watch("bob", ("ann", &mut ann));
+        site.cut_off();
+        let mut desk = Client { raw: Raw::direct(&site.nodes.list[0]), received: String::new() };
+        desk.raw.bind("ann", "secret", "desk");
+        let block = "<block xmlns='urn:xmpp:blocking'><item jid='bob@localhost'/></block>";
+        desk.ask("ann@localhost", "set", block);
+        assert!(bob.shows("ann"));
+        site.heal();
+        wait_for("ann is hidden", || !bob.shows("ann"));
     });
 }
 
