@@ -1,13 +1,16 @@
 //! Carries out requests to an account's nodes with `pubsub`, and adds the rules for the
 //! nodes of bookmarks and avatars.
 
+use std::sync::Arc;
+
+use jabiru_accounts::access_model::AccessModel;
 use jabiru_accounts::guests::is_guest;
 use jabiru_router::extension::{Effect, HookVerdict, IqContext, IqReply, IqResult};
 use jabiru_router::request_identity;
 use jabiru_store::budget::{Payer, Purpose};
 use jabiru_store::engine::StoreError;
 use jabiru_xmpp::error::StanzaCondition;
-use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{Kind, MessageType};
 use jabiru_xmpp::namespaces::{AVATAR_METADATA, BOOKMARKS, OLD_BOOKMARKS};
 use jabiru_xmpp::stanza::Stanza;
@@ -19,6 +22,7 @@ use crate::pep::late_events::ItemChange;
 use crate::pep::store::PepStore;
 use crate::pep::{Pep, avatar, bookmarks, displayed_sync, notifier};
 use crate::request::PubsubRequest;
+use crate::service::event_copies::{self, CopyGuard, PepAudience, Removal};
 use crate::service::{Pubsub, settle};
 use crate::store::{Item, NodeStore};
 use crate::xml;
@@ -151,10 +155,28 @@ impl Pep {
         if node == BOOKMARKS {
             change.sequel = Some(bookmarks::old_notification);
         }
+        let mut copy = None;
+        // each cluster node finds the audience in its own rows
+        let planned =
+            event_copies::planned_removal(&context, &request, |_| Ok(Some(Arc::default())))?;
+        if let Some((event, removal)) = planned
+            && let Some(options) = store.node(&node)?
+        {
+            copy = Box::pin(copy_event(&context, (event, options.access), Some(removal))).await;
+        }
         let run = Box::pin(context.run_paid(request));
         let outcome = Payer::part(Purpose::Pep, context.limits.bytes, run).await;
         let mut outcome =
             outcome.map_err(|error| change.failed(cx, (account, node.as_str()), error))?;
+        if copy.is_none()
+            && outcome.item.is_none()
+            && let Some(event) = outcome.event.clone()
+        {
+            copy = Box::pin(copy_event(&context, event, None)).await;
+        }
+        if let Some(copy) = copy {
+            copy.outlive_job(&context);
+        }
         context.withhold_blocked(&mut outcome.messages);
         // who gets an event without its payload reads the item at once, on any cluster node
         let is_fetched = outcome.event.is_some()
@@ -213,23 +235,52 @@ impl Pep {
     }
 }
 
-fn into_reply(cx: &NodeContext<'_>, outcome: Outcome) -> IqReply {
+/// Gives a second cluster node an event that leaves no item.
+async fn copy_event(
+    cx: &NodeContext<'_>,
+    (event, access): (Stanza, AccessModel),
+    removal: Option<Removal>,
+) -> Option<CopyGuard> {
     let account = cx.store.address;
+    let direct = if access == AccessModel::Whitelist && matches!(removal, Some(Removal::Node(_))) {
+        // their affiliations end with the node
+        let mut readers = notifier::subscribers(cx.modules, account, cx.node, &access);
+        readers.retain(|jid| jid.bare() != *account && cx.is_welcome(&cx.actor, jid));
+        readers
+    } else {
+        absent_subscribers(cx, &event, &access)
+    };
+    let audience = PepAudience { node: cx.node.to_owned(), access, direct };
+    event_copies::copy_of_account(cx, with_actor(cx, event).write(), audience, removal).await
+}
+
+/// Those for whom `event` is stored. The cluster nodes deliver it only to clients that are online.
+fn absent_subscribers(cx: &NodeContext<'_>, event: &Stanza, access: &AccessModel) -> Vec<Jid> {
+    if event.kind != Kind::Message(MessageType::Normal) {
+        return Vec::new();
+    }
+    let mut subscribers = notifier::subscribers(cx.modules, cx.store.address, cx.node, access);
+    subscribers.retain(|jid| {
+        cx.modules.serves(jid.domain())
+            && !cx.modules.is_online(&jid.bare())
+            && cx.is_welcome(&cx.actor, jid)
+    });
+    subscribers
+}
+
+/// The event as [`Effect::SendPepEvent`] has it.
+fn with_actor(cx: &NodeContext<'_>, event: Stanza) -> Stanza {
+    Stanza { to: (cx.actor != *cx.store.address).then(|| cx.actor.clone().into()), ..event }
+}
+
+fn into_reply(cx: &NodeContext<'_>, outcome: Outcome) -> IqReply {
     let node = cx.node;
     let mut effects_after: Vec<Effect> = outcome.messages.into_iter().map(Effect::Route).collect();
     if let Some((event, access)) = outcome.event {
-        if event.kind == Kind::Message(MessageType::Normal) {
-            // the cluster nodes deliver the event only to clients that are online
-            let subscribers = notifier::subscribers(cx.modules, account, node, &access).into_iter();
-            let absent = subscribers.filter(|jid| {
-                cx.modules.serves(jid.domain())
-                    && !cx.modules.is_online(&jid.bare())
-                    && cx.is_welcome(&cx.actor, jid)
-            });
-            effects_after
-                .extend(absent.map(|jid| Effect::Route(Stanza { to: Some(jid), ..event.clone() })));
-        }
-        let event = Stanza { to: (cx.actor != *account).then(|| cx.actor.clone().into()), ..event };
+        let absent = absent_subscribers(cx, &event, &access).into_iter();
+        effects_after
+            .extend(absent.map(|jid| Effect::Route(Stanza { to: Some(jid), ..event.clone() })));
+        let event = with_actor(cx, event);
         effects_after.push(Effect::SendPepEvent { node: node.into(), access, event });
     }
     IqReply { payload: outcome.payload, effects_after, ..IqReply::default() }

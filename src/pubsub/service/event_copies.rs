@@ -5,22 +5,29 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use jabiru_accounts::access_model::AccessModel;
 use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_router::Router;
+use jabiru_router::extension::Effect;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_store::engine::StoreError;
+use jabiru_util::supervision::spawn;
 use jabiru_util::warn;
-use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::namespaces::BOOKMARKS;
 use jabiru_xmpp::stanza::Stanza;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::affiliation::Affiliation;
 use crate::node::NodeContext;
+use crate::options::NodeOptions;
+use crate::pep::bookmarks;
+use crate::pep::store::PepStore;
 use crate::request::PubsubRequest;
 use crate::service::{Pubsub, fan_out};
 use crate::store::RowOwner;
@@ -52,37 +59,46 @@ struct KeptCopy {
 
 #[derive(Debug, Serialize, Deserialize)]
 struct EventCopy {
-    /// [`RowOwner::name`].
+    /// [`RowOwner::name`], or the account.
     node: String,
     event: Bytes,
     /// Set if the change was not stored yet. The event is then delivered only if this is gone.
     removal: Option<Removal>,
+    pep: Option<PepAudience>,
+}
+
+/// Who gets the event of an account's node.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct PepAudience {
+    pub(crate) node: String,
+    pub(crate) access: AccessModel,
+    /// Those who get it as a message of their own.
+    pub(crate) direct: Vec<Jid>,
 }
 
 /// What a request is about to remove.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Removal {
+pub(crate) enum Removal {
     /// The node, with these subscribers.
     Node(Vec<Jid>),
     /// The item with this id, and perhaps others.
     Item(String),
 }
 
-/// The event that `request` will cause, if it is a removal that has subscribers.
-pub(super) fn planned_removal(
+/// The event that `request` will cause, if it is a removal and has an `audience`.
+pub(crate) fn planned_removal(
     cx: &NodeContext<'_>,
-    owner: &RowOwner,
     request: &PubsubRequest,
+    audience: impl FnOnce(&NodeOptions) -> Result<Option<Arc<[Jid]>>, StoreError>,
 ) -> Result<Option<(Stanza, Removal)>, StoreError> {
     use PubsubRequest as R;
     if !matches!(request, R::Delete { .. } | R::Purge { .. } | R::Retract { .. }) {
         return Ok(None);
     }
     let Some(options) = cx.store.node(cx.node)? else { return Ok(None) };
-    let audience = fan_out::audience(cx.modules, owner, &options)?;
+    let Some(audience) = audience(&options)? else { return Ok(None) };
     let is_owner = cx.affiliation()? == Affiliation::Owner;
     let (change, removal) = match request {
-        _ if audience.is_empty() => return Ok(None),
         R::Delete { redirect, .. } if is_owner && options.notify_delete => {
             (NodeEvent::Deleted(redirect.as_deref()), Some(Removal::Node(audience.to_vec())))
         }
@@ -102,10 +118,25 @@ pub(super) fn planned_removal(
 }
 
 /// Removes the copy of an event when it is dropped.
-pub(super) struct CopyGuard {
+pub(crate) struct CopyGuard {
     cluster: Arc<Cluster>,
     backup: NodeId,
     dedup_id: DedupId,
+}
+
+impl CopyGuard {
+    /// Keeps the copy until all members have the events of the running job of the account's queue.
+    pub(crate) fn outlive_job(self, cx: &NodeContext<'_>) {
+        let Some(router) = Pubsub::of(cx.modules).router() else { return };
+        let job = async move {
+            spawn(async move {
+                self.cluster.barrier().await;
+                drop(self);
+            });
+        };
+        // if the queue is full, the event has no copy
+        let _ = router.account_queues.push(cx.store.address.as_str(), job);
+    }
 }
 
 impl Drop for CopyGuard {
@@ -121,10 +152,26 @@ pub(super) async fn copy(
     (event, dedup_id): (&Stanza, DedupId),
     removal: Option<Removal>,
 ) -> Option<CopyGuard> {
-    let cluster = &router.modules.cluster;
+    let copy =
+        EventCopy { node: owner.name().to_owned(), event: event.write(), removal, pep: None };
+    send(&router.modules.cluster, copy, dedup_id).await
+}
+
+/// As [`copy`], for a node of an account.
+pub(crate) async fn copy_of_account(
+    cx: &NodeContext<'_>,
+    event: Bytes,
+    audience: PepAudience,
+    removal: Option<Removal>,
+) -> Option<CopyGuard> {
+    let node = cx.store.address.as_str().to_owned();
+    let copy = EventCopy { node, event, removal, pep: Some(audience) };
+    send(&cx.modules.cluster, copy, rand::random()).await
+}
+
+async fn send(cluster: &Arc<Cluster>, copy: EventCopy, dedup_id: DedupId) -> Option<CopyGuard> {
     let members = Some(cluster.members()).filter(|members| members.version() >= Protocol::V5)?;
-    let backup = members.backup_node(owner.name().as_bytes(), members.me())?;
-    let copy = EventCopy { node: owner.name().to_owned(), event: event.write(), removal };
+    let backup = members.backup_node(copy.node.as_bytes(), members.me())?;
     // this node delivers the event in any case
     let _ = cluster.call(COPY, backup, &(dedup_id, Some(copy))).await;
     Some(CopyGuard { cluster: Arc::clone(cluster), backup, dedup_id })
@@ -154,7 +201,11 @@ pub(super) fn take_over(router: &Arc<Router>, members: &ClusterMembers) {
         let node = kept.copy.node.clone();
         let shared = Arc::clone(router);
         let job = async move {
-            deliver(&shared, kept.copy, kept.dedup_id).await;
+            if kept.copy.pep.is_some() {
+                deliver_for_account(&shared, kept.copy).await;
+            } else {
+                deliver(&shared, kept.copy, kept.dedup_id).await;
+            }
         };
         if router.account_queues.push(&node, job).is_err() {
             warn!(%node, "an event is dropped: too many wait");
@@ -184,6 +235,32 @@ async fn deliver(router: &Arc<Router>, copy: EventCopy, dedup_id: DedupId) -> Op
     Some(())
 }
 
+async fn deliver_for_account(router: &Arc<Router>, copy: EventCopy) -> Option<()> {
+    let PepAudience { node, access, direct } = copy.pep?;
+    let account = BareJid::parse(&copy.node).ok()?;
+    let event = Stanza::parse_bytes(copy.event).ok()?;
+    router.wait_for_lost_node_changes().await;
+    let _rows = router.modules.durable.load(account.as_str()).await.ok()?;
+    let store = PepStore::of(&router.modules.durable, &account);
+    let has_node = store.node(&node).ok()?.is_some();
+    let is_true = match copy.removal {
+        Some(Removal::Node(_)) => !has_node,
+        Some(Removal::Item(id)) => has_node && store.item(&node, &id).ok()?.is_none(),
+        None => has_node,
+    };
+    if !is_true {
+        return None;
+    }
+    let message = |jid| Effect::Route(Stanza { to: Some(jid), ..event.clone() });
+    let mut effects: Vec<Effect> = direct.into_iter().map(message).collect();
+    effects.push(Effect::SendPepEvent { node: node.as_str().into(), access, event });
+    if node == BOOKMARKS {
+        effects.extend(bookmarks::old_notification(&store).ok());
+    }
+    router.apply_effects(effects);
+    Some(())
+}
+
 #[cfg(test)]
 mod tests {
     use jabiru_util::wire_format::WireFormatTest;
@@ -194,7 +271,9 @@ mod tests {
     fn format_of_copies_of_events_is_stable() {
         let mut wire_format = WireFormatTest::load("xep", "copies of events");
         let removal = Some(Removal::Node(vec![Jid::parse("a@b").expect("an address")]));
-        let copy = EventCopy { node: "s/n".into(), event: Bytes::from_static(b"e"), removal };
+        let pep =
+            Some(PepAudience { node: "n".into(), access: AccessModel::Open, direct: Vec::new() });
+        let copy = EventCopy { node: "s/n".into(), event: Bytes::from_static(b"e"), removal, pep };
         wire_format.check_encoding("a copy", &COPY.sample(&(7, Some(copy)), &()));
         wire_format.finish();
     }

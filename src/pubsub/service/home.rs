@@ -379,7 +379,12 @@ async fn carry_out(
                 return Err(StanzaCondition::Forbidden.into());
             }
             cx.check_newcomers(&request).await?;
-            if let Some((event, removal)) = event_copies::planned_removal(&cx, owner, &request)? {
+            let audience = |options: &NodeOptions| {
+                fan_out::audience(modules, owner, options)
+                    .map(|all| (!all.is_empty()).then_some(all))
+            };
+            if let Some((event, removal)) = event_copies::planned_removal(&cx, &request, audience)?
+            {
                 let event = Stanza { to: Some(from.clone()), ..event };
                 *copy = event_copies::copy(router, owner, (&event, call.event_id()), Some(removal))
                     .await;

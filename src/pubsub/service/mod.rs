@@ -10,7 +10,7 @@ mod account_end;
 pub(crate) mod bounces;
 mod bursts;
 mod entry;
-mod event_copies;
+pub(crate) mod event_copies;
 mod fan_out;
 mod home;
 mod item_pages;

@@ -337,6 +337,44 @@ fn event_without_an_item_outlives_the_home_node_of_its_node() {
     expect(&mut phone, event);
 }
 
+#[test]
+fn event_without_an_item_outlives_the_home_node_of_its_account() {
+    simulated!(0..4);
+    const ACCOUNT: &str = "juliet@localhost";
+    let (network, mut nodes, [home, mut one, mut other]) = start(ACCOUNT, "");
+    let names = [0, 1, 2].map(|at| nodes.list[at].name.parse::<NodeName>().expect("a name"));
+    if *rendezvous_order(ACCOUNT.as_bytes(), &names)[1] == names[other] {
+        std::mem::swap(&mut one, &mut other);
+    }
+    let item = "<publish node='news'><item id='1'><entry xmlns='urn:example'/></item></publish>";
+    let (at, persists, request, event) = match seed() % 4 {
+        0 => (home, 1, "<delete node='news'/>", "<delete "),
+        1 => (one, 1, "<delete node='news'/>", "<delete "),
+        2 => (home, 1, "<retract node='news' notify='1'><item id='1'/></retract>", "<retract "),
+        _ => (home, 0, item, "<entry "),
+    };
+    let mut juliet = juliet(&nodes, at);
+    let create = format!(
+        "<create node='news'/><configure><x xmlns='jabber:x:data' type='submit'>\
+         <field var='pubsub#access_model'><value>open</value></field>\
+         <field var='pubsub#persist_items'><value>{persists}</value></field></x></configure>"
+    );
+    juliet.send(pubsub_set("create", ACCOUNT, &create).as_bytes());
+    juliet.send(pubsub_set("item", ACCOUNT, item).as_bytes());
+    juliet.read_until("id='item'");
+    let mut phone = device(&nodes, other, "phone");
+    let subscribe = format!("<subscribe node='news' jid='{ROMEO}'/>");
+    phone.raw.send(pubsub_set("follow", ACCOUNT, &subscribe).as_bytes());
+    expect(&mut phone, "id='follow'");
+    nodes.wait_until_all_agree();
+    assert!(!phone.received.contains(event), "{}", phone.received);
+    network.cut(home, other);
+    juliet.send(pubsub_set("last", ACCOUNT, request).as_bytes());
+    sleep(GAP);
+    nodes.list[home].lose_power();
+    expect(&mut phone, event);
+}
+
 fn archived_numbers(client: &mut ResumableClient) -> Vec<usize> {
     sleep(10 * GAP);
     client.raw.send(b"<iq type='set' id='q'><query xmlns='urn:xmpp:mam:2'/></iq>");
