@@ -584,3 +584,28 @@ fn check_creation(cx: &NodeContext<'_>) -> Result<(), StanzaError> {
     }
     if is_allowed || cx.is_privileged { Ok(()) } else { Err(StanzaCondition::Forbidden.into()) }
 }
+
+#[cfg(test)]
+mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
+    use super::*;
+
+    #[test]
+    fn format_of_requests_to_nodes_is_stable() {
+        let mut wire_format = WireFormatTest::load("xep", "requests to nodes");
+        for (name, purpose) in [
+            ("of a user", Purpose::User),
+            ("of an operator", Purpose::Operator { creator: None }),
+            ("for the last item", Purpose::LastItem),
+            ("of a user again", Purpose::UserAgain),
+        ] {
+            let stanza = Bytes::from_static(b"e");
+            let followers = vec![(stanza.clone(), 8)];
+            let call =
+                NodeCall { node: "s/n".into(), stanza, purpose, seed: 7, time: 9, followers };
+            wire_format.check_encoding(name, &REQUEST.sample(&call, &None));
+        }
+        wire_format.finish();
+    }
+}
