@@ -163,6 +163,19 @@ fn deleted_and_emptied_archive_files_are_fetched_again() {
 }
 
 #[test]
+fn damaged_file_of_absences_is_logged() {
+    simulated!();
+    let warning = "clients may lack messages from a split";
+    let mut nodes = Nodes::start(1);
+    let node = &mut nodes.list[0];
+    node.stop();
+    assert!(!node.log().contains(warning), "a new node has no such file");
+    fs::write(node.folder.join("data/absences-1"), "cut").expect("a file");
+    node.start();
+    wait_for("the damage is logged", || node.log().contains(warning));
+}
+
+#[test]
 fn node_whose_archive_reads_fail_never_answers_with_a_hole() {
     simulated!();
     let (mut nodes, _) = start_with_data(2, 2);

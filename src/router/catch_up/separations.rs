@@ -2,6 +2,7 @@
 //! because a node that is cut off may not reach its database either.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,6 +12,7 @@ use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::{ClusterNode, NodeId};
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{CallError, Codec, Service};
+use jabiru_host::fs;
 use jabiru_host::thread::spawn_blocking;
 use jabiru_store::copies::absent_nodes;
 use jabiru_store::log::state_file::{read_state_file, replace_state_file};
@@ -57,11 +59,17 @@ pub(super) struct Separations {
 }
 
 fn read_ledger(path: &Path) -> Ledger {
-    let content = read_state_file(path).unwrap_or_else(|error| {
+    let ledger = match read_state_file(path) {
+        Ok(None) if !fs::exists(path) => Ok(Ledger::default()),
+        Ok(content) => content
+            .and_then(|content| postcard::from_bytes(&content).ok())
+            .ok_or_else(|| io::Error::other("the file is damaged")),
+        Err(error) => Err(error),
+    };
+    ledger.unwrap_or_else(|error| {
         warn!(%error, path = %path.display(), "cannot read a file: clients may lack messages from a split");
-        None
-    });
-    content.and_then(|content| postcard::from_bytes(&content).ok()).unwrap_or_default()
+        Ledger::default()
+    })
 }
 
 impl Separations {
