@@ -45,10 +45,12 @@ impl ResumableClient {
     }
 
     /// Reads until `end` has arrived, and counts the stanzas.
+    #[track_caller]
     pub fn read_until(&mut self, end: &str) {
         let mut received = std::mem::take(&mut self.received);
         let before = stanzas(&received);
         received = self.raw.read_more_until(received, end);
+        assert!(received.contains(end), "the connection has ended before {end}: {received}");
         self.handled += stanzas(&received) - before;
         self.received = received;
     }
