@@ -142,7 +142,13 @@ impl Presence {
         let Some(to) = stanza.to.clone() else { return };
         let account = session.jid.bare();
         let stanza = self.router.local_router.complete_presence(&account, &stanza).into_owned();
-        {
+        // §4.6.3: such a contact sees the session for as long as it has its subscription
+        let gets_broadcasts = stanza.kind == Kind::Presence(PresenceType::Available)
+            && session.is_available()
+            && self.modules.serves(to.domain())
+            && self.was_reached_by_broadcast(&to)
+            && self.modules.may_see(&account, &to) == Ok(true);
+        if !gets_broadcasts {
             let mut sent_presence = session.sent_presence();
             self.note_directed(&mut sent_presence, &stanza, &to);
             if stanza.kind == Kind::Presence(PresenceType::Unavailable) {

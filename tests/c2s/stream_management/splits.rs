@@ -633,6 +633,35 @@ fn catch_up_brings_directed_presence_and_its_end() {
 }
 
 #[test]
+fn catch_up_brings_no_directed_presence_to_a_former_contact() {
+    simulated!();
+    let nodes = start(2, "");
+    nodes.account("nurse", "secret");
+    for (user, contact) in
+        [("nurse@localhost", "juliet@localhost"), ("juliet@localhost", "nurse@localhost")]
+    {
+        nodes.list[0].jabiru(&["roster", user, "add", contact, "--subscription", "both"], "");
+    }
+    let mut nurse = plain(&nodes, 0, ("nurse", "secret"));
+    let [mut romeo, mut juliet] = [ROMEO, JULIET].map(|user| plain(&nodes, 1, user));
+    for (client, user) in [(&mut romeo, "romeo"), (&mut juliet, "juliet")] {
+        nurse.send(
+            format!("<presence to='{user}@localhost'><status>here</status></presence>").as_bytes(),
+        );
+        client.read_until("<status>here");
+    }
+    nurse.send(b"<presence to='juliet@localhost' type='unsubscribed'/>");
+    juliet.read_until("type='unavailable'");
+    freeze(&nodes, 0);
+    romeo.read_until("type='unavailable'");
+    thaw(&nodes, 0);
+    romeo.read_until("<status>here");
+    send_numbered(&mut nurse, "juliet@localhost", 1);
+    let received = juliet.read_until("word 1.");
+    assert!(received.contains("word 1.") && !received.contains("<status>here"), "{received}");
+}
+
+#[test]
 fn catch_up_exchanges_presence_with_other_domains() {
     simulated!();
     let nodes = start_with(2, "", "[component.domains.\"gw.localhost\"]\nsecret = \"s3cret\"\n");
