@@ -42,6 +42,9 @@ const COPY: Service<(DedupId, Option<EventCopy>), ()> =
 /// Maximum number of copies on a node; further events get none. This is an unmeasured default.
 const COPIES_MAX: usize = 4_096;
 
+/// The same for the sum of their sizes.
+const COPIES_BYTES_MAX: usize = 64 << 20;
+
 /// After this time a copy is dropped, in case its removal was lost. No request takes longer.
 const KEPT_TIME_MAX: Duration = Duration::from_secs(60);
 
@@ -54,6 +57,7 @@ struct KeptCopy {
     home: NodeId,
     dedup_id: DedupId,
     since: Instant,
+    bytes: usize,
     copy: EventCopy,
 }
 
@@ -65,6 +69,17 @@ struct EventCopy {
     /// Set if the change was not stored yet. The event is then delivered only if this is gone.
     removal: Option<Removal>,
     pep: Option<PepAudience>,
+}
+
+impl EventCopy {
+    fn bytes(&self) -> usize {
+        let subscribers = match &self.removal {
+            Some(Removal::Node(subscribers)) => subscribers.as_slice(),
+            _ => &[],
+        };
+        let addresses = self.pep.iter().flat_map(|pep| &pep.direct).chain(subscribers);
+        self.event.len() + addresses.map(|to| size_of::<Jid>() + to.as_str().len()).sum::<usize>()
+    }
 }
 
 /// Who gets the event of an account's node.
@@ -185,8 +200,10 @@ pub(super) fn serve(router: &Arc<Router>) {
         copies.retain(|kept| {
             (kept.home, kept.dedup_id) != (home, dedup_id) && since < kept.since + KEPT_TIME_MAX
         });
-        if copies.len() < COPIES_MAX {
-            copies.extend(copy.map(|copy| KeptCopy { home, dedup_id, since, copy }));
+        let kept_bytes: usize = copies.iter().map(|kept| kept.bytes).sum();
+        let bytes = copy.as_ref().map_or(0, EventCopy::bytes);
+        if copies.len() < COPIES_MAX && kept_bytes + bytes <= COPIES_BYTES_MAX {
+            copies.extend(copy.map(|copy| KeptCopy { home, dedup_id, since, bytes, copy }));
         }
         drop(copies);
         reply.send(&());
