@@ -56,7 +56,7 @@ pub const FEATURE: Feature = Feature {
     declare: actions::declare,
     create: |setup| {
         let names = setup.config.section::<config::Config>().domains.clone();
-        setup.shared.insert(Pubsub::new(names, setup.config.federates()));
+        setup.shared.insert(Pubsub::new(names, setup.config.federates(), pep::bookmarks::sequel));
         Ok(())
     },
     attach: |router, attachments| {

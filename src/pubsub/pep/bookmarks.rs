@@ -8,14 +8,14 @@ use std::time::SystemTime;
 
 use jabiru_accounts::access_model::AccessModel;
 use jabiru_feature_base::account_tables::PRIVATE_XML;
-use jabiru_router::extension::{Effect, Extension, ExtensionInfo, IqContext};
+use jabiru_router::extension::{Effect, Extension, ExtensionInfo, IqContext, Modules};
 use jabiru_store::change::DurableChange;
 use jabiru_store::engine::StoreError;
 use jabiru_util::compact::CompactCollect;
 use jabiru_util::unix_time::micros;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
-use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::namespaces::{BOOKMARKS, OLD_BOOKMARKS};
 
 use crate::options::{NodeOptions, SendLastItem};
@@ -134,6 +134,14 @@ pub fn old_notification(store: &PepStore<'_>) -> Result<Effect, StoreError> {
     let event =
         xml::event(store.account, OLD_BOOKMARKS, NodeEvent::Published(OLD_ITEM_ID, &payload));
     Ok(Effect::SendPepEvent { node: OLD_BOOKMARKS.into(), access: AccessModel::Whitelist, event })
+}
+
+/// The [`old_notification`] that follows an event of `node`, if that has the bookmarks.
+pub(crate) fn sequel(modules: &Modules, account: &BareJid, node: &str) -> Option<Effect> {
+    if node != BOOKMARKS {
+        return None;
+    }
+    old_notification(&PepStore::of(&modules.durable, account)).ok()
 }
 
 /// Converts the XEP-0048 list in the PEP node `storage:bookmarks` into XEP-0402 items, and deletes

@@ -12,13 +12,12 @@ use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_router::Router;
-use jabiru_router::extension::Effect;
+use jabiru_router::extension::{Effect, Modules};
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_store::engine::StoreError;
 use jabiru_util::supervision::spawn;
 use jabiru_util::warn;
 use jabiru_xmpp::jid::{BareJid, Jid};
-use jabiru_xmpp::namespaces::BOOKMARKS;
 use jabiru_xmpp::stanza::Stanza;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -26,11 +25,9 @@ use serde::{Deserialize, Serialize};
 use crate::affiliation::Affiliation;
 use crate::node::NodeContext;
 use crate::options::NodeOptions;
-use crate::pep::bookmarks;
-use crate::pep::store::PepStore;
 use crate::request::PubsubRequest;
 use crate::service::{Pubsub, fan_out};
-use crate::store::RowOwner;
+use crate::store::{NodeStore, RowOwner};
 use crate::xml::NodeEvent;
 
 /// Sets the copy of the event with this id, or removes it.
@@ -47,6 +44,9 @@ const COPIES_BYTES_MAX: usize = 64 << 20;
 
 /// After this time a copy is dropped, in case its removal was lost. No request takes longer.
 const KEPT_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// Builds the event that follows one of this node of an account, if there is any.
+pub(crate) type PepSequel = fn(&Modules, &BareJid, &str) -> Option<Effect>;
 
 /// The copies on this node, in the order of their events.
 #[derive(Debug, Default)]
@@ -258,7 +258,7 @@ async fn deliver_for_account(router: &Arc<Router>, copy: EventCopy) -> Option<()
     let event = Stanza::parse_bytes(copy.event).ok()?;
     router.wait_for_lost_node_changes().await;
     let _rows = router.modules.durable.load(account.as_str()).await.ok()?;
-    let store = PepStore::of(&router.modules.durable, &account);
+    let store = NodeStore::of_account(&router.modules.durable, &account);
     let has_node = store.node(&node).ok()?.is_some();
     let is_true = match copy.removal {
         Some(Removal::Node(_)) => !has_node,
@@ -271,9 +271,7 @@ async fn deliver_for_account(router: &Arc<Router>, copy: EventCopy) -> Option<()
     let message = |jid| Effect::Route(Stanza { to: Some(jid), ..event.clone() });
     let mut effects: Vec<Effect> = direct.into_iter().map(message).collect();
     effects.push(Effect::SendPepEvent { node: node.as_str().into(), access, event });
-    if node == BOOKMARKS {
-        effects.extend(bookmarks::old_notification(&store).ok());
-    }
+    effects.extend((Pubsub::of(&router.modules).pep_sequel)(&router.modules, &account, &node));
     router.apply_effects(effects);
     Some(())
 }

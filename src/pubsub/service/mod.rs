@@ -75,6 +75,7 @@ pub struct Pubsub {
     members: Mutex<Option<Arc<ClusterMembers>>>,
     bursts: bursts::Bursts,
     event_copies: event_copies::EventCopies,
+    pep_sequel: event_copies::PepSequel,
     returned_events: returned_events::ReturnedEvents,
     delivered_events: Mutex<late_events::DeliveredEvents>,
     keeper: Arc<ItemKeeper>,
@@ -96,7 +97,11 @@ pub struct Pubsub {
 
 impl Pubsub {
     /// Creates the service. It works after [`Self::attach`].
-    pub fn new(further_names: Vec<Domain>, federates: bool) -> Arc<Self> {
+    pub(crate) fn new(
+        further_names: Vec<Domain>,
+        federates: bool,
+        pep_sequel: event_copies::PepSequel,
+    ) -> Arc<Self> {
         Arc::new(Self {
             further_names,
             federates,
@@ -107,6 +112,7 @@ impl Pubsub {
             members: Mutex::default(),
             bursts: bursts::Bursts::default(),
             event_copies: event_copies::EventCopies::default(),
+            pep_sequel,
             returned_events: returned_events::ReturnedEvents::default(),
             delivered_events: Mutex::default(),
             keeper: Arc::default(),
