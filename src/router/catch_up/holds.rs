@@ -6,6 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use jabiru_session_manager::session::{BoundSession, SessionNumber};
+use jabiru_util::supervision::spawn;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::timeout;
@@ -63,7 +64,15 @@ impl Holds {
         let ended = self.held.lock().take_if(|held| Some(held.since) == since);
         let Some(Held { since, sessions }) = ended else { return };
         for session in sessions.values().filter_map(Weak::upgrade) {
-            session.end_round_hold(since);
+            if !session.awaits_predecessor() {
+                session.end_round_hold(since);
+                continue;
+            }
+            // the rest of its predecessor's messages would pass those that are held back already
+            spawn(async move {
+                session.wait_for(|life| life.inheritance().is_none()).await;
+                session.end_round_hold(since);
+            });
         }
     }
 }
