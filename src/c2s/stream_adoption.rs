@@ -96,7 +96,10 @@ impl C2sListener {
         self.keep_suspended(entry, suspended, drain);
         self.router.adoption.backups.fill(&session);
         self.sessions.publish(&session);
-        self.router.resumption.report_resumed_session(&session);
+        // a later login may have replaced it at once, and would get the answers of its rooms
+        if self.sessions.local(session.number).is_some() {
+            self.router.resumption.report_resumed_session(&session);
+        }
         true
     }
 
