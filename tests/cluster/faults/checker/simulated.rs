@@ -2,7 +2,8 @@
 //! and its violations. One that is not a known failure is shrunk and reported.
 //!
 //! `JABIRU_SEED` or `JABIRU_SEEDS` choose the schedules, and `JABIRU_WITHOUT` leaves parts out. A
-//! single seed prints its timeline in any case; with `JABIRU_SHOW_LOG=info`, all of it.
+//! single seed prints its timeline in any case; with `JABIRU_SHOW_LOG=info`, all of it. With
+//! `JABIRU_SCHEDULE=FILE`, the seeds are timings of the schedule in that file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -40,6 +41,16 @@ const SEARCH_TIMINGS: u64 = 40;
 const MENDED_TIMINGS: u64 = 3;
 
 type Generator = fn(u64) -> Schedule;
+
+/// The schedule in the file that `JABIRU_SCHEDULE` names, written as in `known_failures.toml`.
+static CHOSEN: LazyLock<Option<Schedule>> = LazyLock::new(|| {
+    let text = std::fs::read_to_string(env::var_os("JABIRU_SCHEDULE")?).expect("a readable file");
+    Some(toml::from_str(&text).expect("a valid schedule"))
+});
+
+fn chosen_schedule(seed: u64) -> Schedule {
+    CHOSEN.clone().unwrap_or_else(|| Schedule::overlapping(seed))
+}
 
 /// A finished run of a schedule.
 struct Trial {
@@ -150,16 +161,16 @@ impl Trial {
 }
 
 fn check_quarter(quarter: u64) {
-    run_if_child(Schedule::overlapping);
+    LazyLock::force(&CHOSEN);
+    run_if_child(chosen_schedule);
     let all = seeds(SEEDS);
     let without = env::var(WITHOUT).ok();
     for part in without.iter().flat_map(|parts| parts.split_terminator(',')) {
-        let parts =
-            BTreeSet::from_iter(all.clone().flat_map(|it| Schedule::overlapping(it).parts()));
+        let parts = BTreeSet::from_iter(all.clone().flat_map(|it| chosen_schedule(it).parts()));
         assert!(parts.contains(part), "{WITHOUT}: {part:?} is not one of {parts:?}");
     }
     let own = all.clone().filter(|seed| seed % 4 == quarter);
-    let mut trials = try_all(Schedule::overlapping, own, without.as_deref().unwrap_or_default());
+    let mut trials = try_all(chosen_schedule, own, without.as_deref().unwrap_or_default());
     for trial in &trials {
         println!("{}", if all.end - all.start == 1 { trial.report() } else { trial.summary() });
     }
@@ -173,7 +184,7 @@ fn check_quarter(quarter: u64) {
     let failed = Vec::from_iter(trials.iter().map(describe)).join("\n");
     let Some(first) = trials.into_iter().next() else { return };
     if without.is_none() {
-        println!("\nshrunk to {}", first.shrink(Schedule::overlapping).report());
+        println!("\nshrunk to {}", first.shrink(chosen_schedule).report());
     }
     panic!("these schedules have failed:\n{failed}");
 }
