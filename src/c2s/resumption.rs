@@ -13,12 +13,12 @@ use bytes::Bytes;
 use jabiru_net::ack;
 use jabiru_net::ack_tracker::OutboxToken;
 use jabiru_net::connection::StreamConnection;
-use jabiru_net::outbox::Outbox;
+use jabiru_net::outbox::{Outbox, OutboxItem};
 use jabiru_router::older_nodes::adoption::wait_for_older_adopter;
 use jabiru_session_manager::client_tokens::ClientTokens;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::{BoundSession, SessionRef};
-use jabiru_session_manager::session_backups::send_marker;
+use jabiru_session_manager::session_backups::{ping, send_marker};
 use jabiru_session_manager::session_copy::SessionCopy;
 use jabiru_session_manager::session_mirror::SessionMirror;
 use jabiru_session_manager::sessions::STAMP_STEP;
@@ -170,9 +170,7 @@ impl C2sListener {
         let facts = description.facts.resumed();
         let client = self.counted_client(&session, None);
         let client_tokens = ClientTokens::with_seed(handled, facts.seed, outbox, client);
-        if may_repeat {
-            client_tokens.expect_repetitions();
-        }
+        let question = may_repeat.then(|| client_tokens.expect_repetitions());
         let copy = SessionCopy::of_successor(handled, claim.h, &description.state.dedup_ids);
         let mirror = SessionMirror::new(session.number, copy, Arc::clone(&client_tokens));
         session.begin_stream(facts, mirror, None);
@@ -197,6 +195,11 @@ impl C2sListener {
             // the client may go back to the silent node before it gets the marker
             let marker = claim.h.wrapping_add(1);
             session.apply(StreamEvent::Fork { acknowledged: claim.h, marker, is_asleep: false });
+        }
+        if let Some(id) = question {
+            // behind the predecessor's stanzas, whose places in the stream a silent node may know
+            let item = OutboxItem { bytes: ping(&session, &id), token: DeliveryToken::default() };
+            session.hold_again(item, 0);
         }
         self.router.hooks.report_connected_client(&session);
         if is_local {

@@ -25,7 +25,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 use jabiru_cluster::hash::stable_hash;
@@ -42,9 +42,12 @@ use crate::delay_stamp::unstamped;
 use crate::delivery_token::{DeliveryToken, Duty, Transit};
 use crate::recovery::{AbandonedMessage, RecoveryItem, RecoverySender};
 
-/// How long a resumed client's stanzas count as possibly sent before, from the first one. A client
-/// sends those again in a row. This is an unmeasured default.
-const RESEND_TIME: Duration = Duration::from_secs(5);
+/// How many stanzas of a resumed client count as possibly sent before, if it does not answer the request
+/// of [`ClientTokens::expect_repetitions`]. This is an unmeasured default.
+const RESENT_MAX: u64 = 8_192;
+
+/// Begins the id of that request.
+const QUESTION_PREFIX: &str = "resumed-";
 
 /// Copies the count of a client's stanzas to the session's backup node.
 pub trait CountMirror: Send + Sync {
@@ -105,14 +108,20 @@ struct StanzaCounts {
     held: BTreeSet<u64>,
     /// The count that the backup node has. `None` if the session has no backup node.
     mirrored: Option<u64>,
-    /// Set while the client may send messages that another node has handled: when it has resumed.
-    resending_since: Option<Instant>,
-    /// Whether the client has sent a stanza since its last resumption.
-    has_sent: bool,
+    resending: Option<Resending>,
     /// The first message that was refused for the moment, after [`ClientTokens::close`].
     first_refused: Option<u64>,
     /// Dropped when all stanzas are safe.
     on_all_safe: Option<oneshot::Sender<()>>,
+}
+
+/// The stanzas with which a resumed client may repeat what was handled before.
+#[derive(Debug)]
+struct Resending {
+    /// The number of the last one.
+    last: u64,
+    /// Tells the answer that ends them from those to earlier requests, which may be among them.
+    question: u64,
 }
 
 /// Responsibility for delivering a message from a client. It ends with a call of [`Self::done`]. If
@@ -266,21 +275,38 @@ impl ClientTokens {
         let _ = all_safe.await;
     }
 
-    /// Notes that the client is about to send messages again that may have been handled.
-    pub fn expect_repetitions(&self) {
+    /// Notes that the client is about to send stanzas again that may have been handled. Returns the id
+    /// for a request to the client, whose answer ends them: it is a new stanza, so it follows them. An
+    /// `<a/>` is none, and slixmpp writes it ahead of the stanzas in its queue.
+    pub fn expect_repetitions(&self) -> String {
+        let question = rand::random();
         let mut count = self.lock();
-        count.resending_since = Some(Instant::now());
-        count.has_sent = false;
+        count.resending = Some(Resending { last: count.received + RESENT_MAX, question });
+        format!("{QUESTION_PREFIX}{question:x}")
     }
 
-    /// Whether the client may still have such messages to send.
+    /// Notes that the stanza that was counted last answers the request with this id.
+    pub fn note_answer(&self, id: &str) {
+        let Some(question) = id.strip_prefix(QUESTION_PREFIX) else { return };
+        let mut count = self.lock();
+        let received = count.received;
+        if let Some(resending) = &mut count.resending
+            && u64::from_str_radix(question, 16) == Ok(resending.question)
+        {
+            resending.last = resending.last.min(received);
+        }
+    }
+
+    /// Whether the client may still have such stanzas to send.
     pub fn expects_repetitions(&self) -> bool {
-        self.lock().resending_since.is_some()
+        let count = self.lock();
+        count.resending.as_ref().is_some_and(|resending| count.received < resending.last)
     }
 
-    /// Whether a stanza that arrives now, and is not a message, may have been handled before.
+    /// Whether the stanza that was counted last may have been handled before.
     pub fn is_resending(&self) -> bool {
-        self.lock().resending_since.is_some_and(|since| since.elapsed() <= RESEND_TIME)
+        let count = self.lock();
+        count.resending.as_ref().is_some_and(|resending| count.received <= resending.last)
     }
 
     /// The deduplication id of `request`, which is the stanza that was counted last.
@@ -316,12 +342,11 @@ impl ClientTokens {
     pub fn unacknowledged_message(self: &Arc<Self>, message: Bytes) -> ClientToken {
         let (number, is_repeated) = {
             let mut count = self.lock();
-            count.note_stanza();
             // repetitions take a slower way, so the first new message waits for a pause
-            let is_idle = count.safe == count.received;
-            count.resending_since.take_if(|since| is_idle && since.elapsed() > RESEND_TIME);
+            let (received, is_idle) = (count.received, count.safe == count.received);
+            count.resending.take_if(|resending| is_idle && resending.last <= received);
             count.received += 1;
-            (count.received, count.resending_since.is_some())
+            (count.received, count.resending.is_some())
         };
         let client_tokens = Arc::clone(self);
         ClientToken {
@@ -341,7 +366,6 @@ impl ClientTokens {
     pub fn count_other(&self) {
         let number = {
             let mut count = self.lock();
-            count.note_stanza();
             count.received += 1;
             count.received
         };
@@ -369,8 +393,6 @@ impl ClientTokens {
         }
         count.is_requested = false;
         count.acknowledge();
-        // the client may have lost its connection before it could send anything again
-        count.has_sent = false;
         true
     }
 
@@ -453,12 +475,6 @@ impl StanzaCounts {
 
     fn acknowledgeable(&self) -> u64 {
         self.taken().min(self.mirrored.unwrap_or(u64::MAX))
-    }
-
-    fn note_stanza(&mut self) {
-        if !std::mem::replace(&mut self.has_sent, true) {
-            self.resending_since = self.resending_since.map(|_| Instant::now());
-        }
     }
 
     fn taken(&self) -> u64 {
@@ -647,6 +663,26 @@ mod tests {
         assert!(abandoned.token.dedup_id() == dedup_id && !abandoned.token.is_awaited());
         abandoned.token.delivered();
         assert!(sent(&outbox).is_empty());
+    }
+
+    #[test]
+    fn repetitions_end_with_the_answer_to_the_latest_request() {
+        let outbox = Arc::new(Outbox::new(1_000));
+        let tokens = new_tokens(7, &outbox);
+        let ids = [tokens.expect_repetitions(), tokens.expect_repetitions()];
+        let resent = ids.map(|id| {
+            assert!(tokens.expects_repetitions());
+            let message = tokens.count_message(Bytes::new());
+            tokens.count_other();
+            assert!(message.is_repeated() && tokens.is_resending());
+            tokens.note_answer(&id);
+            message
+        });
+        let follower = tokens.count_message(Bytes::new());
+        assert!(!tokens.expects_repetitions() && !tokens.is_resending());
+        assert!(follower.is_repeated(), "it must not overtake them");
+        resent.into_iter().chain([follower]).for_each(ClientToken::done);
+        assert!(!tokens.count_message(Bytes::new()).is_repeated());
     }
 
     #[test]

@@ -896,7 +896,7 @@ impl BoundSession {
         Ok(())
     }
 
-    /// Holds back a stanza that the session's predecessor had held back.
+    /// Queues a stanza that waits during any hold, such as one that the predecessor had held back.
     pub fn hold_again(&self, item: OutboxItem<DeliveryToken>, dedup_id: DedupId) {
         let pushed = self.outbox.push_tagged(item, dedup_id, |_| HoldRule::Always(0));
         if let Err(OutboxError::Full(item)) = pushed {

@@ -283,10 +283,14 @@ fn begin_copy(session: &BoundSession, link: Option<Arc<BackupLink>>) {
 
 /// Sends the client a stanza that a silent node lacks. The client's answer is ignored.
 pub fn send_marker(session: &BoundSession) {
+    // this fails if the session is ending
+    let _ = session.write_undelivered(ping(session, "backup"), DeliveryToken::default());
+}
+
+/// A ping (XEP-0199) from the server to the client of `session`.
+pub fn ping(session: &BoundSession, id: &str) -> Bytes {
     let (from, to) = (Jid::parse(session.jid.domain()).ok(), Some(session.jid.as_jid().clone()));
     let ping =
         Stanza::new(Kind::Iq(IqType::Get), from, to, format!("<ping xmlns='{PING}'/>").into());
-    let ping = Stanza { id: Some("backup".into()), ..ping };
-    // this fails if the session is ending
-    let _ = session.write_undelivered(ping.write(), DeliveryToken::default());
+    Stanza { id: Some(id.into()), ..ping }.write()
 }

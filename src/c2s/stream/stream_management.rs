@@ -127,6 +127,9 @@ impl C2sStream<'_> {
         let Kind::Message(_) = stanza.kind else {
             if let Some(state) = &self.stream_management {
                 state.client_tokens.count_other();
+                if let Some(id) = stanza.id.as_deref().filter(|_| stanza.kind.is_answer()) {
+                    state.client_tokens.note_answer(id);
+                }
             }
             return DeliveryToken::default();
         };

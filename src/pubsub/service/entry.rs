@@ -39,10 +39,14 @@ const FEATURES: &[&str] = node_features!["auto-create", "get-pending"];
 const LISTED_MAX: usize = 1_000;
 
 /// Queues a stanza behind the earlier ones of its sender.
-pub(super) fn accept(router: &Router, stanza: Stanza, context: RouteContext) {
+pub(super) fn accept(router: &Router, stanza: Stanza, mut context: RouteContext) {
     let Some(from) = &stanza.from else { return context.token.returned() };
     let queue = format!("pubsub {from}");
     let seed = request_identity::seed(context.dedup_id);
+    // by its turn, the client may have sent new stanzas
+    let sessions = router.modules.sessions.local_sessions(&from.bare());
+    context.is_repeated |=
+        sessions.iter().any(|session| session.jid.as_jid() == from && session.is_resending());
     let queued = Pubsub::of(&router.modules).bursts.push(&queue, stanza.clone(), seed);
     router.run_in_account_queue(&queue.clone(), stanza, context, |router, stanza| async move {
         let Some(followers) = Pubsub::of(&router.modules).bursts.begin_turn(&queue, &queued) else {

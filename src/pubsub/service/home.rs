@@ -10,6 +10,7 @@ use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{CallError, Codec, Reply, Service};
 use jabiru_router::Router;
 use jabiru_router::extension::Modules;
+use jabiru_router::request_identity;
 use jabiru_router::route_context::RouteContext;
 use jabiru_store::budget::Payer;
 use jabiru_util::unix_time::micros;
@@ -171,10 +172,6 @@ pub(super) async fn call(
 ) -> Result<Option<Bytes>, StanzaError> {
     let (time, _open) = (micros(SystemTime::now()), OpenCall::begin(modules, seed));
     let followers = followers.iter().map(|next| (next.stanza.write(), next.seed)).collect();
-    let is_resent = stanza.from.as_ref().is_some_and(|from| {
-        let sessions = modules.sessions.local_sessions(&from.bare());
-        sessions.iter().any(|session| session.jid.as_jid() == from && session.is_resending())
-    });
     let (name, stanza) = (node.name().to_owned(), stanza.write());
     let mut call = NodeCall { node: name, stanza, purpose, seed, time, followers };
     let mark_repeated = |call: &mut NodeCall| {
@@ -182,7 +179,7 @@ pub(super) async fn call(
             call.purpose = Purpose::UserAgain;
         }
     };
-    if is_resent {
+    if request_identity::is_repeated() {
         mark_repeated(&mut call);
     }
     let mut answer = modules.cluster.call_home_once(REQUEST, node.name(), &call).await;
