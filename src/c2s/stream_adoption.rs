@@ -217,6 +217,7 @@ impl C2sListener {
     ) -> Option<Arc<BoundSession>> {
         let session =
             self.session_of_stream(&description.state.jid.bare(), &description.facts.id)?;
+        copy.seen.iter().for_each(|dedup_id| session.note_seen(*dedup_id));
         for (bytes, dedup_id) in copy.stanzas().filter(|(_, dedup_id)| *dedup_id != 0) {
             let token = self.router.offline.token_of_uncertain(
                 &session,

@@ -24,7 +24,7 @@ const RECENT_TIME: Duration = Duration::from_secs(10);
 const RECENT_IDS_MAX: usize = 8_192;
 
 /// Old ids are dropped in groups of this size, so that the clock is rarely read.
-const GROUP_SIZE: usize = 64;
+pub(crate) const GROUP_SIZE: usize = 64;
 
 /// Deduplication id of a message. It stays the same when the message is sent again on another
 /// route. 0 means that the message has no id. A message that has never left its first node needs no
@@ -71,6 +71,8 @@ pub struct DedupWindow {
     /// Number of ids since the last group.
     ungrouped_count: usize,
     pub(crate) extra: Option<Arc<ExtraIds>>,
+    /// The last result of [`Self::changed_need`].
+    need: usize,
 }
 
 impl DedupWindow {
@@ -101,6 +103,15 @@ impl DedupWindow {
     /// See [`ExtraIds`].
     pub(crate) fn extra_count(&self) -> usize {
         self.extra.as_ref().map_or(0, |extra| extra.0.load(Ordering::Relaxed))
+    }
+
+    /// How many of the latest ids another node needs to go on with the session: the recent ones, or all
+    /// if it may have to catch up. `None` if that is as at the last call.
+    pub(crate) fn changed_need(&mut self) -> Option<usize> {
+        let extra = self.extra_count();
+        let for_round = if extra > 0 { DEDUP_IDS_MIN + extra } else { 0 };
+        let need = for_round.max(self.groups.len() * GROUP_SIZE) + GROUP_SIZE;
+        (std::mem::replace(&mut self.need, need) != need).then_some(need)
     }
 
     fn end_group(&mut self, now: Instant, backlog: usize) {

@@ -121,8 +121,8 @@ pub struct BoundSession {
     /// Other sessions that were reported to this client as unavailable because their node was lost,
     /// and that have not come back since. No other lock is taken while this one is held.
     lost_sessions: Mutex<BTreeSet<FullJid>>,
-    /// Deduplication ids of the messages that this session has received. No other lock is taken
-    /// while this one is held.
+    /// Deduplication ids of the messages that this session has received. Only the mirror is called
+    /// while this lock is held.
     dedup_window: Mutex<DedupWindow>,
     /// The PEP nodes whose events the client wants. While this lock is held, no other lock is
     /// taken, except to write to the session.
@@ -412,7 +412,14 @@ impl BoundSession {
         let backlog = || {
             self.mirror().map_or(0, |mirror| mirror.copy(|copy| copy.ready.len() + copy.held.len()))
         };
-        self.dedup_window().insert_behind(dedup_id, backlog)
+        let mut window = self.dedup_window();
+        let is_new = window.insert_behind(dedup_id, backlog);
+        if let Some(mirror) = self.mirror()
+            && let Some(count) = window.changed_need()
+        {
+            mirror.keep_seen(count);
+        }
+        is_new
     }
 
     fn queued_ids(&self) -> HashSet<DedupId> {

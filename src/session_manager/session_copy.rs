@@ -11,11 +11,11 @@ use jabiru_net::ack_window::AckWindow;
 use jabiru_net::outbox::OutboxItem;
 use serde::{Deserialize, Serialize};
 
-use crate::dedup::DedupId;
+use crate::dedup::{DedupId, GROUP_SIZE};
 
-/// How many ids of stanzas that have left the queue a copy remembers, because their senders may not
-/// know of the delivery yet. This is an unmeasured default.
-const RECENT_IDS_MAX: usize = 256;
+/// How many ids of stanzas that have left the queue a copy remembers at least, because their senders may
+/// not know of the delivery yet. This is an unmeasured default.
+const SEEN_MIN: usize = 256;
 
 /// Where a stanza waits for the client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,6 +56,11 @@ pub enum SessionStep {
     Answer(usize),
 }
 
+impl SessionStep {
+    /// The payload says in four bytes how many further ids the copy remembers. Nodes of 0.2.0 ignore it.
+    pub(crate) const KEEP_SEEN: Self = Self::Seen(0);
+}
+
 /// A stanza for the client, and its deduplication id or 0.
 pub type CopiedStanza = (Bytes, DedupId);
 
@@ -78,6 +83,8 @@ pub struct SessionCopy {
     pub deferred: VecDeque<CopiedStanza>,
     /// The latest ids of stanzas that have left the queue.
     pub seen: VecDeque<DedupId>,
+    /// How many more than [`SEEN_MIN`] of them it keeps.
+    further_seen: u32,
     /// The number and the payload of each [`SessionStep::Ask`] without an answer.
     pub requests: Vec<(u32, Bytes)>,
 }
@@ -105,6 +112,11 @@ impl MirroredState for SessionCopy {
                     self.ready.shrink_to(4);
                 }
             }
+            SessionStep::KEEP_SEEN => {
+                self.further_seen = payload[..].try_into().map_or(0, u32::from_be_bytes);
+                self.seen.drain(..self.seen.len().saturating_sub(self.seen_max()));
+                self.seen.shrink_to(self.seen_max());
+            }
             SessionStep::Seen(dedup_id) => self.remember(dedup_id),
             SessionStep::ForgetSeen => self.seen = VecDeque::new(),
             SessionStep::Ask(number) => self.requests.push((number, payload)),
@@ -122,7 +134,8 @@ impl MirroredState for SessionCopy {
 impl SessionCopy {
     /// The copy of a successor with these counts, whose predecessor has delivered `dedup_ids`.
     pub fn of_successor(handled: u32, acknowledged: u32, dedup_ids: &[DedupId]) -> Self {
-        let mut copy = Self { handled, acknowledged, ..Self::default() };
+        let further_seen = further_seen(dedup_ids.len() + GROUP_SIZE);
+        let mut copy = Self { handled, acknowledged, further_seen, ..Self::default() };
         dedup_ids.iter().for_each(|dedup_id| copy.remember(*dedup_id));
         copy
     }
@@ -145,6 +158,9 @@ impl SessionCopy {
     /// and `handled`.
     pub fn for_each_step(&self, mut visit: impl FnMut(SessionStep, Bytes)) {
         visit(SessionStep::Acknowledge(self.acknowledged), Bytes::new());
+        if self.further_seen > 0 {
+            visit(SessionStep::KEEP_SEEN, Bytes::copy_from_slice(&self.further_seen.to_be_bytes()));
+        }
         self.seen.iter().for_each(|dedup_id| visit(SessionStep::Seen(*dedup_id), Bytes::new()));
         for (part, stanzas) in [
             (QueuePart::Ready, &self.ready),
@@ -178,14 +194,28 @@ impl SessionCopy {
         self.requests.retain(|(number, _)| handled.wrapping_sub(*number) < u32::MAX / 2);
     }
 
+    /// The payload of the [`SessionStep::KEEP_SEEN`] that it needs to remember `count` ids, if any.
+    pub(crate) fn change_of_seen_max(&self, count: usize) -> Option<Bytes> {
+        let further = further_seen(count);
+        (further != self.further_seen).then(|| Bytes::copy_from_slice(&further.to_be_bytes()))
+    }
+
+    fn seen_max(&self) -> usize {
+        SEEN_MIN + self.further_seen as usize
+    }
+
     fn remember(&mut self, dedup_id: DedupId) {
         if dedup_id != 0 {
-            if self.seen.len() >= RECENT_IDS_MAX {
+            if self.seen.len() >= self.seen_max() {
                 self.seen.pop_front();
             }
             self.seen.push_back(dedup_id);
         }
     }
+}
+
+fn further_seen(count: usize) -> u32 {
+    u32::try_from(count.saturating_sub(SEEN_MIN)).unwrap_or(u32::MAX)
 }
 
 #[cfg(test)]
@@ -220,6 +250,9 @@ mod tests {
         link.push(7, CopyChange::End, Bytes::new());
         let mut wire_format = WireFormatTest::load("c2s", "copies of sessions");
         wire_format.check_encoding("a batch", &link.next_batch(&[]).expect("a batch").1);
+        let payload = SessionCopy::default().change_of_seen_max(SEEN_MIN + 300).expect("a change");
+        link.push(7, CopyChange::Step(SessionStep::KEEP_SEEN), payload);
+        wire_format.check_encoding("further ids", &link.next_batch(&[]).expect("a batch").1);
         wire_format.finish();
     }
 }

@@ -301,6 +301,14 @@ impl SessionMirror {
         self.step(&mut self.state.lock(), step, payload);
     }
 
+    /// Lets the copy remember at least `count` ids of stanzas that have left the queue.
+    pub(super) fn keep_seen(&self, count: usize) {
+        let mut state = self.state.lock();
+        if let Some(payload) = state.copy.change_of_seen_max(count) {
+            self.step(&mut state, SessionStep::KEEP_SEEN, payload);
+        }
+    }
+
     /// Notes that the held stanzas have a new order. `order` has the former index of each.
     pub(super) fn note_reordered(&self, order: &[usize]) {
         let mut state = self.state.lock();

@@ -470,7 +470,7 @@ fn change_of_a_subscription_reaches_both_rosters_although_no_client_repeats_it()
     assert!(juliet.read_until(&push).contains(&push));
 }
 
-fn cut_off(network: &TestNetwork, alone: usize, others: &[usize]) {
+pub(super) fn cut_off(network: &TestNetwork, alone: usize, others: &[usize]) {
     for other in others {
         network.cut(alone, *other);
         network.cut(*other, alone);

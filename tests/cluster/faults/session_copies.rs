@@ -5,15 +5,15 @@ use std::time::{Duration, Instant};
 
 use jabiru_simulator::{network, seed, simulated};
 
-use super::interrupted_work::{GAP, ROMEO, device, start};
+use super::interrupted_work::{GAP, ROMEO, cut_off, device, start};
 use super::net::TestNetwork;
 use crate::failed_writes::{acknowledged, with_acks};
-use crate::support::Nodes;
 use crate::support::crowds::{enter_room, open_room, room_message};
 use crate::support::raw::Raw;
 use crate::support::resumption::{
     ResumableClient, SM, attribute, juliet, message_numbers, send_numbered,
 };
+use crate::support::{Nodes, wait_for};
 
 /// The time from one node to another. Each seed kills a node that much later.
 const HOP: Duration = Duration::from_millis(10);
@@ -179,6 +179,29 @@ fn client_does_not_wait_for_the_adoption_of_other_sessions() {
     for text in ["in the room", "id='once'"] {
         assert_eq!(phone.received.matches(text).count(), 1, "{}", phone.received);
     }
+}
+
+#[test]
+fn adopted_session_knows_all_messages_that_it_has_got_during_a_split() {
+    simulated!();
+    let (hosts, mut nodes, [home, own, alone]) = start(ROMEO, "");
+    let mut juliet = juliet(&nodes, home);
+    let mut phone = device(&nodes, own, "phone");
+    cut_off(&hosts, alone, &[home, own]);
+    nodes.wait_until_those_agree(&[home, own]);
+    (1..=400).for_each(|number| send_numbered(&mut juliet, ROMEO, number));
+    phone.read_until("word 400.");
+    phone.acknowledge();
+    sleep(GAP);
+    nodes.list[own].kill();
+    resume(&mut phone, &nodes, home);
+    (0..3).for_each(|at| hosts.heal(at));
+    wait_for("a round has ended", || {
+        nodes.list.iter().any(|it| it.log().contains("have caught up"))
+    });
+    send_numbered(&mut juliet, ROMEO, 401);
+    phone.read_until("word 401.");
+    assert_eq!(message_numbers(&phone.received), [401]);
 }
 
 /// Kills the phone's node while its backup node stands still for `time`. The first message is
