@@ -18,7 +18,7 @@ use jabiru_router::older_nodes::adoption::wait_for_older_adopter;
 use jabiru_session_manager::client_tokens::ClientTokens;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::{BoundSession, SessionRef};
-use jabiru_session_manager::session_backups::{ping, send_marker};
+use jabiru_session_manager::session_backups::{fork, ping};
 use jabiru_session_manager::session_copy::SessionCopy;
 use jabiru_session_manager::session_mirror::SessionMirror;
 use jabiru_session_manager::sessions::STAMP_STEP;
@@ -191,10 +191,8 @@ impl C2sListener {
             outbox.set_resumable(Arc::clone(&entry.takeover));
         }
         if adoption.is_some_and(|from| from.is_silent) {
-            send_marker(&session);
-            // the client may go back to the silent node before it gets the marker
-            let marker = claim.h.wrapping_add(1);
-            session.apply(StreamEvent::Fork { acknowledged: claim.h, marker, is_asleep: false });
+            // the client may go back to the silent node before it gets a stanza
+            fork(&session, |_| 1);
         }
         if let Some(id) = question {
             // behind the predecessor's stanzas, whose places in the stream a silent node may know

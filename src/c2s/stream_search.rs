@@ -45,8 +45,9 @@ const TAKE: Service<StreamTaking, bool> =
 /// close the client's old connection. This is an unmeasured default.
 pub(super) const ANSWER_TIME_MAX: Duration = Duration::from_secs(6);
 
-/// Upper bound for the wait until the client's last messages are safe. After it, the client is asked
-/// to send them again. Longer than a message to a silent client takes to be stored.
+/// Upper bound for the wait until the client's last messages are safe, and the backup node has answered.
+/// After it, the client is asked to send them again. Longer than a message to a silent client takes to be
+/// stored, and than it takes to notice a silent node.
 const SAFE_TIME_MAX: Duration = Duration::from_millis(900);
 
 /// How often a search follows a stream to another node. This is an unmeasured default.
@@ -306,9 +307,21 @@ impl C2sListener {
         if session.is_being_adopted() {
             return Some(StreamAnswer::Unknown);
         }
-        let _ = timeout(SAFE_TIME_MAX, tokens.wait_until_safe()).await;
+        let settled = async {
+            tokens.wait_until_safe().await;
+            // the copy of an adopted session may be behind those of all others
+            if search.h.is_some() && facts.adoption().is_none() {
+                self.router.adoption.backups.check_backup(session).await;
+            }
+        };
+        let _ = timeout(SAFE_TIME_MAX, settled).await;
         let mut description = SessionDescription::of(session)?;
-        let (suspension, handled) = (description.facts.suspension()?, tokens.safe_count());
+        let suspension = description.facts.suspension()?;
+        // a client that the silent node would still accept must not get a higher count here
+        let may_change_sides = (description.facts.fork.zip(search.h))
+            .is_some_and(|(fork, h)| facts.fork != Some(fork) || fork.is_unnoticed(h));
+        let common = tokens.count_at_fork().filter(|_| may_change_sides);
+        let handled = common.unwrap_or_else(|| tokens.safe_count());
         let (acknowledged, ready) = mirror.copy(|copy| (copy.acknowledged, copy.ready.clone()));
         let Some(count) =
             suspension.received_count(acknowledged, search.h.unwrap_or(suspension.sent))

@@ -108,6 +108,8 @@ struct StanzaCounts {
     held: BTreeSet<u64>,
     /// The count that the backup node has. `None` if the session has no backup node.
     mirrored: Option<u64>,
+    /// See [`ClientTokens::count_at_fork`].
+    at_fork: Option<u32>,
     resending: Option<Resending>,
     /// The first message that was refused for the moment, after [`ClientTokens::close`].
     first_refused: Option<u64>,
@@ -249,6 +251,17 @@ impl ClientTokens {
     /// The number of stanzas before the first one that is not safe.
     pub fn safe_count(&self) -> u32 {
         to_wire_count(self.lock().safe)
+    }
+
+    /// Notes that a silent node may continue the stream with the count that it has.
+    pub(crate) fn note_fork(&self) {
+        let mut count = self.lock();
+        count.at_fork = Some(to_wire_count(count.acknowledgeable()));
+    }
+
+    /// The highest count that such a node is known to have. No higher one was told before the fork.
+    pub fn count_at_fork(&self) -> Option<u32> {
+        self.lock().at_fork
     }
 
     /// To be called before errors cease to reach the client: see [`Self::last_count`].

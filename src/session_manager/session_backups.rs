@@ -7,7 +7,8 @@
 //! A backup node that falls silent may adopt its copies, which become outdated. It refuses a client
 //! that has received more stanzas than the copy has. So before this node acknowledges anything more
 //! to the client, it sends a stanza that no such copy has. Until the client has acknowledged that, it
-//! may have resumed the copy, and is refused here ([`Fork`](crate::stream_life::Fork)).
+//! may have resumed the copy, and is refused here ([`Fork`](crate::stream_life::Fork)). A client that
+//! resumes without that stanza may yet go there, so it is told the count that the copy has.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -112,6 +113,19 @@ impl SessionBackups {
         self.fill(session);
         if let Some(mirror) = session.mirror() {
             mirror.wait_for_copy().await;
+        }
+    }
+
+    /// Waits until the backup node has answered, or has been replaced. A successor on another node would
+    /// not know of a copy that has fallen silent.
+    pub async fn check_backup(self: &Arc<Self>, session: &BoundSession) {
+        let Some(mirror) = session.mirror() else { return };
+        mirror.wait_for_answer().await;
+        if !mirror.has_backup()
+            && let Some(node) = mirror.last_backup_node()
+        {
+            self.cluster.barrier_with(node).await;
+            self.fill(session);
         }
     }
 
@@ -245,11 +259,7 @@ impl SessionBackups {
         let Some(mirror) = session.mirror().filter(|mirror| !mirror.has_backup()) else { return };
         let former = mirror.last_backup_node();
         if former.is_some_and(|former| self.cluster.members().is_silent(former)) {
-            send_marker(session);
-            let (acknowledged, queued) =
-                mirror.copy(|copy| (copy.acknowledged, copy.ready.len() as u32));
-            let (marker, is_asleep) = (acknowledged.wrapping_add(queued), session.is_asleep());
-            session.apply(StreamEvent::Fork { acknowledged, marker, is_asleep });
+            fork(session, |copy| copy.ready.len() as u32);
         }
     }
 
@@ -281,10 +291,16 @@ fn begin_copy(session: &BoundSession, link: Option<Arc<BackupLink>>) {
     mirror.fill(link);
 }
 
-/// Sends the client a stanza that a silent node lacks. The client's answer is ignored.
-pub fn send_marker(session: &BoundSession) {
+/// Sends the client a stanza that a silent node lacks, and ignores its answer. `place` says how many
+/// further stanzas the client must acknowledge for that node to refuse it.
+pub fn fork(session: &BoundSession, place: impl FnOnce(&SessionCopy) -> u32) {
+    let Some(mirror) = session.mirror() else { return };
     // this fails if the session is ending
     let _ = session.write_undelivered(ping(session, "backup"), DeliveryToken::default());
+    let (acknowledged, place) = mirror.copy(|copy| (copy.acknowledged, place(copy)));
+    let (marker, is_asleep) = (acknowledged.wrapping_add(place), session.is_asleep());
+    mirror.client_tokens.note_fork();
+    session.apply(StreamEvent::Fork { acknowledged, marker, is_asleep });
 }
 
 /// A ping (XEP-0199) from the server to the client of `session`.

@@ -245,6 +245,19 @@ impl SessionMirror {
         let _ = timeout(COPY_TIME_MAX, copied).await;
     }
 
+    /// Waits until the backup node has confirmed a further batch, or its link has failed.
+    pub(super) async fn wait_for_answer(&self) {
+        let (on_answer, answered) = oneshot::channel::<()>();
+        {
+            let mut state = self.state.lock();
+            let Some(link) = state.link.clone() else { return };
+            let unchanged = SessionStep::Acknowledge(state.copy.acknowledged);
+            self.step(&mut state, unchanged, Bytes::new());
+            link.hold(&(Arc::new(on_answer) as Held));
+        }
+        let _ = answered.await;
+    }
+
     /// The node that has got the last steps, whether it still does or not.
     pub fn last_backup_node(&self) -> Option<NodeId> {
         self.state.lock().link.as_ref().map(|link| link.to())

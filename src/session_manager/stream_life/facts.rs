@@ -88,6 +88,11 @@ impl Fork {
         !self.is_over(acknowledged) && is_above(h, acknowledged) && is_above(h, self.common)
     }
 
+    /// Whether a client with the count `h` has read nothing that was sent since the fork.
+    pub fn is_unnoticed(self, h: u32) -> bool {
+        !is_above(h, self.common)
+    }
+
     pub(super) fn is_over(self, acknowledged: u32) -> bool {
         !is_above(self.marker, acknowledged)
     }

@@ -3,6 +3,8 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use jabiru::cluster::home_node::rendezvous_order;
+use jabiru::cluster::node::NodeName;
 use jabiru_simulator::{network, seed, simulated};
 
 use super::interrupted_work::{GAP, ROMEO, cut_off, device, start};
@@ -202,6 +204,55 @@ fn adopted_session_knows_all_messages_that_it_has_got_during_a_split() {
     send_numbered(&mut juliet, ROMEO, 401);
     phone.read_until("word 401.");
     assert_eq!(message_numbers(&phone.received), [401]);
+}
+
+/// Cuts off the phone's backup node, and lets `act` move the phone to the third node. It returns the last
+/// count that the phone has read. Then the phone goes to the former backup node.
+fn check_change_of_sides(act: fn(&Nodes, usize, &mut ResumableClient) -> String) {
+    let (hosts, nodes, [own, mut backup, mut third]) = start(ROMEO, "");
+    let names = [0, 1, 2].map(|at| nodes.list[at].name.parse::<NodeName>().expect("a name"));
+    if *rendezvous_order(ROMEO.as_bytes(), &names)[1] == names[third] {
+        std::mem::swap(&mut backup, &mut third);
+    }
+    let mut phone = device(&nodes, own, "phone");
+    phone.raw.send(b"<iq type='get' id='last' to='localhost'><ping xmlns='urn:xmpp:ping'/></iq>");
+    phone.read_until("id='last'");
+    phone.acknowledge();
+    sleep(GAP);
+    cut_off(&hosts, backup, &[own, third]);
+    let told = act(&nodes, third, &mut phone);
+    wait_for("it is adopted", || nodes.list[backup].log().contains("adopted sessions"));
+    let answer = phone.resume(&nodes, backup);
+    assert!(!answer.contains(" h=") || attribute(&answer, " h") == told, "{told}, then {answer}");
+}
+
+const FILLER: &[u8] = b"<iq type='result' id='none' to='localhost'/>";
+
+#[test]
+fn count_does_not_go_back_if_a_client_changes_sides_right_after_a_resumption() {
+    simulated!(0..2);
+    check_change_of_sides(|nodes, at, phone| {
+        phone.raw.send(FILLER);
+        // before and after the loss is noticed
+        sleep(if seed() % 2 == 1 { 10 * GAP } else { GAP });
+        let handled = phone.handled;
+        let answer = phone.resume(nodes, at);
+        assert!(answer.starts_with("<resumed"), "{answer}");
+        phone.handled = handled;
+        attribute(&answer, " h")
+    });
+}
+
+#[test]
+fn count_does_not_go_back_if_a_stream_has_moved_before_its_copy_was_missed() {
+    simulated!();
+    check_change_of_sides(|nodes, at, phone| {
+        sleep(GAP);
+        resume(phone, nodes, at);
+        phone.raw.send(&[FILLER, format!("<r xmlns='{SM}'/>").as_bytes()].concat());
+        phone.read_until("h='5'");
+        "5".to_owned()
+    });
 }
 
 /// Kills the phone's node while its backup node stands still for `time`. The first message is
