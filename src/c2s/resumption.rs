@@ -13,7 +13,7 @@ use bytes::Bytes;
 use jabiru_net::ack;
 use jabiru_net::ack_tracker::OutboxToken;
 use jabiru_net::connection::StreamConnection;
-use jabiru_net::outbox::{Outbox, OutboxItem};
+use jabiru_net::outbox::Outbox;
 use jabiru_router::older_nodes::adoption::wait_for_older_adopter;
 use jabiru_session_manager::client_tokens::ClientTokens;
 use jabiru_session_manager::delivery_token::DeliveryToken;
@@ -196,8 +196,7 @@ impl C2sListener {
         }
         if let Some(id) = question {
             // behind the predecessor's stanzas, whose places in the stream a silent node may know
-            let item = OutboxItem { bytes: ping(&session, &id), token: DeliveryToken::default() };
-            session.hold_again(item, 0);
+            session.hold_again(ping(&session, &id), 0);
         }
         self.router.hooks.report_connected_client(&session);
         if is_local {

@@ -193,7 +193,7 @@ impl C2sListener {
         suspended.silence = silence;
         let (session, resumption) = (Arc::clone(&suspended.session), &self.router.resumption);
         for (bytes, _) in deferred {
-            drop(session.write_undelivered(bytes, DeliveryToken::default()));
+            drop(session.write_missed(OutboxItem { bytes, token: DeliveryToken::default() }, 0));
         }
         resumption.wait_for_adoption(&session);
         for (bytes, dedup_id) in held {

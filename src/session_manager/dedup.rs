@@ -135,16 +135,11 @@ impl DedupWindow {
         }
     }
 
-    /// Forgets the id of a message, so that the message is accepted if it arrives again.
+    /// Forgets the ids of messages, so that these are accepted if they arrive again.
     ///
     /// Called before a session forwards its undelivered messages to the session that resumes its
     /// stream. If forwarding fails, a message may come back before the old session has ended. It
     /// must not be dropped as a duplicate then.
-    pub fn remove(&mut self, dedup_id: DedupId) {
-        self.remove_all(std::iter::once(dedup_id));
-    }
-
-    /// Like [`Self::remove`], in a time that does not grow with the square of their number.
     pub fn remove_all(&mut self, dedup_ids: impl Iterator<Item = DedupId>) {
         for dedup_id in dedup_ids {
             if let Ok(found) = self.lookup.find_entry(dedup_id, |id| *id == dedup_id) {
@@ -177,7 +172,7 @@ mod tests {
             window.insert(0) && window.insert(0),
             "a message without an id is never a duplicate"
         );
-        window.remove(7);
+        window.remove_all(std::iter::once(7));
         assert!(window.insert(7) && window.contains(8));
     }
 

@@ -825,22 +825,7 @@ impl BoundSession {
 
     /// Queues a stanza that the client's previous session did not deliver. The stanza is placed
     /// ahead of any messages that `hold_messages` is holding back. It is accepted even if the
-    /// outbox is full.
-    ///
-    /// # Errors
-    /// Returns the stanza if the session has ended or is ending.
-    pub fn write_undelivered(
-        &self,
-        bytes: Bytes,
-        token: DeliveryToken,
-    ) -> Result<(), OutboxItem<DeliveryToken>> {
-        let dedup_id = token.dedup_id();
-        self.outbox.push_returned(OutboxItem { bytes, token })?;
-        self.remember(dedup_id);
-        Ok(())
-    }
-
-    /// Like [`Self::write_undelivered`], but drops a message that the session has had.
+    /// outbox is full. A message that the session has had is dropped.
     ///
     /// # Errors
     /// Returns the stanza if the session has ended or is ending.

@@ -22,6 +22,7 @@ use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::replicated::mirror::{BrokenStream, CopyChange, MirrorCopies};
 use jabiru_cluster::services::{Codec, Service};
+use jabiru_net::outbox::OutboxItem;
 use jabiru_util::beat::{BEAT, Pace};
 use jabiru_util::debug;
 use jabiru_util::supervision::{for_each_caught, spawn};
@@ -296,7 +297,7 @@ fn begin_copy(session: &BoundSession, link: Option<Arc<BackupLink>>) {
 pub fn fork(session: &BoundSession, place: impl FnOnce(&SessionCopy) -> u32) {
     let Some(mirror) = session.mirror() else { return };
     // this fails if the session is ending
-    let _ = session.write_undelivered(ping(session, "backup"), DeliveryToken::default());
+    let _ = session.write_missed(ping(session, "backup"), 0);
     let (acknowledged, place) = mirror.copy(|copy| (copy.acknowledged, place(copy)));
     let (marker, is_asleep) = (acknowledged.wrapping_add(place), session.is_asleep());
     mirror.client_tokens.note_fork();
@@ -304,9 +305,10 @@ pub fn fork(session: &BoundSession, place: impl FnOnce(&SessionCopy) -> u32) {
 }
 
 /// A ping (XEP-0199) from the server to the client of `session`.
-pub fn ping(session: &BoundSession, id: &str) -> Bytes {
+pub fn ping(session: &BoundSession, id: &str) -> OutboxItem<DeliveryToken> {
     let (from, to) = (Jid::parse(session.jid.domain()).ok(), Some(session.jid.as_jid().clone()));
     let ping =
         Stanza::new(Kind::Iq(IqType::Get), from, to, format!("<ping xmlns='{PING}'/>").into());
-    Stanza { id: Some(id.into()), ..ping }.write()
+    let bytes = Stanza { id: Some(id.into()), ..ping }.write();
+    OutboxItem { bytes, token: DeliveryToken::default() }
 }

@@ -37,12 +37,7 @@ pub struct SessionHandover {
 }
 
 impl SessionHandover {
-    /// The state of this session.
-    pub fn of(session: &BoundSession) -> Self {
-        Self { dedup_ids: session.delivered_ids(), ..Self::without_ids(session) }
-    }
-
-    /// Like [`Self::of`], without the deduplication ids.
+    /// The state of this session, without the deduplication ids.
     pub fn without_ids(session: &BoundSession) -> Self {
         let directed_from = session.directed_from().clone();
         let lost_sessions = session.lost_sessions().clone();
