@@ -18,7 +18,7 @@ use jabiru_router::older_nodes::adoption::wait_for_older_adopter;
 use jabiru_session_manager::client_tokens::ClientTokens;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::{BoundSession, SessionRef};
-use jabiru_session_manager::session_backups::{fork, ping};
+use jabiru_session_manager::session_backups::ping;
 use jabiru_session_manager::session_copy::SessionCopy;
 use jabiru_session_manager::session_mirror::SessionMirror;
 use jabiru_session_manager::sessions::STAMP_STEP;
@@ -166,7 +166,7 @@ impl C2sListener {
         let session =
             self.sessions.resume(description.state.clone(), bound, address, Arc::clone(outbox));
         self.sessions.restore_interests(&session, &description);
-        let adoption = description.facts.adoption();
+        let marker = description.facts.marker_of_adopter();
         let facts = description.facts.resumed();
         let client = self.counted_client(&session, None);
         let client_tokens = ClientTokens::with_seed(handled, facts.seed, outbox, client);
@@ -190,9 +190,9 @@ impl C2sListener {
         if let Some(entry) = &entry {
             outbox.set_resumable(Arc::clone(&entry.takeover));
         }
-        if adoption.is_some_and(|from| from.is_silent) {
-            // the client may go back to the silent node before it gets a stanza
-            fork(&session, |_| 1);
+        if let Some(marker) = marker {
+            // the client may go back to the silent node before it gets the marker
+            session.apply(StreamEvent::Fork { acknowledged: claim.h, marker, is_asleep: false });
         }
         if let Some(id) = question {
             // behind the predecessor's stanzas, whose places in the stream a silent node may know

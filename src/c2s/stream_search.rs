@@ -14,6 +14,7 @@ use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
 use jabiru_session_manager::session::{
     BoundSession, SessionNumber, SessionRef, keep_latest_presence,
 };
+use jabiru_session_manager::session_backups::{MARKER_ID, ping};
 use jabiru_session_manager::session_copy::{CopiedStanza, SessionStep};
 use jabiru_session_manager::session_description::SessionDescription;
 use jabiru_session_manager::stream_life::whereabouts::StreamExit;
@@ -388,6 +389,7 @@ impl C2sListener {
         let (acknowledged, mut items) = (window.acknowledged(), window.take_all());
         let suspension = session.suspension();
         let adoption = session.adoption();
+        let sent = acknowledged.wrapping_add(items.len() as u32);
         let mut described = Vec::new();
         match *purpose {
             Purpose::Resume(h) => {
@@ -420,6 +422,9 @@ impl C2sListener {
                 known.for_each(|item| item.token.stored());
             }
         }
+        let before_items = sent.wrapping_sub(items.len() as u32);
+        let fixed_count = session.facts(|facts| facts.fixed_count(before_items));
+        let fixed_count = fixed_count.filter(|_| *purpose != Purpose::Merge).unwrap_or(0);
         let prepare = |items: &mut Vec<OutboxItem<DeliveryToken>>| {
             if *purpose == Purpose::Merge && adoption.is_some() {
                 self.router.presence.drop_outdated(&session, items);
@@ -434,13 +439,19 @@ impl C2sListener {
                 // the successor may sleep, and must not take the place of the disk
                 items.iter_mut().for_each(keep_stored_copy);
             }
+            let mut rest = items.split_off(fixed_count.min(items.len()));
             if adoption.is_some() {
                 // several nodes have returned stanzas to it
-                archive_order::restore(items);
+                archive_order::restore(&mut rest);
             }
             if session.is_asleep() {
-                keep_latest_presence(items);
+                keep_latest_presence(&mut rest);
             }
+            if matches!(purpose, Purpose::Resume(_)) && adoption.is_some_and(|from| from.is_silent)
+            {
+                items.push(ping(&session, MARKER_ID));
+            }
+            items.append(&mut rest);
             if let Some(mirror) = session.mirror() {
                 mirror.add_delays(items, session.jid.domain(), lost_at(&session));
             }

@@ -47,6 +47,9 @@ use crate::stream_life::StreamEvent;
 const COPIES_LOST: Service<u64, ()> =
     Service::new(123, "lost copies of sessions", Codec::POSTCARD, Codec::POSTCARD);
 
+/// The id of the [`ping`] that a silent node lacks. The client's answer is ignored.
+pub const MARKER_ID: &str = "backup";
+
 /// See the top of this file.
 #[derive(Debug)]
 pub struct SessionBackups {
@@ -260,7 +263,13 @@ impl SessionBackups {
         let Some(mirror) = session.mirror().filter(|mirror| !mirror.has_backup()) else { return };
         let former = mirror.last_backup_node();
         if former.is_some_and(|former| self.cluster.members().is_silent(former)) {
-            fork(session, |copy| copy.ready.len() as u32);
+            // this fails if the session is ending
+            let _ = session.write_missed(ping(session, MARKER_ID), 0);
+            let (acknowledged, queued) =
+                mirror.copy(|copy| (copy.acknowledged, copy.ready.len() as u32));
+            let (marker, is_asleep) = (acknowledged.wrapping_add(queued), session.is_asleep());
+            mirror.client_tokens.note_fork();
+            session.apply(StreamEvent::Fork { acknowledged, marker, is_asleep });
         }
     }
 
@@ -290,18 +299,6 @@ fn begin_copy(session: &BoundSession, link: Option<Arc<BackupLink>>) {
         session.apply(StreamEvent::Copy);
     }
     mirror.fill(link);
-}
-
-/// Sends the client a stanza that a silent node lacks, and ignores its answer. `place` says how many
-/// further stanzas the client must acknowledge for that node to refuse it.
-pub fn fork(session: &BoundSession, place: impl FnOnce(&SessionCopy) -> u32) {
-    let Some(mirror) = session.mirror() else { return };
-    // this fails if the session is ending
-    let _ = session.write_missed(ping(session, "backup"), 0);
-    let (acknowledged, place) = mirror.copy(|copy| (copy.acknowledged, place(copy)));
-    let (marker, is_asleep) = (acknowledged.wrapping_add(place), session.is_asleep());
-    mirror.client_tokens.note_fork();
-    session.apply(StreamEvent::Fork { acknowledged, marker, is_asleep });
 }
 
 /// A ping (XEP-0199) from the server to the client of `session`.

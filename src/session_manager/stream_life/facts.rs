@@ -206,6 +206,21 @@ impl StreamFacts {
         }
     }
 
+    /// For a stream that was adopted from a silent node, the count of the first stanza that the client
+    /// cannot have from there.
+    pub fn marker_of_adopter(&self) -> Option<u32> {
+        let suspension = self.adoption().filter(|from| from.is_silent).and(self.suspension())?;
+        Some(suspension.sent.wrapping_add(1))
+    }
+
+    /// How many stanzas after the count `h` must keep their places, because a silent node may take the
+    /// client's count for that of its own stanzas.
+    pub fn fixed_count(&self, h: u32) -> usize {
+        let markers = self.marker_of_adopter().into_iter().chain(self.fork.map(|fork| fork.marker));
+        let ahead = markers.filter(|marker| is_above(*marker, h));
+        ahead.map(|marker| marker.wrapping_sub(h) as usize - 1).max().unwrap_or(0)
+    }
+
     /// The session that the client has used last has the counts that agree with the client's.
     pub fn rank(&self) -> StreamRank {
         (self.epoch, self.adoption().is_none(), self.suspension().is_none(), self.copies)

@@ -206,14 +206,47 @@ fn adopted_session_knows_all_messages_that_it_has_got_during_a_split() {
     assert_eq!(message_numbers(&phone.received), [401]);
 }
 
+/// Like [`start`], with the backup node of Romeo's sessions on his home node in the second place.
+fn start_in_backup_order() -> (TestNetwork, Nodes, [usize; 3]) {
+    let (hosts, nodes, mut places) = start(ROMEO, "");
+    let names = [0, 1, 2].map(|at| nodes.list[at].name.parse::<NodeName>().expect("a name"));
+    if *rendezvous_order(ROMEO.as_bytes(), &names)[1] == names[places[2]] {
+        places.swap(1, 2);
+    }
+    (hosts, nodes, places)
+}
+
+#[test]
+fn sleeping_client_that_has_been_on_both_sides_gets_no_message_twice() {
+    simulated!();
+    let (hosts, nodes, [own, backup, third]) = start_in_backup_order();
+    let mut phone = device(&nodes, own, "phone");
+    let mut juliet = juliet(&nodes, own);
+    for number in 0..20 {
+        let status = format!("<status>{number}</status>");
+        juliet.send(format!("<presence to='{ROMEO}/phone'>{status}</presence>").as_bytes());
+    }
+    (1..=2).for_each(|number| send_numbered(&mut juliet, ROMEO, number));
+    // written, but lost with the connection
+    phone.raw.read_until("word 2.");
+    phone.raw = Raw::plain(&nodes.list[backup]);
+    sleep(10 * GAP);
+    cut_off(&hosts, backup, &[own, third]);
+    sleep(10 * GAP);
+    resume(&mut phone, &nodes, backup);
+    phone.read_until("word 2.");
+    assert_eq!(message_numbers(&phone.received), [1, 2]);
+    if phone.resume(&nodes, own).starts_with("<resumed") {
+        send_numbered(&mut juliet, ROMEO, 3);
+        phone.read_until("word 3.");
+        assert_eq!(message_numbers(&phone.received), [3]);
+    }
+}
+
 /// Cuts off the phone's backup node, and lets `act` move the phone to the third node. It returns the last
 /// count that the phone has read. Then the phone goes to the former backup node.
 fn check_change_of_sides(act: fn(&Nodes, usize, &mut ResumableClient) -> String) {
-    let (hosts, nodes, [own, mut backup, mut third]) = start(ROMEO, "");
-    let names = [0, 1, 2].map(|at| nodes.list[at].name.parse::<NodeName>().expect("a name"));
-    if *rendezvous_order(ROMEO.as_bytes(), &names)[1] == names[third] {
-        std::mem::swap(&mut backup, &mut third);
-    }
+    let (hosts, nodes, [own, backup, third]) = start_in_backup_order();
     let mut phone = device(&nodes, own, "phone");
     phone.raw.send(b"<iq type='get' id='last' to='localhost'><ping xmlns='urn:xmpp:ping'/></iq>");
     phone.read_until("id='last'");
