@@ -110,13 +110,13 @@ fn ask_to_resume(nodes: &Nodes, at: usize, client: &mut ResumableClient) -> usiz
 
 #[test]
 fn session_outlives_the_node_at_which_it_is_being_resumed() {
-    simulated!(0..16);
+    simulated!(0..19);
     check_kill_during_a_move(|nodes, [home, ..], phone| ask_to_resume(nodes, home, phone));
 }
 
 #[test]
 fn session_outlives_its_node_while_it_is_being_resumed_there() {
-    simulated!(0..10);
+    simulated!(0..13);
     check_kill_during_a_move(|nodes, [_, own, _], phone| ask_to_resume(nodes, own, phone));
 }
 
