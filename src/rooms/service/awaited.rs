@@ -9,6 +9,8 @@ use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_router::archive::rooms::Founder;
 use jabiru_session_manager::session::SessionRef;
+use jabiru_util::log_rate_limiter::LogRateLimiter;
+use jabiru_util::warn;
 use jabiru_xmpp::jid::{BareJid, Jid};
 use serde::{Deserialize, Serialize};
 
@@ -24,8 +26,8 @@ pub(super) const AWAIT: Service<(BareJid, AwaitedChange), ()> =
 pub(super) const COLLECT: Service<(BareJid, Vec<NodeId>), Awaited> =
     Service::new(56, "returning occupants", Codec::POSTCARD, Codec::POSTCARD).since(Protocol::V5);
 
-/// Maximum size of all records. Further sessions are told that they have left when they are back.
-/// Unmeasured default.
+/// Size of all records at which further ones are dropped, with a warning. Their sessions are told that
+/// they have left when they are back. Unmeasured default.
 const BYTES_MAX: usize = 64 << 20;
 
 /// How long a record waits to be collected when none of its nodes is silent. Unmeasured default.
@@ -73,6 +75,17 @@ pub(super) enum AwaitedChange {
     Destroyed,
 }
 
+impl AwaitedChange {
+    fn bytes(&self) -> usize {
+        match self {
+            Self::Adopted(jid, ..) => adopted_bytes(jid),
+            Self::Lost(all) => all.iter().map(|lost| occupant_bytes(&lost.occupant)).sum(),
+            Self::Emptied(emptied) => emptied.as_deref().map_or(0, EmptiedRoom::bytes),
+            Self::Destroyed => 0,
+        }
+    }
+}
+
 /// What a room needs to take its sessions back.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Awaited {
@@ -86,15 +99,32 @@ struct Record {
     awaited: Awaited,
     adopted: BTreeMap<Jid, (SessionRef, u64)>,
     unneeded_since: Option<Instant>,
-    /// Of all its changes.
-    bytes: usize,
+}
+
+impl Record {
+    fn nodes(&self) -> impl Iterator<Item = NodeId> {
+        let lost = self.awaited.lost.values().filter_map(|(lost, _)| lost.node());
+        lost.chain(self.adopted.values().map(|(original, _)| original.owner))
+    }
+
+    fn bytes(&self) -> usize {
+        let lost = self.awaited.lost.values().map(|(lost, _)| occupant_bytes(&lost.occupant));
+        let emptied = self.awaited.emptied.as_deref().map(EmptiedRoom::bytes);
+        lost.chain(self.adopted.keys().map(adopted_bytes)).chain(emptied).sum()
+    }
+}
+
+fn adopted_bytes(jid: &Jid) -> usize {
+    jid.as_str().len() + ENTRY_BYTES
 }
 
 /// The records on this node.
 #[derive(Debug, Default)]
 pub(super) struct AwaitedByRoom {
     rooms: BTreeMap<BareJid, Record>,
+    /// Includes what was taken or replaced since the last [`Self::expire`].
     bytes: usize,
+    full_warning: LogRateLimiter,
 }
 
 impl AwaitedByRoom {
@@ -108,31 +138,45 @@ impl AwaitedByRoom {
         lost.any(|(lost, _)| lost.node().is_some_and(&is_meant))
     }
 
-    pub(super) fn apply(&mut self, room: BareJid, change: AwaitedChange) {
+    /// Warns if the records are full, because the caller then drops something of `room`.
+    fn has_space_for(&mut self, room: &BareJid) -> bool {
         let has_space = self.bytes < BYTES_MAX;
-        if !has_space && !self.rooms.contains_key(&room) {
+        if !has_space && let Some(count) = self.full_warning.record_event() {
+            warn!(
+                %room,
+                count,
+                "rooms await too many occupants of silent nodes: further ones will have to enter \
+                 again; remove the nodes that will not come back"
+            );
+        }
+        has_space
+    }
+
+    pub(super) fn apply(&mut self, room: BareJid, mut change: AwaitedChange) {
+        let bytes = change.bytes();
+        if bytes == 0 || self.has_space_for(&room) {
+            self.bytes += bytes;
+        } else if let AwaitedChange::Emptied(emptied) = &mut change {
+            *emptied = None;
+        } else {
+            return;
+        }
+        if matches!(change, AwaitedChange::Emptied(None)) && !self.rooms.contains_key(&room) {
             return;
         }
         let record = self.rooms.entry(room).or_default();
-        self.bytes -= record.bytes;
         record.unneeded_since = None;
         match change {
-            AwaitedChange::Adopted(..) | AwaitedChange::Lost(_) if !has_space => {}
             AwaitedChange::Adopted(jid, original, step) => {
-                record.bytes += jid.as_str().len() + ENTRY_BYTES;
                 record.adopted.insert(jid, (original, step));
             }
             AwaitedChange::Lost(all) => {
                 for lost in all {
                     let Some(jid) = lost.occupant.jids().pop() else { continue };
-                    record.bytes += occupant_bytes(&lost.occupant);
                     record.awaited.lost.insert(jid, (lost, 0));
                 }
             }
             AwaitedChange::Emptied(emptied) => {
-                let emptied = emptied.filter(|_| has_space);
-                record.bytes += emptied.as_deref().map_or(0, EmptiedRoom::bytes);
-                record.bytes -= record.awaited.emptied.as_deref().map_or(0, EmptiedRoom::bytes);
                 record.awaited.emptied = emptied;
                 for (_, unloads) in record.awaited.lost.values_mut() {
                     *unloads = unloads.saturating_add(1);
@@ -140,7 +184,6 @@ impl AwaitedByRoom {
             }
             AwaitedChange::Destroyed => *record = Record::default(),
         }
-        self.bytes += record.bytes;
     }
 
     /// The original of an adopted session, and its last step.
@@ -158,19 +201,82 @@ impl AwaitedByRoom {
             .partition(|(_, (lost, _))| lost.node().is_some_and(|node| nodes.contains(&node)));
         awaited.lost = away;
         let has_ended = back.values().any(|(_, unloads)| *unloads > 0);
-        Awaited { lost: back, emptied: awaited.emptied.as_ref().filter(|_| has_ended).cloned() }
+        let emptied =
+            if awaited.lost.is_empty() { awaited.emptied.take() } else { awaited.emptied.clone() };
+        Awaited { lost: back, emptied: emptied.filter(|_| has_ended) }
     }
 
     /// Drops the records that have had no silent node for [`KEPT_TIME`].
-    pub(super) fn expire(&mut self, is_silent: impl Fn(NodeId) -> bool) {
+    pub(super) fn expire(&mut self, now: Instant, is_silent: impl Fn(NodeId) -> bool) {
         self.rooms.retain(|_, record| {
-            let lost = record.awaited.lost.values().filter_map(|(lost, _)| lost.node());
-            if lost.chain(record.adopted.values().map(|(it, _)| it.owner)).any(&is_silent) {
+            if record.nodes().any(&is_silent) {
                 record.unneeded_since = None;
                 return true;
             }
-            record.unneeded_since.get_or_insert_with(Instant::now).elapsed() < KEPT_TIME
+            now.duration_since(*record.unneeded_since.get_or_insert(now)) < KEPT_TIME
         });
-        self.bytes = self.rooms.values().map(|record| record.bytes).sum();
+        self.bytes = self.rooms.values().map(Record::bytes).sum();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::affiliation::Role;
+    use crate::room_parts::{Occupant, OccupantSession};
+
+    const NODE: NodeId = NodeId { generation: 300, random: 2 };
+
+    /// Returns the names of rooms of 1 MiB each that are emptied while they await a session of [`NODE`].
+    fn empty_rooms(records: &mut AwaitedByRoom, count: usize) -> Vec<BareJid> {
+        let message = Bytes::from(vec![0; 1 << 20]);
+        let jid = Jid::parse("a@b/c").expect("an address");
+        let session = OccupantSession::recalled(jid.clone(), SessionRef { owner: NODE, number: 7 });
+        let empty = |number| {
+            let room = BareJid::parse(&format!("r{number}@d")).expect("an address");
+            let occupant = Occupant {
+                address: room.with_resource("n").expect("an address"),
+                account: jid.bare(),
+                role: Role::Participant,
+                id: "id".into(),
+                sessions: vec![session.clone()],
+            };
+            let entry_role = occupant.role;
+            let lost =
+                LostSession { occupant, entry_role, step: 1, founder: 0, was_private: false };
+            records.apply(room.clone(), AwaitedChange::Lost(vec![lost]));
+            let mut state = RoomState::new(room.clone(), StoredRoom::default());
+            state.history.push_back(HistoryMessage { step: 1, at: 0, message: message.clone() });
+            let emptied = Some(Box::new(EmptiedRoom::of(&state)));
+            records.apply(room.clone(), AwaitedChange::Emptied(emptied));
+            room
+        };
+        (0..count).map(empty).collect()
+    }
+
+    #[test]
+    fn emptied_rooms_are_limited_and_end_after_their_node_is_given_up() {
+        let mut records = AwaitedByRoom::default();
+        let rooms = empty_rooms(&mut records, 70);
+        assert_eq!(rooms.iter().filter(|room| records.awaits(room, |_| true)).count(), 64);
+        assert_eq!(records.full_warning.record_event(), None, "it has warned");
+        let later = Instant::now() + 100 * KEPT_TIME;
+        records.expire(later, |_| true);
+        records.expire(later + KEPT_TIME, |_| false);
+        assert_eq!((records.rooms.len(), records.bytes >> 20), (64, 64));
+        records.expire(later + 2 * KEPT_TIME, |_| false);
+        assert_eq!((records.rooms.len(), records.bytes), (0, 0));
+    }
+
+    #[test]
+    fn emptied_room_is_not_kept_when_its_last_session_is_back() {
+        let mut records = AwaitedByRoom::default();
+        let rooms = empty_rooms(&mut records, 1);
+        assert!(records.take(&rooms[0], &[]).emptied.is_none());
+        assert!(records.take(&rooms[0], &[NODE]).emptied.is_some());
+        records.expire(Instant::now(), |_| true);
+        assert_eq!(records.bytes, 0);
     }
 }

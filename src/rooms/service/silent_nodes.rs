@@ -119,7 +119,7 @@ impl MucService {
             service.review_silent_nodes(&service.modules.cluster.members());
             let mut silent = service.silent_nodes.lock();
             let SilentNodes { nodes, awaited, .. } = &mut *silent;
-            awaited.expire(|node| nodes.iter().any(|it| it.node.id == node));
+            awaited.expire(Instant::now(), |node| nodes.iter().any(|it| it.node.id == node));
             if nodes.is_empty() && awaited.is_empty() {
                 silent.is_watched = false;
                 return;
