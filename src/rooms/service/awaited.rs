@@ -1,10 +1,11 @@
 //! The sessions that rooms have lost to silent nodes. Every member keeps them, because a room may move, be
-//! unloaded or end before they are back. Its home node of that time collects them.
+//! unloaded or end before they are back. Its home node of that time collects them. A node that starts
+//! meanwhile gets them from the oldest member.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
-use jabiru_cluster::node::NodeId;
+use jabiru_cluster::node::{NodeId, NodeName};
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_router::archive::rooms::Founder;
@@ -25,6 +26,12 @@ pub(super) const AWAIT: Service<(BareJid, AwaitedChange), ()> =
 /// Takes the sessions of these nodes that a room awaits.
 pub(super) const COLLECT: Service<(BareJid, Vec<NodeId>), Awaited> =
     Service::new(56, "returning occupants", Codec::POSTCARD, Codec::POSTCARD).since(Protocol::V5);
+
+/// Asks an older member for the records from before this node's start.
+pub(super) const INHERIT: Service<(), Inheritance> =
+    Service::new(57, "occupants awaited so far", Codec::POSTCARD, Codec::POSTCARD)
+        .repeatable()
+        .since(Protocol::V5);
 
 /// Size of all records at which further ones are dropped, with a warning. Their sessions are told that
 /// they have left when they are back. Unmeasured default.
@@ -73,31 +80,44 @@ pub(super) enum AwaitedChange {
     /// The room is unloaded. A persistent one needs no record of itself.
     Emptied(Option<Box<EmptiedRoom>>),
     Destroyed,
+    /// The addresses in the room when a node has fallen silent. Its clients go on listing them.
+    Listed(Vec<Jid>),
 }
 
 impl AwaitedChange {
     fn bytes(&self) -> usize {
         match self {
-            Self::Adopted(jid, ..) => adopted_bytes(jid),
+            Self::Adopted(jid, ..) => address_bytes(jid),
             Self::Lost(all) => all.iter().map(|lost| occupant_bytes(&lost.occupant)).sum(),
             Self::Emptied(emptied) => emptied.as_deref().map_or(0, EmptiedRoom::bytes),
             Self::Destroyed => 0,
+            Self::Listed(all) => all.iter().map(address_bytes).sum(),
         }
     }
 }
 
 /// What a room needs to take its sessions back.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Awaited {
     /// Each with how often the room was unloaded since, which starts the numbers of its steps anew.
     pub(super) lost: BTreeMap<Jid, (LostSession, u8)>,
     pub(super) emptied: Option<Box<EmptiedRoom>>,
 }
 
-#[derive(Debug, Default)]
-struct Record {
+/// The answer to [`INHERIT`].
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Inheritance {
+    pub(super) silent_nodes: Vec<(NodeId, NodeName)>,
+    pub(super) records: Vec<(BareJid, Record)>,
+}
+
+/// What one room awaits.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct Record {
     awaited: Awaited,
     adopted: BTreeMap<Jid, (SessionRef, u64)>,
+    listed: BTreeSet<Jid>,
+    #[serde(skip)]
     unneeded_since: Option<Instant>,
 }
 
@@ -110,11 +130,18 @@ impl Record {
     fn bytes(&self) -> usize {
         let lost = self.awaited.lost.values().map(|(lost, _)| occupant_bytes(&lost.occupant));
         let emptied = self.awaited.emptied.as_deref().map(EmptiedRoom::bytes);
-        lost.chain(self.adopted.keys().map(adopted_bytes)).chain(emptied).sum()
+        let addresses = self.adopted.keys().chain(&self.listed).map(address_bytes);
+        lost.chain(addresses).chain(emptied).sum()
+    }
+
+    /// The occupants that the awaited clients may list.
+    pub(super) fn addresses(&self) -> impl Iterator<Item = &Jid> {
+        let lost = self.awaited.lost.values().map(|(lost, _)| lost.occupant.address.as_jid());
+        lost.chain(&self.listed)
     }
 }
 
-fn adopted_bytes(jid: &Jid) -> usize {
+fn address_bytes(jid: &Jid) -> usize {
     jid.as_str().len() + ENTRY_BYTES
 }
 
@@ -136,6 +163,11 @@ impl AwaitedByRoom {
     pub(super) fn awaits(&self, room: &BareJid, is_meant: impl Fn(NodeId) -> bool) -> bool {
         let mut lost = self.rooms.get(room).into_iter().flat_map(|it| it.awaited.lost.values());
         lost.any(|(lost, _)| lost.node().is_some_and(&is_meant))
+    }
+
+    /// Whether the record of a room has a session of `node`, lost or adopted.
+    pub(super) fn knows(&self, room: &BareJid, node: NodeId) -> bool {
+        self.rooms.get(room).is_some_and(|record| record.nodes().any(|known| known == node))
     }
 
     /// Warns if the records are full, because the caller then drops something of `room`.
@@ -183,6 +215,23 @@ impl AwaitedByRoom {
                 }
             }
             AwaitedChange::Destroyed => *record = Record::default(),
+            AwaitedChange::Listed(all) => record.listed.extend(all),
+        }
+    }
+
+    /// The records with a session of a node that `is_meant`.
+    pub(super) fn records_of(&self, is_meant: impl Fn(NodeId) -> bool) -> Vec<(BareJid, Record)> {
+        let meant = self.rooms.iter().filter(|(_, record)| record.nodes().any(&is_meant));
+        meant.map(|(room, record)| (room.clone(), record.clone())).collect()
+    }
+
+    /// Adds the records of another node. A room that has one here keeps it, because it may be newer.
+    pub(super) fn inherit(&mut self, records: Vec<(BareJid, Record)>) {
+        for (room, record) in records {
+            if !self.rooms.contains_key(&room) && self.has_space_for(&room) {
+                self.bytes += record.bytes();
+                self.rooms.insert(room, record);
+            }
         }
     }
 

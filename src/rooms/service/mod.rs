@@ -216,6 +216,7 @@ impl MucService {
         });
         cluster.serve_now(awaited::AWAIT, &service, Self::change_awaited_here);
         cluster.serve_now(awaited::COLLECT, &service, Self::take_awaited_here);
+        cluster.serve_now(awaited::INHERIT, &service, Self::answer_heir);
         cluster.serve_now(roll_call::ROLL_CALL, &service, Self::answer_roll_call);
         cluster.serve_now(roll_call::ATTENDANCE, &service, Self::answer_attendance);
         cluster.serve_in_queue(

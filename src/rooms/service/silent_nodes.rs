@@ -2,18 +2,21 @@
 //! **stand-in** is loaded from the disk, and recalls the sessions that turn to it (`readmission`). Where it
 //! cannot check their right to enter, they wait. They leave only when those nodes have restarted or were removed.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use jabiru_cluster::members::ClusterMembers;
-use jabiru_cluster::node::{ClusterNode, NodeId};
+use jabiru_cluster::node::{NodeId, NodeName};
 use jabiru_cluster::protocol::Protocol;
+use jabiru_cluster::services::CallError;
 use jabiru_host::thread::spawn_blocking;
 use jabiru_router::archive::rooms::Founder;
 use jabiru_router::im::presence::empty_presence;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::SessionRef;
 use jabiru_util::supervision::{for_each_caught, spawn};
+use jabiru_util::warn;
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{Kind, PresenceType};
@@ -28,7 +31,9 @@ use crate::readmission::readmit;
 use crate::room_parts::{LostSession, Occupant, OccupantSession};
 use crate::row_access::RowAccess;
 use crate::service::MucService;
-use crate::service::awaited::{AWAIT, Awaited, AwaitedByRoom, AwaitedChange, COLLECT, EmptiedRoom};
+use crate::service::awaited::{
+    AWAIT, Awaited, AwaitedByRoom, AwaitedChange, COLLECT, EmptiedRoom, INHERIT, Inheritance,
+};
 use crate::stanzas;
 use crate::state::RoomState;
 use crate::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
@@ -45,19 +50,21 @@ const GIVEN_UP_ID: &str = "jabiru-nodes-given-up";
 
 #[derive(Debug)]
 struct SilentNode {
-    node: ClusterNode,
-    /// The last members that included it.
-    members: Arc<ClusterMembers>,
+    id: NodeId,
+    name: NodeName,
+    /// The last members that included it. `None` if it fell silent before this node has started.
+    members: Option<Arc<ClusterMembers>>,
     /// When it fell silent, until [`ANY_ROOM_TIME`] is over.
     since: Option<Instant>,
 }
 
 impl SilentNode {
     fn may_have(&self, room: &str) -> bool {
-        let home = self.members.home_node(room.as_bytes());
+        let Some(members) = &self.members else { return false };
+        let home = members.home_node(room.as_bytes());
         self.since.is_some()
-            || home == self.node.id
-            || self.members.backup_node(room.as_bytes(), home) == Some(self.node.id)
+            || home == self.id
+            || members.backup_node(room.as_bytes(), home) == Some(self.id)
     }
 }
 
@@ -70,9 +77,15 @@ pub(super) struct SilentNodes {
     is_watched: bool,
     /// Whether one was given up, and the rooms have not been told.
     has_lost_one: bool,
+    /// The oldest node that was asked for its records.
+    inherited_from: Option<NodeId>,
 }
 
 impl SilentNodes {
+    fn contains(&self, id: NodeId) -> bool {
+        self.nodes.iter().any(|node| node.id == id)
+    }
+
     fn may_have(&self, room: &str) -> bool {
         self.nodes.iter().any(|node| node.may_have(room))
     }
@@ -93,17 +106,73 @@ pub(super) fn out_of_reach() -> StanzaError {
 impl MucService {
     /// Must be called before the rooms learn that the members of the cluster are `now`.
     pub(super) fn note_silent_nodes(&self, now: &ClusterMembers) {
+        self.inherit_awaited(now);
         let Some(before) = self.members.lock().clone() else { return };
         for member in before.others().filter(|member| now.is_silent(member.node.id)) {
             let mut silent = self.silent_nodes.lock();
             silent.nodes.push(SilentNode {
-                node: member.node.clone(),
-                members: Arc::clone(&before),
+                id: member.node.id,
+                name: member.node.name.clone(),
+                members: Some(Arc::clone(&before)),
                 since: Some(Instant::now()),
             });
             self.start_watching(&mut silent);
         }
         self.review_silent_nodes(now);
+    }
+
+    /// Starts to fetch the records of the oldest member, unless it is younger than a node that was asked.
+    fn inherit_awaited(&self, now: &ClusterMembers) {
+        let Some(service) = self.this.upgrade() else { return };
+        let mut silent = self.silent_nodes.lock();
+        let asked = silent.inherited_from.unwrap_or(now.me());
+        let oldest = now.iter().map(|member| member.node.id).find(|id| *id < asked);
+        let Some(oldest) = oldest else { return };
+        silent.inherited_from = Some(oldest);
+        drop(silent);
+        spawn(async move {
+            match service.modules.cluster.call(INHERIT, oldest, &()).await {
+                Ok(inheritance) => service.add_inheritance(inheritance),
+                Err(CallError::OlderVersion) => {}
+                Err(error) => {
+                    // the next change of the members leads to another call
+                    service.silent_nodes.lock().inherited_from = None;
+                    let members = service.modules.cluster.members();
+                    if members.contains(oldest) {
+                        warn!(%error, node = %oldest, "cannot learn which occupants rooms await from silent nodes: they may have to enter again");
+                    } else {
+                        service.inherit_awaited(&members);
+                    }
+                }
+            }
+        });
+    }
+
+    fn add_inheritance(&self, Inheritance { silent_nodes, records }: Inheritance) {
+        if silent_nodes.is_empty() {
+            return;
+        }
+        // the nodes that have seen these leave may all restart before the lists are corrected
+        for address in records.iter().flat_map(|(_, record)| record.addresses()) {
+            self.router.presence.note_change(address);
+        }
+        let mut silent = self.silent_nodes.lock();
+        for (id, name) in silent_nodes {
+            if !silent.contains(id) && self.modules.cluster.members().named(&name).is_none() {
+                silent.nodes.push(SilentNode { id, name, members: None, since: None });
+            }
+        }
+        silent.awaited.inherit(records);
+        self.start_watching(&mut silent);
+    }
+
+    /// Handles [`INHERIT`].
+    pub(super) fn answer_heir(&self, (): ()) -> Inheritance {
+        let silent = self.silent_nodes.lock();
+        Inheritance {
+            silent_nodes: silent.nodes.iter().map(|node| (node.id, node.name.clone())).collect(),
+            records: silent.awaited.records_of(|node| silent.contains(node)),
+        }
     }
 
     fn start_watching(&self, silent: &mut SilentNodes) {
@@ -119,7 +188,7 @@ impl MucService {
             service.review_silent_nodes(&service.modules.cluster.members());
             let mut silent = service.silent_nodes.lock();
             let SilentNodes { nodes, awaited, .. } = &mut *silent;
-            awaited.expire(Instant::now(), |node| nodes.iter().any(|it| it.node.id == node));
+            awaited.expire(Instant::now(), |node| nodes.iter().any(|it| it.id == node));
             if nodes.is_empty() && awaited.is_empty() {
                 silent.is_watched = false;
                 return;
@@ -129,10 +198,10 @@ impl MucService {
 
     fn review_silent_nodes(&self, now: &ClusterMembers) {
         let mut silent = self.silent_nodes.lock();
-        silent.nodes.retain(|it| !now.contains(it.node.id));
+        silent.nodes.retain(|it| !now.contains(it.id));
         let mut has_lost_one = false;
         silent.nodes.retain_mut(|it| {
-            let name = &it.node.name;
+            let name = &it.name;
             let is_gone = now.named(name).is_some() || self.modules.cluster.is_removed(name);
             has_lost_one |=
                 is_gone || it.since.take_if(|at| at.elapsed() >= ANY_ROOM_TIME).is_some();
@@ -221,18 +290,21 @@ impl MucService {
         let Some(from) = input.stanza.from.as_ref().filter(|_| input.session_ref.is_some()) else {
             return;
         };
-        let is_silent = |known: SessionRef| self.modules.cluster.members().is_silent(known.owner);
+        let is_silent = |known: SessionRef| {
+            self.modules.cluster.members().is_silent(known.owner)
+                || self.silent_nodes.lock().contains(known.owner)
+        };
         let has_ended = input.stanza.id.as_deref() == Some(SESSION_ENDED_ID);
         match input.stanza.kind {
             Kind::Presence(PresenceType::Probe) => {
-                let adoption = self.read_room(name, |state| {
+                let known = self.read_room(name, |state| {
                     let session =
                         state.occupant_by_jid(from)?.sessions.iter().find(|it| it.jid == *from)?;
-                    let original = session.session_ref.filter(|it| is_silent(*it))?;
-                    Some(AwaitedChange::Adopted(from.clone(), original, state.steps))
+                    Some((session.session_ref?, state.steps))
                 });
-                if let Some(change) = adoption.flatten() {
-                    self.change_awaited(name, change);
+                if let Some((original, step)) = known.flatten().filter(|(it, _)| is_silent(*it)) {
+                    self.note_listed(name, original.owner);
+                    self.change_awaited(name, AwaitedChange::Adopted(from.clone(), original, step));
                 }
             }
             Kind::Presence(PresenceType::Unavailable) => {
@@ -251,9 +323,23 @@ impl MucService {
     }
 
     pub(super) fn await_sessions(&self, name: &BareJid, lost: Vec<LostSession>) {
+        for node in BTreeSet::from_iter(lost.iter().filter_map(LostSession::node)) {
+            self.note_listed(name, node);
+        }
         if !lost.is_empty() {
             self.change_awaited(name, AwaitedChange::Lost(lost));
         }
+    }
+
+    /// Records the occupants of a room before the first session of the silent `node`.
+    fn note_listed(&self, name: &BareJid, node: NodeId) {
+        if self.silent_nodes.lock().awaited.knows(name, node) {
+            return;
+        }
+        let addresses = self.read_room(name, |state| {
+            Vec::from_iter(state.occupants().map(|occupant| occupant.address.as_jid().clone()))
+        });
+        self.change_awaited(name, AwaitedChange::Listed(addresses.unwrap_or_default()));
     }
 
     /// Must be called before a room is unloaded because of `step`.
@@ -274,7 +360,7 @@ impl MucService {
 
     pub(super) fn awaits_silent_node(&self, name: &BareJid) -> bool {
         let silent = self.silent_nodes.lock();
-        silent.awaited.awaits(name, |node| silent.nodes.iter().any(|it| it.node.id == node))
+        silent.awaited.awaits(name, |node| silent.contains(node))
     }
 
     fn change_awaited(&self, name: &BareJid, change: AwaitedChange) {

@@ -24,7 +24,9 @@ use crate::requests::RoomRequest;
 use crate::room_parts::{AffiliationEntry, HistoryMessage, Occupant, OccupantSession, StoredRoom};
 use crate::service::absent_members::{AbsentMember, WakeRequest};
 use crate::service::admin::OCCUPIED_ROOMS;
-use crate::service::awaited::{AWAIT, Awaited, AwaitedChange, COLLECT};
+use crate::service::awaited::{
+    AWAIT, Awaited, AwaitedChange, COLLECT, INHERIT, Inheritance, Record,
+};
 use crate::service::disco::{PublicPage, RoomNames};
 use crate::service::occupant_delivery::OccupantStanza;
 use crate::service::occupant_lists::{CORRECT_LISTS, DoubtfulLists};
@@ -269,6 +271,13 @@ fn formats_of_groups_are_stable() {
     let name = BareJid::parse("r@d").expect("an address");
     let adopted = AwaitedChange::Adopted(present[0].0.jid.clone(), session_ref, 9);
     wire_format.check_encoding("awaited", &AWAIT.sample(&(name.clone(), adopted), &()));
+    let listed = AwaitedChange::Listed(vec![present[0].0.address.clone()]);
+    wire_format.check_encoding("listed", &AWAIT.sample(&(name.clone(), listed), &()));
+    let inheritance = Inheritance {
+        silent_nodes: vec![(NODE, "n".parse().expect("a name"))],
+        records: vec![(name.clone(), Record::default())],
+    };
+    wire_format.check_encoding("awaited so far", &INHERIT.sample(&(), &inheritance));
     wire_format
         .check_encoding("returning", &COLLECT.sample(&(name, vec![NODE]), &Awaited::default()));
     let place = PagePlace::Before(Some("hall".into()));

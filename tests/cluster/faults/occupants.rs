@@ -321,6 +321,15 @@ fn stays_after(meanwhile: impl FnOnce(&mut Site, &mut Client, &str)) -> bool {
     stays
 }
 
+/// Kills and starts one of the two nodes that are not cut off.
+fn restart_beside_the_other(site: &mut Site, at: usize) {
+    site.nodes.list[at].kill();
+    site.nodes.list[at].start();
+    wait_for("both serve", || {
+        site.nodes.list[..2].iter().all(|it| serving_node_count(it) == Some(2))
+    });
+}
+
 fn leave_as_ann(ann: &mut Client, room: &str) {
     ann.raw.send(format!("<presence to='{room}/ann' type='unavailable'/>").as_bytes());
     assert!(ann.occupants(room).is_empty());
@@ -347,6 +356,30 @@ fn cut_off_occupant_stays_in_a_room_that_moves() {
             site.nodes.list[0].kill();
             assert_eq!(ann.occupants(room), ["ann"]);
             site.nodes.list[0].start();
+        }));
+    });
+}
+
+#[test]
+fn cut_off_occupant_stays_in_a_room_that_is_emptied_at_a_new_node() {
+    simulated!(0..2);
+    run_alone(async {
+        assert!(stays_after(|site, ann, room| {
+            restart_beside_the_other(site, 0);
+            leave_as_ann(ann, room);
+        }));
+    });
+}
+
+#[test]
+fn cut_off_occupant_stays_when_the_other_nodes_restart_in_turn() {
+    simulated!(0..2);
+    run_alone(async {
+        assert!(stays_after(|site, ann, room| {
+            leave_as_ann(ann, room);
+            restart_beside_the_other(site, 0);
+            restart_beside_the_other(site, 1);
+            *ann = site.enter_with("<presence/>", "ann", 1, &[]);
         }));
     });
 }
