@@ -7,7 +7,7 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use jabiru_accounts::accounts::AccountNonce;
-use jabiru_router::archive::rooms::RoomArchiveState;
+use jabiru_router::archive::rooms::{RoomArchiveState, Sending};
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::session::SessionRef;
 use jabiru_util::unix_time::since_1970;
@@ -75,6 +75,8 @@ pub struct RoomInput {
     pub session_ref: Option<SessionRef>,
     /// The deduplication id, by which a repeated stanza is recognised; never 0.
     pub dedup_id: DedupId,
+    /// Set for a user's message to all occupants, unless a node of 0.2.0 is a member.
+    pub sending: Option<Sending>,
 }
 
 /// Who has sent a stanza.

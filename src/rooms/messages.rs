@@ -1,11 +1,14 @@
 //! Messages to the room and to single occupants, and the subject (XEP-0045 §7.4, §7.5, §8.1).
 
+use std::time::{Duration, SystemTime};
+
 use bytes::Bytes;
 use jabiru_router::archive::content::{
     amends_earlier_message, is_archivable_in_room, is_user_content,
 };
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::rooms::{ArchivedRoomMessage, RoomArchiveState};
+use jabiru_util::unix_time::system_time;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::date::utc_millis;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
@@ -153,9 +156,16 @@ impl RoomHandler<'_> {
             RoomArchiveState::On(position) if is_archivable => Some(position),
             _ => None,
         };
+        let sending = self.input.sending;
+        let sent_micros = sending.zip(position).map(|(sent, position)| sent.id_micros(position));
+        // after a wrong clock, ids lie in the future
+        let time = sent_micros.map_or(self.context.now, |micros| {
+            system_time(Duration::from_micros(micros)).min(self.context.now)
+        });
         let stanza_id = match (self.context.archive, position) {
             (_, Some(position)) => {
-                Some(ArchiveId { micros: position.micros, dedup_id }.to_string())
+                let micros = sent_micros.unwrap_or(position.micros);
+                Some(ArchiveId { micros, dedup_id }.to_string())
             }
             // a message that is not archived gets no id: clients would look for it in the archive
             (RoomArchiveState::On(_), None) => None,
@@ -165,24 +175,25 @@ impl RoomHandler<'_> {
         };
         let message = build(self.state, stanza_id.as_deref())?;
         match effect {
-            MessageEffect::History => self.add_to_history(&message),
+            MessageEffect::History => self.add_to_history(&message, time),
             MessageEffect::Subject => {
                 SUBJECT_LIMIT.check(message.payload.len())?;
-                let change = RoomChange::Subject(self.with_delay(&message));
+                let change = RoomChange::Subject(self.with_delay(&message, time));
                 self.state.check_size_limits(std::slice::from_ref(&change))?;
                 // the place in the archive is final only after the subject is stored, so the row
                 // gets that id with a second write
                 let id = stanza_id.as_deref().filter(|_| position.is_none());
-                let planned = [RoomChange::Subject(self.with_delay(&build(self.state, id)?))];
+                let planned = [RoomChange::Subject(self.with_delay(&build(self.state, id)?, time))];
                 if !self.store_room(&planned) {
                     return Ok(());
                 }
                 self.apply_change(change);
             }
-            MessageEffect::None if is_archivable => self.add_to_history(&message),
+            MessageEffect::None if is_archivable => self.add_to_history(&message, time),
             MessageEffect::None => {}
         }
         let (sender, message) = (self.from.clone(), stanzas::without_recipient(&message));
+        self.step.is_repeated = sending.is_some_and(|sent| sent.is_repeated);
         self.step.said = Some(SaidMessage {
             author: sender.clone(),
             message: message.clone(),
@@ -205,8 +216,8 @@ impl RoomHandler<'_> {
         })
     }
 
-    pub(super) fn add_to_history(&mut self, message: &Stanza) {
-        let message = self.with_delay(message);
+    pub(super) fn add_to_history(&mut self, message: &Stanza, sent: SystemTime) {
+        let message = self.with_delay(message, sent);
         let config = self.context.config;
         // the history may only use the space that the rest of the room leaves
         let sizes = self.state.sizes();
@@ -229,12 +240,11 @@ impl RoomHandler<'_> {
         self.apply_change(RoomChange::HistoryMessage { message: past, removed });
     }
 
-    /// Serialises a message, leaving out `to` and adding a `<delay/>` with the current time
-    /// (§7.2.13).
-    fn with_delay(&self, message: &Stanza) -> Bytes {
+    /// Serialises a message, leaving out `to` and adding a `<delay/>` (§7.2.13).
+    fn with_delay(&self, message: &Stanza, sent: SystemTime) -> Bytes {
         let delay = Element::new("delay", DELAY)
             .attr("from", self.state.jid.as_str())
-            .attr("stamp", utc_millis(self.context.now))
+            .attr("stamp", utc_millis(sent))
             .to_bytes(CLIENT);
         let payload = [&message.payload[..], &delay].concat().into();
         Stanza { payload, to: None, ..message.clone() }.write()

@@ -59,7 +59,7 @@ pub(super) fn input(room: &BareJid, payload: String, dedup_id: DedupId) -> RoomI
     let kind = Kind::Message(MessageType::Groupchat);
     let stanza = Stanza::new(kind, room.clone(), room, payload.into());
     let id = Some(format!("said-{dedup_id:016x}").into());
-    RoomInput { stanza: Stanza { id, ..stanza }, session_ref: None, dedup_id }
+    RoomInput { stanza: Stanza { id, ..stanza }, session_ref: None, dedup_id, sending: None }
 }
 
 impl RoomHandler<'_> {

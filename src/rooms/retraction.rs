@@ -298,7 +298,7 @@ impl RoomHandler<'_> {
         let kind = Kind::Message(MessageType::Groupchat);
         let message = Stanza::new(kind, Some(self.room_jid()), None, payload.into());
         let message = Stanza { id: Some(retraction_id.into()), ..message };
-        self.add_to_history(&message);
+        self.add_to_history(&message, self.context.now);
         match position {
             Some(position) => {
                 let (sender, message) = (self.room_jid(), message.write());

@@ -222,6 +222,9 @@ pub struct RoomStep {
     /// The message that the step sends to all occupants.
     #[serde(skip)]
     pub said: Option<SaidMessage>,
+    /// Whether another home node may have sent that message too.
+    #[serde(skip)]
+    pub is_repeated: bool,
     /// Accounts and domains that may hear of messages after this step, and could not before.
     #[serde(skip)]
     pub admitted: Vec<BareJid>,

@@ -139,6 +139,13 @@ pub enum EnvelopeCommand {
         /// As in [`Self::HomeNode`].
         is_repeated: bool,
     },
+    /// Like [`Self::Room`], for a message to all occupants. Only for nodes of protocol 5 or later.
+    Groupchat {
+        /// As in [`Self::Archive`].
+        time: u64,
+        /// As in [`Self::Archive`].
+        is_repeated: bool,
+    },
 }
 
 impl EnvelopeCommand {
@@ -159,6 +166,7 @@ impl EnvelopeCommand {
                 | Self::FromPredecessor(_)
                 | Self::Archive { party: ArchiveParty::Recipient, .. }
                 | Self::Room(_)
+                | Self::Groupchat { .. }
         )
     }
 }
@@ -405,6 +413,7 @@ mod tests {
             ("notifications", EnvelopeCommand::Notifications),
             ("stored", EnvelopeCommand::Stored(SessionRefs::new())),
             ("mailbox", EnvelopeCommand::Mailbox { time: 7, is_repeated: true }),
+            ("groupchat", EnvelopeCommand::Groupchat { time: 7, is_repeated: true }),
         ] {
             let envelope = (
                 EnvelopeHeader { command, hops: 1, dedup_id: 300 },

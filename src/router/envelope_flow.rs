@@ -24,7 +24,8 @@ pub fn flow_of(envelope: &Bytes) -> Option<u64> {
         | EnvelopeCommand::Sessions(_)
         | EnvelopeCommand::HomeNode { .. }
         | EnvelopeCommand::AccountQueue
-        | EnvelopeCommand::Room(_) => to?,
+        | EnvelopeCommand::Room(_)
+        | EnvelopeCommand::Groupchat { .. } => to?,
         // all addresses of the domain share a stream
         EnvelopeCommand::ComponentInstance(_) | EnvelopeCommand::RemoteServer => {
             to?.rsplit(|byte| *byte == b'@').next()?

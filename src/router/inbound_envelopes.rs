@@ -175,6 +175,7 @@ impl Router {
             | EnvelopeCommand::FromPredecessor(_)
             | EnvelopeCommand::Archive { .. }
             | EnvelopeCommand::Room(_)
+            | EnvelopeCommand::Groupchat { .. }
             | EnvelopeCommand::RoomReplica
             | EnvelopeCommand::Occupants
             | EnvelopeCommand::Notifications
@@ -331,6 +332,7 @@ impl Router {
             EnvelopeCommand::ComponentInstance(_)
             | EnvelopeCommand::RemoteServer
             | EnvelopeCommand::Room(_)
+            | EnvelopeCommand::Groupchat { .. }
             | EnvelopeCommand::RoomReplica
             | EnvelopeCommand::Occupants
             | EnvelopeCommand::Notifications => context.token.returned(),

@@ -12,7 +12,7 @@ use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::period::{Period, PeriodPage};
 use jabiru_router::archive::preferences::{ArchivePreferences, PREFERENCES};
 use jabiru_router::archive::rooms::{
-    ArchivedRoomMessage, Founder, RoomArchiveState, SenderVisibility,
+    ArchivedRoomMessage, Founder, RoomArchiveState, SenderVisibility, Sending,
 };
 use jabiru_router::archive::{
     AccountArchive, ArchiveExport, ArchiveFuture, ArchivePosition, MessageArchive, MessageOrigin,
@@ -109,20 +109,21 @@ impl MessageArchive for ArchiveStore {
     fn with_room_archive(
         &self,
         room: &BareJid,
+        sending: Option<Sending>,
         handle: &mut dyn FnMut(RoomArchiveState) -> Option<ArchivePosition>,
     ) {
-        self.with_room_archive(room, handle);
+        self.with_room_archive(room, sending, handle);
     }
 
     fn archive_room_message(
         &self,
         room: &BareJid,
         founder: Founder,
-        dedup_id: DedupId,
+        (dedup_id, is_repeated): (DedupId, bool),
         message: &ArchivedRoomMessage,
         token: DeliveryToken,
     ) {
-        self.archive_room_message(room, founder, dedup_id, message, token);
+        self.archive_room_message(room, founder, (dedup_id, is_repeated), message, token);
     }
 
     fn find_room_message<'a>(

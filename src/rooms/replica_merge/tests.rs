@@ -81,7 +81,7 @@ fn handle(
         archived_message: None,
         vcard: None,
     };
-    handle_stanza(state, &RoomInput { stanza, session_ref, dedup_id }, context)
+    handle_stanza(state, &RoomInput { stanza, session_ref, dedup_id, sending: None }, context)
 }
 
 /// Settings and affiliations by name, as an owner would list them.

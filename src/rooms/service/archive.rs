@@ -166,7 +166,7 @@ impl MucService {
         }
         let mut space = Ok(());
         let mut step = None;
-        self.router.archive().with_room_archive(name, &mut |archive| {
+        self.router.archive().with_room_archive(name, input.sending, &mut |archive| {
             if !is_stored
                 && matches!(archive, RoomArchiveState::On(_))
                 && input.stanza.kind == Kind::Message(MessageType::Groupchat)

@@ -9,7 +9,7 @@ use jabiru_net::outbox::OutboxItem;
 use jabiru_router::UnfinishedWork;
 use jabiru_router::adoption::AdoptedSessions;
 use jabiru_router::archive::ArchiveFuture;
-use jabiru_router::archive::rooms::Founder;
+use jabiru_router::archive::rooms::{Founder, Sending};
 use jabiru_router::domain_service::{DomainService, ReturnedEnvelope};
 use jabiru_router::envelope::EnvelopeCommand;
 use jabiru_router::extension::Separation;
@@ -82,7 +82,10 @@ impl DomainService for MucService {
     fn has_command(&self, command: &EnvelopeCommand) -> bool {
         matches!(
             command,
-            EnvelopeCommand::Room(_) | EnvelopeCommand::RoomReplica | EnvelopeCommand::Occupants
+            EnvelopeCommand::Room(_)
+                | EnvelopeCommand::Groupchat { .. }
+                | EnvelopeCommand::RoomReplica
+                | EnvelopeCommand::Occupants
         )
     }
 
@@ -99,6 +102,12 @@ impl DomainService for MucService {
                     self.route_to_muc(stanza, session_ref, context)
                 });
             }
+            EnvelopeCommand::Groupchat { time, is_repeated } => {
+                let sending = Some(Sending { micros: time, is_repeated });
+                return self.router.parse_for_routing(content, context, |stanza, context| {
+                    self.route_as_sent(stanza, None, sending, context)
+                });
+            }
             EnvelopeCommand::RoomReplica => self.replicas.receive(from, &content),
             _ => {
                 self.receive_occupant_envelope(&content, context.dedup_id, None);
@@ -111,9 +120,11 @@ impl DomainService for MucService {
     fn handle_returned_envelope(&self, returned: ReturnedEnvelope) {
         let ReturnedEnvelope { by, reason, envelope, header, content, token } = returned;
         match header.command {
-            EnvelopeCommand::Room(_) => self.router.parse_from_node(content, |stanza| {
-                self.handle_returned_room_stanza(&header, stanza, token)
-            }),
+            EnvelopeCommand::Room(_) | EnvelopeCommand::Groupchat { .. } => {
+                self.router.parse_from_node(content, |stanza| {
+                    self.handle_returned_room_stanza(&header, stanza, token)
+                })
+            }
             EnvelopeCommand::RoomReplica => self.replicas.handle_returned(by, &content),
             _ => self.handle_returned_occupant_envelope((by, reason), envelope, token),
         }

@@ -107,7 +107,7 @@ impl MucService {
     /// Returns a test for the sessions whose nodes give them what they have missed of this room.
     pub(super) fn catches_up(&self, name: &BareJid) -> impl Fn(&Jid) -> bool + use<> {
         let mut is_archived = false;
-        self.router.archive().with_room_archive(name, &mut |state| {
+        self.router.archive().with_room_archive(name, None, &mut |state| {
             is_archived = matches!(state, RoomArchiveState::On(_));
             None
         });

@@ -51,13 +51,14 @@ use jabiru_accounts::guests::is_guest;
 use jabiru_cluster::envelope_token::{EnvelopeObserver, EnvelopeToken};
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
+use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::replicated::message::PartRequest;
 use jabiru_cluster::replicated::network::ClusterNetwork;
 use jabiru_cluster::replicated::{LoadFailed, Replicas};
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_feature_base::listings::Listings;
 use jabiru_router::Router;
-use jabiru_router::archive::rooms::{RoomArchiveState, SenderVisibility};
+use jabiru_router::archive::rooms::{RoomArchiveState, SenderVisibility, Sending};
 use jabiru_router::envelope::{EnvelopeCommand, EnvelopeHeader};
 use jabiru_router::extension::Modules;
 use jabiru_router::route_context::RouteContext;
@@ -285,6 +286,21 @@ impl MucService {
         &self,
         stanza: Stanza,
         session_ref: Option<SessionRef>,
+        context: RouteContext,
+    ) {
+        let sending = (stanza.kind == Kind::Message(MessageType::Groupchat)).then(|| Sending {
+            micros: self.modules.offline.next_sent_time(),
+            is_repeated: context.is_repeated,
+        });
+        self.route_as_sent(stanza, session_ref, sending, context);
+    }
+
+    /// As [`Self::route_to_muc`], for a stanza that may have entered the cluster earlier.
+    fn route_as_sent(
+        &self,
+        stanza: Stanza,
+        session_ref: Option<SessionRef>,
+        sending: Option<Sending>,
         mut context: RouteContext,
     ) {
         let Some(room) = stanza.to.as_ref().map(Jid::bare) else { return context.token.returned() };
@@ -312,7 +328,9 @@ impl MucService {
                 (to, Some(route_guard))
             }
         };
-        let input = RoomInput { stanza, session_ref, dedup_id: context.dedup_id };
+        // a backup node of 0.2.0 would archive the message under another id than it has
+        let sending = sending.filter(|_| self.modules.cluster.members().version() >= Protocol::V5);
+        let input = RoomInput { stanza, session_ref, dedup_id: context.dedup_id, sending };
         match to == self.router.me() || context.hops >= HOPS_MAX {
             true => self.queue_in_room(&room, input, context, route_guard),
             false => self.send_to_room_node(to, input, context, route_guard),
@@ -335,11 +353,14 @@ impl MucService {
         context: RouteContext,
         route_guard: Option<FlowGuard<BareJid, NodeId>>,
     ) {
-        let header = EnvelopeHeader {
-            command: EnvelopeCommand::Room(input.session_ref),
-            hops: context.hops + 1,
-            dedup_id: context.dedup_id,
+        let is_understood = || self.modules.cluster.members().protocol_of(to) >= Some(Protocol::V5);
+        let command = match input.sending.filter(|_| is_understood()) {
+            Some(Sending { micros, is_repeated }) => {
+                EnvelopeCommand::Groupchat { time: micros, is_repeated }
+            }
+            None => EnvelopeCommand::Room(input.session_ref),
         };
+        let header = EnvelopeHeader { command, hops: context.hops + 1, dedup_id: context.dedup_id };
         if matches!(
             input.stanza.kind,
             Kind::Message(MessageType::Groupchat | MessageType::Chat | MessageType::Normal)
@@ -365,7 +386,13 @@ impl MucService {
         stanza: Stanza,
         envelope_token: EnvelopeToken,
     ) {
-        let EnvelopeCommand::Room(session_ref) = header.command else { return };
+        let (session_ref, sending) = match header.command {
+            EnvelopeCommand::Room(session_ref) => (session_ref, None),
+            EnvelopeCommand::Groupchat { time, .. } => {
+                (None, Some(Sending { micros: time, is_repeated: true }))
+            }
+            _ => return,
+        };
         // later stanzas may take another route only when this one is on its way again
         let (token, _route_guard) = envelope_token
             .into_inner::<RoomEnvelopeToken>()
@@ -378,7 +405,7 @@ impl MucService {
             is_repeated: true,
             ..RouteContext::default()
         };
-        self.route_to_muc(stanza, session_ref, context);
+        self.route_as_sent(stanza, session_ref, sending, context);
     }
 
     /// Appends a stanza to the room's queue. If the queue is full, the stanza is returned to its
@@ -409,7 +436,7 @@ impl MucService {
                 drop(route_guard);
             },
         );
-        if let Err(AccountQueueFull((RoomInput { stanza, session_ref, dedup_id }, context))) =
+        if let Err(AccountQueueFull((RoomInput { stanza, session_ref, dedup_id, .. }, context))) =
             queued
         {
             debug!(%room, "a room's queue is full");

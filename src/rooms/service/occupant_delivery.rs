@@ -70,6 +70,7 @@ pub struct RoomEffect {
     dedup_id: DedupId,
     pub(super) stanzas: StepStanzas,
     archived_message: Option<ArchivedRoomMessage>,
+    is_repeated: bool,
     /// Dropped when the archive is done with `archived_message`; without one, when the stanzas have arrived.
     pub(super) on_done: Option<oneshot::Sender<()>>,
     private_message: Option<Stanza>,
@@ -103,6 +104,7 @@ impl RoomEffect {
             stanzas,
             is_token_kept: !step.is_replicated() || archived_message.is_some(),
             archived_message,
+            is_repeated: step.is_repeated,
             on_done: None,
             private_message: step.private_message.clone(),
             said,
@@ -206,7 +208,8 @@ impl MucService {
             let token = delivery_token.share().with_transit(Transit::of(effect.on_done));
             // open rooms are merged with their messages
             let founder = if effect.is_private { effect.founder } else { Founder::ANY };
-            self.router.archive().archive_room_message(&room, founder, dedup_id, message, token);
+            let identity = (dedup_id, effect.is_repeated);
+            self.router.archive().archive_room_message(&room, founder, identity, message, token);
         } else if let Some(on_done) = effect.on_done {
             delivery_token = delivery_token.with_transit(Transit::of(on_done));
         }

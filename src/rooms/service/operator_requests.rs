@@ -251,7 +251,7 @@ impl MucService {
         origin: Origin,
     ) -> Result<Option<ArchiveId>, RoomError> {
         let dedup_id = if dedup_id == 0 { rand::random::<DedupId>().max(1) } else { dedup_id };
-        let input = RoomInput { stanza, session_ref: None, dedup_id };
+        let input = RoomInput { stanza, session_ref: None, dedup_id, sending: None };
         let step = self.compute_step(room, &input, origin).await?;
         if let Some(error) = step.refusal {
             return Err(error.into());
@@ -373,7 +373,7 @@ impl MucService {
 
     fn has_archive(&self, room: &BareJid) -> bool {
         let mut is_archived = false;
-        self.router.archive().with_room_archive(room, &mut |archive| {
+        self.router.archive().with_room_archive(room, None, &mut |archive| {
             is_archived = archive.is_on() == Some(true);
             None
         });

@@ -235,7 +235,7 @@ impl MucService {
         // it may be about to end too
         self.call_roll(name, vec![from.clone()]);
         let stanza = empty_presence(PresenceType::Probe, from.clone(), Some(rival.address.clone()));
-        Some(RoomInput { stanza, session_ref: Some(rival.session_ref), dedup_id: end.dedup_id })
+        Some(RoomInput { stanza, session_ref: Some(rival.session_ref), ..*end })
     }
 
     /// The sessions with this full JID. There are several while one replaces another.

@@ -292,7 +292,7 @@ fn owner_changes_the_avatar_of_the_room() {
     // what the room service does after it has stored the vCard
     let stanza = Stanza::parse_bytes(request("set", &vcard).into()).expect("a stanza");
     let stanza = Stanza { from: Some(jid("ann")), ..stanza };
-    let input = RoomInput { stanza, session_ref: None, dedup_id: 5_000 };
+    let input = RoomInput { stanza, session_ref: None, dedup_id: 5_000, sending: None };
     let step = announce_vcard(&mut scenario.state, &input, &stored);
     check(scenario.deliver(&step), &changed);
     scenario.vcard = Some(stored);

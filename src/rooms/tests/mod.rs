@@ -121,7 +121,12 @@ impl RoomScenario {
         self.dedup_id += 1;
         self.now += Duration::from_secs(1);
         let session_ref = session_ref(&from.as_str().replace("@im", "").replace("/x", ""));
-        let input = RoomInput { stanza, session_ref: Some(session_ref), dedup_id: self.dedup_id };
+        let input = RoomInput {
+            stanza,
+            session_ref: Some(session_ref),
+            dedup_id: self.dedup_id,
+            sending: None,
+        };
         let (config, now) = (&self.config, self.now);
         let (creation_error, is_admin, archive) =
             (self.creation_error, self.is_admin, self.archive);

@@ -53,7 +53,12 @@ fn sessions_of_a_lost_node_leave_once_and_others_stay() {
     let stanza = "<presence to='hall@conference.im/ann' type='unavailable'/>";
     let stanza = Stanza::parse_bytes(Bytes::from_static(stanza.as_bytes())).expect("a presence");
     let stanza = Stanza { from: Some(jid("ann")), ..stanza };
-    let input = RoomInput { stanza, session_ref: Some(session_ref("other")), dedup_id: 1_002 };
+    let input = RoomInput {
+        stanza,
+        session_ref: Some(session_ref("other")),
+        dedup_id: 1_002,
+        sending: None,
+    };
     let (config, now) = (&scenario.config, scenario.now);
     let archive = RoomArchiveState::Unavailable;
     let (creation_error, is_admin) = (None, false);

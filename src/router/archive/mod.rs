@@ -37,7 +37,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::archive::id::ArchiveId;
 use crate::archive::period::{Period, PeriodPage};
-use crate::archive::rooms::{ArchivedRoomMessage, Founder, RoomArchiveState, SenderVisibility};
+use crate::archive::rooms::{
+    ArchivedRoomMessage, Founder, RoomArchiveState, SenderVisibility, Sending,
+};
 
 /// Error text used when the server has no archives.
 const NO_ARCHIVES: &str = "this server has no archives";
@@ -219,31 +221,32 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
     ///
     /// If the room is archived, `handle` gets the archive's next free position
     /// ([`RoomArchiveState::On`]). `handle` returns that position to reserve it for the stanza, or
-    /// `None` to leave the stanza unarchived.
+    /// `None` to leave the stanza unarchived. The position is the time in `sending`, if it can be.
     ///
     /// This method stores nothing. Call [`Self::archive_room_message`] afterwards to store the
     /// message.
     fn with_room_archive(
         &self,
         room: &BareJid,
+        sending: Option<Sending>,
         handle: &mut dyn FnMut(RoomArchiveState) -> Option<ArchivePosition>,
     ) {
-        let _ = room;
+        let _ = (room, sending);
         handle(RoomArchiveState::Unavailable);
     }
 
     /// Archives a message of a room. Archiving the same message again has no effect, even on
     /// another node. This method ends the delivery token `token` when the message is on disk, or at
-    /// once if the message cannot be archived.
+    /// once if the message cannot be archived. For `is_repeated`, see [`Sending`].
     fn archive_room_message(
         &self,
         room: &BareJid,
         founder: Founder,
-        dedup_id: DedupId,
+        (dedup_id, is_repeated): (DedupId, bool),
         message: &ArchivedRoomMessage,
         token: DeliveryToken,
     ) {
-        let _ = (room, founder, dedup_id, message);
+        let _ = (room, founder, dedup_id, is_repeated, message);
         token.returned();
     }
 

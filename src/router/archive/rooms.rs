@@ -4,9 +4,11 @@
 use bytes::Bytes;
 use jabiru_cluster::hash::stable_hash;
 use jabiru_xmpp::jid::{BareJid, Jid};
+use memchr::memmem;
 use serde::{Deserialize, Serialize};
 
 use crate::archive::ArchivePosition;
+use crate::archive::id::ArchiveId;
 
 /// Whether a room is archived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,6 +41,38 @@ pub struct ArchivedRoomMessage {
     pub sender: Jid,
     /// The message as the occupants get it, without `to`.
     pub message: Bytes,
+}
+
+impl ArchivedRoomMessage {
+    /// The id that the occupants know. The room writes it at the end of the message.
+    pub fn known_id(&self) -> Option<ArchiveId> {
+        let tag = self.message.get(memmem::rfind(&self.message, b"<stanza-id ")?..)?;
+        let value = tag.get(memmem::rfind(tag, b" id=")?..)?.split(|byte| *byte == b'\'').nth(1)?;
+        str::from_utf8(value).ok()?.parse().ok()
+    }
+}
+
+/// When a message for a room has entered the cluster. That time is in its id, so every home node gives it
+/// the same id, and a late one has the same stamp on both sides of a split.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Sending {
+    /// In microseconds since 1970, by the clock of the node where it has entered.
+    pub micros: u64,
+    /// Whether another home node may have got the message before.
+    pub is_repeated: bool,
+}
+
+impl Sending {
+    /// How long a message may have waited for its room. Beyond that, a clock is taken to be wrong. It is less
+    /// than the distance at which an archive takes a message for displaced.
+    const WAIT_MICROS_MAX: u64 = 9_000_000;
+
+    /// The time in the id of the message that gets `position`.
+    pub fn id_micros(self, position: ArchivePosition) -> u64 {
+        let wait = position.micros.checked_sub(self.micros);
+        let is_plausible = wait.is_some_and(|wait| wait <= Self::WAIT_MICROS_MAX);
+        if is_plausible { self.micros } else { position.micros }
+    }
 }
 
 /// What a reader of a room's archive may see of the senders.

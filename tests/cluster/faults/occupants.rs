@@ -290,6 +290,42 @@ fn occupants_wait_for_a_room_with_a_password_that_is_out_of_reach() {
     run_alone(async { check_half_without_the_room(&settings, false) });
 }
 
+#[test]
+fn message_that_both_halves_of_a_room_handle_has_one_id() {
+    simulated!(0..2);
+    run_alone(async {
+        let site = Site::start();
+        let rooms = &site.rooms[2..];
+        let room = &rooms[0];
+        let mut ann = site.enter("ann", 0, rooms);
+        let mut bob = site.enter("bob", 2, rooms);
+        ann.configure(room, &[PERSISTENT]);
+        site.nodes.wait_until_all_agree();
+        let cut = |direction: fn(usize) -> (usize, usize)| {
+            for (from, to) in [0, 1].map(direction) {
+                site.network.cut(from, to);
+            }
+        };
+        // the room gets the message, and bob's node no acknowledgement
+        cut(|other| (other, 2));
+        bob.say(room, "both");
+        ann.wait_for(">both<");
+        cut(|other| (2, other));
+        let ids = [&mut ann, &mut bob].map(|client| {
+            client.wait_for(">both<");
+            client.catch_up(room);
+            let (_, rest) = client.received.split_once("<stanza-id ").expect("an id");
+            rest.split_once("/>").expect("its end").0.to_owned()
+        });
+        assert_eq!(ids[0], ids[1]);
+        for client in [&mut ann, &mut bob] {
+            client.ask(room, "set", "<query xmlns='urn:xmpp:mam:2'/>");
+            let (_, id) = ids[0].split_once("id=").expect("an attribute");
+            assert!(client.received.contains(&format!("{id}><forwarded")), "{}", client.received);
+        }
+    });
+}
+
 /// Cuts bob off from a room with a password, which is persistent for odd seeds. Returns whether he is in
 /// it after ann's side has done `meanwhile`.
 fn stays_after(meanwhile: impl FnOnce(&mut Site, &mut Client, &str)) -> bool {

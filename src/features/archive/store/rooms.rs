@@ -12,7 +12,7 @@ use jabiru_router::archive::ArchivePosition;
 use jabiru_router::archive::config::ArchivePolicy;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::preferences::PREFERENCES;
-use jabiru_router::archive::rooms::{ArchivedRoomMessage, Founder, RoomArchiveState};
+use jabiru_router::archive::rooms::{ArchivedRoomMessage, Founder, RoomArchiveState, Sending};
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_store::change::ChangeError;
@@ -27,6 +27,10 @@ use crate::archive::store::paging::ArchiveEntries;
 use crate::archive::store::record::{ArchiveEntry, ArchiveRecord, message_time};
 use crate::archive::store::storage::ArchiveReader;
 use crate::archive::store::write_queue::ArchiveWrite;
+
+/// The wait up to which a message's position may be the time in its id, in microseconds. After a longer one,
+/// a former home node may have given later positions. This is an unmeasured default.
+const PROMPT_MICROS_MAX: u64 = 100_000;
 
 /// Runs `read`, which may block this thread because it reads from the disk. Meanwhile, the async
 /// runtime runs the other tasks of this thread on another thread.
@@ -63,6 +67,7 @@ impl ArchiveStore {
     pub fn with_room_archive(
         &self,
         room: &BareJid,
+        sending: Option<Sending>,
         handle: impl FnOnce(RoomArchiveState) -> Option<ArchivePosition>,
     ) {
         if !self.is_on_for(room) {
@@ -73,9 +78,12 @@ impl ArchiveStore {
             if !self.with_tail(room, |tail| tail.is_numbered) {
                 self.continue_numbers(room);
             }
-            let now = self.new_position(self.durable.cluster_time_millis());
+            let now = self.now_micros();
+            let prompt = sending
+                .filter(|sent| !sent.is_repeated && sent.micros.abs_diff(now) <= PROMPT_MICROS_MAX);
+            let earliest = self.new_position(0).max(prompt.map_or(now, |sent| sent.micros));
             self.with_tail(room, |tail| {
-                if let Some(position) = handle(RoomArchiveState::On(tail.next_position(now))) {
+                if let Some(position) = handle(RoomArchiveState::On(tail.next_position(earliest))) {
                     tail.advance_to(position);
                 }
             });
@@ -89,7 +97,7 @@ impl ArchiveStore {
         &self,
         room: &BareJid,
         founder: Founder,
-        dedup_id: DedupId,
+        (dedup_id, is_repeated): (DedupId, bool),
         room_message: &ArchivedRoomMessage,
         token: DeliveryToken,
     ) {
@@ -97,23 +105,20 @@ impl ArchiveStore {
             return token.returned();
         }
         let ArchivedRoomMessage { position, sender, message } = room_message;
-        let time = message_time(position.micros, self.durable.cluster_time_millis());
-        let write = ArchiveWrite {
-            owner: room.clone(),
-            id: ArchiveId { micros: position.micros, dedup_id },
-            record: ArchiveRecord {
-                number: position.number,
-                archived_millis: time / 1_000,
-                with: sender.as_str().into(),
-                message: message.clone(),
-                imported_id: None,
-            },
-            incarnation: founder.0,
-            token,
-        };
+        let id = ArchiveId { micros: position.micros, dedup_id };
+        let known_id = room_message.known_id().filter(|known| known.dedup_id == dedup_id);
+        let known_id = known_id.unwrap_or(id);
+        // a query returns the stamp that the message has on its other ways
+        let time = message_time(known_id.micros, self.durable.cluster_time_millis());
+        let sender = sender.as_str().into();
+        let mut record = ArchiveRecord::new(position.number, time / 1_000, sender, message.clone());
+        if known_id != id {
+            record.set_known_id(known_id, is_repeated);
+        }
+        let write = ArchiveWrite { owner: room.clone(), id, record, incarnation: founder.0, token };
         self.with_tail(room, |tail| {
             tail.advance_to(*position);
-            self.enqueue(tail, write.id, write);
+            self.enqueue(tail, known_id, write);
         });
     }
 
