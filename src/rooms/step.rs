@@ -225,6 +225,9 @@ pub struct RoomStep {
     /// Whether another home node may have sent that message too.
     #[serde(skip)]
     pub is_repeated: bool,
+    /// Whether the step follows from the loss of nodes, and so may hold only for one side of a split.
+    #[serde(skip)]
+    pub is_one_sided: bool,
     /// Accounts and domains that may hear of messages after this step, and could not before.
     #[serde(skip)]
     pub admitted: Vec<BareJid>,

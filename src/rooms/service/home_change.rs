@@ -206,7 +206,7 @@ impl Replicated for MucService {
             self.replicas.check_later(room, AWAITED_NODE_PAUSE);
         }
         if step.is_replicated() || step.has_room_ended {
-            self.carry_out_step(&name, step).await;
+            self.carry_out_step(&name, RoomStep { is_one_sided: true, ..step }).await;
         }
         self.call_roll(&name, self.unconfirmed_sessions(&name));
         // the report of a copy may have loaded a room that is not in use

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use jabiru_cluster::core_events::ReturnReason;
 use jabiru_cluster::envelope_token::{EnvelopeObserver, EnvelopeToken};
 use jabiru_cluster::node::NodeId;
+use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::replicated::Unfinished;
 use jabiru_net::outbox::OutboxItem;
 use jabiru_router::adoption::AdoptedSessions;
@@ -71,6 +72,7 @@ pub struct RoomEffect {
     pub(super) stanzas: StepStanzas,
     archived_message: Option<ArchivedRoomMessage>,
     is_repeated: bool,
+    is_one_sided: bool,
     /// Dropped when the archive is done with `archived_message`; without one, when the stanzas have arrived.
     pub(super) on_done: Option<oneshot::Sender<()>>,
     private_message: Option<Stanza>,
@@ -105,6 +107,7 @@ impl RoomEffect {
             is_token_kept: !step.is_replicated() || archived_message.is_some(),
             archived_message,
             is_repeated: step.is_repeated,
+            is_one_sided: step.is_one_sided,
             on_done: None,
             private_message: step.private_message.clone(),
             said,
@@ -125,12 +128,20 @@ pub(super) struct OccupantStanza {
 
 /// The delivery token of an envelope with stanzas from a room.
 #[derive(Debug)]
-struct OccupantEnvelopeToken(DeliveryToken);
+struct OccupantEnvelopeToken {
+    token: DeliveryToken,
+    /// See [`RoomStep::is_one_sided`].
+    is_one_sided: bool,
+}
 
 impl EnvelopeObserver for OccupantEnvelopeToken {
+    fn subject(&self) -> Option<&dyn std::any::Any> {
+        Some(self)
+    }
+
     fn on_processed(self: Arc<Self>) {
         if let Some(inner) = Arc::into_inner(self) {
-            inner.0.forwarded();
+            inner.token.forwarded();
         }
     }
 }
@@ -144,6 +155,8 @@ struct OccupantDeliveries {
     elsewhere: Vec<(Jid, Bytes)>,
     /// Total size of the stanzas that were collected since envelopes were last sent.
     bytes: usize,
+    /// See [`RoomStep::is_one_sided`].
+    is_one_sided: bool,
 }
 
 /// The stanzas that one event sends to one node, split into envelopes.
@@ -223,7 +236,8 @@ impl MucService {
                 listener.follow(room.as_str(), Transit::delaying(&delivery_token));
             }
         }
-        let mut deliveries = OccupantDeliveries::default();
+        let mut deliveries =
+            OccupantDeliveries { is_one_sided: effect.is_one_sided, ..Default::default() };
         for (recipients, stanza) in &stanzas.stanzas {
             self.collect_deliveries(&stanzas, recipients, stanza, &mut deliveries);
             if deliveries.bytes > COLLECTED_BYTES_MAX {
@@ -287,7 +301,11 @@ impl MucService {
         deliveries.bytes = 0;
         for (node, envelopes) in &mut deliveries.by_node {
             for (dedup_id, stanzas) in envelopes.take_envelopes(is_last, dedup_id) {
-                self.send_occupant_envelope(*node, &stanzas, dedup_id, delivery_token);
+                let token = OccupantEnvelopeToken {
+                    token: delivery_token.share(),
+                    is_one_sided: deliveries.is_one_sided,
+                };
+                self.send_occupant_envelope(*node, &stanzas, dedup_id, token);
             }
         }
         // the recipients of one stanza follow each other, and share its payload
@@ -367,15 +385,15 @@ impl MucService {
         node: NodeId,
         stanzas: &[OccupantStanza],
         dedup_id: DedupId,
-        delivery_token: &DeliveryToken,
+        token: OccupantEnvelopeToken,
     ) {
         if node == self.router.me() {
             self.write_to_occupants(stanzas, dedup_id, None);
-            return self.router.adoption.backups.forward_when_mirrored(delivery_token.share());
+            return self.router.adoption.backups.forward_when_mirrored(token.token);
         }
         let body = postcard::to_stdvec(stanzas).expect("it has only fields that postcard knows");
         let header = EnvelopeHeader { command: EnvelopeCommand::Occupants, hops: 1, dedup_id };
-        let envelope_token = EnvelopeToken::of(OccupantEnvelopeToken(delivery_token.share()));
+        let envelope_token = EnvelopeToken::of(token);
         self.modules.cluster.deliver_with_token(node, header.pack(&body.into()), envelope_token);
     }
 
@@ -384,6 +402,9 @@ impl MucService {
     /// The envelope is resent only if the delivery failed because that node was lost, and the node
     /// has come back since or is about to. In all other cases, such as a full queue or an oversized
     /// envelope, the recipients miss the stanzas.
+    ///
+    /// What the room has concluded from the loss of nodes is not resent, because `by` may have been on the
+    /// side of those nodes. If it is true, `occupant_lists` tells the sessions there.
     pub(super) fn handle_returned_occupant_envelope(
         &self,
         (by, reason): (NodeId, ReturnReason),
@@ -391,6 +412,11 @@ impl MucService {
         envelope_token: EnvelopeToken,
     ) {
         let is_refused = matches!(reason, ReturnReason::Full | ReturnReason::TooLarge);
+        let is_one_sided =
+            envelope_token.subject::<OccupantEnvelopeToken>().is_some_and(|it| it.is_one_sided);
+        if !is_refused && is_one_sided && self.modules.cluster.members().version() >= Protocol::V5 {
+            return envelope_token.complete();
+        }
         if !is_refused && self.modules.cluster.members().contains(by) {
             return self.modules.cluster.deliver_with_token(by, envelope, envelope_token);
         }
