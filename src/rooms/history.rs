@@ -2,7 +2,7 @@
 //! when the two sides of a network split are merged, and when the archive gains messages late.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
@@ -73,18 +73,52 @@ fn history_of(state: &RoomState, archived: Vec<(u64, Bytes)>) -> Vec<HistoryMess
     archived.into_iter().filter_map(restore).collect()
 }
 
-/// Those of the latest `archived` messages that belong into the history of `state`, and are not there
-/// with their ids.
-pub(super) fn late_messages(
+/// The history of `state` with the latest of the `archived` messages, and in their order. `None` if it has
+/// them so already. Earlier ones of `archived` only give their places to those that the history has.
+pub(super) fn history_by_archive(
     state: &RoomState,
     config: &Config,
-    archived: Vec<(u64, Bytes)>,
-) -> Vec<(ArchiveId, HistoryMessage)> {
-    let known =
-        Vec::from_iter(state.history.iter().filter_map(|past| archive_id(past, &state.jid)));
-    let latest = fitting(state, config, history_of(state, archived)).into_iter();
-    let latest = latest.filter_map(|past| Some((archive_id(&past, &state.jid)?, past)));
-    latest.filter(|(id, _)| !known.contains(id)).collect()
+    mut archived: Vec<(u64, Bytes)>,
+) -> Option<Vec<HistoryMessage>> {
+    let with_id = |past: HistoryMessage| (archive_id(&past, &state.jid), past);
+    let own = Vec::from_iter(state.history.iter().cloned().map(with_id));
+    let own_ids = Vec::from_iter(own.iter().filter_map(|(id, _)| *id));
+    let latest = archived.split_off(archived.len().saturating_sub(config.history_max));
+    let earlier = history_of(state, archived).into_iter().map(with_id);
+    let is_own = |id: ArchiveId| own_ids.iter().any(|own| own.dedup_id == id.dedup_id);
+    let earlier = earlier.filter(|(id, _)| id.is_some_and(is_own));
+    // every later entry must get the new ones
+    let mut merged: Vec<_> = earlier
+        .chain(history_of(state, latest).into_iter().map(with_id))
+        .map(|(id, past)| (id, HistoryMessage { step: state.steps, ..past }))
+        .collect();
+    // the archive keeps the first copy
+    let mut places = HashSet::new();
+    merged.retain(|(id, _)| id.is_some_and(|id| places.insert(id.dedup_id)));
+    let first = merged.first()?.0;
+
+    let is_archived = |id: Option<ArchiveId>| id.is_some_and(|id| places.contains(&id.dedup_id));
+    let last_archived = own.iter().rposition(|(id, _)| is_archived(*id));
+    let is_tombstone =
+        |past: &HistoryMessage| identify(past, &state.jid).is_some_and(|(_, is_empty)| is_empty);
+    for (index, (id, past)) in own.into_iter().enumerate() {
+        let dedup_id = id.map(|id| id.dedup_id);
+        let copy = merged.iter_mut().find(|(other, _)| other.map(|it| it.dedup_id) == dedup_id);
+        if let Some(copy) = copy.filter(|_| is_archived(id)) {
+            if (is_tombstone(&past), id == copy.0) >= (is_tombstone(&copy.1), id != copy.0) {
+                *copy = (id, past);
+            }
+        } else if id > first && Some(index) > last_archived {
+            // it has come while the archive was read
+            merged.push((id, past));
+        } else {
+            let before = merged.iter().rposition(|(_, other)| other.at <= past.at);
+            merged.insert(before.map_or(0, |before| before + 1), (id, past));
+        }
+    }
+    let merged = fitting(state, config, merged.into_iter().map(|(_, past)| past).collect());
+    let is_same = merged.iter().filter_map(|past| archive_id(past, &state.jid)).eq(own_ids);
+    (!is_same).then_some(merged)
 }
 
 /// The deduplication ids of the archived messages in the history.
@@ -167,6 +201,15 @@ pub(super) fn merge_history(
     let ordered: BTreeMap<_, _> =
         by_identity.into_values().map(|(_, place, past)| (place, past)).collect_map();
     let merged = fitting(state, config, ordered.into_values().collect());
+    replace_history(state, merged, dedup_id)
+}
+
+/// Returns `None` if that changes nothing.
+pub(super) fn replace_history(
+    state: &mut RoomState,
+    merged: Vec<HistoryMessage>,
+    dedup_id: DedupId,
+) -> Option<RoomStep> {
     if !state.exists() || merged.is_empty() || state.history == merged {
         return None;
     }
@@ -217,6 +260,26 @@ mod tests {
     fn loaded_room_recognises_the_messages_of_its_history() {
         let state = room_with(&[(7, "<body>0000000000000008</body>")]);
         assert_eq!([7, 8].map(|dedup_id| is_in_history(&state, dedup_id)), [true, false]);
+    }
+
+    /// The history of a room with `own` after a comparison with an archive of `archived`.
+    fn compared(own: &[u64], archived: &[u64], history_max: usize) -> Option<Vec<DedupId>> {
+        let room = |all: &[u64]| room_with(&Vec::from_iter(all.iter().map(|it| (*it, "<body/>"))));
+        let archived = room(archived).history.into_iter().map(|past| (1_000, past.message));
+        let mut state = room(own);
+        let config = Config { history_max, ..Config::default() };
+        state.history = history_by_archive(&state, &config, archived.collect())?.into();
+        Some(history_ids(&state))
+    }
+
+    #[test]
+    fn history_follows_the_order_of_the_archive_and_keeps_newer_messages() {
+        assert_eq!(compared(&[4, 2, 1], &[4, 2], 9), None);
+        assert_eq!(compared(&[1, 2], &[], 9), None);
+        assert_eq!(compared(&[9], &[4, 2], 9), Some(vec![4, 2, 9]));
+        assert_eq!(compared(&[2, 4, 9], &[4, 6, 2, 104], 9), Some(vec![4, 6, 2, 9]));
+        assert_eq!(compared(&[4, 6], &[8, 6, 2, 4], 2), Some(vec![2, 4]));
+        assert_eq!(compared(&[104], &[4], 9), Some(vec![4]), "it gets the archive's id");
     }
 
     #[test]

@@ -53,6 +53,8 @@ pub(super) struct HomeState {
     pub(super) awaits_store: bool,
     /// The account that has created the room at this node, or is creating it.
     pub(super) creator: Option<BareJid>,
+    /// Whether the room was loaded while its archive could not be read whole.
+    pub(super) may_lack_history: bool,
 }
 
 impl PartialEq for HomeState {

@@ -54,6 +54,8 @@ pub struct RoomAtHome {
     pub(super) waited_in_vain_at: Option<u64>,
     /// The number of returns of nodes when the history was last compared with the archive.
     pub(super) history_checked_at: u64,
+    /// Identifies the latest such comparison.
+    pub(super) history_check: u64,
 }
 
 impl Replicated for MucService {
@@ -163,6 +165,8 @@ impl Replicated for MucService {
             if let Some(step) = step.flatten() {
                 self.carry_out_step(&name, step).await;
             }
+            // only the archive knows the order of the two sides' messages
+            self.check_history_again(&name);
             if stay_apart == Some(true) {
                 // last, because a room that is replaced is unloaded
                 self.apply_stored_row(&name).await;

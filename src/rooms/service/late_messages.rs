@@ -1,8 +1,11 @@
 //! Brings the history and the occupants of a room the messages that only its archive has. A node that ran
-//! the room alone and then ended has no copy to merge, but returns with such messages on its disk.
+//! the room alone and then ended has no copy to merge, but returns with such messages on its disk. The
+//! history is compared with the archive after the return of a node, a merge, or a load that could not read
+//! all of it, until one read was whole.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use jabiru_cluster::members::{ClusterMember, ClusterMembers};
@@ -10,18 +13,24 @@ use jabiru_cluster::node::NodeState;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_router::archive::rooms::{Founder, RoomArchiveState};
 use jabiru_session_manager::session::READS_ARCHIVE;
+use jabiru_util::backoff::Backoff;
 use jabiru_util::supervision::spawn;
 use jabiru_util::warn;
 use jabiru_xmpp::jid::{BareJid, Jid};
 use tokio::sync::{Semaphore, oneshot};
+use tokio::time::sleep;
 
-use crate::history::{dedup_id_of, history_ids, late_messages, merge_history, send_late};
+use crate::history::{dedup_id_of, history_by_archive, history_ids, replace_history, send_late};
+use crate::room_parts::HistoryMessage;
 use crate::service::MucService;
 use crate::step::{RoomOutput, RoomStep};
 
 /// Number of archives that a node reads at a time for this purpose. Each other room has one task that
 /// waits. Unmeasured default.
 const READING_MAX: usize = 4;
+
+/// The pauses before a comparison is repeated. Unmeasured defaults.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(30));
 
 /// The comparisons of histories with archives on this node.
 #[derive(Debug)]
@@ -57,28 +66,68 @@ impl MucService {
         let is_due = self.replicas.update(name.as_str(), |home| {
             std::mem::replace(&mut home.local.history_checked_at, returns) != returns
         });
-        let Some(service) = self.this.upgrade().filter(|_| is_due == Some(true)) else { return };
-        let name = name.clone();
-        spawn(async move {
-            let _reading = service.history_checks.reading.acquire().await;
-            // a room that is closed and created again, or a later check, has another number
-            let current = move |service: &Self, name: &BareJid| {
-                service.replicas.read(name.as_str(), |home| {
-                    (home.local.history_checked_at == returns).then_some(home.state.founder)
-                })?
-            };
-            let Some(founder) = current(&service, &name) else { return };
-            let archived = service.read_latest(&name, founder).await;
-            let (worker, room) = (Arc::clone(&service), name.clone());
-            let job = async move {
-                if current(&worker, &room) == Some(founder) {
-                    worker.add_late_messages(&room, archived).await;
-                }
-            };
-            if service.router.account_queues.push(name.as_str(), job).is_err() {
-                warn!(room = %name, "a room's queue is full: its history may lack messages");
+        if is_due == Some(true) {
+            self.check_history_again(name);
+        }
+    }
+
+    /// Starts a comparison in place of any earlier one.
+    pub(super) fn check_history_again(&self, name: &BareJid) {
+        let number = rand::random();
+        self.replicas.update(name.as_str(), |home| home.local.history_check = number);
+        if let Some(service) = self.this.upgrade() {
+            spawn(service.compare_until_whole(name.clone(), number));
+        }
+    }
+
+    /// The founder of a room, unless it was unloaded, or a later comparison than `number` has begun.
+    fn founder_for_check(&self, name: &BareJid, number: u64) -> Option<Founder> {
+        self.replicas.read(name.as_str(), |home| {
+            (home.local.history_check == number).then_some(home.state.founder)
+        })?
+    }
+
+    /// Whether a read of an archive returns all that the members have, without their help.
+    pub(super) fn has_whole_archives(&self) -> bool {
+        self.router.archive().log().is_none_or(|log| log.has_caught_up())
+    }
+
+    async fn compare_until_whole(self: Arc<Self>, name: BareJid, number: u64) -> Option<()> {
+        let mut backoff = BACKOFF;
+        let mut is_compared = false;
+        loop {
+            let is_whole = self.has_whole_archives();
+            if is_whole || !is_compared {
+                let reading = self.history_checks.reading.acquire().await;
+                let founder = self.founder_for_check(&name, number)?;
+                // the earlier half has the places of messages that must leave the history
+                let count = self.config_of(&name).history_max.saturating_mul(2);
+                let archived = self.read_latest(&name, founder, count).await;
+                drop(reading);
+                is_compared = self.compare_in_queue(&name, founder, archived).await.is_some();
             }
-        });
+            if is_compared && is_whole {
+                return Some(());
+            }
+            sleep(backoff.next_pause()).await;
+            self.founder_for_check(&name, number)?;
+        }
+    }
+
+    async fn compare_in_queue(
+        &self,
+        name: &BareJid,
+        founder: Founder,
+        archived: Option<Vec<(u64, Bytes)>>,
+    ) -> Option<()> {
+        let (service, archived) = self.this.upgrade().zip(archived)?;
+        let room = name.clone();
+        let (answer, answered) = oneshot::channel();
+        let job = async move {
+            let _ = answer.send(service.add_late_messages(&room, founder, archived).await);
+        };
+        self.router.account_queues.push(name.as_str(), job).ok()?;
+        answered.await.ok()?
     }
 
     /// Implements `DomainService::archive_readers`.
@@ -130,40 +179,52 @@ impl MucService {
         }
     }
 
-    /// The archived messages that a history has room for.
-    pub(super) async fn read_latest(&self, name: &BareJid, founder: Founder) -> Vec<(u64, Bytes)> {
-        let count = self.config_of(name).history_max;
+    /// The latest archived messages. `None` if they cannot be read.
+    pub(super) async fn read_latest(
+        &self,
+        name: &BareJid,
+        founder: Founder,
+        count: usize,
+    ) -> Option<Vec<(u64, Bytes)>> {
         let latest = self.router.archive().latest_room_messages(name, founder, count).await;
-        latest.unwrap_or_else(|error| {
-            warn!(%error, room = %name, "cannot read a room's history");
-            Vec::new()
-        })
+        latest.inspect_err(|error| warn!(%error, room = %name, "cannot read a room's history")).ok()
     }
 
-    /// Must run in the room's queue.
-    async fn add_late_messages(&self, name: &BareJid, archived: Vec<(u64, Bytes)>) -> Option<()> {
+    /// Returns `None` if it has failed. Must run in the room's queue.
+    async fn add_late_messages(
+        &self,
+        name: &BareJid,
+        founder: Founder,
+        archived: Vec<(u64, Bytes)>,
+    ) -> Option<()> {
         let config = self.config_of(name);
-        let (late, founder) =
-            self.read_room(name, |state| (late_messages(state, config, archived), state.founder))?;
-        if late.is_empty() {
-            return None;
+        let differs = self.update_room(name, |state| {
+            let differs = history_by_archive(state, config, archived.clone()).is_some();
+            state.home.may_lack_history &= differs;
+            differs
+        });
+        if !differs? {
+            return Some(());
         }
         // first the bans of the other side, and a copy that knows who has got its messages
         self.open_room(name).await.ok()?;
         self.unite(name, self.router.me()).await.ok()?;
         let merged = self.update_room(name, |state| {
             let before = (state.founder == founder).then(|| history_ids(state))?;
-            let messages = late.iter().map(|(_, past)| past.clone());
-            let step = merge_history(state, config, messages, rand::random())?;
-            let mut added = history_ids(state);
-            added.retain(|id| !before.contains(id));
-            Some((step, added))
+            // the occupants have entered after what the room has failed to load
+            let is_news = !std::mem::take(&mut state.home.may_lack_history);
+            let history = history_by_archive(state, config, archived)?;
+            let mut late = Vec::new();
+            for HistoryMessage { message, .. } in history.iter().filter(|_| is_news) {
+                let dedup_id = dedup_id_of(message, name).filter(|id| !before.contains(id));
+                late.extend(dedup_id.map(|dedup_id| (message.clone(), dedup_id)));
+            }
+            Some((replace_history(state, history, rand::random())?, late))
         });
-        if let Some((step, added)) = merged.flatten() {
+        if let Some((step, late)) = merged.flatten() {
             self.carry_out_step(name, step).await;
-            for (id, past) in late.into_iter().filter(|(id, _)| added.contains(&id.dedup_id)) {
-                let step =
-                    self.update_room(name, |state| send_late(state, past.message, id.dedup_id));
+            for (message, dedup_id) in late {
+                let step = self.update_room(name, |state| send_late(state, message, dedup_id));
                 if let Some(step) = step.flatten() {
                     self.carry_out_step(name, step).await;
                 }

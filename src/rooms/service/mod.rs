@@ -650,6 +650,9 @@ impl MucService {
                     home.local.united_at = arrival.unwrap_or(0);
                     home.local.is_stand_in = has_silent_nodes && home.state.steps == 0;
                 });
+                if self.read_room(name, |state| state.home.may_lack_history) == Some(true) {
+                    self.check_history_again(name);
+                }
             }
             self.apply_stored_row(name).await;
             let repair = |state: &mut RoomState| match state.home.rows.write_count {

@@ -228,8 +228,10 @@ impl MucService {
         state.founder = founder;
         if state.stored.settings.is_persistent {
             let config = self.config_of(&state.jid);
-            let archived = self.read_latest(&state.jid, founder).await;
-            restore_history(&mut state, config, archived);
+            let is_whole = self.has_whole_archives();
+            let archived = self.read_latest(&state.jid, founder, config.history_max).await;
+            state.home.may_lack_history = !is_whole || archived.is_none();
+            restore_history(&mut state, config, archived.unwrap_or_default());
         }
         Ok(state)
     }
