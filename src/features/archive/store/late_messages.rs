@@ -39,7 +39,7 @@ use crate::archive::store::paging::ArchiveEntries;
 use crate::archive::store::record::archive_id;
 use crate::archive::store::separations::{Separations, is_known};
 use crate::archive::store::sequence::{
-    HANDOVER_MICROS_MAX, check_archive, may_be_late, new_overlap,
+    HANDOVER_MICROS_MAX, check_archive, may_be_late, new_overlap, renewed_overlap,
 };
 use crate::archive::store::storage::ArchiveReader;
 use crate::archive::store::stored_separations::UnstoredLosses;
@@ -167,7 +167,12 @@ impl ArchiveStore {
             let known = self.overlaps(owner).await?;
             let tail = self.tails.get(owner).map(|tail| Arc::clone(&tail));
             let last_own = tail.map_or(0, |tail| tail.lock().last_assigned);
-            let new = found.into_iter().filter_map(|found| new_overlap(found, &known, last_own));
+            // only the home node has answered queries without these messages
+            let renew =
+                |found| renewed_overlap(found, &known).filter(|_| self.storage.is_home(owner));
+            let new = found
+                .into_iter()
+                .filter_map(|found| new_overlap(found, &known, last_own).or_else(|| renew(found)));
             new.for_each(|overlap| self.note_overlap(owner, overlap));
         }
         if !duplicates.is_empty() {

@@ -101,6 +101,14 @@ pub(crate) fn new_overlap(found: Overlap, known: &[Overlap], last_own: u64) -> O
     Some(Overlap { until, ..found }).filter(|overlap| !is_known(overlap))
 }
 
+/// The overlap that replaces a `known` one which has gained messages, as `found` shows. It differs from
+/// that one, so no cursor from before them skips them.
+pub(crate) fn renewed_overlap(found: Overlap, known: &[Overlap]) -> Option<Overlap> {
+    let stretch = Overlap { until: found.last, ..found };
+    let former = known.iter().filter(|known| known.includes(&stretch)).max_by_key(|it| it.until)?;
+    Some(Overlap { until: former.until.next()?, ..*former })
+}
+
 /// Whether a node with so many other members, and so many absent nodes, may lack a message that
 /// two disks have, or that a node without others has acknowledged.
 pub(crate) fn may_lack_messages(others: usize, absent: usize) -> bool {

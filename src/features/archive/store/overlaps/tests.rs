@@ -9,7 +9,7 @@ use rand::{Rng, SeedableRng};
 
 use super::*;
 use crate::archive::store::record::ArchiveRecord;
-use crate::archive::store::sequence::has_hole;
+use crate::archive::store::sequence::{check_archive, has_hole, new_overlap, renewed_overlap};
 
 /// The messages that one side of a split has, with their sequence numbers.
 #[derive(Clone, Default)]
@@ -108,6 +108,24 @@ fn simulate(seed: u64, are_overlaps_noted: bool) -> bool {
 fn simulated_clients_miss_no_message_of_another_home_node() {
     assert_eq!((0..2_000).find(|seed| !simulate(*seed, true)), None);
     assert!((0..20).any(|seed| !simulate(seed, false)), "the simulation can fail");
+}
+
+#[test]
+fn message_that_comes_into_a_known_overlap_reaches_a_client_with_a_cursor() {
+    let id = |micros| ArchiveId { micros, dedup_id: micros };
+    let find = |side: &Side, first| check_archive(side, first, |_| Ok(false)).expect("in memory").0;
+    // the former home node has written 2 and 3, and its last batch is still on its way
+    let mut side = Side([(id(1), 1), (id(2), 2), (id(4), 2)].into());
+    let known = [new_overlap(find(&side, id(2))[0], &[], 4).expect("the first")];
+    let mut client = Client::default();
+    assert!(client.read(&side, &known, 9));
+
+    side.0.insert(id(3), 3);
+    let found = find(&side, id(3))[0];
+    assert_eq!(new_overlap(found, &known, 4), None);
+    let renewed = [renewed_overlap(found, &known).expect("it is known")];
+    assert!(client.read(&side, &renewed, 9));
+    assert!(client.messages.contains(&id(3)));
 }
 
 #[test]
