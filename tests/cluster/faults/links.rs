@@ -86,6 +86,16 @@ fn node_receives_nothing() {
 
 #[test]
 fn one_third_of_packets_is_lost() {
+    check_loss_of_packets();
+}
+
+#[test]
+fn one_third_of_simulated_packets_is_lost() {
+    simulated!();
+    check_loss_of_packets();
+}
+
+fn check_loss_of_packets() {
     run_alone(async {
         let mut scenario = Scenario::begin(3).await;
         for (from, to) in [(0, 1), (1, 0), (0, 2), (2, 0), (1, 2), (2, 1)] {

@@ -52,6 +52,27 @@ enum Segment {
     Reset,
 }
 
+/// The earliest time at which a segment arrives.
+#[derive(Clone, Copy)]
+struct Arrival {
+    time: Duration,
+    /// That time if no packet were lost.
+    without_loss: Duration,
+}
+
+impl Arrival {
+    /// Lets the next retransmission get through.
+    fn end_loss(&mut self) {
+        let mut time = self.without_loss;
+        let mut pause = RETRANSMISSION_TIME;
+        while time < now() {
+            time += pause;
+            pause *= 2;
+        }
+        self.time = self.time.min(time);
+    }
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Connecting,
@@ -87,8 +108,7 @@ pub(super) struct End {
     is_read_closed: bool,
     pub(super) readers: Waiters,
 
-    /// With the earliest time of arrival.
-    outgoing: VecDeque<(Duration, Segment)>,
+    outgoing: VecDeque<(Arrival, Segment)>,
     outgoing_bytes: usize,
     pub(super) outgoing_bytes_max: usize,
     pub(super) user_timeout: Option<Duration>,
@@ -375,9 +395,10 @@ impl Connection {
         }
     }
 
-    /// Lets the segments go on whose route has opened.
+    /// Lets the segments go on whose route has opened, or loses no more packets.
     pub(super) fn retransmit(&mut self, routes: &Routes) {
         for side in [CLIENT, SERVER] {
+            self.end_loss(side, routes);
             let end = &mut self.ends[side];
             if end.can_receive(routes) {
                 end.unacknowledged_since = None;
@@ -391,6 +412,24 @@ impl Connection {
         }
     }
 
+    fn end_loss(&mut self, side: Side, routes: &Routes) {
+        let end = &mut self.ends[side];
+        if end.route.is_none_or(|way| routes.is_lossy(way) || routes.is_lossy(way.reversed())) {
+            return;
+        }
+        let first_time = |end: &End| end.outgoing.front().map(|(arrival, _)| arrival.time);
+        let former = first_time(end);
+        for (arrival, _) in &mut end.outgoing {
+            arrival.end_loss();
+        }
+        if let Some(time) = first_time(end)
+            && Some(time) != former
+            && end.flow == Flow::Timer
+        {
+            self.deliver_after(side, time.saturating_sub(now()));
+        }
+    }
+
     fn open_window(&mut self, receiver: Side) {
         if matches!(self.ends[1 - receiver].flow, Flow::Window { .. }) {
             self.deliver_after(1 - receiver, LOOPBACK_LATENCY);
@@ -399,14 +438,16 @@ impl Connection {
 
     fn send(&mut self, side: Side, segment: Segment, routes: &Routes) {
         let end = &mut self.ends[side];
-        let mut latency =
-            end.route.map_or(LOOPBACK_LATENCY, |route| routes.latency_with_retransmissions(route));
+        let mut latency = end.route.map_or(LOOPBACK_LATENCY, |route| routes.latency(route));
+        let mut lost = end.route.map_or(Duration::ZERO, |route| routes.retransmission_time(route));
         if let (Segment::Syn, Some(route)) = (&segment, end.route) {
-            latency += routes.latency_with_retransmissions(route.reversed());
+            latency += routes.latency(route.reversed());
+            lost += routes.retransmission_time(route.reversed());
         }
-        end.outgoing.push_back((now() + latency, segment));
+        let without_loss = now() + latency;
+        end.outgoing.push_back((Arrival { time: without_loss + lost, without_loss }, segment));
         if end.flow == Flow::Idle {
-            self.deliver_after(side, latency);
+            self.deliver_after(side, latency + lost);
         }
     }
 
@@ -436,7 +477,7 @@ impl Connection {
     ) {
         self.ends[side].flow = Flow::Idle;
         while self.ends[side].flow == Flow::Idle
-            && let Some(&(due, _)) = self.ends[side].outgoing.front()
+            && let Some(&(Arrival { time: due, .. }, _)) = self.ends[side].outgoing.front()
         {
             if due > now() {
                 self.deliver_after(side, due - now());

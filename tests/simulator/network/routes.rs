@@ -97,14 +97,18 @@ impl Routes {
         delay + Duration::from_micros(random(LATENCY_MICROS))
     }
 
-    /// Draws the time that a packet takes if it is repeated until it arrives.
-    pub(super) fn latency_with_retransmissions(&self, route: Route) -> Duration {
-        let mut latency = self.latency(route);
+    pub(super) fn is_lossy(&self, route: Route) -> bool {
+        self.faults.get(&route).is_some_and(|faults| faults.loss_percent > 0)
+    }
+
+    /// Draws the time for which a packet is repeated until it gets through.
+    pub(super) fn retransmission_time(&self, route: Route) -> Duration {
+        let mut time = Duration::ZERO;
         let mut pause = RETRANSMISSION_TIME;
         while pause < RETRANSMISSION_TIME_MAX && self.loses(route) && self.is_open(route) {
-            latency += pause;
+            time += pause;
             pause *= 2;
         }
-        latency
+        time
     }
 }
