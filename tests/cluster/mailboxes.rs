@@ -6,14 +6,14 @@ use std::thread;
 use std::time::Duration;
 
 use jabiru_host::fs;
-use jabiru_simulator::simulated;
+use jabiru_simulator::{network, simulated};
 
 use crate::drain::run_command;
 use crate::erasure::files_with;
 use crate::failed_writes::{OFFLINE, acknowledged, with_acks};
 use crate::support::raw::Raw;
 use crate::support::resumption::{ResumableClient, juliet, message_numbers, send_numbered};
-use crate::support::{Node, Nodes, wait_for, wait_within};
+use crate::support::{Node, Nodes, Placement, wait_for, wait_within};
 
 const NEWER: &str = "cookie_file = \"../cookie\"";
 const OLDER: &str = "cookie_file = \"../cookie\"\nprotocol_max = 4";
@@ -36,6 +36,10 @@ fn start_with(mut nodes: Nodes, running: usize, fault: &str) -> Nodes {
     for node in &mut nodes.list {
         node.placement.set("JABIRU_FAULT", fault);
     }
+    start_prepared(nodes, running)
+}
+
+fn start_prepared(mut nodes: Nodes, running: usize) -> Nodes {
     let later = nodes.list.split_off(running);
     nodes.list.iter_mut().for_each(Node::start);
     nodes.wait_until_all_agree();
@@ -150,6 +154,24 @@ fn backup_of_a_node_that_is_no_keeper_has_the_mailbox() {
     node.jabiru(&["restore", "--all", file], "");
     wait_for_count(node, 3);
     fetch(node, 1..=3);
+}
+
+#[test]
+fn messages_for_an_account_that_the_other_side_has_removed_are_erased() {
+    simulated!();
+    let nodes = start_with(Nodes::prepare_at(Placement::separate(2), ""), 2, ERASE_SOON);
+    let [one, other] = [0, 1].map(|at| nodes.list[at].placement.host);
+    network::cut(one, other);
+    network::cut(other, one);
+    wait_for("the nodes are apart", || {
+        nodes.list.iter().all(|node| node.log().contains("node gone"))
+    });
+    nodes.list[1].jabiru(&["ctl", "unregister", "romeo", "localhost"], "");
+    leave(&nodes, 1..=3);
+    wait_for_disks(&nodes, 1);
+    network::heal_all();
+    nodes.wait_until_all_agree();
+    wait_for_disks(&nodes, 0);
 }
 
 #[test]

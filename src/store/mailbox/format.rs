@@ -12,7 +12,7 @@ use super::Entry;
 use crate::DurableTables;
 use crate::engine::StoreError;
 use crate::fields::{FieldTimes, split_field_times};
-use crate::incarnation::incarnation_tag;
+use crate::incarnation::{incarnation_tag, removed_incarnation};
 use crate::layout::{KeySpace, row_key};
 use crate::log::driver::RetentionPolicy;
 use crate::log::record::{LogRecord, OwnedRecord, RecordId};
@@ -97,6 +97,9 @@ pub(super) struct Recipient {
     /// For a removed account, the time of its removal.
     pub(super) floor: RecordId,
     times: Option<FieldTimes>,
+    /// For a removed account, the tag of its incarnation. A node that did not know of the removal may
+    /// have stored messages above the floor.
+    removed_tag: Option<u32>,
     /// Empty without [`Self::with_removals`].
     pub(super) removed: BTreeSet<RecordId>,
 }
@@ -107,12 +110,15 @@ impl Recipient {
         let row = durable.row_at(&row_key(KeySpace::ACCOUNTS, account.as_bytes()))?;
         let tombstone = row.as_ref().filter(|row| row.value.is_none());
         let removed = tombstone.map_or(0, |row| millis_from_hlc(row.stamp.time) * 1_000);
+        let removed_tag =
+            tombstone.and_then(|row| removed_incarnation(row.change_id)).map(incarnation_tag);
         let value = row.and_then(|row| row.value);
         Ok(Self {
             name: account.into(),
             exists: value.is_some(),
             floor: RecordId::first_at(floor.max(removed).max(FLOOR_MICROS_MIN)),
             times: value.and_then(|value| split_field_times(&value).1),
+            removed_tag,
             removed: BTreeSet::new(),
         })
     }
@@ -159,6 +165,9 @@ impl Recipient {
         let value = record.value.as_ref().filter(|_| self.may_wait(record.id))?;
         let (tag, message) = value.split_first_chunk()?;
         let tag = u32::from_le_bytes(*tag);
+        if self.removed_tag == Some(tag) {
+            return None;
+        }
         let is_former =
             self.times.as_ref().is_some_and(|times| tag == 0 || times.former_tags.contains(&tag));
         let is_own = tag == incarnation_tag(self.incarnation())
@@ -209,6 +218,7 @@ mod tests {
             exists: true,
             floor: RecordId::MIN,
             times: None,
+            removed_tag: None,
             removed: BTreeSet::new(),
         };
         let entry = (key_of_id(RecordId::new(5, 7)), Bytes::from_static(b"<m/>"));

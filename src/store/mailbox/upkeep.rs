@@ -289,7 +289,8 @@ impl Mailboxes {
         let exists = recipient.exists;
         let Contents { waiting, removed, void } =
             blocking(log, move |log| read_contents(log, &recipient)).await?;
-        let mut is_done = is_settled || void.is_empty();
+        // the account's removal may still be on its way, and changes no record
+        let mut is_done = is_settled || void.is_empty() && waiting.is_empty();
         let mut obsolete = if is_settled { void } else { Vec::new() };
         if !waiting.is_empty() && !is_home && !log.keeps(account) {
             // only keepers are sent removals
