@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use jabiru_host::fs;
 use jabiru_simulator::{network, simulated};
@@ -154,6 +154,32 @@ fn backup_of_a_node_that_is_no_keeper_has_the_mailbox() {
     node.jabiru(&["restore", "--all", file], "");
     wait_for_count(node, 3);
     fetch(node, 1..=3);
+}
+
+fn back_up(nodes: &Nodes) -> String {
+    let file = nodes.folder.path().join("backup").display().to_string();
+    nodes.list[0].jabiru(&["backup", &file], "");
+    file
+}
+
+/// One of the two nodes is the home node.
+#[test]
+fn restored_account_keeps_its_messages_before_all_nodes_have_erased_them() {
+    simulated!();
+    for erasing in 0..2 {
+        let mut nodes = Nodes::prepare(2, "");
+        nodes.list[erasing].placement.set("JABIRU_FAULT", ERASE_SOON);
+        let nodes = start_prepared(nodes, 2);
+        leave(&nodes, 1..=3);
+        let file = back_up(&nodes);
+        nodes.list[0].jabiru(&["ctl", "unregister", "romeo", "localhost"], "");
+        wait_for("one node forgets him", || !is_logged(&nodes.list[erasing], "romeo@localhost"));
+        nodes.list[0].jabiru(&["restore", "--all", &file], "");
+        let restored = Instant::now();
+        wait_for("that node has looked for rows", || restored.elapsed() > Duration::from_secs(3));
+        nodes.list.iter().for_each(|node| wait_for_count(node, 3));
+        fetch(&nodes.list[0], 1..=3);
+    }
 }
 
 #[test]

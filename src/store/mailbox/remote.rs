@@ -1,6 +1,6 @@
 //! Reads mailboxes on any node. With more than three nodes, none has all of them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,11 +12,12 @@ use serde::{Deserialize, Serialize};
 use super::format::{OFFLINE, Recipient, first_id_from, key_of_id};
 use super::{Entry, Mailboxes, READ_MAX, all_pages, failure, merged};
 use crate::engine::StoreError;
+use crate::log::driver::ReplicatedLog;
 use crate::log::record::RecordId;
 use crate::log::requests::CountRequest;
 use crate::owner_rows::Page;
 
-/// Asks a home node about the records of mailboxes. `None` if it cannot read them. Only members of
+/// Asks a node about its records of mailboxes. `None` if it cannot read them. Only members of
 /// the log are asked, so all know it.
 const SUMMARIES: Service<Vec<Question>, Option<Vec<Summary>>> =
     Service::new(74, "summaries of mailboxes", Codec::POSTCARD, Codec::POSTCARD)
@@ -47,13 +48,42 @@ impl Mailboxes {
 
     fn summary(&self, (account, ids): Question) -> Result<Summary, StoreError> {
         let entries = all_pages(|from| self.logged_page(&account, from, READ_MAX))?;
+        let recipient = Recipient::read(&self.durable, &account)?;
         let mut removed = Vec::new();
         for id in ids {
             let record = self.record(&account, &key_of_id(id))?;
-            removed.extend(record.filter(|record| record.value.is_none()).map(|_| id));
+            removed.extend(record.filter(|record| recipient.entry(record).is_none()).map(|_| id));
         }
         let bytes = entries.iter().map(|(_, message)| message.len() as u64).sum();
         Ok(Summary { account, messages: entries.len() as u64, bytes, removed })
+    }
+
+    async fn summaries_of(
+        &self,
+        node: NodeId,
+        questions: Vec<Question>,
+    ) -> Result<Vec<Summary>, StoreError> {
+        let answer = self.durable.cluster.call(SUMMARIES, node, &questions).await;
+        answer.map_err(failure)?.ok_or_else(|| failure("a node cannot read them"))
+    }
+
+    /// Those of `ids` under which another node has a record that is no waiting message.
+    pub(super) async fn removed_elsewhere(
+        &self,
+        log: &ReplicatedLog,
+        account: &str,
+        ids: Vec<RecordId>,
+    ) -> Result<BTreeSet<RecordId>, StoreError> {
+        let mut removed = BTreeSet::new();
+        if ids.is_empty() {
+            return Ok(removed);
+        }
+        let others: Vec<NodeId> = log.members().others().map(|other| other.node.id).collect();
+        for node in others {
+            let answers = self.summaries_of(node, vec![(account.into(), ids.clone())]).await?;
+            removed.extend(answers.into_iter().flat_map(|summary| summary.removed));
+        }
+        Ok(removed)
     }
 
     /// Asks the home nodes of mailboxes. The answers are in no order.
@@ -69,9 +99,7 @@ impl Mailboxes {
         let mut summaries = Vec::new();
         for (home, questions) in by_home {
             for batch in questions.chunks(READ_MAX) {
-                let answer = self.durable.cluster.call(SUMMARIES, home, &batch.to_vec()).await;
-                let answer = answer.map_err(failure)?;
-                summaries.extend(answer.ok_or_else(|| failure("a node cannot read them"))?);
+                summaries.extend(self.summaries_of(home, batch.to_vec()).await?);
             }
         }
         Ok(summaries)

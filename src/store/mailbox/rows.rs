@@ -35,7 +35,13 @@ impl Mailboxes {
         if rows.is_empty() || !log.complete(account).await {
             return Ok(());
         }
-        let recipient = Recipient::read(&self.durable, account)?.with_removals(&self.durable)?;
+        let mut recipient =
+            Recipient::read(&self.durable, account)?.with_removals(&self.durable)?;
+        // The floor falls when a removed account is restored. Removals that this node has dropped
+        // meanwhile count again on the nodes that have not.
+        let ids = rows.iter().filter_map(|(key, _)| id_of(key));
+        let older = ids.filter(|id| id.micros() / 1_000 <= recipient.created_millis()).collect();
+        recipient.removed.extend(self.removed_elsewhere(log, account, older).await?);
         for batch in rows.chunks(READ_MAX) {
             let mut records = Vec::new();
             let mut removals = Vec::new();
