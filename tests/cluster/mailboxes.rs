@@ -162,6 +162,33 @@ fn back_up(nodes: &Nodes) -> String {
     file
 }
 
+#[test]
+fn message_that_is_restored_while_it_waits_counts_once() {
+    simulated!();
+    // restored messages of an archive are rows too, for a while
+    let nodes = start_prepared(Nodes::prepare(4, "[archive]\nenabled = false"), 4);
+    leave(&nodes, 1..=3);
+    let dry_run = |node: &Node| {
+        let output = node.run(&["purge", "offline", "--older-than=0s", "--dry-run"], "");
+        String::from_utf8_lossy(&output.stderr).into_owned()
+    };
+    let bytes = |node: &Node| {
+        let usage = node.jabiru(&["user", "storage", "romeo@localhost", "--json"], "");
+        let usage: serde_json::Value = serde_json::from_str(&usage).expect("JSON");
+        usage["own_rows_bytes"].as_u64().expect("a number")
+    };
+    let bytes_before = bytes(&nodes.list[0]);
+    nodes.list[0].jabiru(&["restore", "--all", &back_up(&nodes)], "");
+    nodes.wait_until_all_agree();
+    for node in &nodes.list {
+        assert!(dry_run(node).contains("3 messages"), "{}", dry_run(node));
+        // a row has a longer header than a record
+        assert!(bytes(node) < bytes_before * 5 / 4, "{} of {bytes_before}", bytes(node));
+    }
+    assert_eq!(count_in_backup(&back_up(&nodes)), 3);
+    fetch(&nodes.list[0], 1..=3);
+}
+
 /// One of the two nodes is the home node.
 #[test]
 fn restored_account_keeps_its_messages_before_all_nodes_have_erased_them() {

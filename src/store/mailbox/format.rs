@@ -139,6 +139,12 @@ impl Recipient {
         self.times.as_ref().map_or(0, |times| times.incarnation)
     }
 
+    /// Whether the log may have messages for a removed account of this name.
+    pub(super) fn has_predecessor(&self) -> bool {
+        self.removed_tag.is_some()
+            || self.times.as_ref().is_some_and(|times| !times.former_tags.is_empty())
+    }
+
     pub(super) fn created_millis(&self) -> u64 {
         millis_from_hlc(self.incarnation())
     }

@@ -27,7 +27,8 @@ const SUMMARIES: Service<Vec<Question>, Option<Vec<Summary>>> =
 /// An account, and the ids that may have been removed from its mailbox.
 type Question = (String, Vec<RecordId>);
 
-/// What the log has of one mailbox. Part of the protocol between nodes.
+/// What the log has of one mailbox, without the messages that are rows too. Part of the protocol
+/// between nodes.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Summary {
     pub(crate) account: String,
@@ -47,15 +48,19 @@ impl Mailboxes {
     }
 
     fn summary(&self, (account, ids): Question) -> Result<Summary, StoreError> {
-        let entries = all_pages(|from| self.logged_page(&account, from, READ_MAX))?;
+        let mut sizes = Vec::new();
+        for (key, message) in all_pages(|from| self.logged_page(&account, from, READ_MAX))? {
+            if self.durable.loaded(&account)?.get(&OFFLINE, &key)?.is_none() {
+                sizes.push(message.len() as u64);
+            }
+        }
         let recipient = Recipient::read(&self.durable, &account)?;
         let mut removed = Vec::new();
         for id in ids {
             let record = self.record(&account, &key_of_id(id))?;
             removed.extend(record.filter(|record| recipient.entry(record).is_none()).map(|_| id));
         }
-        let bytes = entries.iter().map(|(_, message)| message.len() as u64).sum();
-        Ok(Summary { account, messages: entries.len() as u64, bytes, removed })
+        Ok(Summary { account, messages: sizes.len() as u64, bytes: sizes.iter().sum(), removed })
     }
 
     async fn summaries_of(
@@ -185,11 +190,13 @@ impl Mailboxes {
     ) -> Result<Page<(String, u64)>, StoreError> {
         let Page { rows: accounts, mut next } =
             self.durable.scan_owners(&OFFLINE, from.as_bytes(), READ_MAX).await?;
+        let count_among = |entries: Vec<Entry>| {
+            entries.iter().filter(|(key, _)| first_id_from(key) < before).count() as u64
+        };
         let mut counts: BTreeMap<String, u64> = BTreeMap::new();
         for account in accounts {
             let rows = self.durable.load(&account).await?.all(&OFFLINE)?;
-            let count = rows.iter().filter(|(key, _)| first_id_from(key) < before).count();
-            counts.insert(account, count as u64);
+            counts.insert(account, count_among(rows));
             // the reads do not wait, and there may be many
             tokio::task::yield_now().await;
         }
@@ -197,8 +204,15 @@ impl Mailboxes {
         for (node, share) in log.shares() {
             let old =
                 log.count_old(node, CountRequest { share, first: from.into(), before }).await?;
-            for (account, count) in old.owners {
-                *counts.entry(account.into()).or_default() += count;
+            for (account, mut count) in old.owners {
+                self.durable.load(&account).await?;
+                // the log counts records, also those that are rows too or for a removed account
+                if counts.get(&*account).is_some_and(|rows| *rows > 0)
+                    || Recipient::read(&self.durable, &account)?.has_predecessor()
+                {
+                    count = count_among(self.all(&account).await?);
+                }
+                counts.insert(account.into(), count);
             }
             next = next.into_iter().chain(old.next.map(|name| name.as_bytes().to_vec())).min();
         }
