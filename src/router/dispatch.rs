@@ -278,16 +278,22 @@ impl Router {
     }
 
     /// Whether a stanza is a message for which the memory of two nodes is enough. A text that no
-    /// archive has would be lost with them, so its sender goes on keeping it.
+    /// archive has would be lost with them, so its sender goes on keeping it. Without archives, all
+    /// but receipts (XEP-0184) and markers (XEP-0333) count as texts.
     fn is_safe_in_queue(&self, session: &BoundSession, stanza: &[u8]) -> bool {
         let account = session.jid.as_jid().bare_str().as_bytes();
         let tags = || memchr::memrchr_iter(b'<', stanza).map(|at| &stanza[at..]);
         let is_own_id = |tag: &[u8]| {
             tag.starts_with(b"<stanza-id ") && written_attribute(tag, b" by='") == account
         };
-        stanza.starts_with(b"<message")
-            && self.archive().is_on()
-            && (tags().any(is_own_id) || !tags().any(|tag| tag.starts_with(b"<body")))
+        let has = |start: &[u8]| tags().any(|tag| tag.starts_with(start));
+        if !stanza.starts_with(b"<message") {
+            false
+        } else if self.archive().is_on() {
+            tags().any(is_own_id) || !has(b"<body")
+        } else {
+            !has(b"<body") && (has(b"<received ") || has(b"<displayed "))
+        }
     }
 
     /// Whether a stanza must not be written to a session of this node; its sender then has an error.

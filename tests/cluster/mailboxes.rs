@@ -429,3 +429,27 @@ fn copy_of_an_ended_session_goes_when_its_messages_are_stored() {
     leave(&nodes, 3..=3);
     fetch(&nodes.list[0], 3..=3);
 }
+
+#[test]
+fn late_acknowledgements_without_archives_store_only_texts() {
+    simulated!();
+    let nodes = Nodes::prepare(2, "[archive]\nenabled = false");
+    let nodes = start_prepared(nodes, 2);
+    let mut phone = ResumableClient::online(&nodes, 0, "phone");
+    phone.raw.send(b"<r xmlns='urn:xmpp:sm:3'/>");
+    phone.read_until("h='1'");
+    let mut juliet = juliet(&nodes, 1);
+    for content in [
+        "<received xmlns='urn:xmpp:receipts' id='1'/>",
+        "<displayed xmlns='urn:xmpp:chat-markers:0' id='1'/><store xmlns='urn:xmpp:hints'/>",
+        "<encrypted xmlns='urn:xmpp:omemo:2'><payload>secret</payload></encrypted>",
+        "<body>plain</body>",
+    ] {
+        let message = format!("<message to='romeo@localhost' type='chat'>{content}</message>");
+        juliet.send(message.as_bytes());
+    }
+    phone.read_until("plain");
+    let is_stored = |text: &str| nodes.list.iter().any(|node| is_logged(node, text));
+    wait_for("the texts are stored", || is_stored("secret") && is_stored("plain"));
+    assert!(!is_stored("<received") && !is_stored("<displayed"));
+}
