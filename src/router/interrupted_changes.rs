@@ -144,7 +144,7 @@ async fn announce(
     let state = contact.subscription.state;
     let sees_presence = modules.contacts.shows_presence(account, &contact.jid)?;
     if contact.item.is_some() || change.kind == ChangeKind::Removal {
-        router.apply_effects(roster::push(modules, account, &contact)?);
+        router.apply_effects(roster::push(modules, account, &contact));
     }
     for stanza in change.stanzas.iter().filter_map(|bytes| Stanza::parse_bytes(bytes.clone()).ok())
     {

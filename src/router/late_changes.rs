@@ -24,7 +24,7 @@ async fn check_rosters(router: &Arc<Router>) {
                 if !looks_different(&before, &stored) {
                     return Ok(Vec::new());
                 }
-                push(modules, account, &stored)
+                Ok(push(modules, account, &stored))
             });
             queue_check(router, &account, check);
         }

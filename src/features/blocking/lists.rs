@@ -83,6 +83,11 @@ impl AccountBlockList {
         )
     }
 
+    /// This list after a change.
+    pub(super) fn after(&self, addresses: &[Jid], operation: BlockListChange) -> Self {
+        Self(changed(&self.0, addresses, operation).into())
+    }
+
     /// Whether the list has no entry.
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()

@@ -116,7 +116,8 @@ impl Extension for Blocking {
             changed.iter().map(String::as_str).partition(|address| list.contains(address));
         // the side that has made a block has hidden only the sessions that it knew
         let new: Vec<Jid> = blocked.iter().filter_map(|it| Jid::parse(it).ok()).collect();
-        let mut effects = hide_presence(modules, account, &list.without(&blocked), &list, &new)?;
+        let hidden = newly_covered(modules, account, &list.without(&blocked), &list, &new)?;
+        let mut effects = hide_presence(modules, account, hidden);
         for (name, addresses) in [("block", blocked), ("unblock", unblocked)] {
             for part in addresses.chunks(PUSHED_MAX) {
                 effects.extend(pushes(modules, account, &item_list(name, part.iter().copied())));
@@ -227,15 +228,16 @@ impl Blocking {
                 .with_text("the block list is full"));
         }
         // first, so that an error leaves no block of which the clients are not told
+        let after = before.after(&new, BlockListChange::Block);
+        let hidden = newly_covered(modules, account, &before, &after, &new)?;
         let notifications = reporting::store_reports(modules, account, element).await?;
         // all of them, because the other side of a split may have unblocked some
         let written = Vec::from_iter(items.iter().cloned());
         self.change(modules, account, &before, &written, BlockListChange::Block).await?;
-        let after = self.block_lists.of(&modules.durable, account.as_str())?;
         let mut effects_after =
             pushes(modules, account, &item_list("block", items.iter().map(Jid::as_str)));
         effects_after.extend(notifications);
-        let effects_before = hide_presence(modules, account, &before, &after, &new)?;
+        let effects_before = hide_presence(modules, account, hidden);
         Ok(IqReply { effects_before, effects_after, ..IqReply::default() })
     }
 
@@ -249,6 +251,8 @@ impl Blocking {
             }
             false => items.iter().filter(|item| before.has(item)).cloned().collect(),
         };
+        let after = before.after(&old, BlockListChange::Unblock);
+        let shown = newly_covered(modules, account, &after, &before, &old)?;
         // The other side of a split may have blocked the others. Each leaves a tombstone, so more
         // than a list can hold are written only when there is a sign of that.
         let mut written = old.clone();
@@ -263,10 +267,9 @@ impl Blocking {
             }
             result => result?,
         }
-        let after = self.block_lists.of(&modules.durable, account.as_str())?;
         let mut effects_after =
             pushes(modules, account, &item_list("unblock", items.iter().map(Jid::as_str)));
-        effects_after.extend(show_presence(modules, account, &before, &after, &old)?);
+        effects_after.extend(show_presence(account, shown));
         Ok(IqReply { effects_after, ..IqReply::default() })
     }
 
@@ -303,10 +306,12 @@ impl Blocking {
             }
             let (name, mut effects) = match operation {
                 BlockListChange::Block => {
-                    ("block", hide_presence(modules, account, &before, &after, &changed)?)
+                    let hidden = newly_covered(modules, account, &before, &after, &changed)?;
+                    ("block", hide_presence(modules, account, hidden))
                 }
                 BlockListChange::Unblock => {
-                    ("unblock", show_presence(modules, account, &before, &after, &changed)?)
+                    let shown = newly_covered(modules, account, &after, &before, &changed)?;
+                    ("unblock", show_presence(account, shown))
                 }
             };
             let list = item_list(name, changed.iter().map(Jid::as_str));
@@ -316,33 +321,25 @@ impl Blocking {
     }
 }
 
-/// The presence that follows from blocking the addresses `new`.
+/// The presence that follows from a block. `blocked` comes from [`newly_covered`].
 fn hide_presence(
     modules: &Modules,
     account: &BareJid,
-    before: &AccountBlockList,
-    after: &AccountBlockList,
-    new: &[Jid],
-) -> Result<Vec<Effect>, StoreError> {
+    blocked: Vec<(Contact, Jid)>,
+) -> Vec<Effect> {
     let mut effects = Vec::new();
-    for (contact, address) in newly_covered(modules, account, before, after, new)? {
+    for (contact, address) in blocked {
         if contact.is_subscriber() {
             effects.extend(unavailable_presence(modules, account, &address));
         }
     }
-    Ok(effects)
+    effects
 }
 
-/// The presence that follows from unblocking the addresses `old`.
-fn show_presence(
-    modules: &Modules,
-    account: &BareJid,
-    before: &AccountBlockList,
-    after: &AccountBlockList,
-    old: &[Jid],
-) -> Result<Vec<Effect>, StoreError> {
+/// The presence that follows from the end of a block. `unblocked` comes from [`newly_covered`].
+fn show_presence(account: &BareJid, unblocked: Vec<(Contact, Jid)>) -> Vec<Effect> {
     let mut effects = Vec::new();
-    for (contact, viewer) in newly_covered(modules, account, after, before, old)? {
+    for (contact, viewer) in unblocked {
         if contact.is_subscriber() {
             effects.push(Effect::SendPresence { account: account.clone(), viewer });
         }
@@ -352,7 +349,7 @@ fn show_presence(
             effects.push(Effect::Route(presence(PresenceType::Probe, account.clone().into(), to)));
         }
     }
-    Ok(effects)
+    effects
 }
 
 /// Whether a message comes from a chat room itself, or is a private message of an occupant

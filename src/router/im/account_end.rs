@@ -98,7 +98,7 @@ impl ContactsListener {
                 .save_computed(account, &before, &after, ContactParts::NONE, None)
                 .await?;
             let pushes = subscriptions::push_if_changed(modules, account, &before, &after);
-            router.apply_effects(pushes.map_err(failed)?);
+            router.apply_effects(pushes);
         }
         Ok(())
     }

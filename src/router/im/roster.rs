@@ -137,7 +137,7 @@ impl Roster {
         modules.contacts.save(account, &before, &after, stated, unfinished.as_ref()).await?;
         // a roster set that changes nothing causes a push as well (§2.3.2)
         let mut effects_before = Vec::from_iter(unfinished.map(Effect::Finish));
-        effects_before.extend(push(modules, account, &after)?);
+        effects_before.extend(push(modules, account, &after));
         Ok(IqReply { effects_before, ..IqReply::default() })
     }
 }
@@ -271,7 +271,7 @@ pub(super) async fn store_removal<E: From<ChangeError> + From<StoreError>>(
     });
     let confirmation = modules.contacts.remove(account, before, unfinished.as_ref()).await?;
     let mut effects = Vec::from_iter(unfinished.map(Effect::Finish));
-    effects.extend(push(modules, account, &Contact::stranger(before.jid.clone()))?);
+    effects.extend(push(modules, account, &Contact::stranger(before.jid.clone())));
     Ok((confirmation, effects))
 }
 
@@ -305,7 +305,7 @@ pub(crate) fn finish_removal(modules: &Modules, request: &Stanza, error: StanzaE
     let rows = modules.durable.loaded(account.as_str())?;
     rows.removed_millis(&contacts::ROSTER, &jid)?.ok_or(error)?;
     let contact = modules.contacts.own_contact(&account, &jid)?;
-    let effects_before = push(modules, &account, &contact)?;
+    let effects_before = push(modules, &account, &contact);
     let state = modules.contacts.merge_shared(&account, contact).subscription.state;
     let mut kinds = vec![PresenceType::Unsubscribe];
     kinds.extend((!state.has_from() && jid != account).then_some(PresenceType::Unavailable));
@@ -320,27 +320,23 @@ pub(crate) fn finish_removal(modules: &Modules, request: &Stanza, error: StanzaE
 /// account that has requested the roster, on any node. Pass the contact as the account has stored
 /// it: this function merges in the data from shared groups.
 ///
-/// # Errors
-/// [`StoreError`].
-pub fn push(
-    modules: &Modules,
-    account: &BareJid,
-    contact: &Contact,
-) -> Result<Vec<Effect>, StoreError> {
+/// Other nodes confirm a change at which this node's store fails, so a push must not depend on a read.
+pub fn push(modules: &Modules, account: &BareJid, contact: &Contact) -> Vec<Effect> {
     modules.missed_notes.note_account(account.as_str(), INTERESTED, &[]);
     let interested = interested_sessions(modules, account);
     if interested.is_empty() {
-        return Ok(Vec::new());
+        return Vec::new();
     }
     // While a change of shared groups is announced, or sessions catch up, the client may lack other
-    // changes. Its roster has no valid version then.
+    // changes. Its roster has no valid version then. A failing store lacks this change.
     let shared = modules.contacts.shared();
     let is_partial = (shared.are_changing() && shared.of_account(account).is_some())
-        || modules.sessions.is_catching_up.load(Ordering::Relaxed);
-    let version = if is_partial { None } else { Some(modules.contacts.version(account)?) };
+        || modules.sessions.is_catching_up.load(Ordering::Relaxed)
+        || modules.durable.store_error().is_some();
+    let version = if is_partial { None } else { modules.contacts.version(account).ok() };
     let query = push_query(&modules.contacts.merge_shared(account, contact.clone()), version);
     let push = |session: FullJid| Effect::Route(push_stanza(account, &session, query.clone()));
-    Ok(interested.into_iter().map(push).collect())
+    interested.into_iter().map(push).collect()
 }
 
 /// Builds the `<query/>` of a roster push for a changed contact. `contact` is the contact's new

@@ -58,7 +58,7 @@ pub async fn set_contact(
     let old = modules.contacts.merge_shared(account, before);
     let new = modules.contacts.merge_shared(account, after.clone());
     if roster::looks_different(&old, &new) {
-        effects.extend(roster::push(modules, account, &after)?);
+        effects.extend(roster::push(modules, account, &after));
     }
     if old.is_subscriber() && !new.is_subscriber() {
         effects.extend(presence::unavailable_presence(modules, account, contact));

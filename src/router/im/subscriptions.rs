@@ -50,9 +50,7 @@ pub enum SubscriptionAttempt {
 /// request and notify the account's clients.
 ///
 /// # Errors
-/// Fails if the store fails, in one of two steps:
-/// - While reading or saving the subscription. Nothing has changed then.
-/// - While building the roster push. The change is already saved then.
+/// If the subscription cannot be read or saved.
 pub async fn send_request(
     modules: &Modules,
     stanza: &Stanza,
@@ -124,7 +122,7 @@ pub async fn send_request(
     };
     let repeats =
         |kind: SubscriptionStanza| attempt == SubscriptionAttempt::Repeated && request == kind;
-    let pushes = push_for_attempt(modules, &account, (&before, &after), attempt)?;
+    let pushes = push_for_attempt(modules, &account, (&before, &after), attempt);
     let (before, after) = merged(modules, &account, before, after);
     let mut effects = Vec::from_iter(unfinished.map(Effect::Finish));
     let loses_presence = before.is_subscriber() && !after.is_subscriber();
@@ -146,9 +144,7 @@ pub async fn send_request(
 /// answer it if necessary, and notify the account's clients.
 ///
 /// # Errors
-/// Fails if the store fails, in one of two steps:
-/// - While reading or saving the subscription. Nothing has changed then.
-/// - While building the roster push. The change is already saved then.
+/// If the subscription cannot be read or saved.
 pub async fn receive_request(
     modules: &Modules,
     config: &Config,
@@ -226,7 +222,7 @@ pub async fn receive_request(
     if received.is_delivered || (asks_again && new.is_pending_in()) {
         effects.push(Effect::Write(recipient_sessions(modules, &account, request), stanza.clone()));
     }
-    effects.extend(push_for_attempt(modules, &account, (&before, &after), attempt)?);
+    effects.extend(push_for_attempt(modules, &account, (&before, &after), attempt));
     let (before, after) = merged(modules, &account, before, after);
     if before.is_subscriber() && !after.is_subscriber() {
         effects.extend(presence::unavailable_presence(modules, &account, &contact));
@@ -365,9 +361,9 @@ fn push_for_attempt(
     account: &BareJid,
     (before, after): (&Contact, &Contact),
     attempt: SubscriptionAttempt,
-) -> Result<Vec<Effect>, StanzaError> {
+) -> Vec<Effect> {
     match attempt == SubscriptionAttempt::Repeated && after.item.is_some() {
-        true => Ok(roster::push(modules, account, after)?),
+        true => roster::push(modules, account, after),
         false => push_if_changed(modules, account, before, after),
     }
 }
@@ -377,11 +373,11 @@ pub(super) fn push_if_changed(
     account: &BareJid,
     before: &Contact,
     after: &Contact,
-) -> Result<Vec<Effect>, StanzaError> {
+) -> Vec<Effect> {
     let (old, new) = merged(modules, account, before.clone(), after.clone());
     match roster::looks_different(&old, &new) {
-        true => Ok(roster::push(modules, account, after)?),
-        false => Ok(Vec::new()),
+        true => roster::push(modules, account, after),
+        false => Vec::new(),
     }
 }
 
