@@ -490,6 +490,20 @@ pub trait Extension: fmt::Debug + Send + Sync {
         Ok(Vec::new())
     }
 
+    /// The addresses of the subscribers that `account` has blocked in `period`. Its rows are loaded.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    fn missed_blocks(
+        &self,
+        modules: &Modules,
+        account: &BareJid,
+        period: Period,
+    ) -> Result<Vec<Jid>, StoreError> {
+        let _ = (modules, account, period);
+        Ok(Vec::new())
+    }
+
     /// Starts the tasks that the extension needs as long as the server runs. Called once.
     fn start(&self, router: &Arc<dyn RouterHandle>) {
         let _ = router;

@@ -94,6 +94,8 @@ pub struct SentPresence {
     pub entering: BTreeSet<Jid>,
     /// The content that users of this server among them have got. Known only to this node.
     pub directed_content: BTreeMap<Jid, Bytes>,
+    /// The hashes of the subscribers that may have got `last`. Known only to this node.
+    pub viewers: BTreeSet<u64>,
 }
 
 /// A session that a client has bound on this node. It also exists while the client has lost its

@@ -71,18 +71,6 @@ impl AccountBlockList {
         self.contains(address.as_str())
     }
 
-    /// This list without `addresses`.
-    pub(super) fn without(&self, addresses: &[&str]) -> Self {
-        let removed: BTreeSet<&str> = addresses.iter().copied().collect();
-        Self(
-            self.addresses()
-                .into_iter()
-                .filter(|it| !removed.contains(it))
-                .map(Box::from)
-                .collect(),
-        )
-    }
-
     /// This list after a change.
     pub(super) fn after(&self, addresses: &[Jid], operation: BlockListChange) -> Self {
         Self(changed(&self.0, addresses, operation).into())

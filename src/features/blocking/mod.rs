@@ -109,21 +109,32 @@ impl Extension for Blocking {
         account: &BareJid,
         period: Period,
     ) -> Result<Vec<Effect>, StoreError> {
-        let millis = period.first / 1_000..=period.last / 1_000;
-        let changed = modules.durable.loaded(account.as_str())?.changed_in(&BLOCKED, &millis)?;
+        let changed = changed_in(modules, account, period)?;
         let list = self.block_lists.of(&modules.durable, account.as_str())?;
         let (blocked, unblocked): (Vec<&str>, Vec<&str>) =
             changed.iter().map(String::as_str).partition(|address| list.contains(address));
-        // the side that has made a block has hidden only the sessions that it knew
-        let new: Vec<Jid> = blocked.iter().filter_map(|it| Jid::parse(it).ok()).collect();
-        let hidden = newly_covered(modules, account, &list.without(&blocked), &list, &new)?;
-        let mut effects = hide_presence(modules, account, hidden);
+        let mut effects = Vec::new();
         for (name, addresses) in [("block", blocked), ("unblock", unblocked)] {
             for part in addresses.chunks(PUSHED_MAX) {
                 effects.extend(pushes(modules, account, &item_list(name, part.iter().copied())));
             }
         }
         Ok(effects)
+    }
+
+    fn missed_blocks(
+        &self,
+        modules: &Modules,
+        account: &BareJid,
+        period: Period,
+    ) -> Result<Vec<Jid>, StoreError> {
+        let changed = changed_in(modules, account, period)?;
+        let list = self.block_lists.of(&modules.durable, account.as_str())?;
+        let blocked = changed.iter().filter(|address| list.contains(address));
+        let new: Vec<Jid> = blocked.filter_map(|address| Jid::parse(address).ok()).collect();
+        let before = list.after(&new, BlockListChange::Unblock);
+        let covered = newly_covered(modules, account, &before, &list, &new)?.into_iter();
+        Ok(covered.filter(|(contact, _)| contact.is_subscriber()).map(|(_, to)| to).collect())
     }
 
     fn stanza_hooks(&self) -> Option<Arc<dyn StanzaHooks>> {
@@ -319,6 +330,16 @@ impl Blocking {
             Ok(effects)
         })
     }
+}
+
+/// The addresses that `account` has blocked or unblocked in `period`.
+fn changed_in(
+    modules: &Modules,
+    account: &BareJid,
+    period: Period,
+) -> Result<Vec<String>, StoreError> {
+    let millis = period.first / 1_000..=period.last / 1_000;
+    modules.durable.loaded(account.as_str())?.changed_in(&BLOCKED, &millis)
 }
 
 /// The presence that follows from a block. `blocked` comes from [`newly_covered`].

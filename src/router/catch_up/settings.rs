@@ -1,13 +1,15 @@
 //! Pushes what an account has changed in a period besides its roster: its block list. The home node makes
-//! the pushes and hides the sessions from blocked contacts, in order with the other changes of the account.
+//! the pushes, in order with the other changes of the account. The node of each session hides it from the
+//! contacts that have lost their right to see it: the other side has hidden only the sessions that it knew.
 
 use std::sync::Arc;
 
+use jabiru_accounts::contacts::SUBSCRIPTIONS;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{CallError, Codec, Service};
-use jabiru_session_manager::session::BLOCKING;
+use jabiru_session_manager::session::{BLOCKING, BoundSession};
 use jabiru_store::engine::StoreError;
-use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::jid::{BareJid, Jid};
 
 use crate::Router;
 use crate::archive::period::Period;
@@ -46,11 +48,35 @@ async fn pushes_of(
     Ok(pushes)
 }
 
+/// Hides `sessions` from the contacts that `account` has blocked or unsubscribed in `period`.
+pub(super) async fn hide_sessions(
+    router: &Router,
+    account: &BareJid,
+    sessions: &[Arc<BoundSession>],
+    period: Period,
+) -> Result<(), StoreError> {
+    if !sessions.iter().any(|session| session.is_available()) {
+        return Ok(());
+    }
+    let modules = &router.modules;
+    modules.durable.refresh(account.as_str()).await?;
+    let rows = modules.durable.load(account.as_str()).await?;
+    let millis = period.first / 1_000..=period.last / 1_000;
+    let mut contacts: Vec<Jid> =
+        rows.changed_in(&SUBSCRIPTIONS, &millis)?.into_iter().map(Jid::from).collect();
+    for extension in router.local_router.extensions() {
+        contacts.extend(extension.missed_blocks(modules, account, period)?);
+    }
+    for session in sessions {
+        router.presence.hide_from(session, &contacts);
+    }
+    Ok(())
+}
+
 /// Returns whether the sessions of this node lack no push any more.
 pub(super) async fn push_changed(router: &Router, account: &BareJid, period: Period) -> bool {
     let sessions = router.modules.sessions.local_sessions(account);
-    if sessions.iter().all(|session| session.row().flags & BLOCKING == 0 && !session.is_available())
-    {
+    if sessions.iter().all(|session| session.row().flags & BLOCKING == 0) {
         return true;
     }
     let Ok(pushes) = pushes_of(router, account, period).await else { return false };

@@ -133,7 +133,10 @@ async fn correct_states(
     let doubtful =
         if router.modules.durable.is_in_database() { &sessions } else { &separation.sessions };
     let rosters: BTreeSet<BareJid> = doubtful.iter().map(|session| session.jid.bare()).collect();
-    let accounts: BTreeSet<BareJid> = sessions.iter().map(|session| session.jid.bare()).collect();
+    let mut accounts = BTreeMap::<BareJid, Vec<Arc<BoundSession>>>::new();
+    for session in sessions {
+        accounts.entry(session.jid.bare()).or_default().push(session);
+    }
     let mut is_done = push_changes(router, period, accounts, rosters).await;
     let handle = router.handle();
     let mut steps: Vec<_> =
@@ -150,19 +153,20 @@ async fn correct_states(
 async fn push_changes(
     router: &Arc<Router>,
     period: Period,
-    mut accounts: BTreeSet<BareJid>,
+    mut accounts: BTreeMap<BareJid, Vec<Arc<BoundSession>>>,
     doubtful_rosters: BTreeSet<BareJid>,
 ) -> bool {
     let mut pushing = TaskSet::new();
     let mut is_done = true;
     loop {
         while pushing.len() < READING_MAX
-            && let Some(account) = accounts.pop_first()
+            && let Some((account, sessions)) = accounts.pop_first()
         {
             let router = Arc::clone(router);
             let has_roster = !doubtful_rosters.contains(&account);
             pushing.spawn(async move {
-                (has_roster || rosters::push_changed(&router, &account, period).await)
+                settings::hide_sessions(&router, &account, &sessions, period).await.is_ok()
+                    && (has_roster || rosters::push_changed(&router, &account, period).await)
                     && settings::push_changed(&router, &account, period).await
             });
         }

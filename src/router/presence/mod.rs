@@ -9,6 +9,7 @@ mod probes;
 mod recent;
 mod repair;
 mod size;
+mod viewers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -111,6 +112,7 @@ impl Presence {
             sent_presence.last = Some(Stanza { extra, payload, ..stanza.clone() });
             if is_first {
                 self.schedule_presence_repair(session);
+                self.note_first_viewers(&mut sent_presence, stanza, &contacts);
             }
             self.modules.sessions.set_priority(session, Some(priority));
             if is_first {
@@ -202,6 +204,7 @@ impl Presence {
             let directed = std::mem::take(&mut sent_presence.directed_to);
             sent_presence.entering.clear();
             sent_presence.directed_content.clear();
+            sent_presence.viewers.clear();
             let was_available = sent_presence.last.take().is_some();
             let successor = self.modules.sessions.successor_of(session);
             if was_available

@@ -193,11 +193,12 @@ impl Presence {
                 }
                 // the lock is held while presence is sent, so that the session's next presence
                 // follows it
-                let sent_presence = session.sent_presence();
+                let mut sent_presence = session.sent_presence();
                 if let Some(last) = &sent_presence.last {
                     let copy = Stanza { to: Some(viewer.clone()), ..last.clone() };
                     if self.router.local_router.filter_sent(&copy) == HookVerdict::Pass {
                         self.note_presence_sent(session.number, viewer);
+                        self.note_viewer(&mut sent_presence, &account, viewer);
                         self.router.route_with(copy, RouteContext::default());
                     }
                 }
