@@ -332,7 +332,7 @@ impl Presence {
     }
 
     /// Sends broadcast presence to the one account in its `to`, behind an earlier stanza.
-    fn send_to_account(&self, stanza: Stanza, context: RouteContext) {
+    fn send_to_account(&self, stanza: Stanza, mut context: RouteContext) {
         let Some(to) = stanza.to.clone() else { return context.token.returned() };
         match self
             .router
@@ -340,7 +340,10 @@ impl Presence {
             .filter(|_| self.router.order.must_follow_detour(&stanza))
         {
             Some(archive) => match self.router.local_router.filter_arriving(&stanza) {
-                HookVerdict::Pass => archive.route_via_archive(&self.router, stanza, &to, context),
+                HookVerdict::Pass => {
+                    context.token = context.token.with_transit(self.check_on_arrival(&stanza, &to));
+                    archive.route_via_archive(&self.router, stanza, &to, context);
+                }
                 HookVerdict::Reject(_) | HookVerdict::Ignore => context.token.returned(),
             },
             None => {

@@ -7,15 +7,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jabiru_cluster::node::NodeId;
-use jabiru_session_manager::session::BoundSession;
+use jabiru_session_manager::delivery_token::Transit;
+use jabiru_session_manager::session::{BoundSession, CONTINUED};
 use jabiru_session_manager::sessions::SessionEntries;
 use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::supervision::spawn;
 use jabiru_util::warn;
 use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
+use jabiru_xmpp::kind::{Kind, PresenceType};
 use jabiru_xmpp::stanza::Stanza;
+use tokio::sync::oneshot;
 
 use super::Presence;
+use crate::im::presence::empty_presence;
 
 /// Maximum number of probes that wait for a move. Further ones are dropped. Unmeasured default.
 pub(super) const WAITING_PROBES_MAX: usize = 100_000;
@@ -72,6 +76,43 @@ impl Presence {
             }
             this.show_after_move(&jid, recipients);
         });
+    }
+
+    /// For a broadcast that follows a message by the home node of `to`. It can wait there, and its recipients
+    /// do not learn which node has sent it. If another session speaks for its address when the result is
+    /// dropped, `to` gets the present state again.
+    pub(super) fn check_on_arrival(&self, broadcast: &Stanza, to: &Jid) -> Transit {
+        let Some(jid) = broadcast.from.as_ref().and_then(Jid::to_full) else {
+            return Transit::default();
+        };
+        let is_farewell = broadcast.kind == Kind::Presence(PresenceType::Unavailable);
+        let sessions = self.router.resumption.sessions_here(jid.as_jid().bare_str());
+        let sender = sessions.into_iter().find(|session| session.jid == jid);
+        let this = Arc::clone(&self.router.presence);
+        let to = to.clone();
+        let (guard, arrived) = oneshot::channel::<()>();
+        spawn(async move {
+            let _ = arrived.await;
+            let me = this.router.me();
+            let has_moved = sender.is_some_and(|session| session.is_handed_over());
+            if !is_farewell && !has_moved && !this.is_superseded(me, &jid) {
+                return;
+            }
+            this.modules.cluster.barrier().await;
+            let latest = this.rows_of(&jid).into_iter().max_by_key(|entry| entry.row.bound);
+            match latest.filter(|entry| entry.row.priority.is_some()) {
+                // the presence of a new login at this node takes the same way
+                Some(entry)
+                    if entry.owner == me && entry.row.flags & CONTINUED == 0 && is_farewell => {}
+                Some(_) => this.probe_after_move(&jid, vec![to]),
+                None if is_farewell => {}
+                None => {
+                    let farewell = empty_presence(PresenceType::Unavailable, jid.into(), None);
+                    this.broadcast(&farewell, vec![to.bare()]);
+                }
+            }
+        });
+        Transit::of(guard)
     }
 
     /// As [`Self::probe_after_move`], for those of `accounts` that may be online.
