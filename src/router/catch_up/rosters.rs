@@ -15,7 +15,6 @@ use jabiru_session_manager::session::INTERESTED;
 use jabiru_store::engine::StoreError;
 use jabiru_util::backoff::Backoff;
 use jabiru_util::supervision::spawn;
-use jabiru_util::warn;
 use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
@@ -31,9 +30,6 @@ pub(super) const PUSH: Service<(LateContacts, String), bool> =
     Service::new(133, "late changes of a roster", Codec::POSTCARD, Codec::POSTCARD)
         .since(Protocol::V5)
         .repeatable();
-
-/// How often a home node is asked whose rows differ, which takes about an hour.
-const TRIES_MAX: usize = 360;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct LateContacts {
@@ -85,10 +81,12 @@ fn push_arrived(router: Arc<Router>, keys: &[Vec<u8>], is_item: bool) {
             }
         }
         let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(10));
-        for _ in 0..TRIES_MAX {
+        loop {
             for (account, contacts) in std::mem::take(&mut open) {
                 let late = LateContacts { account, contacts };
-                if !request_push(&router, &late).await {
+                // the session may have moved; a new one gets the roster
+                let is_wanted = !interested_sessions(&router.modules, &late.account).is_empty();
+                if is_wanted && !request_push(&router, &late).await {
                     open.insert(late.account, late.contacts);
                 }
             }
@@ -97,10 +95,6 @@ fn push_arrived(router: Arc<Router>, keys: &[Vec<u8>], is_item: bool) {
             }
             sleep(backoff.next_pause()).await;
         }
-        warn!(
-            accounts = open.len(),
-            "cannot push contacts: clients lack a change until their next login"
-        );
     });
 }
 
