@@ -15,6 +15,7 @@ use jabiru_router::Router;
 use jabiru_router::extension::{Effect, Modules};
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_store::engine::StoreError;
+use jabiru_util::log_rate_limiter::LogRateLimiter;
 use jabiru_util::supervision::spawn;
 use jabiru_util::warn;
 use jabiru_xmpp::jid::{BareJid, Jid};
@@ -36,7 +37,7 @@ const COPY: Service<(DedupId, Option<EventCopy>), ()> =
         .repeatable()
         .since(Protocol::V5);
 
-/// Maximum number of copies on a node; further events get none. This is an unmeasured default.
+/// Maximum number of copies on a node; further events get none, with a warning. This is an unmeasured default.
 const COPIES_MAX: usize = 4_096;
 
 /// The same for the sum of their sizes.
@@ -149,8 +150,10 @@ impl CopyGuard {
                 drop(self);
             });
         };
-        // if the queue is full, the event has no copy
-        let _ = router.account_queues.push(cx.store.address.as_str(), job);
+        let account = cx.store.address.as_str();
+        if router.account_queues.push(account, job).is_err() {
+            warn!(%account, "account queue is full: an event is sent without a copy on a second node");
+        }
     }
 }
 
@@ -193,7 +196,8 @@ async fn send(cluster: &Arc<Cluster>, copy: EventCopy, dedup_id: DedupId) -> Opt
 }
 
 pub(super) fn serve(router: &Arc<Router>) {
-    router.modules.cluster.serve(COPY, router, |router, (dedup_id, copy), reply| {
+    let warning = Mutex::new(LogRateLimiter::default());
+    router.modules.cluster.serve(COPY, router, move |router, (dedup_id, copy), reply| {
         let home = reply.from();
         let mut copies = Pubsub::of(&router.modules).event_copies.0.lock();
         let since = Instant::now();
@@ -204,6 +208,10 @@ pub(super) fn serve(router: &Arc<Router>) {
         let bytes = copy.as_ref().map_or(0, EventCopy::bytes);
         if copies.len() < COPIES_MAX && kept_bytes + bytes <= COPIES_BYTES_MAX {
             copies.extend(copy.map(|copy| KeptCopy { home, dedup_id, since, bytes, copy }));
+        } else if copy.is_some()
+            && let Some(events) = warning.lock().record_event()
+        {
+            warn!(%home, events, "no room for copies of pubsub events: they are lost if their home node dies before it has sent them");
         }
         drop(copies);
         reply.send(&());

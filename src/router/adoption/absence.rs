@@ -21,11 +21,12 @@ use jabiru_cluster::services::{CallError, Codec, Service};
 use jabiru_session_manager::session::{BoundSession, GapHold, SessionNumber};
 use jabiru_session_manager::session_backups::SessionBackups;
 use jabiru_session_manager::stream_life::StreamEvent;
-use jabiru_util::info;
+use jabiru_util::log_rate_limiter::LogRateLimiter;
 use jabiru_util::supervision::{for_each_caught, spawn};
 use jabiru_util::task::TaskSet;
+use jabiru_util::{info, warn};
 use jabiru_xmpp::error::{StreamCondition, StreamError};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::{OnceCell, watch};
 use tokio::time::sleep;
 
@@ -85,6 +86,7 @@ pub struct Absences {
     given_up_count: AtomicUsize,
     /// Number of all reports so far.
     report_count: AtomicUsize,
+    backlog_warning: Mutex<LogRateLimiter>,
 }
 
 impl Absences {
@@ -102,6 +104,7 @@ impl Absences {
             unreported_count: watch::Sender::new(0),
             given_up_count: AtomicUsize::new(0),
             report_count: AtomicUsize::new(0),
+            backlog_warning: Mutex::default(),
         })
     }
 
@@ -187,7 +190,11 @@ impl Absences {
 
     /// Keeps an envelope until `node` is back, unless its backlog is full.
     pub fn keep_if_small(&self, node: NodeId, envelope: Bytes) {
-        self.keep(node, envelope, BACKLOG_BYTES_MAX);
+        if !self.keep(node, envelope, BACKLOG_BYTES_MAX)
+            && let Some(events) = self.backlog_warning.lock().record_event()
+        {
+            warn!(%node, events, "too many events wait for an absent node: its sessions get only those that leave an item");
+        }
     }
 
     /// Informs the nodes that are back, and waits for the reports of those that may have taken this
