@@ -13,6 +13,7 @@ use crate::layout::is_row;
 use crate::requests::{KEY_RANGES, KeyRange, KeyRangesAnswer, KeyRangesRequest, decode, encode};
 use crate::row::DurableRow;
 use crate::schema::TableSchema;
+use crate::store_health::LATE_COMMIT_TIME;
 
 /// Size of the unwritten rows from which those that arrive unasked are not kept. Unmeasured default.
 const ARRIVED_BYTES_MAX: usize = 64 << 20;
@@ -126,9 +127,27 @@ impl DurableTables {
 
     /// To be called before rows of another node are passed to the commit thread.
     pub(super) fn keep_if_late(&self, incoming: &IncomingRows) {
-        if self.database.is_none() && self.commit_handle.is_late() {
-            self.keep(incoming, self.commit_handle.submitted_count() + 1, ARRIVED_BYTES_MAX);
+        if self.database.is_some() {
+            return;
         }
+        let count = self.commit_handle.submitted_count() + 1;
+        if self.commit_handle.is_late() {
+            self.keep(incoming, count, ARRIVED_BYTES_MAX);
+            return;
+        }
+        // these may be the rows at which the disk begins to hang or to fail
+        let durable = self.weak_self.clone();
+        let incoming = incoming.clone();
+        let mut commits = self.commit_handle.watch_finished();
+        jabiru_util::supervision::spawn_on(&self.runtime, async move {
+            let finished = commits.wait_for(|finished| *finished >= count);
+            let is_finished = tokio::time::timeout(LATE_COMMIT_TIME, finished).await.is_ok();
+            if let Some(durable) = durable.upgrade()
+                && (!is_finished || durable.store_error().is_some())
+            {
+                durable.keep(&incoming, count, ARRIVED_BYTES_MAX);
+            }
+        });
     }
 
     /// Returns whether there was room for all rows.

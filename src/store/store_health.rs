@@ -22,7 +22,7 @@ const SLOW_COMMIT_TIME: Duration = Duration::from_secs(3);
 
 /// Other nodes wait a second for this node's disk. A row that takes so long has waited for at least
 /// one commit of this length.
-const LATE_COMMIT_TIME: Duration = Duration::from_millis(400);
+pub(super) const LATE_COMMIT_TIME: Duration = Duration::from_millis(400);
 
 /// How long a store must work after a failure before this node becomes a home node again. Without
 /// this delay, a nearly full disk that fails and recovers repeatedly would move accounts between
