@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
-use jabiru_simulator::simulated;
+use jabiru::cluster::home_node::home_node;
+use jabiru::cluster::node::NodeName;
+use jabiru_simulator::{disk, simulated};
 
 use super::occupants::{Client, Site};
 use super::run_alone;
@@ -13,6 +15,8 @@ use crate::support::wait_for;
 
 const PUBSUB: &str = "http://jabber.org/protocol/pubsub";
 
+const BLOCK_BOB: &str = "<block xmlns='urn:xmpp:blocking'><item jid='bob@localhost'/></block>";
+
 /// A service and an account, each with a node `news`.
 const ADDRESSES: [&str; 2] = ["pubsub.localhost", "ann@localhost"];
 
@@ -21,6 +25,29 @@ impl Site {
         let mut client = self.enter_with("<presence/>", user, at, rooms);
         client.wait_for(&format!("from='{user}@localhost/pc'"));
         client
+    }
+
+    fn bind(&self, user: &str, resource: &str, at: usize) -> Client {
+        let mut client = Client { raw: Raw::direct(&self.nodes.list[at]), received: String::new() };
+        client.raw.bind(user, "secret", resource);
+        client
+    }
+
+    /// Creates an account whose home node is the one `at`. Its name begins with `prefix`.
+    fn account_at_home(&self, prefix: &str, at: usize) -> String {
+        let names: Vec<NodeName> =
+            self.nodes.list.iter().map(|node| node.name.parse().expect("a name")).collect();
+        let is_at_home = |user: &String| {
+            home_node(format!("{user}@localhost").as_bytes(), &names) == names.get(at)
+        };
+        let user = (0..).map(|number| format!("{prefix}{number}")).find(is_at_home).expect("one");
+        self.nodes.account(&user, "secret");
+        user
+    }
+
+    fn wait_for_round(&self) {
+        let nodes = &self.nodes.list;
+        wait_for("a round ends", || nodes.iter().any(|it| it.log().contains("have caught up")));
     }
 
     fn freeze_last(&self) {
@@ -40,8 +67,12 @@ impl Client {
     }
 
     fn shows(&mut self, user: &str) -> bool {
+        self.shows_session(&format!("{user}@localhost/pc"))
+    }
+
+    fn shows_session(&mut self, jid: &str) -> bool {
         self.ask("localhost", "get", "<ping xmlns='urn:xmpp:ping'/>");
-        self.presence_of(&format!("{user}@localhost/pc")).pop() == Some(true)
+        self.presence_of(jid).pop() == Some(true)
     }
 
     fn tell_both_nodes(&mut self, request: &str) {
@@ -172,13 +203,123 @@ fn contact_that_is_blocked_during_a_split_sees_no_session_of_the_other_side() {
         let mut bob = site.log_in("bob", 2, &[]);
         bob.watch("bob", ("ann", &mut ann));
         site.cut_off();
-        let mut desk = Client { raw: Raw::direct(&site.nodes.list[0]), received: String::new() };
-        desk.raw.bind("ann", "secret", "desk");
-        let block = "<block xmlns='urn:xmpp:blocking'><item jid='bob@localhost'/></block>";
-        desk.ask("ann@localhost", "set", block);
+        let mut desk = site.bind("ann", "desk", 0);
+        desk.ask("ann@localhost", "set", BLOCK_BOB);
         assert!(bob.shows("ann"));
         site.heal();
         wait_for("ann is hidden", || !bob.shows("ann"));
+    });
+}
+
+#[test]
+fn contact_that_is_blocked_during_a_split_learns_of_no_later_session() {
+    simulated!(0..2);
+    run_alone(async {
+        let site = Site::start();
+        let mut ann = site.log_in("ann", 2, &[]);
+        let mut bob = site.log_in("bob", 0, &[]);
+        bob.watch("bob", ("ann", &mut ann));
+        site.cut_off();
+        let mut desk = site.bind("ann", "desk", 0);
+        desk.ask("ann@localhost", "set", BLOCK_BOB);
+        desk.raw.send(b"<presence/>");
+        desk.wait_for("from='ann@localhost/desk'");
+        site.heal();
+        site.wait_for_round();
+        wait_for("ann is hidden", || !bob.shows("ann"));
+        assert!(!bob.received.contains("/desk"), "{}", bob.received);
+    });
+}
+
+#[test]
+fn contact_that_is_unsubscribed_during_a_split_sees_no_session_of_the_other_side() {
+    simulated!(0..2);
+    run_alone(async {
+        let site = Site::start();
+        let mut ann = site.log_in("ann", 0, &[]);
+        let mut bob = site.log_in("bob", 2, &[]);
+        bob.watch("bob", ("ann", &mut ann));
+        site.cut_off();
+        ann.raw.send(b"<presence to='bob@localhost' type='unsubscribed'/>");
+        ann.ask("ann@localhost", "get", "<query xmlns='jabber:iq:roster'/>");
+        let _later = [("desk", 0), ("phone", 2)].map(|(resource, at)| {
+            let mut client = site.bind("ann", resource, at);
+            client.raw.send(b"<presence/>");
+            client.wait_for(&format!("from='ann@localhost/{resource}'"));
+            client
+        });
+        wait_for("the phone is shown", || bob.shows_session("ann@localhost/phone"));
+        site.heal();
+        site.wait_for_round();
+        wait_for("ann is hidden", || {
+            !bob.shows_session("ann@localhost/phone") && !bob.shows("ann")
+        });
+        assert!(!bob.received.contains("/desk"), "{}", bob.received);
+    });
+}
+
+#[test]
+fn farewell_that_waits_behind_a_message_does_not_hide_the_next_login() {
+    simulated!(0..3);
+    run_alone(async {
+        let site = Site::start();
+        let user = site.account_at_home("viewer", 2);
+        let mut viewer = site.log_in(&user, 1, &[]);
+        let mut bob = site.log_in("bob", 0, &[]);
+        viewer.watch(&user, ("bob", &mut bob));
+        site.nodes.wait_until_all_agree();
+        // too briefly to be given up
+        site.nodes.list[2].signal("-STOP");
+        let message =
+            format!("<message to='{user}@localhost' type='chat'><body>bye</body></message>");
+        bob.raw.send(format!("{message}<presence type='unavailable'/>").as_bytes());
+        bob.wait_for("type='unavailable'");
+        let mut later = site.bind("bob", "pc", 1);
+        later.raw.send(b"<presence><status>back</status></presence>");
+        viewer.wait_for(">back<");
+        site.nodes.list[2].signal("-CONT");
+        viewer.wait_for("type='unavailable'");
+        wait_for("bob is shown", || viewer.shows("bob"));
+    });
+}
+
+#[test]
+fn change_at_which_the_disk_of_the_home_node_fails_is_pushed() {
+    simulated!(0..2);
+    run_alone(async {
+        let site = Site::start();
+        let user = site.account_at_home("user", 2);
+        let account = format!("{user}@localhost");
+        let mut client = site.log_in(&user, 0, &[]);
+        client.ask(&account, "get", "<query xmlns='jabber:iq:roster'/>");
+        client.ask(&account, "get", "<blocklist xmlns='urn:xmpp:blocking'/>");
+        site.nodes.wait_until_all_agree();
+        disk::fail_writes(site.nodes.list[2].folder.join("data"), true);
+        let contact = "<query xmlns='jabber:iq:roster'><item jid='bob@localhost'/></query>";
+        let change = if jabiru_simulator::seed() == 0 { contact } else { BLOCK_BOB };
+        client.ask(&account, "set", change);
+        assert!(!client.received.contains("type='error'"), "{}", client.received);
+        client.wait_for("<item jid='bob@localhost'");
+    });
+}
+
+#[test]
+fn contact_gets_presence_if_a_disk_begins_to_hang_at_its_approval() {
+    simulated!(0..6);
+    run_alone(async {
+        let site = Site::start();
+        let [user, contact] = ["user", "contact"].map(|prefix| site.account_at_home(prefix, 0));
+        let mut shown = site.log_in(&user, 2, &[]);
+        let mut viewer = site.log_in(&contact, 1, &[]);
+        viewer.raw.send(format!("<presence to='{user}@localhost' type='subscribe'/>").as_bytes());
+        shown.wait_for("type='subscribe'");
+        site.nodes.wait_until_all_agree();
+        disk::hang_syncs(site.nodes.list[2].folder.join("data"), true);
+        shown
+            .raw
+            .send(format!("<presence to='{contact}@localhost' type='subscribed'/>").as_bytes());
+        wait_for("the contact is shown", || viewer.shows(&user));
+        disk::hang_syncs(site.nodes.list[2].folder.join("data"), false);
     });
 }
 
@@ -227,8 +368,7 @@ fn item_that_both_sides_have_changed_ends_with_the_later_event() {
         let item = "<item id='kept'><b xmlns='urn:b'/></item>";
         later.tell_both_nodes(&format!("<publish node='news'>{item}</publish>"));
         (0..3).for_each(|at| site.network.heal(at));
-        let nodes = &site.nodes.list;
-        wait_for("a round ends", || nodes.iter().any(|it| it.log().contains("have caught up")));
+        site.wait_for_round();
         bob.ask("localhost", "get", "<ping xmlns='urn:xmpp:ping'/>");
         for from in ADDRESSES.map(|from| format!(" from='{from}'")) {
             for (id, state) in [("id='kept'", "urn:b"), ("id='gone'", "<retract ")] {
