@@ -180,7 +180,7 @@ impl Pep {
         context.withhold_blocked(&mut outcome.messages);
         // who gets an event without its payload reads the item at once, on any cluster node
         let is_fetched = outcome.event.is_some()
-            && store.node(&node)?.is_some_and(|it| !it.delivery.has_payloads);
+            && store.node(&node).is_ok_and(|it| it.is_some_and(|it| !it.delivery.has_payloads));
         if changes_users || changes_node && actor != account || is_fetched {
             settle(cx.modules).await;
         }

@@ -503,6 +503,12 @@ async fn change(
         request,
         R::Publish { .. } | R::Retract { .. } | R::Purge { .. } | R::Configure { .. }
     );
+    // Other cluster nodes confirm a change at which this one's store fails. Its event must not need a read.
+    let unchanged =
+        before.clone().filter(|_| matches!(request, R::Publish { .. } | R::Retract { .. }));
+    if let Some(options) = &unchanged {
+        audience = Some(fan_out::audience(modules, owner, options)?);
+    }
     ledger::spare_links(modules, &mut gains)?;
     let links = stream::iter(gains)
         .map(|(user, by)| async move { ledger::link(modules, &user, owner, by).await });
@@ -511,7 +517,8 @@ async fn change(
         Err(error) => Err(error),
     };
 
-    let after = store.node(node)?;
+    let is_unchanged = unchanged.is_some();
+    let after = if is_unchanged { unchanged } else { store.node(node)? };
     // those who have lost their subscription are told so
     let told = result.iter().flat_map(|outcome| &outcome.messages);
     users.extend(told.filter_map(|message| message.to.as_ref().map(Jid::bare)));
@@ -550,7 +557,7 @@ async fn change(
         warn!(?error, node = owner.name(), "cannot update the lists that name a pubsub node");
     }
     let outcome = result?;
-    if let Some(options) = after.filter(|_| outcome.event.is_some()) {
+    if let Some(options) = after.filter(|_| outcome.event.is_some() && !is_unchanged) {
         audience = Some(fan_out::audience(modules, owner, &options)?);
     }
     Ok((outcome, audience.unwrap_or_default()))
