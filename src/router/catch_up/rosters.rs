@@ -100,9 +100,6 @@ fn push_arrived(router: Arc<Router>, keys: &[Vec<u8>], is_item: bool) {
 
 /// Pushes the contacts of `account` that were changed in `period`. Returns whether that is done.
 pub(super) async fn push_changed(router: &Router, account: &BareJid, period: Period) -> bool {
-    if !is_wanted_here(router, account) {
-        return true;
-    }
     let Ok(late) = changed_in(router, account, period).await else { return false };
     late.contacts.is_empty() || request_push(router, &late).await
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use jabiru_accounts::contacts::SUBSCRIPTIONS;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{CallError, Codec, Service};
-use jabiru_session_manager::session::{BLOCKING, BoundSession};
+use jabiru_session_manager::session::BoundSession;
 use jabiru_store::engine::StoreError;
 use jabiru_xmpp::jid::{BareJid, Jid};
 
@@ -73,12 +73,8 @@ pub(super) async fn hide_sessions(
     Ok(())
 }
 
-/// Returns whether the sessions of this node lack no push any more.
+/// Returns whether the sessions of `account` lack no push any more.
 pub(super) async fn push_changed(router: &Router, account: &BareJid, period: Period) -> bool {
-    let sessions = router.modules.sessions.local_sessions(account);
-    if sessions.iter().all(|session| session.row().flags & BLOCKING == 0) {
-        return true;
-    }
     let Ok(pushes) = pushes_of(router, account, period).await else { return false };
     if pushes.is_empty() {
         return true;

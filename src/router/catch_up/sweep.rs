@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use jabiru_session_manager::session::{BoundSession, SessionNumber};
+use jabiru_session_manager::session::{BLOCKING, BoundSession, INTERESTED, SessionNumber};
 use jabiru_util::task::TaskSet;
 use jabiru_xmpp::jid::BareJid;
 use tokio::time::timeout_at;
@@ -163,11 +163,14 @@ async fn push_changes(
             && let Some((account, sessions)) = accounts.pop_first()
         {
             let router = Arc::clone(router);
-            let has_roster = !doubtful_rosters.contains(&account);
+            // of these sessions, because they may have moved on to a node that has ended its pass
+            let lacks = |flag: u8| sessions.iter().all(|session| session.row().flags & flag == 0);
+            let has_roster = lacks(INTERESTED) || !doubtful_rosters.contains(&account);
+            let has_settings = lacks(BLOCKING);
             pushing.spawn(async move {
                 settings::hide_sessions(&router, &account, &sessions, period).await.is_ok()
                     && (has_roster || rosters::push_changed(&router, &account, period).await)
-                    && settings::push_changed(&router, &account, period).await
+                    && (has_settings || settings::push_changed(&router, &account, period).await)
             });
         }
         let Some(pushed) = pushing.join_next().await else { return is_done };
