@@ -280,6 +280,7 @@ impl C2sStream<'_> {
                 // `<enabled/>` or `<resumed/>` is not written yet, and promises that the stream lasts
                 if let Some(mirror) = self.session.mirror() {
                     Box::pin(mirror.wait_for_copy()).await;
+                    self.session.stamp_waiting();
                 }
             }
             let mut pause = self.read_pause();

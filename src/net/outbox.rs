@@ -511,6 +511,17 @@ impl<T> Outbox<T> {
         queue.held_back = items.into();
     }
 
+    /// Lets `change` alter the bytes of the items that are not held back, under the lock. The tap is not told.
+    pub fn change_ready(&self, change: impl FnOnce(&mut [OutboxItem<T>])) {
+        let mut queue = self.queue.lock();
+        let size = |items: &[OutboxItem<T>]| items.iter().map(|it| it.bytes.len()).sum::<usize>();
+        let items = queue.items.make_contiguous();
+        let former_bytes = size(items);
+        change(items);
+        let bytes = size(items);
+        queue.bytes = queue.bytes.saturating_sub(former_bytes).saturating_add(bytes);
+    }
+
     /// Removes and returns the items that are not held back.
     pub fn take_ready(&self) -> Vec<OutboxItem<T>> {
         let mut queue = self.queue.lock();

@@ -179,15 +179,22 @@ pub struct MessageHold {
 
 impl Drop for MessageHold {
     fn drop(&mut self) {
-        self.outbox.reorder_held(|items| {
-            if let Some(mirror) = self.mirror.as_ref().filter(|_| !items.is_empty()) {
-                mirror.add_dedup_ids(items.iter_mut());
-            }
-            for item in items {
-                stamp_if_late(&mut item.bytes, item.token.dedup_id(), self.jid.domain());
-            }
-        });
+        self.outbox.reorder_held(|items| stamp_late(items, self.mirror.as_ref(), &self.jid));
         self.outbox.release();
+    }
+}
+
+/// Stamps the messages that have become late in the queue of the session `jid`.
+fn stamp_late(
+    items: &mut [OutboxItem<DeliveryToken>],
+    mirror: Option<&Arc<SessionMirror>>,
+    jid: &FullJid,
+) {
+    if let Some(mirror) = mirror.filter(|_| !items.is_empty()) {
+        mirror.add_dedup_ids(items.iter_mut());
+    }
+    for item in items {
+        stamp_if_late(&mut item.bytes, item.token.dedup_id(), jid.domain());
     }
 }
 
@@ -749,6 +756,11 @@ impl BoundSession {
             mirror: self.mirror().cloned(),
             jid: self.jid.clone(),
         }
+    }
+
+    /// Stamps the messages that have become late while the connection has written nothing.
+    pub fn stamp_waiting(&self) {
+        self.outbox.change_ready(|items| stamp_late(items, self.mirror(), &self.jid));
     }
 
     /// Holds back new messages, and missed ones too, while those come from several places.
