@@ -312,6 +312,11 @@ impl BoundSession {
         self.life.lock().inheritance().is_some()
     }
 
+    /// See [`StreamLife::awaited_round`].
+    pub fn awaited_round(&self) -> Option<Instant> {
+        self.life.lock().awaited_round()
+    }
+
     /// See [`StreamLife::awaited_merge`].
     pub fn awaits_merge(&self) -> bool {
         self.life.lock().awaited_merge().is_some()

@@ -1,19 +1,25 @@
 //! The sessions that hold back new messages since nodes have met. A round releases each one that it has
-//! served. The others are released when no node needs a round, or when the time is over.
+//! served. The others are released when no node needs a round, or when a round is stuck.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use jabiru_cluster::standstill::Standstill;
 use jabiru_session_manager::session::{BoundSession, SessionNumber};
 use jabiru_util::supervision::spawn;
+use jabiru_util::warn;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-/// How long new messages wait for missed ones that cannot be read, or for nodes that do not agree on the
-/// members. After that they overtake them. It is longer than a session waits for its merge.
-const HOLD_TIME_MAX: Duration = Duration::from_secs(8);
+/// How long new messages wait for missed ones while the members stay as they are. After that they overtake
+/// them. It is longer than a session waits for its merge, and than a node whose disk hangs stays a home node.
+const STUCK_TIME_MAX: Duration = Duration::from_secs(8);
+
+/// How long they wait in all, if the members keep changing. It equals the bound of the barrier.
+const HOLD_TIME_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 struct Held {
@@ -45,6 +51,13 @@ impl Holds {
         self.has_begun.notify_one();
     }
 
+    /// Gives the round its time anew, because what it has waited for may be gone.
+    pub(super) fn prolong(&self) {
+        if self.held.lock().is_some() {
+            self.has_begun.notify_one();
+        }
+    }
+
     /// Lets `session` hold back messages if others do.
     pub(super) fn include(&self, session: &Arc<BoundSession>) {
         if let Some(held) = self.held.lock().as_mut() {
@@ -52,17 +65,27 @@ impl Holds {
         }
     }
 
-    /// Waits for a hold, and ends it when `needless` completes. Returns early if a further one begins.
-    pub(super) async fn end_next(&self, needless: impl Future<Output = ()>) {
+    /// Waits for a hold, and ends it when `needless` completes. Returns early if it is prolonged, or a
+    /// further one begins.
+    pub(super) async fn end_next(&self, standstill: &Standstill, needless: impl Future) {
         self.has_begun.notified().await;
-        let since = self.held.lock().as_ref().map(|held| held.since);
-        tokio::select! {
+        let Some(since) = self.held.lock().as_ref().map(|held| held.since) else { return };
+        let time_max = STUCK_TIME_MAX.min(HOLD_TIME_MAX.saturating_sub(since.elapsed()));
+        let wait = pin!(timeout(time_max, needless));
+        let result = tokio::select! {
             biased;
-            () = self.has_begun.notified() => return self.has_begun.notify_one(),
-            _ = timeout(HOLD_TIME_MAX, needless) => {}
+            () = self.has_begun.notified() => None,
+            result = standstill.interrupting(wait) => result.map(|result| result.is_ok()),
+        };
+        let Some(is_needless) = result else { return self.prolong() };
+        let ended = self.held.lock().take_if(|held| held.since == since);
+        let Some(Held { sessions, .. }) = ended else { return };
+        let is_waiting = |session: Arc<BoundSession>| session.awaited_round().is_some();
+        if !is_needless && sessions.values().filter_map(Weak::upgrade).any(is_waiting) {
+            warn!(
+                "sessions cannot catch up after nodes were separated: new messages go ahead of missed ones; check the disks"
+            );
         }
-        let ended = self.held.lock().take_if(|held| Some(held.since) == since);
-        let Some(Held { since, sessions }) = ended else { return };
         for session in sessions.values().filter_map(Weak::upgrade) {
             if !session.awaits_predecessor() {
                 session.end_round_hold(since);

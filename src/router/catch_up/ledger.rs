@@ -96,7 +96,10 @@ impl Ledger {
                 debt.is_swept = false;
                 may_owe = true;
             }
-            may_owe |= absence.is_silent || absence.process.is_none();
+            // after an ordinary restart, a node serves only when it has met this one
+            may_owe |= absence.is_silent
+                || absence.process.is_none()
+                || member.state != NodeState::Joining;
             // it may have been frozen, and have no absence of its own
             if absence.process == Some(member.node.id) {
                 absence.is_silent = true;

@@ -175,6 +175,22 @@ async fn read(router: &Router, owner: &BareJid, period: Period) -> Option<ReadPa
     Some(ReadPage { page, occupants })
 }
 
+/// Gives up if the home node changes, because one whose disk hangs loses its role without answering.
+async fn read_at_home(
+    router: &Router,
+    request: &(BareJid, Period),
+) -> Result<Option<ReadPage>, CallError> {
+    let cluster = &router.modules.cluster;
+    let key = request.0.as_str();
+    let mut members = cluster.watch_members();
+    let home = members.borrow().home_node(key.as_bytes());
+    tokio::select! {
+        biased;
+        answer = cluster.call_home(READ, key, request) => answer,
+        _ = members.wait_for(|members| members.home_node(key.as_bytes()) != home) => Ok(None),
+    }
+}
+
 /// Writes what they lack of the archive of `owner` to `recipients`, ahead of what they hold back. Returns
 /// `false` if it could not be read.
 pub(super) async fn deliver(
@@ -188,7 +204,7 @@ pub(super) async fn deliver(
     let mut is_long = false;
     while let Some(period) = rest {
         let request = (owner.clone(), period);
-        let answer = match router.modules.cluster.call_home(READ, owner.as_str(), &request).await {
+        let answer = match read_at_home(router, &request).await {
             Err(CallError::OlderVersion) if is_account => read(router, owner, period).await,
             // such a room sends its history
             Err(CallError::OlderVersion) => return true,

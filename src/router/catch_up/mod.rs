@@ -19,7 +19,7 @@ mod sweep;
 mod wire_format;
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use jabiru_cluster::members::ClusterMembers;
@@ -32,7 +32,7 @@ use jabiru_util::backoff::Backoff;
 use jabiru_util::{debug, info};
 use jabiru_xmpp::stanza::Stanza;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{Mutex, oneshot};
+use tokio::sync::{Mutex, oneshot, watch};
 use tokio::time::{sleep, timeout};
 
 use self::holds::Holds;
@@ -84,6 +84,10 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_
 /// The pauses between the questions whether sessions still have to hold back messages.
 const OPEN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
 
+/// The pause before the sessions are served that still hold back messages after a pass. This is an
+/// unmeasured default.
+const REST_PAUSE: Duration = Duration::from_millis(500);
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Round {
     number: u64,
@@ -110,6 +114,10 @@ pub struct CatchUp {
     led: Mutex<Option<LedRound>>,
     /// With the number of its round. Locked during a pass.
     sweep: Mutex<Option<(u64, Sweep)>>,
+    /// The number of the latest round for which sessions have begun to hold back messages.
+    held_for: AtomicU64,
+    /// The latest round that has served sessions here, with [`Sweep::begin`].
+    served: watch::Sender<Option<(Round, Instant)>>,
 }
 
 impl CatchUp {
@@ -121,6 +129,8 @@ impl CatchUp {
             holds: Holds::default(),
             led: Mutex::default(),
             sweep: Mutex::default(),
+            held_for: AtomicU64::new(0),
+            served: watch::Sender::new(None),
         })
     }
 
@@ -144,6 +154,8 @@ impl CatchUp {
     pub(crate) fn members_changed(&self, members: &Arc<ClusterMembers>) {
         if self.separations.note_members(members) {
             self.hold_messages();
+        } else {
+            self.holds.prolong();
         }
     }
 
@@ -192,7 +204,30 @@ impl CatchUp {
 
     async fn end_holds(&self) {
         loop {
-            self.holds.end_next(self.wait_until_no_period_is_open()).await;
+            let needless = async {
+                tokio::select! {
+                    biased;
+                    () = self.wait_until_no_period_is_open() => {}
+                    () = self.serve_rest() => {}
+                }
+            };
+            self.holds.end_next(&self.modules.cluster.standstill, needless).await;
+        }
+    }
+
+    /// Serves the sessions that a pass has left out, or that have come since. The next pass begins only
+    /// when all nodes have made their corrections, which may wait for a disk. Never returns.
+    async fn serve_rest(&self) {
+        loop {
+            sleep(REST_PAUSE).await;
+            let served = self.served.borrow().clone();
+            let current = served.filter(|(round, _)| round.members == self.member_ids());
+            let Some((round, begin)) = current else { continue };
+            let mut sessions = self.modules.sessions.all_local();
+            sessions.retain(|session| session.awaited_round().is_some_and(|since| since <= begin));
+            if !sessions.is_empty() {
+                Sweep::new(&self.router, round.period, begin).serve(&self.router, sessions).await;
+            }
         }
     }
 
@@ -301,6 +336,10 @@ impl CatchUp {
         if round.members != self.member_ids() {
             return false;
         }
+        // this node may have started after the others have met
+        if self.held_for.swap(round.number, Ordering::Relaxed) != round.number {
+            self.hold_messages();
+        }
         // a message that is still on its way would be taken for missed, and overtake held ones
         self.modules.cluster.barrier().await;
         self.router.adoption.absences.wait_for_reports().await;
@@ -309,8 +348,10 @@ impl CatchUp {
         if self.separations.open_period().await.is_some_and(|open| open.last > round.period.last) {
             return false;
         }
+        // a disk that hangs takes no rows
         let is_ready = timeout(STORE_TIME_MAX, self.router.archive().flush()).await.is_ok()
-            && self.modules.offline.wait_for_sync().await;
+            && (self.modules.durable.slow_commit().is_some()
+                || self.modules.offline.wait_for_sync().await);
         let mut sweep = self.sweep.lock().await;
         if sweep.as_ref().is_none_or(|(number, _)| *number != round.number) {
             *sweep = Some((round.number, Sweep::new(&self.router, round.period, begin)));
@@ -323,7 +364,12 @@ impl CatchUp {
         let Some((_, sweep)) = latest.as_mut().filter(|(number, _)| *number == round.number) else {
             return false;
         };
-        if round.members != self.member_ids() || !sweep.pass(&self.router).await {
+        if round.members != self.member_ids() {
+            return false;
+        }
+        let served = sweep.serve(&self.router, self.modules.sessions.all_local()).await;
+        self.served.send_replace(Some((round.clone(), sweep.begin)));
+        if !sweep.correct(&self.router, served).await {
             return false;
         }
         // the debt must outlast the loss of this node until the copies of the sessions have it all

@@ -26,7 +26,7 @@ const READING_MAX: usize = 16;
 pub(super) struct Sweep {
     period: Period,
     /// Later holds are for another period, or another round.
-    begin: Instant,
+    pub(super) begin: Instant,
     /// If one of these goes, its stream may go on at a node that has ended its pass.
     due: BTreeSet<SessionNumber>,
     done: BTreeSet<SessionNumber>,
@@ -51,9 +51,12 @@ impl Sweep {
         Self { period, begin, due, done: BTreeSet::new() }
     }
 
-    /// Lets the sessions catch up that have not yet. Returns whether no further pass is needed.
-    pub(super) async fn pass(&mut self, router: &Arc<Router>) -> bool {
-        let mut sessions = router.modules.sessions.all_local();
+    /// Begins a pass: gives their messages to those of `sessions` that lack them, and returns these.
+    pub(super) async fn serve(
+        &mut self,
+        router: &Arc<Router>,
+        mut sessions: Vec<Arc<BoundSession>>,
+    ) -> Vec<Arc<BoundSession>> {
         for served in sessions.extract_if(.., |session| self.done.contains(&session.number)) {
             // it may have been merged with another one since
             served.end_round_hold(self.begin);
@@ -97,6 +100,15 @@ impl Sweep {
                 }
             }
         }
+        finished
+    }
+
+    /// Ends the pass that has served `finished`. Returns whether no further one is needed.
+    pub(super) async fn correct(
+        &mut self,
+        router: &Arc<Router>,
+        finished: Vec<Arc<BoundSession>>,
+    ) -> bool {
         if !finished.is_empty() && !correct_states(router, self.period, finished.clone()).await {
             for session in finished {
                 self.done.remove(&session.number);
@@ -185,6 +197,13 @@ async fn catch_up(
     period: Period,
     recipients: Vec<Arc<Recipient>>,
 ) -> Vec<Arc<Recipient>> {
+    // a node whose disk hangs has not waited for the rows of the other side
+    if router.modules.durable.slow_commit().is_some()
+        && router.modules.serves(owner.domain())
+        && router.modules.accounts.load_credentials(&owner).await.is_err()
+    {
+        return Vec::new();
+    }
     // also without missed messages, because the mailbox is fetched next
     for recipient in &recipients {
         let session = &recipient.session;

@@ -206,6 +206,11 @@ impl StreamLife {
         }
     }
 
+    /// The time of the latest [`StreamEvent::AwaitRound`], until its round has ended.
+    pub fn awaited_round(&self) -> Option<Instant> {
+        self.awaited_round
+    }
+
     /// See [`StreamEvent::AwaitRound`].
     pub fn awaits_round(&self) -> bool {
         self.awaited_round.is_some()
