@@ -32,6 +32,7 @@ use utoipa::ToSchema;
 use crate::Admin;
 use crate::actions::account_lookup::look_up;
 use crate::actions::accounts::{parse_existing, parse_for_change, send_command};
+use crate::actions::purge::absence_warning;
 
 /// Maximum size of a vCard in bytes, including its photo. The limit ensures that the vCard fits
 /// into one request between nodes.
@@ -364,7 +365,8 @@ fn offline_message_info((key, message): (Vec<u8>, Bytes)) -> OfflineMessageInfo 
 async fn clear_offline(modules: &Modules, OfAccount { account }: OfAccount) -> ActionResult {
     let jid = parse_account(&account)?;
     let outcome = send_command(modules, jid.clone(), AccountCommand::OfflineClear).await?;
-    done(format!("{} to {jid} deleted", counted(outcome.count, "message")))
+    let warning = absence_warning(modules).map(|text| format!(" ({text})")).unwrap_or_default();
+    done(format!("{} to {jid} deleted{warning}", counted(outcome.count, "message")))
 }
 
 /// The vCard of an account.

@@ -72,12 +72,14 @@ impl Printed for PurgeResult {
 pub(super) async fn run(admin: &Admin, request: PurgeRequest) -> ActionResult<PurgeResult> {
     let PurgeRequest { messages, age, domain, is_dry, from } = request;
     let options = PurgeOptions { age: age.get(), domain, is_dry_run: is_dry, from };
-    match messages {
-        None => purge::purge_accounts(&admin.modules, options).await,
+    let mut purged = match messages {
+        None => purge::purge_accounts(&admin.modules, options).await?,
         Some(kind) => {
-            purge::purge_messages(&admin.modules, &**admin.router.archive(), kind, options).await
+            purge::purge_messages(&admin.modules, &**admin.router.archive(), kind, options).await?
         }
-    }
+    };
+    purged.warning = purged.warning.or_else(|| purge::absence_warning(&admin.modules));
+    Ok(purged)
 }
 
 /// Selects the accounts to delete.

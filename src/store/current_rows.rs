@@ -1,11 +1,15 @@
 //! Keeps reads current on a node whose disk lacks confirmed changes. Rows that arrive while the disk
 //! is late go to `unwritten_rows`. A reader that decides who is let in also asks the other nodes.
 
+use std::time::{Duration, Instant};
+
 use jabiru_cluster::members::ClusterMember;
 use jabiru_cluster::node::{NodeId, NodeState};
 use jabiru_cluster::services::CallError;
+use tokio::time::sleep;
 
 use crate::DurableTables;
+use crate::copies::absent_nodes;
 use crate::core::PAGE_TIME_MAX;
 use crate::engine::{StoreError, StoreReader, StoredRows};
 use crate::intent::IncomingRows;
@@ -20,6 +24,12 @@ const ARRIVED_BYTES_MAX: usize = 64 << 20;
 
 /// Size from which a reader that needs a further row gets an error. Unmeasured default.
 const FETCHED_BYTES_MAX: usize = 96 << 20;
+
+/// How long [`DurableTables::wait_for_all_changes`] waits. Unmeasured default.
+const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// The pause between its checks.
+const CATCH_UP_PAUSE: Duration = Duration::from_millis(20);
 
 fn outdated(reason: &str) -> StoreError {
     let reason = format!("it may lack changes, and {reason}").into();
@@ -56,6 +66,31 @@ impl DurableTables {
     ) -> Result<(), StoreError> {
         let ranges = || tables.iter().map(|table| KeyRange::of_owner(table, owner)).collect();
         self.fetch_if_behind(&ranges).await
+    }
+
+    /// Whether reads show the changes that all nodes have confirmed, also those that are no members
+    /// now. Only then does a missing row prove that there is none. A database has all changes, and
+    /// [`Self::refresh`] reads them.
+    pub fn has_all_changes(&self) -> bool {
+        self.is_in_database() || self.members_ahead().is_empty() && !self.may_be_stale()
+    }
+
+    /// Waits until [`Self::has_all_changes`].
+    ///
+    /// # Errors
+    /// Why this node may lack changes: at once if a node is away, else after a few seconds.
+    pub async fn wait_for_all_changes(&self) -> Result<(), String> {
+        let begin = Instant::now();
+        while !self.has_all_changes() {
+            if let Some(name) = absent_nodes(&self.cluster).first() {
+                return Err(format!("{name} is away"));
+            }
+            if begin.elapsed() >= CATCH_UP_TIME_MAX {
+                return Err("this node has not caught up with the others".into());
+            }
+            sleep(CATCH_UP_PAUSE).await;
+        }
+        Ok(())
     }
 
     pub(super) async fn fetch_if_behind(

@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use jabiru::cluster::home_node::home_node;
 use jabiru::cluster::node::NodeName;
+use jabiru_host::fs;
 use jabiru_simulator::{disk, seed, simulated};
 
+use crate::drain::run_command;
 use crate::failed_writes::{log_in, say};
 use crate::support::raw::Raw;
 use crate::support::{Node, Nodes, wait_for};
@@ -168,4 +170,50 @@ fn thawed_node_removes_an_account_that_was_created_without_it() {
     frozen.jabiru(&["ctl", "unregister", "nurse", "localhost"], "");
     nodes.wait_until_all_agree();
     assert!(!Raw::direct(other).can_log_in("nurse", "secret"));
+}
+
+#[test]
+fn removal_of_what_only_an_absent_node_has_is_not_confirmed() {
+    simulated!();
+    let mut nodes = Nodes::start(2);
+    nodes.account("romeo", "secret");
+    let ctl = |node: &Node, command: &str| {
+        run_command(node, &Vec::from_iter(["ctl"].into_iter().chain(command.split(' '))))
+    };
+    let rooms = nodes.folder.path().join("rooms");
+    fs::write(&rooms, "hall@conference.localhost\n").expect("a file");
+    nodes.list[1].stop();
+    for command in [
+        "register nurse localhost secret",
+        "add_rosteritem romeo localhost nurse localhost Nurse Family both",
+        "srg_add staff localhost",
+        "srg_user_add romeo localhost staff localhost",
+        "create_room hall conference.localhost localhost",
+    ] {
+        assert_eq!(ctl(&nodes.list[0], command).0, 0, "{command}");
+    }
+    nodes.list[0].stop();
+    nodes.list[1].start();
+    let destroy = format!("destroy_rooms_file {}", rooms.display());
+    let removals = [
+        "delete_rosteritem romeo localhost nurse localhost",
+        "srg_user_del romeo localhost staff localhost",
+        "srg_delete staff localhost",
+        "unregister nurse localhost",
+        &destroy,
+    ];
+    for command in removals {
+        let (code, printed) = ctl(&nodes.list[1], command);
+        assert!(code == 1 && printed.contains("n0 is away"), "{command}: {printed}");
+    }
+    let (code, printed) = run_command(&nodes.list[1], &["offline", ROMEO, "clear"]);
+    assert!(code == 0 && printed.contains("n0 is away"), "{printed}");
+    nodes.list[0].start();
+    nodes.wait_until_all_agree();
+    // the second time, there is nothing to remove
+    for command in [removals, removals].concat() {
+        let (code, printed) = ctl(&nodes.list[1], command);
+        assert_eq!(code, 0, "{command}: {printed}");
+    }
+    assert!(!Raw::direct(&nodes.list[0]).can_log_in("nurse", "secret"));
 }

@@ -71,12 +71,15 @@ impl AccountStore {
     /// # Errors
     /// [`ChangeError`] if the change cannot be stored.
     pub async fn reset_identity(&self, account: &BareJid) -> Result<bool, ChangeError> {
-        if self.durable.load(account.as_str()).await?.get(&IDENTITIES, "")?.is_none() {
-            return Ok(false);
+        let is_known = self.durable.load(account.as_str()).await?.get(&IDENTITIES, "")?.is_some();
+        if is_known {
+            self.revoke_tokens(account).await?;
         }
-        self.revoke_tokens(account).await?;
-        self.durable.change([IDENTITIES.remove(account.as_str(), "")]).await?;
-        Ok(true)
+        // the other side of a split may have stored them
+        if is_known || self.durable.may_be_stale() {
+            self.durable.change([IDENTITIES.remove(account.as_str(), "")]).await?;
+        }
+        Ok(is_known)
     }
 }
 

@@ -76,6 +76,9 @@ pub(crate) async fn parse_for_change(
 ) -> Result<BareJid, ActionError> {
     let account = parse_account(text)?;
     modules.durable.load(account.as_str()).await?;
+    if !modules.accounts.exists(&account)? {
+        modules.durable.refresh(account.as_str()).await?;
+    }
     parse_existing(modules, text)
 }
 
@@ -410,5 +413,21 @@ pub(crate) async fn send_command(
     command: AccountCommand,
 ) -> Result<AccountCommandDone, ActionError> {
     let result = account_commands::send(&modules.durable, &account, &command).await;
+    // after a split, this node may have the rows of the other side before the home node has
+    let is_only_here = match (&result, &command) {
+        _ if modules.durable.is_in_database() => false,
+        (Err(AccountCommandError::NoContact), AccountCommand::ContactRemove(contact)) => {
+            modules.contacts.own_contact(&account, contact)?.item.is_some()
+        }
+        (
+            Err(AccountCommandError::NoAccount | AccountCommandError::Change(ChangeError::Missing)),
+            _,
+        ) => modules.accounts.exists(&account)?,
+        _ => false,
+    };
+    if is_only_here {
+        let message = "its home node has not caught up with the others: repeat the command";
+        return Err(ActionError::Unable(format!("{account}: {message}")));
+    }
     result.map_err(|reason| ActionError::Account { account, reason })
 }

@@ -12,6 +12,7 @@ use jabiru_router::archive::{MessageArchive, OldMessageCounts};
 use jabiru_router::extension::Modules;
 use jabiru_router::storage_config::Config as StorageConfig;
 use jabiru_store::change::ChangeError;
+use jabiru_store::copies::absent_nodes;
 use jabiru_store::engine::StoreError;
 use jabiru_util::unix_time::{micros, system_time};
 use jabiru_xmpp::date::utc;
@@ -71,7 +72,7 @@ pub struct PurgeResult {
     /// The position at which to continue: pass it as `from` in the next request. It is null if the
     /// purge is complete.
     pub next: Option<String>,
-    /// Why accounts that seem unused are kept.
+    /// Why accounts that seem unused are kept, or why the purge may have missed something.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
 }
@@ -86,6 +87,13 @@ pub(crate) fn young_record_warning(
     Ok(is_young.then(|| {
         format!("all accounts are kept: their uses are recorded only since {}", utc(since))
     }))
+}
+
+/// Says that a deletion of all that this node finds may be incomplete, if a node is away.
+pub(crate) fn absence_warning(modules: &Modules) -> Option<String> {
+    let absent = absent_nodes(&modules.cluster);
+    let name = absent.first().filter(|_| !modules.durable.is_in_database())?;
+    Some(format!("{name} is away, and what only it has stays: repeat this when it is back"))
 }
 
 /// Deletes the accounts that were certainly not used for `options.age`; with the age zero, all that

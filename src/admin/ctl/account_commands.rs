@@ -133,7 +133,9 @@ async fn register(call: &Call) -> Outcome {
 
 async fn unregister(call: &Call) -> Outcome {
     call.served("host")?;
-    if_found(accounts::remove(call.modules(), &call.account()).await)?;
+    let remove =
+        || async move { if_found(accounts::remove(call.modules(), &call.account()).await) };
+    call.change_if_found(remove).await?;
     Ok("".into())
 }
 
@@ -202,12 +204,17 @@ async fn ban(call: &Call) -> Outcome {
             return Err(Failure::no("account_was_already_banned"));
         }
     }
-    if_found(accounts::ban(call.modules(), &call.account(), call.text("reason").into()).await)?;
+    let reason = call.text("reason");
+    let ban = || async move {
+        if_found(accounts::ban(call.modules(), &call.account(), reason.into()).await)
+    };
+    call.change_if_found(ban).await?;
     Ok(Value::Done)
 }
 
 async fn unban(call: &Call) -> Outcome {
-    match if_found(accounts::unban(call.modules(), &call.account()).await)? {
+    let unban = || async move { if_found(accounts::unban(call.modules(), &call.account()).await) };
+    match call.change_if_found(unban).await? {
         None if call.version >= 2 => Err(Failure::no("account_does_not_exist")),
         Some(done) if call.version >= 2 && done.count == 0 => {
             Err(Failure::no("account_was_not_banned"))

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use super::argument::{DAYS, Input};
 use super::outcome::{Failure, Outcome};
 use crate::Admin;
+use crate::actions::purge::absence_warning;
 
 /// How a command was called.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -139,12 +140,40 @@ impl Call {
         Ok(Span::seconds(u64::from(u32::try_from(days).map_err(invalid)?) * 86_400))
     }
 
+    /// Runs a change for which ejabberd also reports success if its object does not exist. `change`
+    /// then returns `None`, which is an error unless this node knows what all others have.
+    pub(super) async fn change_if_found<T, F>(&self, change: impl Fn() -> F) -> Outcome<Option<T>>
+    where
+        F: Future<Output = Outcome<Option<T>>>,
+    {
+        let durable = &self.modules().durable;
+        let had_all = durable.has_all_changes();
+        let done = change().await?;
+        if done.is_some() || had_all && durable.has_all_changes() {
+            return Ok(done);
+        }
+        durable.wait_for_all_changes().await.map_err(|reason| {
+            ActionError::Unable(format!(
+                "it was not found, but another node may have it ({reason}): repeat the command when \
+                 `jabiru status` says that all agree"
+            ))
+        })?;
+        change().await
+    }
+
     /// Tells the caller something beside the result, also if the command then fails.
     pub(super) fn warn(&self, warning: impl Into<String>) {
         let warning = warning.into();
         let mut warnings = self.warnings.lock();
         if !warnings.contains(&warning) {
             warnings.push(warning);
+        }
+    }
+
+    /// For a command that deletes all of something: see [`absence_warning`].
+    pub(super) fn warn_of_absent_nodes(&self) {
+        if let Some(warning) = absence_warning(self.modules()) {
+            self.warn(warning);
         }
     }
 

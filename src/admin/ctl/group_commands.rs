@@ -188,7 +188,8 @@ async fn add(call: &Call) -> Outcome {
 }
 
 async fn delete(call: &Call) -> Outcome {
-    if_found(groups(call)?.remove(call.text("group")).await).map(|_| Value::Done)
+    let remove = || async move { if_found(groups(call)?.remove(call.text("group")).await) };
+    call.change_if_found(remove).await.map(|_| Value::Done)
 }
 
 async fn list(call: &Call) -> Outcome {
@@ -281,6 +282,8 @@ async fn add_member(call: &Call) -> Outcome {
 }
 
 async fn remove_member(call: &Call) -> Outcome {
-    if_found(remove_members(call.modules(), &full_name(call)?, &[member(call)]).await)?;
-    Ok(Value::Done)
+    let remove = || async move {
+        if_found(remove_members(call.modules(), &full_name(call)?, &[member(call)]).await)
+    };
+    call.change_if_found(remove).await.map(|_| Value::Done)
 }

@@ -162,5 +162,6 @@ async fn clear_archive(call: &Call) -> Outcome {
             return Err(failure.printed("Error: error\nError: <<\"Invalid peer JID\">>"));
         }
     }
+    call.warn_of_absent_nodes();
     Ok("MAM archive removed".into())
 }

@@ -217,10 +217,15 @@ async fn create_listed(call: &Call) -> Outcome {
 
 async fn destroy_listed(call: &Call) -> Outcome {
     for room in listed(call).await? {
-        match actions::close(call.modules(), room.as_str(), "").await {
-            Ok(()) | Err(RoomError::Missing) => {}
-            Err(why) => return Err(Failure::other(format!("{room}: {why}"))),
-        }
+        let room = &room;
+        let close = || async move {
+            match actions::close(call.modules(), room.as_str(), "").await {
+                Ok(()) => Ok(Some(())),
+                Err(RoomError::Missing) => Ok(None),
+                Err(why) => Err(Failure::other(format!("{room}: {why}"))),
+            }
+        };
+        call.change_if_found(close).await?;
     }
     Ok(Value::Done)
 }

@@ -123,8 +123,9 @@ async fn remove(call: &Call, owner: &str, contact: BareJid) -> ActionResult<()> 
 }
 
 async fn delete(call: &Call) -> Outcome {
-    if_found(remove(call, &call.address("localuser", "localhost"), contact(call)?).await)?;
-    Ok(Value::Done)
+    let owner = &call.address("localuser", "localhost");
+    let delete = || async move { if_found(remove(call, owner, contact(call)?).await) };
+    call.change_if_found(delete).await.map(|_| Value::Done)
 }
 
 async fn roster(call: &Call) -> Outcome<Vec<Contact>> {
@@ -213,6 +214,7 @@ async fn process(call: &Call) -> Outcome {
         for (account, contact) in &rows {
             if_found(remove(call, account, contact.clone()).await)?;
         }
+        call.warn_of_absent_nodes();
     }
     Ok(Value::list(rows.into_iter().map(|(account, contact)| record![account, contact.as_str()])))
 }
