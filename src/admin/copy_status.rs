@@ -128,6 +128,17 @@ pub(super) fn warnings(report: &NodeReport) -> impl Iterator<Item = Alarm> {
     warnings.map(|warning| Alarm::new(&report.name, format!("{}: {warning}", report.name), ""))
 }
 
+/// What a node has lost, and has not got back from the others.
+pub(super) fn losses(report: &NodeReport) -> impl Iterator<Item = Alarm> {
+    let cure = "start the nodes that are gone; if that does not help, `jabiru restore --all FILE` \
+                brings back the messages of a backup; then restart this node to end the alarm";
+    report.copies.iter().filter(|state| state.has_loss).map(move |CopyState { kind, .. }| {
+        let name = &report.name;
+        let words = format!("{name} has lost a part of its {kind}s and found no intact copy");
+        Alarm::new(name, words, cure)
+    })
+}
+
 /// Whether an outside engine fails for a node.
 pub(super) fn has_failing_engine(report: &NodeReport) -> bool {
     report.copies.iter().any(|state| state.kept_by.is_some() && state.warning.is_some())

@@ -248,6 +248,7 @@ impl ClusterStatus {
         faults.extend(stuck_delivery_alarms(own, received, &admin.cluster.members()));
         let copies = copy_status::missing_copies(&reports().collect::<Vec<_>>());
         faults.extend(copies.iter().map(MissingCopies::alarm));
+        faults.extend(reports().flat_map(copy_status::losses));
         let count = match nodes.len() {
             1 => "1 node".to_owned(),
             count => format!("{count} nodes"),

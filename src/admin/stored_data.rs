@@ -23,7 +23,10 @@ impl Admin {
         states.extend(self.router.archive().log().map(StoredCopies::copy_state));
         if self.durable.is_in_database() {
             // what the nodes still compare is their list, and the spool
-            states.iter_mut().for_each(|state| state.kept_by = Some("PostgreSQL".into()));
+            for state in &mut states {
+                state.kept_by = Some("PostgreSQL".into());
+                state.has_loss = false;
+            }
         }
         states.push(self.uploads.copy_state());
         if !self.durable.is_in_database() {
@@ -39,6 +42,7 @@ impl Admin {
         metrics::MISSING.set_bytes(lacks.iter().map(|lack| lack.count.max(1)).sum());
         metrics::MISSING_BYTES.set_bytes(lacks.iter().map(|lack| lack.bytes).sum());
         metrics::SECONDS_LEFT.set_bytes(seconds_left.unwrap_or(0));
-        metrics::WARNINGS.set(states.iter().filter(|state| state.warning.is_some()).count());
+        let faulty = states.iter().filter(|state| state.warning.is_some() || state.has_loss);
+        metrics::WARNINGS.set(faulty.count());
     }
 }

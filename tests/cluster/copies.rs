@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 
 use jabiru_host::fs;
-use jabiru_simulator::simulated;
+use jabiru_simulator::{seed, simulated};
 
 use crate::drain::run_command;
 use crate::support::files::{get, put};
@@ -159,6 +159,49 @@ fn deleted_and_emptied_archive_files_are_fetched_again() {
         nodes.wait_until_all_agree();
         assert!(nodes.list[at].metric("jabiru_copies_damaged_total") > 0.0);
     }
+    nodes.list.iter().for_each(|node| expect_all(node, &uploads));
+}
+
+#[test]
+fn status_tells_of_archive_files_that_all_nodes_have_lost() {
+    simulated!(0..3);
+    let (mut nodes, _) = start_with_data(3, 3);
+    let is_running = seed().is_multiple_of(3);
+    if !is_running {
+        nodes.list.iter_mut().for_each(Node::stop);
+    }
+    for node in &nodes.list {
+        let files = if seed() % 3 == 2 { stored(node, "archives") } else { journals(node) };
+        files.iter().for_each(|file| fs::write(file, "").expect("a file"));
+    }
+    if !is_running {
+        nodes.list.iter_mut().for_each(Node::start);
+    }
+    let loss = |node: &Node| {
+        format!("{} has lost a part of its archives and found no intact copy", node.name)
+    };
+    wait_for("each node has compared with the others, and tells", || {
+        let verdict = nodes.list[0].verdict().unwrap_or_default();
+        verdict.starts_with("3 nodes")
+            && nodes.list.iter().all(|node| verdict.contains(&loss(node)))
+    });
+    assert_eq!(run_command(&nodes.list[0], &["status"]).0, 1);
+    nodes.list[0].stop();
+    nodes.list[0].start();
+    nodes.wait_until_all_agree();
+}
+
+#[test]
+fn archive_files_that_two_of_three_nodes_have_lost_are_fetched_again() {
+    simulated!();
+    let (mut nodes, uploads) = start_with_data(3, 3);
+    nodes.list.iter_mut().for_each(Node::stop);
+    for node in &mut nodes.list[..2] {
+        journals(node).iter().for_each(|file| fs::write(file, "").expect("a journal"));
+        node.start();
+    }
+    nodes.list[2].start();
+    nodes.wait_until_all_agree();
     nodes.list.iter().for_each(|node| expect_all(node, &uploads));
 }
 

@@ -562,6 +562,7 @@ impl StoredCopies for Uploads {
             kept_by: self.has_bucket().then(|| "S3".into()),
             lack,
             warning: bucket_fault.map(|fault| format!("files cannot be stored: {fault}")).or(lost),
+            has_loss: false,
         }
     }
 

@@ -52,6 +52,8 @@ pub struct CopyState {
     pub lack: Option<Lack>,
     /// A fault that no repair ends, such as data that no node has.
     pub warning: Option<String>,
+    /// Whether this node has lost data of which no other running node is sure to have a copy.
+    pub has_loss: bool,
 }
 
 /// What a node should have, and does not. The numbers are 0 as long as it is still comparing.

@@ -18,7 +18,9 @@ use crate::log::events::{ReadAction, ReplicationAction};
 use crate::log::keepers::{COPIES, KeeperNodes};
 use crate::log::record_store::StorePosition;
 use crate::log::replication::{ReplicationCore, is_settled};
-use crate::log::requests::{ListRequest, ListedOwners, LogRequest, MemberView, WantedRecords};
+use crate::log::requests::{
+    ListAnswer, ListRequest, ListedOwners, LogRequest, MemberView, WantedRecords,
+};
 use crate::requests::encode;
 
 /// Time between two comparisons with the same node, in milliseconds.
@@ -114,8 +116,17 @@ impl ReplicationCore {
         let Some(member) = self.members.get(node) else { return state.schedule.fail(now) };
         let (name, nodes) = (member.node.name.clone(), state.nodes());
         let (start, next, delayed, fetching_since) = (None, None, None, None);
-        state.running =
-            Some(LogComparison { node, name, nodes, start, next, delayed, fetching_since });
+        let has_loss = false;
+        state.running = Some(LogComparison {
+            node,
+            name,
+            nodes,
+            start,
+            next,
+            delayed,
+            fetching_since,
+            has_loss,
+        });
         self.list_owners(out);
     }
 
@@ -171,6 +182,11 @@ impl ReplicationCore {
         self.comparison.has_hole
     }
 
+    /// Whether this node has lost synced records, and no node that is sure to have them has sent them.
+    pub fn has_loss(&self) -> bool {
+        self.comparison.loss.is_some()
+    }
+
     /// Whether this node knows that its disk may lack records of `owner`.
     pub fn has_hole_in(&self, owner: &str) -> bool {
         self.has_hole() || !self.is_keeper(&self.name, owner)
@@ -201,16 +217,18 @@ impl ReplicationCore {
     pub(super) fn handle_listed_owners(
         &mut self,
         now: u64,
-        answer: Option<(ListedOwners, Option<MemberView>)>,
+        answer: Option<ListAnswer>,
         out: &mut Vec<ReplicationAction>,
     ) {
-        let Some((ListedOwners { position, owners, next }, view)) = answer else {
+        let Some(ListAnswer { listed, view, has_loss }) = answer else {
             return self.end_comparison(now, false, out);
         };
+        let ListedOwners { position, owners, next } = listed;
         let state = &mut self.comparison;
         let Some(running) = &mut state.running else { return };
         running.start.get_or_insert((position, view));
         running.next = next;
+        running.has_loss |= has_loss;
         let is_urgent = !state.schedule.has_caught_up_with(running.node)
             || view.is_some() && !state.same_view.contains(&running.node);
         match owners.is_empty() || is_urgent {
@@ -260,7 +278,8 @@ impl ReplicationCore {
 
     fn end_comparison(&mut self, now: u64, is_complete: bool, out: &mut Vec<ReplicationAction>) {
         let state = &mut self.comparison;
-        let Some(LogComparison { node, name, nodes, start, .. }) = state.running.take() else {
+        let Some(LogComparison { node, name, nodes, start, has_loss, .. }) = state.running.take()
+        else {
             return;
         };
         let Some((position, view)) = start.filter(|_| is_complete) else {
@@ -280,6 +299,9 @@ impl ReplicationCore {
                 state.verified.clear();
             }
             state.verified.insert(node);
+            if !has_loss {
+                state.add_intact_source(&self.name, &name);
+            }
             // with two nodes away, this one may be the only keeper of an archive that is present
             let has_all_sources =
                 state.marks.nodes.names.is_empty() || state.placement.lost().len() < COPIES - 1;

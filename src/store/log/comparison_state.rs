@@ -25,6 +25,9 @@ pub(super) struct ComparisonState {
     /// Whether this node knows that it lacks records: it has lost some, or has found some missing
     /// that it never had. It is saved behind the marks.
     pub(super) has_hole: bool,
+    /// `Some` from a loss of synced records until this node has compared with enough nodes that have
+    /// no such loss. Holds those with which it has.
+    pub(super) loss: Option<BTreeSet<NodeName>>,
     /// Whether records were confirmed with one disk, so that the other nodes must compare.
     pub(super) has_single_copies: bool,
     /// The size of the records that comparisons have fetched and that are not counted yet.
@@ -74,6 +77,8 @@ pub(super) struct LogComparison {
     pub(super) delayed: Option<(u64, Vec<ListedOwner>)>,
     /// When this node began to fetch records, if any were missing.
     pub(super) fetching_since: Option<u64>,
+    /// Whether the other node has reported a loss of its own.
+    pub(super) has_loss: bool,
 }
 
 impl ComparisonState {
@@ -107,6 +112,18 @@ impl ComparisonState {
         self.changed_at = now;
         self.same_view.clear();
         self.schedule.catch_up_with_all(now);
+    }
+
+    /// Notes that this node, `me`, has all records of `source`, which has no loss. Its own loss ends
+    /// when every archive that it keeps has such a keeper.
+    pub(super) fn add_intact_source(&mut self, me: &NodeName, source: &NodeName) {
+        let Some(sources) = &mut self.loss else { return };
+        sources.insert(source.clone());
+        // there are no names if every node has all archives
+        let others = self.marks.nodes.names.iter().filter(|name| *name != me);
+        if others.filter(|name| !sources.contains(*name)).count() < COPIES - 1 {
+            self.loss = None;
+        }
     }
 
     /// Returns the nodes across which archives are distributed, or an empty list if

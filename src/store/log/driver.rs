@@ -37,8 +37,8 @@ use crate::log::record_store::RecordStore;
 use crate::log::replication::{ReplicationCore, is_settled};
 use crate::log::requests::{
     self, APPEND_BYTES_MAX, CountRequest, ExportRequest, ExportedRecords, FetchedRecords,
-    ListRequest, ListedOwners, LogRequest, NO_ANSWER, NOT_STORED, OldRecordCounts, OwnerShare,
-    describe_records, find_missing,
+    ListAnswer, ListRequest, ListedOwners, LogRequest, NO_ANSWER, NOT_STORED, OldRecordCounts,
+    OwnerShare, describe_records, find_missing,
 };
 use crate::log::store::{LocalLog, LogSize, Retention, Scrub};
 use crate::requests::{decode, encode};
@@ -670,6 +670,9 @@ impl ReplicatedLog {
         let read = move || {
             let first_compared = |owner: &str| first_compared(&*log.policy, owner);
             match requests::answer(&log.log, &first_compared, view, &request) {
+                Ok(Some(body)) if matches!(request, LogRequest::List(_)) && log.has_loss() => {
+                    reply.send(&ListAnswer::with_loss(&body));
+                }
                 Ok(body) => reply.send(&body.unwrap_or(NO_ANSWER)),
                 Err(error) => {
                     warn!(%error, "cannot read the archives that another node needs");
@@ -679,6 +682,11 @@ impl ReplicatedLog {
         };
         // reading from the disk would block the async runtime; a panic has been logged
         let _ = spawn_blocking(read).await;
+    }
+
+    /// Also true before the state machine has been told of the loss.
+    fn has_loss(&self) -> bool {
+        self.log.has_lost_synced() || self.core.lock().has_loss()
     }
 
     async fn wait_until_caught_up(&self) -> bool {
@@ -721,12 +729,17 @@ impl ReplicatedLog {
                     self.kind.name
                 );
             }
-            self.handle_event(ReplicationEvent::RecordsLost);
+            if self.log.take_synced_loss() {
+                self.handle_event(ReplicationEvent::SyncedRecordsLost);
+            } else {
+                self.handle_event(ReplicationEvent::RecordsLost);
+            }
         }
     }
 
     fn handle_event(&self, event: ReplicationEvent) {
-        let is_loss = matches!(event, ReplicationEvent::RecordsLost);
+        let is_loss =
+            matches!(event, ReplicationEvent::RecordsLost | ReplicationEvent::SyncedRecordsLost);
         let mut out = Vec::new();
         let now = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
         let marks_number = {

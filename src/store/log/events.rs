@@ -64,6 +64,9 @@ pub enum ReplicationEvent {
     },
     /// A file of the log was damaged, so any record that this node had stored may be lost.
     RecordsLost,
+    /// Like [`Self::RecordsLost`], and no interrupted write explains it: confirmed records may be
+    /// among them.
+    SyncedRecordsLost,
     /// The scrub has read all files: compare all archives once, also those that have not changed.
     Scrubbed,
     /// An operator has removed this lost node, so the others need not wait for it to come back.

@@ -73,6 +73,8 @@ pub(super) struct JournalFile {
     damage: Mutex<Damage>,
     /// Whether the file had damage when it was opened, and only after its last record.
     pub(super) has_torn_end: bool,
+    /// Where the records ended that had no damage before them, when the file was opened.
+    pub(super) intact_bytes: u64,
 }
 
 #[derive(Debug, Default)]
@@ -172,6 +174,7 @@ impl JournalFile {
             index,
             damage: Mutex::default(),
             has_torn_end: false,
+            intact_bytes: 0,
         })
     }
 
@@ -182,6 +185,7 @@ impl JournalFile {
         let mut index = JournalIndex::default();
         let (mut end, mut has_malformed) = (0, false);
         let mut has_gap = false;
+        let mut intact_bytes = 0;
         let damage = scan_frames(&file, salt, |kind, offset, payload| {
             if kind != FrameKind::Records {
                 return;
@@ -195,6 +199,9 @@ impl JournalFile {
             has_malformed |= for_each_record(payload, on_record).is_none();
             has_gap |= offset != end + HEADER_BYTES as u64;
             end = offset + payload.len() as u64;
+            if !has_gap {
+                intact_bytes = end;
+            }
         })?;
         // a killed process may have left its last records unsynced, and here they count as stored
         let is_synced = file.sync_data().is_ok();
@@ -210,6 +217,7 @@ impl JournalFile {
             index,
             damage: Mutex::new(damage),
             has_torn_end,
+            intact_bytes,
         })
     }
 

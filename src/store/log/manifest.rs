@@ -45,7 +45,9 @@ impl Manifest {
 
     /// The files of the saved list that are missing or shorter than they were.
     pub(super) fn lost_files(&self) -> io::Result<Vec<PathBuf>> {
-        let mut lost = Vec::new();
+        // the list is replaced in one step, so an empty one was cut, probably with other files
+        let is_cut = size_of_file(&self.path)? == Some(0);
+        let mut lost = Vec::from_iter(is_cut.then(|| self.path.clone()));
         for (name, bytes) in self.read()? {
             let path = self.path.with_file_name(name);
             if size_of_file(&path)?.is_none_or(|size| size < bytes) {

@@ -14,9 +14,10 @@ use crate::log::events::{ReadAction, ReplicationAction, ReplicationEvent};
 use crate::log::keepers::{COPIES, KeeperNodes};
 use crate::log::record::{OwnedRecord, decode_records};
 use crate::log::requests::{
-    FetchedRecords, LogRequest, NOT_STORED, STORED, WANTED_OWNERS, WantedRecords, remaining,
+    FetchedRecords, ListAnswer, LogRequest, NOT_STORED, STORED, WANTED_OWNERS, WantedRecords,
+    remaining,
 };
-use crate::requests::{decode, decode_with_addition};
+use crate::requests::decode;
 
 /// How many disks must have a new record before it is confirmed. If fewer nodes can store it, fewer
 /// disks are enough. Disks count as one while they need another zone.
@@ -254,7 +255,7 @@ impl ReplicationCore {
                     self.handle_stored(append, node, answer == Some(STORED), out);
                 }
                 Some(PendingRequest::List) => {
-                    let answer = answer.and_then(|answer| decode_with_addition(&answer));
+                    let answer = answer.and_then(|answer| ListAnswer::decode(&answer));
                     self.handle_listed_owners(now, answer, out);
                 }
                 Some(PendingRequest::Fetch(job)) => {
@@ -291,6 +292,10 @@ impl ReplicationCore {
             ReplicationEvent::RecordsLost => {
                 self.forget_marks(now, out);
                 self.continue_comparison(now, out);
+            }
+            ReplicationEvent::SyncedRecordsLost => {
+                self.comparison.loss = Some(BTreeSet::new());
+                self.handle(now, ReplicationEvent::RecordsLost, out);
             }
             ReplicationEvent::Scrubbed => self.compare_everything(),
             ReplicationEvent::Removed(name) => {

@@ -22,7 +22,7 @@ use crate::engine::StoreError;
 use crate::log::keepers::KeeperNodes;
 use crate::log::record::{OwnedRecord, RecordId, decode_records, encode_records};
 use crate::log::record_store::{OwnerPage, RangeDigest, RecordStore, StorePosition};
-use crate::requests::encode;
+use crate::requests::{decode_with_addition, encode};
 
 /// Total size of records at which an answer is full, in bytes. The last record may exceed the
 /// limit. Even with a last record of the maximum size, the answer fits into a message between
@@ -215,6 +215,27 @@ pub struct ListedOwners {
 /// nodes. It follows [`ListedOwners`] in an answer, unless the node has no log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberView(pub(super) u64);
+
+/// An answer to [`LogRequest::List`], with what may follow the owners.
+pub(super) struct ListAnswer {
+    pub(super) listed: ListedOwners,
+    pub(super) view: Option<MemberView>,
+    /// Whether the answering node has lost records, and has not got them back.
+    pub(super) has_loss: bool,
+}
+
+impl ListAnswer {
+    /// Adds `has_loss` to an answer with a view. Older versions ignore it.
+    pub(super) fn with_loss(answer: &[u8]) -> Bytes {
+        [answer, &encode(&true)[..]].concat().into()
+    }
+
+    pub(super) fn decode(answer: &[u8]) -> Option<Self> {
+        let (listed, rest) = postcard::take_from_bytes(answer).ok()?;
+        let (view, has_loss) = decode_with_addition::<MemberView, bool>(rest).unzip();
+        Some(Self { listed, view, has_loss: has_loss.flatten().unwrap_or(false) })
+    }
+}
 
 /// Asks for the records of one archive that the requesting node may lack.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -741,7 +762,12 @@ mod tests {
         let listed = ListedOwner { owner: owner.clone(), first: id, last: id, digest: 300 };
         let owners = ListedOwners { position, owners: vec![listed], next: Some(owner.clone()) };
         check_message(&mut wire_format, "listed owners", &owners);
-        check_message(&mut wire_format, "listed owners with a view", &(owners, MemberView(300)));
+        let with_view = (owners, MemberView(300));
+        check_message(&mut wire_format, "listed owners with a view", &with_view);
+        let with_loss = ListAnswer::with_loss(&encode(&with_view));
+        wire_format.check_encoding("listed owners after a loss", &with_loss);
+        let has_loss = |answer: &[u8]| ListAnswer::decode(answer).expect("an answer").has_loss;
+        assert!(has_loss(&with_loss) && !has_loss(&encode(&with_view)));
         let fetched = FetchedRecords { records: records.clone(), next: Some((1, id)) };
         check_message(&mut wire_format, "fetched records", &fetched);
         let exported = ExportedRecords { records, next: Some((owner.clone(), id)) };

@@ -461,7 +461,9 @@ impl LocalLog {
                     create_loss_file(folder)?;
                     let (mended, damage) = rewrite_damaged(folder, name)?;
                     sync_folder(folder)?;
-                    remove_replaced(&path, damage.max(Damage::of(&error)))?;
+                    let damage = damage.max(Damage::of(&error));
+                    integrity.note_synced_damage(damage);
+                    remove_replaced(&path, damage)?;
                     mended
                 }
                 Err(error) => return Err(error),
@@ -475,6 +477,7 @@ impl LocalLog {
             if journal.damage() != Damage::None {
                 has_loss = true;
                 is_only_torn &= integrity.is_torn(&journal)?;
+                integrity.check_synced_part(&journal)?;
                 create_loss_file(folder)?;
             }
             match journal.count() {
@@ -770,6 +773,7 @@ impl LocalLog {
             let (mended, damage) = rewrite_damaged(&self.folder, damaged.name)?;
             damaged.note_damage(damage);
             sync_folder(&self.folder)?;
+            self.integrity.note_synced_damage(damaged.damage());
             let new_segments = mended.map(Arc::new).into_iter().collect();
             let replaced = self.replace(&[], std::slice::from_ref(damaged), new_segments);
             // Not earlier: the digests in the index of the damaged file include the lost records,
@@ -895,6 +899,7 @@ impl LocalLog {
         }
         if has_damage {
             self.begin_replacement(Damage::Content);
+            journals.iter().for_each(|journal| self.integrity.note_synced_damage(journal.damage()));
         }
         let replaced = self.replace(journals, segments, new_segments);
         self.has_loss.fetch_or(has_damage, Ordering::Relaxed);
@@ -1521,6 +1526,7 @@ mod tests {
                 (true, is_torn),
                 "{batch} {is_listed}"
             );
+            assert_eq!(log.has_lost_synced(), is_listed, "{batch}");
         }
     }
 

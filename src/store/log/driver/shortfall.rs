@@ -15,9 +15,7 @@ use jabiru_util::supervision::spawn;
 use parking_lot::Mutex;
 
 use super::{ANSWER_TIME_MAX, ReplicatedLog, first_compared};
-use crate::copies::{
-    CopyState, Lack, RepairMeter, StoredCopies, absent_nodes, is_removed, other_nodes,
-};
+use crate::copies::{CopyState, Lack, RepairMeter, StoredCopies, absent_nodes, is_removed};
 use crate::engine::StoreError;
 use crate::log::events::ReplicationEvent;
 use crate::log::keepers::COPIES;
@@ -182,28 +180,16 @@ impl ReplicatedLog {
         }
         Ok(missing)
     }
-
-    /// Describes losses that no other node can make up for.
-    fn warning(&self) -> Option<String> {
-        let name = self.kind.name;
-        match self.log.lost_and_unreadable_files() {
-            (_, count @ 1..) => {
-                Some(format!("its disk cannot read {count} of the files of its {name}"))
-            }
-            (count @ 1.., _) if other_nodes(&self.cluster).is_empty() => Some(format!(
-                "it has lost {count} of the files of its {name}; `jabiru restore --all FILE` \
-                 brings back the messages of a backup"
-            )),
-            _ => None,
-        }
-    }
 }
 
 impl StoredCopies for ReplicatedLog {
     fn copy_state(&self) -> CopyState {
         self.update_members();
         self.forget_removed_nodes();
-        let is_behind = self.core.lock().is_behind();
+        let (is_behind, has_loss) = {
+            let core = self.core.lock();
+            (core.is_behind(), core.has_loss())
+        };
         let has_others = self.members().count() > 1;
         let lack = (is_behind || has_others && self.log.is_losing_records()).then(|| {
             let SurveyState { archives, bytes, .. } = *self.shortfall.state.lock();
@@ -211,12 +197,16 @@ impl StoredCopies for ReplicatedLog {
             let seconds_left = seconds_left.filter(|_| bytes > 0);
             Lack { count: archives, bytes, seconds_left, obstacle: None }
         });
+        let name = self.kind.name;
+        let count = self.log.set_aside_count();
+        let unreadable = || format!("its disk cannot read {count} of the files of its {name}");
         CopyState {
             kind: self.kind.unit.into(),
             copies: Some(COPIES as u32),
             kept_by: None,
+            has_loss: has_loss && lack.is_none(),
             lack,
-            warning: self.warning(),
+            warning: (count > 0).then(unreadable),
         }
     }
 

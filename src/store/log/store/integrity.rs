@@ -52,8 +52,8 @@ pub(super) struct Integrity {
     has_other_nodes: AtomicBool,
     /// True from the replacement of a damaged file until the loss can be reported.
     is_replacing_damaged: AtomicBool,
-    /// The number of files that were found missing or cut since the log was opened.
-    lost_count: AtomicUsize,
+    /// See [`LocalLog::has_lost_synced`].
+    has_lost_synced: AtomicBool,
     set_aside_count: AtomicUsize,
     /// Never locked while the disk is used.
     times: Mutex<IntegrityTimes>,
@@ -116,14 +116,28 @@ impl Integrity {
             partial_journals: Vec::new(),
             has_other_nodes: AtomicBool::new(false),
             is_replacing_damaged: AtomicBool::new(false),
-            lost_count: AtomicUsize::new(lost.len()),
+            has_lost_synced: AtomicBool::new(!lost.is_empty()),
             set_aside_count: AtomicUsize::new(unreadable_files(folder)?.len()),
             times: Mutex::default(),
         })
     }
 
     pub(super) fn has_lost_files(&self) -> bool {
-        self.lost_count.load(Ordering::Relaxed) > 0
+        self.has_lost_synced.load(Ordering::Relaxed)
+    }
+
+    /// Must be called before a file is replaced whose synced records have this damage. Those that
+    /// the disk cannot read are set aside, and may come back.
+    pub(super) fn note_synced_damage(&self, damage: Damage) {
+        self.has_lost_synced.fetch_or(damage == Damage::Content, Ordering::Relaxed);
+    }
+
+    /// Checks the synced part of a journal that was just opened.
+    pub(super) fn check_synced_part(&self, journal: &JournalFile) -> io::Result<()> {
+        if journal.intact_bytes < self.manifest.synced_bytes(&journal.path)? {
+            self.note_synced_damage(journal.damage());
+        }
+        Ok(())
     }
 
     /// Whether an interrupted write explains the damage of a journal that was just opened.
@@ -218,11 +232,20 @@ impl LocalLog {
         opened.is_some_and(|opened| opened.elapsed() < PATIENCE_ALONE)
     }
 
-    /// The number of files that were found missing or cut since the log was opened, and the number
-    /// of files that are set aside because the disk cannot read them.
-    pub fn lost_and_unreadable_files(&self) -> (usize, usize) {
-        let Integrity { lost_count, set_aside_count, .. } = &self.integrity;
-        (lost_count.load(Ordering::Relaxed), set_aside_count.load(Ordering::Relaxed))
+    /// Whether records that were synced, and so may be confirmed, are lost since the last
+    /// [`Self::take_synced_loss`]. An interrupted write is no such loss.
+    pub fn has_lost_synced(&self) -> bool {
+        self.integrity.has_lost_files()
+    }
+
+    /// Returns and resets [`Self::has_lost_synced`]. To be called after [`Self::take_loss`].
+    pub fn take_synced_loss(&self) -> bool {
+        self.integrity.has_lost_synced.swap(false, Ordering::Relaxed)
+    }
+
+    /// The number of files that are set aside because the disk cannot read them.
+    pub fn set_aside_count(&self) -> usize {
+        self.integrity.set_aside_count.load(Ordering::Relaxed)
     }
 
     pub(super) fn save_file_list(&self) -> io::Result<()> {
@@ -298,7 +321,6 @@ impl LocalLog {
             }
             report_lost(file.path());
             create_synced_folder(&self.folder, 0o777)?;
-            self.integrity.lost_count.fetch_add(usize::from(size.is_some()), Ordering::Relaxed);
             // a deleted file is still open, so rewriting it saves its records
             match (&file, size) {
                 (LogFile::Segment(segment), None) => {
@@ -501,6 +523,7 @@ mod tests {
             append(&log, 9);
             maintain(&log);
             assert_eq!((count(&log), log.take_loss()), (Some(left), true), "{extension}");
+            assert!(log.take_synced_loss(), "{extension}");
         }
     }
 
@@ -516,7 +539,7 @@ mod tests {
             let mut scrub = Scrub::default();
             assert!((0..10).any(|_| log.scrub(&mut scrub, 1)), "the pass ends");
             maintain(&log);
-            assert!(log.take_loss(), "{extension}");
+            assert!(log.take_loss() && log.take_synced_loss(), "{extension}");
         }
     }
 
@@ -562,6 +585,6 @@ mod tests {
         log.integrity.times.lock().failing.as_mut().expect("it fails").first -= PATIENCE;
         maintain(&log);
         assert!(log.take_loss());
-        assert_eq!(log.lost_and_unreadable_files(), (0, 1));
+        assert_eq!((log.has_lost_synced(), log.set_aside_count()), (false, 1));
     }
 }
