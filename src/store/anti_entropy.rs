@@ -63,6 +63,7 @@ impl DurableCore {
             unwritten_pages: 0,
             unwritten_bytes: 0,
             is_copying: false,
+            has_failed_write: false,
             fetched_rows: 0,
             announcement: RowAnnouncement::default(),
             discarded_rows: 0,
@@ -234,11 +235,14 @@ impl DurableCore {
             let keys = outcome.map(|outcome| outcome.new_value_keys).unwrap_or_default();
             return announce_keys(keys, out);
         };
-        let Some(outcome) = outcome else {
-            return self.continue_comparison(at, comparison, None, out);
-        };
         comparison.unwritten_pages = comparison.unwritten_pages.saturating_sub(1);
         comparison.unwritten_bytes = comparison.unwritten_bytes.saturating_sub(page.bytes);
+        let Some(outcome) = outcome else {
+            // a node that joins has no readers
+            let goes_on = self.comparisons.note_failed_write(&mut comparison) && !self.is_joining();
+            let action = goes_on.then_some(ComparisonAction::FetchRows);
+            return self.continue_comparison(at, comparison, action, out);
+        };
         comparison.fetched_rows += outcome.stored_rows;
         if outcome.stored_rows > 0 {
             self.comparisons.fetched_at = Some(at.steady);
@@ -421,6 +425,8 @@ impl DurableCore {
             self.send_request(request, node, topic, body, PAGE_TIME_MAX, out);
         } else if is_requested || comparison.next_page.is_some() || comparison.unwritten_pages > 0 {
             self.comparisons.running = Some(comparison);
+        } else if comparison.has_failed_write {
+            self.continue_comparison(at, comparison, None, out);
         } else if std::mem::take(&mut comparison.is_copying) {
             comparison.has_found_difference = false;
             comparison.step = ComparisonStep::GroupChecksums;
@@ -444,6 +450,7 @@ impl DurableCore {
         let pause_max = if self.comparisons.has_refused { REFUSED_PAUSE_MILLIS } else { u64::MAX };
         self.comparisons.schedule.finish(at.steady, interval.min(pause_max));
         let from = comparison.node;
+        self.comparisons.unwritten_counts.remove(&from);
         if comparison.stale_node == StaleNode::Local {
             out.push(DurableAction::Log(DurableLogMessage::Discarded {
                 from,

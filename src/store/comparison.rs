@@ -5,6 +5,8 @@
 //! Rows are divided into **buckets** by a hash of their keys. The nodes compare the checksums of
 //! their buckets, and this node fetches the rows of the differing buckets in pages.
 
+use std::collections::BTreeMap;
+
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
 
@@ -35,6 +37,8 @@ pub(super) struct Comparisons {
     /// When a comparison last stored rows that this node lacked, by the monotonic clock.
     pub(super) fetched_at: Option<u64>,
     pub(super) copy: TableCopy,
+    /// For each node, the number of comparisons in a row whose rows the disk has not taken.
+    pub(super) unwritten_counts: BTreeMap<NodeId, u32>,
 }
 
 /// A running comparison of this node's rows with those of one other node.
@@ -63,6 +67,8 @@ pub(super) struct Comparison {
     /// Whether this node is copying whole tables (`table_copy`). Afterwards, the comparison begins
     /// again.
     pub(super) is_copying: bool,
+    /// Whether the disk has not taken a page, so that the comparison cannot succeed.
+    pub(super) has_failed_write: bool,
     pub(super) fetched_rows: usize,
     /// The keys of the offline messages and archived messages that this comparison has copied from
     /// the other node. When the comparison ends, the keys are reported to the rest of the server,
@@ -101,6 +107,7 @@ impl Comparisons {
     /// Makes a new comparison with `node` due, and cancels one that is running.
     pub(super) fn start_catch_up(&mut self, node: NodeId, now: u64, out: &mut Vec<DurableAction>) {
         self.schedule.catch_up(node, now);
+        self.unwritten_counts.remove(&node);
         self.cancel_outdated(out);
     }
 
@@ -110,12 +117,24 @@ impl Comparisons {
         now: u64,
         out: &mut Vec<DurableAction>,
     ) {
-        self.schedule.update_members(members, now);
+        let arrived = self.schedule.update_members(members, now);
+        self.unwritten_counts.retain(|node, _| members.contains(*node) && !arrived.contains(node));
         if std::mem::take(&mut self.has_refused) {
             // other members may change cluster time, and the refused rows may then be accepted
             self.schedule.compare_all(now);
         }
         self.cancel_outdated(out);
+    }
+
+    /// Notes that the disk has not taken a page of `comparison`, and returns whether to fetch the
+    /// further pages. Readers get them from memory (`unwritten_rows`). Every attempt fetches the same
+    /// rows again, so only the first, second, fourth and so on do that.
+    pub(super) fn note_failed_write(&mut self, comparison: &mut Comparison) -> bool {
+        let count = self.unwritten_counts.entry(comparison.node).or_default();
+        if !std::mem::replace(&mut comparison.has_failed_write, true) {
+            *count = count.saturating_add(1);
+        }
+        count.is_power_of_two()
     }
 
     fn cancel_outdated(&mut self, out: &mut Vec<DurableAction>) {

@@ -7,6 +7,7 @@ use jabiru::cluster::home_node::home_node;
 use jabiru::cluster::node::NodeName;
 use jabiru_host::fs;
 use jabiru_simulator::{disk, seed, simulated};
+use serde_json::json;
 
 use crate::drain::run_command;
 use crate::failed_writes::{log_in, say};
@@ -56,6 +57,36 @@ fn node_with_a_failing_disk_checks_logins_against_current_accounts() {
     break_disk(false);
     nodes.wait_until_all_agree();
     assert!(Raw::direct(outdated).can_log_in("romeo", "second"));
+}
+
+#[test]
+fn node_with_a_failing_disk_shows_what_was_changed_while_it_was_away() {
+    simulated!();
+    let nodes = start();
+    let [outdated, healthy] = [0, 1].map(|at| &nodes.list[at]);
+    let users = Vec::from_iter((0..20).map(|number| format!("user{number}")));
+    users.iter().for_each(|user| nodes.account(user, "secret"));
+    let set_all = |text: &str| {
+        let vcard = format!("<vCard xmlns='vcard-temp'><NOTE>{text}</NOTE></vCard>");
+        for user in &users {
+            let account = format!("{user}@localhost");
+            let request = json!({ "do": "vcard-set", "account": account, "vcard": vcard });
+            let answer = healthy.control(&request).expect("an answer");
+            assert_eq!(answer["is"], "done", "{answer}");
+        }
+    };
+    set_all("first");
+    disk::fail_writes(outdated.folder.join("data"), true);
+    freeze(outdated, healthy);
+    // many pages of rows
+    set_all(&"second".repeat(10_000));
+    outdated.signal("-CONT");
+    for user in &users {
+        let request = json!({ "do": "vcard", "account": format!("{user}@localhost") });
+        wait_for(&format!("the vCard of {user} is current"), || {
+            outdated.control(&request).is_ok_and(|answer| answer.to_string().contains("second"))
+        });
+    }
 }
 
 #[test]
