@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 
 use jabiru_host::fs;
-use jabiru_simulator::simulated;
+use jabiru_simulator::{seed, simulated};
 
 use crate::support::raw::Raw;
 use crate::support::wire::attribute;
-use crate::support::{Nodes, wait_for};
+use crate::support::{Node, Nodes, wait_for};
 
 const ROOM: &str = "hall@conference.localhost";
 
@@ -186,4 +186,27 @@ fn every_keeper_frees_the_space_of_an_archive_over_its_limit() {
     }
     wait_for_disks(&nodes, "text-99-", 3);
     wait_for_disks(&nodes, "text-0-", 0);
+}
+
+#[test]
+fn archive_that_exceeds_its_limit_just_before_a_kill_is_trimmed() {
+    simulated!(0..4);
+    let mut nodes = start("messages_max = 10");
+    let (mut romeo, filler) = (log_in(&nodes), "x".repeat(2_000));
+    for number in 0..100 {
+        note_to_self(&mut romeo, &format!("text-{number}-{filler}"));
+    }
+    wait_for_disks(&nodes, "text-99-", 3);
+    // one of the first three seeds takes away the home node
+    match nodes.list.get_mut(seed() as usize % 4) {
+        Some(node) => node.kill(),
+        None => {
+            nodes.list.iter_mut().for_each(Node::kill);
+            nodes.list.iter_mut().for_each(Node::start);
+        }
+    }
+    let reader = nodes.list.iter().find(|node| node.is_running()).expect("a node");
+    wait_for("the oldest messages have left its disk", || {
+        files_with(&reader.folder, "text-0-").is_empty()
+    });
 }

@@ -34,6 +34,10 @@ const LARGE_BATCH: usize = 16;
 /// How often the archives that were flagged as too large (`ArchiveStore::oversized`) are trimmed.
 const OVERSIZED_INTERVAL: Duration = Duration::from_secs(1);
 
+/// For how long before the end of a node an archive may have been flagged there and not trimmed, in
+/// microseconds. It includes the time to notice the loss. This is an unmeasured default.
+const FLAGGED_MICROS_MAX: u64 = 30_000_000;
+
 /// Number of messages that are read at a time to count them.
 const BATCH_MAX: usize = 256;
 
@@ -111,8 +115,24 @@ impl ArchiveStore {
     pub(super) async fn enforce_retention(self: Arc<Self>) {
         let mut next_round = Instant::now() + CHECK_INTERVAL;
         let mut checked_with = None;
+        let Some(log) = self.storage.log() else { return };
+        // flags end with their process, so recent archives are checked after a start or a change of homes
+        let recent = || RecordId::first_at(log.last_micros().saturating_sub(FLAGGED_MICROS_MAX));
+        let mut unflagged_since = Some(recent());
+        let mut members = log.members();
         loop {
             aligned_sleep(OVERSIZED_INTERVAL).await;
+            if std::mem::replace(&mut members, log.members()) != members {
+                unflagged_since.get_or_insert_with(recent);
+            }
+            if let Some(since) =
+                unflagged_since.take_if(|_| members.is_home_candidate() && log.has_caught_up())
+            {
+                match self.storage.own_archives_since(since).await {
+                    Ok(owners) => owners.into_iter().for_each(|it| _ = self.oversized.insert(it)),
+                    Err(error) => warn!(%error, "cannot check archives for old messages"),
+                }
+            }
             let oversized: Vec<Box<str>> =
                 self.oversized.iter().map(|account| account.clone()).collect();
             for account in oversized {

@@ -73,6 +73,24 @@ impl ArchiveStorage {
             .await
     }
 
+    /// The owners whose home node this is, and that have records from `since` on.
+    pub(crate) async fn own_archives_since(
+        self: &Arc<Self>,
+        since: RecordId,
+    ) -> Result<Vec<Box<str>>, StoreError> {
+        let find = move |storage: &Self, _: &str| {
+            let log = storage.open_log()?.log();
+            let mut found = Vec::new();
+            for owner in log.owners_within(&(since..RecordId::MAX))? {
+                if storage.is_home(&owner) && log.bytes_from(&owner, since)? > 0 {
+                    found.push(owner);
+                }
+            }
+            Ok(found)
+        };
+        self.blocking("", find).await
+    }
+
     /// The owners with messages that may have expired after `since` and before their files do, which
     /// stay for the longest time of all domains.
     pub(crate) async fn owners_expired_early(
