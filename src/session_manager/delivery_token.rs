@@ -533,20 +533,7 @@ impl DeliveryToken {
         let Some(shared) = &self.0 else { return };
         shared.is_released.store(true, Ordering::SeqCst);
         self.note_replicated();
-        match self.duty() {
-            Some(Duty::Ack(ack_duty, _)) if !shared.awaits_disk.load(Ordering::SeqCst) => {
-                ack_duty.release()
-            }
-            Some(
-                Duty::WithDedupId(_, token)
-                | Duty::RecipientArchive(_, token)
-                | Duty::Component(_, token)
-                | Duty::InTransit(_, token),
-            ) => token.release_sender(),
-            Some(Duty::OfflineCopy(copy)) => copy.release_sender(),
-            Some(Duty::Mirrored(duty)) => duty.with_sender(Self::release_sender),
-            _ => {}
-        }
+        shared.pass_on_release();
     }
 
     fn end(mut self, end: TokenEnd) {
@@ -572,11 +559,28 @@ impl SharedToken {
     fn note_archived(&self) {
         if self.awaits_disk.swap(false, Ordering::SeqCst) {
             self.note_awaited_event();
-            if let Duty::Ack(ack_duty, _) = &self.duty
-                && self.is_released.load(Ordering::SeqCst)
-            {
-                ack_duty.release();
+            self.pass_on_release();
+        }
+    }
+
+    /// Carries out [`DeliveryToken::release_sender`], if it was called and no archive is awaited. A
+    /// wrapped token does not know of the archives for which its wrapper waits.
+    fn pass_on_release(&self) {
+        if !self.is_released.load(Ordering::SeqCst) {
+            return;
+        }
+        match &self.duty {
+            Duty::Ack(ack_duty, _) if !self.awaits_disk.load(Ordering::SeqCst) => {
+                ack_duty.release()
             }
+            _ if self.awaited_events.load(Ordering::SeqCst) != 0 => {}
+            Duty::WithDedupId(_, token)
+            | Duty::RecipientArchive(_, token)
+            | Duty::Component(_, token)
+            | Duty::InTransit(_, token) => token.release_sender(),
+            Duty::OfflineCopy(copy) => copy.release_sender(),
+            Duty::Mirrored(duty) => duty.with_sender(DeliveryToken::release_sender),
+            _ => {}
         }
     }
 
@@ -607,6 +611,7 @@ impl SharedToken {
             Duty::Mirrored(duty) => duty.with_sender(DeliveryToken::note_replicated),
             _ => {}
         }
+        self.pass_on_release();
     }
 }
 
@@ -812,6 +817,22 @@ mod tests {
         archive.stored();
         assert!(client.is_acknowledged(), "although its delivery has not ended");
         [token, recipient].into_iter().for_each(DeliveryToken::delivered);
+    }
+
+    #[test]
+    fn released_sender_waits_for_the_archive_of_a_message_on_a_detour() {
+        let (client, transfers) = (Client::new(), Arc::<FlowOrder<BareJid, NodeId>>::default());
+        let account = BareJid::parse("a@b").expect("an address");
+        let detour = client.send_message().with_transit(Transit::default());
+        detour.expect_archive();
+        let transfer = transfers.begin(&account, NodeId::new(1, 0)).expect("free");
+        let recipient = DeliveryToken::new(Duty::RecipientArchive(transfer, detour));
+        let archive = recipient.share_with_archive();
+        recipient.release_sender();
+        assert!(!client.is_acknowledged(), "no disk has the message");
+        archive.stored();
+        assert!(client.is_acknowledged(), "although its delivery has not ended");
+        recipient.delivered();
     }
 
     #[test]
