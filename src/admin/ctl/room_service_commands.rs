@@ -216,6 +216,7 @@ async fn create_listed(call: &Call) -> Outcome {
 }
 
 async fn destroy_listed(call: &Call) -> Outcome {
+    let mut outcome = Ok(Value::Done);
     for room in listed(call).await? {
         let room = &room;
         let close = || async move {
@@ -225,9 +226,11 @@ async fn destroy_listed(call: &Call) -> Outcome {
                 Err(why) => Err(Failure::other(format!("{room}: {why}"))),
             }
         };
-        call.change_if_found(close).await?;
+        // a room that may only be on an absent node must not keep the later ones
+        let closed = call.change_if_found(close).await;
+        outcome = outcome.and(closed.map(|_| Value::Done));
     }
-    Ok(Value::Done)
+    outcome
 }
 
 async fn unused(call: &Call, dry_run: bool) -> Outcome {
