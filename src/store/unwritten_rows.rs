@@ -46,7 +46,11 @@ impl UnwrittenRows {
         bytes_max: usize,
     ) -> bool {
         let mut rows = self.rows.write();
-        let former = rows.remove(key).map(|former| former.stored);
+        let former = rows.remove(key);
+        // an earlier version may be kept after a later one
+        let intent_count =
+            former.as_ref().map_or(0, |former| former.intent_count).max(intent_count);
+        let former = former.map(|former| former.stored);
         if former.is_none() && self.bytes.load(Ordering::Acquire) >= bytes_max {
             return false;
         }
