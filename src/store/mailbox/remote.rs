@@ -55,10 +55,14 @@ impl Mailboxes {
             }
         }
         let recipient = Recipient::read(&self.durable, &account)?;
+        // outdated rows may show an account as removed that was restored
+        let is_settled = !self.durable.may_lack_changes();
         let mut removed = Vec::new();
         for id in ids {
-            let record = self.record(&account, &key_of_id(id))?;
-            removed.extend(record.filter(|record| recipient.entry(record).is_none()).map(|_| id));
+            let Some(record) = self.record(&account, &key_of_id(id))? else { continue };
+            if record.value.is_none() || is_settled && recipient.entry(&record).is_none() {
+                removed.push(id);
+            }
         }
         Ok(Summary { account, messages: sizes.len() as u64, bytes: sizes.iter().sum(), removed })
     }
