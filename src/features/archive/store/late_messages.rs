@@ -78,6 +78,7 @@ pub(super) struct LateMessages {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct UncheckedMessages {
     first: ArchiveId,
+    last: ArchiveId,
     count: u64,
 }
 
@@ -115,9 +116,11 @@ impl ArchiveStore {
             let now = has_caught_up.then_some(now);
             if may_be_late(id, now, last_own, || self.storage.is_home(&owner)) {
                 let mut unchecked = self.late_messages.unchecked.lock();
-                let new = UncheckedMessages { first: id, count: 0 };
+                let new = UncheckedMessages { first: id, last: id, count: 0 };
                 let messages = unchecked.entry((*owner).into()).or_insert(new);
-                (messages.first, messages.count) = (messages.first.min(id), messages.count + 1);
+                messages.first = messages.first.min(id);
+                messages.last = messages.last.max(id);
+                messages.count += 1;
                 self.late_messages.has_work.notify_one();
             }
         }
@@ -168,8 +171,9 @@ impl ArchiveStore {
             let tail = self.tails.get(owner).map(|tail| Arc::clone(&tail));
             let last_own = tail.map_or(0, |tail| tail.lock().last_assigned);
             // only the home node has answered queries without these messages
-            let renew =
-                |found| renewed_overlap(found, &known).filter(|_| self.storage.is_home(owner));
+            let has_gained =
+                |found: &Overlap| found.first <= unchecked.last && self.storage.is_home(owner);
+            let renew = |found| renewed_overlap(found, &known).filter(|_| has_gained(&found));
             let new = found
                 .into_iter()
                 .filter_map(|found| new_overlap(found, &known, last_own).or_else(|| renew(found)));
