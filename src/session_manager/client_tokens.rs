@@ -25,7 +25,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use jabiru_cluster::hash::stable_hash;
@@ -48,6 +48,10 @@ const RESENT_MAX: u64 = 8_192;
 
 /// Begins the id of that request.
 const QUESTION_PREFIX: &str = "resumed-";
+
+/// How long [`ClientTokens::count_at_fork`] lasts. A client that is told that count sends later messages
+/// again, and archives recognise those for twice as long.
+const FORK_COUNT_TIME: Duration = Duration::from_secs(300);
 
 /// Copies the count of a client's stanzas to the session's backup node.
 pub trait CountMirror: Send + Sync {
@@ -109,7 +113,7 @@ struct StanzaCounts {
     /// The count that the backup node has. `None` if the session has no backup node.
     mirrored: Option<u64>,
     /// See [`ClientTokens::count_at_fork`].
-    at_fork: Option<u32>,
+    at_fork: Option<(u32, Instant)>,
     resending: Option<Resending>,
     /// The first message that was refused for the moment, after [`ClientTokens::close`].
     first_refused: Option<u64>,
@@ -256,12 +260,13 @@ impl ClientTokens {
     /// Notes that a silent node may continue the stream with the count that it has.
     pub(crate) fn note_fork(&self) {
         let mut count = self.lock();
-        count.at_fork = Some(to_wire_count(count.acknowledgeable()));
+        count.at_fork = Some((to_wire_count(count.acknowledgeable()), Instant::now()));
     }
 
     /// The highest count that such a node is known to have. No higher one was told before the fork.
     pub fn count_at_fork(&self) -> Option<u32> {
-        self.lock().at_fork
+        let (count, since) = self.lock().at_fork?;
+        (since.elapsed() < FORK_COUNT_TIME).then_some(count)
     }
 
     /// To be called before errors cease to reach the client: see [`Self::last_count`].
