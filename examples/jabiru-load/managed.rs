@@ -74,10 +74,23 @@ impl ManagedClient {
             if is_error {
                 bail!("{text}");
             } else if !is_request {
+                self.answer_ping(&text).await?;
                 return Ok(text);
             }
             self.acknowledge().await?;
         }
+    }
+
+    /// Until a resumed client answers the server's ping, its messages take the slower way of repeated ones.
+    async fn answer_ping(&mut self, element: &str) -> anyhow::Result<()> {
+        if element.starts_with("<iq")
+            && element.contains("urn:xmpp:ping")
+            && attribute(element, "type") == Some("get")
+            && let Some((id, from)) = attribute(element, "id").zip(attribute(element, "from"))
+        {
+            self.client.send(&format!("<iq type='result' id='{id}' to='{from}'/>")).await?;
+        }
+        Ok(())
     }
 
     /// Returns the next element that is wanted, and drops those before it.
