@@ -72,6 +72,10 @@ const AWAIT_CHOICES: Service<(Box<str>, SessionRef), ()> =
         .deadline(WAIT_TIME_MAX)
         .repeatable();
 
+/// Tells the node of a successor that earlier messages will come behind those that it gets next.
+const SORT: Service<SessionNumber, ()> =
+    Service::new(134, "handover with a gap", Codec::POSTCARD, Codec::POSTCARD).since(Protocol::V5);
+
 /// Asks a node whether it has more to send to this successor.
 const IS_HANDING_OVER: Service<SessionRef, bool> =
     Service::new(79, "unfinished handover", Codec::POSTCARD, Codec::POSTCARD)
@@ -169,6 +173,7 @@ impl Resumption {
         self.modules.cluster.serve_async(AWAIT_ANNOUNCEMENT, self, |this, number| async move {
             while !this.wait_for_announcement(number).await {}
         });
+        self.modules.cluster.serve_now(SORT, self, Self::sort_until_inherited);
         self.modules.cluster.serve_now(IS_HANDING_OVER, self, |this: &Self, to: SessionRef| {
             this.unfinished.borrow().values().any(|successor| *successor == to)
         });
@@ -667,11 +672,31 @@ impl Resumption {
         to: SessionRef,
     ) {
         self.wait_for_handover(session.number).await;
+        // the rest of a lost predecessor reaches the successor by a merge
+        if session.awaits_merge() {
+            if to.owner == self.router.me() {
+                self.sort_until_inherited(to.number);
+            } else {
+                self.modules.cluster.send_notice(SORT, to.owner, &to.number);
+            }
+        }
         let former = self.former_sessions.get_mut(&session.number);
         let waiting = former.map(|mut former| std::mem::take(&mut former.waiting));
         self.send_to_successor(waiting.unwrap_or_default(), to);
         self.send_to_successor(behind, to);
         self.forward_late_stanzas(session.number, |former| &mut former.late);
+    }
+
+    /// Lets the successor `number` hold back archived messages as for a round, which puts them in order.
+    fn sort_until_inherited(&self, number: SessionNumber) {
+        let session = self.modules.sessions.local(number);
+        let Some(session) = session.filter(|it| it.awaited_round().is_none()) else { return };
+        let now = Instant::now();
+        session.hold_for_round(now);
+        spawn(async move {
+            session.wait_for(|life| life.inheritance().is_none()).await;
+            session.end_round_hold(now);
+        });
     }
 
     /// Waits until no node sends stanzas to a former session any more, and all that were sent have

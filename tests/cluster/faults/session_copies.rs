@@ -120,6 +120,47 @@ fn session_outlives_its_node_while_it_is_being_resumed_there() {
     check_kill_during_a_move(|nodes, [_, own, _], phone| ask_to_resume(nodes, own, phone));
 }
 
+/// The first node of a stream falls silent at some step of its handover, and the client resumes once more.
+#[test]
+fn messages_keep_their_order_and_get_their_stamps_if_a_handover_breaks_off() {
+    simulated!(0..16);
+    let (hosts, mut nodes, [home, own, other]) = start(ROMEO, "");
+    let mut juliet = juliet(&nodes, home);
+    let mut phone = device(&nodes, own, "phone");
+    send_numbered(&mut juliet, ROMEO, 1);
+    phone.raw.read_until("word 1.");
+    let begin = Instant::now();
+    slow_down(&hosts);
+    // less than the age from which a message is late
+    sleep(Duration::from_millis(700));
+    let places = [[home, home], [home, other], [other, other], [other, home]];
+    let [first, second] = places[seed() as usize % 4];
+    ask_to_resume(&nodes, first, &mut phone);
+    let mut last = 1;
+    let mut send_next = || {
+        last += 1;
+        send_numbered(&mut juliet, ROMEO, last);
+        sleep(HOP / 2);
+    };
+    while !nodes.list[first].log().contains("session resumed") {
+        assert!(begin.elapsed() < Duration::from_secs(1), "the stream is not resumed");
+        send_next();
+    }
+    (0..seed() / 4).for_each(|_| send_next());
+    for to in [home, other] {
+        hosts.cut(own, to);
+    }
+    (0..6).for_each(|_| send_next());
+    nodes.list[own].lose_power();
+    resume(&mut phone, &nodes, second);
+    phone.read_until("</message>");
+    let (message, _) = phone.received.split_once("</message>").expect("it was read");
+    let is_late = begin.elapsed() > Duration::from_millis(1_100);
+    assert!(message.contains("<delay ") || !is_late, "{message}");
+    phone.read_until(&format!("word {last}."));
+    assert_eq!(message_numbers(&phone.received), Vec::from_iter(1..=last));
+}
+
 #[test]
 fn session_outlives_the_node_to_which_it_is_being_handed_over() {
     simulated!(0..12);
