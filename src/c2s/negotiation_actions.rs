@@ -8,11 +8,12 @@ use jabiru_accounts::accounts::login_tokens::IssuedLoginToken;
 use jabiru_accounts::guests::is_guest;
 use jabiru_features::guests::Guests;
 use jabiru_host::thread::spawn_blocking;
+use jabiru_net::connection::StreamConnection;
 use jabiru_sasl::failure::{SaslFailure, SaslRefusal};
 use jabiru_sasl::plain::PlainPasswordCheck;
 use jabiru_sasl::token::{FastTokenLogin, TokenMechanism};
 use jabiru_session_manager::csi::CsiState;
-use jabiru_session_manager::delivery_token::Transit;
+use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
 use jabiru_session_manager::server_events::ServerEvent;
 use jabiru_session_manager::session;
 use jabiru_util::info;
@@ -245,21 +246,24 @@ impl PendingClient<'_> {
         enabled
     }
 
-    /// Resumes an earlier session of this client. The error is the `<failed/>` element.
+    /// Resumes an earlier session of this client. The error is the `<failed/>` element. Returns `None`
+    /// if the client has closed `socket` meanwhile.
     pub(super) async fn resume(
         &mut self,
         account: BareJid,
         previous: ClientResumeRequest,
-    ) -> Result<ResumedClientStream, Bytes> {
+        socket: &mut StreamConnection<DeliveryToken>,
+    ) -> Result<Option<ResumedClientStream>, Bytes> {
         self.check_login_state(&account).map_err(|_| jabiru_net::ack::failed("item-not-found"))?;
         let connection = (self.address, &self.outbox);
-        let resumed = self.listener.resume(account, previous, connection).await?;
+        let resumed = self.listener.resume(account, previous, connection, socket).await?;
+        let Some(resumed) = resumed else { return Ok(None) };
         let ResumedSession { session, stream_management, h, answer } = resumed;
         // this connection's own outbox is empty, and a session that goes on has another one
         self.outbox = Arc::clone(session.outbox());
         let jid = session.jid.clone();
         (self.session, self.stream_management) = (Some(session), Some((stream_management, h)));
-        Ok(ResumedClientStream { jid, resumed_element: answer })
+        Ok(Some(ResumedClientStream { jid, resumed_element: answer }))
     }
 }
 

@@ -439,7 +439,13 @@ impl<'a> PendingClient<'a> {
                 }
                 ClientStreamAction::Resume(account, previous) => {
                     self.flush(connection).await?;
-                    ClientStreamEvent::Resumed(Box::pin(self.resume(account, previous)).await)
+                    let socket = connection.as_mut().ok_or(ClientNegotiationFailure::PeerClosed)?;
+                    let resumed = Box::pin(self.resume(account, previous, socket)).await;
+                    // after a mere refusal, SASL2 would bind a session that replaces the resumable one
+                    let Some(resumed) = resumed.transpose() else {
+                        return Err(ClientNegotiationFailure::PeerClosed);
+                    };
+                    ClientStreamEvent::Resumed(resumed)
                 }
                 ClientStreamAction::Bind(account, resource) => {
                     if self.must_resume

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use jabiru_net::ack;
 use jabiru_net::ack_tracker::OutboxToken;
-use jabiru_net::connection::StreamConnection;
+use jabiru_net::connection::{ConnectionEvent, StreamConnection};
 use jabiru_net::outbox::Outbox;
 use jabiru_router::older_nodes::adoption::wait_for_older_adopter;
 use jabiru_session_manager::client_tokens::ClientTokens;
@@ -110,9 +110,18 @@ impl C2sStream<'_> {
     }
 }
 
+/// Waits until `socket` ends. If the client sends more before, that stays in the buffer, and this waits for ever.
+async fn wait_for_close(socket: &mut StreamConnection<DeliveryToken>) {
+    let has_sent_more = matches!(socket.read().await, Ok(ConnectionEvent::Read));
+    if has_sent_more {
+        std::future::pending::<()>().await;
+    }
+}
+
 impl C2sListener {
     /// Resumes a session on a new connection. The session's state may be on any node. `connection`
-    /// is the address and the outbox of the new connection.
+    /// is the address and the outbox of the new connection. Returns `None` if the client closes `socket`
+    /// during the search: it may ask again elsewhere, and that request must get the stream.
     ///
     /// # Errors
     /// The `<failed/>` element for the client.
@@ -121,17 +130,24 @@ impl C2sListener {
         account: BareJid,
         previous: ClientResumeRequest,
         connection: (SocketAddr, &Arc<Outbox<DeliveryToken>>),
-    ) -> Result<ResumedSession, Bytes> {
+        socket: &mut StreamConnection<DeliveryToken>,
+    ) -> Result<Option<ResumedSession>, Bytes> {
         let ClientResumeRequest { id, h } = previous;
         let (claim, mut epoch) = (StreamClaim { account, id: id.into(), h }, None);
         self.wait_after_standstill().await;
         if let Some((session, state)) =
             self.reattach(&claim.account, &claim.id, h, connection.0).await
         {
-            return Ok(claim.granted(session, state));
+            return Ok(Some(claim.granted(session, state)));
         }
         for _ in 0..TRIES_MAX {
-            let found = match self.find_stream(&claim.search(epoch)).await {
+            let search = claim.search(epoch);
+            let answer = tokio::select! {
+                biased;
+                () = wait_for_close(socket) => return Ok(None),
+                answer = self.find_stream(&search) => answer,
+            };
+            let found = match answer {
                 StreamAnswer::Found(found) => found,
                 StreamAnswer::Ended(handled) => return Err(ack::failed_after(handled)),
                 StreamAnswer::WrongCount { handled, sent } => {
@@ -148,7 +164,7 @@ impl C2sListener {
             if self.router.adoption.absences.are_absent(&found.absent).await
                 && let Some(resumed) = self.take_for_client(&claim, *found, connection).await
             {
-                return Ok(resumed);
+                return Ok(Some(resumed));
             }
         }
         Err(ack::failed("item-not-found"))
