@@ -172,6 +172,36 @@ fn check_broken_handover(goes_to_home_node: bool) {
     assert_eq!(message_numbers(&phone.received), Vec::from_iter(1..=last));
 }
 
+/// The node of a stream falls silent before it has answered. The client closes its new connection, and
+/// asks once more. Both requests would be served as soon as the stream is adopted.
+#[test]
+fn request_to_resume_whose_client_has_left_does_not_take_the_stream() {
+    simulated!(0..4);
+    let (hosts, mut nodes, [home, own, other]) = start(ROMEO, "");
+    let mut juliet = juliet(&nodes, home);
+    let mut phone = device(&nodes, own, "phone");
+    send_numbered(&mut juliet, ROMEO, 1);
+    phone.raw.read_until("word 1.");
+    slow_down(&hosts);
+    sleep(Duration::from_millis(700));
+    let places = [[home, home], [home, other], [other, other], [other, home]];
+    let [first, second] = places[seed() as usize % 4];
+    ask_to_resume(&nodes, first, &mut phone);
+    for number in 2..=7 {
+        send_numbered(&mut juliet, ROMEO, number);
+        sleep(HOP / 2);
+        if number == 3 {
+            for to in [home, other] {
+                hosts.cut(own, to);
+            }
+        }
+    }
+    nodes.list[own].lose_power();
+    resume(&mut phone, &nodes, second);
+    phone.read_until("word 7.");
+    assert_eq!(message_numbers(&phone.received), Vec::from_iter(1..=7));
+}
+
 #[test]
 fn session_outlives_the_node_to_which_it_is_being_handed_over() {
     simulated!(0..12);
