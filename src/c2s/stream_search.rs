@@ -368,7 +368,10 @@ impl C2sListener {
             self.resumption_table.read_state(id, account, |_| ()).await;
         }
         let is_described = |suspended: &SuspendedC2sStream| {
-            suspended.session.number == *from && self.sessions.local(*from).is_some()
+            // a merge may have become necessary since then, and a successor would not get it
+            suspended.session.number == *from
+                && self.sessions.local(*from).is_some()
+                && (*purpose == Purpose::Merge || !suspended.session.awaits_merge())
         };
         let Some(SuspendedC2sStream { session, mut window, .. }) =
             self.resumption_table.take_state_if(id, account, is_described).await
