@@ -72,8 +72,9 @@ const AWAIT_CHOICES: Service<(Box<str>, SessionRef), ()> =
         .deadline(WAIT_TIME_MAX)
         .repeatable();
 
-/// Tells the node of a successor that earlier messages will come behind those that it gets next.
-const SORT: Service<SessionNumber, ()> =
+/// Tells the node of a successor that its predecessor lacks stanzas of this lost node, whose handover
+/// began so long ago. The answer says whether the successor waits for them.
+const GAP: Service<(SessionNumber, NodeId, Duration), bool> =
     Service::new(134, "handover with a gap", Codec::POSTCARD, Codec::POSTCARD).since(Protocol::V5);
 
 /// Asks a node whether it has more to send to this successor.
@@ -173,7 +174,9 @@ impl Resumption {
         self.modules.cluster.serve_async(AWAIT_ANNOUNCEMENT, self, |this, number| async move {
             while !this.wait_for_announcement(number).await {}
         });
-        self.modules.cluster.serve_now(SORT, self, Self::sort_until_inherited);
+        self.modules.cluster.serve_async(GAP, self, |this, (number, node, time)| async move {
+            this.take_over_gap(number, node, time).await
+        });
         self.modules.cluster.serve_now(IS_HANDING_OVER, self, |this: &Self, to: SessionRef| {
             this.unfinished.borrow().values().any(|successor| *successor == to)
         });
@@ -477,7 +480,7 @@ impl Resumption {
                 // its last envelope may be on the way
                 cluster.barrier_with(node).await;
                 if session.awaits_predecessor() {
-                    this.handle_broken_handover(&session, node, begin.elapsed());
+                    this.handle_broken_handover(&session, node, begin.elapsed()).await;
                 }
                 session.apply(StreamEvent::EndInheritance);
             }
@@ -487,13 +490,48 @@ impl Resumption {
 
     /// Keeps a client from going on without the rest of its predecessor's stanzas. If `node` is lost,
     /// its backup node has them. The handover has begun `time` ago.
-    fn handle_broken_handover(&self, session: &Arc<BoundSession>, node: NodeId, time: Duration) {
+    async fn handle_broken_handover(
+        &self,
+        session: &Arc<BoundSession>,
+        node: NodeId,
+        time: Duration,
+    ) {
         let (members, absences) = (self.modules.cluster.members(), &self.router.adoption.absences);
         if !members.contains(node) {
-            absences.demand_merges(node, vec![Arc::clone(session)], time);
+            self.demand_merge(session, node, time).await;
         } else if absences.end(session) {
             warn!(jid = %session.jid, %node, "ended a resumed session: its stanzas have not arrived in time");
         }
+    }
+
+    /// Only the latest session of a stream is merged, so a former one passes the demand on.
+    async fn demand_merge(&self, session: &Arc<BoundSession>, node: NodeId, time: Duration) {
+        if let Some(to) = self.successor_of(session.number) {
+            let request = (to.number, node, time);
+            if self.modules.cluster.call(GAP, to.owner, &request).await == Ok(true) {
+                return;
+            }
+        }
+        self.router.adoption.absences.demand_merges(node, vec![Arc::clone(session)], time);
+    }
+
+    /// Answers [`GAP`]. The predecessor's later messages arrive before those of the merge, so the
+    /// session holds back both as for a round, which puts them in order.
+    async fn take_over_gap(&self, number: SessionNumber, node: NodeId, time: Duration) -> bool {
+        let Some(session) = self.current_or_former(number) else { return false };
+        self.demand_merge(&session, node, time).await;
+        if self.successor_of(number).is_none() && session.awaited_round().is_none() {
+            let now = Instant::now();
+            session.hold_for_round(now);
+            spawn(async move {
+                let has_all = |life: &StreamLife| {
+                    life.inheritance().is_none() && life.awaited_merge().is_none()
+                };
+                session.wait_for(has_all).await;
+                session.end_round_hold(now);
+            });
+        }
+        true
     }
 
     /// Waits until a session without a connection may be handed over. It would pass on the stanzas of
@@ -672,31 +710,11 @@ impl Resumption {
         to: SessionRef,
     ) {
         self.wait_for_handover(session.number).await;
-        // the rest of a lost predecessor reaches the successor by a merge
-        if session.awaits_merge() {
-            if to.owner == self.router.me() {
-                self.sort_until_inherited(to.number);
-            } else {
-                self.modules.cluster.send_notice(SORT, to.owner, &to.number);
-            }
-        }
         let former = self.former_sessions.get_mut(&session.number);
         let waiting = former.map(|mut former| std::mem::take(&mut former.waiting));
         self.send_to_successor(waiting.unwrap_or_default(), to);
         self.send_to_successor(behind, to);
         self.forward_late_stanzas(session.number, |former| &mut former.late);
-    }
-
-    /// Lets the successor `number` hold back archived messages as for a round, which puts them in order.
-    fn sort_until_inherited(&self, number: SessionNumber) {
-        let session = self.modules.sessions.local(number);
-        let Some(session) = session.filter(|it| it.awaited_round().is_none()) else { return };
-        let now = Instant::now();
-        session.hold_for_round(now);
-        spawn(async move {
-            session.wait_for(|life| life.inheritance().is_none()).await;
-            session.end_round_hold(now);
-        });
     }
 
     /// Waits until no node sends stanzas to a former session any more, and all that were sent have

@@ -127,7 +127,6 @@ fn messages_keep_their_order_and_get_their_stamps_if_a_handover_breaks_off() {
 }
 
 #[test]
-#[ignore = "fails: a session that is handed over while it lacks stanzas is not merged (docs/promises.md)"]
 fn session_outlives_a_second_resumption_before_its_broken_handover_is_noticed() {
     simulated!(0..8);
     check_broken_handover(false);
