@@ -63,15 +63,14 @@ pub struct Sending {
 }
 
 impl Sending {
-    /// How long a message may have waited for its room. Beyond that, a clock is taken to be wrong. It is less
-    /// than the distance at which an archive takes a message for displaced.
+    /// How far the time in an id may be before the message's position. It is less than the distance at which
+    /// an archive takes a message for displaced.
     const WAIT_MICROS_MAX: u64 = 9_000_000;
 
-    /// The time in the id of the message that gets `position`.
+    /// The time in the id of the message that gets `position`. It does not decrease from one message of a
+    /// sender to the next, however long they have waited, because devices sort by it.
     pub fn id_micros(self, position: ArchivePosition) -> u64 {
-        let wait = position.micros.checked_sub(self.micros);
-        let is_plausible = wait.is_some_and(|wait| wait <= Self::WAIT_MICROS_MAX);
-        if is_plausible { self.micros } else { position.micros }
+        self.micros.clamp(position.micros.saturating_sub(Self::WAIT_MICROS_MAX), position.micros)
     }
 }
 
@@ -120,5 +119,20 @@ impl Founder {
     pub fn split_off(stored: &[u8]) -> (&[u8], Self) {
         let parts = stored.strip_suffix(&[Self::END]).and_then(|rest| rest.split_last_chunk::<4>());
         parts.map_or((stored, Self::ANY), |(value, tag)| (value, Self(u32::from_le_bytes(*tag))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn messages_that_a_room_handles_at_once_keep_their_order_however_long_they_have_waited() {
+        let position = ArchivePosition { micros: 60_000_000, number: 1 };
+        let time = |seconds: u64| {
+            Sending { micros: seconds * 1_000_000, is_repeated: false }.id_micros(position)
+                / 1_000_000
+        };
+        assert_eq!([1, 50, 51, 52, 60, 99].map(time), [51, 51, 51, 52, 60, 60]);
     }
 }
