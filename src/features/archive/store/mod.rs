@@ -106,8 +106,8 @@ const MESSAGE_BYTES: usize = 16 << 10;
 const STORED_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// How far the time at which a message entered the cluster may be behind this node's clock, and how
-/// far ahead, in microseconds. Beyond that, one of the clocks is wrong, and the message gets an id
-/// with this node's time. These are unmeasured defaults.
+/// far ahead, in microseconds. Beyond that, one of the clocks may be wrong, and the message is placed
+/// by this node's time. These are unmeasured defaults.
 const SENT_BEHIND_MICROS_MAX: u64 = 10_000_000;
 const SENT_AHEAD_MICROS_MAX: u64 = 1_000_000;
 
@@ -293,7 +293,8 @@ impl ArchiveStore {
         };
         let id = tail.assign_id(earliest, origin.dedup_id);
         // an id that is too far from its place could not be found
-        let known_id = sent_id.filter(|sent| id.micros - sent.micros <= RESENT_MICROS_MAX);
+        let known_id = sent_id.or_else(|| overdue_id(origin, now_millis));
+        let known_id = known_id.filter(|sent| id.micros - sent.micros <= RESENT_MICROS_MAX);
         let known_id = known_id.unwrap_or(id);
         let mut record = ArchiveRecord {
             // assigned when the message is written
@@ -555,9 +556,27 @@ impl Tail {
     }
 }
 
+/// The id of a message that is older than [`SENT_BEHIND_MICROS_MAX`]. It may have waited at a stalled link,
+/// so its time must not be later than that of its sender's next message: devices sort by these times.
+fn overdue_id(origin: MessageOrigin, now_millis: u64) -> Option<ArchiveId> {
+    let micros = now_millis.saturating_mul(1_000).saturating_sub(SENT_BEHIND_MICROS_MAX);
+    let is_overdue = !origin.is_repeated && (1..micros).contains(&origin.sent_micros);
+    is_overdue.then_some(ArchiveId { micros, dedup_id: origin.dedup_id })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn message_that_has_waited_too_long_gets_the_oldest_plausible_time() {
+        let time = |seconds: u64| {
+            let origin =
+                MessageOrigin { dedup_id: 7, sent_micros: seconds * 1_000_000, is_repeated: false };
+            overdue_id(origin, 60_000).map(|id| id.micros / 1_000_000)
+        };
+        assert_eq!([0, 1, 49, 50, 99].map(time), [None, Some(50), Some(50), None, None]);
+    }
 
     #[test]
     fn positions_increase_even_if_the_clock_goes_back() {
