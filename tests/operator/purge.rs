@@ -39,9 +39,15 @@ fn old_messages_and_accounts_are_listed_and_deleted() {
     nodes.list[2].kill();
     let old = json!({ "messages": "offline", "days": 0, "domain": "localhost" }).to_string();
     let purged = check_api(ports[0], "POST /purge/messages", all, Some(&old), 200);
-    assert_eq!(purged, json!({ "owners": ["juliet@localhost"], "messages": 3, "next": null }));
+    let warning = "n2 is away, and what only it has stays: repeat this when it is back";
+    assert_eq!(
+        purged,
+        json!({ "owners": ["juliet@localhost"], "messages": 3, "next": null, "warning": warning })
+    );
     let (exit, text) = run(&["purge", "archives", "--older-than", "0s"]);
-    assert_eq!((exit, &*text), (0, "juliet@localhost\nromeo@localhost\n6 messages deleted\n"));
+    let printed =
+        format!("juliet@localhost\nromeo@localhost\njabiru: {warning}\n6 messages deleted\n");
+    assert_eq!((exit, text), (0, printed));
     assert!(run(&dry).1.contains("0 messages would be deleted"));
 
     assert_eq!(run(&["user", "count"]), (0, "2\n".into()));
@@ -58,7 +64,10 @@ fn old_messages_and_accounts_are_listed_and_deleted() {
     assert_eq!(purged["owners"], json!(["juliet@localhost"]));
     assert_eq!(run(&["user", "count"]), (0, "2\n".into()));
     let (exit, text) = run(&["purge", "accounts", "--older-than", "0s"]);
-    assert_eq!((exit, &*text), (0, "juliet@localhost\n1 account deleted\n"));
+    assert_eq!(
+        (exit, text),
+        (0, format!("juliet@localhost\njabiru: {warning}\n1 account deleted\n"))
+    );
     assert_eq!(run(&["user", "list"]), (0, "romeo@localhost\n".into()));
 }
 
