@@ -75,9 +75,16 @@ fn push_arrived(router: Arc<Router>, keys: &[Vec<u8>], is_item: bool) {
                 str::from_utf8(key).ok().and_then(|key| key.split_once('\0'))
                 && let (Ok(account), Ok(contact)) =
                     (BareJid::parse(account), BareJid::parse(contact))
-                && is_wanted_here(&router, &account)
             {
-                open.entry(account).or_default().insert(contact, is_item);
+                if !is_item {
+                    // the side that has ended a subscription has hidden only the sessions that it knew
+                    for session in router.modules.sessions.local_sessions(&account) {
+                        router.presence.hide_from(&session, &[contact.clone().into()]);
+                    }
+                }
+                if is_wanted_here(&router, &account) {
+                    open.entry(account).or_default().insert(contact, is_item);
+                }
             }
         }
         let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(10));

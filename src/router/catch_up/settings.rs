@@ -62,8 +62,11 @@ pub(super) async fn hide_sessions(
     modules.durable.refresh(account.as_str()).await?;
     let rows = modules.durable.load(account.as_str()).await?;
     let millis = period.first / 1_000..=period.last / 1_000;
-    let mut contacts: Vec<Jid> =
-        rows.changed_in(&SUBSCRIPTIONS, &millis)?.into_iter().map(Jid::from).collect();
+    let mut contacts = Vec::new();
+    // without a database, only rows from the other side arrive by anti-entropy, and `rosters` sees them
+    if modules.durable.is_in_database() {
+        contacts.extend(rows.changed_in(&SUBSCRIPTIONS, &millis)?.into_iter().map(Jid::from));
+    }
     for extension in router.local_router.extensions() {
         contacts.extend(extension.missed_blocks(modules, account, period)?);
     }
