@@ -140,12 +140,13 @@ impl C2sListener {
         {
             return Ok(Some(claim.granted(session, state)));
         }
+        let mut owner = None;
         for _ in 0..TRIES_MAX {
             let search = claim.search(epoch);
             let answer = tokio::select! {
                 biased;
                 () = wait_for_close(socket) => return Ok(None),
-                answer = self.find_stream(&search) => answer,
+                answer = self.find_again(owner, &search) => answer,
             };
             let found = match answer {
                 StreamAnswer::Found(found) => found,
@@ -161,10 +162,11 @@ impl C2sListener {
             if wait_for_older_adopter(&self.router, found.from.owner, facts).await {
                 continue;
             }
-            if self.router.adoption.absences.are_absent(&found.absent).await
-                && let Some(resumed) = self.take_for_client(&claim, *found, connection).await
-            {
-                return Ok(Some(resumed));
+            if self.router.adoption.absences.are_absent(&found.absent).await {
+                owner = Some(found.from.owner);
+                if let Some(resumed) = self.take_for_client(&claim, *found, connection).await {
+                    return Ok(Some(resumed));
+                }
             }
         }
         Err(ack::failed("item-not-found"))

@@ -179,6 +179,21 @@ impl C2sListener {
         }
     }
 
+    /// Like [`Self::find_stream`], but first asks `owner`, which has not handed the stream over. Its session
+    /// may wait for the merge with an adopted copy, which the client must not get in its place.
+    pub(super) async fn find_again(
+        &self,
+        owner: Option<NodeId>,
+        search: &StreamSearch,
+    ) -> StreamAnswer {
+        if let Some(owner) = owner.filter(|owner| self.cluster.members().contains(*owner))
+            && let found @ StreamAnswer::Found(_) = self.find_at(owner, search).await
+        {
+            return found;
+        }
+        self.find_stream(search).await
+    }
+
     /// Asks `nodes`, and returns the best answer and the nodes that may be lost. They are asked in
     /// turn: a search that nobody waits for would close the connection that has resumed the stream.
     async fn find_among(
