@@ -187,6 +187,7 @@ impl CatchUp {
 
     /// The same for a session that continues a stream which may not have caught up.
     pub(crate) fn hold_successor(&self, session: &Arc<BoundSession>) {
+        self.separations.note_successor();
         self.holds.include(session);
     }
 

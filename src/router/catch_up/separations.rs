@@ -148,6 +148,15 @@ impl Separations {
         }
     }
 
+    /// Like [`Self::note_session`], for a session that continues a stream: it may be the first one too.
+    pub(super) fn note_successor(&self) {
+        if !self.has_had_sessions.load(Ordering::Relaxed)
+            && !absent_nodes(&self.modules.cluster).is_empty()
+        {
+            self.note_session();
+        }
+    }
+
     /// Waits for a period for which sessions have to catch up.
     pub(super) async fn next_period(&self) -> Period {
         loop {
