@@ -200,6 +200,7 @@ pub(super) fn merge_history(
     }
     let ordered: BTreeMap<_, _> =
         by_identity.into_values().map(|(_, place, past)| (place, past)).collect_map();
+    state.home.merged_micros = ordered.keys().next_back().map_or(0, |((micros, _), _)| *micros);
     let merged = fitting(state, config, ordered.into_values().collect());
     replace_history(state, merged, dedup_id)
 }

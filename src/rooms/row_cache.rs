@@ -55,6 +55,8 @@ pub(super) struct HomeState {
     pub(super) creator: Option<BareJid>,
     /// Whether the room was loaded while its archive could not be read whole.
     pub(super) may_lack_history: bool,
+    /// The time of the newest message at the last merge of two copies, in microseconds since 1970.
+    pub(super) merged_micros: u64,
 }
 
 impl PartialEq for HomeState {

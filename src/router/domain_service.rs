@@ -138,10 +138,11 @@ pub trait DomainService: fmt::Debug + Send + Sync {
 
     /// The founder of a room whose home node this is, and the sessions in it, after its copies are
     /// merged. `None` if they are not known yet.
+    /// The number is the time of the newest message from before the room's last merge, in microseconds.
     fn archive_readers<'a>(
         &'a self,
         room: &'a BareJid,
-    ) -> ArchiveFuture<'a, Option<(Founder, Vec<Jid>)>> {
+    ) -> ArchiveFuture<'a, Option<(Founder, Vec<Jid>, u64)>> {
         let _ = room;
         Box::pin(std::future::ready(None))
     }

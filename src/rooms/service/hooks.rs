@@ -39,7 +39,7 @@ impl DomainService for MucService {
     fn archive_readers<'a>(
         &'a self,
         room: &'a BareJid,
-    ) -> ArchiveFuture<'a, Option<(Founder, Vec<Jid>)>> {
+    ) -> ArchiveFuture<'a, Option<(Founder, Vec<Jid>, u64)>> {
         Box::pin(self.united_sessions(room))
     }
 

@@ -131,7 +131,7 @@ impl MucService {
     }
 
     /// Implements `DomainService::archive_readers`.
-    pub(super) async fn united_sessions(&self, name: &BareJid) -> Option<(Founder, Vec<Jid>)> {
+    pub(super) async fn united_sessions(&self, name: &BareJid) -> Option<(Founder, Vec<Jid>, u64)> {
         let service = self.this.upgrade()?;
         let room = name.clone();
         let (answer, answered) = oneshot::channel();
@@ -144,7 +144,8 @@ impl MucService {
             }
             let sessions = service.read_room(&room, |state| {
                 let sessions = state.occupants().flat_map(|occupant| &occupant.sessions);
-                (state.founder, sessions.map(|session| session.jid.clone()).collect::<Vec<_>>())
+                let sessions: Vec<_> = sessions.map(|session| session.jid.clone()).collect();
+                (state.founder, sessions, state.home.merged_micros)
             });
             service.finish_changes(&room).await;
             let _ = answer.send(sessions.unwrap_or_default());

@@ -21,6 +21,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::archive::id::ArchiveId;
 use crate::archive::period::{Period, PeriodMessage, PeriodPage};
+use crate::archive::rooms::Sending;
 use crate::extension::{CopySide, Effect, HookVerdict};
 use crate::offline::with_delay;
 use crate::{Router, session_ref};
@@ -156,11 +157,15 @@ pub(super) fn serve(router: &Arc<Router>) {
     });
 }
 
-async fn read(router: &Router, owner: &BareJid, period: Period) -> Option<ReadPage> {
+async fn read(router: &Router, owner: &BareJid, mut period: Period) -> Option<ReadPage> {
     let service = router.services().find(|service| service.has_rooms_at(owner.domain()));
     let (founder, mut occupants) = match service {
         Some(service) => {
-            let (founder, occupants) = service.archive_readers(owner).await?;
+            let (founder, occupants, merged_micros) = service.archive_readers(owner).await?;
+            // two copies of a room go on until their merge, which can be after the nodes have met
+            if merged_micros > period.last {
+                period.last = merged_micros.saturating_add(Sending::WAIT_MICROS_MAX);
+            }
             (Some(founder), occupants)
         }
         None => (None, Vec::new()),
