@@ -299,7 +299,7 @@ impl ArchiveStore {
         let mut record = ArchiveRecord {
             // assigned when the message is written
             number: 0,
-            archived_millis: now_millis.min(id.micros / 1_000),
+            archived_millis: message_time(id.micros, now_millis) / 1_000,
             with: conversation.with.as_str().into(),
             message: message.write(),
             imported_id: None,
