@@ -67,6 +67,9 @@ pub fn wrongly_shown(history: &History) -> Vec<String> {
                     }
             };
             if chat.iter().any(|(place, _)| *place == origin.place) {
+                if receipt.origin_id.is_none() && is_resent_without_trace(history, origin.sent) {
+                    continue;
+                }
                 found.push(format!("{} shows {text} twice", device.jid()));
             } else if let Some((place, shown)) = chat.iter().find(is_misplaced) {
                 let earlier = if *place < origin.place { &shown.seen } else { &receipt.seen };
@@ -78,6 +81,14 @@ pub fn wrongly_shown(history: &History) -> Vec<String> {
         }
     }
     found
+}
+
+/// Whether the node that had `sent` first was lost before another one could know its archive id, and was
+/// still away when the client sent it again. Only an `id` of the message then tells that both are the same.
+fn is_resent_without_trace(history: &History, sent: &Sent) -> bool {
+    let [first, .., last] = sent.writes[..] else { return false };
+    let is_away = |past: &PastFault| past.parts(first.node, last.node) && past.affects(last.at);
+    is_uncopied(history, first, last.at) && history.faults.iter().any(is_away)
 }
 
 /// Whether the room has also given this message an earlier id.
@@ -311,6 +322,20 @@ mod tests {
         ];
         check(wrongly_shown, &late_after_a_split(), &near_misses);
         check(wrongly_shown, &repeated_after_a_kill(), &[|all| last(all).seen.id = None]);
+    }
+
+    #[test]
+    fn message_without_an_id_is_shown_twice_only_if_its_first_node_has_left_no_trace() {
+        let mut allowed = repeated_after_a_kill();
+        allowed.devices[0].sent[0].writes.push(passage(2, 10_200));
+        last(&mut allowed).seen.id = Some("other".into());
+        let near_misses: [Change; 4] = [
+            |all| all.devices[0].sent[0].writes.truncate(1),
+            |all| all.devices[0].sent[0].writes[1] = passage(2, 17_000),
+            |all| all.faults[0].time.start = time(10_022),
+            |all| last(all).origin_id = Some("a".into()),
+        ];
+        check(wrongly_shown, &allowed, &near_misses);
     }
 
     #[test]
