@@ -32,7 +32,7 @@ use super::errands::{ABSENT, Errands};
 use super::history::{DeviceHistory, DeviceKind, History, PastFault, Probe, ROOM, Seen, Upload};
 use super::schedule::{CALM_TIME, Fault, Schedule};
 use super::timeline;
-use super::verdict::{Invariant, judge};
+use super::verdict::{Invariant, incomplete_catch_ups, judge};
 use crate::erasure::files_in;
 use crate::faults::delay::Delay;
 use crate::faults::net::TestNetwork;
@@ -54,6 +54,9 @@ const SIMULATED_TICK: Duration = Duration::from_millis(600);
 
 /// How long violations may stay as many as they are after the devices have stopped.
 const SETTLING_TIME_MAX: Duration = Duration::from_secs(12);
+
+/// How long the first reading of the results waits for the devices that only read their archives.
+const READERS_TIME_MAX: Duration = Duration::from_secs(6);
 
 /// No wait ends a violation of these.
 const FINAL: [Invariant; 4] =
@@ -140,13 +143,13 @@ pub async fn run(schedule: &Schedule, invariants: &[Invariant]) -> History {
     run.world.is_busy.store(false, Ordering::Relaxed);
     let (mut fewest, mut since) = (usize::MAX, Instant::now());
     timeline::note("devices", "stop writing");
-    let mut pause = CALM_TIME;
+    sleep(CALM_TIME).await;
+    // there, waiting is cheaper than reading all archives
+    let pause = if is_simulated() { SETTLING_TIME_MAX * 2 / 3 } else { CALM_TIME };
+    while is_simulated() && run.do_readers_lack_messages() && since.elapsed() < READERS_TIME_MAX {
+        sleep(SIMULATED_TICK / 2).await;
+    }
     let mut history = loop {
-        sleep(pause).await;
-        // there, waiting is cheaper than reading all archives
-        if is_simulated() {
-            pause = (3 * pause).min(SETTLING_TIME_MAX * 2 / 3);
-        }
         timeline::note("checker", "reads the results");
         let history = run.collect().await;
         let violations = judge(&history, invariants);
@@ -157,6 +160,7 @@ pub async fn run(schedule: &Schedule, invariants: &[Invariant]) -> History {
         if count == 0 || invariants.is_empty() || since.elapsed() > SETTLING_TIME_MAX {
             break history;
         }
+        sleep(pause).await;
     };
     tasks.shutdown().await;
     if run.database.is_some() {
@@ -563,14 +567,23 @@ impl<'a> Run<'a> {
         delivered
     }
 
-    async fn collect(&mut self) -> History {
+    /// The part of the history for which no node is asked.
+    fn history_of_devices(&self) -> History {
         let devices = self.devices.iter().map(|device| device.lock().expect("no panic").clone());
-        let mut history = History {
+        History {
             devices: devices.collect(),
             faults: self.past.clone(),
             link_delay: self.schedule.delay,
             ..History::default()
-        };
+        }
+    }
+
+    fn do_readers_lack_messages(&self) -> bool {
+        !incomplete_catch_ups(&self.history_of_devices()).is_empty()
+    }
+
+    async fn collect(&mut self) -> History {
+        let mut history = self.history_of_devices();
         for archive in USERS.into_iter().chain([ROOM]) {
             let mut visitor = self.visitor(if archive == ROOM { USERS[0] } else { archive }).await;
             let all = visitor.read(archive, None).await.unwrap_or_default();

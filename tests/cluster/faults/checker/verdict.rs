@@ -209,7 +209,7 @@ fn missed(history: &History, is_meant: impl Fn(&DeviceHistory, &str) -> bool) ->
     found
 }
 
-fn incomplete_catch_ups(history: &History) -> Vec<String> {
+pub fn incomplete_catch_ups(history: &History) -> Vec<String> {
     let mut found = missed(history, |device, _| !is_online(device));
     for (probe, texts) in
         history.probes.iter().filter_map(|probe| Some((probe, probe.texts.as_ref()?)))
