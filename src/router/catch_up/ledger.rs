@@ -3,6 +3,7 @@
 
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::{NodeId, NodeName, NodeState};
+use jabiru_store::log::replication::is_settled;
 use jabiru_util::compact::CompactSort;
 use serde::{Deserialize, Serialize};
 
@@ -31,7 +32,7 @@ pub(super) struct Absence {
     pub(super) process: Option<NodeId>,
     pub(super) is_silent: bool,
     pub(super) period: Period,
-    /// The members at the beginning, with this node.
+    /// This node, and the members that were taking copies at the beginning.
     pub(super) company: Vec<NodeName>,
     #[serde(skip)]
     pub(super) is_lasting: bool,
@@ -143,12 +144,14 @@ impl Ledger {
         if self.absences.iter().any(|known| known.is_lasting && known.node == *node) {
             return;
         }
+        // one that is leaving, or whose disk fails, lacks what was confirmed in its presence
+        let company = members.iter().filter(|it| it.node.id == members.me() || is_settled(it));
         self.absences.push(Absence {
             node: node.clone(),
             process,
             is_silent: process.is_some_and(|id| members.is_silent(id)),
             period: Period { first: now, last: now + 2 * LEAD_MICROS },
-            company: members.iter().map(|member| member.node.name.clone()).collect(),
+            company: company.map(|member| member.node.name.clone()).collect(),
             is_lasting: true,
         });
         self.absences.drain(..self.absences.len().saturating_sub(ENTRIES_MAX));
@@ -248,6 +251,9 @@ impl Testimony {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_cluster::members::ClusterMember;
+    use jabiru_cluster::node::ClusterNode;
+
     use super::*;
 
     const SECOND: u64 = 1_000_000;
@@ -290,6 +296,27 @@ mod tests {
     #[test]
     fn catch_up_ends_with_the_death_of_the_node_that_was_cut_off() {
         assert_eq!(seconds_apart(&[('b', 10, 14, "a")], &[('a', 11, 900, "b")]), [(9, 14)]);
+    }
+
+    #[test]
+    fn member_that_takes_no_copies_does_not_shorten_the_catch_up() {
+        let member = |letter: char, state| {
+            let node = ClusterNode { id: NodeId::new(letter.into(), 0), name: name(letter) };
+            ClusterMember { node, state, arrival: 0 }
+        };
+        let first_second = |state_of_c| {
+            let (mut of_a, mut of_b) = (Ledger::default(), Ledger::default());
+            let beside_c =
+                |me| ClusterMembers::new(member(me, NodeState::Serving), [member('c', state_of_c)]);
+            of_a.begin(&name('b'), None, &beside_c('a'), 10 * SECOND);
+            of_b.begin(&name('a'), None, &beside_c('b'), 20 * SECOND);
+            of_a.prolong(19 * SECOND);
+            let a = Testimony { node: name('a'), absences: of_a.absences };
+            let b = Testimony { node: name('b'), absences: of_b.absences };
+            a.periods_apart(&b, u64::MAX)[0].first / SECOND
+        };
+        let states = [NodeState::Serving, NodeState::Leaving, NodeState::Joining];
+        assert_eq!(states.map(first_second), [19, 9, 9]);
     }
 
     #[test]
