@@ -13,6 +13,7 @@ use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::congestion::is_from_own_account;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
+use jabiru_session_manager::offline_rules::is_query_result;
 use jabiru_session_manager::session::{
     BoundSession, SessionRef, SessionWriteError, SessionWriteOutcome,
 };
@@ -360,15 +361,13 @@ impl Router {
         }
     }
 
-    /// Routes a serialised stanza again, unless it is a carbon copy (XEP-0280).
-    ///
-    /// A carbon copy is dropped, because it was meant for one session only. The account's other
-    /// sessions have already received their own copies.
+    /// Routes a serialised stanza again, unless it was meant for one session only: a carbon copy
+    /// (XEP-0280), of which the other sessions have their own, or a result of an archive query.
     fn reroute_unless_own_copy(&self, bytes: Bytes, context: RouteContext) {
         self.parse_for_routing(bytes, context, |stanza, context| {
-            match is_from_own_account(&stanza) {
+            match is_from_own_account(&stanza) || is_query_result(&stanza) {
                 true => {
-                    trace!("dropped a carbon copy for a session that has ended");
+                    trace!("dropped a copy or a result for a session that has ended");
                     context.token.returned();
                 }
                 false => self.route_with(without_page_end(stanza), context),

@@ -5,6 +5,8 @@ use jabiru_xmpp::kind::{Kind, MessageType};
 use jabiru_xmpp::namespaces::{CHAT_STATES, CLIENT, DELAY, HINTS};
 use jabiru_xmpp::stanza::Stanza;
 
+use crate::session::ARCHIVE_RESULT_START;
+
 /// What happens to a message for an offline account.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OfflineDecision {
@@ -16,10 +18,19 @@ pub enum OfflineDecision {
     Ignore,
 }
 
+/// Whether a message is a result of an archive query (XEP-0313). It is for the session that has asked:
+/// no other device gets it, and it is never stored.
+pub fn is_query_result(stanza: &Stanza) -> bool {
+    stanza.kind == Kind::Message(MessageType::Normal)
+        && stanza.payload.starts_with(ARCHIVE_RESULT_START)
+        && stanza.from.as_ref().is_some_and(|archive| archive.resource().is_none())
+}
+
 /// Decides what happens to a message. Messages without a body (receipts, keys, invitations) are
 /// stored as well, unless they contain only a chat state.
 pub fn decide_offline(stanza: &Stanza) -> OfflineDecision {
     match stanza.kind {
+        _ if is_query_result(stanza) => return OfflineDecision::Ignore,
         Kind::Message(MessageType::Chat | MessageType::Normal) => {}
         Kind::Message(MessageType::Groupchat) => return OfflineDecision::Bounce,
         _ => return OfflineDecision::Ignore,

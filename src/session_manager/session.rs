@@ -81,7 +81,7 @@ pub const READS_ARCHIVE: u8 = 64;
 pub const DIRECTED_MAX: usize = 1_000;
 
 /// The first bytes of the content of a `<message/>` that carries an archive result (XEP-0313).
-const ARCHIVE_RESULT_START: &[u8] = b"<result xmlns='urn:xmpp:mam:2'";
+pub(crate) const ARCHIVE_RESULT_START: &[u8] = b"<result xmlns='urn:xmpp:mam:2'";
 
 /// The presence that a session has sent.
 #[derive(Debug, Default)]

@@ -13,7 +13,7 @@ use crate::support::raw::Raw;
 use crate::support::resumption::{
     ResumableClient, SM, attribute, juliet, message_numbers, send_numbered,
 };
-use crate::support::{Node, Nodes, wait_for};
+use crate::support::{Node, Nodes, crowds, wait_for};
 
 /// Virtual time in which nodes do all that is not held up, and do not give up a silent link yet.
 pub(super) const GAP: Duration = Duration::from_millis(150);
@@ -67,6 +67,29 @@ fn resume_after(client: &mut ResumableClient, nodes: &Nodes, at: usize, stanza: 
 fn expect(client: &mut ResumableClient, text: &str) {
     client.read_until(text);
     assert!(client.received.contains(text), "{}", client.received);
+}
+
+#[test]
+fn results_of_a_query_go_to_no_other_device_when_their_session_ends() {
+    simulated!();
+    const ROOM: &str = "orchard@conference.localhost";
+    let (_hosts, nodes, [home, own, _]) = start(ROMEO, "");
+    let mut juliet = juliet(&nodes, home);
+    let mut laptop = device(&nodes, home, "laptop");
+    let mut phone = device(&nodes, own, "phone");
+    let word = crowds::room_message(ROOM, "word 1.");
+    let opening = crowds::enter_room(ROOM, "juliet") + &crowds::open_room(ROOM) + &word;
+    juliet.send(opening.as_bytes());
+    juliet.read_until("word 1.");
+    let query = "<query xmlns='urn:xmpp:mam:2'/>";
+    phone.raw.send(format!("<iq type='set' id='q' to='{ROOM}'>{query}</iq>").as_bytes());
+    phone.read_until("<fin ");
+    assert_eq!(message_numbers(&phone.received), [1]);
+    phone.raw.send(b"</stream:stream>");
+    laptop.read_until("type='unavailable'");
+    send_numbered(&mut juliet, &format!("{ROMEO}/laptop"), 2);
+    laptop.read_until("word 2.");
+    assert!(!laptop.received.contains("<result "), "{}", laptop.received);
 }
 
 #[test]
