@@ -82,10 +82,18 @@ impl RoomState {
         })
     }
 
-    /// The messages of the history after the step `number`, for the session `jid`.
-    pub(super) fn history_after(&self, number: u64, jid: &Jid) -> Vec<RoomOutput> {
+    /// The messages of the history after the step `number`, for the session `jid`. With `loaded_since`, in
+    /// seconds since 1970, also those from then on that were loaded from the archive.
+    pub(super) fn history_after(
+        &self,
+        number: u64,
+        loaded_since: Option<u64>,
+        jid: &Jid,
+    ) -> Vec<RoomOutput> {
         let to = || RoomRecipients::Addresses(vec![jid.clone()]);
-        let later = self.history.iter().filter(|past| past.step > number);
+        let later = self.history.iter().filter(|past| {
+            past.step > number || loaded_since.is_some_and(|since| past.at >= since)
+        });
         later.map(|past| RoomOutput::Stanza(to(), past.message.clone())).collect()
     }
 }

@@ -45,6 +45,10 @@ const ANY_ROOM_TIME: Duration = Duration::from_secs(5 * 60);
 /// How often this node looks whether a silent one was removed from the cluster. Unmeasured default.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(10);
 
+/// How old the archived messages may be that a recalled session gets unless it knows their ids. It covers a
+/// standstill of its node. Older ones come when the silent nodes are back. Unmeasured default.
+const UNDELIVERED_SECONDS_MAX: u64 = 60;
+
 /// The id of a probe by which a node says that it has given up the silent nodes.
 const GIVEN_UP_ID: &str = "jabiru-nodes-given-up";
 
@@ -447,9 +451,13 @@ impl MucService {
     async fn take_back(&self, name: &BareJid, lost: LostSession) -> Option<()> {
         let session = lost.occupant.sessions.first()?.clone();
         let rows = self.modules.durable.load(name.as_str()).await.ok()?;
+        // no node repeats what was on its way when both nodes of the room fell silent
+        let now = self.modules.durable.cluster_time_millis() / 1_000;
+        let loaded_since = (session.is_recalled() && self.catches_up(name)(&session.jid))
+            .then(|| now.saturating_sub(UNDELIVERED_SECONDS_MAX));
         let (step, missed) = self.update_room(name, |state| {
             state.home.rows.learn(RowAccess::of(&rows), &lost.occupant.account).ok()?;
-            let missed = state.history_after(lost.step, &session.jid);
+            let missed = state.history_after(lost.step, loaded_since, &session.jid);
             Some((readmit(state, lost, rand::random())?, missed))
         })??;
         self.carry_out_step(name, step).await;
