@@ -103,6 +103,8 @@ pub trait OutboxTap<T>: std::fmt::Debug + Send + Sync {
     fn queued(&self, item: &OutboxItem<T>, tag: u64, is_held: bool);
     /// The items that were held back were appended.
     fn released(&self);
+    /// The first of them was appended.
+    fn released_first(&self, item: &OutboxItem<T>);
     /// An item that was not held back was dropped.
     fn removed(&self, item: &OutboxItem<T>);
 }
@@ -409,6 +411,16 @@ impl<T> Outbox<T> {
         queue.hold_count = queue.hold_count.saturating_sub(1);
         if queue.hold_count == 0 {
             queue.release_held_back();
+        }
+    }
+
+    /// Releases the first items that are held back, as long as `is_due` accepts their bytes.
+    pub fn release_while(&self, is_due: impl Fn(&[u8]) -> bool) {
+        let mut queue = self.queue.lock();
+        while let Some(item) = queue.held_back.pop_front_if(|item| is_due(&item.bytes)) {
+            queue.tap.iter().for_each(|tap| tap.released_first(&item));
+            queue.items.push_back(item);
+            queue.wake_reader();
         }
     }
 

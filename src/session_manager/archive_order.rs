@@ -8,12 +8,22 @@ use jabiru_net::outbox::OutboxItem;
 use jabiru_util::compact::CompactSort;
 use jabiru_util::unix_time::micros;
 
+use crate::dedup::DedupId;
+use crate::delay_stamp::stamp_micros;
 use crate::delivery_token::DeliveryToken;
 use crate::written_stanza::written_attribute;
 
 /// An id of this server begins with its time. That of another server hardly looks like one of these
 /// 50 days.
 const AGE_MICROS_MAX: u64 = 1 << 42;
+
+/// Where a round has found a message that a session has missed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Source {
+    /// In another queue, whose order holds for messages of all kinds.
+    Queue,
+    Archive,
+}
 
 /// The archive that has a message, and its time there.
 pub(super) fn place_of(stanza: &[u8]) -> Option<(&[u8], u64)> {
@@ -26,13 +36,53 @@ pub(super) fn place_of(stanza: &[u8]) -> Option<(&[u8], u64)> {
         .then(|| (written_attribute(tag, b" by='"), time))
 }
 
+/// The time of a message in its archive, or else that of its stamp.
+pub(super) fn time_of(stanza: &[u8]) -> Option<u64> {
+    place_of(stanza).map(|(_, time)| time).or_else(|| stamp_micros(stanza))
+}
+
 /// Moves each message in front of the later ones of its archive. Returns the former index of each item,
 /// or `None` if none has moved.
 pub fn restore(items: &mut Vec<OutboxItem<DeliveryToken>>) -> Option<Vec<usize>> {
+    let order = Vec::from_iter(0..items.len());
+    restore_from(items, &order)
+}
+
+/// Like [`restore`], but first moves the `missed` messages in front of all other items. That gives a
+/// place to those too that no archive has.
+pub(super) fn restore_missed(
+    items: &mut Vec<OutboxItem<DeliveryToken>>,
+    missed: &[(DedupId, Source)],
+) -> Option<Vec<usize>> {
+    let sources: HashMap<DedupId, Source> = missed.iter().copied().collect();
+    let mut keys: Vec<(u64, usize)> = Vec::with_capacity(items.len());
+    // a stamp is from the end of the way, so it can be later than the id of the next message
+    let mut next_in_queue = u64::MAX - 1;
+    for (index, item) in items.iter().enumerate().rev() {
+        let time = || time_of(&item.bytes).unwrap_or(u64::MAX - 1);
+        let key = match sources.get(&item.token.dedup_id()) {
+            Some(Source::Queue) => {
+                next_in_queue = next_in_queue.min(time());
+                next_in_queue
+            }
+            Some(Source::Archive) => time(),
+            None => u64::MAX,
+        };
+        keys.push((key, index));
+    }
+    keys.compact_sort();
+    restore_from(items, &Vec::from_iter(keys.into_iter().map(|(_, index)| index)))
+}
+
+/// [`restore`] for the items in the sequence `first_order`.
+fn restore_from(
+    items: &mut Vec<OutboxItem<DeliveryToken>>,
+    first_order: &[usize],
+) -> Option<Vec<usize>> {
     // for each archive, the times and indexes of the messages that stay
     let mut staying: HashMap<&[u8], Vec<(u64, usize)>> = HashMap::new();
     let mut keys: Vec<(usize, u64, usize)> = Vec::with_capacity(items.len());
-    for (index, item) in items.iter().enumerate() {
+    for (index, item) in first_order.iter().filter_map(|former| items.get(*former)).enumerate() {
         let Some((archive, time)) = place_of(&item.bytes) else {
             keys.push((index, 0, index));
             continue;
@@ -47,11 +97,12 @@ pub fn restore(items: &mut Vec<OutboxItem<DeliveryToken>>) -> Option<Vec<usize>>
         }
     }
     drop(staying);
-    if keys.is_sorted() {
+    keys.compact_sort();
+    let order: Vec<usize> =
+        keys.into_iter().filter_map(|(_, _, index)| first_order.get(index).copied()).collect();
+    if order.is_sorted() {
         return None;
     }
-    keys.compact_sort();
-    let order: Vec<usize> = keys.into_iter().map(|(_, _, index)| index).collect();
     let mut former: Vec<_> = std::mem::take(items).into_iter().map(Some).collect();
     items.extend(order.iter().filter_map(|index| former.get_mut(*index)?.take()));
     Some(order)
@@ -83,5 +134,37 @@ mod tests {
         let mut items = Vec::from(stanzas.map(item));
         assert_eq!(restore(&mut items), Some(vec![6, 4, 0, 1, 2, 5, 3, 7, 8]));
         assert_eq!((restore(&mut items), items.len()), (None, 9));
+    }
+
+    #[test]
+    fn missed_message_without_an_archive_keeps_its_place() {
+        let now = micros(SystemTime::now());
+        let archived = |seconds: u64| {
+            let time = now - seconds * 1_000_000;
+            format!("<message><stanza-id by='a' id='{time:016x}'/></message>")
+        };
+        let stamped = |seconds: u64| {
+            let stamp = jabiru_xmpp::date::utc_millis(
+                SystemTime::now() - std::time::Duration::from_secs(seconds),
+            );
+            format!("<message><delay from='im' stamp='{stamp}'/></message>")
+        };
+        let stanzas = [
+            ("<message/>".to_owned(), None),
+            (archived(0), None),
+            (stamped(6), Some(Source::Queue)),
+            (archived(7), Some(Source::Queue)),
+            (stamped(3), Some(Source::Queue)),
+            (archived(9), Some(Source::Archive)),
+            (archived(5), Some(Source::Archive)),
+            (archived(1), Some(Source::Archive)),
+        ];
+        let (mut items, mut missed) = (Vec::new(), Vec::new());
+        for ((stanza, source), dedup_id) in stanzas.into_iter().zip(1..) {
+            let token = DeliveryToken::default().with_dedup_id(dedup_id);
+            items.push(OutboxItem { bytes: stanza.into(), token });
+            missed.extend(source.map(|source| (dedup_id, source)));
+        }
+        assert_eq!(restore_missed(&mut items, &missed), Some(vec![5, 2, 3, 6, 4, 7, 0, 1]));
     }
 }

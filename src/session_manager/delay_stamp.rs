@@ -7,7 +7,7 @@ use bytes::Bytes;
 use jabiru_util::unix_time::system_time;
 use jabiru_xml::element::Element;
 use jabiru_xml::pieces::pieces;
-use jabiru_xmpp::date::utc_millis;
+use jabiru_xmpp::date::{self, utc_millis};
 use jabiru_xmpp::namespaces::{CLIENT, DELAY};
 use memchr::memmem;
 
@@ -41,6 +41,13 @@ pub fn sent_at(xml: &[u8], dedup_id: DedupId, came: SystemTime) -> SystemTime {
 /// Whether a message is old enough for a stamp.
 pub(super) fn is_late(stanza: &[u8], dedup_id: DedupId, came: SystemTime) -> bool {
     sent_at(stanza, dedup_id, came).elapsed().is_ok_and(|age| age >= DELAY_MIN)
+}
+
+/// The time in the last `<delay/>` of a message, in microseconds since 1970.
+pub(super) fn stamp_micros(stanza: &[u8]) -> Option<u64> {
+    let content = stanza.strip_suffix(END)?;
+    let tag = content.get(memmem::rfind(content, b"<delay ")?..)?;
+    date::parse(str::from_utf8(written_attribute(tag, b" stamp='")).ok()?)?.try_into().ok()
 }
 
 /// The `from` of each `<delay/>` in a stanza that this server has written.

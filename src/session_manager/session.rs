@@ -30,11 +30,11 @@ use jabiru_xmpp::stanza::{Stanza, is_stanza};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-use crate::archive_order;
+use crate::archive_order::{self, Source};
 use crate::client_tokens::ClientTokens;
 use crate::csi::{CsiBuffer, CsiState};
 use crate::dedup::{DedupId, DedupWindow, fetched_id};
-use crate::delay_stamp::{stamp_if_late, stamped};
+use crate::delay_stamp::{stamp_if_late, stamp_micros, stamped};
 use crate::delivery_token::{DeliveryToken, Duty, Transit};
 use crate::ended_copies::{EndedCopies, EndedCopy};
 use crate::pep_interests::PepInterests;
@@ -140,6 +140,8 @@ pub struct BoundSession {
     /// Set if the stream can be resumed.
     mirror: OnceLock<Arc<SessionMirror>>,
     ended_copy: OnceLock<Arc<EndedCopy>>,
+    /// The missed messages among those that wait for a round. No other lock is taken while this one is held.
+    missed: Mutex<Vec<(DedupId, Source)>>,
     /// `None` outside a registry.
     pub(crate) cluster: Option<Arc<Cluster>>,
 }
@@ -259,6 +261,7 @@ impl BoundSession {
             life_changed: Notify::new(),
             mirror: OnceLock::new(),
             ended_copy: OnceLock::new(),
+            missed: Mutex::default(),
             cluster: None,
         }
     }
@@ -777,23 +780,38 @@ impl BoundSession {
         self.apply(StreamEvent::AwaitRound(now));
     }
 
-    /// Releases them in the order of their archives. See [`StreamEvent::EndRound`].
+    /// Releases them, the missed ones first and in the order of their archives. See [`StreamEvent::EndRound`].
     pub fn end_round_hold(&self, begin: Instant) {
         let _no_writes = self.csi_buffer.lock();
         if !self.apply(StreamEvent::EndRound(begin)) {
             return;
         }
+        let missed = std::mem::take(&mut *self.missed.lock());
         self.outbox.reorder_held(|items| {
             let mirror = self.mirror();
             // they differ while the queue is being taken
             if mirror.is_none_or(|mirror| mirror.copy(|copy| copy.held.len()) == items.len())
-                && let Some(order) = archive_order::restore(items)
+                && let Some(order) = archive_order::restore_missed(items, &missed)
                 && let Some(mirror) = mirror
             {
                 mirror.note_reordered(&order);
             }
         });
         drop(self.guard_of_hold());
+    }
+
+    /// To be called before `stored` is written from the mailbox, where it has the time `micros`. If no
+    /// archive has it, it must follow the older ones of the missed messages, which the fetch holds back.
+    pub fn release_before(&self, stored: &[u8], micros: u64) {
+        let _no_writes = self.csi_buffer.lock();
+        let is_waiting = self.is_in_handover() || self.awaited_round().is_some();
+        if is_waiting || archive_order::place_of(stored).is_some() {
+            return;
+        }
+        self.outbox.release_while(|held| {
+            stamp_micros(held).is_some()
+                && archive_order::time_of(held).is_some_and(|time| time < micros)
+        });
     }
 
     fn push(
@@ -853,7 +871,19 @@ impl BoundSession {
         item: OutboxItem<DeliveryToken>,
         dedup_id: DedupId,
     ) -> Result<(), OutboxItem<DeliveryToken>> {
-        self.queue_missed(item, dedup_id, true)
+        self.queue_missed(item, dedup_id, Some(Source::Queue))
+    }
+
+    /// Like [`Self::write_missed`], for a message that was read from an archive.
+    ///
+    /// # Errors
+    /// Returns the stanza if the session has ended or is ending.
+    pub fn write_archived(
+        &self,
+        item: OutboxItem<DeliveryToken>,
+        dedup_id: DedupId,
+    ) -> Result<(), OutboxItem<DeliveryToken>> {
+        self.queue_missed(item, dedup_id, Some(Source::Archive))
     }
 
     /// Like [`Self::write_missed`], but the message does not wait for the end of a round.
@@ -865,7 +895,7 @@ impl BoundSession {
         item: OutboxItem<DeliveryToken>,
         dedup_id: DedupId,
     ) -> Result<(), OutboxItem<DeliveryToken>> {
-        self.queue_missed(item, dedup_id, false)
+        self.queue_missed(item, dedup_id, None)
     }
 
     /// The time of the oldest message that is held back and is in the archive of `owner`.
@@ -878,11 +908,12 @@ impl BoundSession {
         oldest
     }
 
+    /// Without a `source`, the message does not wait for a round.
     fn queue_missed(
         &self,
         mut item: OutboxItem<DeliveryToken>,
         dedup_id: DedupId,
-        may_wait: bool,
+        source: Option<Source>,
     ) -> Result<(), OutboxItem<DeliveryToken>> {
         let _no_writes = self.csi_buffer.lock();
         // an answer of a component has the id of its request
@@ -893,14 +924,21 @@ impl BoundSession {
             return Ok(());
         }
         stamp_if_late(&mut item.bytes, dedup_id, self.jid.domain());
-        let must_wait = may_wait
-            && self.life.lock().awaits_round()
-            && archive_order::place_of(&item.bytes).is_some();
-        if !must_wait {
-            self.outbox.push_returned_tagged(item, dedup_id)?;
-        } else if let Err(OutboxError::Full(item) | OutboxError::Closed(item)) =
-            self.outbox.push_tagged(item, dedup_id, |_| HoldRule::Always(0))
-        {
+        let must_wait = self.awaited_round().is_some()
+            && (dedup_id != 0 || archive_order::place_of(&item.bytes).is_some())
+            && !is_archive_result(&item.bytes);
+        if let Some(source) = source.filter(|_| must_wait) {
+            if item.token.dedup_id() == 0 {
+                item.token = std::mem::take(&mut item.token).with_dedup_id(dedup_id);
+            }
+            let mark = item.token.dedup_id();
+            match self.outbox.push_tagged(item, dedup_id, |_| HoldRule::Always(0)) {
+                Ok(()) => self.missed.lock().extend((mark != 0).then_some((mark, source))),
+                Err(OutboxError::Full(item) | OutboxError::Closed(item)) => {
+                    self.outbox.push_returned_tagged(item, dedup_id)?;
+                }
+            }
+        } else {
             self.outbox.push_returned_tagged(item, dedup_id)?;
         }
         self.remember(dedup_id);

@@ -466,6 +466,19 @@ impl OutboxTap<DeliveryToken> for SessionMirror {
         self.record(SessionStep::Release, Bytes::new());
     }
 
+    fn released_first(&self, item: &OutboxItem<DeliveryToken>) {
+        let mut state = self.state.lock();
+        // an item that was stamped meanwhile has its id
+        let is_same = |(stanza, dedup_id): &(Bytes, DedupId)| {
+            stanza.as_ptr() == item.bytes.as_ptr()
+                || (*dedup_id != 0 && *dedup_id == item.token.dedup_id())
+        };
+        let index = state.copy.held.iter().position(is_same).unwrap_or(0);
+        let dedup_id = state.copy.held.get(index).map_or(0, |(_, dedup_id)| *dedup_id);
+        self.step(&mut state, SessionStep::Queue(QueuePart::Ready, dedup_id), item.bytes.clone());
+        self.step(&mut state, SessionStep::Remove(QueuePart::Held, index), Bytes::new());
+    }
+
     fn removed(&self, item: &OutboxItem<DeliveryToken>) {
         self.note_removed(QueuePart::Ready, &item.bytes);
     }

@@ -113,7 +113,7 @@ impl Recipient {
             router.offline.token_of_uncertain(session, &bytes, dedup_id, DeliveryToken::default());
         let item = OutboxItem { bytes, token };
         // the caller notices a session that has ended or moved
-        let write = if is_next { BoundSession::write_ahead } else { BoundSession::write_missed };
+        let write = if is_next { BoundSession::write_ahead } else { BoundSession::write_archived };
         if !session.is_handed_over() && write(session, item, dedup_id).is_ok() {
             // the message may still come in its other form
             session.note_seen(!dedup_id);

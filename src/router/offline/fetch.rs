@@ -227,6 +227,10 @@ impl OfflineMessages {
                 tokio::time::sleep(RETRY_PAUSE).await;
                 continue;
             };
+            if !page.messages.is_empty() {
+                // nodes may have met since the fetch began
+                self.router.catch_up.wait_for_session(number).await;
+            }
             let has_more = page.has_more;
             if let Some((last, _)) = page.messages.last() {
                 after.clone_from(last);
@@ -285,6 +289,9 @@ impl OfflineMessages {
         // no end of a session stores a carbon copy again
         if known.is_some_and(|id| (is_suspended || id != dedup_id) && session.is_queued(id)) {
             return Ok(());
+        }
+        if known.is_none() {
+            session.release_before(&message, time_in(&key));
         }
         if is_suspended && known.is_none() {
             self.share_stored(session, &message, dedup_id);
