@@ -43,6 +43,7 @@ use crate::listener::C2sListener;
 use crate::negotiation::states::not_a_stanza;
 use crate::stream::client_flow_control::ClientFlowControl;
 use crate::stream::stream_management::{StreamManagementState, wait_for_overdue_ack};
+use crate::stream::thaw::next_event;
 
 /// How long the end of a stream waits until the client's messages are safe. An unmeasured default,
 /// longer than a write waits for a second disk.
@@ -284,6 +285,7 @@ impl C2sStream<'_> {
                 }
             }
             let mut pause = self.read_pause();
+            let standstill = &self.listener.cluster.standstill;
             let event = tokio::select! {
                 () = &mut takeover => return self.end_by_takeover(),
                 () = &mut shutdown => {
@@ -299,9 +301,9 @@ impl C2sStream<'_> {
                     self.send_overdue_ack();
                     continue;
                 }
-                event = connection.next_event_after_pause(self.session.outbox(), &mut pause) => event,
+                event = next_event(connection, &self.session, standstill, &mut pause) => event,
             };
-            if self.listener.cluster.standstill.is_unsettled() {
+            if standstill.is_unsettled() {
                 // the signal wakes only one waiter
                 takeover.set(wait_for_takeover(None));
                 is_resumable = false;

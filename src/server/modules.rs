@@ -51,7 +51,7 @@ pub(super) fn create(
     let accounts = Arc::new(accounts);
     let cluster_secret = Arc::new(ClusterSecret::new(Arc::clone(durable), Arc::clone(keyring)));
     let sessions = Arc::new(SessionRegistry::new(
-        Arc::clone(cluster),
+        Arc::clone(durable),
         Arc::clone(&accounts),
         Congestion::new(Arc::clone(cluster), domains.own.clone()),
         config.session_manager.clone(),

@@ -43,6 +43,14 @@ pub(super) fn is_late(stanza: &[u8], dedup_id: DedupId, came: SystemTime) -> boo
     sent_at(stanza, dedup_id, came).elapsed().is_ok_and(|age| age >= DELAY_MIN)
 }
 
+/// Whether an archived message is old enough for a stamp at the cluster time `now_millis`.
+pub(super) fn is_late_at(stanza: &[u8], dedup_id: DedupId, now_millis: impl Fn() -> u64) -> bool {
+    archive_entry(stanza, dedup_id).is_some_and(|(_, time)| {
+        let now = system_time(Duration::from_millis(now_millis()));
+        now.duration_since(time).is_ok_and(|age| age >= DELAY_MIN)
+    })
+}
+
 /// The time in the last `<delay/>` of a message, in microseconds since 1970.
 pub(super) fn stamp_micros(stanza: &[u8]) -> Option<u64> {
     let content = stanza.strip_suffix(END)?;

@@ -17,9 +17,9 @@ use std::time::{Duration, Instant, SystemTime};
 use bytes::Bytes;
 use jabiru_cluster::ephemeral_rows::SessionRow;
 pub use jabiru_cluster::ephemeral_table::RESUMABLE;
-use jabiru_cluster::handle::Cluster;
 use jabiru_net::ack_tracker::OutboxToken;
 use jabiru_net::outbox::{HoldRule, Outbox, OutboxError, OutboxItem};
+use jabiru_store::DurableTables;
 use jabiru_store::row_owners::AccountIncarnation;
 use jabiru_util::random_id::random_id;
 use jabiru_util::unix_time::now_millis;
@@ -34,7 +34,7 @@ use crate::archive_order::{self, Source};
 use crate::client_tokens::ClientTokens;
 use crate::csi::{CsiBuffer, CsiState};
 use crate::dedup::{DedupId, DedupWindow, fetched_id};
-use crate::delay_stamp::{stamp_if_late, stamp_micros, stamped};
+use crate::delay_stamp::{is_late_at, stamp_if_late, stamp_micros, stamped};
 use crate::delivery_token::{DeliveryToken, Duty, Transit};
 use crate::ended_copies::{EndedCopies, EndedCopy};
 use crate::pep_interests::PepInterests;
@@ -142,8 +142,8 @@ pub struct BoundSession {
     ended_copy: OnceLock<Arc<EndedCopy>>,
     /// The missed messages among those that wait for a round. No other lock is taken while this one is held.
     missed: Mutex<Vec<(DedupId, Source)>>,
-    /// `None` outside a registry.
-    pub(crate) cluster: Option<Arc<Cluster>>,
+    /// For the cluster and its time. `None` outside a registry.
+    pub(crate) durable: Option<Arc<DurableTables>>,
 }
 
 /// A locked part of a session's description. The backup node learns of changes to it.
@@ -262,7 +262,7 @@ impl BoundSession {
             mirror: OnceLock::new(),
             ended_copy: OnceLock::new(),
             missed: Mutex::default(),
-            cluster: None,
+            durable: None,
         }
     }
 
@@ -644,10 +644,12 @@ impl BoundSession {
         if may_catch_up && let Some(fetched) = fetched_id_in(&bytes) {
             self.note_seen(fetched);
         }
-        // only around a fault: otherwise an old id means load, or clocks that differ
-        let has_stood_still =
-            || self.cluster.as_ref().is_some_and(|it| it.standstill.is_unsettled());
-        if dedup_id != 0 && (may_catch_up || has_stood_still()) {
+        // a clock that is ahead makes no message late, but around a fault cluster time may lag
+        let may_be_late = |durable: &DurableTables| {
+            is_late_at(&bytes, dedup_id, || durable.cluster_time_millis())
+                || durable.cluster().standstill.is_unsettled()
+        };
+        if dedup_id != 0 && (may_catch_up || self.durable.as_deref().is_some_and(may_be_late)) {
             stamp_if_late(&mut bytes, dedup_id, self.jid.domain());
         }
         let is_disconnected = csi_buffer.state == CsiState::Disconnected;

@@ -20,6 +20,7 @@ use jabiru_cluster::node::NodeId;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_host::hash::DefaultHashBuilder;
 use jabiru_net::outbox::{Outbox, OutboxItem, OutboxLevel};
+use jabiru_store::DurableTables;
 use jabiru_util::metrics;
 use jabiru_util::unix_time::now_millis;
 use jabiru_util::{debug, info};
@@ -107,6 +108,7 @@ pub type SessionEntries = SmallVec<[TableEntry<SessionRow>; 2]>;
 #[derive(Debug)]
 pub struct SessionRegistry {
     cluster: Arc<Cluster>,
+    durable: Arc<DurableTables>,
     accounts: Arc<AccountStore>,
     /// Where all layers report what happens to accounts, their sessions and their messages.
     pub events: ServerEvents,
@@ -131,14 +133,15 @@ pub struct SessionRegistry {
 impl SessionRegistry {
     /// Creates a registry without sessions.
     pub fn new(
-        cluster: Arc<Cluster>,
+        durable: Arc<DurableTables>,
         accounts: Arc<AccountStore>,
         congestion: Arc<Congestion>,
         config: Config,
     ) -> Self {
         Self {
             congestion,
-            cluster,
+            cluster: Arc::clone(durable.cluster()),
+            durable,
             accounts,
             events: ServerEvents::default(),
             local: DashMap::default(),
@@ -290,7 +293,7 @@ impl SessionRegistry {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         let incarnation = self.accounts.incarnation(&jid.bare()).unwrap_or_default();
         let mut session = BoundSession::new(number, jid, address, incarnation, outbox, row);
-        session.cluster = Some(Arc::clone(&self.cluster));
+        session.durable = Some(Arc::clone(&self.durable));
         session.dedup_window().extra = Some(Arc::clone(&self.extra_ids));
         let session = Arc::new(session);
         self.local.insert(number, Arc::clone(&session));

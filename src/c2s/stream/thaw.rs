@@ -1,15 +1,39 @@
 //! What a stream does first after its node has stood still. Its client may have gone on at another
 //! node, and have sent there again what waits in this socket.
 
+use std::future::poll_fn;
+use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 
-use jabiru_net::connection::StreamConnection;
+use jabiru_cluster::standstill::Standstill;
+use jabiru_net::connection::{ConnectionEvent, StreamConnection};
+use jabiru_net::read_pause::ReadPause;
 use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_session_manager::session::BoundSession;
 use jabiru_xml::framer::Frame;
 use jabiru_xmpp::namespaces::{CLIENT, STREAM_MANAGEMENT};
 
 use crate::listener::C2sListener;
 use crate::stream::{C2sStream, C2sStreamEnd, wait_for_takeover};
+
+/// Writes the outbox of `session` until the next event of its connection. Messages that have waited
+/// there during a standstill are stamped first.
+pub(super) async fn next_event(
+    connection: &mut StreamConnection<DeliveryToken>,
+    session: &BoundSession,
+    standstill: &Standstill,
+    pause: &mut ReadPause,
+) -> io::Result<Option<ConnectionEvent>> {
+    let mut event = pin!(connection.next_event_after_pause(session.outbox(), pause));
+    poll_fn(|cx| {
+        if standstill.is_unsettled() {
+            session.stamp_waiting();
+        }
+        event.as_mut().poll(cx)
+    })
+    .await
+}
 
 impl C2sListener {
     /// If this node has stood still, waits until it knows what the others have done meanwhile.
