@@ -38,6 +38,9 @@ pub struct PeriodPage {
     pub messages: Vec<PeriodMessage>,
     /// What remains to be read.
     pub rest: Option<Period>,
+    /// Whether a member has not sent its part of the archive.
+    #[serde(skip)]
+    pub is_partial: bool,
 }
 
 /// A message of a [`PeriodPage`].

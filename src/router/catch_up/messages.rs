@@ -16,7 +16,7 @@ use jabiru_util::{debug, info};
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::namespaces::{CLIENT, MAM, RESULT_SET};
 use jabiru_xmpp::stanza::Stanza;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use tokio::time::{sleep, timeout};
 
 use crate::archive::id::ArchiveId;
@@ -48,6 +48,13 @@ pub(super) struct ReadPage {
     pub(super) page: PeriodPage,
     /// The sessions that are in the room, sorted.
     pub(super) occupants: Vec<Jid>,
+    /// Whether a member has not sent its part of the archive. If not, the answer ends before it.
+    #[serde(skip_serializing_if = "std::ops::Not::not", deserialize_with = "appended")]
+    pub(super) is_partial: bool,
+}
+
+fn appended<'de, D: Deserializer<'de>>(input: D) -> Result<bool, D::Error> {
+    bool::deserialize(input).or(Ok(false))
 }
 
 /// A session that catches up.
@@ -177,7 +184,7 @@ async fn read(router: &Router, owner: &BareJid, mut period: Period) -> Option<Re
         occupants.clear();
     }
     occupants.sort_unstable();
-    Some(ReadPage { page, occupants })
+    Some(ReadPage { is_partial: page.is_partial, page, occupants })
 }
 
 /// Gives up if the home node changes, because one whose disk hangs loses its role without answering.
@@ -197,7 +204,7 @@ async fn read_at_home(
 }
 
 /// Writes what they lack of the archive of `owner` to `recipients`, ahead of what they hold back. Returns
-/// `false` if it could not be read.
+/// `false` if it could not be read, or not all of it.
 pub(super) async fn deliver(
     router: &Router,
     owner: &BareJid,
@@ -207,6 +214,7 @@ pub(super) async fn deliver(
     let is_account = router.modules.serves(owner.domain());
     let mut rest = router.archive().is_on().then_some(period);
     let mut is_long = false;
+    let mut is_whole = true;
     while let Some(period) = rest {
         let request = (owner.clone(), period);
         let answer = match read_at_home(router, &request).await {
@@ -215,7 +223,8 @@ pub(super) async fn deliver(
             Err(CallError::OlderVersion) => return true,
             answer => answer.ok().flatten(),
         };
-        let Some(ReadPage { page, occupants }) = answer else { return false };
+        let Some(ReadPage { page, occupants, is_partial }) = answer else { return false };
+        is_whole &= !is_partial;
         is_long |= page.rest.is_some();
         for recipient in recipients {
             let session = &recipient.session;
@@ -255,7 +264,7 @@ pub(super) async fn deliver(
         }
         rest = page.rest;
     }
-    true
+    is_whole
 }
 
 fn delayed(missed: &PeriodMessage, by: &str) -> Option<Stanza> {

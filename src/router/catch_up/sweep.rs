@@ -30,6 +30,8 @@ pub(super) struct Sweep {
     /// If one of these goes, its stream may go on at a node that has ended its pass.
     due: BTreeSet<SessionNumber>,
     done: BTreeSet<SessionNumber>,
+    /// Those that have got all but their messages, which a disk still owes.
+    corrected: BTreeSet<SessionNumber>,
 }
 
 /// Whether `session` has its stream alone, and knows all that its client has got.
@@ -48,10 +50,11 @@ fn is_settled(router: &Router, session: &BoundSession) -> bool {
 impl Sweep {
     pub(super) fn new(router: &Router, period: Period, begin: Instant) -> Self {
         let due = router.modules.sessions.all_local().iter().map(|one| one.number).collect();
-        Self { period, begin, due, done: BTreeSet::new() }
+        Self { period, begin, due, done: BTreeSet::new(), corrected: BTreeSet::new() }
     }
 
-    /// Begins a pass: gives their messages to those of `sessions` that lack them, and returns these.
+    /// Begins a pass: gives their messages to those of `sessions` that lack them. Returns those whose
+    /// other data is to be corrected.
     pub(super) async fn serve(
         &mut self,
         router: &Arc<Router>,
@@ -83,6 +86,7 @@ impl Sweep {
             }
         }
         let mut finished = Vec::new();
+        let mut lacking = BTreeSet::new();
         let mut reading = TaskSet::new();
         loop {
             while reading.len() < READING_MAX
@@ -91,12 +95,16 @@ impl Sweep {
                 reading.spawn(catch_up(Arc::clone(router), owner, self.period, recipients));
             }
             let Some(served) = reading.join_next().await else { break };
-            for recipient in served.unwrap_or_default() {
-                let count = unread_counts.entry(recipient.session.number).or_insert(1);
+            let (recipients, is_whole) = served.unwrap_or_default();
+            for session in recipients.iter().map(|recipient| &recipient.session) {
+                lacking.extend((!is_whole).then_some(session.number));
+                let count = unread_counts.entry(session.number).or_insert(1);
                 *count -= 1;
-                if *count == 0 && is_settled(router, &recipient.session) {
-                    self.finish(router, &recipient.session);
-                    finished.push(Arc::clone(&recipient.session));
+                if *count == 0
+                    && is_settled(router, session)
+                    && self.finish(router, session, !lacking.contains(&session.number))
+                {
+                    finished.push(Arc::clone(session));
                 }
             }
         }
@@ -110,23 +118,35 @@ impl Sweep {
         finished: Vec<Arc<BoundSession>>,
     ) -> bool {
         if !finished.is_empty() && !correct_states(router, self.period, finished.clone()).await {
-            for session in finished {
+            for session in &finished {
                 self.done.remove(&session.number);
+                self.corrected.remove(&session.number);
                 self.due.insert(session.number);
             }
         }
-        let is_complete = self.due.is_empty();
+        // a session that has moved meanwhile may have got only some of the corrections
+        let is_complete = self.due.is_empty() && !finished.iter().any(|one| one.is_handed_over());
         self.due.retain(|number| router.modules.sessions.local(*number).is_some());
         is_complete
     }
 
-    fn finish(&mut self, router: &Router, session: &BoundSession) {
+    /// Returns whether the other data of `session` is to be corrected now. A disk may hang for hours, so
+    /// one that lacks messages gets the rest when its hold has run out, and stays due.
+    fn finish(&mut self, router: &Router, session: &BoundSession, has_messages: bool) -> bool {
+        if !has_messages
+            && (session.awaited_round().is_some() || !self.corrected.insert(session.number))
+        {
+            return false;
+        }
         if session.is_available() {
             router.offline.fetch(session, None);
         }
-        session.end_round_hold(self.begin);
-        self.due.remove(&session.number);
-        self.done.insert(session.number);
+        if has_messages {
+            session.end_round_hold(self.begin);
+            self.due.remove(&session.number);
+            self.done.insert(session.number);
+        }
+        true
     }
 }
 
@@ -190,27 +210,28 @@ async fn push_changes(
     }
 }
 
-/// Returns the recipients if they have got all that they lacked of `owner`.
+/// Returns the recipients unless their account cannot be checked, and whether they have got all that they
+/// lacked of `owner`.
 async fn catch_up(
     router: Arc<Router>,
     owner: BareJid,
     period: Period,
     recipients: Vec<Arc<Recipient>>,
-) -> Vec<Arc<Recipient>> {
+) -> (Vec<Arc<Recipient>>, bool) {
     // a node whose disk hangs has not waited for the rows of the other side
     if router.modules.durable.slow_commit().is_some()
         && router.modules.serves(owner.domain())
         && router.modules.accounts.load_credentials(&owner).await.is_err()
     {
-        return Vec::new();
+        return (Vec::new(), false);
     }
     // also without missed messages, because the mailbox is fetched next
     for recipient in &recipients {
         let session = &recipient.session;
         if session.jid.bare() == owner && router.removal.close_if_revoked(session).await.is_err() {
-            return Vec::new();
+            return (Vec::new(), false);
         }
     }
     let is_served = messages::deliver(&router, &owner, period, &recipients).await;
-    if is_served { recipients } else { Vec::new() }
+    (recipients, is_served)
 }

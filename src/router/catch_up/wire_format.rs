@@ -40,9 +40,11 @@ fn catching_up_keeps_its_wire_format() {
     test.check_encoding("sweep", &SWEEP.sample(&round, &true));
     let messages =
         vec![PeriodMessage { dedup_id: 6, micros: 7, message: Bytes::from_static(b"m") }];
-    let page = PeriodPage { messages, rest: Some(period) };
-    let answer = ReadPage { page, occupants: vec![contact.clone().into()] };
+    let page = PeriodPage { messages, rest: Some(period), is_partial: false };
+    let answer = ReadPage { page, occupants: vec![contact.clone().into()], is_partial: false };
     test.check_encoding("messages", &READ.sample(&(account.clone(), period), &Some(answer)));
+    let partial = Some(ReadPage { is_partial: true, ..ReadPage::default() });
+    test.check_encoding("partial messages", &READ.sample(&(account.clone(), period), &partial));
     test.check_encoding("settings", &PUSH_SETTINGS.sample(&(account.clone(), period), &true));
     let late = LateContacts { account, contacts: [(contact, true)].into() };
     test.check_encoding("contacts", &PUSH.sample(&(late, "v".to_owned()), &true));

@@ -368,6 +368,14 @@ impl ArchiveStore {
     /// # Errors
     /// [`StoreError`] if a read would have a gap.
     pub async fn wait_until_complete(&self, owner: &BareJid) -> Result<bool, StoreError> {
+        let is_complete = self.gather(owner).await?;
+        let cluster = self.durable.cluster();
+        let (others, absent) = (cluster.members().others().count(), absent_nodes(cluster).len());
+        Ok(is_complete && !may_lack_messages(others, absent))
+    }
+
+    /// Like [`Self::wait_until_complete`], but returns only whether all members have sent their parts.
+    async fn gather(&self, owner: &BareJid) -> Result<bool, StoreError> {
         self.offline.wait_for_sync().await;
         if timeout(STORED_TIME_MAX, self.wait_until_stored(owner.as_str())).await.is_err() {
             // they follow those on disks, so a later query returns them
@@ -375,9 +383,7 @@ impl ArchiveStore {
         }
         let is_complete = self.storage.complete(owner.as_str()).await?;
         self.check_received(owner.as_str()).await?;
-        let cluster = self.durable.cluster();
-        let (others, absent) = (cluster.members().others().count(), absent_nodes(cluster).len());
-        Ok(is_complete && !may_lack_messages(others, absent))
+        Ok(is_complete)
     }
 
     /// Like [`Self::wait_until_complete`], without a time limit.

@@ -32,7 +32,7 @@ impl ArchiveStore {
         if !self.is_on_for(owner) {
             return Ok(PeriodPage::default());
         }
-        self.wait_until_complete(owner).await?;
+        let is_partial = !self.gather(owner).await?;
         // the rows first: one that is carried out meanwhile has then left a tombstone
         let retractions = self.durable.load(owner.as_str()).await?.all(&RETRACTIONS)?;
         if room.is_some() && !self.is_room_archived(owner) {
@@ -62,7 +62,7 @@ impl ArchiveStore {
             });
         }
         messages.reverse();
-        Ok(PeriodPage { messages, rest })
+        Ok(PeriodPage { messages, rest, is_partial })
     }
 }
 
