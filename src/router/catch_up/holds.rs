@@ -14,11 +14,9 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-/// How long new messages wait for missed ones while the members stay as they are. After that they overtake
-/// them. It is longer than a session waits for its merge, and than a node whose disk hangs stays a home node.
-const STUCK_TIME_MAX: Duration = Duration::from_secs(8);
-
-/// How long they wait in all, if the members keep changing. It equals the bound of the barrier.
+/// How long new messages wait for missed ones. After that, a disk that has not answered counts as away, so
+/// that it does not stop all chat. It equals the bound of the barrier, and is longer than the log takes to
+/// give up a file that it cannot read.
 const HOLD_TIME_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
@@ -51,13 +49,6 @@ impl Holds {
         self.has_begun.notify_one();
     }
 
-    /// Gives the round its time anew, because what it has waited for may be gone.
-    pub(super) fn prolong(&self) {
-        if self.held.lock().is_some() {
-            self.has_begun.notify_one();
-        }
-    }
-
     /// Lets `session` hold back messages if others do.
     pub(super) fn include(&self, session: &Arc<BoundSession>) {
         if let Some(held) = self.held.lock().as_mut() {
@@ -65,19 +56,18 @@ impl Holds {
         }
     }
 
-    /// Waits for a hold, and ends it when `needless` completes. Returns early if it is prolonged, or a
-    /// further one begins.
+    /// Waits for a hold, and ends it when `needless` completes. Returns early if a further one begins.
+    /// After a standstill, the hold gets its time anew.
     pub(super) async fn end_next(&self, standstill: &Standstill, needless: impl Future) {
         self.has_begun.notified().await;
         let Some(since) = self.held.lock().as_ref().map(|held| held.since) else { return };
-        let time_max = STUCK_TIME_MAX.min(HOLD_TIME_MAX.saturating_sub(since.elapsed()));
-        let wait = pin!(timeout(time_max, needless));
+        let wait = pin!(timeout(HOLD_TIME_MAX, needless));
         let result = tokio::select! {
             biased;
             () = self.has_begun.notified() => None,
             result = standstill.interrupting(wait) => result.map(|result| result.is_ok()),
         };
-        let Some(is_needless) = result else { return self.prolong() };
+        let Some(is_needless) = result else { return self.has_begun.notify_one() };
         let ended = self.held.lock().take_if(|held| held.since == since);
         let Some(Held { sessions, .. }) = ended else { return };
         let is_waiting = |session: Arc<BoundSession>| session.awaited_round().is_some();

@@ -69,6 +69,11 @@ const SWEEP: Service<Round, bool> =
         .deadline(PASS_TIME_MAX)
         .repeatable();
 
+/// Tells a member that the sender has met these nodes again. Their new messages may reach its sessions
+/// through the sender before it meets them itself.
+const MEETING: Service<Vec<NodeId>, ()> =
+    Service::new(142, "nodes that are back", Codec::POSTCARD, Codec::POSTCARD).since(Protocol::V5);
+
 /// Upper bound for a node to read the archives of all its sessions. A later pass goes on from there.
 const PASS_TIME_MAX: Duration = Duration::from_secs(10 * 60);
 
@@ -144,6 +149,11 @@ impl CatchUp {
         );
         cluster.serve_async(PREPARE, self, Self::prepare);
         cluster.serve_async(SWEEP, self, Self::sweep);
+        cluster.serve_now(MEETING, self, |this: &Self, nodes: Vec<NodeId>| {
+            if this.separations.note_announced(&nodes) {
+                this.hold_messages();
+            }
+        });
         self.separations.serve();
         messages::serve(&self.router);
         rosters::serve(&self.router);
@@ -152,10 +162,14 @@ impl CatchUp {
 
     /// Must be called in order with the events of the cluster.
     pub(crate) fn members_changed(&self, members: &Arc<ClusterMembers>) {
-        if self.separations.note_members(members) {
-            self.hold_messages();
-        } else {
-            self.holds.prolong();
+        let returned = self.separations.note_members(members);
+        if returned.is_empty() {
+            return;
+        }
+        self.hold_messages();
+        // ahead of all that this node passes on for them
+        for member in members.others() {
+            self.modules.cluster.send_notice(MEETING, member.node.id, &returned);
         }
     }
 
@@ -354,8 +368,9 @@ impl CatchUp {
             && (self.modules.durable.slow_commit().is_some()
                 || self.modules.offline.wait_for_sync().await);
         let mut sweep = self.sweep.lock().await;
-        if sweep.as_ref().is_none_or(|(number, _)| *number != round.number) {
-            *sweep = Some((round.number, Sweep::new(&self.router, round.period, begin)));
+        match sweep.as_mut() {
+            Some((number, sweep)) if *number == round.number => sweep.begin = begin,
+            _ => *sweep = Some((round.number, Sweep::new(&self.router, round.period, begin))),
         }
         is_ready
     }

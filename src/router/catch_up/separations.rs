@@ -50,6 +50,8 @@ pub(super) struct Separations {
     /// The members that the ledger knows of. Locked before the ledger.
     members: Mutex<Arc<ClusterMembers>>,
     asked: Mutex<BTreeSet<NodeId>>,
+    /// The nodes that only other members have met, since the members have last changed.
+    announced: Mutex<BTreeSet<NodeId>>,
     has_had_sessions: AtomicBool,
     pub(super) is_only_node: AtomicBool,
     has_changed: Notify,
@@ -81,6 +83,7 @@ impl Separations {
             // the events of the cluster bring the others
             members: Mutex::new(Arc::new(modules.cluster.members().with_others(|_| false))),
             asked: Mutex::default(),
+            announced: Mutex::default(),
             has_had_sessions: AtomicBool::new(false),
             is_only_node: AtomicBool::new(false),
             has_changed: Notify::new(),
@@ -126,12 +129,28 @@ impl Separations {
         Testimony { node, absences: self.ledger.lock().absences.clone() }
     }
 
-    /// See [`Ledger::note_members`].
-    pub(super) fn note_members(&self, present: &Arc<ClusterMembers>) -> bool {
+    /// Returns the nodes that have come, if one of them may have run apart from this one.
+    pub(super) fn note_members(&self, present: &Arc<ClusterMembers>) -> Vec<NodeId> {
         let now = self.now();
         let mut known = self.members.lock();
         let former = std::mem::replace(&mut *known, Arc::clone(present));
-        self.change(|ledger| ledger.note_members(&former, present, now))
+        self.announced.lock().clear();
+        if !self.change(|ledger| ledger.note_members(&former, present, now)) {
+            return Vec::new();
+        }
+        let arrived = present
+            .others()
+            .filter(|one| former.get(one.node.id).is_none_or(|same| same.arrival != one.arrival));
+        arrived.map(|one| one.node.id).collect()
+    }
+
+    /// Notes that another member has met `nodes` again. Returns whether that is news.
+    pub(super) fn note_announced(&self, nodes: &[NodeId]) -> bool {
+        let members = self.members.lock();
+        let mut announced = self.announced.lock();
+        let count = announced.len();
+        announced.extend(nodes.iter().filter(|node| !members.contains(**node)));
+        announced.len() > count
     }
 
     /// A node that starts before others notes their absence with its first session.

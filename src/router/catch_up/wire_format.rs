@@ -10,7 +10,7 @@ use super::messages::{READ, ReadPage};
 use super::rosters::{LateContacts, PUSH};
 use super::separations::COMPARE;
 use super::settings::PUSH_SETTINGS;
-use super::{LEAD, OPEN, PREPARE, Round, SWEEP};
+use super::{LEAD, MEETING, OPEN, PREPARE, Round, SWEEP};
 use crate::archive::period::{Period, PeriodMessage, PeriodPage};
 
 #[test]
@@ -48,5 +48,6 @@ fn catching_up_keeps_its_wire_format() {
     test.check_encoding("settings", &PUSH_SETTINGS.sample(&(account.clone(), period), &true));
     let late = LateContacts { account, contacts: [(contact, true)].into() };
     test.check_encoding("contacts", &PUSH.sample(&(late, "v".to_owned()), &true));
+    test.check_encoding("meeting", &MEETING.sample(&vec![id], &()));
     test.finish();
 }
