@@ -10,6 +10,7 @@ mod accounts;
 mod address_changes;
 mod archives;
 mod both_sides;
+mod catching_up;
 mod checker;
 mod corrections;
 mod delay;

@@ -1,0 +1,197 @@
+//! The order and the stamps of messages that a session gets late. The last of three nodes is cut off.
+
+use std::time::{Duration, Instant};
+
+use jabiru_simulator::{disk, network, seed, simulated};
+use tokio::time::sleep;
+
+use super::occupants::{Client, Site};
+use super::run_alone;
+use crate::support::resumption::{SM, message_numbers, send_numbered};
+use crate::support::wait_for;
+
+const RECIPIENTS: [&str; 5] = ["bob", "cyd", "dan", "eve", "fay"];
+
+/// An available client. It enables stream management first if it `is_resumable`.
+fn online(site: &Site, user: &str, at: usize, is_resumable: bool) -> Client {
+    let enable = format!("<enable xmlns='{SM}' resume='true'/>");
+    let first = format!("{}<presence/>", if is_resumable { enable.as_str() } else { "" });
+    let mut client = site.enter_with(&first, user, at, &[]);
+    client.wait_for("<presence");
+    client
+}
+
+fn write_to_all(sender: &mut Client, number: usize) {
+    for user in RECIPIENTS {
+        send_numbered(&mut sender.raw, &format!("{user}@localhost"), number);
+    }
+}
+
+/// Waits until the messages of a client with stream management are confirmed.
+fn confirm(sender: &mut Client, stanza_count: usize) {
+    let answer = format!("h='{stanza_count}'");
+    wait_for("the messages are confirmed", || {
+        sender.raw.send(format!("<r xmlns='{SM}'/>").as_bytes());
+        sender.received += &sender.raw.read_available();
+        sender.received.contains(&answer)
+    });
+}
+
+fn end_cut(site: &Site) {
+    (0..3).for_each(|at| site.network.heal(at));
+}
+
+#[track_caller]
+fn check_order(clients: &mut [Client], last: usize) {
+    for client in clients {
+        (1..=last).for_each(|number| client.wait_for(&format!("word {number}.")));
+        assert_eq!(message_numbers(&client.received), Vec::from_iter(1..=last));
+    }
+}
+
+/// Odd seeds have resumable sessions, of which some are adopted. The others read their mailboxes.
+#[test]
+fn missed_message_that_no_archive_has_keeps_its_place() {
+    simulated!(0..4);
+    run_alone(async {
+        let site = Site::start();
+        let mut ann = online(&site, "ann", 0, true);
+        let mut clients = RECIPIENTS.map(|user| online(&site, user, 2, seed() % 2 == 1));
+        site.cut_off();
+        write_to_all(&mut ann, 1);
+        for user in RECIPIENTS {
+            let content = "<body>word 2.</body><no-permanent-store xmlns='urn:xmpp:hints'/>";
+            let message = format!("<message to='{user}@localhost' type='chat'>{content}</message>");
+            ann.raw.send(message.as_bytes());
+        }
+        write_to_all(&mut ann, 3);
+        confirm(&mut ann, 1 + 3 * RECIPIENTS.len());
+        site.heal();
+        write_to_all(&mut ann, 4);
+        check_order(&mut clients, 4);
+    });
+}
+
+#[test]
+fn new_messages_follow_the_missed_ones_while_the_nodes_meet_one_by_one() {
+    simulated!(0..4);
+    run_alone(async {
+        const LAST: usize = 60;
+        let site = Site::start();
+        let mut ann = online(&site, "ann", 2, true);
+        let mut clients = RECIPIENTS.map(|user| online(&site, user, 1, true));
+        site.cut_off();
+        write_to_all(&mut ann, 1);
+        confirm(&mut ann, 1 + RECIPIENTS.len());
+        // the recipients' node learns of the third one only from the first
+        let [first, second] = [0, 1].map(|at| site.network.host(at).into());
+        network::set_delay(second, first, Duration::from_millis(60));
+        let joined = || site.nodes.list[2].log().matches("node joined").count();
+        let count = joined();
+        network::heal(first, site.network.host(2).into());
+        network::heal(site.network.host(2).into(), first);
+        let begin = Instant::now();
+        while joined() == count && begin.elapsed() < Duration::from_secs(30) {
+            sleep(Duration::from_millis(2)).await;
+        }
+        for number in 2..=LAST {
+            write_to_all(&mut ann, number);
+            sleep(Duration::from_millis(2)).await;
+        }
+        end_cut(&site);
+        check_order(&mut clients, LAST);
+    });
+}
+
+#[test]
+fn new_messages_wait_for_an_archive_that_cannot_be_read_but_not_without_end() {
+    simulated!();
+    run_alone(async {
+        let site = Site::start();
+        let mut ann = online(&site, "ann", 2, true);
+        let mut clients = RECIPIENTS.map(|user| online(&site, user, 0, false));
+        site.cut_off();
+        write_to_all(&mut ann, 1);
+        confirm(&mut ann, 1 + RECIPIENTS.len());
+        // the node cannot set its files aside either
+        let archives = site.nodes.list[2].folder.join("data/archives");
+        disk::fail_reads(&archives, true);
+        disk::hang(&archives, true);
+        end_cut(&site);
+        wait_for("the nodes have met", || {
+            site.nodes.list[0].log().matches("node joined").count() > 2
+        });
+        let met = Instant::now();
+        let headline = "<message to='bob@localhost/pc' type='headline'><body>news</body></message>";
+        clients[1].raw.send(headline.as_bytes());
+        clients[0].wait_for(">news<");
+        let wait = met.elapsed();
+        assert!((25..35).contains(&wait.as_secs()), "{wait:?}");
+        assert!(site.nodes.list[0].log().contains("sessions cannot catch up"));
+        disk::fail_reads(&archives, false);
+        disk::hang(&archives, false);
+        check_order(&mut clients, 1);
+    });
+}
+
+#[test]
+fn message_that_a_slow_link_has_delayed_is_stamped() {
+    simulated!();
+    run_alone(async {
+        let site = Site::start();
+        let mut ann = online(&site, "ann", 0, false);
+        let mut clients = RECIPIENTS.map(|user| online(&site, user, 1, false));
+        write_to_all(&mut ann, 1);
+        check_order(&mut clients, 1);
+        // gradually, so that no node is given up
+        let hosts = [0, 1, 2].map(|at| site.network.host(at).into());
+        for millis in (50..=1_200).step_by(50) {
+            network::set_delay(hosts[0], hosts[1], Duration::from_millis(millis));
+            network::set_delay(hosts[0], hosts[2], Duration::from_millis(millis));
+            sleep(Duration::from_secs(2)).await;
+        }
+        write_to_all(&mut ann, 2);
+        for client in &mut clients {
+            assert!(!client.received.contains("<delay"), "{}", client.received);
+            client.wait_for("word 2.");
+            client.ask("localhost", "get", "<ping xmlns='urn:xmpp:ping'/>");
+            assert!(client.received.contains("<delay"), "{}", client.received);
+        }
+        assert!(!site.nodes.list[1].log().contains("node gone"));
+    });
+}
+
+#[test]
+fn occupant_gets_the_last_message_of_a_room_whose_nodes_fall_silent_before_the_next_one() {
+    simulated!(0..2);
+    run_alone(async {
+        let site = Site::start();
+        let rooms = &site.rooms[2..];
+        let room = &rooms[0];
+        let mut ann = site.enter_with("", "ann", 0, rooms);
+        let field = "<field var='muc#roomconfig_persistentroom'><value>1</value></field>";
+        let form = format!("<x xmlns='jabber:x:data' type='submit'>{field}</x>");
+        let owner = "http://jabber.org/protocol/muc#owner";
+        ann.ask(room, "set", &format!("<query xmlns='{owner}'>{form}</query>"));
+        let mut bob = site.enter_with("", "bob", 2, rooms);
+        bob.ask("bob@localhost", "set", "<query xmlns='urn:xmpp:mam:2'/>");
+        site.nodes.wait_until_all_agree();
+        let say = |client: &mut Client, number: usize| {
+            let body = format!("<body>word {number}.</body>");
+            let message = format!("<message to='{room}' type='groupchat'>{body}</message>");
+            client.raw.send(message.as_bytes());
+            client.wait_for(&body);
+        };
+        site.nodes.list[2].signal("-STOP");
+        say(&mut ann, 1);
+        // the frozen node refuses the envelope as too old
+        sleep(Duration::from_millis(400)).await;
+        for other in [0, 1] {
+            site.network.cut(2, other);
+            site.network.cut(other, 2);
+        }
+        site.nodes.list[2].signal("-CONT");
+        say(&mut bob, 2);
+        assert_eq!(message_numbers(&bob.received), [1, 2]);
+    });
+}
