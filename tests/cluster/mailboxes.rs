@@ -356,6 +356,25 @@ fn backup_has_messages_that_another_node_has_yet_to_move() {
 }
 
 #[test]
+fn backup_beside_an_older_node_has_no_delivered_message_of_a_former_keeper() {
+    simulated!();
+    let (mut nodes, rule) = start_fallible(7, 3, "change");
+    leave(&nodes, 1..=2);
+    nodes.list[3..6].iter_mut().for_each(Node::start);
+    nodes.wait_until_those_agree(&[0, 1, 2, 3, 4, 5]);
+    assert!(nodes.list[3..6].iter().any(|node| is_logged(node, "word 1.")), "a keeper has changed");
+    fetch(&nodes.list[0], 1..=2);
+    // with a database, no removal becomes a row either
+    fs::write(&rule, "\x6fromeo@:1000000").expect("writable");
+    nodes.list[6].configure(NEWER, OLDER);
+    nodes.list[6].start();
+    wait_for("the move fails", || {
+        nodes.list.iter().any(|node| node.log().contains("cannot move offline messages"))
+    });
+    assert_eq!(count_in_backup(&back_up(&nodes)), 0);
+}
+
+#[test]
 fn folder_from_before_a_downgrade_brings_no_message_back() {
     simulated!();
     let mut nodes = start(2, 2);

@@ -64,16 +64,23 @@ impl Mailboxes {
         // beside older nodes, a home node need not be a keeper, or know the keepers
         let asks_all = !self.uses_log();
         let shares = if asks_all { self.whole_disks() } else { log.shares() };
+        let removed =
+            if asks_all { self.removals_on_disks(&shares).await? } else { BTreeSet::new() };
         let mut seen = BTreeSet::new();
         for (node, share) in shares {
             let mut next = Some((Box::default(), RecordId::MIN));
             while let Some((owner, from)) = next {
                 let request = ExportRequest { owner, from, share: Some(share.clone()) };
-                let (records, following) = if asks_all {
+                let (mut records, following) = if asks_all {
                     self.records_on_disk(node, &request).await?
                 } else {
                     log.export(node, request).await?
                 };
+                for OwnedRecord { owner, record } in &mut records {
+                    if removed.contains(&(Arc::clone(owner), record.id)) {
+                        record.value = None;
+                    }
+                }
                 let mut rows = self.rows_for(&records).await?;
                 rows.retain(|row| !asks_all || seen.insert(row.stored_key.clone()));
                 pages.send(Ok(rows)).await.map_err(failure)?;
@@ -88,6 +95,25 @@ impl Mailboxes {
         let home = self.durable.cluster.me().name.clone();
         let all = OwnerShare { names: vec![home.clone()], home };
         self.durable.cluster.members().iter().map(|member| (member.node.id, all.clone())).collect()
+    }
+
+    /// The removals that any of the nodes has. A former keeper has messages without theirs.
+    async fn removals_on_disks(
+        &self,
+        shares: &[(NodeId, OwnerShare)],
+    ) -> Result<BTreeSet<(Arc<str>, RecordId)>, StoreError> {
+        let mut removed = BTreeSet::new();
+        for (node, share) in shares {
+            let mut next = Some((Box::default(), RecordId::MIN));
+            while let Some((owner, from)) = next {
+                let request = ExportRequest { owner, from, share: Some(share.clone()) };
+                let (records, following) = self.records_on_disk(*node, &request).await?;
+                let removals = records.into_iter().filter(|owned| owned.record.value.is_none());
+                removed.extend(removals.map(|owned| (owned.owner, owned.record.id)));
+                next = following;
+            }
+        }
+        Ok(removed)
     }
 
     async fn records_on_disk(
