@@ -15,8 +15,10 @@ use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Reply, Service};
 use jabiru_host::thread::spawn_blocking;
+use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_store::{key_of, owner_of};
+use jabiru_util::backoff::Backoff;
 use jabiru_util::compact::CompactCollect;
 use jabiru_util::supervision::spawn;
 use jabiru_util::{debug, error, warn};
@@ -24,6 +26,7 @@ use jabiru_xmpp::jid::BareJid;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
+use tokio::time::sleep;
 
 use crate::dedup::DedupId;
 use crate::offline::{BATCH_MESSAGES_MAX, OfflineStore, dedup_id_of, key_in_account, time_in};
@@ -62,6 +65,10 @@ const FAILED_DELIVERIES_MAX: usize = 1_000;
 
 /// How long the account's home node may take to answer a request about stored messages.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(3);
+
+/// The pauses between attempts to remove delivered messages while no disk takes that. The quotas of
+/// the mailboxes limit the number of such removals. Unmeasured defaults.
+const REMOVAL_PAUSES: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(5));
 
 /// The delivery of one stored message to a session of this node. End it with [`Self::delivered`] or
 /// [`Self::keep`]. If this value is just dropped, the message stays stored, and a session of the
@@ -284,8 +291,15 @@ impl OfflineStore {
         }
         spawn(async move {
             let mut result = self.remove(&keys).await;
+            if let Err(ChangeError::Store(error)) = &result {
+                warn!(%error, "cannot remove delivered messages from the offline store yet");
+            }
             // messages that stayed would be delivered twice
-            while result.is_err() && self.durable.wait_for_database().await {
+            let mut pauses = REMOVAL_PAUSES;
+            while matches!(result, Err(ChangeError::Store(_))) {
+                if !self.durable.wait_for_database().await {
+                    sleep(pauses.next_pause()).await;
+                }
                 result = self.remove(&keys).await;
             }
             for key in &keys {

@@ -375,6 +375,23 @@ fn backup_beside_an_older_node_has_no_delivered_message_of_a_former_keeper() {
 }
 
 #[test]
+fn delivered_messages_are_removed_when_the_disks_work_again() {
+    simulated!();
+    let (nodes, rule) = start_fallible(2, 2, "change");
+    leave(&nodes, 1..=3);
+    fs::write(&rule, format!("{OFFLINE}romeo@:1000000")).expect("writable");
+    let mut romeo = Raw::direct(&nodes.list[0]);
+    romeo.bind("romeo", "r0m30", "garden");
+    romeo.send(b"<presence/>");
+    romeo.read_until("word 3.");
+    drop(romeo);
+    let delivered = Instant::now();
+    wait_for("no request waits any more", || delivered.elapsed() > Duration::from_secs(5));
+    fs::remove_file(rule).expect("it was written");
+    wait_for_count(&nodes.list[0], 0);
+}
+
+#[test]
 fn folder_from_before_a_downgrade_brings_no_message_back() {
     simulated!();
     let mut nodes = start(2, 2);
