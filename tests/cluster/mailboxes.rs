@@ -225,6 +225,10 @@ fn messages_for_an_account_that_the_other_side_has_removed_are_erased() {
     network::heal_all();
     nodes.wait_until_all_agree();
     wait_for_disks(&nodes, 0);
+    wait_within(Duration::from_secs(120), "only the sender's archive has the text", || {
+        let file = back_up(&nodes);
+        memchr::memmem::find_iter(&fs::read(file).expect("a backup"), "word 1.").count() == 1
+    });
 }
 
 #[test]

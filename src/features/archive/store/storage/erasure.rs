@@ -42,6 +42,10 @@ const INTERVAL: Duration = Duration::from_secs(15 * 60);
 /// The time to the next attempt after the start, and while this node lacks rows of others.
 const FIRST_PAUSE: Duration = Duration::from_secs(60);
 
+/// At this age, a message for a removed account cannot be for a new one whose row is still on its
+/// way to this node. Unmeasured default.
+const ORPHAN_AGE_MICROS: u64 = 60_000_000;
+
 /// Number of records that are read at a time.
 const READ_MAX: usize = 256;
 
@@ -150,7 +154,8 @@ impl ArchiveStorage {
     async fn erase(self: &Arc<Self>) -> Result<(), ChangeError> {
         let pass = self.erased.begin(&self.durable);
         self.tidy().await?;
-        let mut ranges = self.ranges_of_former_accounts(&pass).await?;
+        let orphans_end = self.orphans_end();
+        let mut ranges = self.ranges_of_former_accounts(&pass, orphans_end).await?;
         let expired = 0..self.first_filed_micros() / 1_000;
         let mut owners = self.durable.find_by_time(&ERASURES, pass.written()).await?.owners();
         owners.extend(self.durable.find_by_time(&ERASURES, expired).await?.owners());
@@ -161,11 +166,11 @@ impl ArchiveStorage {
         let erase = move |storage: &Self, _: &str| {
             for (owner, all) in &ranges {
                 for range in all {
-                    storage.remove_hidden(owner, range, false)?;
+                    storage.remove_hidden(owner, range, orphans_end, false)?;
                     // a retracted message has left the database when it was replaced
                     let is_due = range.start() != range.end() && storage.is_home(owner);
                     if is_due && storage.durable.is_in_database() {
-                        storage.remove_hidden(owner, range, true)?;
+                        storage.remove_hidden(owner, range, orphans_end, true)?;
                     }
                 }
             }
@@ -178,6 +183,18 @@ impl ArchiveStorage {
         self.blocking("", erase).await?;
         self.erased.finish(pass);
         Ok(())
+    }
+
+    /// Up to where the archive of a removed account is erased beyond the time of the removal. The
+    /// other side of a split goes on archiving, but it may also have made a new account.
+    fn orphans_end(&self) -> RecordId {
+        if self.durable.is_in_database()
+            || self.durable.may_lack_changes()
+            || !self.durable.clock_deviations().is_empty()
+        {
+            return RecordId::MIN;
+        }
+        RecordId::first_at(self.deletions.deletion_time().saturating_sub(ORPHAN_AGE_MICROS))
     }
 
     /// No file has records before this time: a file is deleted when its last record expires.
@@ -204,6 +221,7 @@ impl ArchiveStorage {
     async fn ranges_of_former_accounts(
         self: &Arc<Self>,
         pass: &DeletionPass,
+        orphans_end: RecordId,
     ) -> Result<ErasedRanges, StoreError> {
         let names = self.ended_accounts(pass).await?;
         let find = move |storage: &Self, _: &str| {
@@ -212,7 +230,10 @@ impl ArchiveStorage {
                 let view = storage.deletions.view(&name)?;
                 let created =
                     view.account.map(|account| account.created_millis().saturating_mul(1_000));
-                let end = view.removed_at.or(created.map(RecordId::first_at));
+                let end = view
+                    .removed_at
+                    .map(|at| at.max(orphans_end))
+                    .or(created.map(RecordId::first_at));
                 ranges.extend(end.map(|end| (name.into(), vec![RecordId::MIN..=end])));
             }
             Ok(ranges)
@@ -227,6 +248,7 @@ impl ArchiveStorage {
         &self,
         owner: &str,
         range: &RangeInclusive<RecordId>,
+        orphans_end: RecordId,
         in_database: bool,
     ) -> Result<(), StoreError> {
         let (log, name) = (self.open_log()?.log(), Arc::<str>::from(owner));
@@ -243,7 +265,7 @@ impl ArchiveStorage {
             let is_hidden = |record: &LogRecord| {
                 let message = record.value.as_deref().and_then(LoggedMessage::decode);
                 message.is_some_and(|message| {
-                    view.removed_at.is_some_and(|removed_at| record.id < removed_at)
+                    view.removed_at.is_some_and(|at| record.id < at.max(orphans_end))
                         || !message.belongs_to(view.account, record.id)
                         // the mark of a restored message may not have arrived yet
                         || view.has_restored && record.id < view.mark && message.restored_below < Some(view.mark)
