@@ -11,6 +11,7 @@ use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::home_node::rendezvous_hash;
 use jabiru_cluster::node::{NodeId, NodeState};
 use jabiru_cluster::services::{Codec, Service};
+use jabiru_store::copies::absent_nodes;
 use jabiru_util::compact::CompactSort;
 use jabiru_util::supervision::spawn;
 use jabiru_util::{debug, warn};
@@ -286,13 +287,13 @@ impl Uploads {
         Some(last.is_some_and(|last| !last.is_empty()))
     }
 
-    /// Whether any node, or the bucket, has a file. `None` if none has that answers, and one does
-    /// not answer.
+    /// Whether any node, or the bucket, has a file. `None` if none has that answers, and one is away
+    /// or does not answer.
     pub(super) async fn is_stored(&self, AccountFile { file, bytes }: AccountFile) -> Option<bool> {
         if self.files.open_whole(file, bytes).await.is_some() {
             return Some(true);
         }
-        let mut is_certain = true;
+        let mut is_certain = absent_nodes(&self.cluster).is_empty();
         for node in self.copy_nodes(file) {
             match self.has_file(node, file, bytes).await {
                 Some(true) => return Some(true),
