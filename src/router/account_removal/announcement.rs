@@ -76,9 +76,10 @@ impl AccountRemoval {
     }
 
     /// Tells all listeners on all members that accounts have ended. Returns whether that has
-    /// reached the whole cluster: `false` if a node is away.
+    /// reached the whole cluster: `false` if a node is away, or this one may lack its rows.
     pub(super) async fn announce_end(&self, ended: EndedAccounts) -> Result<bool, ChangeError> {
         let (ended, members) = (Arc::new(ended), self.modules.cluster.members());
+        let has_all_rows = self.is_synced_with_all();
         // the search reads this node's disk, which may get rows later than other disks
         self.modules.durable.flush().await;
         let mut by_node: BTreeMap<NodeId, Vec<BareJid>> =
@@ -99,7 +100,7 @@ impl AccountRemoval {
         requests.join_all().await.into_iter().collect::<Result<(), _>>()?;
         // a room that has moved in the meantime may have been on neither node when that was asked
         let is_stable = self.modules.cluster.members() == members;
-        Ok(is_stable && NodeRegistry::are_all_members(&self.modules.durable)?)
+        Ok(has_all_rows && is_stable && NodeRegistry::are_all_members(&self.modules.durable)?)
     }
 
     async fn tell_node(

@@ -617,7 +617,7 @@ impl AccountRemoval {
         let mut is_clean = true;
         for account in ended {
             let is_removed = self.is_removed(&account)?;
-            if is_removed && self.has_account_rows(&account)? {
+            if is_removed && self.has_account_data(&account)? {
                 self.queue_leftover_deletion(account);
                 is_clean = false;
             } else if !is_removed && self.has_former_rows(&account)? {
@@ -679,8 +679,10 @@ impl AccountRemoval {
             .is_empty())
     }
 
-    fn has_account_rows(&self, account: &BareJid) -> Result<bool, StoreError> {
-        Ok(!self.modules.durable.loaded(account.as_str())?.removals()?.is_empty())
+    fn has_account_data(&self, account: &BareJid) -> Result<bool, StoreError> {
+        let name = account.as_str();
+        Ok(!self.modules.durable.loaded(name)?.removals()?.is_empty()
+            || self.modules.offline.mailboxes.has_any(name)?)
     }
 }
 
