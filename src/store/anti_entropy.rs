@@ -10,14 +10,14 @@
 //! rows may wait at a time.
 
 use bytes::Bytes;
-use jabiru_cluster::node::{NodeId, NodeState};
+use jabiru_cluster::node::NodeId;
 
 use crate::checksums::BucketChecksums;
 use crate::clock::ClockReading;
 use crate::comparison::{
     Comparison, ComparisonStep, PagePosition, announce_keys, announce_new_rows,
 };
-use crate::core::{DurableCore, PAGE_TIME_MAX, QUICK_ANSWER_TIME_MAX};
+use crate::core::{DurableCore, PAGE_TIME_MAX, QUICK_ANSWER_TIME_MAX, is_joining};
 use crate::engine::{StoreError, StoredRows};
 use crate::events::{DurableAction, DurableLogMessage};
 use crate::intent::{BucketCursor, DiscardRange, IncomingRows, Intent, IntentOutcome};
@@ -239,7 +239,8 @@ impl DurableCore {
         comparison.unwritten_bytes = comparison.unwritten_bytes.saturating_sub(page.bytes);
         let Some(outcome) = outcome else {
             // a node that joins has no readers
-            let goes_on = self.comparisons.note_failed_write(&mut comparison) && !self.is_joining();
+            let goes_on =
+                self.comparisons.note_failed_write(&mut comparison) && !is_joining(&self.members);
             let action = goes_on.then_some(ComparisonAction::FetchRows);
             return self.continue_comparison(at, comparison, action, out);
         };
@@ -248,7 +249,7 @@ impl DurableCore {
             self.comparisons.fetched_at = Some(at.steady);
         }
         // a node that joins has no clients and is the home node of no account
-        if !self.is_joining() {
+        if !is_joining(&self.members) {
             comparison.announcement.add(&self.settings.tables, outcome.new_value_keys);
         }
         if comparison.announcement.is_full() {
@@ -382,8 +383,34 @@ impl DurableCore {
         }
     }
 
-    fn is_joining(&self) -> bool {
-        self.members.get(self.me).is_some_and(|me| me.state == NodeState::Joining)
+    /// Whether the disk hangs. A comparison then does not wait for it, because readers get the rows
+    /// from memory (`queued_rows`).
+    fn is_disk_hanging(&self) -> bool {
+        self.is_commit_slow && self.has_lost_home_role()
+    }
+
+    /// Continues a comparison that waits for a disk that hangs. When it has all rows, it gives way to
+    /// those with members whose rows this node has not asked for.
+    pub(super) fn continue_without_disk(&mut self, at: ClockReading, out: &mut Vec<DurableAction>) {
+        if !self.is_disk_hanging() {
+            return;
+        }
+        let waits = |running: &mut Comparison| matches!(running.step, ComparisonStep::Rows(None));
+        let Some(comparison) = self.comparisons.running.take_if(waits) else { return };
+        self.comparisons.unwritten_counts.entry(comparison.node).or_default();
+        let is_unasked = |node: NodeId| {
+            !self.has_caught_up_with(node) && !self.comparisons.unwritten_counts.contains_key(&node)
+        };
+        if comparison.next_page.is_some()
+            || !self.members.others().any(|other| is_unasked(other.node.id))
+        {
+            return self.fetch_rows(at, comparison, out);
+        }
+        self.continue_comparison(at, comparison, None, out);
+        if let Some(next) = &self.comparisons.running {
+            // once, even if it does not answer
+            self.comparisons.unwritten_counts.entry(next.node).or_default();
+        }
     }
 
     /// Takes the next step in fetching the rows of a comparison:
@@ -402,7 +429,8 @@ impl DurableCore {
     ) {
         let (serial, node) = (comparison.serial, comparison.node);
         let is_requested = matches!(comparison.step, ComparisonStep::Rows(Some(_)));
-        let has_capacity = comparison.unwritten_bytes < UNWRITTEN_BYTES_MAX;
+        let has_capacity =
+            comparison.unwritten_bytes < UNWRITTEN_BYTES_MAX || self.is_disk_hanging();
         if !is_requested
             && has_capacity
             && let Some(position) = comparison.next_page.take()

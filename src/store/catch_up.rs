@@ -8,7 +8,8 @@
 
 use std::time::Duration;
 
-use jabiru_cluster::node::NodeId;
+use jabiru_cluster::members::ClusterMembers;
+use jabiru_cluster::node::{NodeId, NodeName};
 
 use crate::DurableTables;
 use crate::core::DurableCore;
@@ -28,6 +29,25 @@ impl DurableCore {
         let is_deviating = |id| deviations.iter().any(|(deviating, _)| *deviating == id);
         let mut others = self.members.others().map(|member| member.node.id);
         others.all(|node| self.has_caught_up_with(node) || is_deviating(node))
+    }
+
+    /// Whether this node had caught up with the node `name` when that was last a member.
+    pub(super) fn had_caught_up_with(&self, name: &NodeName) -> bool {
+        match self.members.named(name) {
+            Some(member) => self.has_caught_up_with(member.node.id),
+            None => self.departed_in_sync.contains(name),
+        }
+    }
+
+    /// To be called before `next` replaces the members.
+    pub(super) fn note_departures(&mut self, next: &ClusterMembers) {
+        for member in self.members.others().filter(|member| !next.contains(member.node.id)) {
+            if self.comparisons.schedule.has_caught_up_with(member.node.id) {
+                self.departed_in_sync.insert(member.node.name.clone());
+            } else {
+                self.departed_in_sync.remove(&member.node.name);
+            }
+        }
     }
 }
 

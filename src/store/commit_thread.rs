@@ -179,10 +179,6 @@ impl CommitHandle {
         self.health.is_late()
     }
 
-    pub(super) fn submitted_count(&self) -> u64 {
-        *self.submitted.lock()
-    }
-
     pub(super) fn slow_commit(&self) -> Option<Duration> {
         self.health.slow_commit()
     }

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use jabiru_cluster::members::ClusterMembers;
-use jabiru_cluster::node::{NodeId, NodeName};
+use jabiru_cluster::node::{NodeId, NodeName, NodeState};
 
 use crate::change::{ChangeConfirmation, ChangeError, DurableChange};
 use crate::change_replication::{ChangeReplication, has_waited};
@@ -90,6 +90,10 @@ pub struct DurableCore {
     pub(super) comparisons: Comparisons,
     /// Changes with lower numbers were requested before the last standstill of this node.
     pub(super) interrupted_below: u64,
+    /// Whether the running commit has taken seconds.
+    pub(super) is_commit_slow: bool,
+    /// The nodes whose rows this node had when they were last members.
+    pub(super) departed_in_sync: BTreeSet<NodeName>,
     last_number: u64,
     pub(super) requests: BTreeMap<u64, PendingRowRequest>,
     pub(super) intents: BTreeMap<u64, PendingIntent>,
@@ -132,6 +136,8 @@ impl DurableCore {
             members,
             comparisons: Comparisons::default(),
             interrupted_below: 0,
+            is_commit_slow: false,
+            departed_in_sync: BTreeSet::new(),
             last_number: 0,
             requests: BTreeMap::new(),
             intents: BTreeMap::new(),
@@ -164,6 +170,7 @@ impl DurableCore {
             DurableEvent::Tick => self.tick(at, out),
             DurableEvent::Members(members) => {
                 self.clock.retain_nodes(|node| members.contains(node));
+                self.note_departures(&members);
                 self.members = members;
                 self.comparisons.update_members(&self.members, at.steady, out);
                 self.nodes_behind.retain(|node, _| self.members.contains(*node));
@@ -314,8 +321,7 @@ impl DurableCore {
     ///   recovered.
     /// - This node's clock is too far from cluster time.
     pub(super) fn has_lost_home_role(&self) -> bool {
-        let state = self.members.get(self.me).map(|me| me.state).unwrap_or_default();
-        self.members.announced_state() != state
+        has_lost_home_role(&self.members)
     }
 
     /// Forwards the changes that are waiting for the local disk to their new home nodes.
@@ -533,6 +539,17 @@ impl DurableCore {
         self.requests.insert(number, pending);
         out.push(DurableAction::SendRequest { request: number, to, topic, body, timeout });
     }
+}
+
+/// See [`DurableCore::has_lost_home_role`].
+pub(super) fn has_lost_home_role(members: &ClusterMembers) -> bool {
+    let state = members.get(members.me()).map(|me| me.state).unwrap_or_default();
+    members.announced_state() != state
+}
+
+/// Whether this node has not begun to serve.
+pub(super) fn is_joining(members: &ClusterMembers) -> bool {
+    members.get(members.me()).is_some_and(|me| me.state == NodeState::Joining)
 }
 
 /// Returns the maximum number of retries for a change: [`RETRIES_MAX`], plus one for each row after

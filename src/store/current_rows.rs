@@ -1,44 +1,46 @@
-//! Keeps reads current on a node whose disk lacks confirmed changes. Rows that arrive while the disk
-//! is late go to `unwritten_rows`. A reader that decides who is let in also asks the other nodes.
+//! Asks the other nodes for rows that this node may lack: for a reader that decides who is let in,
+//! that takes a missing row as proof, or that meets a gap (`row_gaps`).
 
-use std::time::{Duration, Instant};
+use std::sync::Arc;
 
+use futures::future::join_all;
+use jabiru_cluster::history::ClusterHistoryEvent;
 use jabiru_cluster::members::ClusterMember;
-use jabiru_cluster::node::{NodeId, NodeState};
+use jabiru_cluster::node::{NodeId, NodeName, NodeState};
+use jabiru_cluster::peer::DepartureCause;
 use jabiru_cluster::services::CallError;
-use tokio::time::sleep;
+use jabiru_util::debug;
+use jabiru_util::supervision::spawn;
 
 use crate::DurableTables;
-use crate::copies::absent_nodes;
+use crate::copies::other_nodes;
 use crate::core::PAGE_TIME_MAX;
-use crate::engine::{StoreError, StoreReader, StoredRows};
-use crate::intent::IncomingRows;
-use crate::layout::is_row;
+use crate::engine::StoreError;
 use crate::requests::{KEY_RANGES, KeyRange, KeyRangesAnswer, KeyRangesRequest, decode, encode};
-use crate::row::DurableRow;
-use crate::schema::TableSchema;
-use crate::store_health::LATE_COMMIT_TIME;
+use crate::row_gaps::{Gap, gap_of, outdated};
+use crate::schema::{OwnerKind, TableSchema};
 
-/// Size of the unwritten rows from which those that arrive unasked are not kept. Unmeasured default.
-const ARRIVED_BYTES_MAX: usize = 64 << 20;
+/// How often a gap is fetched while other rows are given up. Then its reader gets an error.
+const FILL_TRIES_MAX: usize = 3;
 
-/// Size from which a reader that needs a further row gets an error. Unmeasured default.
-const FETCHED_BYTES_MAX: usize = 96 << 20;
-
-/// How long [`DurableTables::wait_for_all_changes`] waits. Unmeasured default.
-const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(5);
-
-/// The pause between its checks.
-const CATCH_UP_PAUSE: Duration = Duration::from_millis(20);
-
-fn outdated(reason: &str) -> StoreError {
-    let reason = format!("it may lack changes, and {reason}").into();
-    StoreError { place: "of this node".into(), reason }
+/// A node that could not be asked for its rows.
+#[derive(Debug)]
+pub struct UnaskedNode {
+    /// Its name.
+    pub name: NodeName,
+    /// Whether it has stopped in order, and this node had its rows. It can then have further ones
+    /// only if it has started again out of reach.
+    pub has_stopped: bool,
 }
 
 impl KeyRange {
     pub(super) fn of_key(key: &[u8]) -> Self {
         Self { from: key.to_vec(), until: [key, &[0]].concat() }
+    }
+
+    fn of_gap(gap: &[u8]) -> Self {
+        // a NUL follows the name of an owner
+        Self { from: gap.to_vec(), until: [gap, &[1]].concat() }
     }
 
     fn of_owner(table: &TableSchema, owner: &str) -> Self {
@@ -75,22 +77,52 @@ impl DurableTables {
         self.is_in_database() || self.members_ahead().is_empty() && !self.may_be_stale()
     }
 
-    /// Waits until [`Self::has_all_changes`].
-    ///
-    /// # Errors
-    /// Why this node may lack changes: at once if a node is away, else after a few seconds.
-    pub async fn wait_for_all_changes(&self) -> Result<(), String> {
-        let begin = Instant::now();
-        while !self.has_all_changes() {
-            if let Some(name) = absent_nodes(&self.cluster).first() {
-                return Err(format!("{name} is away"));
+    /// Like [`Self::make_current`], but asks also the members with which this node has caught up:
+    /// they may have given it up unnoticed. Returns the nodes whose changes may still be missing.
+    /// Without `tables`, these include the members with which it has not caught up.
+    pub async fn ask_all_nodes(&self, owner: &str, tables: &[TableSchema]) -> Vec<UnaskedNode> {
+        self.cluster.standstill.settled().await;
+        let members = self.cluster.members();
+        let ranges = || Vec::from_iter(tables.iter().map(|table| KeyRange::of_owner(table, owner)));
+        let can_fetch = self.database.is_none() && !tables.is_empty();
+        let ask = |node: NodeId, state: NodeState| {
+            let ranges = ranges();
+            async move {
+                // a node that joins confirms nothing
+                let is_done = state == NodeState::Joining && self.has_caught_up_with(node);
+                if can_fetch && !is_done {
+                    return self.fetch_from(node, ranges).await;
+                }
+                self.cluster.barrier_with(node).await;
+                self.has_caught_up_with(node)
             }
-            if begin.elapsed() >= CATCH_UP_TIME_MAX {
-                return Err("this node has not caught up with the others".into());
+        };
+        let asking = Vec::from_iter(members.others().map(|other| ask(other.node.id, other.state)));
+        let answers = join_all(asking).await;
+        let mut unasked = other_nodes(&self.cluster);
+        unasked.retain(|name| members.named(name).is_none());
+        let silent = members.others().zip(answers).filter(|(_, has_answered)| !has_answered);
+        unasked.extend(silent.map(|(other, _)| other.node.name.clone()));
+        let judge = |name: NodeName| {
+            let now = self.cluster.members();
+            let is_silent = members.named(&name).is_some_and(|one| now.contains(one.node.id));
+            UnaskedNode { has_stopped: !is_silent && self.has_seen_stop_of(&name), name }
+        };
+        unasked.into_iter().map(judge).collect()
+    }
+
+    fn has_seen_stop_of(&self, name: &NodeName) -> bool {
+        let entries = self.cluster.history.entries();
+        let has_stopped = entries.iter().rev().find_map(|entry| match &entry.event {
+            ClusterHistoryEvent::Gone { node, cause, .. } if node == name.as_str() => {
+                Some(*cause == DepartureCause::Stopped)
             }
-            sleep(CATCH_UP_PAUSE).await;
-        }
-        Ok(())
+            ClusterHistoryEvent::Split { nodes, .. } => {
+                nodes.iter().any(|node| node == name.as_str()).then_some(false)
+            }
+            _ => None,
+        });
+        has_stopped == Some(true) && self.core.lock().had_caught_up_with(name)
     }
 
     pub(super) async fn fetch_if_behind(
@@ -99,7 +131,22 @@ impl DurableTables {
     ) -> Result<(), StoreError> {
         self.cluster.standstill.settled().await;
         for node in self.members_ahead() {
-            Box::pin(self.fetch_from(node, ranges())).await?;
+            if !Box::pin(self.fetch_from(node, ranges())).await {
+                self.check_silent(node)?;
+            }
+        }
+        if self.has_gaps() {
+            let gaps = Vec::from_iter(ranges().iter().map(|range| gap_of(&range.from).to_vec()));
+            // the caller may read only tables without a gap; other reads fail
+            let _ = Box::pin(self.fill_gaps(gaps)).await;
+        }
+        Ok(())
+    }
+
+    /// Fails if `node`, which has not answered, may have changes that this node lacks.
+    fn check_silent(&self, node: NodeId) -> Result<(), StoreError> {
+        if self.members_ahead().contains(&node) {
+            return Err(outdated("another node does not answer"));
         }
         Ok(())
     }
@@ -116,7 +163,7 @@ impl DurableTables {
                 members.others().for_each(|member| self.start_catch_up(member.node.id));
             }
         }
-        let is_late = self.commit_handle.is_late();
+        let is_late = self.is_late();
         let is_ahead = |member: &&ClusterMember| {
             member.state != NodeState::Joining
                 && (is_late || !self.has_caught_up_with(member.node.id))
@@ -125,7 +172,8 @@ impl DurableTables {
         members.others().filter(is_ahead).map(|member| member.node.id).collect()
     }
 
-    async fn fetch_from(&self, node: NodeId, mut ranges: Vec<KeyRange>) -> Result<(), StoreError> {
+    /// Keeps the rows that `node` has in `ranges`. Returns whether it has answered.
+    async fn fetch_from(&self, node: NodeId, mut ranges: Vec<KeyRange>) -> bool {
         while !ranges.is_empty() {
             let request = encode(&KeyRangesRequest { ranges });
             let ask = || self.cluster.call(KEY_RANGES.deadline(PAGE_TIME_MAX), node, &request);
@@ -134,78 +182,66 @@ impl DurableTables {
                 self.cluster.barrier_with(node).await;
                 answer = ask().await;
             }
-            match answer.ok().and_then(|answer| decode(&answer)) {
-                Some(KeyRangesAnswer { rows, rest }) => {
-                    self.keep_fetched(rows)?;
-                    ranges = rest;
+            let answer = answer.ok().and_then(|answer| decode(&answer));
+            let Some(KeyRangesAnswer { mut rows, rest }) = answer else { return false };
+            rows.retain(|(key, stored)| !self.unwritten.is_written(key, stored));
+            self.keep(rows);
+            ranges = rest;
+        }
+        true
+    }
+
+    pub(super) fn has_gaps(&self) -> bool {
+        self.unwritten.kept().is_some_and(|kept| !kept.gaps.is_empty())
+    }
+
+    pub(super) async fn fill_gaps_of(&self, owner: &str) -> Result<(), StoreError> {
+        let tables = self.tables.tables().iter().filter(|table| table.owner != OwnerKind::Cluster);
+        let gaps = Vec::from_iter(tables.map(|table| gap_of(&table.key_prefix(owner)).to_vec()));
+        self.fill_gaps(gaps).await
+    }
+
+    /// Begins to fetch the rows that readers who cannot wait have missed.
+    pub(super) fn fill_wanted_gaps(self: &Arc<Self>) {
+        let gaps = self.unwritten.kept().map(|mut kept| kept.gaps.take_wanted());
+        if let Some(gaps) = gaps.filter(|gaps| !gaps.is_empty()) {
+            let durable = Arc::clone(self);
+            spawn(async move {
+                if let Err(error) = durable.fill_gaps(gaps).await {
+                    debug!(%error, "cannot fetch rows for which this node had no room");
                 }
-                None if self.members_ahead().contains(&node) => {
-                    return Err(outdated("another node does not answer"));
+            });
+        }
+    }
+
+    async fn fill_gaps(&self, mut gaps: Vec<Gap>) -> Result<(), StoreError> {
+        gaps.sort_unstable();
+        gaps.dedup();
+        for _ in 0..FILL_TRIES_MAX {
+            let version = self.unwritten.kept().and_then(|kept| {
+                gaps.retain(|gap| kept.gaps.is_open(gap));
+                (!gaps.is_empty()).then_some(kept.gaps.version)
+            });
+            let Some(version) = version else { break };
+            let members = self.cluster.members();
+            let serving = members.others().filter(|other| other.state != NodeState::Joining);
+            let nodes = Vec::from_iter(serving.map(|other| other.node.id));
+            let mut has_answer = false;
+            for node in nodes {
+                let ranges = Vec::from_iter(gaps.iter().map(|gap| KeyRange::of_gap(gap)));
+                if self.fetch_from(node, ranges).await {
+                    has_answer = true;
+                } else {
+                    self.check_silent(node)?;
                 }
-                None => break,
+            }
+            if !has_answer {
+                return Err(outdated("no other node answers"));
+            }
+            if let Some(mut kept) = self.unwritten.kept() {
+                kept.gaps.fill(gaps.clone(), version);
             }
         }
         Ok(())
-    }
-
-    fn keep_fetched(&self, mut rows: StoredRows) -> Result<(), StoreError> {
-        rows.retain(|(key, stored)| {
-            self.unwritten.get(key).ok().flatten().as_ref() != Some(stored)
-        });
-        let incoming = self.core.lock().incoming_rows(self.read_clocks(), rows);
-        if self.keep(&incoming, self.commit_handle.submitted_count(), FETCHED_BYTES_MAX) {
-            Ok(())
-        } else {
-            Err(outdated("too many of them wait for the disk"))
-        }
-    }
-
-    /// To be called before rows of another node are passed to the commit thread.
-    pub(super) fn keep_if_late(&self, incoming: &IncomingRows) {
-        if self.database.is_some() {
-            return;
-        }
-        let count = self.commit_handle.submitted_count() + 1;
-        if self.commit_handle.is_late() {
-            self.keep(incoming, count, ARRIVED_BYTES_MAX);
-            return;
-        }
-        // these may be the rows at which the disk begins to hang or to fail
-        let durable = self.weak_self.clone();
-        let incoming = incoming.clone();
-        let mut commits = self.commit_handle.watch_finished();
-        jabiru_util::supervision::spawn_on(&self.runtime, async move {
-            let finished = commits.wait_for(|finished| *finished >= count);
-            let is_finished = tokio::time::timeout(LATE_COMMIT_TIME, finished).await.is_ok();
-            if let Some(durable) = durable.upgrade()
-                && (!is_finished || durable.store_error().is_some())
-            {
-                durable.keep(&incoming, count, ARRIVED_BYTES_MAX);
-            }
-        });
-    }
-
-    /// Returns whether there was room for all rows.
-    fn keep(&self, incoming: &IncomingRows, intent_count: u64, bytes_max: usize) -> bool {
-        let mut has_room = true;
-        for (key, stored) in &incoming.rows {
-            let Some(row) = DurableRow::decode(stored).filter(|_| is_row(key)) else { continue };
-            // its tombstone may have expired while the other node was away
-            let may_be_removed =
-                row.stamp.time < incoming.horizon && matches!(self.store.get(key), Ok(None));
-            if row.stamp.time <= incoming.time_max && !may_be_removed {
-                has_room &= self.unwritten.keep(key, stored, intent_count, bytes_max);
-                self.commit_handle.write_counters().count_write(key);
-            }
-        }
-        has_room
-    }
-
-    /// Frees the memory of the rows that have reached the disk.
-    pub(super) fn forget_written_rows(&self) {
-        let finished_count = *self.watch_commits().borrow();
-        if self.store_error().is_none() && self.has_caught_up() {
-            self.unwritten.forget_written(finished_count);
-        }
     }
 }

@@ -61,6 +61,8 @@ impl DurableTables {
                     () = wait => {}
                     () = self.tick_due.notified() => {}
                 }
+                let is_commit_slow = self.slow_commit().is_some();
+                self.core.lock().is_commit_slow = is_commit_slow;
                 self.handle_event(DurableEvent::Tick);
                 is_lagging = self.report_deletion_lag(is_lagging);
                 let (has_caught_up, is_clock_in_sync) = {
@@ -68,7 +70,8 @@ impl DurableTables {
                     (core.has_caught_up(), core.clock.is_local_in_sync(self.read_clocks()))
                 };
                 self.commit_handle.update_health(has_caught_up, is_clock_in_sync);
-                self.forget_written_rows();
+                self.review_unwritten();
+                self.fill_wanted_gaps();
             }
         }
     }
@@ -148,6 +151,15 @@ impl DurableTables {
 
     /// Passes an event to the core and executes the resulting actions.
     pub(super) fn handle_event(&self, event: DurableEvent) {
+        let mut merge_request = None;
+        match &event {
+            DurableEvent::Request { topic: topic::MERGE, body, .. } => {
+                merge_request = Some(body.clone());
+            }
+            DurableEvent::Request { topic: topic::COMPARE, .. } => self.keep_queued(),
+            DurableEvent::Written(results) => self.note_written(results),
+            _ => {}
+        }
         let mut out = Vec::new();
         {
             let mut core = self.core.lock();
@@ -163,6 +175,10 @@ impl DurableTables {
             }
         }
         for action in out {
+            if let DurableAction::Write { intent_number, intent: Intent::Merge(incoming) } = &action
+            {
+                self.note_queued(*intent_number, &incoming.rows, merge_request.as_ref());
+            }
             self.execute(action);
         }
     }
@@ -171,10 +187,7 @@ impl DurableTables {
         match action {
             DurableAction::SendRequest { request, to, topic, body, timeout } => {
                 if let Some(durable) = self.weak_self.upgrade() {
-                    spawn_on(
-                        &self.runtime,
-                        durable.send_request(request, to, topic, body, timeout),
-                    );
+                    durable.send_request(request, to, topic, body, timeout);
                 }
             }
             DurableAction::Reply { number, body } => {
@@ -188,9 +201,6 @@ impl DurableTables {
                 drop(reply);
             }
             DurableAction::Write { intent_number, intent } => {
-                if let Intent::Merge(incoming) = &intent {
-                    self.keep_if_late(incoming);
-                }
                 if let Err(error) = self.commit_handle.submit(intent_number, intent) {
                     self.handle_event(DurableEvent::Written(vec![(intent_number, Err(error))]));
                 }
@@ -211,7 +221,7 @@ impl DurableTables {
         }
     }
 
-    async fn send_request(
+    fn send_request(
         self: Arc<Self>,
         request: u64,
         to: NodeId,
@@ -221,8 +231,18 @@ impl DurableTables {
     ) {
         let service = SERVICES.into_iter().find(|service| service.topic() == topic);
         let service = service.expect("the core uses only these topics");
-        let answer = self.cluster.call(service.deadline(timeout), to, &body).await;
-        self.handle_event(DurableEvent::Answer { request, answer });
+        let cluster = Arc::clone(&self.cluster);
+        let send = move || cluster.call(service.deadline(timeout), to, &body);
+        let runtime = self.runtime.clone();
+        // a notice must not be overtaken by the effects of the confirmation that follows it
+        let sent = (topic == topic::COMPARE).then(|| {
+            let _context = runtime.enter();
+            send()
+        });
+        spawn_on(&runtime, async move {
+            let answer = sent.unwrap_or_else(send).await;
+            self.handle_event(DurableEvent::Answer { request, answer });
+        });
     }
 
     fn log_message(&self, message: DurableLogMessage) {

@@ -16,6 +16,7 @@ pub use crate::index_terms::{RECREATED, REMOVED};
 use crate::index_terms::{Wanted, label_term, time_term};
 pub use crate::indexed_store::build_index;
 use crate::layout::owner_in;
+use crate::queries::PAGE_ROWS;
 use crate::table::{DeclaredTable, RowKey};
 
 /// The owners and keys of the rows that a lookup has found, in the order of the table.
@@ -74,7 +75,7 @@ impl DurableTables {
     }
 
     /// Like [`Self::find_by_label`], for a thread that may block. If more than `limit` rows have
-    /// the labels, any of them are left out.
+    /// the labels, any of them may be left out.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -87,7 +88,7 @@ impl DurableTables {
         let wanted = table.labels(labels);
         Ok(table.found(match self.used_database() {
             Some(database) => wait_in_place(database.find(&self.indexed, &wanted, limit))?,
-            None => self.indexed.find(&wanted, limit)?,
+            None => self.find_embedded(&wanted, limit)?,
         }))
     }
 
@@ -109,7 +110,21 @@ impl DurableTables {
         if let Some(database) = self.used_database() {
             return Ok(Box::pin(database.find_patiently(&self.indexed, &wanted)).await?);
         }
-        self.on_blocking_thread(move |durable| durable.indexed.find(&wanted, usize::MAX)).await
+        self.on_blocking_thread(move |durable| durable.find_embedded(&wanted, usize::MAX)).await
+    }
+
+    fn find_embedded(&self, wanted: &Wanted, limit: usize) -> Result<Vec<Vec<u8>>, StoreError> {
+        let mut keys = Vec::new();
+        let mut after = Vec::new();
+        // first the memory, which rows leave for the disk
+        loop {
+            let rows = self.unwritten.kept_after(&after, PAGE_ROWS)?;
+            let Some((last, _)) = rows.last() else { break };
+            after.clone_from(last);
+            keys.extend(self.indexed.find_among(wanted, rows));
+        }
+        keys.extend(self.indexed.find(wanted, limit)?);
+        Ok(keys)
     }
 }
 

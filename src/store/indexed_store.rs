@@ -196,6 +196,16 @@ impl IndexedStore {
         Ok(keys)
     }
 
+    /// The keys of those `rows`, which need not be in the store, that are wanted.
+    pub(super) fn find_among(&self, wanted: &Wanted, rows: StoredRows) -> Vec<Vec<u8>> {
+        let ranges = ranges(wanted);
+        let is_wanted = |(key, stored): &(Vec<u8>, Vec<u8>)| {
+            let entries = entries(&self.tables, key, Some(stored));
+            entries.iter().any(|entry| ranges.iter().any(|range| range.contains(entry)))
+        };
+        rows.into_iter().filter(is_wanted).map(|(key, _)| key).collect()
+    }
+
     /// What a commit changes in the index. A commit has each row once.
     fn index_writes(&self, batch: &[StoreWrite]) -> Result<Vec<StoreWrite>, StoreError> {
         let mut writes = Vec::new();

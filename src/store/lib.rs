@@ -69,6 +69,7 @@ mod pending;
 pub mod read_requests;
 mod replication;
 mod row_announcement;
+mod row_gaps;
 pub mod row_owners;
 mod stanza_errors;
 pub mod store_health;
@@ -82,7 +83,7 @@ pub mod backup;
 pub mod budget;
 mod commit_thread;
 pub mod copies;
-mod current_rows;
+pub mod current_rows;
 pub mod database;
 mod driver;
 pub mod index;
@@ -90,6 +91,7 @@ pub mod interrupted_changes;
 pub mod mailbox;
 pub mod owner_rows;
 mod queries;
+mod queued_rows;
 pub mod restore;
 mod restored_accounts;
 mod stale_rows;
@@ -129,6 +131,7 @@ use crate::engine::{KEY_BYTES_MAX, Store, StoreError};
 use crate::events::{DurableEvent, DurableSettings};
 use crate::indexed_store::IndexedStore;
 use crate::layout::HISTORY_KEY;
+use crate::queued_rows::QueuedRows;
 use crate::row::{DurableRow, hlc_from_millis};
 use crate::row_owners::RowOwnerCache;
 use crate::schema::TableRegistry;
@@ -158,6 +161,10 @@ pub fn key_of(owner: &str, rest: &[u8]) -> Vec<u8> {
 /// callers wait.
 const CHANGES_MAX: usize = 4_096;
 
+/// Size of the rows that are kept in memory while the disk lacks them. Beyond it, readers need
+/// another node (`row_gaps`). Unmeasured default.
+const UNWRITTEN_BYTES_MAX: usize = 96 << 20;
+
 /// The result of a change, or its rows after [`events::DurableAction::ReturnChange`].
 type ChangeOutcome = ControlFlow<Result<ChangeConfirmation, ChangeError>, Vec<DurableChange>>;
 
@@ -174,6 +181,7 @@ pub struct DurableTables {
     indexed: Arc<IndexedStore>,
     /// The same, with the rows that its disk has not taken.
     unwritten: Arc<UnwrittenRows>,
+    queued: Mutex<QueuedRows>,
     /// After each standstill up to this time, this node has begun to catch up with the members.
     standstills_checked: Mutex<Instant>,
     /// `core` knows of the standstills up to this time.
@@ -307,7 +315,10 @@ impl DurableTables {
                 };
                 Database::new(open, parts)
             });
-            let unwritten = Arc::new(UnwrittenRows::new(Arc::clone(&store), Arc::clone(&tables)));
+            let tested = is_fault_wanted("memory", b"little").then_some(64 << 10);
+            let bytes_max = tested.unwrap_or(UNWRITTEN_BYTES_MAX);
+            let unwritten =
+                Arc::new(UnwrittenRows::new(Arc::clone(&store), Arc::clone(&tables), bytes_max));
             let rows: Arc<dyn Store> = match &database {
                 Some(database) => Arc::<Database>::clone(database),
                 None => Arc::<UnwrittenRows>::clone(&unwritten),
@@ -318,6 +329,7 @@ impl DurableTables {
                 store,
                 indexed,
                 unwritten,
+                queued: Mutex::default(),
                 standstills_reported: Mutex::new(Instant::now()),
                 standstills_checked: Mutex::new(Instant::now()),
                 rows,

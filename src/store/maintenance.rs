@@ -60,6 +60,7 @@ impl DurableCore {
             Some(self.deletion_clock.follow(at.steady, self.clock.now(at)));
         self.save_history(at, false, out);
         self.start_next_comparison(at, out);
+        self.continue_without_disk(at, out);
         self.notify_nodes_behind(at, out);
         self.end_slow_replications(at, out);
         let horizon = self.horizon(at);

@@ -1,6 +1,6 @@
 //! Reads the rows of one owner. A caller first loads the owner, which gives it a handle, and then
 //! reads through that handle without waiting. The embedded store has all rows on the local disk, so
-//! loading costs nothing and never fails. With a database, it makes a copy in memory.
+//! loading costs nothing while that disk works. With a database, it makes a copy in memory.
 
 use std::marker::PhantomData;
 use std::ops::RangeInclusive;
@@ -35,6 +35,10 @@ impl DurableTables {
     /// [`StoreError`].
     pub async fn load<'a>(&'a self, owner: &'a str) -> Result<OwnerRows<'a>, StoreError> {
         self.load_patiently(owner.as_bytes()).await?;
+        if self.has_gaps() {
+            // the caller may read only tables without a gap; other reads fail
+            let _ = Box::pin(self.fill_gaps_of(owner)).await;
+        }
         Ok(OwnerRows { durable: self, owner, kind: PhantomData })
     }
 

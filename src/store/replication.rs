@@ -303,11 +303,26 @@ impl DurableCore {
         } = replication;
         confirmation.late += u32::from(is_unwritten);
         confirmation.late += u32::try_from(unanswered_nodes.len()).unwrap_or(u32::MAX);
-        for node in late_nodes {
+        for &node in &late_nodes {
             if has_waited {
                 self.slow_nodes.insert(node, at.steady.saturating_add(SLOW_MILLIS));
             }
             self.record_late_node(at, node, origins.len() as u64);
+            self.nodes_behind.entry(node).and_modify(|due| *due = at.steady);
+        }
+        if !late_nodes.is_empty() {
+            // before the confirmation, so that their readers get the rows from memory by then
+            self.notify_nodes_behind(at, out);
+        }
+        if confirmation.nodes > 0 && (is_unwritten || disk_error.is_some()) {
+            // only other disks have the rows, so they are like those that this node has missed
+            let rows = origins.iter().flat_map(|(_, rows)| rows.iter().cloned()).collect();
+            let incoming = self.incoming_rows(at, rows);
+            self.submit_intent(
+                PendingIntent::StoreLaterRows(Vec::new()),
+                Intent::Merge(incoming),
+                out,
+            );
         }
         // nodes that joined after the rows were sent may have compared before the local disk had
         // the rows

@@ -20,9 +20,9 @@ const COMMIT_TIME_MAX: Duration = Duration::from_secs(5);
 /// A commit that takes longer than this is reported to operators. An unmeasured default.
 const SLOW_COMMIT_TIME: Duration = Duration::from_secs(3);
 
-/// Other nodes wait a second for this node's disk. A row that takes so long has waited for at least
-/// one commit of this length.
-pub(super) const LATE_COMMIT_TIME: Duration = Duration::from_millis(400);
+/// After a commit of this length, this node expects that other nodes do not wait for its disk.
+/// Unmeasured default.
+const LATE_COMMIT_TIME: Duration = Duration::from_millis(400);
 
 /// How long a store must work after a failure before this node becomes a home node again. Without
 /// this delay, a nearly full disk that fails and recovers repeatedly would move accounts between

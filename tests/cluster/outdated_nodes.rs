@@ -6,13 +6,13 @@ use std::time::Duration;
 use jabiru::cluster::home_node::home_node;
 use jabiru::cluster::node::NodeName;
 use jabiru_host::fs;
-use jabiru_simulator::{disk, seed, simulated};
+use jabiru_simulator::{disk, network, seed, simulated};
 use serde_json::json;
 
 use crate::drain::run_command;
 use crate::failed_writes::{log_in, say};
 use crate::support::raw::Raw;
-use crate::support::{Node, Nodes, wait_for};
+use crate::support::{Node, Nodes, Placement, wait_for};
 
 const ROMEO: &str = "romeo@localhost";
 
@@ -25,8 +25,10 @@ fn start() -> Nodes {
 }
 
 fn freeze(frozen: &Node, witness: &Node) {
+    let losses = || witness.log().matches("node gone").count();
+    let before = losses();
     frozen.signal("-STOP");
-    wait_for("the node is given up", || witness.log().contains("node gone"));
+    wait_for("the node is given up", || losses() > before);
 }
 
 #[test]
@@ -59,34 +61,121 @@ fn node_with_a_failing_disk_checks_logins_against_current_accounts() {
     assert!(Raw::direct(outdated).can_log_in("romeo", "second"));
 }
 
+fn set_note(node: &Node, account: &str, text: &str) {
+    let vcard = format!("<vCard xmlns='vcard-temp'><NOTE>{text}</NOTE></vCard>");
+    let request = json!({ "do": "vcard-set", "account": account, "vcard": vcard });
+    let answer = node.control(&request).expect("an answer");
+    assert_eq!(answer["is"], "done", "{answer}");
+}
+
+/// The node's answer to a request for a vCard.
+fn vcard(node: &Node, account: &str) -> String {
+    let answer = node.control(&json!({ "do": "vcard", "account": account }));
+    answer.map(|answer| answer.to_string()).unwrap_or_default()
+}
+
+/// Makes accounts with the note `first`.
+fn accounts_with_notes(nodes: &Nodes, count: usize) -> Vec<String> {
+    let make = |number| {
+        let account = format!("user{number}@localhost");
+        nodes.account(&format!("user{number}"), "secret");
+        set_note(&nodes.list[0], &account, "first");
+        account
+    };
+    (0..count).map(make).collect()
+}
+
 #[test]
 fn node_with_a_failing_disk_shows_what_was_changed_while_it_was_away() {
     simulated!();
     let nodes = start();
     let [outdated, healthy] = [0, 1].map(|at| &nodes.list[at]);
-    let users = Vec::from_iter((0..20).map(|number| format!("user{number}")));
-    users.iter().for_each(|user| nodes.account(user, "secret"));
-    let set_all = |text: &str| {
-        let vcard = format!("<vCard xmlns='vcard-temp'><NOTE>{text}</NOTE></vCard>");
-        for user in &users {
-            let account = format!("{user}@localhost");
-            let request = json!({ "do": "vcard-set", "account": account, "vcard": vcard });
-            let answer = healthy.control(&request).expect("an answer");
-            assert_eq!(answer["is"], "done", "{answer}");
-        }
-    };
-    set_all("first");
+    let accounts = accounts_with_notes(&nodes, 20);
     disk::fail_writes(outdated.folder.join("data"), true);
     freeze(outdated, healthy);
     // many pages of rows
-    set_all(&"second".repeat(10_000));
+    accounts.iter().for_each(|account| set_note(healthy, account, &"second".repeat(10_000)));
     outdated.signal("-CONT");
-    for user in &users {
-        let request = json!({ "do": "vcard", "account": format!("{user}@localhost") });
-        wait_for(&format!("the vCard of {user} is current"), || {
-            outdated.control(&request).is_ok_and(|answer| answer.to_string().contains("second"))
+    for account in &accounts {
+        wait_for(&format!("the vCard of {account} is current"), || {
+            vcard(outdated, account).contains("second")
         });
     }
+}
+
+/// One of the three nodes is the home node.
+#[test]
+fn node_shows_the_change_at_which_its_disk_fails_or_hangs() {
+    simulated!(0..6);
+    let nodes = start();
+    let [outdated, healthy] = [0, 1].map(|at| &nodes.list[(seed() as usize + at) % 3]);
+    set_note(healthy, ROMEO, "first note");
+    let fails = seed().is_multiple_of(2);
+    if fails {
+        disk::fail_writes(outdated.folder.join("data"), true);
+    } else {
+        disk::hang_syncs(outdated.folder.join("data"), true);
+    }
+    set_note(healthy, ROMEO, "second note");
+    assert!(vcard(outdated, ROMEO).contains("second note"));
+    healthy.jabiru(&["user", "add", "nurse@localhost"], "secret");
+    assert!(outdated.jabiru(&["ctl", "registered_users", "localhost"], "").contains("nurse"));
+    if fails {
+        let file = nodes.folder.path().join("backup").display().to_string();
+        outdated.jabiru(&["backup", &file], "");
+        let backup = fs::read(&file).expect("a backup");
+        assert!(String::from_utf8_lossy(&backup).contains("second note"));
+    }
+}
+
+#[test]
+fn node_with_a_hanging_disk_shows_what_another_has_changed_alone() {
+    simulated!();
+    let mut nodes = Nodes::prepare_at(Placement::separate(3), "");
+    nodes.list.iter_mut().for_each(Node::start);
+    nodes.wait_until_all_agree();
+    let accounts = accounts_with_notes(&nodes, 8);
+    let [outdated, healthy, apart] = [0, 1, 2].map(|at| &nodes.list[at]);
+    disk::hang_syncs(outdated.folder.join("data"), true);
+    for other in [outdated, healthy] {
+        network::cut(apart.placement.host, other.placement.host);
+        network::cut(other.placement.host, apart.placement.host);
+    }
+    wait_for("the node is alone", || apart.log().matches("node gone").count() == 2);
+    // a comparison with the healthy node then waits for the disk
+    accounts[1..].iter().for_each(|account| set_note(healthy, account, "second"));
+    set_note(apart, &accounts[0], "alone");
+    network::heal_all();
+    wait_for("the vCard is current", || vcard(outdated, &accounts[0]).contains("alone"));
+}
+
+#[test]
+fn node_without_room_for_the_rows_that_its_disk_lacks_asks_another_or_fails() {
+    simulated!();
+    let mut nodes = Nodes::prepare(2, "");
+    nodes.list[0].placement.set("JABIRU_FAULT", "memory:little:1");
+    nodes.list.iter_mut().for_each(Node::start);
+    nodes.wait_until_all_agree();
+    let accounts = accounts_with_notes(&nodes, 8);
+    let [outdated, healthy] = &mut nodes.list[..] else { panic!("two nodes") };
+    disk::fail_writes(outdated.folder.join("data"), true);
+    accounts.iter().for_each(|account| set_note(healthy, account, &"second".repeat(3_000)));
+    for account in &accounts {
+        wait_for(&format!("the vCard of {account} is current"), || {
+            let answer = vcard(outdated, account);
+            assert!(!answer.contains("first"), "{answer}");
+            answer.contains("second")
+        });
+    }
+    healthy.kill();
+    let answers = Vec::from_iter(accounts.iter().map(|account| vcard(outdated, account)));
+    assert!(!answers.iter().any(|answer| answer.contains("first")));
+    assert!(answers.iter().any(|answer| answer.contains("it may lack changes")));
+    healthy.start();
+    disk::fail_writes(outdated.folder.join("data"), false);
+    nodes.wait_until_all_agree();
+    let file = nodes.folder.path().join("backup").display().to_string();
+    wait_for("it has no gaps", || nodes.list[0].run(&["backup", &file], "").status.success());
 }
 
 #[test]
@@ -203,37 +292,55 @@ fn thawed_node_removes_an_account_that_was_created_without_it() {
     assert!(!Raw::direct(other).can_log_in("nurse", "secret"));
 }
 
+fn ctl(node: &Node, command: &str) -> (i32, String) {
+    run_command(node, &Vec::from_iter(["ctl"].into_iter().chain(command.split(' '))))
+}
+
+/// Commands that can remove what their node has never seen.
+const BLIND_COMMANDS: [&str; 3] = [
+    "delete_rosteritem romeo localhost tybalt elsewhere",
+    "srg_user_del romeo localhost staff localhost",
+    "unregister nurse localhost",
+];
+
+/// Commands that need their object.
+const OTHER_COMMANDS: [&str; 3] = [
+    "ban_account paris localhost rude",
+    "unban_account paris localhost",
+    "srg_delete staff localhost",
+];
+
+#[track_caller]
+fn assert_succeed(node: &Node, commands: &[&str]) {
+    for command in commands {
+        let (code, printed) = ctl(node, command);
+        assert_eq!(code, 0, "{command}: {printed}");
+    }
+}
+
 #[test]
-fn removal_of_what_only_an_absent_node_has_is_not_confirmed() {
+fn removal_of_what_only_an_absent_node_has_holds_or_is_not_confirmed() {
     simulated!();
     let mut nodes = Nodes::start(2);
     nodes.account("romeo", "secret");
-    let ctl = |node: &Node, command: &str| {
-        run_command(node, &Vec::from_iter(["ctl"].into_iter().chain(command.split(' '))))
-    };
     let rooms = nodes.folder.path().join("rooms");
     fs::write(&rooms, "hall@conference.localhost\n").expect("a file");
     nodes.list[1].stop();
-    for command in [
+    let creations = [
         "register nurse localhost secret",
-        "add_rosteritem romeo localhost nurse localhost Nurse Family both",
+        "register paris localhost secret",
+        "add_rosteritem romeo localhost tybalt elsewhere Tybalt Family both",
         "srg_add staff localhost",
         "srg_user_add romeo localhost staff localhost",
         "create_room hall conference.localhost localhost",
-    ] {
-        assert_eq!(ctl(&nodes.list[0], command).0, 0, "{command}");
-    }
+    ];
+    assert_succeed(&nodes.list[0], &creations);
     nodes.list[0].stop();
     nodes.list[1].start();
+    assert_succeed(&nodes.list[1], &BLIND_COMMANDS);
     let destroy = format!("destroy_rooms_file {}", rooms.display());
-    let removals = [
-        "delete_rosteritem romeo localhost nurse localhost",
-        "srg_user_del romeo localhost staff localhost",
-        "srg_delete staff localhost",
-        "unregister nurse localhost",
-        &destroy,
-    ];
-    for command in removals {
+    let others = [&OTHER_COMMANDS[..], &[destroy.as_str()][..]].concat();
+    for command in &others {
         let (code, printed) = ctl(&nodes.list[1], command);
         assert!(code == 1 && printed.contains("n0 is away"), "{command}: {printed}");
     }
@@ -241,10 +348,55 @@ fn removal_of_what_only_an_absent_node_has_is_not_confirmed() {
     assert!(code == 0 && printed.contains("n0 is away"), "{printed}");
     nodes.list[0].start();
     nodes.wait_until_all_agree();
-    // the second time, there is nothing to remove
-    for command in [removals, removals].concat() {
-        let (code, printed) = ctl(&nodes.list[1], command);
-        assert_eq!(code, 0, "{command}: {printed}");
+    for node in &nodes.list {
+        assert!(!Raw::direct(node).can_log_in("nurse", "secret"));
+        assert!(!node.jabiru(&["roster", ROMEO, "list"], "").contains("tybalt"));
+        assert!(
+            !node.jabiru(&["ctl", "srg_get_members", "staff", "localhost"], "").contains(ROMEO)
+        );
     }
-    assert!(!Raw::direct(&nodes.list[0]).can_log_in("nurse", "secret"));
+    // the second time, there is nothing to remove
+    assert_succeed(&nodes.list[1], &[&others[..], &others[..], &BLIND_COMMANDS[..]].concat());
+}
+
+#[test]
+fn commands_that_find_nothing_succeed_during_a_rolling_upgrade() {
+    simulated!();
+    let mut nodes = Nodes::prepare(3, "");
+    let cookie = "cookie_file = \"../cookie\"";
+    let older = format!("{cookie}\nprotocol_max = 4");
+    nodes.list[1..].iter_mut().for_each(|node| node.configure(cookie, &older));
+    nodes.list.iter_mut().for_each(Node::start);
+    nodes.wait_until_all_agree();
+    nodes.account("romeo", "secret");
+    let commands = [BLIND_COMMANDS, OTHER_COMMANDS].concat();
+    for at in 1..3 {
+        nodes.list[at].jabiru(&["drain"], "");
+        assert_succeed(&nodes.list[0], &commands);
+        nodes.list[at].stop();
+        assert_succeed(&nodes.list[0], &commands);
+        nodes.list[at].configure(&older, cookie);
+        nodes.list[at].start();
+        assert_succeed(&nodes.list[0], &commands);
+        nodes.wait_until_all_agree();
+    }
+    assert_succeed(&nodes.list[0], &["register nurse localhost secret"]);
+    assert!(Raw::direct(&nodes.list[2]).can_log_in("nurse", "secret"));
+    freeze(&nodes.list[1], &nodes.list[0]);
+    assert_eq!(ctl(&nodes.list[0], OTHER_COMMANDS[0]).0, 1, "its last stop is of no use");
+}
+
+#[test]
+fn commands_that_find_nothing_succeed_with_slow_links() {
+    simulated!();
+    let mut nodes = Nodes::prepare_at(Placement::separate(2), "");
+    nodes.list.iter_mut().for_each(Node::start);
+    nodes.wait_until_all_agree();
+    nodes.account("romeo", "secret");
+    let [one, other] = [0, 1].map(|at| nodes.list[at].placement.host);
+    for millis in [100, 200, 300] {
+        network::set_delay(one, other, Duration::from_millis(millis));
+        network::set_delay(other, one, Duration::from_millis(millis));
+        assert_succeed(&nodes.list[0], &[BLIND_COMMANDS, OTHER_COMMANDS].concat());
+    }
 }

@@ -4,17 +4,20 @@ use std::time::SystemTime;
 
 use axum::http::StatusCode;
 use jabiru_accounts::account_commands::AccountCommandError;
+use jabiru_accounts::accounts::ACCOUNTS;
 use jabiru_accounts::last_activity::LastActivity;
 use jabiru_features::invitations::Invites;
 use jabiru_features::invitations::actions::{self as invitations, OperatorInvitation};
 use jabiru_features::operator::scope::Scope;
-use jabiru_features::operator::{ActionError, ActionResult, check_text};
+use jabiru_features::operator::{ActionError, ActionResult, check_text, parse_account};
 use jabiru_store::change::ChangeError;
+use jabiru_store::schema::TableSchema;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_xmpp::date::{utc, utc_millis};
+use jabiru_xmpp::jid::BareJid;
 
 use super::argument::{Argument, HOST, USER, normalize_domain};
-use super::call::Call;
+use super::call::{Call, Sought};
 use super::outcome::{Failure, Outcome, Shape, Value, if_found, is_missing, record};
 use super::table::{ACCOUNT, LOGIN, Table, Target};
 use crate::actions::account_lookup::look_up;
@@ -131,11 +134,18 @@ async fn register(call: &Call) -> Outcome {
     Err(refused(&format!("Can't register user {account} at node {node}: {why}")))
 }
 
+fn sought(account: &BareJid) -> Sought<'_> {
+    const TABLES: &[TableSchema] = &[ACCOUNTS.schema()];
+    Sought { owner: account.as_str(), tables: TABLES, removals: Vec::new() }
+}
+
 async fn unregister(call: &Call) -> Outcome {
     call.served("host")?;
     let remove =
         || async move { if_found(accounts::remove(call.modules(), &call.account()).await) };
-    call.change_if_found(remove).await?;
+    let account = parse_account(&call.account())?;
+    let removals = vec![ACCOUNTS.remove(account.as_str(), &())];
+    call.change_if_found(Sought { removals, ..sought(&account) }, remove).await?;
     Ok("".into())
 }
 
@@ -208,13 +218,15 @@ async fn ban(call: &Call) -> Outcome {
     let ban = || async move {
         if_found(accounts::ban(call.modules(), &call.account(), reason.into()).await)
     };
-    call.change_if_found(ban).await?;
+    let account = parse_account(&call.account())?;
+    call.change_if_found(sought(&account), ban).await?;
     Ok(Value::Done)
 }
 
 async fn unban(call: &Call) -> Outcome {
     let unban = || async move { if_found(accounts::unban(call.modules(), &call.account()).await) };
-    match call.change_if_found(unban).await? {
+    let account = parse_account(&call.account())?;
+    match call.change_if_found(sought(&account), unban).await? {
         None if call.version >= 2 => Err(Failure::no("account_does_not_exist")),
         Some(done) if call.version >= 2 && done.count == 0 => {
             Err(Failure::no("account_was_not_banned"))

@@ -6,6 +6,8 @@ use std::sync::Arc;
 use jabiru_features::operator::ActionError;
 use jabiru_features::operator::scope::Scope;
 use jabiru_router::extension::Modules;
+use jabiru_store::change::{ChangeError, DurableChange, Precondition};
+use jabiru_store::schema::TableSchema;
 use jabiru_util::units::Span;
 use parking_lot::Mutex;
 
@@ -27,6 +29,16 @@ pub(crate) enum Interface {
 
 /// The values of arguments, by their declared names.
 pub(crate) type Inputs = Vec<(&'static str, Input)>;
+
+/// Where the object of a command is stored.
+#[derive(Default)]
+pub(super) struct Sought<'a> {
+    /// Empty for tables of the cluster.
+    pub(super) owner: &'a str,
+    pub(super) tables: &'a [TableSchema],
+    /// Changes that remove the object from any node that has it, if there are such.
+    pub(super) removals: Vec<DurableChange>,
+}
 
 /// What the function of a command gets. Its methods panic for an argument that is not declared with
 /// that type.
@@ -141,8 +153,13 @@ impl Call {
     }
 
     /// Runs a change for which ejabberd also reports success if its object does not exist. `change`
-    /// then returns `None`, which is an error unless this node knows what all others have.
-    pub(super) async fn change_if_found<T, F>(&self, change: impl Fn() -> F) -> Outcome<Option<T>>
+    /// then returns `None`. That is an error if a node that may have the object cannot be asked,
+    /// unless the object can be removed unseen or that node has stopped in order.
+    pub(super) async fn change_if_found<T, F>(
+        &self,
+        object: Sought<'_>,
+        change: impl Fn() -> F,
+    ) -> Outcome<Option<T>>
     where
         F: Future<Output = Outcome<Option<T>>>,
     {
@@ -152,13 +169,32 @@ impl Call {
         if done.is_some() || had_all && durable.has_all_changes() {
             return Ok(done);
         }
-        durable.wait_for_all_changes().await.map_err(|reason| {
-            ActionError::Unable(format!(
-                "it was not found, but another node may have it ({reason}): repeat the command when \
-                 `jabiru status` says that all agree"
-            ))
-        })?;
-        change().await
+        let unasked = durable.ask_all_nodes(object.owner, object.tables).await;
+        let done = change().await?;
+        if done.is_some() || unasked.is_empty() {
+            return Ok(done);
+        }
+        if object.removals.is_empty() {
+            if let Some(name) = unasked.iter().find(|node| !node.has_stopped).map(|node| &node.name)
+            {
+                let text = format!(
+                    "it was not found, but {name} is away or behind, and may have it: repeat the command \
+                     when `jabiru status` says that all agree"
+                );
+                return Err(ActionError::Unable(text).into());
+            }
+            self.warn_of_absent_nodes();
+            return Ok(None);
+        }
+        let mut has_appeared = false;
+        for removal in object.removals {
+            match durable.change([removal.with_precondition(Precondition::Absent)]).await {
+                Ok(_) => {}
+                Err(ChangeError::Exists) => has_appeared = true,
+                Err(error) => return Err(ActionError::from(error).into()),
+            }
+        }
+        if has_appeared { change().await } else { Ok(None) }
     }
 
     /// Tells the caller something beside the result, also if the command then fails.

@@ -9,12 +9,14 @@ use jabiru_cluster::services::{CallError, Codec, Service};
 use jabiru_features::operator::scope::Scope;
 use jabiru_features::operator::{ActionError, ActionResult};
 use jabiru_features::shared_groups::of_domain::DomainGroups;
-use jabiru_features::shared_groups::operations::{add_members, remove_members};
+use jabiru_features::shared_groups::operations::{
+    TABLES_OF_COMMANDS, add_members, member_removal, remove_members,
+};
 use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
 
 use super::argument::{Argument, HOST, USER, split_list};
-use super::call::{Call, Interface};
+use super::call::{Call, Interface, Sought};
 use super::outcome::{Failure, Outcome, Shape, Value, if_found, record};
 use super::table::{Table, Target};
 use crate::{Admin, chat};
@@ -189,7 +191,8 @@ async fn add(call: &Call) -> Outcome {
 
 async fn delete(call: &Call) -> Outcome {
     let remove = || async move { if_found(groups(call)?.remove(call.text("group")).await) };
-    call.change_if_found(remove).await.map(|_| Value::Done)
+    let sought = Sought { tables: TABLES_OF_COMMANDS, ..Sought::default() };
+    call.change_if_found(sought, remove).await.map(|_| Value::Done)
 }
 
 async fn list(call: &Call) -> Outcome {
@@ -285,5 +288,7 @@ async fn remove_member(call: &Call) -> Outcome {
     let remove = || async move {
         if_found(remove_members(call.modules(), &full_name(call)?, &[member(call)]).await)
     };
-    call.change_if_found(remove).await.map(|_| Value::Done)
+    let removals = Vec::from_iter(member_removal(&full_name(call)?, &member(call)));
+    let sought = Sought { owner: "", tables: TABLES_OF_COMMANDS, removals };
+    call.change_if_found(sought, remove).await.map(|_| Value::Done)
 }

@@ -12,7 +12,7 @@ use jabiru_xmpp::jid::BareJid;
 use regex_lite::RegexBuilder;
 
 use super::argument::{Argument, DAYS, HOST, USER};
-use super::call::Call;
+use super::call::{Call, Sought};
 use super::outcome::{Failure, Outcome, Shape, Value, record};
 use super::room_commands::{JID, SERVICE, parse_jid, parse_service};
 use super::table::{Table, Target};
@@ -227,7 +227,7 @@ async fn destroy_listed(call: &Call) -> Outcome {
             }
         };
         // a room that may only be on an absent node must not keep the later ones
-        let closed = call.change_if_found(close).await;
+        let closed = call.change_if_found(Sought::default(), close).await;
         outcome = outcome.and(closed.map(|_| Value::Done));
     }
     outcome

@@ -2,7 +2,9 @@
 
 use glob::Pattern;
 use jabiru_accounts::account_commands::AccountCommand;
+use jabiru_accounts::accounts::ACCOUNTS;
 use jabiru_accounts::contact::{Contact, RosterItem};
+use jabiru_accounts::contacts::{ROSTER, SUBSCRIPTIONS};
 use jabiru_accounts::subscription::SubscriptionState;
 use jabiru_features::operator::reach::Reach;
 use jabiru_features::operator::scope::Scope;
@@ -11,7 +13,7 @@ use jabiru_xmpp::jid::BareJid;
 use tokio::task::coop::consume_budget;
 
 use super::argument::{Argument, HOST, USER, split_list};
-use super::call::Call;
+use super::call::{Call, Sought};
 use super::outcome::{Failure, Outcome, Shape, Value, if_found, record};
 use super::table::{ACCOUNT, Table, Target};
 use crate::account_data::{check_roster_item, parse_subscription};
@@ -123,9 +125,14 @@ async fn remove(call: &Call, owner: &str, contact: BareJid) -> ActionResult<()> 
 }
 
 async fn delete(call: &Call) -> Outcome {
-    let owner = &call.address("localuser", "localhost");
-    let delete = || async move { if_found(remove(call, owner, contact(call)?).await) };
-    call.change_if_found(delete).await.map(|_| Value::Done)
+    let contact = &contact(call)?;
+    let owner = parse_account(&call.address("localuser", "localhost"))?;
+    let owner = owner.as_str();
+    let tables = [ACCOUNTS.schema(), ROSTER.schema(), SUBSCRIPTIONS.schema()];
+    let removals = vec![SUBSCRIPTIONS.remove(owner, contact), ROSTER.remove(owner, contact)];
+    let delete = || async move { if_found(remove(call, owner, contact.clone()).await) };
+    let sought = Sought { owner, tables: &tables, removals };
+    call.change_if_found(sought, delete).await.map(|_| Value::Done)
 }
 
 async fn roster(call: &Call) -> Outcome<Vec<Contact>> {

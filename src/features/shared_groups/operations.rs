@@ -3,15 +3,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use jabiru_router::extension::Modules;
-use jabiru_store::change::ChangeConfirmation;
+use jabiru_store::change::{ChangeConfirmation, DurableChange};
+use jabiru_store::schema::TableSchema;
 use serde::{Deserialize, Serialize, Serializer};
 
 use crate::operator::ActionError;
 use crate::shared_groups::definition::{
     GROUPS_MAX, GroupDefinition, GroupDefinitions, GroupMember, MEMBERS_MAX, check_name,
 };
-use crate::shared_groups::stored::StatedRows;
+use crate::shared_groups::stored::{COMMANDS, StatedRows, address, member_key};
 use crate::shared_groups::{GroupSource, SharedGroups, merge_sources};
+
+/// The tables that these operations change.
+pub const TABLES_OF_COMMANDS: &[TableSchema] = &[COMMANDS.schema()];
 
 /// A shared group without its members.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -279,6 +283,13 @@ pub async fn remove_members(
         Ok(())
     })
     .await
+}
+
+/// The change that removes a member whom this node does not know. `None` if no group can have it.
+pub fn member_removal(name: &str, member: &str) -> Option<DurableChange> {
+    check_name(name).ok()?;
+    let member: GroupMember = member.parse().ok()?;
+    Some(COMMANDS.remove(&member_key(name, &address(&member))))
 }
 
 impl GroupSettings {

@@ -294,14 +294,14 @@ fn row_changes(
     changes
 }
 
-fn address(member: &GroupMember) -> String {
+pub(super) fn address(member: &GroupMember) -> String {
     match member {
         GroupMember::Account(jid, _) => jid.to_string(),
         GroupMember::Domain(domain) => domain.to_string(),
     }
 }
 
-fn member_key(group: &str, member: &str) -> Vec<u8> {
+pub(super) fn member_key(group: &str, member: &str) -> Vec<u8> {
     format!("{group}\0{member}").into_bytes()
 }
 
