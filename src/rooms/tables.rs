@@ -1,7 +1,9 @@
 //! The tables of rooms besides [`ROOMS`](crate::fields::ROOMS).
 //!
-//! A room has no rows in the other tables of `ROOM_TABLES` unless it has one in [`DETAILS`].
+//! A room has no rows in the other tables of `ROOM_TABLES`, except for [`OWN_ROWS`], unless it has one in
+//! [`DETAILS`].
 
+use bytes::Bytes;
 use jabiru_store::budget::Need;
 use jabiru_store::schema::{BackupPolicy, TableSchema, key_names_account};
 use jabiru_store::table::{OwnerTable, PostcardValue};
@@ -46,6 +48,11 @@ pub const WORN_HATS: OwnerTable<BareJid, WornHats> =
 pub const FORMER_OWNERS: OwnerTable<BareJid, Granted<FormerOwner>> =
     OwnerTable::of_names(157, "former owners of rooms").with_backup(BackupPolicy::Excluded);
 
+/// What a room has written while a namesake was possible (`service::own_rows`), by its founder and the hash
+/// of the row's key in the store.
+pub const OWN_ROWS: OwnerTable<[u8], OwnRow> =
+    OwnerTable::of_names(178, "own rows of rooms").with_backup(BackupPolicy::Excluded);
+
 /// The rooms on other servers with which an account has registered.
 pub const REMOTE_ROOMS: OwnerTable<BareJid, ()> =
     OwnerTable::of_accounts(81, "registrations with remote rooms").with_need(Need::Optional);
@@ -81,6 +88,7 @@ pub(crate) const ROOM_TABLES: &[TableSchema] = &[
     ACCOUNT_ROOMS.schema(),
     WORN_HATS.schema(),
     FORMER_OWNERS.schema(),
+    OWN_ROWS.schema(),
     REMOTE_ROOMS.schema(),
     INDEXED.schema(),
     LAST_USE.schema(),
@@ -162,6 +170,11 @@ pub struct FormerOwner {
     pub remaining: BareJid,
 }
 
+/// The key of a row in the store, and its value. `None` for a row that was removed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OwnRow(pub Option<(Vec<u8>, Bytes)>);
+
+impl PostcardValue for OwnRow {}
 impl PostcardValue for AffiliationEntry {}
 impl PostcardValue for Registration {}
 impl PostcardValue for NickHolder {}

@@ -134,6 +134,15 @@ impl MucService {
         name: &BareJid,
         changes: Vec<DurableChange>,
     ) -> Result<(), ChangeError> {
+        self.store_unnoted_rows(name, self.with_notes(name, changes).await?).await
+    }
+
+    /// As [`Self::store_rows`], for changes that are not kept from namesakes (`own_rows`).
+    pub(super) async fn store_unnoted_rows(
+        &self,
+        name: &BareJid,
+        changes: Vec<DurableChange>,
+    ) -> Result<(), ChangeError> {
         let members = |is_added: bool| {
             let changes = changes.iter().filter(|change| change.value().is_some() == is_added);
             changes.filter_map(|change| Some(MEMBERS.row_of(change)?.1)).collect::<Vec<_>>()
@@ -195,7 +204,8 @@ impl MucService {
 
     /// Deletes some rows of a room that has ended. Returns whether none are left.
     pub(super) async fn clear_some_rows(&self, name: &BareJid) -> Result<bool, ChangeError> {
-        let (rows, mut removals) = (self.modules.durable.load(name.as_str()).await?, Vec::new());
+        let rows = self.modules.durable.load(name.as_str()).await?;
+        let mut removals = self.end_notes(&rows)?;
         for table in [&INDEXED, &LAST_USE, &CREATOR] {
             let is_stored = rows.get(table, &())?.is_some();
             removals.extend(is_stored.then(|| table.remove(name.as_str(), &())));
@@ -209,7 +219,7 @@ impl MucService {
                 && remove_page(&rows, &FORMER_OWNERS, |key| key, &mut removals)?
                 && remove_page(&rows, &DETAILS, |key| key, &mut removals)?;
         if !removals.is_empty() {
-            self.store_rows(name, removals).await?;
+            self.store_unnoted_rows(name, removals).await?;
         }
         Ok(is_done)
     }

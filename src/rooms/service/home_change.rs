@@ -24,6 +24,7 @@ use crate::namesakes::{must_stay_apart, turn_away};
 use crate::replica_merge::merge_replicas_by_row;
 use crate::service::archive::UnstoredMessages;
 use crate::service::occupant_delivery::RoomEffect;
+use crate::service::own_rows::KnownNotes;
 use crate::service::roll_call::disputed_sessions;
 use crate::service::room_rows::KnownRoomRow;
 use crate::service::{MucService, is_unused};
@@ -41,6 +42,7 @@ const AWAITED_NODE_PAUSE: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub struct RoomAtHome {
     pub(super) row: KnownRoomRow,
+    pub(super) notes: KnownNotes,
     pub(super) unstored: UnstoredMessages,
     /// Whether the room was loaded while silent nodes may have had it (`silent_nodes`).
     pub(super) is_stand_in: bool,

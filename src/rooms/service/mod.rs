@@ -23,6 +23,7 @@ mod late_messages;
 mod occupant_delivery;
 mod occupant_lists;
 mod operator_requests;
+mod own_rows;
 mod passing;
 mod planned_writes;
 mod recount;

@@ -15,7 +15,7 @@ use jabiru_store::fields::{with_field_times_of, without_field_times};
 use jabiru_store::row::RowTimestamp;
 use jabiru_util::compact::CompactCollect;
 use jabiru_util::unix_time::now_seconds;
-use jabiru_util::warn;
+use jabiru_util::{debug, warn};
 use jabiru_xmpp::jid::BareJid;
 
 use crate::closed_room::{self, ClosedRoom};
@@ -361,7 +361,10 @@ impl MucService {
     /// temporary room. This function then turns the temporary room into the imported room. If the
     /// room stayed temporary, the imported archive would be deleted when the room ends.
     pub(super) async fn apply_stored_row(&self, name: &BareJid) {
-        // first, because a member may have moved from the room's row into one of its own
+        if let Err(error) = self.restore_own_rows(name).await {
+            debug!(%error, room = %name, "cannot compare a room's rows with those of namesakes");
+        }
+        // before the room's row, because a member may have moved from the room's row into one of its own
         if self.refresh_rows(name).await.is_err() {
             return;
         }

@@ -86,6 +86,7 @@ impl MucService {
             if let Some(step) = step {
                 self.carry_out_step(name, step).await;
             }
+            Box::pin(self.drop_notes(name)).await;
         } else if !self.may_room_exist_elsewhere(name) {
             if leftovers == Leftovers::All {
                 self.clear_room_data(name).await;

@@ -53,7 +53,7 @@ impl MucService {
             let mark = Granted(Detail(String::new()), self.founder_of(name).await?);
             vec![VCARDS.put(room, &(), vcard), DETAILS.put(room, VCARD_MARK, &mark)]
         };
-        let result = self.modules.durable.change(changes).await;
+        let result = self.modules.durable.change(self.with_notes(name, changes).await?).await;
         result
             .map(drop)
             .inspect_err(|error| warn!(%error, room = %name, "cannot store the vCard of a room"))

@@ -11,6 +11,7 @@ use jabiru_cluster::replicated::message::{HandedOver, PartRequest, ReplicaMessag
 use jabiru_router::archive::ArchivePosition;
 use jabiru_router::archive::rooms::{ArchivedRoomMessage, Founder};
 use jabiru_session_manager::session::SessionRef;
+use jabiru_store::change::DurableChange;
 use jabiru_util::wire_format::WireFormatTest;
 use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
 use serde::{Deserialize, Serialize};
@@ -30,6 +31,7 @@ use crate::service::awaited::{
 use crate::service::disco::{PublicPage, RoomNames};
 use crate::service::occupant_delivery::OccupantStanza;
 use crate::service::occupant_lists::{CORRECT_LISTS, DoubtfulLists};
+use crate::service::own_rows::note_of;
 use crate::service::registered_nicks::{NickRegistration, REGISTER_NICK};
 use crate::service::roll_call::{ATTENDANCE, ListedSession, ROLL_CALL};
 use crate::service::{REPLICA, REPLICA_PART};
@@ -210,6 +212,18 @@ fn founder_follows_the_fork_where_released_versions_ignore_it() {
         assert_eq!(copy, state);
         state.begin_fork("n1");
     }
+}
+
+#[test]
+fn format_of_own_rows_is_stable() {
+    let mut wire_format = WireFormatTest::load("router", "own rows of rooms");
+    let room = BareJid::parse("r@d").expect("an address");
+    let note = |value| note_of(&room, Founder(300), &DurableChange::of(b"romeo".into(), value));
+    wire_format.check_encoding("a key", note(None).stored_key());
+    for (name, value) in [("a removal", None), ("a row", Some(Bytes::from_static(b"x")))] {
+        wire_format.check_encoding(name, note(value).value().expect("it is written"));
+    }
+    wire_format.finish();
 }
 
 /// Applies all kinds of changes to a room.

@@ -396,3 +396,63 @@ fn room_gets_neither_vcard_nor_hats_nor_options_of_its_namesake() {
         assert!(!run(&nodes.list[0], "export").contains("of-eve"));
     });
 }
+
+#[test]
+fn room_keeps_what_its_namesake_has_set_too() {
+    simulated!();
+    run_alone(async {
+        let hats = |name: &str, form: &str| {
+            let ns = "http://jabber.org/protocol/commands";
+            format!("<command xmlns='{ns}' node='urn:xmpp:hats:commands:{name}'>{form}</command>")
+        };
+        let (network, nodes) = split_cluster();
+        // several, so that either side has the home node of some; eve closes the last two
+        let rooms = ["a", "b", "c", "d", "e", "f"];
+        let members = Vec::from_iter((100..166).map(|number| format!("m{number}@")));
+        for (node, user) in nodes.list.iter().zip(["ann", "eve"]) {
+            let mut client = login(node, user, "pc");
+            let text = format!("of-{user}");
+            let uri = "<field var='hats#uri'><value>urn:hat</value></field></x>";
+            let language = form("muc#roomconfig_lang", &text);
+            for room in rooms {
+                run(node, &format!("room create {room}# --owner {user}@"));
+                let members = members.join(" ").replace('@', "@.example");
+                run(node, &format!("room affiliate {room}# member {members}"));
+                for request in [
+                    format!("<vCard xmlns='vcard-temp'><FN>{text}</FN></vCard>"),
+                    hats("create", &form("hats#title", &text).replace("</x>", uri)),
+                    format!("<query xmlns='{MUC}#owner'>{language}</query>"),
+                ] {
+                    let to = format!("{room}@conference.localhost");
+                    assert!(!ask(&mut client, "set", &to, &request).contains("type='error'"));
+                }
+            }
+        }
+        run(&nodes.list[1], "room close e#\nroom close f#\nroom create last#");
+        run(&nodes.list[0], "room create first#");
+        (0..2).for_each(|at| network.heal(at));
+        nodes.wait_until_all_agree();
+        for (node, room) in nodes.list.iter().zip(["last@", "first@"]) {
+            wait_for("the rows have arrived", || run(node, "room list").contains(room));
+        }
+        let mut ann = login(&nodes.list[0], "ann", "later");
+        for room in rooms {
+            for (kind, request, kept) in [
+                ("get", "<vCard xmlns='vcard-temp'/>".to_owned(), "of-ann"),
+                ("set", hats("list", ""), "of-ann"),
+                ("get", format!("<query xmlns='{MUC}#owner'/>"), "of-ann"),
+                (
+                    "get",
+                    format!("<query xmlns='{MUC}#admin'><item affiliation='member'/></query>"),
+                    "m165@",
+                ),
+            ] {
+                let to = format!("{room}@conference.localhost");
+                wait_for(&format!("{room} answers {request} with {kept}"), || {
+                    let answer = ask(&mut ann, kind, &to, &request);
+                    (answer + &ann.read_available()).contains(kept)
+                });
+            }
+        }
+    });
+}

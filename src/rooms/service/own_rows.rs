@@ -1,0 +1,189 @@
+//! Keeps the further rows of a room from being lost to a namesake (`namesakes`), whose rows have the same
+//! keys. While this node may lack rows of others, each change is also noted under the room's founder. The
+//! room that stays writes again what a namesake has replaced, and drops the notes when all nodes have met.
+
+use std::collections::BTreeSet;
+
+use jabiru_accounts::vcards::VCARDS;
+use jabiru_cluster::hash::stable_hash;
+use jabiru_router::archive::preferences::PREFERENCES;
+use jabiru_router::archive::rooms::Founder;
+use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_store::copies::absent_nodes;
+use jabiru_store::engine::StoreError;
+use jabiru_store::owner_rows::OwnerRows;
+use jabiru_xmpp::jid::BareJid;
+
+use crate::fields::ROOMS;
+use crate::namesakes::{founder_in, stored_founder};
+use crate::service::MucService;
+use crate::tables::{
+    DETAILS, FORMER_OWNERS, HATS, MEMBERS, NICKS, OWN_ROWS, OwnRow, REGISTRATIONS, WORN_HATS,
+};
+
+/// Number of notes that are read at a time. One can have a vCard.
+const READ_ROWS: usize = 32;
+
+/// What the home node knows of a room's notes, and at which values of the write counters.
+#[derive(Debug, Default)]
+pub(super) struct KnownNotes {
+    has_any: Option<(u64, bool)>,
+    restored_at: Option<u64>,
+}
+
+/// The change that notes `change` for a founder.
+pub(super) fn note_of(room: &BareJid, founder: Founder, change: &DurableChange) -> DurableChange {
+    let hash = stable_hash(change.stored_key()).to_be_bytes();
+    let row = change.value().map(|value| (change.stored_key().to_vec(), value.clone()));
+    OWN_ROWS.put(room.as_str(), &[&founder.0.to_be_bytes()[..], &hash].concat(), &OwnRow(row))
+}
+
+/// The rows that a founder's room has written, and that a namesake has written or removed too.
+fn contested(rows: &OwnerRows<'_>, founder: Founder) -> Result<Vec<DurableChange>, StoreError> {
+    let own = founder.0.to_be_bytes();
+    let mut keys = BTreeSet::new();
+    let mut next = Some(Vec::new());
+    while let Some(from) = next {
+        let page = rows.page(&OWN_ROWS, &from, READ_ROWS)?;
+        for (key, _) in page.rows.iter().filter(|(key, _)| !key.starts_with(&own)) {
+            keys.extend(key.get(own.len()..).map(|hash| [&own[..], hash].concat()));
+        }
+        let behind_own = || [&own[..], &[u8::MAX; 9]].concat();
+        next = page.next.map(|next| if next.starts_with(&own) { behind_own() } else { next });
+    }
+    let mut changes = Vec::new();
+    for key in keys {
+        if let Some(OwnRow(Some((stored_key, value)))) = rows.get(&OWN_ROWS, &key[..])? {
+            changes.push(DurableChange::of(stored_key, Some(value)));
+        }
+    }
+    Ok(changes)
+}
+
+impl MucService {
+    /// Whether no namesake can have rows that this node lacks.
+    fn has_rows_of_all_nodes(&self) -> bool {
+        let durable = &self.modules.durable;
+        durable.is_in_database()
+            || durable.has_caught_up() && absent_nodes(&self.modules.cluster).is_empty()
+    }
+
+    fn has_notes(&self, rows: &OwnerRows<'_>) -> Result<bool, StoreError> {
+        let count = rows.write_count(&OWN_ROWS);
+        let known = self.replicas.read(rows.owner(), |home| home.local.notes.has_any).flatten();
+        if let Some((_, has_any)) = known.filter(|(at, _)| *at == count) {
+            return Ok(has_any);
+        }
+        let has_any = rows.has_any(&OWN_ROWS, b"")?;
+        self.replicas
+            .update(rows.owner(), |home| home.local.notes.has_any = Some((count, has_any)));
+        Ok(has_any)
+    }
+
+    /// Puts their notes before `changes`, if a namesake is possible or earlier notes would become wrong.
+    pub(super) async fn with_notes(
+        &self,
+        name: &BareJid,
+        changes: Vec<DurableChange>,
+    ) -> Result<Vec<DurableChange>, StoreError> {
+        let durable = &self.modules.durable;
+        if durable.is_in_database()
+            || self.has_rows_of_all_nodes()
+                && !self.has_notes(&durable.load(name.as_str()).await?)?
+        {
+            return Ok(changes);
+        }
+        let is_room = |change: &&DurableChange| ROOMS.row_of(change).is_some();
+        // the row of a room that is persistent from the start precedes its first step
+        let founder = match changes.iter().find(is_room).and_then(DurableChange::value) {
+            Some(row) => founder_in(row),
+            None => self.founder_of(name).await?,
+        };
+        let further = changes.iter().filter(|change| !is_room(change));
+        let mut all = Vec::from_iter(further.map(|change| note_of(name, founder, change)));
+        all.extend(changes);
+        Ok(all)
+    }
+
+    /// Writes the rows of an open room again that a namesake has replaced. Must run in the room's queue.
+    pub(super) async fn restore_own_rows(&self, name: &BareJid) -> Result<(), ChangeError> {
+        let (durable, key) = (&self.modules.durable, name.as_str());
+        if durable.is_in_database() {
+            return Ok(());
+        }
+        let rows = durable.load(key).await?;
+        // a row and its note arrive apart
+        if !self.has_notes(&rows)? || !self.room_exists_here(name) || !durable.has_caught_up() {
+            return Ok(());
+        }
+        let count = rows.write_count(&OWN_ROWS)
+            + rows.write_count(&ROOMS)
+            + rows.write_count(&MEMBERS)
+            + rows.write_count(&REGISTRATIONS)
+            + rows.write_count(&NICKS)
+            + rows.write_count(&DETAILS)
+            + rows.write_count(&HATS)
+            + rows.write_count(&WORN_HATS)
+            + rows.write_count(&FORMER_OWNERS)
+            + rows.write_count(&VCARDS)
+            + rows.write_count(&PREFERENCES);
+        if self.replicas.read(key, |home| home.local.notes.restored_at) != Some(Some(count)) {
+            // the room in memory may be the namesake still
+            let founder = match stored_founder(&rows)? {
+                Founder::ANY => self.founder_of(name).await?,
+                stored => stored,
+            };
+            let mut replaced = Vec::new();
+            for own in contested(&rows, founder)? {
+                let current = durable.load_replaced(&own).await?.and_then(|row| row.value);
+                if founder != Founder::ANY && current.as_ref() != own.value() {
+                    replaced.push(own);
+                }
+            }
+            if !replaced.is_empty() {
+                Box::pin(self.store_unnoted_rows(name, replaced)).await?;
+            }
+            self.replicas.update(key, |home| home.local.notes.restored_at = Some(count));
+        }
+        if self.has_rows_of_all_nodes() && durable.store_error().is_none() {
+            self.plan_upkeep(name);
+        }
+        Ok(())
+    }
+
+    /// Drops the notes of an open room, if they are not needed any more. Must run in the room's queue.
+    pub(super) async fn drop_notes(&self, name: &BareJid) -> Option<()> {
+        let rows = self.modules.durable.load(name.as_str()).await.ok()?;
+        let is_due =
+            || self.has_rows_of_all_nodes() && self.router.home_node_of(name) == self.router.me();
+        if !self.has_notes(&rows).ok()? || !is_due() {
+            return None;
+        }
+        // only the merge decides which of two temporary rooms stays
+        self.unite(name, self.router.me()).await.ok()?;
+        self.restore_own_rows(name).await.ok()?;
+        if !is_due() {
+            return None;
+        }
+        let notes = rows.all(&OWN_ROWS).ok()?.into_iter();
+        let removals = Vec::from_iter(notes.map(|(key, _)| OWN_ROWS.remove(name.as_str(), &key)));
+        self.wait_for_store(name, self.store_unnoted_rows(name, removals)).await.ok()
+    }
+
+    /// The changes for the notes of a room that has ended. A namesake that is away must still learn which
+    /// of its rows were replaced.
+    pub(super) fn end_notes(&self, rows: &OwnerRows<'_>) -> Result<Vec<DurableChange>, StoreError> {
+        if self.modules.durable.is_in_database() || !self.has_notes(rows)? {
+            return Ok(Vec::new());
+        }
+        let is_needed = !self.has_rows_of_all_nodes();
+        let end = |(key, OwnRow(row)): (Vec<u8>, OwnRow)| {
+            if is_needed {
+                row.map(|_| OWN_ROWS.put(rows.owner(), &key, &OwnRow(None)))
+            } else {
+                Some(OWN_ROWS.remove(rows.owner(), &key))
+            }
+        };
+        Ok(rows.all(&OWN_ROWS)?.into_iter().filter_map(end).collect())
+    }
+}
