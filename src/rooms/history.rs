@@ -169,6 +169,24 @@ fn identify(past: &HistoryMessage, room: &BareJid) -> Option<(String, bool)> {
     Some((id.to_owned(), !elements.iter().any(|element| element.is("body", CLIENT))))
 }
 
+/// Notes how far the messages of two copies go. Must precede the first step of their merge, with which the
+/// backup node gets it.
+pub(super) fn note_merge(state: &mut RoomState, theirs: &RoomState) {
+    let times = state.history.iter().chain(&theirs.history).map(|past| micros_of(past, &state.jid));
+    state.home.merged_micros =
+        times.fold(state.home.merged_micros.max(theirs.home.merged_micros), u64::max);
+}
+
+/// Whether a message is one of those that the room has failed to load. Its occupants have entered later,
+/// except for recalled ones.
+pub(super) fn precedes_load(state: &RoomState, past: &HistoryMessage) -> bool {
+    state.home.unread_before > 0 && micros_of(past, &state.jid) < state.home.unread_before
+}
+
+fn micros_of(past: &HistoryMessage, room: &BareJid) -> u64 {
+    archive_id(past, room).map_or(past.at.saturating_mul(1_000_000), |id| id.micros)
+}
+
 /// Adds to the history of `state` the messages that only `theirs` has, the history from the other
 /// side of a network split. Returns `None` if that changes nothing.
 pub(super) fn merge_history(
@@ -200,7 +218,6 @@ pub(super) fn merge_history(
     }
     let ordered: BTreeMap<_, _> =
         by_identity.into_values().map(|(_, place, past)| (place, past)).collect_map();
-    state.home.merged_micros = ordered.keys().next_back().map_or(0, |((micros, _), _)| *micros);
     let merged = fitting(state, config, ordered.into_values().collect());
     replace_history(state, merged, dedup_id)
 }

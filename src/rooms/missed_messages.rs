@@ -6,6 +6,7 @@ use bytes::Bytes;
 use jabiru_xmpp::jid::Jid;
 
 use crate::config::Config;
+use crate::history::precedes_load;
 use crate::stanzas;
 use crate::state::RoomState;
 use crate::step::{RoomOutput, RoomRecipients};
@@ -38,7 +39,10 @@ pub(super) fn missed_messages(
         let is_known = |message: &Bytes| own.history.iter().any(|known| known.message == *message);
         let messages = || other.history.iter().map(|one| &one.message);
         let first_known = messages().position(is_known);
-        let later = messages().skip(first_known.unwrap_or(0));
+        let has_recalled = own.has_recalled();
+        let later = other.history.iter().skip(first_known.unwrap_or(0));
+        let later =
+            later.filter(|past| has_recalled || !precedes_load(own, past)).map(|one| &one.message);
         let missed: Vec<Bytes> = later.filter(|one| !is_known(one)).cloned().collect();
         // a history is cut by size too, by whole messages
         let is_short = other.history.len() < config.history_max

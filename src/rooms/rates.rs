@@ -112,8 +112,8 @@ impl Rates {
         bytes
     }
 
-    /// Takes over the encoded counts of another node where they are higher.
-    pub(super) fn merge(&mut self, mut bytes: &[u8]) {
+    /// Takes over the encoded counts of another node where they are higher. Returns what follows them.
+    pub(super) fn merge<'a>(&mut self, mut bytes: &'a [u8]) -> &'a [u8] {
         while let Ok(((account, now, theirs), rest)) =
             postcard::take_from_bytes::<(BareJid, u64, AccountRates)>(bytes)
         {
@@ -125,6 +125,7 @@ impl Rates {
             }
             bytes = rest;
         }
+        bytes
     }
 
     fn of(&mut self, account: &BareJid, now: u64) -> Option<&mut AccountRates> {

@@ -53,9 +53,10 @@ pub(super) struct HomeState {
     pub(super) awaits_store: bool,
     /// The account that has created the room at this node, or is creating it.
     pub(super) creator: Option<BareJid>,
-    /// Whether the room was loaded while its archive could not be read whole.
-    pub(super) may_lack_history: bool,
-    /// The time of the newest message at the last merge of two copies, in microseconds since 1970.
+    /// When the room was loaded, in microseconds since 1970, until its archive has been read whole; then 0.
+    /// Earlier messages are from before all entries. Other nodes get it with the state.
+    pub(super) unread_before: u64,
+    /// The time of the newest message at the last merge of two copies, in the same unit. They get it too.
     pub(super) merged_micros: u64,
 }
 

@@ -40,6 +40,9 @@ const ABSENT_CACHED_MAX: usize = 64;
 /// Takes the place of a fork that is missing, if more follows. No version can decode it as one.
 const NO_FORK: [u8; 2] = [1, 0x80];
 
+/// Follows the counts against floods if more is sent. No count begins with an empty address.
+const END_OF_RATES: u8 = 0;
+
 /// A session of an occupant, as a recipient of the room's stanzas.
 #[derive(Debug, Clone)]
 pub struct Listener {
@@ -479,13 +482,17 @@ impl ReplicatedState for RoomState {
     }
 
     fn encode_fork(&self) -> Vec<u8> {
-        let rates = self.home.rates.encode();
+        let mut rest = self.home.rates.encode();
+        let times = (self.home.unread_before, self.home.merged_micros);
+        if times != (0, 0) {
+            rest = postcard::to_extend(&(END_OF_RATES, times), rest).expect("they are numbers");
+        }
         let fork = match &self.fork {
             Some(fork) => fork.encode(),
-            None if rates.is_empty() => Vec::new(),
+            None if rest.is_empty() => Vec::new(),
             None => NO_FORK.to_vec(),
         };
-        self.founder.append_to([fork, rates].concat())
+        self.founder.append_to([fork, rest].concat())
     }
 
     fn restore(&mut self, fork: &[u8]) {
@@ -493,7 +500,9 @@ impl ReplicatedState for RoomState {
         self.founder = founder;
         self.fork = Fork::decode(fork);
         let fork_bytes = self.fork.as_ref().map_or(NO_FORK.len(), |fork| fork.encode().len());
-        self.home.rates.merge(fork.get(fork_bytes..).unwrap_or_default());
+        let rest = self.home.rates.merge(fork.get(fork_bytes..).unwrap_or_default());
+        let times = rest.strip_prefix(&[END_OF_RATES]).and_then(|it| postcard::from_bytes(it).ok());
+        (self.home.unread_before, self.home.merged_micros) = times.unwrap_or_default();
         self.rebuild_indexes();
     }
 

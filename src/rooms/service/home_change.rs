@@ -18,7 +18,7 @@ use jabiru_xmpp::kind::{Kind, PresenceType};
 
 use crate::exit::remove_lost_sessions;
 use crate::handler::RoomInput;
-use crate::history::merge_history;
+use crate::history::{merge_history, note_merge};
 use crate::missed_messages::missed_messages;
 use crate::namesakes::{must_stay_apart, turn_away};
 use crate::replica_merge::merge_replicas_by_row;
@@ -109,7 +109,9 @@ impl Replicated for MucService {
 
     async fn merge(&self, room: &str, theirs: RoomState) {
         self.counted_rooms.lock().rooms.remove(&theirs.jid);
-        self.update_room(&theirs.jid, |ours| ours.home.rates.merge(&theirs.home.rates.encode()));
+        self.update_room(&theirs.jid, |ours| {
+            ours.home.rates.merge(&theirs.home.rates.encode());
+        });
         self.wait_for_members(&theirs.jid, self.router.me()).await;
         let mut history = theirs.history.clone();
         let row = self.read_merged_row(&theirs).await;
@@ -135,6 +137,7 @@ impl Replicated for MucService {
                 }
                 return (theirs.jid.clone(), turn_away(&mut home.state, &theirs, rand::random()));
             }
+            note_merge(&mut home.state, &theirs);
             let missed =
                 missed_messages(&home.state, &theirs, self.config_of(&theirs.jid), &catches_up);
             let differ = theirs.stored != home.state.stored;

@@ -20,9 +20,12 @@ use jabiru_xmpp::jid::{BareJid, Jid};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::sleep;
 
-use crate::history::{dedup_id_of, history_by_archive, history_ids, replace_history, send_late};
+use crate::history::{
+    dedup_id_of, history_by_archive, history_ids, precedes_load, replace_history, send_late,
+};
 use crate::room_parts::HistoryMessage;
 use crate::service::MucService;
+use crate::state::RoomState;
 use crate::step::{RoomOutput, RoomStep};
 
 /// Number of archives that a node reads at a time for this purpose. Each other room has one task that
@@ -92,6 +95,15 @@ impl MucService {
         self.router.archive().log().is_none_or(|log| log.has_caught_up())
     }
 
+    /// Whether all members have sent their parts of a room's archive. A read goes on without those that do
+    /// not, and [`Self::has_whole_archives`] is late after a change of the members.
+    pub(super) async fn complete_archive(&self, name: &BareJid) -> bool {
+        match self.router.archive().log() {
+            Some(log) => log.complete(name.as_str()).await,
+            None => true,
+        }
+    }
+
     async fn compare_until_whole(self: Arc<Self>, name: BareJid, number: u64) -> Option<()> {
         let mut backoff = BACKOFF;
         let mut is_compared = false;
@@ -102,9 +114,13 @@ impl MucService {
                 let founder = self.founder_for_check(&name, number)?;
                 // the earlier half has the places of messages that must leave the history
                 let count = self.config_of(&name).history_max.saturating_mul(2);
+                let is_unread = self.read_room(&name, |state| state.home.unread_before > 0)?;
+                let has_all = !(is_whole || is_unread) || self.complete_archive(&name).await;
                 let archived = self.read_latest(&name, founder, count).await;
                 drop(reading);
-                is_compared = self.compare_in_queue(&name, founder, archived).await.is_some();
+                let read = archived.map(|archived| (archived, has_all));
+                is_compared =
+                    self.compare_in_queue(&name, founder, read).await.is_some() && has_all;
             }
             if is_compared && is_whole {
                 return Some(());
@@ -118,13 +134,13 @@ impl MucService {
         &self,
         name: &BareJid,
         founder: Founder,
-        archived: Option<Vec<(u64, Bytes)>>,
+        read: Option<(Vec<(u64, Bytes)>, bool)>,
     ) -> Option<()> {
-        let (service, archived) = self.this.upgrade().zip(archived)?;
+        let (service, read) = self.this.upgrade().zip(read)?;
         let room = name.clone();
         let (answer, answered) = oneshot::channel();
         let job = async move {
-            let _ = answer.send(service.add_late_messages(&room, founder, archived).await);
+            let _ = answer.send(service.add_late_messages(&room, founder, read).await);
         };
         self.router.account_queues.push(name.as_str(), job).ok()?;
         answered.await.ok()?
@@ -191,47 +207,56 @@ impl MucService {
         latest.inspect_err(|error| warn!(%error, room = %name, "cannot read a room's history")).ok()
     }
 
-    /// Returns `None` if it has failed. Must run in the room's queue.
+    /// Returns `None` if it has failed. `is_whole`: no member has further messages. Must run in the room's
+    /// queue.
     async fn add_late_messages(
         &self,
         name: &BareJid,
         founder: Founder,
-        archived: Vec<(u64, Bytes)>,
+        (archived, is_whole): (Vec<(u64, Bytes)>, bool),
     ) -> Option<()> {
         let config = self.config_of(name);
-        let differs = self.update_room(name, |state| {
-            let differs = history_by_archive(state, config, archived.clone()).is_some();
-            state.home.may_lack_history &= differs;
-            differs
-        });
-        if !differs? {
-            return Some(());
-        }
-        // first the bans of the other side, and a copy that knows who has got its messages
-        self.open_room(name).await.ok()?;
-        self.unite(name, self.router.me()).await.ok()?;
-        let merged = self.update_room(name, |state| {
-            let before = (state.founder == founder).then(|| history_ids(state))?;
-            // the occupants have entered after what the room has failed to load
-            let is_news = !std::mem::take(&mut state.home.may_lack_history);
-            let history = history_by_archive(state, config, archived)?;
-            let mut late = Vec::new();
-            for HistoryMessage { message, .. } in history.iter().filter(|_| is_news) {
-                let dedup_id = dedup_id_of(message, name).filter(|id| !before.contains(id));
-                late.extend(dedup_id.map(|dedup_id| (message.clone(), dedup_id)));
-            }
-            Some((replace_history(state, history, rand::random())?, late))
-        });
-        if let Some((step, late)) = merged.flatten() {
-            self.carry_out_step(name, step).await;
-            for (message, dedup_id) in late {
-                let step = self.update_room(name, |state| send_late(state, message, dedup_id));
-                if let Some(step) = step.flatten() {
-                    self.carry_out_step(name, step).await;
-                }
+        let compare = |state: &RoomState| {
+            history_by_archive(state, config, archived.clone()).filter(|_| state.founder == founder)
+        };
+        let differs = self.read_room(name, |state| compare(state).is_some())?;
+        if differs {
+            // first the bans of the other side, and a copy that knows who has got its messages
+            self.open_room(name).await.ok()?;
+            self.unite(name, self.router.me()).await.ok()?;
+            if let Some(history) = self.read_room(name, compare).flatten() {
+                self.follow_archive(name, history).await;
             }
         }
-        self.finish_changes(name).await;
+        let has_read =
+            |state: &mut RoomState| is_whole && std::mem::take(&mut state.home.unread_before) > 0;
+        if self.update_room(name, has_read) == Some(true) {
+            self.replicas.renew_copy(name.as_str()).await;
+        }
+        if differs {
+            self.finish_changes(name).await;
+        }
+        Some(())
+    }
+
+    /// Sends the occupants what is new in `history`, and then makes that the room's history. If this node is
+    /// lost in between, the next one finds the difference again.
+    async fn follow_archive(&self, name: &BareJid, history: Vec<HistoryMessage>) -> Option<()> {
+        let late = self.read_room(name, |state| {
+            let known = history_ids(state);
+            let news = history.iter().filter(|past| !precedes_load(state, past));
+            Vec::from_iter(news.filter_map(|HistoryMessage { message, .. }| {
+                let dedup_id = dedup_id_of(message, name).filter(|id| !known.contains(id))?;
+                Some((message.clone(), dedup_id))
+            }))
+        })?;
+        for (message, dedup_id) in late {
+            if let Some(step) = self.update_room(name, |it| send_late(it, message, dedup_id))? {
+                self.carry_out_step(name, step).await;
+            }
+        }
+        let step = self.update_room(name, |it| replace_history(it, history, rand::random()))??;
+        self.carry_out_step(name, step).await;
         Some(())
     }
 }

@@ -651,7 +651,7 @@ impl MucService {
                     home.local.united_at = arrival.unwrap_or(0);
                     home.local.is_stand_in = has_silent_nodes && home.state.steps == 0;
                 });
-                if self.read_room(name, |state| state.home.may_lack_history) == Some(true) {
+                if self.read_room(name, |state| state.home.unread_before > 0) == Some(true) {
                     self.check_history_again(name);
                 }
             }

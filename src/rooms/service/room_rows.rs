@@ -228,9 +228,13 @@ impl MucService {
         state.founder = founder;
         if state.stored.settings.is_persistent {
             let config = self.config_of(&state.jid);
-            let is_whole = self.has_whole_archives();
+            let is_whole = self.has_whole_archives() && self.complete_archive(&state.jid).await;
             let archived = self.read_latest(&state.jid, founder, config.history_max).await;
-            state.home.may_lack_history = !is_whole || archived.is_none();
+            if !is_whole || archived.is_none() {
+                let now = self.modules.durable.cluster_time_millis().saturating_mul(1_000);
+                let newest = self.router.archive().log().map_or(0, |log| log.last_micros() + 1);
+                state.home.unread_before = now.max(newest);
+            }
             restore_history(&mut state, config, archived.unwrap_or_default());
         }
         Ok(state)

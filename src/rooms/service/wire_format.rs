@@ -21,6 +21,7 @@ use crate::fields::ROOMS;
 use crate::fork::Fork;
 use crate::nickname::FoldedNick;
 use crate::pages::PagePlace;
+use crate::rates::Traffic;
 use crate::requests::RoomRequest;
 use crate::room_parts::{AffiliationEntry, HistoryMessage, Occupant, OccupantSession, StoredRoom};
 use crate::service::absent_members::{AbsentMember, WakeRequest};
@@ -211,6 +212,24 @@ fn founder_follows_the_fork_where_released_versions_ignore_it() {
         copy.restore(&sent);
         assert_eq!(copy, state);
         state.begin_fork("n1");
+    }
+}
+
+#[test]
+fn times_of_load_and_merge_follow_the_counts_where_released_versions_ignore_them() {
+    let mut state = RoomState::new(room(), stored_room());
+    (state.home.unread_before, state.home.merged_micros) = (300, 7);
+    for round in 0..3 {
+        let sent = state.encode_fork();
+        assert!(sent.ends_with(&[0, 0xac, 2, 7]));
+        assert_eq!(Fork::decode(&sent), state.fork);
+        let mut copy = RoomState::new(room(), stored_room());
+        copy.restore(&sent);
+        assert_eq!((copy.home.unread_before, copy.home.merged_micros), (300, 7), "{round}");
+        match round {
+            0 => assert!(state.home.rates.admit(&romeo().bare(), Traffic::Message, 60, 1)),
+            _ => state.begin_fork("n1"),
+        }
     }
 }
 

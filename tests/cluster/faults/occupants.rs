@@ -532,6 +532,43 @@ fn room_takes_no_more_messages_than_its_next_node_can_archive() {
     });
 }
 
+#[test]
+fn occupant_gets_no_earlier_message_that_its_room_has_failed_to_load() {
+    simulated!(0..2);
+    run_alone(async {
+        let mut site = Site::start();
+        let rooms = [site.rooms[2].clone()];
+        let room = &rooms[0];
+        let mut ann = site.enter("ann", 2, &rooms);
+        ann.configure(room, &[PERSISTENT]);
+        ann.say(room, "old");
+        ann.raw.send(b"<r xmlns='urn:xmpp:sm:3'/>");
+        ann.wait_for("h='4'");
+        site.nodes.list.iter_mut().for_each(Node::kill);
+        site.nodes.list.iter_mut().for_each(Node::spawn);
+        site.nodes.list.iter_mut().for_each(Node::wait_until_serving);
+        site.nodes.wait_until_all_agree();
+        let fail_reads = |site: &Site, fails| {
+            for node in &site.nodes.list {
+                disk::fail_reads(node.folder.join("data/archives"), fails);
+            }
+        };
+        fail_reads(&site, true);
+        let mut bob = site.enter("bob", 2, &rooms);
+        bob.wait_for("<subject");
+        site.nodes.list[0].kill();
+        assert_eq!(bob.occupants(room), ["bob"]);
+        fail_reads(&site, false);
+        wait_for("the history is read", || {
+            let mut cyd = site.enter_with("<presence/>", "cyd", 2, &rooms);
+            cyd.wait_for("<subject");
+            cyd.received.contains(">old<")
+        });
+        bob.catch_up(room);
+        assert!(!bob.received.contains(">old<"), "{}", bob.received);
+    });
+}
+
 /// Lets minutes pass, in which the clients show that they are alive.
 fn idle(minutes: usize, clients: &mut [&mut Client]) {
     for _ in 0..3 * minutes {
