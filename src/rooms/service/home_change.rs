@@ -1,7 +1,7 @@
 //! Rooms as replicated state: what a room does when its nodes or those of its occupants change.
 
 use std::cell::Cell;
-use std::collections::HashSet;
+use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -44,6 +44,8 @@ pub struct RoomAtHome {
     pub(super) row: KnownRoomRow,
     pub(super) notes: KnownNotes,
     pub(super) unstored: UnstoredMessages,
+    /// The occupants that have left lately, the first one first. A silent node may have missed that.
+    pub(super) recent_exits: VecDeque<(Instant, Jid)>,
     /// Whether the room was loaded while silent nodes may have had it (`silent_nodes`).
     pub(super) is_stand_in: bool,
     /// When another copy was last merged into this one.
@@ -210,7 +212,11 @@ impl Replicated for MucService {
             )
         });
         let Some((step, silent, has_awaited)) = lost else { return };
-        self.await_sessions(&name, silent);
+        if !silent.is_empty() {
+            // their clients list those who leave in the same step
+            self.note_changed_occupants(&name, &step);
+            self.await_sessions(&name, silent);
+        }
         if has_awaited {
             self.replicas.check_later(room, AWAITED_NODE_PAUSE);
         }

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use futures::stream::{self, StreamExt as _};
 use jabiru_cluster::protocol::Protocol;
@@ -29,6 +30,9 @@ const ROOMS_MAX: usize = 4;
 
 /// Maximum number of exits that a viewer gets, so that they fit into its queue. Unmeasured default.
 const EXITS_MAX: usize = 2_000;
+
+/// How long a room remembers an exit at least: longer than it takes to notice that a node is silent.
+const EXIT_KEPT_TIME: Duration = Duration::from_secs(15);
 
 /// The sessions of one node in a room, and what they may show wrongly.
 #[derive(Debug, Serialize, Deserialize)]
@@ -70,8 +74,14 @@ impl MucService {
                 RoomChange::Left(nick) => name.with_resource(nick).ok(),
                 _ => None,
             };
-            if let Some(address) = address {
-                self.router.presence.note_change(address.as_jid());
+            let Some(address) = address else { continue };
+            self.router.presence.note_change(address.as_jid());
+            if matches!(change, RoomChange::Left(_)) {
+                self.replicas.update(name.as_str(), |home| {
+                    let (exits, now) = (&mut home.local.recent_exits, Instant::now());
+                    while exits.pop_front_if(|(at, _)| now - *at > EXIT_KEPT_TIME).is_some() {}
+                    exits.push_back((now, address.into()));
+                });
             }
         }
     }

@@ -83,6 +83,11 @@ impl Attendance {
     pub(super) fn entered(&self, jid: &Jid) -> Option<&ListedSession> {
         self.present.get(jid).filter(|(_, is_confirmed)| *is_confirmed).map(|(listed, _)| listed)
     }
+
+    /// Whether it is certain that a session of `node` which is not present has left.
+    pub(super) fn has_answer_of(&self, node: NodeId) -> bool {
+        self.nodes.contains(&node)
+    }
 }
 
 /// The addresses of the sessions that two copies of a room do not both list under one nickname.

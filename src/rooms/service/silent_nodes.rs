@@ -335,13 +335,15 @@ impl MucService {
         }
     }
 
-    /// Records the occupants of a room before the first session of the silent `node`.
+    /// Records the occupants that the clients of the silent `node` may list, before its first session.
     fn note_listed(&self, name: &BareJid, node: NodeId) {
         if self.silent_nodes.lock().awaited.knows(name, node) {
             return;
         }
-        let addresses = self.read_room(name, |state| {
-            Vec::from_iter(state.occupants().map(|occupant| occupant.address.as_jid().clone()))
+        let addresses = self.replicas.read(name.as_str(), |home| {
+            let present = home.state.occupants().map(|occupant| occupant.address.as_jid());
+            let gone = home.local.recent_exits.iter().map(|(_, address)| address);
+            Vec::from_iter(present.chain(gone).cloned())
         });
         self.change_awaited(name, AwaitedChange::Listed(addresses.unwrap_or_default()));
     }
@@ -405,13 +407,27 @@ impl MucService {
         });
         let jids: Vec<Jid> = back.lost.keys().cloned().collect();
         let attendance = self.take_attendance(name, jids).await;
-        back.lost.retain(|jid, (lost, _)| {
-            let Some(listed) = attendance.entered(jid) else { return false };
+        let mut unasked = Vec::new();
+        back.lost.retain(|jid, (lost, unloads)| {
+            let Some(listed) = attendance.entered(jid) else {
+                if lost.node().is_some_and(|node| !attendance.has_answer_of(node)) {
+                    let step = if *unloads == 0 { lost.step } else { 0 };
+                    unasked.push(LostSession { step, ..lost.clone() });
+                }
+                return false;
+            };
             for session in &mut lost.occupant.sessions {
                 session.session_ref = Some(listed.session_ref);
             }
             listed.address == *lost.occupant.address.as_jid()
         });
+        // their node has fallen silent again, and the records are nowhere else
+        if !unasked.is_empty() {
+            self.change_awaited(name, AwaitedChange::Lost(unasked));
+            if back.lost.is_empty() && back.emptied.is_some() {
+                self.change_awaited(name, AwaitedChange::Emptied(back.emptied.take()));
+            }
+        }
         back
     }
 

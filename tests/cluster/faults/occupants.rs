@@ -569,6 +569,35 @@ fn occupant_gets_no_earlier_message_that_its_room_has_failed_to_load() {
     });
 }
 
+#[test]
+fn exit_with_the_backup_node_reaches_an_occupant_who_is_just_cut_off() {
+    simulated!(0..4);
+    run_alone(async {
+        let mut site = Site::start();
+        let rooms = [site.rooms[2].clone()];
+        let room = &rooms[0];
+        let [mut ann, _bob, mut cyd] = [("ann", 0), ("bob", 1), ("cyd", 2)]
+            .map(|(user, at)| site.enter_with("<presence/>", user, at, &rooms));
+        site.nodes.wait_until_all_agree();
+        for other in [0, 1] {
+            site.network.cut(2, other);
+            site.network.cut(other, 2);
+        }
+        site.nodes.list[1].kill();
+        wait_for("both are removed", || ann.occupants(room) == ["ann"]);
+        site.nodes.list[1].start();
+        wait_for("both serve", || serving_node_count(&site.nodes.list[0]) == Some(2));
+        let mut staying = vec!["ann", "cyd"];
+        if seed() % 2 == 1 {
+            // the only node that has seen the exit
+            restart_beside_the_other(&mut site, 0);
+            staying.remove(0);
+        }
+        site.heal();
+        wait_for("cyd's list is true", || cyd.occupants(room) == staying);
+    });
+}
+
 /// Lets minutes pass, in which the clients show that they are alive.
 fn idle(minutes: usize, clients: &mut [&mut Client]) {
     for _ in 0..3 * minutes {
