@@ -72,6 +72,7 @@ impl<R: Replicated> Replicas<R> {
     /// `None` if that queue is full.
     pub async fn hand_over(&self, key: &str, to: NodeId) -> Option<Bytes> {
         if !self.is_home(key) {
+            self.replay_late_steps(key);
             return Some(self.copy_for(key, to));
         }
         let (feature, (sender, receiver)) = (self.feature.upgrade()?, oneshot::channel());

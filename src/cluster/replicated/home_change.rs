@@ -143,6 +143,7 @@ impl<R: Replicated> Replicas<R> {
         };
         let (feature, members) =
             (self.feature.upgrade().ok_or(LoadFailed)?, self.network.members());
+        self.replay_late_steps(key);
         let handed_over = own.as_ref().map(|copy| copy.handed_over(&members));
         let orphan = own.filter(|copy| !copy.is_unconfirmed && !members.contains(copy.home_node));
         let FoundReplicas { replicas, senders, may_exist_elsewhere } =
@@ -174,6 +175,23 @@ impl<R: Replicated> Replicas<R> {
         self.replicate(key).await;
         senders.into_iter().for_each(|sender| self.dismiss(key, sender));
         Ok(())
+    }
+
+    /// To be called before a node takes over from this node's backup copy.
+    pub(super) fn replay_late_steps(&self, key: &str) {
+        let (steps, state) = match self.by_key.get(key).as_deref() {
+            Some(Replica::Backup(copy)) => {
+                let steps = copy.late_steps(|at| self.network.standstill_since(at.into_std()));
+                if steps.is_empty() {
+                    return;
+                }
+                (steps, copy.catch_up(&self.network.members(), |_, _, _| {}))
+            }
+            _ => return,
+        };
+        if let Some(feature) = self.feature.upgrade() {
+            steps.iter().for_each(|step| feature.replay_late(&state, step));
+        }
     }
 
     /// Collects `own`, this node's replica, and if `asks_others` is set, those of all other nodes.

@@ -130,6 +130,10 @@ pub trait Replicated: Sized + Send + Sync + 'static {
         unfinished: Unfinished,
     );
 
+    /// Takes the place of [`Self::replay`] for a step that has become too old for that while this node
+    /// stood still. It does only what is harmless at any later time, and at any node.
+    fn replay_late(&self, _state: &Self::State, _step: &StepOf<Self>) {}
+
     /// Called when this node becomes the home node of `key`, before [`Self::replay`] or
     /// [`Self::load`].
     fn take_over(&self, _key: &str) {}

@@ -34,6 +34,11 @@ pub trait ReplicaNetwork: Send + Sync {
     /// As [`Cluster::is_removed`].
     fn is_removed(&self, name: &NodeName) -> bool;
 
+    /// For how long this node has stood still since `start`.
+    fn standstill_since(&self, _start: std::time::Instant) -> Duration {
+        Duration::ZERO
+    }
+
     /// Sends a message to [`Replicas::receive`](super::Replicas::receive), in order and reliably,
     /// or returns it to [`Replicas::handle_returned`](super::Replicas::handle_returned).
     fn send(&self, to: NodeId, message: &[u8], token: EnvelopeToken);
@@ -90,6 +95,10 @@ impl ReplicaNetwork for ClusterNetwork {
 
     fn is_removed(&self, name: &NodeName) -> bool {
         self.cluster.is_removed(name)
+    }
+
+    fn standstill_since(&self, start: std::time::Instant) -> Duration {
+        self.cluster.standstill.periods_since(start).iter().map(|it| it.end - it.start).sum()
     }
 
     fn send(&self, to: NodeId, message: &[u8], token: EnvelopeToken) {

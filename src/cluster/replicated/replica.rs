@@ -235,6 +235,21 @@ impl<S: ReplicatedState> BackupReplica<S> {
         state
     }
 
+    /// The steps that are too old to be replayed only because this node has stood still. `standstill_since`
+    /// says for how long.
+    pub(super) fn late_steps(
+        &self,
+        standstill_since: impl Fn(Instant) -> Duration,
+    ) -> Vec<S::Step> {
+        let is_late = |at: Instant| {
+            at.elapsed()
+                .checked_sub(RECENT_STEP_TIME_MAX)
+                .is_some_and(|it| it < standstill_since(at))
+        };
+        let late = self.recent_steps.iter().filter(|(_, at, _)| is_late(*at));
+        late.map(|(.., step)| step.clone()).collect()
+    }
+
     pub(super) fn handed_over(&self, members: &ClusterMembers) -> HandedOver<S> {
         let recent =
             self.recent_steps.iter().filter(|(_, at, _)| at.elapsed() < RECENT_STEP_TIME_MAX);

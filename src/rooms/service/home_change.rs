@@ -30,6 +30,7 @@ use crate::service::room_rows::KnownRoomRow;
 use crate::service::{MucService, is_unused};
 use crate::state::RoomState;
 use crate::step::RoomStep;
+use crate::step_stanzas::StepStanzas;
 
 /// Pause before this node checks again whether an occupant's node is lost. Unmeasured default.
 ///
@@ -97,6 +98,14 @@ impl Replicated for MucService {
         stanzas.skip_later_logins(latest);
         let effect = RoomEffect::new(state, step, stanzas);
         self.deliver_effect(effect, unfinished);
+    }
+
+    /// The history has the message, so its repetition would be confirmed. The occupants catch up.
+    fn replay_late(&self, state: &RoomState, step: &RoomStep) {
+        if step.archived_message().is_some() {
+            let stanzas = StepStanzas::of_latest(state, &RoomStep::default());
+            self.deliver_effect(RoomEffect::new(state, step, stanzas), Unfinished::default());
+        }
     }
 
     fn take_over(&self, room: &str) {

@@ -595,6 +595,9 @@ impl MucService {
             Box::pin(self.change_vcard(name, input, vcard)).await
         } else if step.has_planned_writes() {
             Box::pin(self.store_and_repeat(name, (input, origin), context, step)).await
+        } else if step.dedup_id == 0 && input.stanza.kind == Kind::Message(MessageType::Groupchat) {
+            // the room has not handled the message, because it has it already
+            Ok(RoomStep { is_repeated: true, ..step })
         } else {
             Ok(step)
         }

@@ -27,6 +27,7 @@ use jabiru_session_manager::server_events::ServerEvent;
 use jabiru_session_manager::session::{
     BoundSession, DIRECTED_MAX, SessionNumber, SessionRef, SessionWriteError, SessionWriteOutcome,
 };
+use jabiru_util::supervision::spawn;
 use jabiru_util::{trace, warn};
 use jabiru_xmpp::circular::Circular;
 use jabiru_xmpp::jid::{BareJid, Jid};
@@ -225,6 +226,14 @@ impl MucService {
             self.router.archive().archive_room_message(&room, founder, identity, message, token);
         } else if let Some(on_done) = effect.on_done {
             delivery_token = delivery_token.with_transit(Transit::of(on_done));
+        }
+        if effect.is_repeated && effect.said.is_none() {
+            // this node may just have replayed the message, which is confirmed only when it is stored
+            let (archive, token) = (Arc::clone(self.router.archive()), token.share());
+            spawn(async move {
+                archive.flush().await;
+                token.forwarded();
+            });
         }
         if let Some(said) = &effect.said {
             let (sender, message) = (&said.author, &said.message);

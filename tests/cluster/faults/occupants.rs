@@ -533,6 +533,60 @@ fn room_takes_no_more_messages_than_its_next_node_can_archive() {
 }
 
 #[test]
+fn room_archives_the_messages_of_a_node_that_dies_while_its_backup_node_is_frozen() {
+    simulated!(0..2);
+    run_alone(async {
+        let mut site = Site::start();
+        let rooms = [site.rooms[0].clone()];
+        let mut ann = site.enter("ann", 0, &rooms);
+        site.nodes.wait_until_all_agree();
+        disk::hang_syncs("/", true);
+        // the first ones fill the batches that the other nodes get
+        for number in 0..40 {
+            ann.say(&rooms[0], &format!("slow {number}."));
+            ann.wait_for(&format!("slow {number}."));
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        site.nodes.list[0].signal("-STOP");
+        site.nodes.list[2].lose_power();
+        disk::hang_syncs("/", false);
+        // longer than a backup node replays steps
+        tokio::time::sleep(Duration::from_secs(12)).await;
+        site.nodes.list[0].signal("-CONT");
+        let mut bob = site.enter("bob", 0, &rooms);
+        wait_for("the archive has all messages", || {
+            bob.received.clear();
+            let page = "<set xmlns='http://jabber.org/protocol/rsm'><max>50</max></set>";
+            bob.ask(&rooms[0], "set", &format!("<query xmlns='urn:xmpp:mam:2'>{page}</query>"));
+            bob.received.matches("<result ").count() == 40
+        });
+    });
+}
+
+#[test]
+fn message_that_the_next_node_of_a_room_knows_is_confirmed_only_when_it_is_stored() {
+    simulated!(0..2);
+    run_alone(async {
+        let mut site = Site::start();
+        let rooms = [site.rooms[0].clone()];
+        let mut ann = site.enter("ann", 1, &rooms);
+        site.nodes.wait_until_all_agree();
+        disk::hang_syncs("/", true);
+        ann.say(&rooms[0], "slow");
+        ann.wait_for(">slow<");
+        site.nodes.list[2].lose_power();
+        wait_for("the room has moved", || site.nodes.list[0].metric("jabiru_muc_rooms") == 1.0);
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        ann.raw.send(b"<r xmlns='urn:xmpp:sm:3'/>");
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        // the entry, the configuration and the message
+        assert!(!ann.raw.read_available().contains("h='3'"));
+        disk::hang_syncs("/", false);
+        ann.wait_for("h='3'");
+    });
+}
+
+#[test]
 fn occupant_gets_no_earlier_message_that_its_room_has_failed_to_load() {
     simulated!(0..2);
     run_alone(async {
