@@ -70,6 +70,11 @@ impl<T> AccountRowCache<T> {
         Ok(rows)
     }
 
+    /// The rows of an account as they were last read, even if they are outdated.
+    pub fn last_read(&self, account: &str) -> Option<Arc<[T]>> {
+        self.accounts.get(account).map(|cached| Arc::clone(&cached.rows))
+    }
+
     /// Applies one change to the account's cached rows, so that they need not be read again. The
     /// change has raised the account's change counter from `from` to `to`.
     ///

@@ -123,6 +123,11 @@ impl AccountBlockLists {
         self.cache.get(account, rows.write_count(&BLOCKED), read).map(AccountBlockList)
     }
 
+    /// The account's block list as this node has last read it. It is empty if there was no need to.
+    pub(super) fn last_read(&self, account: &str) -> AccountBlockList {
+        AccountBlockList(self.cache.last_read(account).unwrap_or_default())
+    }
+
     /// Blocks or unblocks addresses. Must be called on the account's home node (the node that makes
     /// all changes to the account), from the account's job queue, which runs changes one at a time.
     ///

@@ -175,7 +175,7 @@ impl StanzaHooks for Blocking {
         }
         let (Some(from), Some(to)) = (&stanza.from, &stanza.to) else { return HookVerdict::Pass };
         let account = to.bare_str();
-        let blocked = match self.block_lists.of(&modules.durable, account) {
+        let blocked = match self.list_of_recipient(modules, from, to) {
             Ok(blocked) => blocked,
             Err(error) => return unreadable_verdict(account, from, error),
         };
@@ -217,6 +217,25 @@ impl Blocking {
     /// Creates the extension with this limit.
     pub fn new(blocked_max: BlockedMax) -> Self {
         Self { block_lists: Arc::default(), blocked_max: blocked_max.0 }
+    }
+
+    /// A room cannot return to their sender what it has accepted for its occupants. So for them, a list that
+    /// cannot be read stays as it was.
+    fn list_of_recipient(
+        &self,
+        modules: &Modules,
+        from: &Jid,
+        to: &Jid,
+    ) -> Result<AccountBlockList, StoreError> {
+        match self.block_lists.of(&modules.durable, to.bare_str()) {
+            Err(error)
+                if to.resource().is_some() && modules.muc_domains.contains(from.domain()) =>
+            {
+                warn!(%error, "cannot read a block list: an occupant's former one applies");
+                Ok(self.block_lists.last_read(to.bare_str()))
+            }
+            list => list,
+        }
     }
 
     async fn block(&self, modules: &Modules, account: &BareJid, element: &Element) -> IqResult {

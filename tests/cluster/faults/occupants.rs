@@ -652,6 +652,31 @@ fn exit_with_the_backup_node_reaches_an_occupant_who_is_just_cut_off() {
     });
 }
 
+#[test]
+fn occupant_gets_a_message_while_its_node_cannot_read_block_lists() {
+    simulated!(0..2);
+    run_alone(async {
+        let site = Site::start();
+        let rooms = &site.rooms[2..];
+        let mut ann = site.enter("ann", 0, rooms);
+        let mut bob = site.enter("bob", 2, rooms);
+        let block = "<block xmlns='urn:xmpp:blocking'><item jid='eve@localhost'/></block>";
+        ann.ask("ann@localhost", "set", block);
+        site.nodes.wait_until_all_agree();
+        // the store is closed until it has been opened again
+        let node = &site.nodes.list[2];
+        disk::set_sync_time(node.folder.join("data"), Duration::from_millis(500));
+        disk::set_capacity(node.folder.join("data"), Some(0));
+        let vcard =
+            format!("<vCard xmlns='vcard-temp'><DESC>{}</DESC></vCard>", "x".repeat(60_000));
+        ann.raw.send(format!("<iq type='set' id='large'>{vcard}</iq>").as_bytes());
+        wait_for("the store fails", || node.log().contains("the store has failed"));
+        ann.say(&rooms[0], "meanwhile");
+        bob.wait_for(">meanwhile<");
+        assert!(node.log().contains("cannot read a block list"), "{}", node.log());
+    });
+}
+
 /// Lets minutes pass, in which the clients show that they are alive.
 fn idle(minutes: usize, clients: &mut [&mut Client]) {
     for _ in 0..3 * minutes {
