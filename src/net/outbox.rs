@@ -146,7 +146,7 @@ struct OutboxQueue<T> {
     /// Total size in bytes of the items in `items` and `held_back`.
     bytes: usize,
     /// Total size in bytes of the items that were taken over from an earlier connection to the
-    /// peer, for example at resumption. [`Outbox::put_back`] and [`Outbox::push_returned`] add
+    /// peer, for example at resumption. [`Outbox::put_back`] and [`Outbox::push_returned_tagged`] add
     /// these items. Their size is included in `bytes`, but does not count towards the soft limit
     /// (`bytes_max`).
     returned_bytes: usize,
@@ -281,7 +281,7 @@ impl<T> Outbox<T> {
     }
 
     /// Total size of the queued items that count towards the outbox's size limit,
-    /// [`Self::bytes_max`]. Items added by [`Self::put_back`] and [`Self::push_returned`] do not
+    /// [`Self::bytes_max`]. Items added by [`Self::put_back`] and [`Self::push_returned_tagged`] do not
     /// count.
     pub fn counted_bytes(&self) -> usize {
         self.counted_bytes.load(Ordering::Relaxed)
@@ -309,15 +309,7 @@ impl<T> Outbox<T> {
     }
 
     /// Appends an item that an earlier connection to the peer left unwritten. The outbox takes the
-    /// item even if it is full, because the item was accepted before.
-    ///
-    /// # Errors
-    /// Returns the item if the connection is closing or closed.
-    pub fn push_returned(&self, item: OutboxItem<T>) -> Result<(), OutboxItem<T>> {
-        self.push_returned_tagged(item, 0)
-    }
-
-    /// As [`Self::push_returned`], with a number for the [`OutboxTap`].
+    /// item even if it is full, because the item was accepted before. `tag` is for the [`OutboxTap`].
     ///
     /// # Errors
     /// Returns the item if the connection is closing or closed.
@@ -813,7 +805,7 @@ mod tests {
         outbox.hold_back();
         push("b");
         let returned = |item| OutboxItem { bytes: Bytes::from_static(item), token: 0 };
-        outbox.push_returned(returned(b"a")).expect("it is open");
+        outbox.push_returned_tagged(returned(b"a"), 0).expect("it is open");
         let join = |[first, second]: [Vec<OutboxItem<u8>>; 2]| {
             let text =
                 |items: Vec<OutboxItem<u8>>| items.iter().map(|item| text(&item.bytes)).collect();
@@ -823,7 +815,7 @@ mod tests {
         assert_eq!(join(outbox.take_separately()), "a b");
         outbox.release();
         push("d");
-        outbox.push_returned(returned(b"c")).expect("it is open");
+        outbox.push_returned_tagged(returned(b"c"), 0).expect("it is open");
         outbox.finish(Bytes::new());
         assert_eq!(join(outbox.close_separately()), "c d");
     }
@@ -864,12 +856,12 @@ mod tests {
         let outbox = Outbox::new(8);
         let returned = |item: &'static str| OutboxItem { bytes: Bytes::from(item), token: 0 };
         for item in ["first piece", "second", "third"] {
-            assert!(outbox.push_returned(returned(item)).is_ok());
+            assert!(outbox.push_returned_tagged(returned(item), 0).is_ok());
         }
         assert!(outbox.push(Bytes::from("new"), 0).is_ok() && !outbox.is_half_full());
         assert_eq!(take(&outbox), "first piece second third new");
         outbox.close();
-        assert!(outbox.push_returned(returned("late")).is_err());
+        assert!(outbox.push_returned_tagged(returned("late"), 0).is_err());
     }
 
     #[test]
