@@ -192,6 +192,13 @@ impl C2sListener {
         let copy = SessionCopy::of_successor(handled, claim.h, &description.state.dedup_ids);
         let mirror = SessionMirror::new(session.number, copy, Arc::clone(&client_tokens));
         session.begin_stream(facts, mirror, None);
+        if let Some(marker) = marker {
+            // the client may go back to the silent node before it gets the marker
+            session.apply(StreamEvent::Fork { acknowledged: claim.h, marker, is_asleep: false });
+        }
+        if session.lacks_marker() {
+            client_tokens.note_fork();
+        }
         let is_local = from.owner == self.cluster.me().id;
         if !is_local {
             self.router.adoption.backups.fill_ahead(&session).await;
@@ -207,10 +214,6 @@ impl C2sListener {
         let entry = self.resumption_table.insert(claim.id.to_string(), claim.account.clone());
         if let Some(entry) = &entry {
             outbox.set_resumable(Arc::clone(&entry.takeover));
-        }
-        if let Some(marker) = marker {
-            // the client may go back to the silent node before it gets the marker
-            session.apply(StreamEvent::Fork { acknowledged: claim.h, marker, is_asleep: false });
         }
         if let Some(id) = question {
             // behind the predecessor's stanzas, whose places in the stream a silent node may know

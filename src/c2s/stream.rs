@@ -281,6 +281,11 @@ impl C2sStream<'_> {
                 // `<enabled/>` or `<resumed/>` is not written yet, and promises that the stream lasts
                 if let Some(mirror) = self.session.mirror() {
                     Box::pin(mirror.wait_for_copy()).await;
+                    // the predecessor's answer can overtake its stanzas
+                    if self.session.lacks_marker() {
+                        let resumption = &self.listener.router.resumption;
+                        Box::pin(resumption.wait_until_settled(self.session.number)).await;
+                    }
                     self.session.stamp_waiting();
                 }
             }

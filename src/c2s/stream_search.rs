@@ -334,8 +334,8 @@ impl C2sListener {
         let mut description = SessionDescription::of(session)?;
         let suspension = description.facts.suspension()?;
         // a client that the silent node would still accept must not get a higher count here
-        let may_change_sides = (description.facts.fork.zip(search.h))
-            .is_some_and(|(fork, h)| facts.fork != Some(fork) || fork.is_unnoticed(h));
+        let may_change_sides =
+            description.facts.fork.zip(search.h).is_some_and(|(fork, h)| !fork.is_over(h));
         let common = tokens.count_at_fork().filter(|_| may_change_sides);
         let handled = common.unwrap_or_else(|| tokens.safe_count());
         let (acknowledged, ready) = mirror.copy(|copy| (copy.acknowledged, copy.ready.clone()));

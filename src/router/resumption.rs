@@ -420,7 +420,12 @@ impl Resumption {
                     }
                     false => token,
                 };
-                let result = session.write_missed(OutboxItem { bytes: stanza, token }, dedup_id);
+                let item = OutboxItem { bytes: stanza, token };
+                let result = if session.lacks_marker() {
+                    session.write_ahead(item, dedup_id)
+                } else {
+                    session.write_missed(item, dedup_id)
+                };
                 session.forward_when_mirrored(sender);
                 result
             }

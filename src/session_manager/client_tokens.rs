@@ -258,7 +258,7 @@ impl ClientTokens {
     }
 
     /// Notes that a silent node may continue the stream with the count that it has.
-    pub(crate) fn note_fork(&self) {
+    pub fn note_fork(&self) {
         let mut count = self.lock();
         count.at_fork = Some((to_wire_count(count.acknowledgeable()), Instant::now()));
     }

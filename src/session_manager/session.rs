@@ -340,6 +340,14 @@ impl BoundSession {
         self.life.lock().undisputed_epoch()
     }
 
+    /// Whether a silent node may continue the stream too, and the stanzas up to the marker of that
+    /// [`Fork`](crate::stream_life::Fork) are not all queued yet. Until then, nothing may pass them.
+    pub fn lacks_marker(&self) -> bool {
+        let fork = self.facts(|facts| facts.fork).flatten();
+        let queued = |copy: &SessionCopy| copy.acknowledged.wrapping_add(copy.ready.len() as u32);
+        fork.zip(self.mirror()).is_some_and(|(fork, mirror)| !fork.is_over(mirror.copy(queued)))
+    }
+
     /// See [`StreamEvent::Adopt`].
     pub fn is_being_adopted(&self) -> bool {
         self.life.lock().is_being_adopted()

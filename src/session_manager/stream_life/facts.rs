@@ -88,13 +88,17 @@ impl Fork {
         !self.is_over(acknowledged) && is_above(h, acknowledged) && is_above(h, self.common)
     }
 
-    /// Whether a client with the count `h` has read nothing that was sent since the fork.
-    pub fn is_unnoticed(self, h: u32) -> bool {
-        !is_above(h, self.common)
+    /// Whether the other node refuses a client with the count `h`.
+    pub fn is_over(self, h: u32) -> bool {
+        !is_above(self.marker, h)
     }
 
-    pub(super) fn is_over(self, acknowledged: u32) -> bool {
-        !is_above(self.marker, acknowledged)
+    /// What holds while the other nodes of both forks may continue the stream.
+    pub(super) fn joined(self, other: Self) -> Self {
+        Self {
+            common: if is_above(self.common, other.common) { other.common } else { self.common },
+            marker: if is_above(self.marker, other.marker) { self.marker } else { other.marker },
+        }
     }
 }
 

@@ -272,7 +272,9 @@ impl StreamLife {
             (E::Fork { acknowledged, marker, is_asleep }, _, Some(facts)) => {
                 let asleep = facts.suspension().filter(|_| is_asleep);
                 let common = asleep.map_or(acknowledged, |suspension| suspension.sent);
-                facts.fork = Some(Fork { common, marker });
+                let fork = Fork { common, marker };
+                let earlier = facts.fork.filter(|earlier| !earlier.is_over(acknowledged));
+                facts.fork = Some(earlier.map_or(fork, |earlier| earlier.joined(fork)));
             }
             (E::Acknowledge(h), _, Some(facts))
                 if facts.fork.is_some_and(|fork| fork.is_over(h)) =>

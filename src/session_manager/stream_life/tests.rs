@@ -125,6 +125,17 @@ fn stream_is_undisputed_again_when_its_client_has_the_marker() {
 }
 
 #[test]
+fn second_fork_of_a_stream_does_not_end_the_first() {
+    for (acknowledged, common) in [(1, 1), (2, 3)] {
+        let mut life = life_with(new_facts());
+        life.apply(E::Fork { acknowledged: 1, marker: 2, is_asleep: false });
+        life.apply(suspend());
+        life.apply(E::Fork { acknowledged, marker: 5, is_asleep: true });
+        assert_eq!(life.facts().and_then(|facts| facts.fork), Some(Fork { common, marker: 5 }));
+    }
+}
+
+#[test]
 fn stream_awaits_no_merge_that_has_come_before_its_demand() {
     let mut life = life_with(new_facts());
     let merged = Instant::now();
