@@ -140,13 +140,12 @@ impl C2sListener {
         {
             return Ok(Some(claim.granted(session, state)));
         }
-        let mut owner = None;
         for _ in 0..TRIES_MAX {
             let search = claim.search(epoch);
             let answer = tokio::select! {
                 biased;
                 () = wait_for_close(socket) => return Ok(None),
-                answer = self.find_again(owner, &search) => answer,
+                answer = self.find_for_client(&search) => answer,
             };
             let found = match answer {
                 StreamAnswer::Found(found) => found,
@@ -154,7 +153,10 @@ impl C2sListener {
                 StreamAnswer::WrongCount { handled, sent } => {
                     return Err(ack::failed_count(handled, h, sent));
                 }
-                StreamAnswer::Unknown | StreamAnswer::Moved(_) | StreamAnswer::Taken => break,
+                StreamAnswer::Unknown
+                | StreamAnswer::Moved(_)
+                | StreamAnswer::Taken
+                | StreamAnswer::Pending => break,
             };
             // of two resumptions at once, the one that comes second to take the stream gives up
             epoch = Some(found.description.facts.epoch);
@@ -162,11 +164,8 @@ impl C2sListener {
             if wait_for_older_adopter(&self.router, found.from.owner, facts).await {
                 continue;
             }
-            if self.router.adoption.absences.are_absent(&found.absent).await {
-                owner = Some(found.from.owner);
-                if let Some(resumed) = self.take_for_client(&claim, *found, connection).await {
-                    return Ok(Some(resumed));
-                }
+            if let Some(resumed) = self.take_for_client(&claim, *found, connection).await {
+                return Ok(Some(resumed));
             }
         }
         Err(ack::failed("item-not-found"))

@@ -19,11 +19,12 @@ use jabiru_session_manager::session_copy::{CopiedStanza, SessionStep};
 use jabiru_session_manager::session_description::SessionDescription;
 use jabiru_session_manager::stream_life::whereabouts::StreamExit;
 use jabiru_session_manager::stream_life::{Epoch, StreamEvent, Successor};
+use jabiru_util::backoff::Backoff;
 use jabiru_util::compact::CompactSort;
 use jabiru_util::supervision::spawn;
 use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::listener::C2sListener;
 use crate::stream_expiry::lost_at;
@@ -50,6 +51,14 @@ pub(super) const ANSWER_TIME_MAX: Duration = Duration::from_secs(6);
 /// After it, the client is asked to send them again. Longer than a message to a silent client takes to be
 /// stored, and than it takes to notice a silent node.
 const SAFE_TIME_MAX: Duration = Duration::from_millis(900);
+
+/// The pauses before a stream is searched again that cannot be handed over yet. Unmeasured defaults.
+const SEARCH_PAUSE_MIN: Duration = Duration::from_millis(20);
+const SEARCH_PAUSE_MAX: Duration = Duration::from_millis(500);
+
+/// How long a client waits for the node of its stream to meet a node that is back at this one. This is an
+/// unmeasured default, below the 5 s for which Smack waits for an answer.
+const MEETING_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// How often a search follows a stream to another node. This is an unmeasured default.
 const HOPS_MAX: usize = 4;
@@ -80,6 +89,9 @@ pub(super) enum StreamAnswer {
         sent: u32,
     },
     Found(Box<FoundStream>),
+    /// The node has a session of the stream, but cannot hand it over yet. A node of 0.2.0 cannot read
+    /// this answer, and asks the other nodes.
+    Pending,
 }
 
 impl StreamAnswer {
@@ -133,9 +145,34 @@ impl C2sListener {
             .serve_async(TAKE, self, async |listener, taking| listener.give_stream(&taking).await);
     }
 
+    /// Searches until the stream may come to this node, or its client has to be refused.
+    pub(super) async fn find_for_client(&self, search: &StreamSearch) -> StreamAnswer {
+        let absences = &self.router.adoption.absences;
+        let mut pauses = Backoff::new(SEARCH_PAUSE_MIN, SEARCH_PAUSE_MAX);
+        let mut disagreeing_since = None;
+        // a refused client needs time to log in
+        let deadline = Instant::now() + self.config.negotiation_timeout.get() / 2;
+        loop {
+            match self.find_stream(search).await {
+                StreamAnswer::Pending if Instant::now() < deadline => {}
+                StreamAnswer::Found(found) => {
+                    if absences.are_absent(&found.absent).await {
+                        return StreamAnswer::Found(found);
+                    }
+                    let since = disagreeing_since.get_or_insert_with(Instant::now);
+                    if since.elapsed() > MEETING_TIME_MAX {
+                        return StreamAnswer::Unknown;
+                    }
+                }
+                answer => return answer,
+            }
+            sleep(pauses.next_pause()).await;
+        }
+    }
+
     /// Finds a stream on the nodes that speak this node's protocol. If its node is lost, waits until
     /// it is known whether another one has adopted it.
-    pub(super) async fn find_stream(&self, search: &StreamSearch) -> StreamAnswer {
+    async fn find_stream(&self, search: &StreamSearch) -> StreamAnswer {
         let me = self.cluster.me().id;
         if self.resumption_table.contains(&search.id)
             && let answer @ (StreamAnswer::Found(_)
@@ -179,21 +216,6 @@ impl C2sListener {
         }
     }
 
-    /// Like [`Self::find_stream`], but first asks `owner`, which has not handed the stream over. Its session
-    /// may wait for the merge with an adopted copy, which the client must not get in its place.
-    pub(super) async fn find_again(
-        &self,
-        owner: Option<NodeId>,
-        search: &StreamSearch,
-    ) -> StreamAnswer {
-        if let Some(owner) = owner.filter(|owner| self.cluster.members().contains(*owner))
-            && let found @ StreamAnswer::Found(_) = self.find_at(owner, search).await
-        {
-            return found;
-        }
-        self.find_stream(search).await
-    }
-
     /// Asks `nodes`, and returns the best answer and the nodes that may be lost. They are asked in
     /// turn: a search that nobody waits for would close the connection that has resumed the stream.
     async fn find_among(
@@ -217,7 +239,8 @@ impl C2sListener {
             match (answer, &best) {
                 (StreamAnswer::Unknown | StreamAnswer::Moved(_), _) => {}
                 (StreamAnswer::Ended(h), StreamAnswer::Ended(other)) if h <= *other => {}
-                (ended @ StreamAnswer::Ended(_), _) => best = ended,
+                (StreamAnswer::Ended(_), StreamAnswer::Pending) => {}
+                (answer @ (StreamAnswer::Ended(_) | StreamAnswer::Pending), _) => best = answer,
                 (answer, _) => return (answer, Vec::new()),
             }
         }
@@ -225,7 +248,7 @@ impl C2sListener {
     }
 
     /// Asks `node`, and follows the stream if it has moved.
-    pub(super) async fn find_at(&self, mut node: NodeId, search: &StreamSearch) -> StreamAnswer {
+    async fn find_at(&self, mut node: NodeId, search: &StreamSearch) -> StreamAnswer {
         for _ in 0..HOPS_MAX {
             let answer = match node == self.cluster.me().id {
                 true => self.find_here(search).await,
@@ -274,6 +297,9 @@ impl C2sListener {
                 return answer;
             }
         }
+        if self.resumption_table.contains(id) && self.session_of_stream(account, id).is_some() {
+            return StreamAnswer::Pending;
+        }
         match self.whereabouts.exit_of(id, account) {
             Some(StreamExit::Moved(node, _)) => StreamAnswer::Moved(node),
             Some(StreamExit::Ended(handled)) => StreamAnswer::Ended(handled),
@@ -319,9 +345,11 @@ impl C2sListener {
         let (table, number) = (&self.resumption_table, session.number);
         let is_same = |suspended: &SuspendedC2sStream| suspended.session.number == number;
         table.read_state(&search.id, &search.account, is_same).await.filter(|is_same| *is_same)?;
-        self.router.resumption.wait_until_resumable(session).await;
-        if session.is_being_adopted() {
-            return Some(StreamAnswer::Unknown);
+        let is_resumable = self.router.resumption.wait_until_resumable(session).await;
+        // the client may have gone on in a later session, and only their contest tells
+        let is_undecided = || !is_resumable || self.sessions.successor_of(session).is_some();
+        if session.is_being_adopted() || (search.h.is_some() && is_undecided()) {
+            return Some(StreamAnswer::Pending);
         }
         let settled = async {
             tokens.wait_until_safe().await;

@@ -541,12 +541,13 @@ impl Resumption {
 
     /// Waits until a session without a connection may be handed over. It would pass on the stanzas of
     /// its own predecessor in order, but not the messages that it is still fetching or catching up on.
-    pub async fn wait_until_resumable(&self, session: &BoundSession) {
+    /// Returns `false` if these still wait for its predecessor after [`SETTLE_TIME_MAX`].
+    pub async fn wait_until_resumable(&self, session: &BoundSession) -> bool {
         let complete = async {
             self.router.catch_up.wait_for_session(session.number).await;
             self.router.offline.wait_for_fetches(session).await;
         };
-        let _ = timeout(SETTLE_TIME_MAX, complete).await;
+        timeout(SETTLE_TIME_MAX, complete).await.is_ok() || !session.awaits_predecessor()
     }
 
     /// Like [`Self::wait_for_handover`], for at most [`SETTLE_TIME_MAX`].
