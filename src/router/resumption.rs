@@ -172,7 +172,7 @@ impl Resumption {
     /// Answers the nodes of predecessors.
     pub(super) fn serve(self: &Arc<Self>) {
         self.modules.cluster.serve_async(AWAIT_ANNOUNCEMENT, self, |this, number| async move {
-            while !this.wait_for_announcement(number).await {}
+            this.wait_for_announcement(number).await;
         });
         self.modules.cluster.serve_async(GAP, self, |this, (number, node, time)| async move {
             this.take_over_gap(number, node, time).await
@@ -211,7 +211,7 @@ impl Resumption {
     pub(crate) async fn wait_for_handovers_to(&self, node: NodeId) {
         let mut unfinished = self.unfinished.subscribe();
         let finished = unfinished.wait_for(|all| all.values().all(|to| to.owner != node));
-        let _ = timeout(HANDOVER_TIME_MAX, finished).await;
+        let _ = timeout(WAIT_TIME_MAX, finished).await;
     }
 
     /// Starts handing over the stanzas of `session` to its successor `to`, which may be on any
@@ -587,12 +587,11 @@ impl Resumption {
         }
     }
 
-    /// Waits until the domain services know the successor `number`. Returns `false` after a timeout.
-    pub(crate) async fn wait_for_announcement(&self, number: SessionNumber) -> bool {
-        let Some(session) = self.current_or_former(number) else { return true };
-        let announced =
-            session.wait_for(|life| life.inheritance().is_none_or(|it| it.is_announced));
-        timeout(HANDOVER_TIME_MAX, announced).await.is_ok()
+    /// Waits until the domain services know the successor `number`, or it waits for no predecessor.
+    pub(crate) async fn wait_for_announcement(&self, number: SessionNumber) {
+        if let Some(session) = self.current_or_former(number) {
+            session.wait_for(|life| life.inheritance().is_none_or(|it| it.is_announced)).await;
+        }
     }
 
     /// Lets the session `number` release what it has held back for the stanzas of its predecessor.

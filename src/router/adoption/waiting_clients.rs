@@ -56,7 +56,7 @@ impl Adoption {
         let cluster = &self.modules.cluster;
         let sessions = loss.adoptees.lock().unreleased(&numbers);
         for session in sessions.values() {
-            self.router.resumption.wait_for_announcement(session.number).await.then_some(())?;
+            self.router.resumption.wait_for_announcement(session.number).await;
         }
         loss.announced.lock().extend(sessions.into_keys());
         // one round serves all that have gathered during the one before
@@ -72,7 +72,14 @@ impl Adoption {
             calls.push((node, cluster.call(PARKED, node, &request)));
         }
         for (node, call) in calls {
-            let (successors, envelopes) = call.await.ok()?;
+            let Ok((successors, envelopes)) = call.await else {
+                // the other sessions do not wait for a node that is lost too
+                cluster.barrier_with(node).await;
+                if cluster.members().contains(node) {
+                    return None;
+                }
+                continue;
+            };
             numbers.retain(|number| !successors.contains(number));
             parked.entry(node).or_default().extend(envelopes);
         }
