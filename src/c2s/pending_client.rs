@@ -35,7 +35,7 @@ use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{SeedableRng, TryRngCore};
 use rustls::ServerConfig;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use crate::listener::C2sListener;
@@ -96,6 +96,8 @@ pub struct PendingClient<'a> {
     has_form: Arc<AtomicBool>,
     /// Whether this node drains, and serves the client only if it resumes a stream.
     must_resume: bool,
+    /// Locked while a stream is taken for the client. That must not be broken off.
+    pub(super) taking: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// Why the negotiation failed.
@@ -118,21 +120,13 @@ enum ClientNegotiationProgress {
     Established(EstablishedClientStream),
 }
 
-/// Runs a negotiation with the time limit `deadline`, and returns `None` if it times out. If the
-/// client has received a registration form (`has_form`), the limit is extended by [`FORM_TIME_MAX`]
-/// so that the user can fill it in.
-async fn with_time_limit<T>(
-    deadline: Duration,
-    has_form: &AtomicBool,
-    negotiation: impl Future<Output = T>,
-) -> Option<T> {
-    let mut negotiation = std::pin::pin!(negotiation);
-    if let Ok(negotiated) = timeout(deadline, &mut negotiation).await {
-        return Some(negotiated);
-    }
-    match has_form.load(Ordering::Relaxed) {
-        true => timeout(FORM_TIME_MAX, negotiation).await.ok(),
-        false => None,
+/// Waits until the time for a negotiation, `deadline`, is over. If the client has received a
+/// registration form (`has_form`), the limit is extended by [`FORM_TIME_MAX`] so that the user can
+/// fill it in.
+async fn wait_for_time_limit(deadline: Duration, has_form: &AtomicBool) {
+    sleep(deadline).await;
+    if has_form.load(Ordering::Relaxed) {
+        sleep(FORM_TIME_MAX).await;
     }
 }
 
@@ -160,6 +154,7 @@ impl<'a> PendingClient<'a> {
             has_temporary_password: false,
             has_form: Arc::default(),
             must_resume: false,
+            taking: Arc::default(),
         }
     }
 
@@ -183,16 +178,24 @@ impl<'a> PendingClient<'a> {
         let mut connection = Some(StreamConnection::new(socket, write_timeout));
         let (deadline, has_form) =
             (self.listener.config.negotiation_timeout.get(), Arc::clone(&self.has_form));
-        let negotiation = self.negotiate(&mut connection, permit);
+        let (listener, taking) = (self.listener, Arc::clone(&self.taking));
+        let interruption = async {
+            let error = tokio::select! {
+                () = wait_for_time_limit(deadline, &has_form) => {
+                    StreamError::new(StreamCondition::ConnectionTimeout, "the negotiation took too long")
+                }
+                () = drain.started() => listener.draining.shutdown_error(),
+            };
+            drop(taking.lock().await);
+            error
+        };
         let negotiated = tokio::select! {
-            negotiated = with_time_limit(deadline, &has_form, negotiation) => negotiated,
-            () = drain.started() => {
-                self.refuse(self.listener.draining.shutdown_error());
-                Some(Err(ClientNegotiationFailure::Refused))
-            }
+            biased;
+            error = interruption => Err(error),
+            negotiated = self.negotiate(&mut connection, permit) => Ok(negotiated),
         };
         let failure = match negotiated {
-            Some(Ok(established)) => match (self.session.take(), connection.take()) {
+            Ok(Ok(established)) => match (self.session.take(), connection.take()) {
                 (Some(session), Some(mut connection)) => {
                     if let Some((_, h)) = &self.stream_management {
                         connection.enable_acks(
@@ -204,10 +207,9 @@ impl<'a> PendingClient<'a> {
                 }
                 _ => ClientNegotiationFailure::PeerClosed,
             },
-            Some(Err(failure)) => failure,
-            None => {
-                let condition = StreamCondition::ConnectionTimeout;
-                self.refuse(StreamError::new(condition, "the negotiation took too long"));
+            Ok(Err(failure)) => failure,
+            Err(error) => {
+                self.refuse(error);
                 ClientNegotiationFailure::Refused
             }
         };

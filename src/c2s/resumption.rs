@@ -26,6 +26,7 @@ use jabiru_session_manager::stream_life::{Epoch, Since, StreamEvent};
 use jabiru_util::drain::ShutdownWatch;
 use jabiru_util::{debug, info};
 use jabiru_xmpp::jid::BareJid;
+use tokio::sync::Mutex;
 
 use crate::listener::C2sListener;
 use crate::negotiation::ClientResumeRequest;
@@ -121,7 +122,8 @@ async fn wait_for_close(socket: &mut StreamConnection<DeliveryToken>) {
 impl C2sListener {
     /// Resumes a session on a new connection. The session's state may be on any node. `connection`
     /// is the address and the outbox of the new connection. Returns `None` if the client closes `socket`
-    /// during the search: it may ask again elsewhere, and that request must get the stream.
+    /// during the search: it may ask again elsewhere, and that request must get the stream. `taking` is
+    /// locked while the future must not be dropped.
     ///
     /// # Errors
     /// The `<failed/>` element for the client.
@@ -131,6 +133,7 @@ impl C2sListener {
         previous: ClientResumeRequest,
         connection: (SocketAddr, &Arc<Outbox<DeliveryToken>>),
         socket: &mut StreamConnection<DeliveryToken>,
+        taking: &Mutex<()>,
     ) -> Result<Option<ResumedSession>, Bytes> {
         let ClientResumeRequest { id, h } = previous;
         let (claim, mut epoch) = (StreamClaim { account, id: id.into(), h }, None);
@@ -164,6 +167,7 @@ impl C2sListener {
             if wait_for_older_adopter(&self.router, found.from.owner, facts).await {
                 continue;
             }
+            let _taking = taking.lock().await;
             if let Some(resumed) = self.take_for_client(&claim, *found, connection).await {
                 return Ok(Some(resumed));
             }
