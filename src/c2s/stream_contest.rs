@@ -5,12 +5,12 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use jabiru_cluster::services::{Codec, Service};
+use jabiru_cluster::services::{Codec, Service, appended};
 use jabiru_router::resumption::SETTLE_TIME_MAX;
 use jabiru_session_manager::session::{BoundSession, SessionNumber, SessionRef};
 use jabiru_session_manager::stream_life::{StreamEvent, StreamFacts, StreamRank};
 use jabiru_util::debug;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use crate::listener::C2sListener;
@@ -35,10 +35,6 @@ struct Challenge {
     /// The client's last count there. Nodes of 0.2.0 do not send it.
     #[serde(deserialize_with = "appended")]
     acknowledged: Option<u32>,
-}
-
-fn appended<'de, D: Deserializer<'de>>(input: D) -> Result<Option<u32>, D::Error> {
-    Ok(Option::<u32>::deserialize(input).unwrap_or_default())
 }
 
 fn acknowledged_count(session: &BoundSession) -> Option<u32> {

@@ -149,10 +149,12 @@ impl Router {
         }
         let requester = stanza.from.as_ref().map(|from| from.as_str().to_owned());
         let key = requester.unwrap_or_default();
+        let is_repeated =
+            dedup_id != 0 && request_identity::is_resent(&self.modules.sessions, &stanza);
         self.run_in_account_queue(
             &key,
             stanza,
-            RouteContext { dedup_id, ..RouteContext::default() },
+            RouteContext { dedup_id, is_repeated, ..RouteContext::default() },
             |router, stanza| async move {
                 let answer = router.local_router.answer(&stanza, IqAddressee::Host).await;
                 router.send_answer(&stanza, answer, &Cause::default());

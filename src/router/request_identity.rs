@@ -3,6 +3,7 @@
 use jabiru_cluster::hash::stable_hash;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::session::BoundSession;
+use jabiru_session_manager::sessions::SessionRegistry;
 use jabiru_xmpp::kind::{IqType, Kind};
 use jabiru_xmpp::stanza::Stanza;
 
@@ -21,6 +22,13 @@ pub(crate) struct RequestIdentity {
 pub(crate) fn dedup_id(session: &BoundSession, stanza: &Stanza) -> DedupId {
     let mirror = session.mirror().filter(|_| stanza.kind == Kind::Iq(IqType::Set));
     mirror.map_or(0, |mirror| mirror.client_tokens.id_of_request(stanza))
+}
+
+/// Whether a session of this node has just sent `stanza`, and may have sent it before it was resumed.
+pub fn is_resent(sessions: &SessionRegistry, stanza: &Stanza) -> bool {
+    let Some(from) = &stanza.from else { return false };
+    let sessions = sessions.local_sessions(&from.bare());
+    sessions.iter().any(|session| session.jid.as_jid() == from && session.is_resending())
 }
 
 /// Runs the handler of a request.

@@ -67,12 +67,16 @@ impl Router {
             if session.jid.domain() != domain.as_str() || session.row().priority.is_none() {
                 return;
             }
+            count += 1;
+            if announcement.id.is_some_and(|id| session.known_id(id).is_some()) {
+                return;
+            }
             let to = Some(session.jid.as_jid().clone());
             let kind = Kind::Message(MessageType::Headline);
             let message = Stanza::new(kind, Some(domain.clone()), to, payload.clone());
             let session_ref = SessionRef { owner: self.me(), number: session.number };
             self.apply_effects(vec![Effect::Write(vec![session_ref], message)]);
-            count += 1;
+            session.note_seen(announcement.id.unwrap_or(0));
         });
         count
     }

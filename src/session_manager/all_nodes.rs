@@ -10,11 +10,12 @@ use bytes::Bytes;
 use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::node::{ClusterNode, NodeId};
 use jabiru_cluster::protocol::Protocol;
-use jabiru_cluster::services::{CallError, Codec, Service};
+use jabiru_cluster::services::{CallError, Codec, Service, appended};
 use jabiru_util::warn;
 use jabiru_xmpp::jid::Jid;
 use serde::{Deserialize, Serialize};
 
+use crate::dedup::DedupId;
 use crate::session::{SessionNumber, SessionRef};
 
 /// Closes the sessions of a JID, and answers how many they were. The topic also carries the end of
@@ -61,6 +62,9 @@ pub struct Announcement {
     pub subject: String,
     /// The body of the message that the sessions get.
     pub text: String,
+    /// A session gets one announcement with this id. Nodes of 0.2.0 neither send nor read it.
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "appended")]
+    pub id: Option<DedupId>,
 }
 
 /// The combined result of [`kick`] or [`announce`]: how many sessions were affected, and how many

@@ -57,7 +57,10 @@ fn node_requests_keep_their_wire_format() {
     wire_format
         .check_encoding("where clients come: by WebSocket", node_drain::WEBSOCKET.as_bytes());
     let (domain, subject, text) = ("example.org".into(), "Hear".into(), "All".into());
-    check_postcard(&mut wire_format, "announcement", &Announcement { domain, subject, text });
+    let announcement = Announcement { domain, subject, text, id: None };
+    check_postcard(&mut wire_format, "announcement", &announcement);
+    let announcement = Announcement { id: Some(7), ..announcement };
+    check_postcard(&mut wire_format, "announcement with an id", &announcement);
     let session_ref = SessionRef { owner: NodeId::new(300, 7), number: 5 };
     let (account, after) = ("romeo@example.org".into(), b"after".to_vec());
     check_postcard(

@@ -2,6 +2,7 @@
 
 use jabiru_features::operator::{ActionError, check_text};
 use jabiru_router::extension::Modules;
+use jabiru_router::request_identity::current_seed;
 use jabiru_session_manager::all_nodes::{self, AllNodesResult, Announcement};
 use jabiru_xmpp::jid::Domain;
 
@@ -32,9 +33,10 @@ pub async fn announce(
         },
     };
     let mut total = AllNodesResult::default();
+    let id = Some(current_seed() as u64);
     for domain in domains {
         let announcement =
-            Announcement { domain, subject: subject.to_owned(), text: text.to_owned() };
+            Announcement { domain, subject: subject.to_owned(), text: text.to_owned(), id };
         let result = all_nodes::announce(&modules.cluster, &announcement).await;
         total.sessions += result.sessions;
         total.silent_nodes = total.silent_nodes.max(result.silent_nodes);

@@ -4,15 +4,18 @@
 use std::collections::HashSet;
 use std::time::SystemTime;
 
+use jabiru_accounts::account_commands::AccountCommandError;
 use jabiru_features::operator::ad_hoc::{
     ACCOUNT, ACCOUNTS, AdHocError, AdHocOutcome, AdHocRequest, AdHocResult, LISTED_MAX, NoteType,
-    bad_payload,
+    bad_payload, removed,
 };
 use jabiru_features::operator::catalog::Catalog;
 use jabiru_features::operator::form::{FormField, FormFieldType};
 use jabiru_features::operator::{ActionError, ActionResult};
 use jabiru_router::extension::Modules;
+use jabiru_router::request_identity::is_repeated;
 use jabiru_session_manager::all_nodes::AllNodesResult;
+use jabiru_store::change::ChangeError;
 use jabiru_util::compact::CompactSort;
 use jabiru_xmpp::date::utc;
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
@@ -47,7 +50,7 @@ pub(super) fn declare(catalog: &mut Catalog) {
         .form("Add a user", &[ACCOUNT, PASSWORD, REPEATED]);
     catalog
         .ad_hoc(node!("delete-user"), "Delete User", |request| {
-            Box::pin(request.for_each_account("deleted", accounts::remove))
+            Box::pin(request.for_each_account("deleted", remove))
         })
         .form("Delete users and all their data", &[ACCOUNTS]);
     catalog
@@ -115,8 +118,25 @@ async fn add(request: AdHocRequest<'_>) -> AdHocResult {
         return Err(AdHocError::Note("the passwords differ".into()));
     }
     request.reaches(account)?;
-    accounts::add(request.modules, account, password).await.map_err(account_error)?;
+    if let Err(error) = accounts::add(request.modules, account, password).await {
+        let was_added = is_repeated()
+            && matches!(
+                error,
+                ActionError::Account {
+                    reason: AccountCommandError::Change(ChangeError::Exists),
+                    ..
+                }
+            )
+            && accounts::check_password(request.modules, account, password).await == Ok(true);
+        if !was_added {
+            return Err(account_error(error));
+        }
+    }
     Ok(AdHocOutcome::note(format!("{account} added")))
+}
+
+async fn remove(modules: &Modules, account: &str) -> ActionResult<()> {
+    removed(accounts::remove(modules, account).await)
 }
 
 async fn set_password(request: AdHocRequest<'_>) -> AdHocResult {
@@ -143,7 +163,7 @@ async fn end_sessions(modules: &Modules, text: &str) -> ActionResult<()> {
     let result = sessions::kick(modules, text).await?;
     match (result.sessions, result.silent_nodes) {
         (_, 1..) => Err(ActionError::Unable(format!("{text}: not all nodes answered"))),
-        (0, _) => Err(ActionError::Unable(format!("{text}: it has no session"))),
+        (0, _) if !is_repeated() => Err(ActionError::Unable(format!("{text}: it has no session"))),
         _ => Ok(()),
     }
 }

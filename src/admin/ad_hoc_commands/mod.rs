@@ -7,13 +7,14 @@ mod sessions;
 use std::time::Instant;
 
 use jabiru_features::operator::ad_hoc::{
-    ADMIN, AdHocCommand, AdHocError, AdHocOutcome, AdHocRequest, AdHocUser, NoteType, bad_payload,
+    AdHocCommand, AdHocError, AdHocOutcome, AdHocRequest, AdHocUser, NoteType, bad_payload,
 };
 use jabiru_features::operator::catalog::Catalog;
 use jabiru_features::operator::form::{self, FormValues};
 use jabiru_router::extension::{
     Answer, Extension, ExtensionInfo, IqAddressee, IqContext, IqResult,
 };
+use jabiru_router::request_identity::is_repeated;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::Jid;
@@ -91,10 +92,12 @@ impl Commands {
                 Ok(NoteType::Error) | Err(_) => "failed",
             });
         }
-        if let Ok(AdHocOutcome { next_values: Some(values), note, .. }) = &outcome {
+        if let Ok(AdHocOutcome { next_values: Some(values), note, .. }) = &outcome
+            && let Some(form) = &command.form
+        {
             self.sessions.set_next_values(&id, values.clone(), Instant::now());
-            let title = command.form.as_ref().map_or(command.name, |form| form.title);
-            return Ok(executing(command.node, &id, form::notice(ADMIN, title, note)).into());
+            // at another node, the command begins again with the work that is left
+            return Ok(executing(command.node, &id, form::notice(form, note, values)).into());
         }
         // after an error the session stays, so that the user can correct the form
         if outcome.is_ok() || command.form.is_none() {
@@ -164,6 +167,11 @@ impl Extension for Commands {
                 };
             };
             let from = request.from.as_ref().ok_or(StanzaCondition::Forbidden)?;
+            if self.sessions.is_of_other_node(id, is_repeated()) {
+                let kept =
+                    self.sessions.keep(id, from, user.is_admin, command.node, Instant::now());
+                kept.map_err(|_| StanzaCondition::ResourceConstraint)?;
+            }
             self.sessions.check(id, from, command.node, Instant::now()).map_err(session_error)?;
             match (action, &command.form) {
                 (Action::Cancel, _) => {

@@ -1,5 +1,6 @@
 //! Ad-hoc commands that wait for the user to submit a form ("sessions" in XEP-0050 §3.3). Each
-//! waiting command is stored only on the node to which the user is connected.
+//! waiting command is stored only on the node to which the user is connected. If the stream moves, its
+//! new node accepts the form: an id grants nothing, because its user could begin the command anew.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -29,9 +30,17 @@ const FILL_TIME_MAX: Duration = Duration::from_secs(15 * 60);
 const EXPIRED_TIME_MAX: Duration = Duration::from_secs(60 * 60);
 
 /// The commands on this node that wait for a user to submit a form.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct AdHocSessions {
     waiting: Mutex<HashMap<String, AdHocSession>>,
+    /// Begins the ids that this process gives out.
+    prefix: String,
+}
+
+impl Default for AdHocSessions {
+    fn default() -> Self {
+        Self { waiting: Mutex::default(), prefix: format!("{:016x}", rand::random::<u64>()) }
+    }
 }
 
 #[derive(Debug)]
@@ -71,6 +80,27 @@ impl AdHocSessions {
         node: &'static str,
         now: Instant,
     ) -> Result<String, TooManyAdHocSessions> {
+        let id = format!("{}{:016x}", self.prefix, rand::random::<u64>());
+        self.keep(&id, user, is_admin, node, now).map(|()| id)
+    }
+
+    /// Whether the form `id` was given out by another node, and does not wait here yet. A form that
+    /// `is_repeated` may also be one that this node has carried out before the stream came back.
+    pub(super) fn is_of_other_node(&self, id: &str, is_repeated: bool) -> bool {
+        id.len() == 2 * self.prefix.len()
+            && (is_repeated || !id.starts_with(&self.prefix))
+            && !self.waiting.lock().contains_key(id)
+    }
+
+    /// Like [`Self::begin`], with this id.
+    pub(super) fn keep(
+        &self,
+        id: &str,
+        user: &Jid,
+        is_admin: bool,
+        node: &'static str,
+        now: Instant,
+    ) -> Result<(), TooManyAdHocSessions> {
         let mut waiting = self.waiting.lock();
         let age = |session: &AdHocSession| now.duration_since(session.started);
         waiting.retain(|_, session| age(session) < EXPIRED_TIME_MAX);
@@ -89,10 +119,9 @@ impl AdHocSessions {
                 waiting.remove(&oldest);
             }
         }
-        let id = format!("{:032x}", rand::random::<u128>());
         let session = AdHocSession { user: user.clone(), node, started: now, next_values: None };
-        waiting.insert(id.clone(), session);
-        Ok(id)
+        waiting.insert(id.to_owned(), session);
+        Ok(())
     }
 
     /// Checks that the command with this id still waits for a form from this user.

@@ -17,8 +17,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer, Serialize};
 
 pub use self::large_values::VALUE_BYTES_MAX;
 pub use self::registry::Reply;
@@ -158,6 +158,16 @@ impl<T: Serialize + DeserializeOwned> Codec<T> {
         encode: |value| serde_json::to_vec(value).expect("all keys of maps are strings").into(),
         decode: |bytes| serde_json::from_slice(&bytes).ok(),
     };
+}
+
+/// Reads the last field of a postcard value, which older nodes do not send.
+///
+/// # Errors
+/// None.
+pub fn appended<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    input: D,
+) -> Result<Option<T>, D::Error> {
+    Ok(Option::<T>::deserialize(input).unwrap_or_default())
 }
 
 impl Codec<Bytes> {

@@ -3,9 +3,12 @@
 
 use std::pin::Pin;
 
+use jabiru_accounts::account_commands::AccountCommandError;
 use jabiru_router::archive::MessageArchive;
 use jabiru_router::authority::{Act, Caller};
 use jabiru_router::extension::Modules;
+use jabiru_router::request_identity::is_repeated;
+use jabiru_store::change::ChangeError;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::{BareJid, Jid};
@@ -32,7 +35,8 @@ pub const ACCOUNTS: FormField =
 /// The outcome of an ad-hoc command, or why it failed.
 pub type AdHocResult = Result<AdHocOutcome, AdHocError>;
 
-/// Carries out an ad-hoc command.
+/// Carries out an ad-hoc command. After the loss of a node it may run again ([`is_repeated`]), and must
+/// then succeed without a second effect.
 pub type RunAdHoc = fn(AdHocRequest<'_>) -> Pin<Box<dyn Future<Output = AdHocResult> + Send + '_>>;
 
 /// An ad-hoc command.
@@ -145,6 +149,21 @@ impl<'a> AdHocRequest<'a> {
         };
         faults.insert(0, format!("{} {verb}", counted(done, "user")));
         Ok(AdHocOutcome { note_type, ..AdHocOutcome::note(faults.join("\n")) })
+    }
+}
+
+/// The result of a removal. If the client may have sent its form before, a missing object is a success.
+///
+/// # Errors
+/// All others of `result`.
+pub fn removed<T>(result: ActionResult<T>) -> ActionResult<()> {
+    use AccountCommandError::{Change, NoAccount};
+    match result {
+        Err(
+            ActionError::Missing(_)
+            | ActionError::Account { reason: NoAccount | Change(ChangeError::Missing), .. },
+        ) if is_repeated() => Ok(()),
+        result => result.map(drop),
     }
 }
 

@@ -167,9 +167,14 @@ impl FormField {
 }
 
 /// Builds a form that has a text but no input fields. The user submits it to continue.
-pub fn notice(form_type: &str, title: &str, text: &str) -> Element {
+/// It hides the `values` of the fields of `form`, so it is a valid submission of that form.
+pub fn notice(form: &DataForm, text: &str, values: &FormValues) -> Element {
     let text = Field::new("text", FieldType::Fixed).value(text);
-    Form::request().title(title).form_type(form_type).field(text).into()
+    let hidden = |field: &FormField| {
+        Field::new(field.var, FieldType::Hidden).values(values_of(values, field.var))
+    };
+    let notice = Form::request().title(form.title).form_type(form.form_type).field(text);
+    notice.fields(form.fields.iter().map(hidden)).into()
 }
 
 /// Builds a form of type `result`. `fields` contains the name, the type and the values of each

@@ -17,7 +17,9 @@ use crate::abuse::AbuseFilter;
 use crate::abuse::block_table::BlockRow;
 use crate::abuse::blocks::{BlockError, BlockTarget};
 use crate::abuse::reports::StoredAbuseReport;
-use crate::operator::ad_hoc::{AdHocError, AdHocOutcome, AdHocRequest, AdHocResult, LISTED_MAX};
+use crate::operator::ad_hoc::{
+    AdHocError, AdHocOutcome, AdHocRequest, AdHocResult, LISTED_MAX, removed,
+};
 use crate::operator::catalog::Catalog;
 use crate::operator::command::{ActionName, CommandResult, Printed, Terminal};
 use crate::operator::form::{FormField, FormFieldType};
@@ -306,8 +308,8 @@ async fn delete_block(filter: &AbuseFilter, input: OfTarget) -> ActionResult {
 
 async fn unblock_form(request: AdHocRequest<'_>) -> AdHocResult {
     let target = parse_target(request.value(TARGET.var))?.to_string();
-    let done = unblock(AbuseFilter::of(request.modules), OfTarget { target }).await?;
-    Ok(AdHocOutcome::note(done.message))
+    removed(unblock(AbuseFilter::of(request.modules), OfTarget { target: target.clone() }).await)?;
+    Ok(AdHocOutcome::note(format!("{target} is unblocked")))
 }
 
 /// A blocked server, account, IP address or network. The block was set by a command or through the

@@ -12,12 +12,12 @@ use jabiru_xmpp::error::StanzaError;
 
 use crate::invitations::invitation::InvitationToken;
 use crate::invitations::{InviteError, InviteOptions, Invites, actions};
-use crate::operator::OfAccount;
 use crate::operator::ad_hoc::{
-    ACCOUNTS, AdHocError, AdHocOutcome, AdHocRequest, AdHocResult, AdHocUser,
+    ACCOUNTS, AdHocError, AdHocOutcome, AdHocRequest, AdHocResult, AdHocUser, removed,
 };
 use crate::operator::catalog::Catalog;
 use crate::operator::form::{self, DataForm, FormField, FormFieldType};
+use crate::operator::{ActionResult, OfAccount, parse_account};
 
 /// `FORM_TYPE` of the form in which a command returns the new invitation.
 const INVITATION: &str = "urn:xmpp:invite#invitation";
@@ -46,16 +46,12 @@ pub(super) fn declare(catalog: &mut Catalog) {
     });
     catalog
         .ad_hoc("accept-registrations", "Accept Registrations", |request| {
-            Box::pin(request.for_each_account("accepted", |modules, account| {
-                actions::accept(Invites::of(modules), OfAccount { account: account.to_owned() })
-            }))
+            Box::pin(request.for_each_account("accepted", accept))
         })
         .form("Accept accounts that wait for approval", &[ACCOUNTS]);
     catalog
         .ad_hoc("refuse-registrations", "Refuse Registrations", |request| {
-            Box::pin(request.for_each_account("refused", |modules, account| {
-                actions::refuse(Invites::of(modules), OfAccount { account: account.to_owned() })
-            }))
+            Box::pin(request.for_each_account("refused", refuse))
         })
         .form("Refuse accounts that wait for approval", &[ACCOUNTS]);
     let command = catalog.ad_hoc("urn:xmpp:invite#invite", "Invite a Contact", |request| {
@@ -71,6 +67,23 @@ pub(super) fn declare(catalog: &mut Catalog) {
         title: "Invite somebody to create an account",
         fields: vec![USERNAME, SUBSCRIPTION],
     });
+}
+
+async fn accept(modules: &Modules, account: &str) -> ActionResult<()> {
+    let result =
+        actions::accept(Invites::of(modules), OfAccount { account: account.to_owned() }).await;
+    if exists(modules, account) == Some(true) { removed(result) } else { result.map(drop) }
+}
+
+async fn refuse(modules: &Modules, account: &str) -> ActionResult<()> {
+    let result =
+        actions::refuse(Invites::of(modules), OfAccount { account: account.to_owned() }).await;
+    if exists(modules, account) == Some(false) { removed(result) } else { result.map(drop) }
+}
+
+/// Tells how a registration that no longer waits was decided.
+fn exists(modules: &Modules, account: &str) -> Option<bool> {
+    modules.accounts.exists(&parse_account(account).ok()?).ok()
 }
 
 async fn registrations(request: AdHocRequest<'_>) -> AdHocResult {

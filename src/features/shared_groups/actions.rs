@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 
 use clap::Args;
 use jabiru_router::extension::Modules;
+use jabiru_router::request_identity::is_repeated;
 use jabiru_util::terminal::single_line;
 use jabiru_xml::element::Element;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::feature::ExportSink;
-use crate::operator::ad_hoc::{AdHocOutcome, AdHocRequest, AdHocResult};
+use crate::operator::ad_hoc::{AdHocOutcome, AdHocRequest, AdHocResult, removed};
 use crate::operator::catalog::Catalog;
 use crate::operator::command::{ActionName, CommandResult, Printed, Terminal};
 use crate::operator::form::{FormField, FormFieldType};
@@ -281,7 +282,11 @@ async fn delete_member(modules: &Modules, OfMember { group, member }: OfMember) 
 
 async fn leave_form(request: AdHocRequest<'_>) -> AdHocResult {
     let (group, members) = (request.value(GROUP.var), request.all_values(MEMBERS.var));
-    operations::remove_members(request.modules, group, members).await?;
+    // one member that is missing fails the removal of all
+    let count = if is_repeated() { 1 } else { members.len().max(1) };
+    for members in members.chunks(count) {
+        removed(operations::remove_members(request.modules, group, members).await)?;
+    }
     Ok(AdHocOutcome::note(format!("{group} has changed")))
 }
 

@@ -4,6 +4,7 @@ use std::ops::RangeInclusive;
 
 use clap::Args;
 use jabiru_router::extension::Modules;
+use jabiru_router::request_identity::current_seed;
 use jabiru_util::info;
 use jabiru_xmpp::jid::Domain;
 use serde::{Deserialize, Serialize};
@@ -138,6 +139,10 @@ pub async fn add(modules: &Modules, new: NewAnnouncement) -> ActionResult<Announ
     let domain = Reach::current().one_domain(domain, false)?.map(served).transpose()?;
     let mut waiting = waiting(modules)?;
     waiting.retain(|(_, one)| one.domain == domain);
+    let id = format!("{:016x}", current_seed() as u64);
+    if let Some(first) = waiting.iter().find(|(known, _)| *known == id) {
+        return Ok(first.clone().into());
+    }
     let bytes: usize = waiting.iter().map(|(_, one)| one.subject.len() + one.text.len()).sum();
     if waiting.len() >= PER_DOMAIN_MAX || bytes >= BYTES_MAX {
         let message =
@@ -148,7 +153,6 @@ pub async fn add(modules: &Modules, new: NewAnnouncement) -> ActionResult<Announ
     let created_millis = modules.durable.cluster_time_millis();
     let expires_at = created_millis.div_ceil(1_000) + seconds;
     let announcement = Announcement { domain, subject, text, created_millis, expires_at };
-    let id = format!("{:016x}", rand::random::<u64>());
     modules.durable.change([ANNOUNCEMENTS.put(&id, &announcement)]).await?;
     info!(%id, domain = announcement.domain, "announcement stored");
     Ok((id, announcement).into())

@@ -44,9 +44,7 @@ pub(super) fn accept(router: &Router, stanza: Stanza, mut context: RouteContext)
     let queue = format!("pubsub {from}");
     let seed = request_identity::seed(context.dedup_id);
     // by its turn, the client may have sent new stanzas
-    let sessions = router.modules.sessions.local_sessions(&from.bare());
-    context.is_repeated |=
-        sessions.iter().any(|session| session.jid.as_jid() == from && session.is_resending());
+    context.is_repeated |= request_identity::is_resent(&router.modules.sessions, &stanza);
     let queued = Pubsub::of(&router.modules).bursts.push(&queue, stanza.clone(), seed);
     router.run_in_account_queue(&queue.clone(), stanza, context, |router, stanza| async move {
         let Some(followers) = Pubsub::of(&router.modules).bursts.begin_turn(&queue, &queued) else {
