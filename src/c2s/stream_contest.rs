@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use jabiru_cluster::services::{Codec, Service, appended};
 use jabiru_router::resumption::SETTLE_TIME_MAX;
 use jabiru_session_manager::session::{BoundSession, SessionNumber, SessionRef};
+use jabiru_session_manager::sessions::STAMP_STEP;
 use jabiru_session_manager::stream_life::{StreamEvent, StreamFacts, StreamRank};
 use jabiru_util::debug;
 use serde::{Deserialize, Serialize};
@@ -79,7 +80,8 @@ impl C2sListener {
         if (lead, Some(rank)) > (0, session.facts(StreamFacts::rank)) {
             return Verdict::ChallengerStays(session.row().bound);
         }
-        self.take_queue(&session, id, challenger, 0).await;
+        let (_, was_used, ..) = rank;
+        self.take_queue(&session, id, (challenger, 0), was_used).await;
         Verdict::Done
     }
 
@@ -92,13 +94,14 @@ impl C2sListener {
         }
     }
 
-    /// Gives `session` the queue of `other`, which has the bind stamp `after` and ends.
+    /// Gives `session` the queue of `other`, which has the bind stamp `after` and ends. `was_used`
+    /// says whether it may have served the client.
     async fn take_queue(
         &self,
         session: &Arc<BoundSession>,
         id: Box<str>,
-        other: SessionRef,
-        after: u64,
+        (other, after): (SessionRef, u64),
+        was_used: bool,
     ) {
         let resumption = &self.router.resumption;
         resumption.wait_for_predecessor(session, other.owner);
@@ -114,7 +117,10 @@ impl C2sListener {
         self.sessions.renew(session, after);
         resumption.report_resumed_session(session);
         session.apply(StreamEvent::Merge(Instant::now()));
-        session.apply(StreamEvent::EndFork);
+        // the client may have a count of the other session, or of one that is still out of reach
+        if !was_used && !self.router.adoption.absences.has_silent_nodes() {
+            session.apply(StreamEvent::EndFork);
+        }
         self.router.presence.exchange_again(session);
     }
 
@@ -134,7 +140,9 @@ impl C2sListener {
         match verdict {
             Ok(Verdict::OtherStream) if is_current() => self.sessions.close_replaced(session),
             Ok(Verdict::ChallengerStays(stamp)) if is_current() => {
-                self.take_queue(session, challenge.id, rival, stamp).await;
+                // a resumption raises the stamp by more than adoptions do
+                let was_used = stamp >= session.row().bound.saturating_add(STAMP_STEP);
+                self.take_queue(session, challenge.id, (rival, stamp), was_used).await;
             }
             _ => {}
         }

@@ -174,6 +174,12 @@ impl Absences {
         by_node.iter().filter(|(_, one)| one.backlog.is_some()).map(|(node, _)| *node).collect()
     }
 
+    /// Whether one of these may still run.
+    pub fn has_silent_nodes(&self) -> bool {
+        let members = self.modules.cluster.members();
+        self.nodes().iter().any(|node| members.is_silent(*node))
+    }
+
     /// Keeps an envelope until `node` is back. Returns `false` if that would exceed `bytes_max`.
     pub(crate) fn keep(&self, node: NodeId, envelope: Bytes, bytes_max: usize) -> bool {
         let mut by_node = self.by_node.write();
@@ -420,7 +426,7 @@ impl Absences {
             // the copy may have moved to a node that is still out of reach
             if rows.iter().filter(|entry| *entry.row.jid == *session.jid.as_str()).count() == 1
                 && !session.awaits_predecessor()
-                && !self.nodes().iter().any(|node| cluster.members().is_silent(*node))
+                && !self.has_silent_nodes()
             {
                 return;
             }

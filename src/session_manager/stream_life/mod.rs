@@ -99,7 +99,7 @@ pub enum StreamEvent {
         /// Whether the session is marked as disconnected.
         is_asleep: bool,
     },
-    /// The session has won its contest, so no other node continues the stream.
+    /// The session has won its contest against one that the client has not used.
     EndFork,
     /// The client has acknowledged this many stanzas, which may end a [`Fork`].
     Acknowledge(u32),
