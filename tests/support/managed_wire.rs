@@ -62,13 +62,27 @@ impl ManagedWire {
         let wire = self.wire.as_mut().ok_or(io::ErrorKind::NotConnected)?;
         let element = wire.next_while_sending(&mut self.output).await?;
         match element.split([' ', '>']).next().unwrap_or_default() {
-            "<message" | "<presence" | "<iq" => self.received += 1,
+            "<message" | "<presence" => self.received += 1,
+            "<iq" => {
+                self.received += 1;
+                self.answer_ping(&element);
+            }
             "<r" => self.acknowledge(),
             "<a" => self.note_acknowledgement(&element),
             "<stream:error" | "</stream:stream" => return Err(io::Error::other(element)),
             _ => {}
         }
         Ok(element)
+    }
+
+    /// Until the ping behind `<resumed/>` is answered, the server takes all stanzas for repeated ones.
+    fn answer_ping(&mut self, iq: &str) {
+        if iq.contains("<ping ")
+            && let (Some("get"), Some(id), Some(from)) =
+                (attribute(iq, "type"), attribute(iq, "id"), attribute(iq, "from"))
+        {
+            self.queue([format!("<iq type='result' id='{id}' to='{from}'/>")]);
+        }
     }
 
     fn acknowledge(&mut self) {
