@@ -29,6 +29,7 @@ mod occupants;
 mod order;
 mod partitions;
 mod pubsub;
+mod resent_commands;
 mod resent_messages;
 mod rooms;
 mod scenario;

@@ -171,6 +171,60 @@ fn check_broken_handover(goes_to_home_node: bool) {
     assert_eq!(message_numbers(&phone.received), Vec::from_iter(1..=last));
 }
 
+/// The backup node adopts the rest of a handover, with the counts from before the resumption.
+#[test]
+fn client_does_not_resume_the_copy_of_a_session_that_it_has_left() {
+    simulated!(0..4);
+    let (hosts, mut nodes, [home, own, other]) = start(ROMEO, "handover:slow:2");
+    let mut juliet = juliet(&nodes, home);
+    let mut phone = device(&nodes, own, "phone");
+    resume(&mut phone, &nodes, other);
+    phone.raw.send(&[FILLER, format!("<r xmlns='{SM}'/>").as_bytes()].concat());
+    phone.read_until("h='4'");
+    send_numbered(&mut juliet, ROMEO, 1);
+    slow_down(&hosts);
+    nodes.list[own].kill();
+    wait_for("it is adopted", || nodes.list[home].log().contains("adopted sessions"));
+    sleep(2 * HOP * seed() as u32);
+    let answer = phone.resume(&nodes, home);
+    assert!(answer.starts_with("<resumed") && attribute(&answer, " h") == "4", "{answer}");
+    send_numbered(&mut juliet, ROMEO, 2);
+    phone.read_until("word 2.");
+    assert_eq!(message_numbers(&phone.received), [1, 2]);
+}
+
+#[test]
+fn session_outlives_the_stop_of_the_node_at_which_it_is_being_resumed() {
+    simulated!(0..6);
+    let (hosts, mut nodes, [home, own, other]) = start(ROMEO, "");
+    let mut juliet = juliet(&nodes, home);
+    let mut phone = device(&nodes, own, "phone");
+    let mut send = |number: usize| {
+        let body = format!("<body>word {number}.</body>");
+        juliet.send(
+            format!("<message to='{ROMEO}/phone' type='headline'>{body}</message>").as_bytes(),
+        );
+    };
+    send(1);
+    phone.raw.read_until("word 1.");
+    // the node closes its connections when it has handed this session over
+    let _laptop = device(&nodes, other, "laptop");
+    let mut raw = Raw::direct(&nodes.list[other]);
+    raw.authenticate("romeo", "r0m30");
+    slow_down(&hosts);
+    nodes.list[other].signal("-TERM");
+    sleep(HOP * seed() as u32 + HOP / 2);
+    let ResumableClient { handled, id, .. } = &phone;
+    raw.send(format!("<resume xmlns='{SM}' h='{handled}' previd='{id}'/>").as_bytes());
+    sleep(6 * HOP);
+    send(2);
+    assert_eq!(nodes.list[other].wait(), Some(0));
+    resume(&mut phone, &nodes, home);
+    send(3);
+    phone.read_until("word 3.");
+    assert_eq!(message_numbers(&phone.received), [1, 2, 3]);
+}
+
 /// The node of a stream falls silent before it has answered. The client closes its new connection, and
 /// asks once more. Both requests would be served as soon as the stream is adopted.
 #[test]
@@ -262,6 +316,21 @@ fn client_does_not_wait_for_the_adoption_of_other_sessions() {
     for text in ["in the room", "id='once'"] {
         assert_eq!(phone.received.matches(text).count(), 1, "{}", phone.received);
     }
+}
+
+#[test]
+fn client_does_not_wait_for_other_sessions_if_a_further_node_is_lost() {
+    simulated!(0..4);
+    let (hosts, mut nodes, [home, own, other]) = start(ROMEO, "adoption:slow:40");
+    let mut phone = device(&nodes, own, "phone");
+    slow_down(&hosts);
+    nodes.list[own].kill();
+    wait_for("it is adopted", || nodes.list[home].log().contains("adopted sessions"));
+    sleep(GAP * seed() as u32);
+    nodes.list[other].lose_power();
+    let begin = Instant::now();
+    resume(&mut phone, &nodes, home);
+    assert!(begin.elapsed() < Duration::from_secs(3), "{:?}", begin.elapsed());
 }
 
 #[test]
@@ -367,6 +436,43 @@ fn count_does_not_go_back_if_a_stream_has_moved_before_its_copy_was_missed() {
         phone.read_until("h='5'");
         "5".to_owned()
     });
+}
+
+/// Resumes on a connection that brings the server a stanza, and the client none. Returns the server's count.
+fn resume_unheard(client: &mut ResumableClient, nodes: &Nodes, at: usize) -> String {
+    let handled = client.handled;
+    let answer = client.resume(nodes, at);
+    assert!(answer.starts_with("<resumed"), "{answer}");
+    client.handled = handled;
+    client.raw.send(FILLER);
+    sleep(GAP);
+    attribute(&answer, " h")
+}
+
+#[test]
+fn count_does_not_go_back_if_a_client_changes_sides_after_two_resumptions() {
+    simulated!();
+    check_change_of_sides(|nodes, at, phone| {
+        sleep(10 * GAP);
+        resume_unheard(phone, nodes, at);
+        resume_unheard(phone, nodes, at)
+    });
+}
+
+#[test]
+fn count_does_not_go_back_if_a_client_returns_from_the_adopting_side() {
+    simulated!();
+    let (hosts, nodes, [own, backup, third]) = start_in_backup_order();
+    let mut phone = device(&nodes, own, "phone");
+    phone.raw.send(b"<iq type='get' id='last' to='localhost'><ping xmlns='urn:xmpp:ping'/></iq>");
+    phone.read_until("id='last'");
+    phone.acknowledge();
+    sleep(GAP);
+    cut_off(&hosts, own, &[backup, third]);
+    sleep(10 * GAP);
+    resume_unheard(&mut phone, &nodes, third);
+    let told = resume_unheard(&mut phone, &nodes, third);
+    assert_eq!(resume_unheard(&mut phone, &nodes, own), told);
 }
 
 /// Kills the phone's node while its backup node stands still for `time`. The first message is
