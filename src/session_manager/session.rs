@@ -937,18 +937,27 @@ impl BoundSession {
         let must_wait = self.awaited_round().is_some()
             && (dedup_id != 0 || archive_order::place_of(&item.bytes).is_some())
             && !is_archive_result(&item.bytes);
-        if let Some(source) = source.filter(|_| must_wait) {
-            if item.token.dedup_id() == 0 {
-                item.token = std::mem::take(&mut item.token).with_dedup_id(dedup_id);
-            }
-            let mark = item.token.dedup_id();
-            match self.outbox.push_tagged(item, dedup_id, |_| HoldRule::Always(0)) {
-                Ok(()) => self.missed.lock().extend((mark != 0).then_some((mark, source))),
-                Err(OutboxError::Full(item) | OutboxError::Closed(item)) => {
-                    self.outbox.push_returned_tagged(item, dedup_id)?;
+        let rule = match source {
+            Some(source) if must_wait => {
+                if item.token.dedup_id() == 0 {
+                    item.token = std::mem::take(&mut item.token).with_dedup_id(dedup_id);
                 }
+                let mark = item.token.dedup_id();
+                self.missed.lock().extend((mark != 0).then_some((mark, source)));
+                HoldRule::Always(0)
             }
-        } else {
+            // its results may be held back, because they have come on another way too
+            Some(_) if is_page_end(&item.bytes) => match self.hold_rule(&item.bytes) {
+                HoldRule::Always(flow) => HoldRule::BehindFlow(flow),
+                rule => rule,
+            },
+            _ => HoldRule::Never,
+        };
+        if rule == HoldRule::Never {
+            self.outbox.push_returned_tagged(item, dedup_id)?;
+        } else if let Err(OutboxError::Full(item) | OutboxError::Closed(item)) =
+            self.outbox.push_tagged(item, dedup_id, |_| rule)
+        {
             self.outbox.push_returned_tagged(item, dedup_id)?;
         }
         self.remember(dedup_id);
@@ -1107,6 +1116,13 @@ fn is_archive_result(message: &[u8]) -> bool {
     content.is_some_and(|content| content.starts_with(ARCHIVE_RESULT_START))
 }
 
+/// Whether a stanza is the `<fin/>` that follows the results of an archive query.
+fn is_page_end(stanza: &[u8]) -> bool {
+    let content = memchr::memchr(b'>', stanza).and_then(|end| stanza.get(end + 1..));
+    stanza.starts_with(b"<iq")
+        && content.is_some_and(|content| content.starts_with(b"<fin xmlns='urn:xmpp:mam:2'"))
+}
+
 /// The [`fetched_id`] of an archive result. An archive id ends with the deduplication id.
 fn fetched_id_in(message: &[u8]) -> Option<DedupId> {
     let content = message.get(memchr::memchr(b'>', message)? + 1..)?;
@@ -1123,12 +1139,34 @@ fn slow_client_error() -> StreamError {
 mod tests {
     use super::*;
 
-    #[test]
-    fn stanzas_stay_in_order_behind_messages_that_wait_for_the_offline_store() {
+    fn session() -> BoundSession {
         let jid = FullJid::parse("juliet@im/balcony").expect("an address");
         let row = SessionRow { jid: jid.as_str().into(), priority: Some(0), flags: 0, bound: 0 };
         let (address, outbox) = (([127, 0, 0, 1], 1).into(), Arc::new(Outbox::new(10_000)));
-        let session = BoundSession::new(1, jid, address, None, outbox, row);
+        BoundSession::new(1, jid, address, None, outbox, row)
+    }
+
+    #[test]
+    fn end_of_a_page_from_another_queue_follows_the_results_that_are_held_back() {
+        let session = Arc::new(session());
+        let _hold = GapHold::new(Arc::clone(&session));
+        let result = "<message from='room@muc'><result xmlns='urn:xmpp:mam:2'/></message>";
+        let end = |room: &str| format!("<iq from='{room}'><fin xmlns='urn:xmpp:mam:2'/></iq>");
+        session.write(result.into(), DeliveryToken::default(), 7).expect("space");
+        for (stanza, dedup_id) in [(result.to_owned(), 7), (end("room@muc"), 0), (end("a@muc"), 0)]
+        {
+            let item = OutboxItem { bytes: stanza.into(), token: DeliveryToken::default() };
+            session.write_missed(item, dedup_id).expect("an open outbox");
+        }
+        let [ready, held] =
+            session.take_split().map(|items| Vec::from_iter(items.into_iter().map(|it| it.bytes)));
+        assert_eq!(ready, [end("a@muc")]);
+        assert_eq!(held, [result.to_owned(), end("room@muc")]);
+    }
+
+    #[test]
+    fn stanzas_stay_in_order_behind_messages_that_wait_for_the_offline_store() {
+        let session = session();
         let _hold = session.hold_messages();
         let stanzas = [
             ("<presence from='room@muc/ann'/>", false),
