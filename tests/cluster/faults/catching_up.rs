@@ -8,7 +8,7 @@ use tokio::time::sleep;
 use super::occupants::{Client, Site};
 use super::run_alone;
 use crate::support::resumption::{SM, message_numbers, send_numbered};
-use crate::support::wait_for;
+use crate::support::{STEP_TIME_MAX, wait_for};
 
 const RECIPIENTS: [&str; 5] = ["bob", "cyd", "dan", "eve", "fay"];
 
@@ -74,31 +74,29 @@ fn missed_message_that_no_archive_has_keeps_its_place() {
 
 #[test]
 fn new_messages_follow_the_missed_ones_while_the_nodes_meet_one_by_one() {
-    simulated!(0..4);
+    simulated!(0..8);
     run_alone(async {
-        const LAST: usize = 60;
+        const LAST: usize = 30;
         let site = Site::start();
         let mut ann = online(&site, "ann", 2, true);
-        let mut clients = RECIPIENTS.map(|user| online(&site, user, 1, true));
+        let mut clients = RECIPIENTS.map(|user| online(&site, user, seed() as usize % 2, true));
         site.cut_off();
         write_to_all(&mut ann, 1);
         confirm(&mut ann, 1 + RECIPIENTS.len());
-        // the recipients' node learns of the third one only from the first
-        let [first, second] = [0, 1].map(|at| site.network.host(at).into());
-        network::set_delay(second, first, Duration::from_millis(60));
+        // the links are closed by then, and a new one can come before any gossip
+        sleep(Duration::from_secs(4)).await;
         let joined = || site.nodes.list[2].log().matches("node joined").count();
         let count = joined();
-        network::heal(first, site.network.host(2).into());
-        network::heal(site.network.host(2).into(), first);
+        end_cut(&site);
         let begin = Instant::now();
-        while joined() == count && begin.elapsed() < Duration::from_secs(30) {
-            sleep(Duration::from_millis(2)).await;
+        while joined() == count {
+            assert!(begin.elapsed() < STEP_TIME_MAX, "the nodes do not meet");
+            sleep(Duration::from_millis(1)).await;
         }
         for number in 2..=LAST {
             write_to_all(&mut ann, number);
-            sleep(Duration::from_millis(2)).await;
+            sleep(Duration::from_millis(1)).await;
         }
-        end_cut(&site);
         check_order(&mut clients, LAST);
     });
 }
