@@ -810,14 +810,15 @@ impl BoundSession {
         drop(self.guard_of_hold());
     }
 
-    /// To be called before `stored` is written from the mailbox, where it has the time `micros`. If no
-    /// archive has it, it must follow the older ones of the missed messages, which the fetch holds back.
+    /// To be called before `stored` is written from the mailbox, where it has the time `micros`. The
+    /// round has not found it, and it must follow the older missed messages, which the fetch holds back.
     pub fn release_before(&self, stored: &[u8], micros: u64) {
         let _no_writes = self.csi_buffer.lock();
-        let is_waiting = self.is_in_handover() || self.awaited_round().is_some();
-        if is_waiting || archive_order::place_of(stored).is_some() {
+        if self.is_in_handover() || self.awaited_round().is_some() {
             return;
         }
+        // the mailbox may have given it a later place
+        let micros = archive_order::place_of(stored).map_or(micros, |(_, time)| time);
         self.outbox.release_while(|held| {
             stamp_micros(held).is_some()
                 && archive_order::time_of(held).is_some_and(|time| time < micros)
@@ -1144,6 +1145,25 @@ mod tests {
         let row = SessionRow { jid: jid.as_str().into(), priority: Some(0), flags: 0, bound: 0 };
         let (address, outbox) = (([127, 0, 0, 1], 1).into(), Arc::new(Outbox::new(10_000)));
         BoundSession::new(1, jid, address, None, outbox, row)
+    }
+
+    #[test]
+    fn stored_message_whose_record_is_lost_follows_the_older_missed_ones() {
+        let session = session();
+        let _fetch = session.hold_messages();
+        let now = jabiru_util::unix_time::micros(SystemTime::now());
+        let message = |age: u64| {
+            let id = format!("<stanza-id by='juliet@im' id='{:016x}'/>", now - age);
+            format!("<message>{id}<delay from='im' stamp='2027-01-01T00:00:00Z'/></message>")
+        };
+        for age in [3, 1] {
+            session.write(message(age).into(), DeliveryToken::default(), 0).expect("space");
+        }
+        session.release_before(message(2).as_bytes(), now);
+        let [ready, held] =
+            session.take_split().map(|items| Vec::from_iter(items.into_iter().map(|it| it.bytes)));
+        assert_eq!(ready, [message(3)]);
+        assert_eq!(held, [message(1)]);
     }
 
     #[test]
