@@ -13,7 +13,6 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::SystemTime;
 
 use bytes::Bytes;
 use dashmap::{DashMap, DashSet};
@@ -30,7 +29,6 @@ use jabiru_store::owner_rows::Page;
 use jabiru_store::{DurableTables, key_of, owner_of};
 use jabiru_util::debug;
 use jabiru_util::supervision::spawn_critical;
-use jabiru_util::unix_time::micros;
 use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
 use jabiru_xmpp::stanza::Stanza;
 use parking_lot::{Mutex, MutexGuard};
@@ -327,7 +325,7 @@ impl OfflineStore {
             let delay_max = if message.is_repeated { RETURN_TIME_MAX } else { CLOCK_SKEW_MAX };
             let place = self.former_place(account, message);
             let time = place.unwrap_or_else(|| {
-                time_for(message.time, delay_max, micros(SystemTime::now()), usage)
+                time_for(message.time, delay_max, self.durable.cluster_time_micros(), usage)
             });
             if time != message.time {
                 if place.is_none() {
@@ -434,10 +432,10 @@ impl OfflineStore {
     }
 
     /// Returns the sending time for the next message to a home node, in microseconds since 1970.
-    /// This is the current time, increased if necessary so that each call returns a later time than
+    /// This is cluster time, increased if necessary so that each call returns a later time than
     /// the previous one. Stored messages are ordered by this time.
     pub fn next_sent_time(&self) -> u64 {
-        let now = micros(SystemTime::now());
+        let now = self.durable.cluster_time_micros();
         let later = |last: u64| Some(now.max(last.saturating_add(1)));
         let last = self.last_sent_time.fetch_update(Ordering::Relaxed, Ordering::Relaxed, later);
         now.max(last.unwrap_or_default().saturating_add(1))

@@ -51,6 +51,7 @@ impl DurableCore {
             node,
             serial,
             step: ComparisonStep::GroupChecksums,
+            asked_at: at.steady,
             peer_freshness: None,
             stale_node: StaleNode::Neither,
             horizon: 0,
@@ -268,7 +269,7 @@ impl DurableCore {
         answer: GroupChecksumsAnswer,
     ) -> Option<ComparisonAction> {
         let GroupChecksumsAnswer { wall, freshness, horizon, groups } = answer;
-        self.clock.record_peer_time(at, comparison.node, wall);
+        self.clock.record_answer_time(at, comparison.node, wall, comparison.asked_at);
         if !self.clock.is_in_sync(at, wall) {
             // The comparison is tried again after a pause. By then, this node may know the clocks
             // of more nodes, or a clock may have been corrected.
@@ -458,6 +459,7 @@ impl DurableCore {
         } else if std::mem::take(&mut comparison.is_copying) {
             comparison.has_found_difference = false;
             comparison.step = ComparisonStep::GroupChecksums;
+            comparison.asked_at = at.steady;
             self.comparisons.running = Some(comparison);
             self.request_group_checksums(at, serial, node, out);
         } else {

@@ -5,6 +5,9 @@
 //! from the majority is considered wrong and is ignored. If there is no majority, as when the two
 //! nodes of a cluster disagree, the wrong clock cannot be identified. Each node then uses its own
 //! clock, and the nodes exchange no rows until an operator corrects the wrong clock.
+//!
+//! The time in a message is old when it arrives, by seconds after lost packets. So it only bounds its
+//! sender's clock, which is taken to equal the local one until a bound says otherwise.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,6 +32,11 @@ pub const RESTAMP_AHEAD_MIN: Duration = Duration::from_secs(60 * 60);
 /// system clock and the monotonic clock should advance by the same amount. If the amounts differ by
 /// more than this, the system clock is assumed to have been set.
 const LEAP_MILLIS_MIN: i64 = 1_000;
+
+/// How long a request may have been on its way, in milliseconds. If its time is older, its sender's
+/// clock has been set back. This is an unmeasured default, far above the round trip at which a link is
+/// replaced.
+const TRANSIT_MILLIS_MAX: i64 = 60_000;
 
 /// A simultaneous reading of this node's monotonic clock and its system clock.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -74,10 +82,23 @@ impl ClusterClock {
         self.last_reading = Some(at);
     }
 
-    /// Records the difference between the local clock and the clock of `node`. `wall` is the system
-    /// time that `node` has just reported.
+    /// Records the system time `wall` in a request of `node`. Its clock shows at least that.
     pub fn record_peer_time(&mut self, at: ClockReading, node: NodeId, wall: u64) {
-        self.offsets_millis.insert(node, difference(wall, at.wall));
+        let least = difference(wall, at.wall);
+        let offset = self.offsets_millis.entry(node).or_default();
+        if !(0..=TRANSIT_MILLIS_MAX).contains(&offset.saturating_sub(least)) {
+            *offset = least;
+        }
+    }
+
+    /// Records the system time `wall` in an answer of `node`, which has read it after the request was
+    /// sent. That was at `asked_at`, by [`ClockReading::steady`].
+    pub fn record_answer_time(&mut self, at: ClockReading, node: NodeId, wall: u64, asked_at: u64) {
+        let least = difference(wall, at.wall);
+        // the readings are rounded
+        let most = least.saturating_add_unsigned(at.steady.saturating_sub(asked_at) + 1);
+        let offset = self.offsets_millis.entry(node).or_default();
+        *offset = (*offset).clamp(least, most);
     }
 
     /// Forgets the clocks of all nodes for which `is_member` returns `false`.
@@ -188,6 +209,23 @@ mod tests {
         check(&clock, 1_000_000);
         clock.retain_nodes(|node| node == NodeId::new(2, 0));
         check(&clock, 5);
+    }
+
+    #[test]
+    fn delayed_messages_do_not_hold_cluster_time_back() {
+        let mut clock = ClusterClock::new(AHEAD_MAX * 12);
+        let node = NodeId::new(1, 0);
+        let now = at(10_000, 1_000_000);
+        clock.record_peer_time(now, node, 997_000);
+        clock.record_answer_time(now, node, 997_000, 6_990);
+        assert_eq!(clock.offset_millis(), 0);
+        clock.record_answer_time(now, node, 997_000, 9_990);
+        assert_eq!(clock.offset_millis(), -2_989, "a quick answer shows that the clock is behind");
+        clock.record_peer_time(now, node, 990_000);
+        clock.record_answer_time(now, node, 990_000, 0);
+        assert_eq!(clock.offset_millis(), -2_989);
+        clock.record_peer_time(now, node, 1_000_000);
+        assert_eq!(clock.offset_millis(), 0, "it was corrected");
     }
 
     #[test]

@@ -47,6 +47,8 @@ pub(super) struct Comparison {
     pub(super) node: NodeId,
     pub(super) serial: u64,
     pub(super) step: ComparisonStep,
+    /// When the checksums of the groups were last requested, by the monotonic clock.
+    pub(super) asked_at: u64,
     pub(super) peer_freshness: Option<NodeFreshness>,
     pub(super) stale_node: StaleNode,
     pub(super) horizon: u64,

@@ -213,7 +213,7 @@ impl DurableCore {
                     if answer.is_some() && !has_waited(at, since) {
                         self.slow_nodes.remove(&node);
                     }
-                    self.handle_replication_answer(at, replication, node, answer, out);
+                    self.handle_replication_answer(at, replication, node, since, answer, out);
                 }
                 Some(PendingRowRequest::Compare(serial)) => {
                     self.handle_comparison_answer(at, checksums, serial, answer.ok(), out);

@@ -5,7 +5,7 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use jabiru_cluster::node::NodeId;
@@ -13,7 +13,7 @@ use jabiru_cluster::services::Reply;
 use jabiru_host::thread::spawn_blocking;
 use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::supervision::spawn_on;
-use jabiru_util::unix_time::now_millis;
+use jabiru_util::unix_time::{micros, now_millis};
 use jabiru_util::{info, warn};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
@@ -139,6 +139,12 @@ impl DurableTables {
     /// the clock of this node is wrong.
     pub fn cluster_time_millis(&self) -> u64 {
         now_millis().saturating_add_signed(self.clock_offset_millis.load(Ordering::Relaxed))
+    }
+
+    /// [`Self::cluster_time_millis`] to the microsecond.
+    pub fn cluster_time_micros(&self) -> u64 {
+        let offset = self.clock_offset_millis.load(Ordering::Relaxed).saturating_mul(1_000);
+        micros(SystemTime::now()).saturating_add_signed(offset)
     }
 
     /// Registers the channel on which a caller gets the result of its change. Returns the number

@@ -164,6 +164,7 @@ impl DurableCore {
         at: ClockReading,
         number: u64,
         node: NodeId,
+        asked_at: u64,
         answer: Option<MergeAnswer>,
         out: &mut Vec<DurableAction>,
     ) {
@@ -187,7 +188,7 @@ impl DurableCore {
         replication.unanswered_nodes.remove(&node);
         match answer {
             Some(MergeAnswer { wall, refused_rows, later_rows }) => {
-                self.clock.record_peer_time(at, node, wall);
+                self.clock.record_answer_time(at, node, wall, asked_at);
                 match refused_rows.is_empty() {
                     true => replication.note_stored(node),
                     false => replication.confirmation.late += 1,
