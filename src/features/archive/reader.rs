@@ -112,7 +112,10 @@ async fn read_complete_page(
         let request = MamQuery { query: restrict(request.query)?, ..request };
         let messages = &finder.messages;
         overlaps.extend(store.separations_in(messages)?);
-        let is_explained = |one, next| messages.explains_gap(one, next);
+        let is_explained = |one: Option<ArchiveId>, next| match one {
+            Some(one) => messages.explains_gap(one, next),
+            None => messages.explains_beginning(next),
+        };
         match select_unseen(messages, &request.query, origin, &overlaps) {
             Ok(page) if !has_all && has_hole(messages, &page, is_explained)? => {
                 debug!(%owner, "a query is refused: a node that is away has a part of the page");

@@ -143,6 +143,10 @@ fn page_across_a_missing_number_has_a_hole() {
     assert!(!has_hole_after(&[1, 2, 5, 6], 3), "before the client's last message");
     assert!(!has_hole_after(&[1, 2, 3, 6], 1), "behind the page");
     assert!(!has_hole_after(&[7, 8, 9, 8, 10], 4), "two home nodes, and expired messages");
+    let archive = Side([(ArchiveId { micros: 1, dedup_id: 0 }, 2)].into());
+    let query = ArchiveQuery { max: 2, ..ArchiveQuery::default() };
+    let page = select_unseen(&archive, &query, QueryOrigin::default(), &[]).expect("a page");
+    assert_eq!(has_hole(&archive, &page, |_, _| Ok(false)), Ok(true), "before the first message");
 }
 
 #[test]

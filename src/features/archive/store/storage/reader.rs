@@ -22,6 +22,10 @@ use crate::archive::store::storage::deletions::ArchiveView;
 /// Number of records per read while hidden ones are skipped.
 const SKIPPED_RECORDS: usize = 256;
 
+/// Age up to which the first message of an archive is not taken to follow one that has expired and left
+/// no record, in microseconds. This is an unmeasured default.
+const YOUNG_MICROS: u64 = 3_600_000_000;
+
 /// Reads the messages of one account or room, without those that have expired.
 pub(crate) struct ArchiveReader<'a> {
     log: &'a Records,
@@ -107,6 +111,18 @@ impl ArchiveReader<'_> {
             self.log.records_with_removals(self.owner, record_id(one)..=record_id(next), 3)?;
         let is_rewound = self.rewinds().iter().any(|at| (one.micros..next.micros).contains(at));
         Ok(both.len() > 2 || is_rewound || self.keeps_place(one)? || self.keeps_place(next)?)
+    }
+
+    /// Whether the first message may have another number than 1: earlier ones were removed, or may have
+    /// expired.
+    pub(crate) fn explains_beginning(&self, first: ArchiveId) -> Result<bool, StoreError> {
+        let is_old = first.micros.saturating_add(YOUNG_MICROS) < self.durable.cluster_time_micros();
+        if is_old || self.view.mark > RecordId::MIN || !self.rewinds().is_empty() {
+            return Ok(true);
+        }
+        let records =
+            self.log.records_with_removals(self.owner, RecordId::MIN..=record_id(first), 2)?;
+        Ok(records.len() > 1 || self.keeps_place(first)?)
     }
 
     /// Reads the next batch of messages, starting at the id `from`. It is empty only at the end.
