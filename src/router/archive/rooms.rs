@@ -65,7 +65,7 @@ pub struct Sending {
 impl Sending {
     /// How far the time in an id may be before the message's position. It is less than the distance at which
     /// an archive takes a message for displaced.
-    pub(crate) const WAIT_MICROS_MAX: u64 = 9_000_000;
+    pub const WAIT_MICROS_MAX: u64 = 9_000_000;
 
     /// The time in the id of the message that gets `position`. It does not decrease from one message of a
     /// sender to the next, however long they have waited, because devices sort by it.

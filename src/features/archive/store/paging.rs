@@ -6,8 +6,9 @@ use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
 
 use jabiru_router::archive::id::ArchiveId;
+use jabiru_router::archive::rooms::Sending;
 use jabiru_store::engine::StoreError;
-use jabiru_util::compact::CompactCollect;
+use jabiru_util::compact::{CompactCollect, CompactSort};
 use jabiru_xmpp::jid::Jid;
 
 use crate::archive::store::record::ArchiveEntry;
@@ -360,7 +361,9 @@ impl ArchiveQuery {
     }
 
     fn matches(&self, entry: &ArchiveEntry) -> bool {
-        (self.start.unwrap_or(0)..=self.end.unwrap_or(u64::MAX)).contains(&entry.time())
+        // a client that catches up from a time also needs the messages that were still waiting then
+        self.start.is_none_or(|start| start <= entry.time())
+            && self.end.is_none_or(|end| entry.stamp() <= end)
             && self.with.as_ref().is_none_or(|with| entry.record.is_with(with))
             && self.occupant.as_ref().is_none_or(|occupant| entry.record.is_from_occupant(occupant))
     }
@@ -374,9 +377,11 @@ impl ArchiveIdRange {
             return Ok(vec![by_ids]);
         }
         let mut runs = rows.displaced_runs()?;
-        if let Some(end) = query.end {
-            runs.extend(unnoted_runs(rows, end)?);
-        }
+        let behind = match query.end {
+            Some(end) => BehindPeriod::read(rows, query.start.unwrap_or(0), end)?,
+            None => BehindPeriod::default(),
+        };
+        runs.extend(behind.unnoted_runs);
         let period = query.start.unwrap_or(0)..query.end.unwrap_or(u64::MAX).saturating_add(1);
         let spans = spans(period, runs, |id| Ok(rows.after(id, 1)?.into_iter().next()))?;
         let first_at = |micros| ArchiveId { micros, dedup_id: 0 };
@@ -384,7 +389,12 @@ impl ArchiveIdRange {
             let before = (span.end < u64::MAX).then(|| first_at(span.end));
             by_ids.between(first_at(span.start).previous(), before)
         });
-        Ok(ranges.collect())
+        let mut ranges: Vec<Self> = ranges.collect();
+        let mut further = behind.stamped_within;
+        further.retain(|id| !ranges.iter().any(|range| range.contains(*id)));
+        ranges.extend(further.into_iter().map(|id| by_ids.between(id.previous(), id.next())));
+        ranges.compact_sort_by_key(|range| range.after);
+        Ok(ranges)
     }
 
     /// The part of this range within further bounds.
@@ -397,14 +407,39 @@ impl ArchiveIdRange {
     }
 }
 
-/// Positions of displaced messages at the end of the archive, and shortly behind the position
-/// `end`. Their run may have just begun, or be from an import or an older version.
-fn unnoted_runs(rows: &impl ArchiveEntries, end: u64) -> Result<Vec<u64>, StoreError> {
-    let mut entries = rows.before(None, 1)?;
-    if entries.first().is_some_and(|newest| newest.id.micros > end) {
-        entries.extend(rows.after(Some(ArchiveId { micros: end, dedup_id: u64::MAX }), READ_MAX)?);
+/// What a query for a period must know of the messages whose positions are behind it.
+#[derive(Debug, Default)]
+struct BehindPeriod {
+    /// Positions of displaced messages. Their run may have just begun, or be from an import or an older
+    /// version.
+    unnoted_runs: Vec<u64>,
+    /// The messages that have waited for their room, and whose stamps are in the period.
+    stamped_within: Vec<ArchiveId>,
+}
+
+impl BehindPeriod {
+    /// Looks at the last message, and at those shortly behind the position `end`.
+    fn read(rows: &impl ArchiveEntries, start: u64, end: u64) -> Result<Self, StoreError> {
+        let mut found = Self::default();
+        let Some(newest) = rows.before(None, 1)?.into_iter().next() else { return Ok(found) };
+        found.unnoted_runs.extend(newest.is_displaced().then_some(newest.id.micros));
+        let reach = end.saturating_add(Sending::WAIT_MICROS_MAX + 1_000).min(newest.id.micros);
+        let mut after = Some(ArchiveId { micros: end, dedup_id: u64::MAX });
+        while after.is_some_and(|after| after.micros < reach) {
+            let entries = rows.after(after, READ_MAX)?;
+            after = entries.last().map(|last| last.id);
+            for entry in entries {
+                if entry.is_displaced() {
+                    found.unnoted_runs.push(entry.id.micros);
+                    // the run is searched by halves
+                    after = None;
+                } else if (start..=end).contains(&entry.stamp()) {
+                    found.stamped_within.push(entry.id);
+                }
+            }
+        }
+        Ok(found)
     }
-    Ok(entries.iter().filter(|entry| entry.is_displaced()).map(|entry| entry.id.micros).collect())
 }
 
 /// The earlier of two upper bounds; `None` means unbounded.
@@ -608,6 +643,23 @@ mod tests {
                 assert!(rows.2.take() < 200, "{query:?}");
             }
         }
+    }
+
+    #[test]
+    fn period_has_the_messages_whose_stamps_are_in_it() {
+        let mut archive = Archive::of(['a'; 4]);
+        let times = [(1, 1), (3, 3), (10, 2), (11, 11)];
+        for (entry, (place, stamp)) in archive.0.iter_mut().zip(times) {
+            entry.id = id(place * 1_000_000);
+            entry.record.archived_millis = stamp * 1_000;
+        }
+        let numbers = |text: &str| {
+            let page = select_page(&archive, &query(text)).expect("a page");
+            (Vec::from_iter(page.entries.iter().map(|entry| entry.record.number)), page.count)
+        };
+        assert_eq!(numbers("end=2000999"), (vec![1, 3], Some(2)));
+        assert_eq!(numbers("end=2000999 max=1 before="), (vec![3], Some(2)));
+        assert_eq!(numbers("start=3000000 end=4000000"), (vec![2], Some(1)));
     }
 
     #[test]

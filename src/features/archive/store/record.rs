@@ -115,6 +115,13 @@ impl ArchiveEntry {
         message_time(self.id.micros, self.record.archived_millis)
     }
 
+    /// The time that clients are told, in microseconds since 1970. It is before [`Self::time`] if the
+    /// message has waited for its room.
+    pub(super) fn stamp(&self) -> u64 {
+        let (time, millis) = (self.time(), self.record.archived_millis);
+        if (1..time / 1_000).contains(&millis) { millis * 1_000 } else { time }
+    }
+
     /// See [`message_time`].
     pub(super) fn is_displaced(&self) -> bool {
         self.time() != self.id.micros
