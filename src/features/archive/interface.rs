@@ -55,6 +55,10 @@ impl AccountArchive for LockedArchive<'_> {
             ArchivedConversation { account: self.account, settings: self.settings, with };
         self.store.archive_message(self.tail, conversation, message, (origin, token))
     }
+
+    fn note_repetition(&mut self, message: &Stanza, id: ArchiveId) {
+        self.tail.note_repetition(message, id);
+    }
 }
 
 impl MessageArchive for ArchiveStore {
@@ -104,6 +108,10 @@ impl MessageArchive for ArchiveStore {
 
     fn log(&self) -> Option<&ReplicatedLog> {
         self.storage.log().map(Arc::as_ref)
+    }
+
+    fn order_in_room(&self, room: &BareJid, sender: &Jid, sending: Sending) -> Sending {
+        self.order_in_room(room, sender, sending)
     }
 
     fn with_room_archive(

@@ -10,8 +10,19 @@
 //! dies before that, the node where the message entered the cluster resends it to the new home
 //! node. A resent message may already be in the archive. The sending client gets its
 //! acknowledgement once the message is on the disks of both archives (`stored_notices`).
+//!
+//! A message gets its place only when the earlier ones of its sender have theirs. So each node on its way
+//! passes on a sender's messages in the order in which it has got them:
+//!
+//! - The node where they enter sends them to one home node at a time (`transfers`).
+//! - At the home node, they wait behind one that is searched for in the archive (`retries`). If the
+//!   role moves meanwhile, they all follow it.
+//! - A client that resumes sends all of them again from the first unacknowledged one, and the first copy
+//!   of each stays.
 
 use std::cell::Cell;
+use std::collections::{HashMap, HashSet};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -30,7 +41,7 @@ use jabiru_router::envelope::{ArchiveParty, EnvelopeCommand, EnvelopeHeader};
 use jabiru_router::extension::HookVerdict;
 use jabiru_router::route_context::RouteContext;
 use jabiru_session_manager::dedup::DedupId;
-use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
+use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, TokenWatch, Transit};
 use jabiru_util::account_queues::{AccountQueueFull, JobOrder};
 use jabiru_util::flow_order::{FlowGuard, FlowOrder, FlowWaiter};
 use jabiru_util::supervision::spawn;
@@ -40,6 +51,7 @@ use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::Kind;
 use jabiru_xmpp::stanza::Stanza;
 use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep};
 
 use crate::archive::metrics;
 use crate::archive::store::retractions::Retractions;
@@ -64,9 +76,25 @@ const HELD_SHORT_MAX: usize = 10_000;
 const HELD_LONG_MAX: usize = 1_000;
 const SHORT_BYTES_MAX: usize = 8 << 10;
 
-/// A list of messages that were sent again to one account's archive. The archive may already
-/// contain them.
-type ArchiveRetries = Vec<(Stanza, ArchiveParty, RouteContext)>;
+/// How long a node that is not the home node searches an archive for resent messages, before it passes
+/// them on. Its disk may hang, and later messages wait only for [`WAIT_TIME_MAX`]. This is an unmeasured
+/// default.
+const LOOKUP_TIME: Duration = Duration::from_millis(500);
+
+/// The pause after which messages that were passed on are looked at again.
+const PASS_ON_PAUSE: Duration = Duration::from_millis(20);
+
+type WaitingMessage = (Stanza, ArchiveParty, RouteContext);
+
+/// The messages that were sent again to one account's archive, which may already contain them, and the
+/// later ones of their senders.
+#[derive(Debug, Default)]
+struct ArchiveRetries {
+    /// Those that the running search does not cover.
+    waiting: Vec<WaitingMessage>,
+    /// The senders of all of them.
+    senders: HashSet<Option<Jid>>,
+}
 
 /// Routes messages to the archives of accounts. It tracks the messages that are on their way to
 /// home nodes, and checks whether resent messages are already archived.
@@ -82,12 +110,38 @@ pub(super) struct ArchiveRouter {
     /// For each account, the resent messages that this node has received. They wait here until this
     /// node checks whether they are already archived.
     retries: DashMap<Box<str>, ArchiveRetries>,
+    /// The size of `retries`, which each message looks at.
+    retrying_count: AtomicUsize,
     notices: Arc<StoredNotices>,
     retractions: Arc<Retractions>,
 }
 
 fn queue_full() -> StanzaError {
     StanzaCondition::ResourceConstraint.into()
+}
+
+/// The ids under which an account's archive has the `repeated` messages, by their deduplication ids.
+async fn look_up(
+    router: &Router,
+    account: &BareJid,
+    repeated: Vec<(DedupId, Stanza)>,
+) -> HashMap<DedupId, ArchiveId> {
+    if repeated.is_empty() {
+        return HashMap::new();
+    }
+    router.wait_for_lost_node_changes().await;
+    Arc::clone(router.archive()).recent_ids(account).await
+}
+
+/// Waits for [`LOOKUP_TIME`], and then until another node is the account's home node.
+async fn wait_for_other_home(router: &Router, account: &BareJid) -> NodeId {
+    loop {
+        sleep(LOOKUP_TIME).await;
+        let home = router.home_node_of(account);
+        if home != router.me() {
+            return home;
+        }
+    }
 }
 
 impl ArchiveRouting for ArchiveRouter {
@@ -163,24 +217,36 @@ impl ArchiveRouting for ArchiveRouter {
         party: ArchiveParty,
         context: RouteContext,
     ) {
-        if !context.is_repeated {
+        if !context.is_repeated && !self.has_retries() {
             return self.archive_and_deliver(router, stanza, party, context, None);
         }
         let Some((account, _)) = party.account_and_contact(&stanza) else {
             return context.token.returned();
         };
-        let refused = {
-            let mut retries = self.retries.entry(account.as_str().into()).or_default();
-            match retries.len() {
-                ARCHIVE_RETRIES_MAX.. => Some((stanza, context)),
-                waiting_count => {
-                    retries.push((stanza, party, context));
-                    drop(retries);
-                    if waiting_count == 0 {
-                        self.process_archive_retries(router, account);
-                    }
-                    None
+        let queue = if context.is_repeated {
+            Some(self.retries.entry(account.as_str().into()).or_insert_with(|| {
+                self.retrying_count.fetch_add(1, Ordering::SeqCst);
+                ArchiveRetries::default()
+            }))
+        } else {
+            self.retries.get_mut(account.as_str()).filter(|it| it.senders.contains(&stanza.from))
+        };
+        let Some(mut retries) = queue else {
+            return self.archive_and_deliver(router, stanza, party, context, None);
+        };
+        let refused = match retries.waiting.len() {
+            ARCHIVE_RETRIES_MAX.. => {
+                drop(retries);
+                Some((stanza, context))
+            }
+            waiting_count => {
+                retries.senders.insert(stanza.from.clone());
+                retries.waiting.push((stanza, party, context));
+                drop(retries);
+                if waiting_count == 0 {
+                    self.process_archive_retries(router, account);
                 }
+                None
             }
         };
         if let Some((stanza, context)) = refused {
@@ -211,6 +277,7 @@ impl ArchiveRouter {
             this: Weak::clone(this),
             transfers: Arc::default(),
             retries: DashMap::new(),
+            retrying_count: AtomicUsize::new(0),
             notices,
             retractions,
         })
@@ -239,10 +306,10 @@ impl ArchiveRouter {
             // each archive has its own deduplication id for the message
             (dedup_id, ArchiveParty::Sender | ArchiveParty::RoomReader) => dedup_id.rotate_left(32),
         };
-        context.time = router.modules.offline.next_sent_time();
         let home = router.home_node_of(&account);
         let transfer = self.transfers.begin(&account, home);
-        let is_delivered_at_once = home == router.me() && transfer.is_ok() && !context.is_repeated;
+        let is_delivered_at_once =
+            home == router.me() && transfer.is_ok() && !context.is_repeated && !self.has_retries();
         if party == ArchiveParty::Recipient && !is_delivered_at_once {
             if transfer.is_err() {
                 context.token = router.recoverable_token(&stanza, context.token);
@@ -338,6 +405,8 @@ impl ArchiveRouter {
         home: NodeId,
         transfer: FlowGuard<BareJid, NodeId>,
     ) {
+        // after any wait, so that it is later than the places which a former home node has given
+        context.time = router.modules.offline.next_sent_time();
         let awaits_notice = home != router.me()
             && router.archive().is_on()
             && is_conversation(stanza.kind)
@@ -389,10 +458,6 @@ impl ArchiveRouter {
         let Some(this) = self.this.upgrade() else { return };
         let shared = router.shared();
         let name = account.clone();
-        let take_retries = |this: &Self, account: &BareJid| {
-            let retries = this.retries.remove(account.as_str());
-            retries.map(|(_, retries)| retries).unwrap_or_default()
-        };
         // In the account's own queue, a change that waits for the store would hold up the chat.
         // Later jobs of that queue still follow the messages, unless it is full.
         let (on_handled, handled) = oneshot::channel::<()>();
@@ -401,15 +466,32 @@ impl ArchiveRouter {
         });
         let queued = router.account_queues.push(&format!("resent {name}"), async move {
             let router = shared;
-            let retries = take_retries(&this, &account);
-            router.wait_for_lost_node_changes().await;
-            let recent_ids = Arc::clone(router.archive()).recent_ids(&account).await;
+            let retries = this.take_retries(&account);
+            let repeated = retries.iter().filter(|(.., context)| context.is_repeated);
+            let repeated: Vec<_> =
+                repeated.map(|(stanza, _, context)| (context.dedup_id, stanza.clone())).collect();
+            let found = tokio::select! {
+                biased;
+                known_ids = look_up(&router, &account, repeated) => Ok(known_ids),
+                home = wait_for_other_home(&router, &account) => Err(home),
+            };
+            let known_ids = match found {
+                Ok(known_ids) => known_ids,
+                Err(home) => {
+                    drop(on_handled);
+                    this.pass_on(&router, home, retries).await;
+                    return this.end_retries(&account);
+                }
+            };
             let mut known_tokens = Vec::new();
             for (stanza, party, mut context) in retries {
-                let known = recent_ids.get(&context.dedup_id).copied();
-                known_tokens.extend(known.map(|_| this.notices.share_with_archive(&mut context)));
+                let known = known_ids.get(&context.dedup_id).copied();
+                if known.is_some() {
+                    known_tokens.push(this.notices.share_with_archive(&mut context));
+                }
                 this.archive_and_deliver(&router, stanza, party, context, known);
             }
+            this.end_retries(&account);
             drop(on_handled);
             if !known_tokens.is_empty() {
                 // these messages must be on another node's disk too, but neither their delivery
@@ -421,10 +503,42 @@ impl ArchiveRouter {
             }
         });
         if queued.is_err() {
-            let refused = take_retries(self, &name);
-            for (stanza, party, context) in refused {
+            for (stanza, party, context) in self.take_retries(&name) {
                 self.refuse_archive(router, &stanza, party, context, queue_full());
             }
+            self.end_retries(&name);
+        }
+    }
+
+    fn has_retries(&self) -> bool {
+        self.retrying_count.load(Ordering::SeqCst) > 0
+    }
+
+    fn take_retries(&self, account: &BareJid) -> Vec<WaitingMessage> {
+        let retries = self.retries.get_mut(account.as_str());
+        retries.map(|mut retries| std::mem::take(&mut retries.waiting)).unwrap_or_default()
+    }
+
+    /// Called when the messages that were taken have their places.
+    fn end_retries(&self, account: &BareJid) {
+        if self.retries.remove_if(account.as_str(), |_, it| it.waiting.is_empty()).is_some() {
+            self.retrying_count.fetch_sub(1, Ordering::SeqCst);
+        }
+    }
+
+    /// Sends messages to their new home node, and waits until that has handled them.
+    async fn pass_on(&self, router: &Router, home: NodeId, messages: Vec<WaitingMessage>) {
+        let mut sent = Vec::new();
+        for (stanza, party, context) in messages {
+            if is_conversation(stanza.kind) {
+                self.notices.expect(context.dedup_id, &context.token);
+            }
+            sent.push(context.token.watch());
+            self.send_to_archive(router, stanza, party, context, home);
+        }
+        let deadline = Instant::now() + WAIT_TIME_MAX;
+        while !sent.iter().all(TokenWatch::has_ended) && Instant::now() < deadline {
+            sleep(PASS_ON_PAUSE).await;
         }
     }
 
@@ -506,6 +620,9 @@ impl ArchiveRouter {
             let mut add_to_archive = |stanza: Stanza| {
                 if is_guest(account.as_str()) {
                     return stanza;
+                }
+                if let Some(id) = known {
+                    archive.note_repetition(&stanza, id);
                 }
                 let id =
                     known.or_else(|| archive.add(&contact, &stanza, origin, archive_token.take()));

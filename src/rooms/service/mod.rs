@@ -498,7 +498,10 @@ impl MucService {
             probe = Box::pin(self.probe_of_rival(name, &input)).await;
         }
         self.follow_adoption(name, probe.as_ref().unwrap_or(&input));
-        let input = probe.unwrap_or_else(|| self.without_ended_session(input));
+        let mut input = probe.unwrap_or_else(|| self.without_ended_session(input));
+        if let (Some(sending), Some(from)) = (&mut input.sending, &input.stanza.from) {
+            *sending = self.router.archive().order_in_room(name, from, *sending);
+        }
         let payer = input.stanza.from.as_ref().map(|from| Payer::new(from, Purpose::Rooms));
         let step = match opened {
             // an error would make the client leave

@@ -69,7 +69,7 @@ pub struct ArchivePosition {
 pub struct MessageOrigin {
     /// The message's deduplication id for this archive.
     pub dedup_id: DedupId,
-    /// When the message entered the cluster, in microseconds since 1970.
+    /// When the message was first sent to a home node, in microseconds since 1970.
     pub sent_micros: u64,
     /// Whether another home node may have got the message before.
     pub is_repeated: bool,
@@ -214,6 +214,13 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
     /// others have copied its records.
     fn log(&self) -> Option<&ReplicatedLog> {
         None
+    }
+
+    /// Returns `sending` with a time that is not before those of the earlier messages of `sender`. A room
+    /// calls this for each message, in the order in which it handles them.
+    fn order_in_room(&self, room: &BareJid, sender: &Jid, sending: Sending) -> Sending {
+        let _ = (room, sender);
+        sending
     }
 
     /// Locks a room's archive and calls `handle` once. `handle` processes a stanza that was sent to
@@ -453,6 +460,11 @@ pub trait AccountArchive {
         origin: MessageOrigin,
         token: DeliveryToken,
     ) -> Option<ArchiveId>;
+
+    /// Called in place of [`Self::add`] for a message that the archive has already, under `id`.
+    fn note_repetition(&mut self, message: &Stanza, id: ArchiveId) {
+        let _ = (message, id);
+    }
 }
 
 /// Implements the archive traits for a server without archives.

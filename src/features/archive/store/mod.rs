@@ -5,9 +5,10 @@
 //! Each account has one home node, which makes all changes to it. `features::archive::routing`
 //! sends messages to that node. The home node gives each message a position: a time in microseconds
 //! since 1970 that is later than all earlier positions in the archive. A message's id consists of
-//! the time at which it entered the cluster and its deduplication id. Both stay the same if the
-//! message is resent, so every home node gives it the same id. That time is usually also its
-//! position; if not, the record has the id (`ArchiveRecord::known_id`). The tail
+//! the time at which it was sent there and its deduplication id. Both stay the same if a node sends
+//! the message again, so every home node gives it the same id. That time is usually also its
+//! position; if not, the record has the id (`ArchiveRecord::known_id`). Devices sort by it, so it never
+//! goes back from one message of a sender to the next (`sender_times`). The tail
 //! of an archive (`Tail`) is the in-memory state needed to append to it.
 
 mod account_data;
@@ -23,6 +24,7 @@ pub mod record;
 mod retention;
 pub(super) mod retractions;
 mod rooms;
+mod sender_times;
 mod separations;
 pub(super) mod sequence;
 pub(super) mod storage;
@@ -67,7 +69,8 @@ use tokio::time::timeout;
 use crate::archive::metrics;
 use crate::archive::store::late_messages::LateMessages;
 use crate::archive::store::record::{ArchiveRecord, RESENT_MICROS_MAX, message_time};
-use crate::archive::store::sequence::may_lack_messages;
+use crate::archive::store::sender_times::SenderTimes;
+use crate::archive::store::sequence::{HANDOVER_MICROS_MAX, may_lack_messages};
 use crate::archive::store::storage::ArchiveStorage;
 use crate::archive::store::write_queue::{ArchiveWrite, ArchiveWriteQueue};
 
@@ -105,10 +108,12 @@ const MESSAGE_BYTES: usize = 16 << 10;
 /// long as a write may take before the disk counts as failing.
 const STORED_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// How far the time at which a message entered the cluster may be behind this node's clock, and how
-/// far ahead, in microseconds. Beyond that, one of the clocks may be wrong, and the message is placed
-/// by this node's time. These are unmeasured defaults.
-const SENT_BEHIND_MICROS_MAX: u64 = 10_000_000;
+/// How far the time in an id may be behind cluster time, in microseconds. An id that is much further
+/// from its place could not be found.
+const SENT_BEHIND_MICROS_MAX: u64 = RESENT_MICROS_MAX / 2;
+
+/// How far a message's time may move its place ahead of cluster time, in microseconds. Beyond that, a
+/// clock is wrong. This is an unmeasured default.
 const SENT_AHEAD_MICROS_MAX: u64 = 1_000_000;
 
 /// The archives of all accounts and rooms.
@@ -159,6 +164,7 @@ pub struct Tail {
     own_ids: VecDeque<ArchiveId>,
     /// Those of them whose messages came as repetitions. The original may still be on its way.
     resent_ids: VecDeque<ArchiveId>,
+    senders: SenderTimes,
     /// The latest sequence number assigned in this archive. An archive's messages are numbered
     /// consecutively, so that this node can count them without reading them. A message that waits
     /// in the write queue may have no number yet.
@@ -278,6 +284,7 @@ impl ArchiveStore {
             return None;
         }
         if let Some(id) = tail.id_of_copy(origin) {
+            tail.note_repetition(message, id);
             let stored = self.write_queue.wait_until_stored(tail.queued_count);
             spawn(async move {
                 stored.await;
@@ -286,16 +293,19 @@ impl ArchiveStore {
             return Some(id);
         }
         let now_millis = self.durable.cluster_time_millis();
-        let sent_id = self.sent_id(origin, now_millis);
-        let earliest = match sent_id.filter(|_| !origin.is_repeated) {
-            Some(sent_id) => self.new_position(0).max(sent_id.micros),
-            None => self.new_position(now_millis).max(sent_id.map_or(0, |id| id.micros)),
-        };
-        let id = tail.assign_id(earliest, origin.dedup_id);
-        // an id that is too far from its place could not be found
-        let known_id = sent_id.or_else(|| overdue_id(origin, now_millis));
-        let known_id = known_id.filter(|sent| id.micros - sent.micros <= RESENT_MICROS_MAX);
-        let known_id = known_id.unwrap_or(id);
+        let mut sent = origin.sent_micros;
+        if let Some(from) = &message.from {
+            sent = tail.senders.in_order(from, sent);
+        }
+        let sent = plausible_time(sent, now_millis.saturating_mul(1_000));
+        // a former home node may have given later places, and a separation covers no older ones
+        let is_placed_now = origin.is_repeated
+            || sent.is_none_or(|sent| (sent + HANDOVER_MICROS_MAX) / 1_000 < now_millis);
+        let earliest = self.new_position(if is_placed_now { now_millis } else { 0 });
+        let id = tail.assign_id(earliest.max(sent.unwrap_or(0)), origin.dedup_id);
+        // the place is far ahead if it follows a message from a wrong clock
+        let sent = sent.filter(|sent| id.micros - sent <= RESENT_MICROS_MAX);
+        let known_id = ArchiveId { micros: sent.unwrap_or(id.micros), ..id };
         let mut record = ArchiveRecord {
             // assigned when the message is written
             number: 0,
@@ -313,18 +323,9 @@ impl ArchiveStore {
         let is_queued = self.enqueue(tail, known_id, write);
         if is_queued && origin.is_repeated {
             tail.resent_ids.push_back(known_id);
+            tail.note_repetition(message, known_id);
         }
         is_queued.then_some(known_id)
-    }
-
-    /// The id that any home node gives to a message. `None` if the message's time is implausible.
-    fn sent_id(&self, origin: MessageOrigin, now_millis: u64) -> Option<ArchiveId> {
-        let behind_max =
-            if origin.is_repeated { RESENT_MICROS_MAX / 2 } else { SENT_BEHIND_MICROS_MAX };
-        let now = now_millis.saturating_mul(1_000);
-        let plausible = now.saturating_sub(behind_max)..=now.saturating_add(SENT_AHEAD_MICROS_MAX);
-        let is_usable = plausible.contains(&origin.sent_micros);
-        is_usable.then_some(ArchiveId { micros: origin.sent_micros, dedup_id: origin.dedup_id })
     }
 
     /// Queues a message to be written. Returns `false` if the message is too large.
@@ -540,6 +541,13 @@ impl Tail {
         ids.iter().copied().find(|id| id.dedup_id == origin.dedup_id)
     }
 
+    /// Notes that a message has come again, and has the id `id`.
+    pub(super) fn note_repetition(&mut self, message: &Stanza, id: ArchiveId) {
+        if let Some(from) = &message.from {
+            self.senders.note(from, id.micros);
+        }
+    }
+
     /// Updates the tail for a message that has arrived from another node. Returns the latest
     /// position that this node has assigned.
     fn note_replicated(&mut self, id: ArchiveId) -> u64 {
@@ -562,12 +570,11 @@ impl Tail {
     }
 }
 
-/// The id of a message that is older than [`SENT_BEHIND_MICROS_MAX`]. It may have waited at a stalled link,
-/// so its time must not be later than that of its sender's next message: devices sort by these times.
-fn overdue_id(origin: MessageOrigin, now_millis: u64) -> Option<ArchiveId> {
-    let micros = now_millis.saturating_mul(1_000).saturating_sub(SENT_BEHIND_MICROS_MAX);
-    let is_overdue = !origin.is_repeated && (1..micros).contains(&origin.sent_micros);
-    is_overdue.then_some(ArchiveId { micros, dedup_id: origin.dedup_id })
+/// The time in the id of a message that was sent at the time `sent`. `None` if that is unknown, or from
+/// a clock that is ahead.
+fn plausible_time(sent: u64, now: u64) -> Option<u64> {
+    let is_usable = (1..=now.saturating_add(SENT_AHEAD_MICROS_MAX)).contains(&sent);
+    is_usable.then_some(sent.max(now.saturating_sub(SENT_BEHIND_MICROS_MAX)))
 }
 
 #[cfg(test)]
@@ -575,13 +582,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn message_that_has_waited_too_long_gets_the_oldest_plausible_time() {
-        let time = |seconds: u64| {
-            let origin =
-                MessageOrigin { dedup_id: 7, sent_micros: seconds * 1_000_000, is_repeated: false };
-            overdue_id(origin, 60_000).map(|id| id.micros / 1_000_000)
-        };
-        assert_eq!([0, 1, 49, 50, 99].map(time), [None, Some(50), Some(50), None, None]);
+    fn times_keep_their_order_however_long_messages_have_waited() {
+        let time =
+            |seconds: u64| Some(plausible_time(seconds * 1_000_000, 600_000_000)? / 1_000_000);
+        assert_eq!([1, 299, 301, 589, 601].map(time), [300, 300, 301, 589, 601].map(Some));
+        assert_eq!([0, 602].map(time), [None; 2]);
     }
 
     #[test]

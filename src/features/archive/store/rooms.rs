@@ -18,7 +18,7 @@ use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_util::warn;
-use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::jid::{BareJid, Jid};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::block_in_place;
 
@@ -57,6 +57,19 @@ impl ArchiveStore {
         let settings = self.settings(room)?;
         let preferences = settings.first().and_then(|settings| settings.preferences.as_ref());
         Ok(preferences.map(|preferences| preferences.default != ArchivePolicy::Never))
+    }
+
+    /// Implements `MessageArchive::order_in_room`.
+    pub fn order_in_room(&self, room: &BareJid, sender: &Jid, sending: Sending) -> Sending {
+        if !self.is_on_for(room) {
+            return sending;
+        }
+        self.with_tail(room, |tail| {
+            if sending.is_repeated {
+                tail.senders.note(sender, sending.micros);
+            }
+            Sending { micros: tail.senders.in_order(sender, sending.micros), ..sending }
+        })
     }
 
     /// Lets `handle` reserve a position in a room's archive while it processes a stanza. Implements
