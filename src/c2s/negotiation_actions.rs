@@ -213,6 +213,9 @@ impl PendingClient<'_> {
             self.check_login_state(account).inspect_err(|_| listener.sessions.release(&session))?;
             session
         };
+        if self.has_tried_to_resume {
+            session.note_failed_resumption();
+        }
         let started = ServerEvent::SessionStarted(&session.jid, session.row().bound);
         // a lost event is made up for when the outbox compares its sessions with the live ones
         let _ = listener.sessions.events.report(started, Transit::default);
@@ -254,6 +257,7 @@ impl PendingClient<'_> {
         previous: ClientResumeRequest,
         socket: &mut StreamConnection<DeliveryToken>,
     ) -> Result<Option<ResumedClientStream>, Bytes> {
+        self.has_tried_to_resume = true;
         self.check_login_state(&account).map_err(|_| jabiru_net::ack::failed("item-not-found"))?;
         let connection = (self.address, &self.outbox);
         let resumed =

@@ -92,6 +92,8 @@ pub struct PendingClient<'a> {
     pub(super) temporary_passwords: Vec<TemporaryPassword>,
     /// Whether the client has sent one of them.
     pub(super) has_temporary_password: bool,
+    /// Whether the client has asked to resume a stream.
+    pub(super) has_tried_to_resume: bool,
     /// Whether the client has received a registration form.
     has_form: Arc<AtomicBool>,
     /// Whether this node drains, and serves the client only if it resumes a stream.
@@ -152,6 +154,7 @@ impl<'a> PendingClient<'a> {
             login_state: None,
             temporary_passwords: Vec::new(),
             has_temporary_password: false,
+            has_tried_to_resume: false,
             has_form: Arc::default(),
             must_resume: false,
             taking: Arc::default(),

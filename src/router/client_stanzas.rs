@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use jabiru_cluster::protocol::Protocol;
 use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::recovery::{
@@ -19,6 +20,7 @@ use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::kind::{Kind, PresenceType};
 use jabiru_xmpp::stanza::Stanza;
 
+use crate::archive::repetition::may_be_resent;
 use crate::extension::{Effect, HookVerdict};
 use crate::route_context::RouteContext;
 use crate::{Router, embedded_requests, request_identity};
@@ -38,7 +40,11 @@ impl Router {
             HookVerdict::Ignore => return token.returned(),
         }
         if let Kind::Message(_) = stanza.kind {
-            return self.send_message(stanza, RouteContext::of_client(token), Some(session));
+            let mut context = RouteContext::of_client(token);
+            // a home node of 0.2.0 would not find it, and would let the next one overtake it
+            context.is_repeated |= may_be_resent(session, &stanza)
+                && self.modules.cluster.members().version() >= Protocol::V5;
+            return self.send_message(stanza, context, Some(session));
         }
         token.delivered();
         match stanza.kind {

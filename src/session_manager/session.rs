@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -132,6 +132,7 @@ pub struct BoundSession {
     csi_buffer: Mutex<CsiBuffer>,
     unmanaged_tokens: OnceLock<Arc<ClientTokens>>,
     bound: Instant,
+    follows_failed_resumption: AtomicBool,
     /// Number of the client's changes of its account that this node's disk may not have yet.
     pending_changes: AtomicU32,
     /// No other lock is taken while this one is held.
@@ -256,6 +257,7 @@ impl BoundSession {
             csi_buffer: Mutex::default(),
             unmanaged_tokens: OnceLock::new(),
             bound: Instant::now(),
+            follows_failed_resumption: AtomicBool::new(false),
             pending_changes: AtomicU32::new(0),
             life: Mutex::default(),
             life_changed: Notify::new(),
@@ -588,6 +590,16 @@ impl BoundSession {
     /// How long ago the session was bound on this node.
     pub fn age(&self) -> Duration {
         self.bound.elapsed()
+    }
+
+    /// Notes that the client has begun this session because it could not resume its former one.
+    pub fn note_failed_resumption(&self) {
+        self.follows_failed_resumption.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether [`Self::note_failed_resumption`] was called.
+    pub fn follows_failed_resumption(&self) -> bool {
+        self.follows_failed_resumption.load(Ordering::Relaxed)
     }
 
     /// Records that the client has sent a stanza that changes its account's data. Each call must be

@@ -399,7 +399,8 @@ impl Raw {
         self.read_until("</stream:features>")
     }
 
-    fn bind_resource(&mut self, resource: &str) {
+    /// Binds a resource after [`Self::authenticate`].
+    pub fn bind_resource(&mut self, resource: &str) {
         let bind = "urn:ietf:params:xml:ns:xmpp-bind";
         let bind = format!("<bind xmlns='{bind}'><resource>{resource}</resource></bind>");
         self.send(format!("<iq type='set' id='b'>{bind}</iq>").as_bytes());

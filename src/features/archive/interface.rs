@@ -85,6 +85,14 @@ impl MessageArchive for ArchiveStore {
         Box::pin(ArchiveStore::recent_ids(self, account))
     }
 
+    fn find_originals<'a>(
+        &'a self,
+        account: &'a BareJid,
+        messages: Vec<(DedupId, Stanza)>,
+    ) -> ArchiveFuture<'a, HashMap<DedupId, ArchiveId>> {
+        Box::pin(self.find_originals(account, messages))
+    }
+
     fn read_period<'a>(
         &'a self,
         owner: &'a BareJid,

@@ -124,13 +124,16 @@ fn queue_full() -> StanzaError {
 async fn look_up(
     router: &Router,
     account: &BareJid,
-    repeated: Vec<(DedupId, Stanza)>,
+    mut repeated: Vec<(DedupId, Stanza)>,
 ) -> HashMap<DedupId, ArchiveId> {
     if repeated.is_empty() {
         return HashMap::new();
     }
     router.wait_for_lost_node_changes().await;
-    Arc::clone(router.archive()).recent_ids(account).await
+    let mut ids = Arc::clone(router.archive()).recent_ids(account).await;
+    repeated.retain(|(id, stanza)| is_conversation(stanza.kind) && !ids.contains_key(id));
+    ids.extend(router.archive().find_originals(account, repeated).await);
+    ids
 }
 
 /// Waits for [`LOOKUP_TIME`], and then until another node is the account's home node.
@@ -486,7 +489,9 @@ impl ArchiveRouter {
             let mut known_tokens = Vec::new();
             for (stanza, party, mut context) in retries {
                 let known = known_ids.get(&context.dedup_id).copied();
-                if known.is_some() {
+                if let Some(id) = known {
+                    // sessions know a message from a former session by the id of the original
+                    context.dedup_id = id.dedup_id;
                     known_tokens.push(this.notices.share_with_archive(&mut context));
                 }
                 this.archive_and_deliver(&router, stanza, party, context, known);

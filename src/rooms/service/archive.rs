@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::affiliation::Role;
 use crate::handler::{self, Origin, RoomContext, RoomInput};
-use crate::history::is_in_history;
+use crate::history::{has_original, is_in_history};
 use crate::retraction;
 use crate::row_access::RowAccess;
 use crate::service::occupant_delivery::RoomEffect;
@@ -143,8 +143,13 @@ impl MucService {
         room_context: RoomContext<'_>,
         (origin, is_stored): (Origin, bool),
     ) -> Result<RoomStep, StanzaError> {
+        let is_repeated = input.sending.is_some_and(|sending| sending.is_repeated);
+        let is_known = |state: &RoomState| {
+            is_in_history(state, input.dedup_id)
+                || is_repeated && has_original(state, &input.stanza)
+        };
         if input.stanza.kind == Kind::Message(MessageType::Groupchat)
-            && self.read_room(name, |state| is_in_history(state, input.dedup_id)) == Some(true)
+            && self.read_room(name, is_known) == Some(true)
         {
             return Ok(RoomStep::default());
         }

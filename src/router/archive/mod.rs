@@ -10,6 +10,7 @@ pub mod content;
 pub mod id;
 pub mod period;
 pub mod preferences;
+pub mod repetition;
 pub mod rooms;
 pub mod routing;
 pub(crate) mod size;
@@ -157,6 +158,17 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         account: &'a BareJid,
     ) -> ArchiveFuture<'a, HashMap<DedupId, ArchiveId>> {
         let _ = account;
+        Box::pin(ready(HashMap::new()))
+    }
+
+    /// Searches an account's recent messages for those that `messages` [repeat](repetition). Returns
+    /// their ids, keyed like `messages`. To be called after [`Self::recent_ids`].
+    fn find_originals<'a>(
+        &'a self,
+        account: &'a BareJid,
+        messages: Vec<(DedupId, Stanza)>,
+    ) -> ArchiveFuture<'a, HashMap<DedupId, ArchiveId>> {
+        let _ = (account, messages);
         Box::pin(ready(HashMap::new()))
     }
 

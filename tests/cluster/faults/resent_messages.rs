@@ -1,4 +1,4 @@
-//! A home node is lost with a message on its way, and is back before another node has handled it.
+//! Messages that a node or a client sends again are archived once, and in their sender's order.
 
 use jabiru::cluster::home_node::home_node;
 use jabiru::cluster::node::NodeName;
@@ -9,6 +9,136 @@ use super::run_alone;
 use crate::support::raw::Raw;
 use crate::support::{DOMAIN, Node, Nodes, wait_for};
 
+const UUID: &str = "5f3c1d1e-8a47-4c0b-9d52-7b6e0a91c2f4";
+
+/// Names of accounts whose home node has the index `node`.
+fn users_at_home(nodes: &Nodes, node: usize) -> Vec<String> {
+    let names: Vec<NodeName> =
+        nodes.list.iter().map(|node| node.name.parse().expect("a name")).collect();
+    let is_at_home =
+        |user: &String| home_node(format!("{user}@{DOMAIN}").as_bytes(), &names) == names.get(node);
+    (0..100).map(|number| format!("u{number}")).filter(is_at_home).collect()
+}
+
+fn log_in(node: &Node, user: &str) -> Raw {
+    let mut raw = Raw::direct(node);
+    raw.bind(user, "secret", "r");
+    raw
+}
+
+fn log_in_after_failed_resumption(node: &Node, user: &str) -> Raw {
+    let mut raw = Raw::direct(node);
+    raw.authenticate(user, "secret");
+    raw.send(b"<resume xmlns='urn:xmpp:sm:3' previd='gone' h='0'/>");
+    raw.read_until("<failed");
+    raw.bind_resource("new");
+    raw
+}
+
+fn chat(to: &str, id: &str, text: &str) -> String {
+    format!("<message to='{to}@{DOMAIN}/r' type='chat' id='{id}'><body>{text}</body></message>")
+}
+
+/// The answer to a query of the archive of `owner`.
+fn query(raw: &mut Raw, owner: &str) -> String {
+    let query = "<query xmlns='urn:xmpp:mam:2'/>";
+    raw.send(format!("<iq type='set' id='q' to='{owner}'>{query}</iq>").as_bytes());
+    raw.read_until("</iq>")
+}
+
+fn texts(xml: &str) -> Vec<&str> {
+    xml.split("<body>").skip(1).filter_map(|rest| rest.split('<').next()).collect()
+}
+
+#[test]
+fn message_with_a_uuid_is_archived_once_if_a_new_session_sends_it_again() {
+    simulated!();
+    let nodes = Nodes::start(3);
+    let [from, to] = [0, 1].map(|node| users_at_home(&nodes, node).remove(0));
+    nodes.account(&from, "secret");
+    nodes.account(&to, "secret");
+    let room = format!("hall@conference.{DOMAIN}");
+    let say = |id: &str, text: &str| {
+        let body = format!("<body>{text}</body>");
+        chat(&to, id, text)
+            + &format!("<message to='{room}' type='groupchat' id='{id}'>{body}</message>")
+    };
+    let write = |writer: &mut Raw, messages: &str, last: &str| {
+        let muc = "http://jabber.org/protocol/muc";
+        let entry = format!("<x xmlns='{muc}'><history maxstanzas='0'/></x>");
+        writer.send(format!("<presence to='{room}/writer'>{entry}</presence>").as_bytes());
+        writer.read_until("<subject");
+        let form = "<x xmlns='jabber:x:data' type='submit'/>";
+        let request = format!("<query xmlns='{muc}#owner'>{form}</query>");
+        writer.send(format!("<iq type='set' id='open' to='{room}'>{request}</iq>").as_bytes());
+        writer.read_until("id='open'");
+        writer.send((say(UUID, "once") + &say("1", "ok") + messages + &say("2", last)).as_bytes());
+        writer.read_until(&format!("{last}</body>"));
+    };
+    let mut reader = log_in(&nodes.list[2], &to);
+    let mut first = log_in(&nodes.list[0], &from);
+    write(&mut first, "", "lost");
+    let received = reader.read_until("lost</body>");
+    let mut second = log_in_after_failed_resumption(&nodes.list[2], &from);
+    write(&mut second, &say(UUID, "other"), "end");
+
+    let expected = ["once", "ok", "lost", "ok", "other", "end"];
+    assert_eq!(texts(&reader.read_more_until(received, "end</body>")), expected);
+    assert_eq!(texts(&query(&mut reader, &format!("{to}@{DOMAIN}"))), expected);
+    assert_eq!(texts(&query(&mut second, &format!("{from}@{DOMAIN}"))), expected);
+    assert_eq!(texts(&query(&mut second, &room)), expected);
+}
+
+#[test]
+fn resent_message_leaves_a_home_node_whose_disk_hangs_ahead_of_later_ones() {
+    simulated!();
+    let nodes = Nodes::start(3);
+    let [from, to] = [0, 1].map(|node| users_at_home(&nodes, node).remove(0));
+    nodes.account(&from, "secret");
+    nodes.account(&to, "secret");
+    let mut reader = log_in(&nodes.list[2], &to);
+    let mut writer = log_in_after_failed_resumption(&nodes.list[0], &from);
+    let archive = format!("{to}@{DOMAIN}");
+    writer.send(chat(&to, "1", "before").as_bytes());
+    reader.read_until("</message>");
+    query(&mut reader, &archive);
+
+    disk::hang(&nodes.list[1].folder, true);
+    let messages = [("2", "first"), (UUID, "resent"), ("3", "last")];
+    writer.send(messages.map(|(id, text)| chat(&to, id, text)).concat().as_bytes());
+    assert_eq!(texts(&reader.read_until("last</body>")), ["first", "resent", "last"]);
+    disk::hang(&nodes.list[1].folder, false);
+    assert_eq!(texts(&query(&mut reader, &archive)), ["before", "first", "resent", "last"]);
+}
+
+#[test]
+fn query_is_refused_while_the_first_message_of_an_archive_is_out_of_reach() {
+    simulated!();
+    let mut nodes = Nodes::start(2);
+    let user = users_at_home(&nodes, 0).remove(0);
+    nodes.account(&user, "secret");
+    let archive = format!("{user}@{DOMAIN}");
+    let mut writer = log_in(&nodes.list[0], &user);
+    writer.send(b"<enable xmlns='urn:xmpp:sm:3'/>");
+    let mut write = |count: usize| {
+        writer.send((chat(&user, "1", "text") + "<r xmlns='urn:xmpp:sm:3'/>").as_bytes());
+        writer.read_until(&format!("h='{count}'"));
+    };
+    nodes.list[1].stop();
+    write(1);
+    disk::fail_reads(nodes.list[0].folder.join("data/archives"), true);
+    nodes.list[1].start();
+    wait_for("n0 knows that n1 serves", || {
+        let status = nodes.list[0].status().unwrap_or_default();
+        [0, 1].iter().all(|at| status["nodes"][*at]["state"] == "serving")
+    });
+    write(2);
+    nodes.list[0].kill();
+    nodes.wait_until_those_agree(&[1]);
+    let answer = query(&mut log_in(&nodes.list[1], &user), &archive);
+    assert!(answer.contains("a server that cannot be reached"), "{answer}");
+}
+
 #[test]
 fn resent_message_is_not_overtaken_when_its_home_node_returns() {
     simulated!();
@@ -18,13 +148,7 @@ fn resent_message_is_not_overtaken_when_its_home_node_returns() {
         let folder = nodes.list[0].folder.clone();
         nodes.list.iter_mut().for_each(Node::start);
         nodes.wait_until_all_agree();
-        let names: Vec<NodeName> =
-            nodes.list.iter().map(|node| node.name.parse().expect("a name")).collect();
-        let is_at_home_on_n1 = |user: &String| {
-            home_node(format!("{user}@{DOMAIN}").as_bytes(), &names) == names.get(1)
-        };
-        let users: Vec<String> =
-            (0..100).map(|number| format!("u{number}")).filter(is_at_home_on_n1).collect();
+        let users = users_at_home(&nodes, 1);
         let [mut writer, mut reader, mut witness] = [0, 1, 2].map(|at| {
             nodes.account(&users[at], "secret");
             let mut raw = Raw::direct(&nodes.list[0]);

@@ -2,20 +2,28 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use jabiru_router::archive::ArchivePosition;
 use jabiru_router::archive::id::ArchiveId;
+use jabiru_router::archive::repetition::NamedMessage;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_store::engine::StoreError;
 use jabiru_util::warn;
-use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::stanza::Stanza;
+use tokio::time::timeout;
 
 use crate::archive::store::paging::ArchiveEntries;
-use crate::archive::store::record::RESENT_MICROS_MAX;
+use crate::archive::store::record::{ArchiveEntry, RESENT_MICROS_MAX};
 use crate::archive::store::{ArchiveStore, OWN_IDS_MAX};
 
 /// Number of messages per read.
 const READ_MAX: usize = 256;
+
+/// How long the search for an original waits for the messages that are being written. The delivery waits
+/// for the search. This is an unmeasured default.
+const WRITE_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Records `id` in `ids`, unless `ids` already has a greater id for the same message.
 ///
@@ -26,22 +34,60 @@ fn keep_latest(ids: &mut HashMap<DedupId, ArchiveId>, id: ArchiveId) {
     *latest = id.max(*latest);
 }
 
-/// The ids of the messages that were archived at the time `since` or later, and of some before.
+/// Visits the messages that were archived at the time `since` or later, and at least [`READ_MAX`], the
+/// newest first.
+fn visit_since(
+    messages: &impl ArchiveEntries,
+    since: u64,
+    mut visit: impl FnMut(&ArchiveEntry),
+) -> Result<(), StoreError> {
+    let mut before = None;
+    loop {
+        let entries = messages.before(before, READ_MAX)?;
+        entries.iter().for_each(&mut visit);
+        before = entries.last().map(|entry| entry.id).filter(|oldest| oldest.micros >= since);
+        if before.is_none() {
+            return Ok(());
+        }
+    }
+}
+
 fn ids_since(
     messages: &impl ArchiveEntries,
     since: u64,
 ) -> Result<HashMap<DedupId, ArchiveId>, StoreError> {
-    let (mut latest, mut before) = (HashMap::new(), None);
-    loop {
-        let entries = messages.before(before, READ_MAX)?;
-        entries
-            .iter()
-            .for_each(|entry| keep_latest(&mut latest, entry.own_id().unwrap_or(entry.id)));
-        before = entries.last().map(|entry| entry.id).filter(|oldest| oldest.micros >= since);
-        if before.is_none() {
-            return Ok(latest);
+    let mut latest = HashMap::new();
+    visit_since(messages, since, |entry| {
+        keep_latest(&mut latest, entry.own_id().unwrap_or(entry.id));
+    })?;
+    Ok(latest)
+}
+
+/// Messages that may be repetitions, by their names.
+type Candidates = HashMap<String, Vec<(DedupId, Stanza, NamedMessage)>>;
+
+fn originals_since(
+    messages: &impl ArchiveEntries,
+    since: u64,
+    candidates: &Candidates,
+) -> Result<HashMap<DedupId, ArchiveId>, StoreError> {
+    let mut found = HashMap::new();
+    visit_since(messages, since, |entry| {
+        let Ok(earlier) = Stanza::parse_bytes(entry.record.message.clone()) else { return };
+        let (Some(original), Some(id)) = (NamedMessage::of(&earlier), entry.own_id()) else {
+            return;
+        };
+        for (dedup_id, message, named) in candidates.get(&original.name).into_iter().flatten() {
+            // the new session may have another resource
+            if message.from.as_ref().map(Jid::bare_str) == earlier.from.as_ref().map(Jid::bare_str)
+                && message.to == earlier.to
+                && named.repeats(&original)
+            {
+                found.insert(*dedup_id, id);
+            }
         }
-    }
+    })?;
+    Ok(found)
 }
 
 impl ArchiveStore {
@@ -66,6 +112,32 @@ impl ArchiveStore {
             tail.own_ids.iter().for_each(|id| keep_latest(&mut ids, *id));
         });
         ids
+    }
+
+    /// Implements `MessageArchive::find_originals`.
+    pub async fn find_originals(
+        &self,
+        account: &BareJid,
+        messages: Vec<(DedupId, Stanza)>,
+    ) -> HashMap<DedupId, ArchiveId> {
+        let mut candidates = Candidates::new();
+        for (dedup_id, message) in messages {
+            if let Some(named) = NamedMessage::of(&message) {
+                candidates.entry(named.name.clone()).or_default().push((dedup_id, message, named));
+            }
+        }
+        if candidates.is_empty() || !self.is_on() {
+            return HashMap::new();
+        }
+        let _ = timeout(WRITE_TIME_MAX, self.wait_until_stored(account.as_str())).await;
+        let since = self.now_micros().saturating_sub(RESENT_MICROS_MAX);
+        let found = self
+            .storage
+            .page(account.as_str(), move |reader| originals_since(reader, since, &candidates));
+        found.await.unwrap_or_else(|error| {
+            warn!(%error, "cannot read an archive: messages may be archived twice");
+            HashMap::new()
+        })
     }
 
     /// Updates an archive's tail with the position and the sequence number of the last message on

@@ -1,0 +1,64 @@
+//! Recognises a message that its client sends again in a new session, because it had no acknowledgement
+//! when the former one ended. It has a new deduplication id then, so only its content shows what it is.
+//!
+//! Simple clients use ids such as `1` again, also for equal texts. So only a UUID names a message.
+
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use bytes::Bytes;
+use jabiru_session_manager::session::BoundSession;
+use jabiru_xml::head::Raw;
+use jabiru_xml::pieces::pieces;
+use jabiru_xmpp::namespaces::{CLIENT, DELAY, STANZA_ID};
+use jabiru_xmpp::stanza::Stanza;
+use memchr::memmem::Finder;
+
+/// How long after its login a client may send messages again. It may first read its archive and enter its
+/// rooms. This is an unmeasured default.
+const LOGIN_AGE_MAX: Duration = Duration::from_secs(60);
+
+/// Number of hexadecimal digits in a UUID.
+const UUID_DIGITS: usize = 32;
+
+static DELAY_NAMESPACE: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(DELAY));
+
+/// What a message says, and the name that its client has given to it.
+#[derive(Debug)]
+pub struct NamedMessage {
+    /// Its origin id (XEP-0359) or its `id`.
+    pub name: String,
+    /// Its elements, without the `<delay/>` that a client may add to a repetition.
+    content: Vec<Bytes>,
+}
+
+impl NamedMessage {
+    /// Returns `None` if the message has no UUID.
+    pub fn of(message: &Stanza) -> Option<Self> {
+        let is_uuid = |id: &String| id.bytes().filter(u8::is_ascii_hexdigit).count() >= UUID_DIGITS;
+        let children = pieces(&message.payload).ok()?;
+        let origin = children.iter().find(|child| child.is("origin-id", STANZA_ID, CLIENT));
+        let origin_id = origin.and_then(|origin| origin.attribute("id")).map(String::from);
+        let name =
+            origin_id.into_iter().chain(message.id.as_deref().map(String::from)).find(is_uuid)?;
+        let is_content = |child: &Raw| !child.is("delay", DELAY, CLIENT);
+        let content = children.into_iter().filter(is_content).map(|child| child.bytes).collect();
+        Some(Self { name, content })
+    }
+
+    /// Whether this message says nothing but what `earlier` has said, to which a room may have added.
+    /// The caller compares the addresses.
+    pub fn repeats(&self, earlier: &Self) -> bool {
+        let mut others = earlier.content.iter();
+        self.name == earlier.name
+            && self.content.iter().all(|child| others.any(|other| other == child))
+    }
+}
+
+/// Whether the client may have sent `message` in its former session: it has just failed to resume that, or
+/// has just logged in and stamps the message as late.
+pub(crate) fn may_be_resent(session: &BoundSession, message: &Stanza) -> bool {
+    (session.follows_failed_resumption() || DELAY_NAMESPACE.find(&message.payload).is_some())
+        && session.age() <= LOGIN_AGE_MAX
+        && NamedMessage::of(message).is_some()
+}
