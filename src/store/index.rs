@@ -46,7 +46,7 @@ impl DurableTables {
     /// # Errors
     /// [`StoreError`].
     pub async fn owners_naming(&self, addresses: &[&str]) -> Result<BTreeSet<String>, StoreError> {
-        let keys = self.find(peers(addresses)).await?;
+        let keys = self.find(peers(addresses), Vec::new()).await?;
         Ok(keys.iter().filter_map(|key| <str as RowKey>::parse(owner_in(key))).collect())
     }
 
@@ -59,7 +59,7 @@ impl DurableTables {
         table: &DeclaredTable<O, K, V>,
         addresses: &[&str],
     ) -> Result<FoundRows<K::Parsed>, StoreError> {
-        Ok(table.found(self.find(peers(addresses)).await?))
+        Ok(table.found(self.find(peers(addresses), table.space()).await?))
     }
 
     /// The rows of `table` that have one of the labels.
@@ -71,7 +71,7 @@ impl DurableTables {
         table: &DeclaredTable<O, K, V>,
         labels: &[&str],
     ) -> Result<FoundRows<K::Parsed>, StoreError> {
-        Ok(table.found(self.find(table.labels(labels)).await?))
+        Ok(table.found(self.find(table.labels(labels), table.space()).await?))
     }
 
     /// Like [`Self::find_by_label`], for a thread that may block. If more than `limit` rows have
@@ -88,7 +88,7 @@ impl DurableTables {
         let wanted = table.labels(labels);
         Ok(table.found(match self.used_database() {
             Some(database) => wait_in_place(database.find(&self.indexed, &wanted, limit))?,
-            None => self.find_embedded(&wanted, limit)?,
+            None => self.find_embedded(&wanted, &table.space(), limit)?,
         }))
     }
 
@@ -103,22 +103,29 @@ impl DurableTables {
     ) -> Result<FoundRows<K::Parsed>, StoreError> {
         let id = table.indexed_id();
         let wanted = Wanted::Times(time_term(id, millis.start)..time_term(id, millis.end));
-        Ok(table.found(self.find(wanted).await?))
+        Ok(table.found(self.find(wanted, table.space()).await?))
     }
 
-    async fn find(&self, wanted: Wanted) -> Result<Vec<Vec<u8>>, StoreError> {
+    /// Rows whose keys do not begin with `space` may be left out.
+    async fn find(&self, wanted: Wanted, space: Vec<u8>) -> Result<Vec<Vec<u8>>, StoreError> {
         if let Some(database) = self.used_database() {
             return Ok(Box::pin(database.find_patiently(&self.indexed, &wanted)).await?);
         }
-        self.on_blocking_thread(move |durable| durable.find_embedded(&wanted, usize::MAX)).await
+        self.on_blocking_thread(move |durable| durable.find_embedded(&wanted, &space, usize::MAX))
+            .await
     }
 
-    fn find_embedded(&self, wanted: &Wanted, limit: usize) -> Result<Vec<Vec<u8>>, StoreError> {
+    fn find_embedded(
+        &self,
+        wanted: &Wanted,
+        space: &[u8],
+        limit: usize,
+    ) -> Result<Vec<Vec<u8>>, StoreError> {
         let mut keys = Vec::new();
         let mut after = Vec::new();
         // first the memory, which rows leave for the disk
         loop {
-            let rows = self.unwritten.kept_after(&after, PAGE_ROWS)?;
+            let rows = self.unwritten.kept_after(space, &after, PAGE_ROWS)?;
             let Some((last, _)) = rows.last() else { break };
             after.clone_from(last);
             keys.extend(self.indexed.find_among(wanted, rows));
@@ -132,6 +139,11 @@ impl<O, K: RowKey + ?Sized, V> DeclaredTable<O, K, V> {
     fn indexed_id(&self) -> u8 {
         debug_assert!(self.schema.indexer.is_some(), "`{}` is not indexed", self.schema.name);
         self.schema.id
+    }
+
+    /// The first byte of its keys.
+    fn space(&self) -> Vec<u8> {
+        self.schema.key_prefix("").into_iter().take(1).collect()
     }
 
     fn labels(&self, labels: &[&str]) -> Wanted {

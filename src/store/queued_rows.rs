@@ -69,8 +69,16 @@ impl DurableTables {
     /// Lets readers see the rows that wait for the disk.
     pub(super) fn keep_queued(&self) {
         while let Some(batch) = self.next_to_keep() {
-            self.keep(batch.into_rows());
+            self.keep_batch(batch);
         }
+    }
+
+    fn keep_batch(&self, batch: QueuedBatch) {
+        let is_page = matches!(batch, QueuedBatch::Missed(_));
+        let mut rows = batch.into_rows();
+        // most rows of a comparison are on the disk already, and must leave no gaps
+        rows.retain(|(key, stored)| !is_page || !self.unwritten.is_written(key, stored));
+        self.keep(rows);
     }
 
     fn next_to_keep(&self) -> Option<QueuedBatch> {
@@ -96,7 +104,7 @@ impl DurableTables {
                 (queued.waiting.remove(number), queued.kept.remove(number))
             };
             if let Some(batch) = waiting.filter(|_| result.is_err()) {
-                self.keep(batch.into_rows());
+                self.keep_batch(batch);
             }
             if let Some(batch) = kept.filter(|_| result.is_ok()) {
                 batch.into_rows().iter().for_each(|(key, _)| self.unwritten.forget_if_written(key));
@@ -123,9 +131,13 @@ impl DurableTables {
     /// Keeps rows while the disk is late, and frees the memory when it has all. To be called regularly.
     pub(super) fn review_unwritten(&self) {
         if self.is_late() {
-            return self.keep_queued();
+            self.keep_queued();
         }
-        if self.unwritten.kept().is_none() || !self.has_caught_up() {
+        if self.unwritten.kept().is_none()
+            || !self.has_caught_up()
+            || self.store_error().is_some()
+            || self.slow_commit().is_some()
+        {
             return;
         }
         // the disk gets what it has missed only from another node

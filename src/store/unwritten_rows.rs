@@ -74,12 +74,18 @@ impl<D> UnwrittenRows<D> {
         self.kept().is_some_and(|kept| kept.bytes >= self.bytes_max / 2)
     }
 
-    /// The next rows in memory, for a search among all. Fails if there are gaps.
-    pub(super) fn kept_after(&self, key: &[u8], limit: usize) -> Result<StoredRows, StoreError> {
+    /// The next rows in memory, for a search among all with a prefix. Fails if these have gaps.
+    pub(super) fn kept_after(
+        &self,
+        prefix: &[u8],
+        key: &[u8],
+        limit: usize,
+    ) -> Result<StoredRows, StoreError> {
         let Some(mut kept) = self.kept() else { return Ok(Vec::new()) };
-        kept.gaps.check_prefix(b"")?;
-        let later = kept.rows.range::<[u8], _>((Bound::Excluded(key), Bound::Unbounded));
-        Ok(later.take(limit).map(copy).collect())
+        kept.gaps.check_prefix(prefix)?;
+        let from = if key < prefix { Bound::Included(prefix) } else { Bound::Excluded(key) };
+        let later = kept.rows.range::<[u8], _>((from, Bound::Unbounded));
+        Ok(later.take_while(|(key, _)| key.starts_with(prefix)).take(limit).map(copy).collect())
     }
 
     /// Keeps versions of rows. Earlier rows make room for them.
@@ -269,6 +275,8 @@ mod tests {
         assert!(store.scan(b"\x07", b"", 1).is_ok() && store.scan(b"\x06other\0", b"", 1).is_ok());
         assert!(store.get(&long).is_err() && store.scan_back(b"\x06long\0", None, 1).is_err());
         assert!(store.scan(b"\x06", b"", 1).is_err() && store.snapshot().is_err());
+        assert!(store.kept_after(b"", b"", 9).is_err() && store.kept_after(&[6], b"", 9).is_err());
+        assert_eq!(store.kept_after(&[7], b"", 9).unwrap(), [(b"\x07next".to_vec(), row(1))]);
         let wanted = store.kept().unwrap().gaps.take_wanted();
         assert_eq!(wanted, [b"\x06long"]);
         store.keep(&vec![(long.clone(), row(1))]);
