@@ -2,6 +2,7 @@
 //! that takes a missing row as proof, or that meets a gap (`row_gaps`).
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use jabiru_cluster::history::ClusterHistoryEvent;
@@ -11,6 +12,7 @@ use jabiru_cluster::peer::DepartureCause;
 use jabiru_cluster::services::CallError;
 use jabiru_util::debug;
 use jabiru_util::supervision::spawn;
+use tokio::time::sleep;
 
 use crate::DurableTables;
 use crate::copies::other_nodes;
@@ -22,6 +24,12 @@ use crate::schema::{OwnerKind, TableSchema};
 
 /// How often a gap is fetched while other rows are given up. Then its reader gets an error.
 const FILL_TRIES_MAX: usize = 3;
+
+/// How long [`DurableTables::ask_all_nodes`] waits for a running comparison. Unmeasured default.
+const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// The pause between its checks.
+const CATCH_UP_PAUSE: Duration = Duration::from_millis(20);
 
 /// A node that could not be asked for its rows.
 #[derive(Debug)]
@@ -94,6 +102,13 @@ impl DurableTables {
                     return self.fetch_from(node, ranges).await;
                 }
                 self.cluster.barrier_with(node).await;
+                let begin = Instant::now();
+                while !self.has_caught_up_with(node)
+                    && self.cluster.members().contains(node)
+                    && begin.elapsed() < CATCH_UP_TIME_MAX
+                {
+                    sleep(CATCH_UP_PAUSE).await;
+                }
                 self.has_caught_up_with(node)
             }
         };

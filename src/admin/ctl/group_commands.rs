@@ -288,7 +288,11 @@ async fn remove_member(call: &Call) -> Outcome {
     let remove = || async move {
         if_found(remove_members(call.modules(), &full_name(call)?, &[member(call)]).await)
     };
-    let removals = Vec::from_iter(member_removal(&full_name(call)?, &member(call)));
+    // the name of an unknown group may be that of another domain's
+    let is_clear =
+        call.modules().domains.len() == 1 || groups(call)?.get(call.text("group")).is_some();
+    let removal = member_removal(&full_name(call)?, &member(call));
+    let removals = Vec::from_iter(removal.into_iter().filter(|_| is_clear));
     let sought = Sought { owner: "", tables: TABLES_OF_COMMANDS, removals };
     call.change_if_found(sought, remove).await.map(|_| Value::Done)
 }
