@@ -190,6 +190,7 @@ impl ArchiveStorage {
     fn orphans_end(&self) -> RecordId {
         if self.durable.is_in_database()
             || self.durable.may_lack_changes()
+            || self.durable.cluster().standstill.is_unsettled()
             || !self.durable.clock_deviations().is_empty()
         {
             return RecordId::MIN;
@@ -261,6 +262,8 @@ impl ArchiveStorage {
                 false => log.records_from(owner, start, if is_retracted { 1 } else { READ_MAX })?,
             };
             from = records.last().and_then(|last| last.id.next());
+            // a node may have brought the records of a new account meanwhile, ahead of its row
+            let orphans_end = orphans_end.min(self.orphans_end());
             let view = self.deletions.view(owner)?;
             let is_hidden = |record: &LogRecord| {
                 let message = record.value.as_deref().and_then(LoggedMessage::decode);
