@@ -299,14 +299,15 @@ fn ctl(node: &Node, command: &str) -> (i32, String) {
 /// Commands that can remove what their node has never seen.
 const BLIND_COMMANDS: [&str; 3] = [
     "delete_rosteritem romeo localhost tybalt elsewhere",
-    "srg_user_del romeo localhost staff localhost",
+    "srg_user_del romeo localhost guard localhost",
     "unregister nurse localhost",
 ];
 
-/// Commands that need their object.
-const OTHER_COMMANDS: [&str; 3] = [
+/// Commands that need their object. An unknown group may be that of another domain.
+const OTHER_COMMANDS: [&str; 4] = [
     "ban_account paris localhost rude",
     "unban_account paris localhost",
+    "srg_user_del romeo localhost staff localhost",
     "srg_delete staff localhost",
 ];
 
@@ -325,6 +326,7 @@ fn removal_of_what_only_an_absent_node_has_holds_or_is_not_confirmed() {
     nodes.account("romeo", "secret");
     let rooms = nodes.folder.path().join("rooms");
     fs::write(&rooms, "hall@conference.localhost\n").expect("a file");
+    assert_succeed(&nodes.list[0], &["srg_add guard localhost"]);
     nodes.list[1].stop();
     let creations = [
         "register nurse localhost secret",
@@ -332,6 +334,7 @@ fn removal_of_what_only_an_absent_node_has_holds_or_is_not_confirmed() {
         "add_rosteritem romeo localhost tybalt elsewhere Tybalt Family both",
         "srg_add staff localhost",
         "srg_user_add romeo localhost staff localhost",
+        "srg_user_add romeo localhost guard localhost",
         "create_room hall conference.localhost localhost",
     ];
     assert_succeed(&nodes.list[0], &creations);
@@ -352,7 +355,7 @@ fn removal_of_what_only_an_absent_node_has_holds_or_is_not_confirmed() {
         assert!(!Raw::direct(node).can_log_in("nurse", "secret"));
         assert!(!node.jabiru(&["roster", ROMEO, "list"], "").contains("tybalt"));
         assert!(
-            !node.jabiru(&["ctl", "srg_get_members", "staff", "localhost"], "").contains(ROMEO)
+            !node.jabiru(&["ctl", "srg_get_members", "guard", "localhost"], "").contains(ROMEO)
         );
     }
     // the second time, there is nothing to remove
@@ -369,7 +372,7 @@ fn commands_that_find_nothing_succeed_during_a_rolling_upgrade() {
     nodes.list.iter_mut().for_each(Node::start);
     nodes.wait_until_all_agree();
     nodes.account("romeo", "secret");
-    let commands = [BLIND_COMMANDS, OTHER_COMMANDS].concat();
+    let commands = [&BLIND_COMMANDS[..], &OTHER_COMMANDS[..]].concat();
     for at in 1..3 {
         nodes.list[at].jabiru(&["drain"], "");
         assert_succeed(&nodes.list[0], &commands);
@@ -397,6 +400,6 @@ fn commands_that_find_nothing_succeed_with_slow_links() {
     for millis in [100, 200, 300] {
         network::set_delay(one, other, Duration::from_millis(millis));
         network::set_delay(other, one, Duration::from_millis(millis));
-        assert_succeed(&nodes.list[0], &[BLIND_COMMANDS, OTHER_COMMANDS].concat());
+        assert_succeed(&nodes.list[0], &[&BLIND_COMMANDS[..], &OTHER_COMMANDS[..]].concat());
     }
 }
