@@ -48,7 +48,8 @@ impl MucService {
     async fn store_vcard(&self, name: &BareJid, vcard: &Bytes) -> Result<(), ChangeError> {
         let room = name.as_str();
         let changes = if vcard.is_empty() {
-            vec![VCARDS.remove(room, &())]
+            // a mark that stayed would make the vCard of a namesake this room's own
+            vec![VCARDS.remove(room, &()), DETAILS.remove(room, VCARD_MARK)]
         } else {
             let mark = Granted(Detail(String::new()), self.founder_of(name).await?);
             vec![VCARDS.put(room, &(), vcard), DETAILS.put(room, VCARD_MARK, &mark)]
