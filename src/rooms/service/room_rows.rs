@@ -228,7 +228,10 @@ impl MucService {
         state.founder = founder;
         if state.stored.settings.is_persistent {
             let config = self.config_of(&state.jid);
-            let is_whole = self.has_whole_archives() && self.complete_archive(&state.jid).await;
+            let needs_none = config.history_max == 0
+                || matches!(self.router.archive().room_choice(&state.jid), Ok(Some(false)));
+            let is_whole =
+                needs_none || self.has_whole_archives() && self.complete_archive(&state.jid).await;
             let archived = self.read_latest(&state.jid, founder, config.history_max).await;
             if !is_whole || archived.is_none() {
                 let now = self.modules.durable.cluster_time_millis().saturating_mul(1_000);
