@@ -4,24 +4,29 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use jabiru_cluster::hash::stable_hash;
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::{NodeId, NodeState};
 use jabiru_cluster::protocol::Protocol;
+use jabiru_cluster::services::{Codec, Service};
 use jabiru_router::Router;
 use jabiru_router::archive::period::Period;
 use jabiru_router::extension::Separation;
 use jabiru_session_manager::dedup::DedupId;
-use jabiru_session_manager::session::BoundSession;
+use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
+use jabiru_session_manager::session::{BoundSession, CONTINUED};
 use jabiru_store::engine::StoreError;
+use jabiru_util::backoff::Backoff;
 use jabiru_util::supervision::spawn;
 use jabiru_util::unix_time::micros;
 use jabiru_util::warn;
 use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::stanza::Stanza;
+use tokio::sync::watch;
 use tokio::task::consume_budget;
+use tokio::time::{sleep, timeout};
 
 use crate::options::NodeOptions;
 use crate::service::late_events::{DeliveredEvents, NotedEvent, item_key};
@@ -34,6 +39,23 @@ const UNSENT_MICROS: u64 = 10_000_000;
 
 /// Number of accounts whose subscriptions are looked up at once. This is an unmeasured default.
 const LOOKUP_ACCOUNTS: usize = 1_000;
+
+/// Asks a node to answer when the copies of its sessions have the last events of this lost node.
+const AWAIT_PASS: Service<NodeId, ()> =
+    Service::new(234, "last events of a lost node", Codec::POSTCARD, Codec::POSTCARD)
+        .since(Protocol::V5)
+        .deadline(Duration::from_secs(10 * 60))
+        .repeatable();
+
+/// How long the last events of a lost node wait for this node's disk. By then, the rows that it has not
+/// written are read from memory.
+const DISK_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// The pauses before pubsub nodes that could not be read are read again. These are unmeasured defaults.
+const READ_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
+
+/// Number of reads after which that is given up with a warning: about a quarter of an hour.
+const READS_MAX: usize = 100;
 
 /// Why sessions may lack events.
 #[derive(Clone, Copy)]
@@ -99,16 +121,58 @@ pub(super) fn after_losses(
     for lost in gone.map(|it| it.node.id).filter(|_| before.version() >= Protocol::V5) {
         let router = Arc::clone(router);
         let before = Arc::clone(before);
-        spawn(async move {
-            router.adoption.wait_until_known(lost).await;
-            router.wait_for_lost_node_changes().await;
-            let sessions = router.modules.sessions.all_local();
-            if let Err(error) =
-                deliver(&router, &sessions, period, Cause::Loss(lost, &before)).await
-            {
-                warn!(%error, "cannot read pubsub nodes: clients may lack the last events of a lost node");
-            }
-        });
+        let pass = Pubsub::of(&router.modules).loss_passes.subscribe();
+        spawn(async move { after_loss(&router, (lost, &before), period, pass).await });
+    }
+}
+
+pub(super) fn serve(router: &Arc<Router>) {
+    router.modules.cluster.serve_async(AWAIT_PASS, router, |router, lost| async move {
+        router.modules.cluster.barrier_with(lost).await;
+        Pubsub::of(&router.modules).loss_passes.closed().await;
+    });
+}
+
+/// Serves the sessions of this node. When all nodes have done that or are lost too, serves those that have
+/// come since: they may have left their nodes before these got to them.
+async fn after_loss(
+    router: &Router,
+    (lost, before): (NodeId, &ClusterMembers),
+    period: Period,
+    pass: watch::Receiver<()>,
+) {
+    let modules = &router.modules;
+    let cause = Cause::Loss(lost, before);
+    router.adoption.wait_until_known(lost).await;
+    let _ = timeout(DISK_TIME_MAX, router.wait_for_lost_node_changes()).await;
+    let sessions = modules.sessions.all_local();
+    deliver_patiently(router, &sessions, period, cause).await;
+    let served: BTreeSet<_> = sessions.into_iter().map(|session| session.number).collect();
+    let token = DeliveryToken::default().with_transit(Transit::of(pass));
+    router.adoption.backups.forward_when_mirrored(token);
+    modules.cluster.call_all(AWAIT_PASS, &lost).await;
+    Arc::clone(&router.adoption).wait_for_other_nodes().await;
+    let mut newcomers = modules.sessions.all_local();
+    newcomers.retain(|it| it.row().flags & CONTINUED != 0 && !served.contains(&it.number));
+    for session in &newcomers {
+        router.resumption.wait_until_settled(session.number).await;
+    }
+    deliver_patiently(router, &newcomers, period, cause).await;
+}
+
+async fn deliver_patiently(
+    router: &Router,
+    sessions: &[Arc<BoundSession>],
+    period: Period,
+    cause: Cause<'_>,
+) {
+    let mut backoff = READ_BACKOFF;
+    for count in 1..=READS_MAX {
+        let Err(error) = deliver(router, sessions, period, cause).await else { return };
+        if count == READS_MAX {
+            return warn!(%error, "cannot read pubsub nodes: clients may lack the last events of a lost node");
+        }
+        sleep(backoff.next_pause()).await;
     }
 }
 
@@ -232,5 +296,19 @@ fn write(
             (session.outbox_bytes_max() / 2).saturating_sub(session.outbox().counted_bytes());
         let fitting = [(xml::event_for(&event.stanza, 1, space), dedup_id)];
         notifications::write(router, &fitting, (session, to), false);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
+    use super::*;
+
+    #[test]
+    fn format_of_the_wait_for_last_events_is_stable() {
+        let mut wire_format = WireFormatTest::load("xep", "last events");
+        wire_format.check_encoding("wait", &AWAIT_PASS.sample(&NodeId::new(3, 4), &()));
+        wire_format.finish();
     }
 }

@@ -78,6 +78,8 @@ pub struct Pubsub {
     pep_sequel: event_copies::PepSequel,
     returned_events: returned_events::ReturnedEvents,
     delivered_events: Mutex<late_events::DeliveredEvents>,
+    /// Has a receiver for each lost node whose last events this one is delivering.
+    loss_passes: watch::Sender<()>,
     keeper: Arc<ItemKeeper>,
     subscriber_counts: AccountRowCache<usize>,
     /// The subscribers of each node who may read it.
@@ -115,6 +117,7 @@ impl Pubsub {
             pep_sequel,
             returned_events: returned_events::ReturnedEvents::default(),
             delivered_events: Mutex::default(),
+            loss_passes: watch::Sender::new(()),
             keeper: Arc::default(),
             subscriber_counts: AccountRowCache::new(CACHED_MAX),
             audiences: AccountRowCache::new(CACHED_MAX),
@@ -145,6 +148,7 @@ impl Pubsub {
         fan_out::serve(router);
         item_pages::serve(router);
         ledger::serve(router);
+        missed_events::serve(router);
         open_calls::serve(router);
         account_end::serve(router);
         cluster.serve_async(SETTLE, router, |router, ()| async move {
