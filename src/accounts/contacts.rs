@@ -20,7 +20,6 @@ use jabiru_store::schema::{Arrivals, key_names_account};
 use jabiru_store::table::{OwnerTable, PostcardValue};
 use jabiru_store::unanswered::UnansweredChanges;
 use jabiru_util::compact::CompactCollect;
-use jabiru_util::warn;
 use jabiru_xmpp::jid::BareJid;
 
 use crate::contact::{Contact, ContactSubscription, RosterItem};
@@ -64,7 +63,7 @@ fn subscription_details(jid: &[u8], stored: &[u8]) -> Option<serde_json::Value> 
 pub struct ContactStore {
     durable: Arc<DurableTables>,
     shared: Arc<dyn SharedContacts>,
-    /// Cache of the accounts' own contacts, for [`ContactStore::presence_contacts`].
+    /// Cache of the accounts' own contacts, for [`ContactStore::try_presence_contacts`].
     presence_contacts: AccountRowCache<Contact>,
     /// Cache of [`ContactStore::roster_summary`], as lists of one summary.
     summaries: AccountRowCache<RosterSummary>,
@@ -72,7 +71,7 @@ pub struct ContactStore {
     pub unanswered: UnansweredChanges<(BareJid, Contact)>,
 }
 
-/// Capacity of the cache of [`ContactStore::presence_contacts`]. Each account and each of its
+/// Capacity of the cache of [`ContactStore::try_presence_contacts`]. Each account and each of its
 /// contacts counts as one entry. A full cache takes about 30 MB (not measured).
 const CACHED_ROWS_MAX: usize = 200_000;
 
@@ -266,15 +265,6 @@ impl ContactStore {
         Ok(PresenceContacts { own, shared: self.shared.of_account(account) })
     }
 
-    /// Like [`Self::try_presence_contacts`], for stanzas that the server sends by itself, so that
-    /// no sender can get an error. Contacts that cannot be read get nothing, which is logged.
-    pub fn presence_contacts(&self, account: &BareJid) -> PresenceContacts {
-        self.try_presence_contacts(account).unwrap_or_else(|error| {
-            warn!(%account, %error, "cannot read the contacts of an account: they are not notified");
-            PresenceContacts { own: Arc::from([]), shared: self.shared.of_account(account) }
-        })
-    }
-
     /// One contact of an account. If the account has no such contact, the result has neither a
     /// roster item nor a subscription.
     ///
@@ -465,7 +455,7 @@ impl ContactParts {
 }
 
 /// Returns a copy of `rows` that is up to date for the contact `changed`. `rows` are the cached
-/// contacts of [`ContactStore::presence_contacts`], ordered by address.
+/// contacts of [`ContactStore::try_presence_contacts`], ordered by address.
 ///
 /// The old entry with the address of `changed` is removed. `changed` is inserted only if it has a
 /// subscription, a pending request or a pre-approval.

@@ -18,7 +18,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use jabiru_accounts::access_model::AccessModel;
 use jabiru_accounts::accounts::AccountStore;
-use jabiru_accounts::contacts::ContactStore;
+use jabiru_accounts::contacts::{ContactStore, PresenceContacts};
 use jabiru_accounts::last_activity::LastSeen;
 use jabiru_accounts::unfinished_changes::UnfinishedChange;
 use jabiru_cluster::ephemeral_rows::SessionRow;
@@ -34,6 +34,7 @@ use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_store::unanswered::UnansweredChanges;
 use jabiru_util::metrics::Metric;
+use jabiru_util::warn;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::{BareJid, Domain, FullJid, Jid};
@@ -45,6 +46,10 @@ use crate::archive::routing::ArchiveRouting;
 use crate::archive::{ArchiveFuture, MessageArchive};
 use crate::domains::{Administrators, DomainOwner};
 use crate::older_nodes::notes::MissedNotes;
+use crate::unread_rows::{RowsRead, UnreadRows, read_contacts};
+
+/// How much older than a failed read the event may be that it has held back. This is an unmeasured default.
+const EVENT_AGE_MICROS: u64 = 10_000_000;
 
 /// Description of an extension, for service discovery and for `docs/protocols.md`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -139,6 +144,8 @@ pub struct Modules {
     pub shared: hyper::http::Extensions,
     /// The changes of accounts that have failed in extensions, and that a database may still commit.
     pub unanswered: UnansweredChanges<(BareJid, LateCheck)>,
+    /// The accounts for which presence or events were held back: see [`Self::note_unread`].
+    pub unread: UnreadRows,
 }
 
 /// Reads whether a failed change of an account was made, and returns what clients must then get. It
@@ -389,6 +396,30 @@ impl Modules {
     pub fn may_see(&self, account: &BareJid, viewer: &Jid) -> Result<bool, StoreError> {
         let viewer = viewer.bare();
         Ok(*account == viewer || self.contacts.shows_presence(account, &viewer)?)
+    }
+
+    /// The contacts of an account, for stanzas that the server sends by itself, so that no sender can
+    /// get an error. Those that cannot be read are left out, and are told later.
+    pub fn presence_contacts(&self, account: &BareJid) -> PresenceContacts {
+        self.contacts.try_presence_contacts(account).unwrap_or_else(|error| {
+            self.note_unread(account, read_contacts, &error);
+            let shared = self.contacts.shared().of_account(account);
+            PresenceContacts { own: Arc::from([]), shared }
+        })
+    }
+
+    /// Must be called if presence or an event from or to `account` is held back, because `read` has failed.
+    /// When it succeeds, the clients get the present state.
+    pub fn note_unread(&self, account: &BareJid, read: RowsRead, error: &StoreError) {
+        let since = self.cluster_micros().saturating_sub(EVENT_AGE_MICROS);
+        if self.unread.insert(account, since, read) {
+            warn!(%account, %error, "cannot read an account: its presence and events wait");
+        }
+    }
+
+    /// The cluster time in microseconds since 1970, rounded up.
+    pub(crate) fn cluster_micros(&self) -> u64 {
+        self.durable.cluster_time_millis().saturating_mul(1_000).saturating_add(999)
     }
 }
 
@@ -842,6 +873,12 @@ pub trait PresenceHooks {
         is_home: bool,
     ) {
         let _ = (router, node, access, event, is_home);
+    }
+
+    /// Sends the events of an account's changes in `period` again, which a node may have held back (see
+    /// [`Modules::note_unread`]). Called on every cluster node, and may block.
+    fn send_events_again(&self, router: &Arc<dyn RouterHandle>, account: &BareJid, period: Period) {
+        let _ = (router, account, period);
     }
 
     /// Gives sessions what they may have missed. Returns `false` if it has to be called again.

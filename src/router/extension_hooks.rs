@@ -207,6 +207,7 @@ impl ExtensionHooks {
         event: &Stanza,
         transit: &Transit,
     ) {
+        self.router.presence.note_event();
         self.deliver_pep_event((&node, &access), event, true);
         let envelope =
             EnvelopeHeader::new(EnvelopeCommand::PepEvent { node, access }, 1).pack(&event.write());

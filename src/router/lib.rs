@@ -51,6 +51,7 @@ pub mod route_context;
 mod session_commands;
 pub mod storage_config;
 pub mod submissions;
+pub mod unread_rows;
 
 use std::fmt;
 use std::ops::Deref;

@@ -43,6 +43,7 @@ pub(super) fn start_routing(
     router.hooks.start_extensions();
     REGISTERED.iter().for_each(|feature| (feature.start)(router));
     spawn_critical("interrupted changes", finish_interrupted_changes(Arc::clone(router)));
+    spawn_critical("corrections of presence", Arc::clone(&router.presence).run());
     spawn_critical("catching up", Arc::clone(&router.catch_up).run());
     spawn_critical("accounts of directories", Arc::clone(router).watch_directories());
     let modules = ClusterEventModules {

@@ -15,6 +15,7 @@ use jabiru_router::extension::{
     Answer, Effect, Extension, ExtensionInfo, HookVerdict, IqContext, IqReply, IqResult, LateCheck,
     Modules, SessionFlagChange, StanzaHooks,
 };
+use jabiru_router::unread_rows::RowsRead;
 use jabiru_session_manager::session;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
@@ -159,7 +160,7 @@ impl StanzaHooks for Blocking {
         match self.block_lists.of(&modules.durable, account) {
             Ok(blocked) if blocked.covers(account, to) => {}
             Ok(_) => return HookVerdict::Pass,
-            Err(error) => return unreadable_verdict(account, to, error),
+            Err(error) => return unreadable_verdict(modules, stanza, (from, to), error),
         }
         let error = StanzaError::from(StanzaCondition::NotAcceptable);
         HookVerdict::Reject(
@@ -177,7 +178,7 @@ impl StanzaHooks for Blocking {
         let account = to.bare_str();
         let blocked = match self.list_of_recipient(modules, from, to) {
             Ok(blocked) => blocked,
-            Err(error) => return unreadable_verdict(account, from, error),
+            Err(error) => return unreadable_verdict(modules, stanza, (to, from), error),
         };
         if !blocked.covers(account, from) {
             // an invitation sent by a chat room must not come from a blocked user either
@@ -189,11 +190,29 @@ impl StanzaHooks for Blocking {
     }
 }
 
-/// The verdict on a stanza between `account` and `other`, if the block list of `account` cannot be
-/// read. The sender may try again.
-fn unreadable_verdict(account: &str, other: &Jid, error: StoreError) -> HookVerdict {
-    if is_self_or_server(account, other) {
+/// The verdict on a stanza between `own` and `other`, if the block list of `own` cannot be read. The
+/// sender may try again; for presence and events, the server does.
+fn unreadable_verdict(
+    modules: &Modules,
+    stanza: &Stanza,
+    (own, other): (&Jid, &Jid),
+    error: StoreError,
+) -> HookVerdict {
+    if is_self_or_server(own.bare_str(), other) {
         return HookVerdict::Pass;
+    }
+    let account = own.bare();
+    let is_sent = stanza.from.as_ref() == Some(own);
+    let has_sessions = || !modules.sessions.of(account.as_str()).is_empty();
+    if modules.serves(own.domain()) && (is_sent || has_sessions()) {
+        let read: RowsRead = |durable, it| durable.loaded(it.as_str())?.all(&BLOCKED).map(drop);
+        modules.note_unread(&account, read, &error);
+        if stanza.kind == Kind::Presence(PresenceType::Unavailable) {
+            // a recipient that may be blocked must not learn the name of the session
+            let farewell =
+                if is_sent { (own.clone(), None) } else { (other.clone(), Some(own.clone())) };
+            modules.unread.keep_farewells([farewell]);
+        }
     }
     warn!(%error, "cannot read a block list: the stanza is refused");
     HookVerdict::Reject(error.into())

@@ -255,7 +255,7 @@ fn send_presence_of_session(
     new: &Arc<GroupSnapshot>,
 ) -> usize {
     let modules = router.modules();
-    let contacts = modules.contacts.presence_contacts(&session.jid.bare());
+    let contacts = modules.presence_contacts(&session.jid.bare());
     let is_viewer = |shared: &Option<Contact>| shared.as_ref().is_some_and(Contact::is_subscriber);
     let is_seen = |shared: &Option<Contact>| shared.as_ref().is_some_and(Contact::is_subscribed_to);
     let (mut new_viewers, mut former_viewers, mut newly_seen) =

@@ -116,7 +116,7 @@ impl AvatarHashes {
                 continue;
             }
             if let Some(new) = presence_with_hash(last, hash.as_deref().unwrap_or_default()) {
-                let contacts = modules.contacts.presence_contacts(account);
+                let contacts = modules.presence_contacts(account);
                 let watchers = contacts.watchers(account, |jid| modules.is_online(jid));
                 router.broadcast_presence(&new, watchers);
                 router.send_presence_to_observers(&new);

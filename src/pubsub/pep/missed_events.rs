@@ -1,21 +1,24 @@
 //! Gives sessions the PEP items of a period in which nodes were apart, from the merged rows. Like the last
-//! items at a login, a client may have them already.
+//! items at a login, a client may have them already. The same goes for a period in which rows could not be
+//! read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use jabiru_accounts::access_model::AccessModel;
 use jabiru_host::thread::spawn_blocking;
 use jabiru_router::archive::period::Period;
 use jabiru_router::extension::{Effect, RouterHandle, Separation};
 use jabiru_session_manager::session::{BoundSession, SessionNumber};
 use jabiru_store::engine::StoreError;
 use jabiru_xmpp::jid::BareJid;
-use jabiru_xmpp::namespaces::BOOKMARKS;
+use jabiru_xmpp::namespaces::{AVATAR_METADATA, BOOKMARKS};
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::options::NodeOptions;
 use crate::pep::bookmarks;
-use crate::pep::notifier::PepNotifier;
+use crate::pep::notifier::{PepNotifier, or_later};
+use crate::pep::remote_clients::probe_remote_contacts;
 use crate::pep::store::PepStore;
 use crate::store::OF_ACCOUNTS;
 use crate::xml::{self, NodeEvent};
@@ -53,53 +56,85 @@ impl PepNotifier {
             for session in &separation.sessions {
                 readers.add(&*router, session);
             }
-            readers
-                .publishers
-                .keys()
-                .try_for_each(|it| self.send_missed(&router, it, &readers, &separation))
+            let modules = router.modules();
+            let is_meant = |session: &BoundSession| readers.sessions.contains(&session.number);
+            let deliver = |node: &str, access: &AccessModel, event: &Stanza| {
+                self.deliver_event(&router, (node, access), event, &is_meant);
+            };
+            for (account, has_subscribers) in &readers.publishers {
+                let is_followed = |node: &str| {
+                    *has_subscribers || node == BOOKMARKS || readers.nodes.contains(node)
+                };
+                let store = PepStore::of(&modules.durable, account);
+                let sent = send_missed(&store, separation.period, &is_followed, &deliver);
+                or_later(modules, account, sent);
+            }
+            modules.unread.reach_back(separation.period.first);
         };
-        spawn_blocking(send).await.ok()?.ok()
+        spawn_blocking(send).await.ok()
     }
 
-    fn send_missed(
+    /// Implements `PresenceHooks::send_events_again`.
+    pub(super) fn send_again(
         &self,
         router: &Arc<dyn RouterHandle>,
         account: &BareJid,
-        readers: &Readers,
-        separation: &Separation,
-    ) -> Result<(), StoreError> {
-        let store = PepStore::of(&router.modules().durable, account);
-        let is_meant = |session: &BoundSession| readers.sessions.contains(&session.number);
-        let has_subscribers = readers.publishers.get(account) == Some(&true);
-        for (node, options) in store.nodes()? {
-            let is_followed =
-                has_subscribers || node == BOOKMARKS || readers.nodes.contains(node.as_str());
-            if !is_followed || !options.delivery.is_on {
-                continue;
+        period: Period,
+    ) {
+        let modules = router.modules();
+        let members = modules.cluster.members();
+        let is_home = members.home_node(account.as_str().as_bytes()) == members.me();
+        let deliver = |node: &str, access: &AccessModel, event: &Stanza| {
+            if node == AVATAR_METADATA {
+                self.avatar_hashes.rebroadcast(&**router, account);
             }
-            let mut has_changed = false;
-            // a change during the pass may have been overtaken by an older item
-            for _ in 0..2 {
-                let write_count = store.write_count()?;
-                let events = events_in(&store, (&node, &options), separation.period)?;
-                for event in &events {
-                    self.deliver_event(router, (&node, &options.access), event, &is_meant);
-                }
-                has_changed |= !events.is_empty();
-                if events.is_empty() || store.write_count()? == write_count {
-                    break;
-                }
+            self.deliver_event(router, (node, access), event, &|_| true);
+            if is_home {
+                self.send_event_to_remote(&**router, node, access, event);
             }
-            if has_changed
-                && node == BOOKMARKS
-                && let Effect::SendPepEvent { node, access, event } =
-                    bookmarks::old_notification(&store)?
-            {
-                self.deliver_event(router, (&node, &access), &event, &is_meant);
+        };
+        let store = PepStore::of(&modules.durable, account);
+        or_later(modules, account, send_missed(&store, period, &|_| true, &deliver));
+        if is_home {
+            // clients on other servers that are found anew get the last items
+            self.remote_clients.remove(account.as_str());
+            probe_remote_contacts(&**router, account);
+        }
+    }
+}
+
+fn send_missed(
+    store: &PepStore<'_>,
+    period: Period,
+    is_followed: &dyn Fn(&str) -> bool,
+    deliver: &dyn Fn(&str, &AccessModel, &Stanza),
+) -> Result<(), StoreError> {
+    for (node, options) in store.nodes()? {
+        if !is_followed(&node) || !options.delivery.is_on {
+            continue;
+        }
+        let mut has_changed = false;
+        // a change during the pass may have been overtaken by an older item
+        for _ in 0..2 {
+            let write_count = store.write_count()?;
+            let events = events_in(store, (&node, &options), period)?;
+            for event in &events {
+                deliver(&node, &options.access, event);
+            }
+            has_changed |= !events.is_empty();
+            if events.is_empty() || store.write_count()? == write_count {
+                break;
             }
         }
-        Ok(())
+        if has_changed
+            && node == BOOKMARKS
+            && let Effect::SendPepEvent { node, access, event } =
+                bookmarks::old_notification(store)?
+        {
+            deliver(&node, &access, &event);
+        }
     }
+    Ok(())
 }
 
 impl Readers {
@@ -112,7 +147,7 @@ impl Readers {
         self.nodes.extend(nodes.iter().cloned());
         let modules = router.modules();
         let account = session.jid.bare();
-        for contact in modules.contacts.presence_contacts(&account).watched(&account, |_| true) {
+        for contact in modules.presence_contacts(&account).watched(&account, |_| true) {
             if modules.serves(contact.domain()) {
                 self.publishers.entry(contact).or_default();
             }

@@ -26,6 +26,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use jabiru_accounts::access_model::AccessModel;
 use jabiru_router::archive::ArchiveFuture;
+use jabiru_router::archive::period::Period;
 use jabiru_router::extension::{
     AccountEndListener, Answer, Extension, ExtensionInfo, IqAddressee, IqContext, IqResult,
     MessageHooks, Modules, PresenceHooks, RouterHandle, Separation, VisibleAccounts,
@@ -264,6 +265,10 @@ impl PresenceHooks for Pep {
     /// probes.
     fn home_nodes_changed(&self) {
         self.notifier.remote_clients.clear();
+    }
+
+    fn send_events_again(&self, router: &Arc<dyn RouterHandle>, account: &BareJid, period: Period) {
+        self.notifier.send_again(router, account, period);
     }
 
     fn catch_up(

@@ -15,11 +15,12 @@ use jabiru_accounts::access_model::AccessModel;
 use jabiru_accounts::row_cache::AccountRowCache;
 use jabiru_host::thread::spawn_blocking;
 use jabiru_router::extension::{Modules, RouterHandle, VisibleAccounts};
+use jabiru_router::unread_rows::read_contacts;
 use jabiru_session_manager::pep_interests::{PepInterests, PepNodeNames};
 use jabiru_session_manager::session::{BoundSession, SessionNumber};
+use jabiru_store::DurableTables;
 use jabiru_store::engine::StoreError;
 use jabiru_util::supervision::spawn;
-use jabiru_util::warn;
 use jabiru_xmpp::circular::Circular;
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::namespaces::OLD_BOOKMARKS;
@@ -162,17 +163,14 @@ impl PepNotifier {
         let Some(session) = modules.sessions.local(number) else { return };
         let (accounts, when) = match accounts {
             VisibleAccounts::All => {
-                let contacts = modules.contacts.presence_contacts(own_account);
+                let contacts = modules.presence_contacts(own_account);
                 (contacts.watched(own_account, |_| true), SendLastItem::Online)
             }
             VisibleAccounts::New(accounts) => (accounts, SendLastItem::Subscribed),
         };
         for account in accounts {
-            if let Err(error) =
-                self.send_last_items_of_account(router, &session, &account, nodes, when)
-            {
-                warn!(%error, "cannot read the PEP nodes of an account");
-            }
+            let sent = self.send_last_items_of_account(router, &session, &account, nodes, when);
+            or_later(modules, &account, sent);
         }
     }
 
@@ -230,20 +228,43 @@ impl PepNotifier {
             let contact = modules.contacts.contact(account, reader)?;
             nodes.retain(|(node, options)| {
                 contact.is_subscriber()
-                    && may_read(modules, &store, (node, options), reader).unwrap_or(false)
+                    && or_later(
+                        modules,
+                        account,
+                        may_read(modules, &store, (node, options), reader),
+                    )
             });
         }
         Ok(nodes.into_iter().map(|(node, _)| node).collect())
     }
 }
 
+/// The result of a read that an event of `account` needs. After a failure it is empty, and the events
+/// are sent again when the rows can be read.
+pub(super) fn or_later<T: Default>(
+    modules: &Modules,
+    account: &BareJid,
+    result: Result<T, StoreError>,
+) -> T {
+    result.inspect_err(|error| modules.note_unread(account, read_nodes, error)).unwrap_or_default()
+}
+
+fn read_nodes(durable: &Arc<DurableTables>, account: &BareJid) -> Result<(), StoreError> {
+    read_contacts(durable, account)?;
+    let store = PepStore::of(durable, account);
+    store.affiliations(None)?;
+    for (node, _) in store.nodes()? {
+        store.subscribers(&node)?;
+        store.items(&node)?;
+    }
+    Ok(())
+}
+
 /// Loads the accounts whose last items `reader` gets, so that a database reads many at once.
 async fn load_publishers(modules: &Modules, reader: &BareJid, accounts: &VisibleAccounts) {
     let mut accounts = match accounts {
         _ if !modules.durable.is_in_database() => return,
-        VisibleAccounts::All => {
-            modules.contacts.presence_contacts(reader).watched(reader, |_| true)
-        }
+        VisibleAccounts::All => modules.presence_contacts(reader).watched(reader, |_| true),
         VisibleAccounts::New(accounts) => accounts.clone(),
     };
     accounts.retain(|account| modules.serves(account.domain()));
@@ -264,26 +285,30 @@ pub(super) fn notified_accounts(
     is_selected: impl Fn(&BareJid) -> bool,
 ) -> Vec<BareJid> {
     let store = PepStore::of(&modules.durable, account);
-    let Ok(affiliations) = store.affiliations(Some(node)) else { return vec![account.clone()] };
+    let Some(affiliations) = or_later(modules, account, store.affiliations(Some(node)).map(Some))
+    else {
+        return vec![account.clone()];
+    };
     let mut readers = match access {
         AccessModel::Whitelist => vec![account.clone()],
         // the groups of contacts are in their roster items, which `presence_contacts` leaves out
         AccessModel::Roster(_) => {
-            let contacts = modules.contacts.all(account).unwrap_or_default().into_iter();
+            let contacts = or_later(modules, account, modules.contacts.all(account)).into_iter();
             let others = contacts.filter(|contact| access.notifies(contact));
             std::iter::once(account.clone()).chain(others.map(|contact| contact.jid)).collect()
         }
         AccessModel::Open | AccessModel::Presence => {
-            modules.contacts.presence_contacts(account).watchers(account, is_selected)
+            modules.presence_contacts(account).watchers(account, is_selected)
         }
     };
     if !affiliations.is_empty() {
         readers.retain(|reader| {
-            store.affiliation(node, reader).is_ok_and(|it| it.may_read() != Some(false))
+            let affiliation = store.affiliation(node, reader);
+            or_later(modules, account, affiliation.map(|it| it.may_read() != Some(false)))
         });
         for (_, jid, affiliation) in affiliations {
             if affiliation.may_read() == Some(true)
-                && modules.contacts.shows_presence(account, &jid).unwrap_or(false)
+                && or_later(modules, account, modules.contacts.shows_presence(account, &jid))
             {
                 readers.push(jid);
             }
@@ -300,15 +325,17 @@ pub(super) fn subscribers(
     access: &AccessModel,
 ) -> Vec<Jid> {
     let store = PepStore::of(&modules.durable, account);
-    let mut subscribers = store.subscribers(node).unwrap_or_default();
+    let mut subscribers = or_later(modules, account, store.subscribers(node));
     if subscribers.is_empty() {
         return subscribers;
     }
     // the access model is that of the time of the event
-    let needs_approval = store.node(node).is_ok_and(|it| it.is_some_and(|it| it.needs_approval));
+    let needs_approval =
+        or_later(modules, account, store.node(node)).is_some_and(|it| it.needs_approval);
     let options = NodeOptions { access: access.clone(), needs_approval, ..NodeOptions::default() };
-    subscribers
-        .retain(|jid| may_read(modules, &store, (node, &options), &jid.bare()).unwrap_or(false));
+    subscribers.retain(|jid| {
+        or_later(modules, account, may_read(modules, &store, (node, &options), &jid.bare()))
+    });
     subscribers
 }
 

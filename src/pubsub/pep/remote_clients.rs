@@ -23,7 +23,7 @@ use crate::options::SendLastItem;
 use crate::pep::capabilities::{capabilities_request, is_capabilities_answer};
 use crate::pep::notifier::{
     COPIES_BYTES_MAX, PepNotifier, RemotePepClients, is_event_allowed, is_subscribed, last_event,
-    notified_accounts, subscribers,
+    notified_accounts, or_later, subscribers,
 };
 use crate::service::bounces;
 use crate::xml;
@@ -95,7 +95,7 @@ impl PepNotifier {
     ) {
         let Some(client_caps) = ClientCaps::in_presence(presence) else { return };
         let contact = router.modules().contacts.contact(&account, &client.bare());
-        if !contact.is_ok_and(|contact| contact.is_subscriber()) {
+        if !or_later(router.modules(), &account, contact.map(|contact| contact.is_subscriber())) {
             return;
         }
         let known = self.known_capabilities(client_caps.name());
@@ -150,11 +150,8 @@ impl PepNotifier {
         }
         let (notifier, handle, name) = (Arc::clone(self), Arc::clone(router), account.clone());
         let job = async move {
-            if let Err(error) =
-                notifier.send_last_items_to_remote(&*handle, &account, &client, &nodes)
-            {
-                warn!(%error, "cannot read the PEP nodes of an account");
-            }
+            let sent = notifier.send_last_items_to_remote(&*handle, &account, &client, &nodes);
+            or_later(handle.modules(), &account, sent);
         };
         if !router.run_in_account_queue(name.as_str(), Box::pin(job)) {
             warn!(account = %name, "account queue is full; a contact gets no last PEP items");
@@ -235,9 +232,9 @@ impl PepNotifier {
 
 /// Sends presence probes to the account's contacts on other servers, to find their online clients.
 /// Each newly found client then gets the same last items as a client that has just come online.
-fn probe_remote_contacts(router: &dyn RouterHandle, account: &BareJid) {
+pub(super) fn probe_remote_contacts(router: &dyn RouterHandle, account: &BareJid) {
     let modules = router.modules();
-    for contact in modules.contacts.presence_contacts(account).own.iter() {
+    for contact in modules.presence_contacts(account).own.iter() {
         if contact.is_subscribed_to()
             && contact.is_subscriber()
             && !modules.serves(contact.jid.domain())

@@ -61,6 +61,7 @@ pub(super) async fn send(
     mut counted: BTreeSet<NodeId>,
     token: DeliveryToken,
 ) {
+    router.presence.note_event();
     let count = (COPIES_MAX / events.len().max(1)).max(1);
     let batches = Vec::from_iter(subscribers.chunks(count).flat_map(address_batches));
     for batch in batches {

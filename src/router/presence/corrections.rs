@@ -12,7 +12,7 @@ use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{CallError, Codec, Service};
 use jabiru_host::thread::spawn_blocking;
-use jabiru_session_manager::session::{BoundSession, SentPresence};
+use jabiru_session_manager::session::{BoundSession, CONTINUED, SentPresence};
 use jabiru_util::supervision::for_each_caught;
 use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
 use jabiru_xmpp::kind::{Kind, PresenceType};
@@ -56,7 +56,7 @@ fn may_be_misreported(session: &BoundSession, separation: &Separation) -> bool {
 }
 
 impl Presence {
-    pub(crate) fn serve(self: &Arc<Self>) {
+    pub(super) fn serve_notes(self: &Arc<Self>) {
         self.modules.cluster.serve_now(NOTES, self, |this, time| {
             let mut notes = this.recent.lock().of_last(time, Instant::now());
             notes.had_clients |=
@@ -72,6 +72,14 @@ impl Presence {
 
     pub(crate) fn note_lost_node(&self, node: NodeId) {
         self.recent.lock().insert_loss(node, Instant::now());
+        self.take_over_omissions(node);
+    }
+
+    /// Notes that this node sends an event. Absent nodes may miss it, even if this one has no clients.
+    pub fn note_event(&self) {
+        if self.modules.sessions.may_have_to_catch_up() {
+            self.recent.lock().client_left_at = Some(Instant::now());
+        }
     }
 
     pub(super) fn note_merge(&self, session: &BoundSession) {
@@ -95,6 +103,7 @@ impl Presence {
     /// a broadcast from another domain.
     pub(crate) fn note_routed(&self, stanza: &Stanza, to: &Jid) {
         let (Kind::Presence(kind), Some(from)) = (stanza.kind, &stanza.from) else { return };
+        self.keep_if_foreign(stanza, false);
         let is_local = self.modules.serves(from.domain());
         match kind {
             _ if !is_local && to.resource().is_some() => {}
@@ -139,28 +148,38 @@ impl Presence {
     pub(crate) async fn correct(
         self: &Arc<Self>,
         period: Period,
-        mut sessions: Vec<Arc<BoundSession>>,
+        sessions: Vec<Arc<BoundSession>>,
     ) -> Option<Arc<Separation>> {
-        let cluster = &self.modules.cluster;
-        let millis =
-            self.modules.durable.cluster_time_millis().saturating_sub(period.first / 1_000);
-        let mut is_complete = !self.router.adoption.absences.is_recording();
-        let mut changed = BTreeMap::<BareJid, BTreeSet<FullJid>>::new();
-        let mut former = FormerContacts::new();
-        let mut foreign = FormerContacts::new();
-        let mut withdrawn = BTreeMap::<Jid, BTreeSet<Jid>>::new();
         let mut answers = Vec::new();
-        for (node, answer) in cluster.call_all(NOTES, &Duration::from_millis(millis)).await {
+        for (node, answer) in self.modules.cluster.call_all(NOTES, &self.time_since(period)).await {
             let notes = match answer {
                 Err(CallError::OlderVersion) => Notes { had_clients: true, ..Notes::default() },
                 answer => answer.ok()?,
             };
             answers.push((node.id, notes));
         }
-        let were_together = were_clients_together(&answers);
-        for (_, notes) in answers {
+        self.correct_by(period, sessions, answers).await
+    }
+
+    fn time_since(&self, period: Period) -> Duration {
+        Duration::from_micros(self.modules.cluster_micros().saturating_sub(period.first))
+    }
+
+    /// Like [`Self::correct`], by the notes of these nodes.
+    pub(super) async fn correct_by(
+        self: &Arc<Self>,
+        period: Period,
+        mut sessions: Vec<Arc<BoundSession>>,
+        answers: Vec<(NodeId, Notes)>,
+    ) -> Option<Arc<Separation>> {
+        let mut is_complete = !self.router.adoption.absences.is_recording();
+        let mut changed = BTreeMap::<BareJid, BTreeSet<FullJid>>::new();
+        let mut former = FormerContacts::new();
+        let mut foreign = FormerContacts::new();
+        let mut withdrawn = BTreeMap::<Jid, BTreeSet<Jid>>::new();
+        for (_, notes) in &answers {
             is_complete &= notes.is_complete;
-            for (from, to) in notes.all {
+            for (from, to) in notes.all.iter().cloned() {
                 match to {
                     Some(to) if self.modules.serves(from.domain()) => {
                         withdrawn.entry(from.clone()).or_default().insert(to.clone());
@@ -174,10 +193,13 @@ impl Presence {
             }
         }
         let all_sessions = sessions.clone();
-        if were_together {
-            let is_merged =
-                |jid: &Jid| former.get(jid).is_some_and(|senders| senders.contains(jid));
-            sessions.retain(|session| is_merged(session.jid.as_jid()));
+        let merged = former.iter().filter(|(jid, senders)| senders.contains(*jid));
+        let merged: BTreeSet<Jid> = merged.map(|(jid, _)| jid.clone()).collect();
+        let time = self.time_since(period);
+        if were_clients_together(&answers) {
+            // it may come from the node that was away, or have moved ahead of that node's rows
+            let has_moved = |it: &BoundSession| it.row().flags & CONTINUED != 0 && it.age() <= time;
+            sessions.retain(|session| merged.contains(session.jid.as_jid()) || has_moved(session));
         }
         let separation = Arc::new(Separation { period, sessions, changed, is_complete });
         let shared = Arc::clone(&separation);
@@ -191,10 +213,15 @@ impl Presence {
         .await?;
         // a node without clients talks to other servers too
         let shared = Arc::clone(&separation);
+        let latest = self.fetch_foreign_presence(self.time_since(period)).await?;
         self.correct_each(&all_sessions, move |this, session| {
             this.correct_other_domains(session, &shared, &foreign);
+            this.deliver_foreign_presence(session, &latest, merged.contains(session.jid.as_jid()));
         })
         .await?;
+        // for the sessions whose rows could not be read
+        self.modules.unread.reach_back(period.first);
+        self.modules.unread.keep_farewells(answers.into_iter().flat_map(|(_, notes)| notes.all));
         Some(separation)
     }
 

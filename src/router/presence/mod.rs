@@ -2,9 +2,12 @@
 //! which is a message between nodes. `accounts/contacts` decides who the recipients are.
 
 mod corrections;
+mod foreign_recipients;
+mod foreign_senders;
 mod last_activity;
 mod moved_sessions;
 mod node_changes;
+mod omissions;
 mod probes;
 mod recent;
 mod repair;
@@ -31,8 +34,10 @@ use jabiru_xmpp::kind::{Kind, PresenceType};
 use jabiru_xmpp::stanza::Stanza;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 
+use self::foreign_recipients::ForeignRecipients;
+use self::foreign_senders::ForeignSenders;
 use self::recent::RecentPresence;
 use self::repair::PresenceExchange;
 use crate::RouterRef;
@@ -42,6 +47,7 @@ use crate::im::presence;
 use crate::ordered_routing::NextStep;
 use crate::pair_order::{Way, WayGuard};
 use crate::route_context::RouteContext;
+use crate::unread_rows::{Omissions, read_contacts};
 
 /// Delivers the presence of this node's sessions, and fetches that of their contacts.
 #[derive(Debug)]
@@ -60,6 +66,12 @@ pub struct Presence {
     wakes: BeatWakes,
     waiting_probes: Arc<Semaphore>,
     recent: Mutex<RecentPresence>,
+    foreign_senders: Mutex<ForeignSenders>,
+    foreign_recipients: Mutex<ForeignRecipients>,
+    /// Signals that sessions may have ended with their node.
+    sessions_lost: Notify,
+    /// What other nodes have held back, in case they are lost.
+    omissions_of_others: Mutex<BTreeMap<NodeId, Omissions>>,
 }
 
 impl Presence {
@@ -73,7 +85,27 @@ impl Presence {
             wakes: BeatWakes::default(),
             waiting_probes: Arc::new(Semaphore::new(moved_sessions::WAITING_PROBES_MAX)),
             recent: Mutex::new(RecentPresence::new(Instant::now())),
+            foreign_senders: Mutex::new(ForeignSenders::new(Instant::now())),
+            foreign_recipients: Mutex::default(),
+            sessions_lost: Notify::new(),
+            omissions_of_others: Mutex::default(),
         })
+    }
+
+    pub(crate) fn serve(self: &Arc<Self>) {
+        self.serve_notes();
+        self.serve_foreign_senders();
+        self.serve_foreign_recipients();
+        self.serve_omissions();
+    }
+
+    /// Runs until the process ends.
+    pub async fn run(self: Arc<Self>) {
+        tokio::join!(
+            self.copy_omissions(),
+            self.make_up_for_omissions(),
+            self.end_lost_directed_presence()
+        );
     }
 
     /// Handles broadcast presence from a session (RFC 6121 §4.2, §4.4, §4.5).
@@ -93,19 +125,26 @@ impl Presence {
         let account = session.jid.bare();
         let completed = self.router.local_router.complete_presence(&account, stanza);
         let stanza = &*completed;
-        let contacts = match self.modules.contacts.try_presence_contacts(&account) {
-            Ok(contacts) => contacts,
-            Err(error) => return self.router.bounce(stanza, error.into()),
-        };
+        let contacts = self.modules.contacts.try_presence_contacts(&account);
+        // clients do not repeat presence after an error, so the contacts get it later
+        let contacts = contacts.unwrap_or_else(|error| {
+            self.modules.note_unread(&account, read_contacts, &error);
+            self.router.bounce(stanza, error.into());
+            self.contacts(&account)
+        });
         let before = session.row().priority;
         let starts_receiving = priority >= 0 && before.is_none_or(|before| before < 0);
         // new messages wait until the stored ones are fetched; the hold begins before other users
         // see the session
         let hold = starts_receiving.then(|| session.hold_messages());
         let held = session.hold_latest_stanza();
-        let is_first = {
+        let is_resent = session.is_resending();
+        let (is_first, needs_probes) = {
             let mut sent_presence = session.sent_presence();
             let is_first = sent_presence.last.is_none();
+            // a lost node may have copied the first presence, and not sent its probes
+            let needs_probes = (sent_presence.last.as_ref())
+                .is_none_or(|last| is_resent && last.payload == stanza.payload);
             // a slice would keep the connection's whole buffer alive, even while the session sleeps
             let [extra, payload] =
                 [&stanza.extra, &stanza.payload].map(|it| Bytes::copy_from_slice(it));
@@ -122,16 +161,16 @@ impl Presence {
             self.note_presence_sent_to_accounts(session.number, &watchers);
             self.broadcast_in_transit(stanza, watchers, &held);
             self.send_to_observers(stanza);
-            is_first
+            (is_first, needs_probes)
         };
+        self.router.hooks.report_sent_presence(session, stanza, !is_first);
+        if needs_probes {
+            self.probe_contacts(session, &contacts, &held);
+            self.router.hooks.report_visible_accounts(session, &VisibleAccounts::All);
+        }
         if !held.is_empty() {
             let token = DeliveryToken::default().with_transit(held);
             self.router.adoption.backups.forward_when_mirrored(token);
-        }
-        self.router.hooks.report_sent_presence(session, stanza, !is_first);
-        if is_first {
-            self.probe_contacts(session, &account, &contacts);
-            self.router.hooks.report_visible_accounts(session, &VisibleAccounts::All);
         }
         if starts_receiving {
             self.router.offline.fetch(session, None);
@@ -154,17 +193,20 @@ impl Presence {
             let mut sent_presence = session.sent_presence();
             self.note_directed(&mut sent_presence, &stanza, &to);
             if stanza.kind == Kind::Presence(PresenceType::Unavailable) {
-                sent_presence.directed_to.remove(&to);
+                if sent_presence.directed_to.remove(&to) {
+                    self.announce_recipients((&session.jid, [&to]), false, None);
+                }
                 sent_presence.entering.remove(&to);
             } else if sent_presence.directed_to.len() >= DIRECTED_MAX
                 && !sent_presence.directed_to.contains(&to)
             {
                 drop(sent_presence);
                 return self.router.bounce(&stanza, StanzaCondition::ResourceConstraint.into());
-            } else if sent_presence.directed_to.insert(to.clone())
-                && self.modules.muc_domains.contains(to.domain())
-            {
-                sent_presence.entering.insert(to);
+            } else if sent_presence.directed_to.insert(to.clone()) {
+                self.announce_recipients((&session.jid, [&to]), true, None);
+                if self.modules.muc_domains.contains(to.domain()) {
+                    sent_presence.entering.insert(to);
+                }
             }
         }
         self.send_directed(session, stanza);
@@ -199,7 +241,7 @@ impl Presence {
     fn end_presence(&self, session: &BoundSession, stanza: &Stanza) {
         self.note_end(session);
         let account = session.jid.bare();
-        let (was_available, directed) = {
+        let (was_available, mut directed) = {
             let mut sent_presence = session.sent_presence();
             let directed = std::mem::take(&mut sent_presence.directed_to);
             sent_presence.entering.clear();
@@ -222,11 +264,15 @@ impl Presence {
             true => self.watchers(&account, &self.contacts(&account)).into_iter().collect(),
             false => BTreeSet::new(),
         };
-        for to in directed {
-            if !(watchers.contains(&to.bare()) && self.was_reached_by_broadcast(&to)) {
-                self.send_directed(session, Stanza { to: Some(to), ..stanza.clone() });
+        if self.may_go_on_elsewhere(session) {
+            directed.retain(|to| !self.is_foreign(to));
+        }
+        for to in &directed {
+            if !(watchers.contains(&to.bare()) && self.was_reached_by_broadcast(to)) {
+                self.send_directed(session, Stanza { to: Some(to.clone()), ..stanza.clone() });
             }
         }
+        self.announce_recipients((&session.jid, &directed), false, None);
     }
 
     fn announce_end(&self, account: &BareJid, farewell: &Stanza, recipients: Vec<BareJid>) {
@@ -238,7 +284,7 @@ impl Presence {
     /// The recipients of a session's unavailable presence. If the account was removed, the contacts
     /// in its roster are left out, because they have been informed already (see `account_removal`).
     fn unavailable_recipients(&self, session: &BoundSession, account: &BareJid) -> Vec<BareJid> {
-        let mut contacts = self.contacts(account);
+        let mut contacts = self.contacts_for_farewell(account, std::slice::from_ref(&session.jid));
         if self.modules.accounts.exists(account) == Ok(false) {
             contacts.own = Arc::from([]);
         }
@@ -491,6 +537,15 @@ impl Presence {
     /// The contacts of `account` that have a presence subscription or a pending subscription
     /// request. Their roster names and groups are not included.
     fn contacts(&self, account: &BareJid) -> PresenceContacts {
-        self.modules.contacts.presence_contacts(account)
+        self.modules.presence_contacts(account)
+    }
+
+    /// Like [`Self::contacts`], for the end of these sessions of `account`.
+    fn contacts_for_farewell(&self, account: &BareJid, ended: &[FullJid]) -> PresenceContacts {
+        self.modules.contacts.try_presence_contacts(account).unwrap_or_else(|error| {
+            self.modules.note_unread(account, read_contacts, &error);
+            self.modules.unread.keep_farewells(ended.iter().map(|jid| (jid.clone().into(), None)));
+            self.contacts(account)
+        })
     }
 }

@@ -40,6 +40,8 @@ impl Presence {
     /// have not seen them yet, or were told that they are offline.
     pub(crate) fn meet_node(&self, node: NodeId) {
         self.ask_for_presence(node);
+        // a silent node may have started again
+        self.sessions_lost.notify_one();
         self.router.privileged_hooks().for_each(|hooks| hooks.node_needs_presence(node));
         if self.nodes_to_announce_to.lock().remove(&node) {
             self.resend_presence_to(node);
@@ -92,6 +94,7 @@ impl Presence {
             }
         }
         self.router.privileged_hooks().for_each(|hooks| hooks.sessions_lost(&all_sessions));
+        self.sessions_lost.notify_one();
         if lost.is_empty() {
             return;
         }
@@ -99,6 +102,8 @@ impl Presence {
         info!(%node, sessions, "sessions were lost with their node");
         self.tell_local_sessions_of_loss(&lost);
         self.handle_lost_accounts(&lost);
+        let farewells = lost.into_values().flatten().map(|jid| (jid.into(), None));
+        self.modules.unread.keep_farewells(farewells);
     }
 
     /// Removes from the queue of an adopted session the farewells that its node has concluded from a
@@ -162,13 +167,14 @@ impl Presence {
             directed_from.remove(&jid);
             // the loss of a session is reported only once, even if its node comes back and is lost
             // again before the session's presence arrives
-            if !self.is_available(&jid) && session.lost_sessions().insert(jid.clone()) {
-                let from = jid.into();
-                let to = Some(account.clone().into());
-                let stanza = presence::empty_presence(PresenceType::Unavailable, from, to);
-                if self.router.local_router.allows(&stanza) {
-                    self.router.write_to_session(session, stanza.write());
-                }
+            let to = Some(account.clone().into());
+            let stanza =
+                presence::empty_presence(PresenceType::Unavailable, jid.clone().into(), to);
+            if !self.is_available(&jid)
+                && self.router.local_router.allows(&stanza)
+                && session.lost_sessions().insert(jid)
+            {
+                self.router.write_to_session(session, stanza.write());
             }
         }
     }
@@ -182,7 +188,7 @@ impl Presence {
             if members.home_node(account.as_str().as_bytes()) != self.router.me() {
                 return;
             }
-            let contacts = self.contacts(account);
+            let contacts = self.contacts_for_farewell(account, sessions);
             // contacts that come only from a shared group are left out: they are accounts of this
             // server
             let remote_contacts = contacts.watchers(account, |_| false).into_iter();

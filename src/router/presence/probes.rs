@@ -12,7 +12,7 @@ use bytes::Bytes;
 use jabiru_accounts::contacts::PresenceContacts;
 use jabiru_cluster::node::NodeId;
 use jabiru_host::thread::spawn_blocking;
-use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
 use jabiru_session_manager::session::{BoundSession, DIRECTED_MAX, SessionRef};
 use jabiru_session_manager::sessions::bound_at;
 use jabiru_util::supervision::{for_each_caught, spawn};
@@ -23,20 +23,22 @@ use jabiru_xmpp::stanza::Stanza;
 use smallvec::SmallVec;
 
 use super::Presence;
-use crate::envelope::{EnvelopeCommand, EnvelopeHeader, address_batches};
+use crate::envelope::{EnvelopeCommand, EnvelopeHeader, StanzaEnvelopeToken, address_batches};
 use crate::extension::{HookVerdict, VisibleAccounts};
 use crate::im::presence;
 use crate::route_context::RouteContext;
+use crate::unread_rows::read_contacts;
 
 impl Presence {
     /// Sends a new session the presence of all accounts that it may see, and the subscription
-    /// requests that wait for an answer.
+    /// requests that wait for an answer. Keeps `transit` until the other nodes have the probes.
     pub(super) fn probe_contacts(
         &self,
         session: &BoundSession,
-        account: &BareJid,
         contacts: &PresenceContacts,
+        transit: &Transit,
     ) {
+        let account = &session.jid.bare();
         let viewer = session.jid.as_jid();
         let mut probed: BTreeMap<NodeId, Vec<Jid>> = BTreeMap::new();
         for contact in contacts.watched(account, |jid| self.modules.is_online(jid)) {
@@ -51,7 +53,12 @@ impl Presence {
                 probed.entry(owner).or_default().push(contact.clone().into());
             }
         }
-        self.send_probes(viewer, probed);
+        self.send_probes_in_transit(viewer, probed, transit);
+        self.send_requests(session, contacts);
+    }
+
+    /// Sends a session the subscription requests that wait for an answer.
+    pub(super) fn send_requests(&self, session: &BoundSession, contacts: &PresenceContacts) {
         for request in
             contacts.own.iter().filter_map(|contact| contact.subscription.request.clone())
         {
@@ -79,7 +86,7 @@ impl Presence {
             Some(last) => self.broadcast(last, self.watchers(&account, &contacts)),
             None => return,
         }
-        self.probe_contacts(session, &account, &contacts);
+        self.probe_contacts(session, &contacts, &Transit::default());
     }
 
     /// Answers a probe from another server or a client (RFC 6121 §4.3.2).
@@ -89,7 +96,10 @@ impl Presence {
         let may_see = match self.modules.may_see(&account, viewer) {
             Ok(may_see) => may_see,
             // a refusal would end the subscription
-            Err(error) => return self.router.bounce(stanza, error.into()),
+            Err(error) => {
+                self.modules.note_unread(&account, read_contacts, &error);
+                return self.router.bounce(stanza, error.into());
+            }
         };
         if !may_see {
             let (from, to) = (account.into(), viewer.bare().into());
@@ -149,6 +159,15 @@ impl Presence {
     }
 
     pub(super) fn send_probes(&self, viewer: &Jid, probed: BTreeMap<NodeId, Vec<Jid>>) {
+        self.send_probes_in_transit(viewer, probed, &Transit::default());
+    }
+
+    fn send_probes_in_transit(
+        &self,
+        viewer: &Jid,
+        probed: BTreeMap<NodeId, Vec<Jid>>,
+        transit: &Transit,
+    ) {
         let probe = presence::empty_presence(PresenceType::Probe, viewer.clone(), None);
         for (owner, addresses) in probed {
             if owner == self.router.me() {
@@ -157,7 +176,9 @@ impl Presence {
             }
             for batch in address_batches(&addresses) {
                 let header = EnvelopeHeader::new(EnvelopeCommand::AnswerProbe(batch.to_vec()), 1);
-                self.modules.cluster.deliver(owner, header.pack(&probe.write()));
+                let token =
+                    StanzaEnvelopeToken::with_time(DeliveryToken::default(), 0, transit.clone());
+                self.modules.cluster.deliver_with_token(owner, header.pack(&probe.write()), token);
             }
         }
     }
@@ -178,7 +199,7 @@ impl Presence {
     ) {
         for address in addresses {
             let account = address.bare();
-            if self.modules.may_see(&account, viewer) != Ok(true) {
+            if !self.may_show(&account, viewer) {
                 continue;
             }
             for session in self.router.resumption.sessions_here(account.as_str()) {
@@ -225,6 +246,8 @@ impl Presence {
 
     fn resend_presence_of(&self, session: &BoundSession, to: NodeId) {
         let account = session.jid.bare();
+        let directed = session.sent_presence().directed_to.clone();
+        self.announce_recipients((&session.jid, &directed), true, Some(to));
         // members of the account's shared groups get it from `resend_presence_to_groups`
         let accounts = self.contacts(&account).watchers(&account, |_| false);
         if self.may_be_outdated(session) || self.modules.sessions.successor_of(session).is_some() {
@@ -284,6 +307,7 @@ impl Presence {
     pub(crate) fn note_sender(&self, session_ref: SessionRef, bytes: &Bytes) {
         let Some(session) = self.modules.sessions.local(session_ref.number) else { return };
         let Ok(stanza) = Stanza::parse_bytes(bytes.clone()) else { return };
+        self.keep_if_foreign(&stanza, true);
         let Some(from) = stanza.from.as_ref().and_then(Jid::to_full) else { return };
         match stanza.kind {
             Kind::Presence(PresenceType::Unavailable) => {

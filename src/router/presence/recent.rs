@@ -9,7 +9,7 @@ use jabiru_xmpp::jid::Jid;
 use serde::{Deserialize, Serialize};
 
 /// How long a note is kept at least: longer than the margin of a period in which nodes were apart.
-const KEPT_TIME_MIN: Duration = Duration::from_secs(15);
+pub(super) const KEPT_TIME_MIN: Duration = Duration::from_secs(15);
 
 /// Maximum size of all notes. Further ones are dropped, and the rest counts as incomplete. This is an
 /// unmeasured default, enough for 60,000 addresses.
@@ -41,7 +41,8 @@ pub(super) struct RecentPresence {
     complete_since: Instant,
     pruned_at: Instant,
     losses: VecDeque<(NodeId, Instant)>,
-    /// When a client of this node has last ended its presence.
+    /// When a client of this node has last ended its presence, or this node has sent an event without
+    /// another one.
     pub(super) client_left_at: Option<Instant>,
 }
 

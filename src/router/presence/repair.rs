@@ -160,12 +160,22 @@ impl Presence {
             let exchange = self.presence_exchanges.get(&number);
             exchange.is_some_and(|exchange| exchange.received_from.contains(jid.as_str()))
         };
+        let watched = contacts.watched(account, |jid| self.modules.is_online(jid));
+        // the probe has gone to their former nodes, which may have died before they passed it on
+        let mut moved_here = Vec::new();
+        for other in watched.iter().flat_map(|it| self.modules.sessions.local_sessions(it)) {
+            if other.row().flags & CONTINUED != 0
+                && other.is_available()
+                && other.jid != session.jid
+            {
+                moved_here.push((self.router.me(), other.jid.clone()));
+            }
+        }
         Some(MissingPresence {
-            not_received: on_other_nodes(
-                contacts.watched(account, |jid| self.modules.is_online(jid)),
-            )
-            .filter(|(_, jid)| !has_received(jid))
-            .collect(),
+            not_received: on_other_nodes(watched)
+                .chain(moved_here.into_iter().filter(is_due))
+                .filter(|(_, jid)| !has_received(jid))
+                .collect(),
             not_sent: on_other_nodes(self.watchers(account, contacts))
                 .filter(|(_, jid)| !self.has_sent_presence_to(number, jid))
                 .collect(),
@@ -223,7 +233,7 @@ impl Presence {
             let to = Jid::from(viewer.bare());
             let copy = Stanza { to: Some(to.clone()), ..last.clone() };
             // the account may no longer be a contact
-            if self.modules.may_see(&own_account, &to) != Ok(true)
+            if !self.may_show(&own_account, &to)
                 || self.router.local_router.filter_sent(&copy) != HookVerdict::Pass
             {
                 continue;

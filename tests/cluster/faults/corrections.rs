@@ -5,13 +5,17 @@ use std::time::Duration;
 
 use jabiru::cluster::home_node::home_node;
 use jabiru::cluster::node::NodeName;
-use jabiru_simulator::{disk, simulated};
+use jabiru_host::fs;
+use jabiru_simulator::{disk, seed, simulated};
 
+use super::net::TestNetwork;
 use super::occupants::{Client, Site};
 use super::run_alone;
 use super::scenario::serving_node_count;
+use crate::support::component::Component;
 use crate::support::raw::Raw;
-use crate::support::wait_for;
+use crate::support::resumption::{ResumableClient, attribute};
+use crate::support::{Node, Nodes, wait_for};
 
 const PUBSUB: &str = "http://jabber.org/protocol/pubsub";
 
@@ -20,7 +24,51 @@ const BLOCK_BOB: &str = "<block xmlns='urn:xmpp:blocking'><item jid='bob@localho
 /// A service and an account, each with a node `news`.
 const ADDRESSES: [&str; 2] = ["pubsub.localhost", "ann@localhost"];
 
+/// A room at a component, which the server treats like one of another server.
+const FOREIGN_ROOM: &str = "hall@gw.localhost";
+
 impl Site {
+    /// Starts nodes that accept a component, and whose reads can be made to fail.
+    fn start_with_gateway() -> Self {
+        let network = TestNetwork::build(3);
+        let gateway = "[component.domains.\"gw.localhost\"]\nsecret = \"s3cr3t\"\n";
+        let mut nodes = Nodes::prepare_at(network.placements(), gateway);
+        for node in &mut nodes.list {
+            let rule = format!("read:@{}", node.folder.join("unreadable").display());
+            node.placement.set("JABIRU_FAULT", &rule);
+            node.spawn();
+        }
+        nodes.list.iter_mut().for_each(Node::wait_until_serving);
+        nodes.wait_until_all_agree();
+        nodes.account("ann", "secret");
+        nodes.account("bob", "secret");
+        Self { nodes, network, rooms: Default::default() }
+    }
+
+    /// Makes the reads of keys with `word` fail at one node, or of none.
+    fn fail_reads(&self, at: usize, word: Option<&str>) {
+        let rule = word.map_or(String::new(), |word| format!("{word}:1000000"));
+        fs::write(self.nodes.list[at].folder.join("unreadable"), rule).expect("writable");
+    }
+
+    fn wait_for_failed_read(&self, at: usize) {
+        wait_for("a read fails", || self.nodes.list[at].log().contains("presence and events wait"));
+    }
+
+    /// Connects the component to n0, and lets ann enter its room from n2.
+    fn enter_foreign_room(&self) -> (Component, Client) {
+        let mut room = Component::online(&self.nodes.list[0], "gw.localhost", "s3cr3t");
+        let mut ann = self.log_in("ann", 2, &[]);
+        room.send(&occupant_presence("old", ""));
+        ann.wait_for("/old'");
+        ann.raw.send(format!("<presence to='{FOREIGN_ROOM}/ann'/>").as_bytes());
+        room.read_until("/ann'");
+        // an instance is told by its own node of the sessions that have sent it presence
+        room.send("</stream:stream>");
+        room.read_until_closed();
+        (Component::online(&self.nodes.list[0], "gw.localhost", "s3cr3t"), ann)
+    }
+
     fn log_in(&self, user: &str, at: usize, rooms: &[String]) -> Client {
         let mut client = self.enter_with("<presence/>", user, at, rooms);
         client.wait_for(&format!("from='{user}@localhost/pc'"));
@@ -296,7 +344,7 @@ fn change_at_which_the_disk_of_the_home_node_fails_is_pushed() {
         site.nodes.wait_until_all_agree();
         disk::fail_writes(site.nodes.list[2].folder.join("data"), true);
         let contact = "<query xmlns='jabber:iq:roster'><item jid='bob@localhost'/></query>";
-        let change = if jabiru_simulator::seed() == 0 { contact } else { BLOCK_BOB };
+        let change = if seed() == 0 { contact } else { BLOCK_BOB };
         client.ask(&account, "set", change);
         assert!(!client.received.contains("type='error'"), "{}", client.received);
         client.wait_for("<item jid='bob@localhost'");
@@ -377,5 +425,163 @@ fn item_that_both_sides_have_changed_ends_with_the_later_event() {
                 assert!(last.is_some_and(|it| it.contains(state)), "{last:?}");
             }
         }
+    });
+}
+
+#[test]
+fn logout_reaches_contacts_that_its_node_could_not_read() {
+    simulated!(0..2);
+    run_alone(async {
+        let mut site = Site::start_with_gateway();
+        let user = site.account_at_home("user", 1);
+        let mut shown = site.log_in(&user, 0, &[]);
+        let mut bob = site.log_in("bob", 2, &[]);
+        bob.watch("bob", (&user, &mut shown));
+        site.fail_reads(0, Some(&format!("\x03{user}@")));
+        shown.raw.send(b"</stream:stream>");
+        site.wait_for_failed_read(0);
+        site.nodes.wait_until_all_agree();
+        assert!(bob.shows(&user));
+        if seed() == 0 {
+            site.fail_reads(0, None);
+        } else {
+            site.nodes.list[0].kill();
+        }
+        wait_for("the contact has gone", || !bob.shows(&user));
+    });
+}
+
+#[test]
+fn presence_and_events_arrive_when_rows_can_be_read_again() {
+    simulated!(0..3);
+    run_alone(async {
+        let site = Site::start_with_gateway();
+        let mut ann = site.log_in("ann", 0, &[]);
+        let mut desk = site.bind("ann", "desk", 0);
+        let mut bob = site.log_in("bob", 1, &[]);
+        bob.watch("bob", ("ann", &mut ann));
+        desk.raw.send(b"<presence/>");
+        bob.wait_for("from='ann@localhost/desk'");
+        ann.create_nodes();
+        bob.tell_both_nodes("<subscribe node='news' jid='bob@localhost'/>");
+        // the block list of the viewer, or of the sender; then the rows that say who gets events
+        let (at, word) = [(1, "\x07bob@"), (0, "\x07ann@"), (1, "ann@")][seed() as usize % 3];
+        site.fail_reads(at, Some(word));
+        site.nodes.account("cyd", "secret");
+        site.bind("cyd", "pc", 1).ask("cyd@localhost", "set", BLOCK_BOB);
+        ann.raw.send(b"<presence><status>later</status></presence>");
+        desk.raw.send(b"</stream:stream>");
+        ann.wait_for("type='unavailable'");
+        if at == 1 {
+            ann.publish("late");
+        }
+        site.wait_for_failed_read(at);
+        site.fail_reads(at, None);
+        bob.wait_for(">later<");
+        wait_for("the desk has gone", || !bob.shows_session("ann@localhost/desk"));
+        wait_for("both events", || at == 0 || !bob.events_with("<item id='late'").contains(&0));
+    });
+}
+
+#[test]
+fn event_and_first_presence_arrive_when_rows_can_be_read_again() {
+    simulated!(0..2);
+    run_alone(async {
+        let site = Site::start_with_gateway();
+        let mut ann = site.log_in("ann", 0, &[]);
+        let mut bob = site.log_in("bob", 1, &[]);
+        bob.watch("bob", ("ann", &mut ann));
+        if seed() == 0 {
+            site.fail_reads(1, Some("\x03ann@"));
+            let mut desk = site.bind("ann", "desk", 1);
+            desk.raw.send(b"<presence/>");
+            desk.wait_for("type='wait'");
+            site.fail_reads(1, None);
+            return bob.wait_for("from='ann@localhost/desk'");
+        }
+        ann.create_nodes();
+        bob.tell_both_nodes("<subscribe node='news' jid='bob@localhost'/>");
+        site.fail_reads(1, Some("\x07bob@"));
+        ann.ask("ann@localhost", "set", &BLOCK_BOB.replace("bob", "cyd"));
+        let publish = "<publish node='news'><item id='late'><a xmlns='urn:a'/></item></publish>";
+        ann.ask(ADDRESSES[0], "set", &format!("<pubsub xmlns='{PUBSUB}'>{publish}</pubsub>"));
+        site.wait_for_failed_read(1);
+        site.fail_reads(1, None);
+        bob.wait_for("<item id='late'");
+    });
+}
+
+fn occupant_presence(nickname: &str, attributes: &str) -> String {
+    let addresses = format!("from='{FOREIGN_ROOM}/{nickname}' to='ann@localhost/pc'");
+    format!("<presence {addresses}{attributes}><status>of {nickname}</status></presence>")
+}
+
+#[test]
+fn presence_from_a_foreign_room_reaches_the_other_side_of_a_split() {
+    simulated!(0..2);
+    run_alone(async {
+        let site = Site::start_with_gateway();
+        let (mut room, mut ann) = site.enter_foreign_room();
+        room.send(&occupant_presence("gone", ""));
+        ann.wait_for("of gone");
+        site.cut_off();
+        room.send(&occupant_presence("gone", " type='unavailable'"));
+        room.send(&occupant_presence("new", ""));
+        let ping = "<ping xmlns='urn:xmpp:ping'/>";
+        room.send(&format!("<iq type='get' id='p' from='gw.localhost' to='localhost'>{ping}</iq>"));
+        assert!(!room.read_until("id='p'").contains("unavailable"));
+        site.heal();
+        ann.wait_for("of new");
+        site.wait_for_round();
+        assert!(!ann.shows_session(&format!("{FOREIGN_ROOM}/gone")));
+        assert_eq!(ann.presence_of(&format!("{FOREIGN_ROOM}/old")), [true]);
+        assert!(!room.has_received("unavailable"));
+    });
+}
+
+#[test]
+fn foreign_room_is_told_of_a_session_that_has_died_with_its_node() {
+    simulated!(0..2);
+    run_alone(async {
+        let mut site = Site::start_with_gateway();
+        let (mut room, _ann) = site.enter_foreign_room();
+        site.nodes.wait_until_all_agree();
+        if seed() == 1 {
+            site.cut_off();
+        }
+        site.nodes.list[2].kill();
+        (0..3).for_each(|at| site.network.heal(at));
+        site.nodes.list[2].start();
+        wait_for("the room is told", || room.has_received("type='unavailable'"));
+    });
+}
+
+#[test]
+fn session_sees_its_contacts_although_its_probes_have_died_with_its_node() {
+    simulated!(0..2);
+    run_alone(async {
+        let mut site = Site::start();
+        site.nodes.account("romeo", "r0m30");
+        let mut bob = site.log_in("bob", 0, &[]);
+        let mut desk = Client { raw: Raw::direct(&site.nodes.list[1]), received: String::new() };
+        desk.raw.bind("romeo", "r0m30", "desk");
+        desk.raw.send(b"<presence/>");
+        desk.watch("romeo", ("bob", &mut bob));
+        site.nodes.wait_until_all_agree();
+        // n1 is the backup node
+        site.network.cut(2, 0);
+        let mut phone = ResumableClient::online(&site.nodes, 2, "phone");
+        // long enough for the copy of the session, too short for a relay
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        site.nodes.list[2].kill();
+        site.network.heal(2);
+        let earlier = std::mem::take(&mut phone.received);
+        let resumed = phone.resume(&site.nodes, 1);
+        assert!(resumed.contains("<resumed"), "{resumed}");
+        if attribute(&resumed, " h") == "0" {
+            phone.raw.send(b"<presence/>");
+        }
+        let mut phone = Client { raw: phone.raw, received: earlier + &phone.received };
+        phone.wait_for("from='bob@localhost/pc'");
     });
 }

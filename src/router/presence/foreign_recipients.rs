@@ -1,0 +1,159 @@
+//! Directed presence to other servers and components, such as their rooms. All nodes know its recipients,
+//! so that these get unavailable presence if its session is lost with its node (RFC 6121 §4.6.3).
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::protocol::Protocol;
+use jabiru_cluster::services::{Codec, Service};
+use jabiru_session_manager::session::BoundSession;
+use jabiru_util::log_rate_limiter::LogRateLimiter;
+use jabiru_util::supervision::spawn;
+use jabiru_util::warn;
+use jabiru_xmpp::jid::{FullJid, Jid};
+use jabiru_xmpp::kind::PresenceType;
+use tokio::time::timeout;
+
+use super::Presence;
+use crate::im::presence::empty_presence;
+
+/// A session, and a recipient of its directed presence.
+type Direction = (FullJid, Jid);
+
+/// Tells a node that these recipients show their sessions (`true`), or no longer do.
+const SHOWN: Service<(Vec<Direction>, bool), ()> =
+    Service::new(231, "directed presence to other domains", Codec::POSTCARD, Codec::POSTCARD)
+        .since(Protocol::V5)
+        .repeatable();
+
+/// Maximum number of recipients for all sessions of the cluster. Further ones are not told of a loss. This
+/// is an unmeasured default.
+const DIRECTIONS_MAX: usize = 500_000;
+
+/// After a loss, the oldest member tells the recipients. At this interval each node looks for those that
+/// are left. This is an unmeasured default.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(60);
+
+/// See the top of this file.
+#[derive(Debug, Default)]
+pub(super) struct ForeignRecipients {
+    all: BTreeSet<Direction>,
+    overflow_warning: LogRateLimiter,
+}
+
+impl ForeignRecipients {
+    fn apply(&mut self, direction: Direction, is_shown: bool) {
+        if !is_shown {
+            self.all.remove(&direction);
+        } else if self.all.len() < DIRECTIONS_MAX {
+            self.all.insert(direction);
+        } else if let Some(count) = self.overflow_warning.record_event() {
+            warn!(count, "too much directed presence: other servers are not told if its node dies");
+        }
+    }
+}
+
+impl Presence {
+    pub(super) fn serve_foreign_recipients(self: &Arc<Self>) {
+        self.modules.cluster.serve_now(SHOWN, self, |this, (directions, is_shown)| {
+            let mut recipients = this.foreign_recipients.lock();
+            for direction in directions {
+                recipients.apply(direction, is_shown);
+            }
+        });
+    }
+
+    /// Tells `node`, or else all nodes, whether those of `recipients` that are foreign show `from`.
+    pub(super) fn announce_recipients<'a>(
+        &self,
+        (from, recipients): (&FullJid, impl IntoIterator<Item = &'a Jid>),
+        is_shown: bool,
+        node: Option<NodeId>,
+    ) {
+        let foreign = recipients.into_iter().filter(|to| self.is_foreign(to));
+        let directions: Vec<Direction> = foreign.map(|to| (from.clone(), to.clone())).collect();
+        if directions.is_empty() {
+            return;
+        }
+        let request = (directions, is_shown);
+        let cluster = &self.modules.cluster;
+        let members = cluster.members();
+        let ids = members.iter().map(|member| member.node.id);
+        let ids = ids.filter(|id| node.is_none_or(|node| node == *id));
+        let calls: Vec<_> = ids.map(|id| cluster.call(SHOWN, id, &request)).collect();
+        spawn(async move {
+            for call in calls {
+                // a node that was away is told again when it is back
+                let _ = call.await;
+            }
+        });
+    }
+
+    /// Whether `session` stands in for one of a silent node, whose client may still be in its rooms.
+    pub(super) fn may_go_on_elsewhere(&self, session: &BoundSession) -> bool {
+        session.adoption().is_some_and(|from| self.silent_nodes().contains(&from.node))
+            && self.modules.sessions.successor_of(session).is_none()
+    }
+
+    fn silent_nodes(&self) -> Vec<NodeId> {
+        let members = self.modules.cluster.members();
+        let mut absent = self.router.adoption.absences.nodes();
+        absent.retain(|node| members.is_silent(*node));
+        absent
+    }
+
+    /// Never returns.
+    pub(super) async fn end_lost_directed_presence(&self) {
+        let cluster = &self.modules.cluster;
+        loop {
+            let is_prompt = timeout(SEARCH_INTERVAL, self.sessions_lost.notified()).await.is_ok();
+            let members = cluster.members();
+            let is_oldest = members.iter().next().is_some_and(|one| one.node.id == members.me());
+            if is_prompt && !is_oldest || self.without_session().is_empty() {
+                continue;
+            }
+            // for the rows of adopted sessions, and of a node that is back
+            Arc::clone(&self.router.adoption).wait_for_other_nodes().await;
+            cluster.barrier().await;
+            if !self.silent_nodes().is_empty() || !members.iter().eq(cluster.members().iter()) {
+                continue;
+            }
+            for (from, to) in self.without_session() {
+                let sender = from.clone().into();
+                self.router.route(empty_presence(
+                    PresenceType::Unavailable,
+                    sender,
+                    Some(to.clone()),
+                ));
+                self.announce_recipients((&from, [&to]), false, None);
+            }
+        }
+    }
+
+    fn without_session(&self) -> Vec<Direction> {
+        let table = &self.modules.cluster.tables().sessions;
+        let is_gone = |(from, _): &&Direction| {
+            let rows = table.find_reachable(from.as_jid().bare_str());
+            rows.iter().all(|entry| *entry.row.jid != *from.as_str())
+        };
+        self.foreign_recipients.lock().all.iter().filter(is_gone).cloned().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
+    use super::*;
+
+    #[test]
+    fn directed_presence_to_other_domains_keeps_its_wire_format() {
+        let from = FullJid::parse("a@b/c").expect("an address");
+        let request = (vec![(from, Jid::parse("d@e").expect("an address"))], true);
+        let mut wire_format = WireFormatTest::load("router", "presence to other domains");
+        wire_format.check_encoding("shown", &SHOWN.sample(&request, &()));
+        wire_format.finish();
+    }
+}

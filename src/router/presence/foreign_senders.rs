@@ -1,0 +1,259 @@
+//! Directed presence from other servers and components, such as that of their rooms. No probe asks for it,
+//! so the node where it enters and the node of its session keep the latest stanza between each two
+//! addresses. After nodes were apart, a session gets the latest of all, unless it has got that one.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::protocol::Protocol;
+use jabiru_cluster::services::{CallError, Codec, Service};
+use jabiru_session_manager::session::{BoundSession, SessionRef};
+use jabiru_util::compact::CompactSort;
+use jabiru_util::log_rate_limiter::LogRateLimiter;
+use jabiru_util::unix_time::now_millis;
+use jabiru_util::warn;
+use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::kind::{Kind, PresenceType};
+use jabiru_xmpp::namespaces::MUC_USER;
+use jabiru_xmpp::stanza::Stanza;
+
+use super::Presence;
+use super::recent::KEPT_TIME_MIN;
+use crate::extension::HookVerdict;
+
+/// Asks a node for the stanzas of so much past time that are for accounts of the caller, with their ages.
+const LATEST: Service<Duration, Vec<(Duration, Bytes)>> =
+    Service::new(230, "latest presence from other domains", Codec::POSTCARD, Codec::POSTCARD)
+        .since(Protocol::V5)
+        .repeatable();
+
+/// Maximum size of all kept stanzas. Further ones are not kept until the old ones are forgotten. This is
+/// an unmeasured default.
+const BYTES_MAX: usize = 16 << 20;
+
+/// Estimated memory of a kept stanza besides its bytes.
+const OVERHEAD_BYTES: usize = 256;
+
+#[derive(Debug, Clone)]
+pub(super) struct KeptPresence {
+    at: Instant,
+    stanza: Bytes,
+    /// Whether this node has queued it for a session.
+    is_delivered: bool,
+}
+
+impl KeptPresence {
+    fn bytes(&self) -> usize {
+        OVERHEAD_BYTES + self.stanza.len()
+    }
+}
+
+/// By recipient, and then by sender.
+pub(super) type LatestPresence = BTreeMap<Jid, BTreeMap<Jid, KeptPresence>>;
+
+/// What this node keeps.
+#[derive(Debug)]
+pub(super) struct ForeignSenders {
+    latest: LatestPresence,
+    bytes: usize,
+    pruned_at: Instant,
+    overflow_warning: LogRateLimiter,
+}
+
+impl ForeignSenders {
+    pub(super) fn new(now: Instant) -> Self {
+        Self {
+            latest: LatestPresence::new(),
+            bytes: 0,
+            pruned_at: now,
+            overflow_warning: LogRateLimiter::default(),
+        }
+    }
+
+    fn insert(&mut self, (from, to): (&Jid, &Jid), kept: KeptPresence, are_needed: bool) {
+        if (!are_needed || self.bytes >= BYTES_MAX) && self.pruned_at.elapsed() >= KEPT_TIME_MIN {
+            self.prune();
+        }
+        if let Some(former) = self.latest.get_mut(to).and_then(|senders| senders.remove(from)) {
+            self.bytes -= former.bytes();
+        }
+        if self.bytes < BYTES_MAX {
+            self.bytes += kept.bytes();
+            self.latest.entry(to.clone()).or_default().insert(from.clone(), kept);
+        } else if are_needed && let Some(stanzas) = self.overflow_warning.record_event() {
+            warn!(stanzas, "too much presence from other servers to keep: absent nodes miss it");
+        }
+    }
+
+    /// Forgets the occupants of a room that `to` has left. It is not told when they leave.
+    fn forget_room(&mut self, room: &str, to: &Jid) {
+        let Some(senders) = self.latest.get_mut(to) else { return };
+        for (_, kept) in senders.extract_if(.., |from, _| from.bare_str() == room) {
+            self.bytes -= kept.bytes();
+        }
+    }
+
+    /// Counts back from the previous call, because the node may have stood still since.
+    fn prune(&mut self) {
+        let previous = std::mem::replace(&mut self.pruned_at, Instant::now());
+        let Some(oldest) = previous.checked_sub(KEPT_TIME_MIN) else { return };
+        self.latest.retain(|_, senders| {
+            senders.retain(|_, kept| kept.at >= oldest);
+            !senders.is_empty()
+        });
+        self.bytes = self.latest.values().flat_map(BTreeMap::values).map(KeptPresence::bytes).sum();
+    }
+}
+
+/// Whether a room tells its occupant that it has left, and not only changed its nickname (XEP-0045 §7.14).
+fn is_exit(presence: &Stanza) -> bool {
+    if presence.kind != Kind::Presence(PresenceType::Unavailable) {
+        return false;
+    }
+    let children = presence.elements().unwrap_or_default();
+    let has_status = |code: &str| {
+        let rooms = children.iter().filter(|child| child.is("x", MUC_USER));
+        rooms.flat_map(|x| x.elements()).any(|status| status.attribute("code") == Some(code))
+    };
+    has_status("110") && !has_status("303")
+}
+
+impl Presence {
+    pub(super) fn serve_foreign_senders(self: &Arc<Self>) {
+        self.modules.cluster.serve(LATEST, self, |this, time, reply| {
+            let answer = this.latest_for(reply.from(), time);
+            reply.send(&answer);
+        });
+    }
+
+    fn latest_for(&self, node: NodeId, time: Duration) -> Vec<(Duration, Bytes)> {
+        let now = Instant::now();
+        let mut answer = Vec::new();
+        for (to, senders) in &self.foreign_senders.lock().latest {
+            let rows = self.modules.cluster.tables().sessions.find(to.bare_str());
+            if rows.iter().any(|entry| entry.owner == node) {
+                let all = senders.values().map(|it| (now.duration_since(it.at), it.stanza.clone()));
+                answer.extend(all.filter(|(age, _)| *age <= time));
+            }
+        }
+        answer
+    }
+
+    /// Whether an address belongs neither to an account nor to a room of this server.
+    pub(super) fn is_foreign(&self, jid: &Jid) -> bool {
+        !self.modules.serves(jid.domain()) && !self.modules.muc_domains.contains(jid.domain())
+    }
+
+    /// Keeps a stanza for a local user, if it is presence from another domain.
+    pub(super) fn keep_if_foreign(&self, presence: &Stanza, is_delivered: bool) {
+        let (Some(from), Some(to)) = (&presence.from, &presence.to) else { return };
+        let is_state = matches!(
+            presence.kind,
+            Kind::Presence(PresenceType::Available | PresenceType::Unavailable)
+        );
+        if !is_state || !self.is_foreign(from) {
+            return;
+        }
+        let are_needed =
+            self.modules.sessions.may_have_to_catch_up() || !self.modules.unread.is_empty();
+        let stanza = presence.write();
+        let has_left = is_exit(presence);
+        let mut senders = self.foreign_senders.lock();
+        if has_left {
+            senders.forget_room(from.bare_str(), to);
+        }
+        let kept = KeptPresence { at: Instant::now(), stanza, is_delivered };
+        senders.insert((from, to), kept, are_needed);
+    }
+
+    /// The latest stanzas of the last `time` for this node's accounts. `None` if a node has not answered.
+    pub(super) async fn fetch_foreign_presence(&self, time: Duration) -> Option<LatestPresence> {
+        // no stanza may look later than it is, or it would undo one that has come since
+        let asked_at = Instant::now();
+        let mut latest = LatestPresence::new();
+        for (_, answer) in self.modules.cluster.call_all(LATEST, &time).await {
+            let answer = match answer {
+                Err(CallError::OlderVersion) => continue,
+                answer => answer.ok()?,
+            };
+            for (age, stanza) in answer {
+                let Ok(Stanza { from: Some(from), to: Some(to), .. }) =
+                    Stanza::parse_bytes(stanza.clone())
+                else {
+                    continue;
+                };
+                let Some(at) = asked_at.checked_sub(age) else { continue };
+                let senders = latest.entry(to).or_default();
+                if senders.get(&from).is_none_or(|other| other.at < at) {
+                    senders.insert(from, KeptPresence { at, stanza, is_delivered: false });
+                }
+            }
+        }
+        Some(latest)
+    }
+
+    /// Gives `session` what it lacks of `latest`. If it `is_merged`, older presence may have followed
+    /// what this node has delivered.
+    pub(super) fn deliver_foreign_presence(
+        &self,
+        session: &BoundSession,
+        latest: &LatestPresence,
+        is_merged: bool,
+    ) {
+        let account = session.jid.bare();
+        let login_age = Duration::from_millis(now_millis().saturating_sub(session.login_millis()));
+        let is_probed = |from: &Jid| {
+            let contact = self.modules.contacts.contact(&account, &from.bare());
+            contact.is_ok_and(|contact| contact.is_subscribed_to())
+        };
+        let mut due = Vec::new();
+        for to in [session.jid.as_jid(), account.as_jid()] {
+            for (from, kept) in latest.get(to).into_iter().flatten() {
+                let is_meant =
+                    to.resource().is_some() || session.is_available() && !is_probed(from);
+                if is_meant && kept.at.elapsed() <= login_age {
+                    due.push((from, to, kept));
+                }
+            }
+        }
+        due.compact_sort_by_key(|(_, _, kept)| kept.at);
+        let hooks = &self.router.local_router;
+        let session_ref = SessionRef { owner: self.router.me(), number: session.number };
+        for (from, to, kept) in due {
+            let is_allowed = Stanza::parse_bytes(kept.stanza.clone())
+                .is_ok_and(|stanza| hooks.filter_arriving(&stanza) == HookVerdict::Pass)
+                && hooks.filter_for_session(session_ref, &kept.stanza) == HookVerdict::Pass;
+            if !is_allowed {
+                continue;
+            }
+            // the lock keeps presence that is just arriving behind this one
+            let mut senders = self.foreign_senders.lock();
+            let own = senders.latest.get(to).and_then(|senders| senders.get(from));
+            let own = own.filter(|own| own.at >= kept.at || own.stanza == kept.stanza);
+            let newest = own.unwrap_or(kept).clone();
+            // a stanza for the account may have reached only another session
+            if !newest.is_delivered || is_merged || to.resource().is_none() {
+                self.router.write_to_session(session, newest.stanza.clone());
+                senders.insert((from, to), KeptPresence { is_delivered: true, ..newest }, true);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
+    use super::*;
+
+    #[test]
+    fn presence_from_other_domains_keeps_its_wire_format() {
+        let answer = vec![(Duration::from_secs(1), Bytes::from_static(b"p"))];
+        let mut wire_format = WireFormatTest::load("router", "presence from other domains");
+        wire_format.check_encoding("latest", &LATEST.sample(&Duration::from_secs(2), &answer));
+        wire_format.finish();
+    }
+}

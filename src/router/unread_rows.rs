@@ -1,0 +1,156 @@
+//! The accounts for which this node has held back presence or events, because it could not read the rows
+//! that say who may get them. `presence/omissions` makes up for that. Does no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use jabiru_accounts::contacts::{ROSTER, SUBSCRIPTIONS};
+use jabiru_store::DurableTables;
+use jabiru_store::engine::StoreError;
+use jabiru_util::log_rate_limiter::LogRateLimiter;
+use jabiru_util::warn;
+use jabiru_xmpp::jid::{BareJid, Jid};
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+/// Maximum number of accounts, and of farewells. Further accounts are dropped, and further farewells
+/// replace others, with a warning. This is an unmeasured default.
+const ENTRIES_MAX: usize = 50_000;
+
+/// Repeats the read of an account's rows that has failed.
+pub type RowsRead = fn(&Arc<DurableTables>, &BareJid) -> Result<(), StoreError>;
+
+/// The sender of unavailable presence that was held back, and its recipient unless it was for all who see
+/// the sender. Unlike other presence, it does not follow from the present state.
+pub type Farewell = (Jid, Option<Jid>);
+
+/// The [`RowsRead`] of an account's contacts.
+///
+/// # Errors
+/// [`StoreError`].
+pub fn read_contacts(durable: &Arc<DurableTables>, account: &BareJid) -> Result<(), StoreError> {
+    let rows = durable.loaded(account.as_str())?;
+    rows.all(&ROSTER)?;
+    rows.all(&SUBSCRIPTIONS).map(drop)
+}
+
+/// What a node has held back.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Omissions {
+    /// Each with the time from which events may be missing, in microseconds since 1970.
+    pub(crate) accounts: BTreeMap<BareJid, u64>,
+    pub(crate) farewells: BTreeSet<Farewell>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct UnreadState {
+    pub(crate) omissions: Omissions,
+    /// An account has none while the nodes make up for it.
+    pub(crate) reads: BTreeMap<BareJid, RowsRead>,
+    overflow_warning: LogRateLimiter,
+}
+
+impl UnreadState {
+    fn warn_of_overflow(&mut self) {
+        if let Some(count) = self.overflow_warning.record_event() {
+            warn!(count, "too many rows cannot be read: clients may keep outdated presence");
+        }
+    }
+}
+
+/// See the top of this file.
+#[derive(Debug, Default)]
+pub struct UnreadRows(watch::Sender<UnreadState>);
+
+impl UnreadRows {
+    pub(crate) fn watch(&self) -> watch::Receiver<UnreadState> {
+        self.0.subscribe()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.borrow().omissions.accounts.is_empty()
+    }
+
+    /// Returns whether the account was not waiting for a read yet.
+    pub(crate) fn insert(&self, account: &BareJid, since: u64, read: RowsRead) -> bool {
+        self.0.send_if_modified(|state| {
+            let accounts = &mut state.omissions.accounts;
+            if accounts.len() >= ENTRIES_MAX && !accounts.contains_key(account) {
+                state.warn_of_overflow();
+                return false;
+            }
+            let first = accounts.entry(account.clone()).or_insert(since);
+            *first = since.min(*first);
+            state.reads.insert(account.clone(), read).is_none()
+        })
+    }
+
+    /// Notes that the accounts which cannot be read may lack events from this earlier time on.
+    pub fn reach_back(&self, since: u64) {
+        self.0.send_if_modified(|state| {
+            let mut has_changed = false;
+            for (account, first) in &mut state.omissions.accounts {
+                if since < *first && state.reads.contains_key(account) {
+                    *first = since;
+                    has_changed = true;
+                }
+            }
+            has_changed
+        });
+    }
+
+    /// Keeps farewells that the noted accounts may have missed. Does nothing if there are no such accounts.
+    pub fn keep_farewells(&self, farewells: impl IntoIterator<Item = Farewell>) {
+        self.0.send_if_modified(|state| {
+            if state.omissions.accounts.is_empty() {
+                return false;
+            }
+            let mut has_changed = false;
+            for farewell in farewells {
+                has_changed |= state.omissions.farewells.insert(farewell);
+                if state.omissions.farewells.len() > ENTRIES_MAX {
+                    state.omissions.farewells.pop_first();
+                    state.warn_of_overflow();
+                }
+            }
+            if has_changed && state.reads.len() < state.omissions.accounts.len() {
+                for account in state.omissions.accounts.keys() {
+                    state.reads.entry(account.clone()).or_insert(read_contacts);
+                }
+            }
+            has_changed
+        });
+    }
+
+    /// Takes over what another node has held back, or what could not be made up for.
+    pub(crate) fn merge(&self, omissions: Omissions) {
+        for (account, since) in &omissions.accounts {
+            self.insert(account, *since, read_contacts);
+        }
+        self.keep_farewells(omissions.farewells);
+    }
+
+    /// The omissions for accounts that can be read again. They stay until [`Self::finish`].
+    pub(crate) fn begin(&self, readable: &BTreeSet<BareJid>) -> Omissions {
+        let mut due = Omissions::default();
+        self.0.send_modify(|state| {
+            state.reads.retain(|account, _| !readable.contains(account));
+            due = state.omissions.clone();
+        });
+        due.accounts.retain(|account, _| readable.contains(account));
+        due
+    }
+
+    /// Forgets the accounts of [`Self::begin`], unless they have missed more since.
+    pub(crate) fn finish(&self) {
+        self.0.send_modify(|UnreadState { omissions, reads, .. }| {
+            let all = std::mem::take(&mut omissions.accounts).into_iter();
+            let (open, done): (BTreeMap<_, _>, BTreeMap<_, _>) =
+                all.partition(|(account, _)| reads.contains_key(account));
+            omissions.farewells.retain(|(from, to)| {
+                !open.is_empty() && !done.contains_key(&to.as_ref().unwrap_or(from).bare())
+            });
+            omissions.accounts = open;
+        });
+    }
+}
