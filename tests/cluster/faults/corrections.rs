@@ -289,7 +289,9 @@ fn contact_that_is_unsubscribed_during_a_split_sees_no_session_of_the_other_side
         bob.watch("bob", ("ann", &mut ann));
         site.cut_off();
         ann.raw.send(b"<presence to='bob@localhost' type='unsubscribed'/>");
-        ann.ask("ann@localhost", "get", "<query xmlns='jabber:iq:roster'/>");
+        // unlike a read, a change follows all that the home node does for the cancellation
+        let other = "<query xmlns='jabber:iq:roster'><item jid='cyd@localhost'/></query>";
+        ann.ask("ann@localhost", "set", other);
         let _later = [("desk", 0), ("phone", 2)].map(|(resource, at)| {
             let mut client = site.bind("ann", resource, at);
             client.raw.send(b"<presence/>");
