@@ -57,11 +57,14 @@ impl Holds {
     }
 
     /// Waits for a hold, and ends it when `needless` completes. Returns early if a further one begins.
-    /// After a standstill, the hold gets its time anew.
+    /// Standstills do not count towards its time.
     pub(super) async fn end_next(&self, standstill: &Standstill, needless: impl Future) {
         self.has_begun.notified().await;
         let Some(since) = self.held.lock().as_ref().map(|held| held.since) else { return };
-        let wait = pin!(timeout(HOLD_TIME_MAX, needless));
+        let periods = standstill.periods_since(since);
+        let stood_still: Duration = periods.iter().map(|one| one.end - one.start).sum();
+        let time_left = (HOLD_TIME_MAX + stood_still).saturating_sub(since.elapsed());
+        let wait = pin!(timeout(time_left, needless));
         let result = tokio::select! {
             biased;
             () = self.has_begun.notified() => None,
