@@ -227,9 +227,12 @@ impl OfflineMessages {
                 tokio::time::sleep(RETRY_PAUSE).await;
                 continue;
             };
-            if !page.messages.is_empty() {
-                // nodes may have met since the fetch began
+            // nodes have met since the fetch began, and the page may be outdated after their round
+            if !page.messages.is_empty()
+                && self.current_session(number).is_some_and(|it| it.awaited_round().is_some())
+            {
                 self.router.catch_up.wait_for_session(number).await;
+                continue;
             }
             let has_more = page.has_more;
             if let Some((last, _)) = page.messages.last() {
