@@ -34,7 +34,7 @@ use crate::archive_order::{self, Source};
 use crate::client_tokens::ClientTokens;
 use crate::csi::{CsiBuffer, CsiState};
 use crate::dedup::{DedupId, DedupWindow, fetched_id};
-use crate::delay_stamp::{is_late_at, stamp_if_late, stamp_micros, stamped};
+use crate::delay_stamp::{is_late_at, stamp_if_late, stamped, stampers};
 use crate::delivery_token::{DeliveryToken, Duty, Transit};
 use crate::ended_copies::{EndedCopies, EndedCopy};
 use crate::pep_interests::PepInterests;
@@ -832,7 +832,9 @@ impl BoundSession {
         // the mailbox may have given it a later place
         let micros = archive_order::place_of(stored).map_or(micros, |(_, time)| time);
         self.outbox.release_while(|held| {
-            stamp_micros(held).is_some()
+            // the stamp of a sender does not make a message a missed one
+            let archive = archive_order::place_of(held).map(|(by, _)| by);
+            stampers(held).any(|from| from == self.jid.domain().as_bytes() || archive == Some(from))
                 && archive_order::time_of(held).is_some_and(|time| time < micros)
         });
     }
