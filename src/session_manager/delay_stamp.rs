@@ -20,6 +20,9 @@ const DELAY_MIN: Duration = Duration::from_secs(1);
 
 const END: &[u8] = b"</message>";
 
+/// The stanza id is within so many bytes of the end of a message, even with the longest address.
+const TAIL_BYTES: usize = 2_560;
+
 /// The archive that has the message `dedup_id`, and the time in its id there. `xml` is the message, its
 /// content or its carbon copy. Ids from other servers do not end with the deduplication id.
 fn archive_entry(xml: &[u8], dedup_id: DedupId) -> Option<(&[u8], SystemTime)> {
@@ -45,7 +48,8 @@ pub(super) fn is_late(stanza: &[u8], dedup_id: DedupId, came: SystemTime) -> boo
 
 /// Whether an archived message is old enough for a stamp at the cluster time `now_millis`.
 pub(super) fn is_late_at(stanza: &[u8], dedup_id: DedupId, now_millis: impl Fn() -> u64) -> bool {
-    archive_entry(stanza, dedup_id).is_some_and(|(_, time)| {
+    let tail = stanza.rchunks(TAIL_BYTES).next().filter(|_| stanza.ends_with(END));
+    tail.and_then(|tail| archive_entry(tail, dedup_id)).is_some_and(|(_, time)| {
         let now = system_time(Duration::from_millis(now_millis()));
         now.duration_since(time).is_ok_and(|age| age >= DELAY_MIN)
     })

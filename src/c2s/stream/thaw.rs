@@ -19,20 +19,19 @@ use crate::stream::{C2sStream, C2sStreamEnd, wait_for_takeover};
 
 /// Writes the outbox of `session` until the next event of its connection. Messages that have waited
 /// there during a standstill are stamped first.
-pub(super) async fn next_event(
-    connection: &mut StreamConnection<DeliveryToken>,
-    session: &BoundSession,
-    standstill: &Standstill,
-    pause: &mut ReadPause,
-) -> io::Result<Option<ConnectionEvent>> {
-    let mut event = pin!(connection.next_event_after_pause(session.outbox(), pause));
-    poll_fn(|cx| {
+pub(super) fn next_event<'a>(
+    connection: &'a mut StreamConnection<DeliveryToken>,
+    session: &'a BoundSession,
+    standstill: &'a Standstill,
+    pause: &'a mut ReadPause,
+) -> impl Future<Output = io::Result<Option<ConnectionEvent>>> + 'a {
+    poll_fn(move |cx| {
         if standstill.is_unsettled() {
             session.stamp_waiting();
         }
-        event.as_mut().poll(cx)
+        // it has no state of its own, and would take memory in each connection's task
+        pin!(connection.next_event_after_pause(session.outbox(), pause)).poll(cx)
     })
-    .await
 }
 
 impl C2sListener {
