@@ -242,7 +242,7 @@ impl Client {
             match kind {
                 Some("error") => history.bounced.push((id, at)),
                 _ => {
-                    let was_stored = element.contains("urn:xmpp:delay");
+                    let was_stored = element.contains(">Offline Storage<");
                     history.received.push(Received { id, session, was_stored, at });
                 }
             }
