@@ -193,3 +193,21 @@ fn occupant_gets_the_last_message_of_a_room_whose_nodes_fall_silent_before_the_n
         assert_eq!(message_numbers(&bob.received), [1, 2]);
     });
 }
+
+#[test]
+fn clock_that_is_behind_makes_no_message_late() {
+    simulated!();
+    run_alone(async {
+        let site = Site::start();
+        site.nodes.list[0].process().shift_clock(-5_000);
+        let mut ann = online(&site, "ann", 0, false);
+        let mut clients = RECIPIENTS.map(|user| online(&site, user, 1, false));
+        sleep(Duration::from_secs(3)).await;
+        write_to_all(&mut ann, 1);
+        check_order(&mut clients, 1);
+        for client in &mut clients {
+            client.ask("localhost", "get", "<ping xmlns='urn:xmpp:ping'/>");
+            assert!(!client.received.contains("<delay"), "{}", client.received);
+        }
+    });
+}
