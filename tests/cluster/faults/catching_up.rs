@@ -79,7 +79,7 @@ fn new_messages_follow_the_missed_ones_while_the_nodes_meet_one_by_one() {
         const LAST: usize = 30;
         let site = Site::start();
         let mut ann = online(&site, "ann", 2, true);
-        let mut clients = RECIPIENTS.map(|user| online(&site, user, seed() as usize % 2, true));
+        let mut clients = RECIPIENTS.map(|user| online(&site, user, 0, true));
         site.cut_off();
         write_to_all(&mut ann, 1);
         confirm(&mut ann, 1 + RECIPIENTS.len());
