@@ -94,6 +94,27 @@ struct ArchiveRetries {
     waiting: Vec<WaitingMessage>,
     /// The senders of all of them.
     senders: HashSet<Option<Jid>>,
+    /// The earlier ones that went to another home node, and have not come back. Later ones follow them.
+    passed_on: HashSet<DedupId>,
+    /// Number of those at the front of `waiting` that have come back from there.
+    returned_count: usize,
+}
+
+impl ArchiveRetries {
+    fn add(&mut self, message: WaitingMessage) {
+        self.senders.insert(message.0.from.clone());
+        if self.passed_on.remove(&message.2.dedup_id) {
+            self.waiting.insert(self.returned_count, message);
+            self.returned_count += 1;
+        } else {
+            self.waiting.push(message);
+        }
+    }
+
+    fn take(&mut self) -> Vec<WaitingMessage> {
+        self.returned_count = 0;
+        std::mem::take(&mut self.waiting)
+    }
 }
 
 /// Routes messages to the archives of accounts. It tracks the messages that are on their way to
@@ -243,8 +264,7 @@ impl ArchiveRouting for ArchiveRouter {
                 Some((stanza, context))
             }
             waiting_count => {
-                retries.senders.insert(stanza.from.clone());
-                retries.waiting.push((stanza, party, context));
+                retries.add((stanza, party, context));
                 drop(retries);
                 if waiting_count == 0 {
                     self.process_archive_retries(router, account);
@@ -473,8 +493,12 @@ impl ArchiveRouter {
             let repeated = retries.iter().filter(|(.., context)| context.is_repeated);
             let repeated: Vec<_> =
                 repeated.map(|(stanza, _, context)| (context.dedup_id, stanza.clone())).collect();
+            let home = router.home_node_of(&account);
+            let must_follow = home != router.me()
+                && this.retries.get(account.as_str()).is_some_and(|it| !it.passed_on.is_empty());
             let found = tokio::select! {
                 biased;
+                () = std::future::ready(()), if must_follow => Err(home),
                 known_ids = look_up(&router, &account, repeated) => Ok(known_ids),
                 home = wait_for_other_home(&router, &account) => Err(home),
             };
@@ -482,7 +506,7 @@ impl ArchiveRouter {
                 Ok(known_ids) => known_ids,
                 Err(home) => {
                     drop(on_handled);
-                    this.pass_on(&router, home, retries).await;
+                    this.pass_on(&router, (&account, home), retries).await;
                     return this.end_retries(&account);
                 }
             };
@@ -521,7 +545,7 @@ impl ArchiveRouter {
 
     fn take_retries(&self, account: &BareJid) -> Vec<WaitingMessage> {
         let retries = self.retries.get_mut(account.as_str());
-        retries.map(|mut retries| std::mem::take(&mut retries.waiting)).unwrap_or_default()
+        retries.map(|mut retries| retries.take()).unwrap_or_default()
     }
 
     /// Called when the messages that were taken have their places.
@@ -531,18 +555,30 @@ impl ArchiveRouter {
         }
     }
 
-    /// Sends messages to their new home node, and waits until that has handled them.
-    async fn pass_on(&self, router: &Router, home: NodeId, messages: Vec<WaitingMessage>) {
+    /// Sends messages to their new home node, and waits until that has handled them, or they are back.
+    async fn pass_on(
+        &self,
+        router: &Router,
+        (account, home): (&BareJid, NodeId),
+        messages: Vec<WaitingMessage>,
+    ) {
+        if let Some(mut retries) = self.retries.get_mut(account.as_str()) {
+            retries.passed_on = messages.iter().map(|(.., context)| context.dedup_id).collect();
+        }
         let mut sent = Vec::new();
         for (stanza, party, context) in messages {
             if is_conversation(stanza.kind) {
                 self.notices.expect(context.dedup_id, &context.token);
             }
-            sent.push(context.token.watch());
+            sent.push((context.dedup_id, context.token.watch()));
             self.send_to_archive(router, stanza, party, context, home);
         }
         let deadline = Instant::now() + WAIT_TIME_MAX;
-        while !sent.iter().all(TokenWatch::has_ended) && Instant::now() < deadline {
+        let is_under_way = |(id, watch): &(DedupId, TokenWatch)| {
+            !watch.has_ended()
+                && self.retries.get(account.as_str()).is_some_and(|it| it.passed_on.contains(id))
+        };
+        while sent.iter().any(is_under_way) && Instant::now() < deadline {
             sleep(PASS_ON_PAUSE).await;
         }
     }
