@@ -97,7 +97,7 @@ impl ComponentService {
         // only a new stanza waits for earlier ones; a stanza that is being routed again never waits
         let is_new = (context.dedup_id == 0 || context.is_first && stanza.kind.is_request())
             && context.tried.is_empty()
-            && !context.is_repeated
+            && (!context.is_repeated || context.may_be_new)
             && !context.has_waited;
         self.send_to_component(stanza, context, is_new)
     }

@@ -42,8 +42,10 @@ impl Router {
         if let Kind::Message(_) = stanza.kind {
             let mut context = RouteContext::of_client(token);
             // a home node of 0.2.0 would not find it, and would let the next one overtake it
-            context.is_repeated |= may_be_resent(session, &stanza)
+            context.may_be_new = !context.is_repeated
+                && may_be_resent(session, &stanza)
                 && self.modules.cluster.members().version() >= Protocol::V5;
+            context.is_repeated |= context.may_be_new;
             return self.send_message(stanza, context, Some(session));
         }
         token.delivered();

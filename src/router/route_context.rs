@@ -23,6 +23,8 @@ pub struct RouteContext {
     /// The stanza may have been handled before, by a node that was lost or by a task that has
     /// failed.
     pub is_repeated: bool,
+    /// With `is_repeated`: only its content suggests that. It keeps its place behind earlier stanzas.
+    pub may_be_new: bool,
     /// The stanza's deduplication id, or 0 if it has none. A message normally gets an id at the
     /// latest when it is sent to another node. Presence and IQs for chat rooms and components can
     /// have an id too.

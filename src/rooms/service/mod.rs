@@ -317,7 +317,7 @@ impl MucService {
         }
         let home = self.node_of(&room);
         // a returned stanza is sent directly to the current home node, before later stanzas
-        let (to, route_guard) = match context.is_repeated {
+        let (to, route_guard) = match context.is_repeated && !context.may_be_new {
             true => (home, self.resent_routes.begin(&room, home).ok()),
             false => {
                 // the lost home node may be back before the returned stanzas are handled
