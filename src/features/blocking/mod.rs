@@ -176,7 +176,7 @@ impl StanzaHooks for Blocking {
         }
         let (Some(from), Some(to)) = (&stanza.from, &stanza.to) else { return HookVerdict::Pass };
         let account = to.bare_str();
-        let blocked = match self.list_of_recipient(modules, from, to) {
+        let blocked = match self.list_of_recipient(modules, stanza.kind, (from, to)) {
             Ok(blocked) => blocked,
             Err(error) => return unreadable_verdict(modules, stanza, (to, from), error),
         };
@@ -243,13 +243,15 @@ impl Blocking {
     fn list_of_recipient(
         &self,
         modules: &Modules,
-        from: &Jid,
-        to: &Jid,
+        kind: Kind,
+        (from, to): (&Jid, &Jid),
     ) -> Result<AccountBlockList, StoreError> {
+        // anybody can make a room send an invitation
+        let is_for_occupant =
+            matches!(kind, Kind::Message(MessageType::Groupchat) | Kind::Presence(_))
+                && to.resource().is_some();
         match self.block_lists.of(&modules.durable, to.bare_str()) {
-            Err(error)
-                if to.resource().is_some() && modules.muc_domains.contains(from.domain()) =>
-            {
+            Err(error) if is_for_occupant && modules.muc_domains.contains(from.domain()) => {
                 warn!(%error, "cannot read a block list: an occupant's former one applies");
                 Ok(self.block_lists.last_read(to.bare_str()))
             }
