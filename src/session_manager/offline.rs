@@ -65,6 +65,10 @@ const BATCH_BYTES_MAX: usize = 256 << 10;
 /// different nodes set the two sending times.
 const CLOCK_SKEW_MAX: u64 = 100_000;
 
+/// A sending time that is further ahead, in microseconds, is from before a clock was corrected. No node
+/// would use it, so later ones need not follow it.
+const SENT_AHEAD_MAX: u64 = 1_000_000;
+
 /// Limit for the delay of a repeated message, in microseconds.
 ///
 /// The delay is how much older the message is than the latest stored message. If the delay is below
@@ -436,9 +440,13 @@ impl OfflineStore {
     /// the previous one. Stored messages are ordered by this time.
     pub fn next_sent_time(&self) -> u64 {
         let now = self.durable.cluster_time_micros();
-        let later = |last: u64| Some(now.max(last.saturating_add(1)));
-        let last = self.last_sent_time.fetch_update(Ordering::Relaxed, Ordering::Relaxed, later);
-        now.max(last.unwrap_or_default().saturating_add(1))
+        let next = |last: u64| match last > now.saturating_add(SENT_AHEAD_MAX) {
+            true => now,
+            false => now.max(last.saturating_add(1)),
+        };
+        let update = |last| Some(next(last));
+        let last = self.last_sent_time.fetch_update(Ordering::Relaxed, Ordering::Relaxed, update);
+        next(last.unwrap_or_default())
     }
 
     fn count_usage(&self, account: &BareJid) -> Result<OfflineUsage, StoreError> {
