@@ -207,11 +207,9 @@ fn unreadable_verdict(
     if modules.serves(own.domain()) && (is_sent || has_sessions()) {
         let read: RowsRead = |durable, it| durable.loaded(it.as_str())?.all(&BLOCKED).map(drop);
         modules.note_unread(&account, read, &error);
-        if stanza.kind == Kind::Presence(PresenceType::Unavailable) {
-            // a recipient that may be blocked must not learn the name of the session
-            let farewell =
-                if is_sent { (own.clone(), None) } else { (other.clone(), Some(own.clone())) };
-            modules.unread.keep_farewells([farewell]);
+        // a broadcast keeps its own: a directed one may be of a session that contacts have never seen
+        if !is_sent && stanza.kind == Kind::Presence(PresenceType::Unavailable) {
+            modules.unread.keep_farewells([(other.clone(), Some(own.clone()))]);
         }
     }
     warn!(%error, "cannot read a block list: the stanza is refused");

@@ -344,6 +344,12 @@ impl Presence {
             }
             copy.to = Some(account.clone().into());
             if self.router.local_router.filter_sent(&copy) != HookVerdict::Pass {
+                if stanza.kind == Kind::Presence(PresenceType::Unavailable) {
+                    // in case the block list could not be read
+                    self.modules
+                        .unread
+                        .keep_farewells(stanza.from.clone().map(|from| (from, None)));
+                }
                 continue;
             }
             if !is_local {
