@@ -28,9 +28,12 @@ const SHOWN: Service<(Vec<Direction>, bool), ()> =
         .since(Protocol::V5)
         .repeatable();
 
-/// Maximum number of recipients for all sessions of the cluster. Further ones are not told of a loss. This
+/// Maximum size of the recipients of all sessions of the cluster. Further ones are not told of a loss. This
 /// is an unmeasured default.
-const DIRECTIONS_MAX: usize = 500_000;
+const BYTES_MAX: usize = 96 << 20;
+
+/// Estimated memory of a direction besides its addresses.
+const OVERHEAD_BYTES: usize = 128;
 
 /// After a loss, the oldest member tells the recipients. At this interval each node looks for those that
 /// are left. This is an unmeasured default.
@@ -40,15 +43,17 @@ const SEARCH_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub(super) struct ForeignRecipients {
     all: BTreeSet<Direction>,
+    bytes: usize,
     overflow_warning: LogRateLimiter,
 }
 
 impl ForeignRecipients {
     fn apply(&mut self, direction: Direction, is_shown: bool) {
+        let bytes = OVERHEAD_BYTES + direction.0.as_str().len() + direction.1.as_str().len();
         if !is_shown {
-            self.all.remove(&direction);
-        } else if self.all.len() < DIRECTIONS_MAX {
-            self.all.insert(direction);
+            self.bytes -= bytes * usize::from(self.all.remove(&direction));
+        } else if self.bytes < BYTES_MAX {
+            self.bytes += bytes * usize::from(self.all.insert(direction));
         } else if let Some(count) = self.overflow_warning.record_event() {
             warn!(count, "too much directed presence: other servers are not told if its node dies");
         }
@@ -134,10 +139,20 @@ impl Presence {
 
     fn without_session(&self) -> Vec<Direction> {
         let table = &self.modules.cluster.tables().sessions;
-        let is_gone = |(from, _): &&Direction| {
+        let mut gone: Vec<FullJid> = Vec::new();
+        for (from, _) in &self.foreign_recipients.lock().all {
+            if gone.last() != Some(from) {
+                gone.push(from.clone());
+            }
+        }
+        gone.retain(|from| {
             let rows = table.find_reachable(from.as_jid().bare_str());
             rows.iter().all(|entry| *entry.row.jid != *from.as_str())
-        };
+        });
+        if gone.is_empty() {
+            return Vec::new();
+        }
+        let is_gone = |(from, _): &&Direction| gone.binary_search(from).is_ok();
         self.foreign_recipients.lock().all.iter().filter(is_gone).cloned().collect()
     }
 }

@@ -159,6 +159,9 @@ impl Presence {
         }
         let are_needed =
             self.modules.sessions.may_have_to_catch_up() || !self.modules.unread.is_empty();
+        if !are_needed && self.modules.sessions.of(to.bare_str()).is_empty() {
+            return;
+        }
         let stanza = presence.write();
         let has_left = is_exit(presence);
         let mut senders = self.foreign_senders.lock();

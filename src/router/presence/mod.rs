@@ -265,6 +265,8 @@ impl Presence {
             false => BTreeSet::new(),
         };
         if self.may_go_on_elsewhere(session) {
+            // a node of 0.2.0 has announced none of them
+            self.announce_recipients((&session.jid, &directed), true, None);
             directed.retain(|to| !self.is_foreign(to));
         }
         for to in &directed {
