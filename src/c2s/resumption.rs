@@ -204,7 +204,14 @@ impl C2sListener {
         }
         let is_local = from.owner == self.cluster.me().id;
         if !is_local {
+            let was_here = self.resumption_table.contains(&claim.id);
             self.router.adoption.backups.fill_ahead(&session).await;
+            // This node has adopted an earlier session of the stream meanwhile. Two sessions of one node
+            // are not merged, so that one must first meet the predecessor.
+            if !was_here && self.resumption_table.contains(&claim.id) {
+                self.discard_successor(&session);
+                return None;
+            }
         }
         self.router.resumption.wait_for_predecessor(&session, from.owner);
         let to = SessionRef { owner: self.cluster.me().id, number: session.number };
