@@ -433,6 +433,11 @@ impl ClusterCore {
                 MembershipChange::Hide(id, cause) => self.hide_peer(id, cause, out),
                 MembershipChange::PathChanged(id) => {
                     out.push(CoreAction::PathChanged { to: id });
+                    // as in `flush`, no envelope may arrive before the rows
+                    self.send_own_changes(out);
+                    for payload in self.replicator.on_new_path(now, id) {
+                        let _ = self.send(id, payload, out);
+                    }
                     let probe = self.reliable_delivery.path_changed(now, id);
                     self.send_envelopes(id, probe, out);
                     let digest = self.replicator.digest();
@@ -694,7 +699,7 @@ mod tests {
 
     use super::super::core_events::LinkOrigin;
     use super::super::envelope_token::EnvelopeToken;
-    use super::super::ephemeral_rows::EphemeralTableKind;
+    use super::super::ephemeral_rows::{EphemeralRow, EphemeralTableKind, SessionRow};
     use super::super::frame::{Envelope, EphemeralChange, Hello};
     use super::super::node::LinkId;
     use super::super::progress::Progress;
@@ -783,6 +788,49 @@ mod tests {
                 [FramePayload::Envelope(_), FramePayload::UnackedMessage { .. }]
             ),
             "{payloads:?}"
+        );
+    }
+
+    #[test]
+    fn rows_and_requests_that_were_lost_with_a_link_go_ahead_of_its_envelopes() {
+        let tables = Arc::new(EphemeralTables::new(1));
+        let mut core = ClusterCore::new(node(1, "a"), CoreSettings::default(), tables, 1);
+        let (other, neighbour) = (node(2, "b"), node(3, "c"));
+        let relay = open_link(&mut core, &neighbour, 1);
+        let link = open_link(&mut core, &other, 2);
+        let clock = [crdts::Dot::new(other.id, 5)].into_iter().collect();
+        let payload = FramePayload::Digest { clock, sum: Default::default() };
+        let row = SessionRow { jid: "a@b/c".into(), priority: Some(0), flags: 0, bound: 1 };
+        for event in [
+            CoreEvent::FrameReceived { link: relay, frame: MeshFrame::Links(vec![other.id]) },
+            CoreEvent::FrameReceived { link, frame: MeshFrame::Direct { echo: 0, payload } },
+            CoreEvent::PutRow { number: 1, row: EphemeralRow::Session(row) },
+            CoreEvent::Deliver {
+                to: other.id,
+                body: "text".into(),
+                token: EnvelopeToken::default(),
+            },
+            CoreEvent::Flush,
+        ] {
+            core.handle(Moment::START, event, &mut Vec::new());
+        }
+        let mut out = Vec::new();
+        core.handle(Moment::START, CoreEvent::LinkLost { link }, &mut out);
+        let relayed = Vec::from_iter(out.iter().filter_map(|action| match action {
+            CoreAction::SendFrame { frame: MeshFrame::Relay { payload, .. }, .. } => Some(payload),
+            _ => None,
+        }));
+        assert!(
+            matches!(
+                relayed[..],
+                [
+                    FramePayload::Delta { after: 0, .. },
+                    FramePayload::Pull(_),
+                    FramePayload::Envelope(_),
+                    ..
+                ]
+            ),
+            "{relayed:?}"
         );
     }
 

@@ -122,12 +122,10 @@ impl OwnRows {
     /// or one part of a snapshot.
     pub(super) fn answer_pull(&self, pull: &Pull) -> Vec<FramePayload> {
         let cursor = match pull.range {
-            PullRange::Since(since) => {
-                match self.is_delta_smaller(since).then(|| self.changes_since(since)).flatten() {
-                    Some(changes) => return changes,
-                    None => 0,
-                }
-            }
+            PullRange::Since(since) => match self.few_changes_since(since) {
+                Some(changes) => return changes,
+                None => 0,
+            },
             PullRange::From(cursor) => cursor,
         };
         let (rows, next) = self.tables.snapshot_part(self.slot, cursor, self.snapshot_part_bytes);
@@ -142,11 +140,12 @@ impl OwnRows {
         })]
     }
 
-    /// Whether the changes after version `since` are probably less data than a snapshot of all
-    /// rows.
-    fn is_delta_smaller(&self, since: u64) -> bool {
+    /// The changes after version `since`, if they are kept, and are probably less data than a
+    /// snapshot of all rows.
+    pub(super) fn few_changes_since(&self, since: u64) -> Option<Vec<FramePayload>> {
         let behind = self.version.saturating_sub(since);
-        behind <= self.sum.count.saturating_mul(2).max(1_024)
+        let is_smaller = behind <= self.sum.count.saturating_mul(2).max(1_024);
+        is_smaller.then(|| self.changes_since(since)).flatten()
     }
 
     /// Returns the changes made after version `since`, split into payloads of limited size. Returns

@@ -42,6 +42,8 @@ pub(super) struct Replicator {
     tables: Arc<EphemeralTables>,
     pub(super) own_rows: OwnRows,
     replicas: BTreeMap<NodeId, Replica>,
+    /// The version of this node's rows that each member had at its last digest.
+    confirmed_versions: BTreeMap<NodeId, u64>,
     /// The forgotten owners whose rows are still being removed. Each entry also has the index of
     /// the next shard to scan.
     purges: Vec<(OwnerSlot, usize)>,
@@ -64,6 +66,7 @@ impl Replicator {
             ),
             tables,
             replicas: BTreeMap::new(),
+            confirmed_versions: BTreeMap::new(),
             purges: Vec::new(),
             epoch: 0,
         }
@@ -92,6 +95,9 @@ impl Replicator {
 
     /// Shows or hides all rows of `owner` at once.
     pub(super) fn set_visible(&mut self, owner: NodeId, visible: bool) {
+        if !visible {
+            self.confirmed_versions.remove(&owner);
+        }
         if let Some(replica) = self.replicas.get(&owner) {
             self.tables.owners.set_visible(replica.slot, visible);
         }
@@ -99,6 +105,7 @@ impl Replicator {
 
     /// Forgets `owner`: hides its rows at once, and removes them during the next ticks.
     pub(super) fn forget(&mut self, owner: NodeId) {
+        self.confirmed_versions.remove(&owner);
         if let Some(replica) = self.replicas.remove(&owner) {
             self.tables.owners.set_visible(replica.slot, false);
             self.purges.push((replica.slot, 0));
@@ -146,6 +153,9 @@ impl Replicator {
         sum: EphemeralChecksum,
         counts: &mut CoreCounts,
     ) -> Vec<(NodeId, Pull)> {
+        if self.replicas.contains_key(&from) {
+            self.confirmed_versions.insert(from, clock.get(&self.me));
+        }
         if let Some(replica) = self.replicas.get_mut(&from)
             && replica.version == clock.get(&from)
             && replica.sum != sum
@@ -160,6 +170,19 @@ impl Replicator {
         let owners: Vec<(NodeId, u64)> = owners.collect();
         let pull = |(owner, version)| Some((owner, self.on_version(now, owner, version)?));
         owners.into_iter().filter_map(pull).collect()
+    }
+
+    /// What may have been lost with the former path to `node`: this node's changes, and its request.
+    pub(super) fn on_new_path(&mut self, now: Moment, node: NodeId) -> Vec<FramePayload> {
+        let since = self.confirmed_versions.get(&node);
+        let changes = since.and_then(|since| self.own_rows.few_changes_since(*since));
+        let mut payloads = changes.unwrap_or_default();
+        if let Some(replica) = self.replicas.get_mut(&node)
+            && replica.pull_requested_at().is_some()
+        {
+            payloads.push(FramePayload::Pull(begin_pull(replica, now, &mut self.epoch)));
+        }
+        payloads
     }
 
     /// Applies `changes`, which `owner` made after version `after`. Returns a request to send to
