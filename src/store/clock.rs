@@ -38,6 +38,17 @@ const LEAP_MILLIS_MIN: i64 = 1_000;
 /// replaced.
 const TRANSIT_MILLIS_MAX: i64 = 60_000;
 
+/// The offset of cluster time from the system clock, even if that was set after `offset` was computed.
+/// `origin` is from [`ClusterClock::origin_millis`].
+pub(super) fn offset_despite_leap(offset: i64, origin: i64, at: ClockReading) -> i64 {
+    let expected = origin.saturating_sub(difference(at.wall, at.steady));
+    if origin != 0 && expected.abs_diff(offset) > LEAP_MILLIS_MIN.unsigned_abs() {
+        expected
+    } else {
+        offset
+    }
+}
+
 /// A simultaneous reading of this node's monotonic clock and its system clock.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ClockReading {
@@ -80,6 +91,14 @@ impl ClusterClock {
             }
         }
         self.last_reading = Some(at);
+    }
+
+    /// What [`offset_despite_leap`] needs until the next event. 0 if only the local clock counts.
+    pub(super) fn origin_millis(&self, at: ClockReading) -> i64 {
+        match self.offsets_millis.is_empty() {
+            true => 0,
+            false => difference(at.wall, at.steady).saturating_add(self.offset_millis()),
+        }
     }
 
     /// Records the system time `wall` in a request of `node`. Its clock shows at least that.
@@ -209,6 +228,21 @@ mod tests {
         check(&clock, 1_000_000);
         clock.retain_nodes(|node| node == NodeId::new(2, 0));
         check(&clock, 5);
+    }
+
+    #[test]
+    fn cluster_time_does_not_leap_between_two_events() {
+        let mut clock = ClusterClock::new(AHEAD_MAX * 12);
+        let before = at(10_000, 1_000_000);
+        let offset = |clock: &ClusterClock, wall| {
+            offset_despite_leap(0, clock.origin_millis(before), at(10_500, wall))
+        };
+        assert_eq!(offset(&clock, 1_300_500), 0, "a single node follows its clock");
+        clock.record_peer_time(before, NodeId::new(1, 0), 1_000_000);
+        assert_eq!(
+            [1_000_501, 1_300_500, 700_500].map(|wall| offset(&clock, wall)),
+            [0, -300_000, 300_000]
+        );
     }
 
     #[test]

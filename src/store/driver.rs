@@ -18,7 +18,7 @@ use jabiru_util::{info, warn};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
-use crate::clock::ClockReading;
+use crate::clock::{ClockReading, offset_despite_leap};
 use crate::core::PAGE_TIME_MAX;
 use crate::events::{DurableAction, DurableEvent, DurableLogMessage};
 use crate::intent::Intent;
@@ -138,13 +138,18 @@ impl DurableTables {
     /// Cluster time in milliseconds since 1970: the time of day on which the nodes agree, even if
     /// the clock of this node is wrong.
     pub fn cluster_time_millis(&self) -> u64 {
-        now_millis().saturating_add_signed(self.clock_offset_millis.load(Ordering::Relaxed))
+        self.cluster_time_micros() / 1_000
     }
 
     /// [`Self::cluster_time_millis`] to the microsecond.
     pub fn cluster_time_micros(&self) -> u64 {
-        let offset = self.clock_offset_millis.load(Ordering::Relaxed).saturating_mul(1_000);
-        micros(SystemTime::now()).saturating_add_signed(offset)
+        let now = micros(SystemTime::now());
+        let offset = offset_despite_leap(
+            self.clock_offset_millis.load(Ordering::Relaxed),
+            self.clock_origin_millis.load(Ordering::Relaxed),
+            ClockReading { steady: self.steady_millis(), wall: now / 1_000 },
+        );
+        now.saturating_add_signed(offset.saturating_mul(1_000))
     }
 
     /// Registers the channel on which a caller gets the result of its change. Returns the number
@@ -173,7 +178,9 @@ impl DurableTables {
                 core.interrupted_below = self.next_number();
             }
             let checksums = self.checksums.read();
-            core.handle(self.read_clocks(), &checksums, event, &mut out);
+            let at = self.read_clocks();
+            core.handle(at, &checksums, event, &mut out);
+            self.clock_origin_millis.store(core.clock.origin_millis(at), Ordering::Relaxed);
             self.clock_offset_millis.store(core.clock.offset_millis(), Ordering::Relaxed);
             self.deletion_millis_max.store(core.deletion_clock.time_max(), Ordering::Relaxed);
             if core.has_due_notices(self.read_clocks()) {
@@ -300,7 +307,10 @@ impl DurableTables {
     }
 
     pub(super) fn read_clocks(&self) -> ClockReading {
-        let steady = self.started.elapsed().as_millis();
-        ClockReading { steady: u64::try_from(steady).unwrap_or(u64::MAX), wall: now_millis() }
+        ClockReading { steady: self.steady_millis(), wall: now_millis() }
+    }
+
+    fn steady_millis(&self) -> u64 {
+        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 }

@@ -197,6 +197,8 @@ pub struct DurableTables {
     core: Mutex<DurableCore>,
     /// A copy from `core`, whose lock each archived message would otherwise take.
     clock_offset_millis: AtomicI64,
+    /// Another copy: the cluster time at which this node has started.
+    clock_origin_millis: AtomicI64,
     /// A copy from the deletion clock of `core`.
     deletion_millis_max: AtomicU64,
     checksums: Arc<RwLock<BucketChecksums>>,
@@ -341,6 +343,7 @@ impl DurableTables {
                 deletion_millis_max: AtomicU64::new(core.deletion_clock.time_max()),
                 core: Mutex::new(core),
                 clock_offset_millis: AtomicI64::new(0),
+                clock_origin_millis: AtomicI64::new(0),
                 checksums,
                 commit_handle,
                 runtime: Handle::current(),
