@@ -80,7 +80,7 @@ pub(super) const FORMER_MODULES: &[(&str, &str)] = &[
     ("jabiru::router::muc::telling", "jabiru::features::muc::service::occupant_delivery"),
     ("jabiru::router::node_changes", "jabiru::router::presence::node_changes"),
     ("jabiru::router::node_requests", "jabiru::router::account_commands"),
-    ("jabiru::router::notifying", "jabiru::features::pep::notifier"),
+    ("jabiru::router::notifying", "jabiru::router::extension"),
     ("jabiru::router::offline_copies", "jabiru::router::offline::copies"),
     ("jabiru::router::offline_fetch", "jabiru::router::offline::fetch"),
     ("jabiru::router::offline_storage", "jabiru::router::offline::storage"),
