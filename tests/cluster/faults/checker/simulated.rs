@@ -245,7 +245,16 @@ fn known_failures_are_still_found() {
 }
 
 #[test]
-fn mended_failures_stay_away() {
+fn mended_failures_stay_away_1_of_2() {
+    check_mended(0);
+}
+
+#[test]
+fn mended_failures_stay_away_2_of_2() {
+    check_mended(1);
+}
+
+fn check_mended(half: u64) {
     LazyLock::force(&KNOWN);
     let generate: Generator = |seed| {
         let mended = KNOWN.mended.values().nth((seed % Schedule::COUNT) as usize);
@@ -253,7 +262,7 @@ fn mended_failures_stay_away() {
     };
     run_if_child(generate);
     let mut found = Vec::new();
-    for (place, (name, mended)) in (0..).zip(&KNOWN.mended) {
+    for (place, (name, mended)) in (0..).zip(&KNOWN.mended).filter(|(place, _)| place % 2 == half) {
         let timings = (0..MENDED_TIMINGS).map(|timing| place + timing * Schedule::COUNT);
         for Trial { violations, outcome, .. } in try_all(generate, timings, "") {
             let is_back = |one: &&String| mended.names(one) || kind(one) == "Panic";
