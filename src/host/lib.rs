@@ -7,6 +7,7 @@
 
 pub mod fs;
 pub mod hash;
+pub mod memo;
 pub mod net;
 pub mod process;
 pub mod runtime;

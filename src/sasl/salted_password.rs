@@ -51,7 +51,8 @@ struct SaltedPassword<const WORDS: usize> {
 impl HashFunction {
     /// `Hi()` of RFC 5802 §2.2. Slow by design: 10,000 iterations take a few milliseconds.
     pub fn pbkdf2(self, password: &[u8], salt: &[u8], iterations: u32) -> Vec<u8> {
-        match self {
+        let inputs: [&[u8]; 4] = [&[self as u8], password, salt, &iterations.to_be_bytes()];
+        jabiru_host::memo::remembered(&inputs, || match self {
             Self::Sha1 => SaltedPassword::sha1(password, salt).iterate(iterations),
             Self::Sha256 => SaltedPassword::sha256(password, salt).iterate(iterations),
             Self::Sha512 => {
@@ -59,7 +60,7 @@ impl HashFunction {
                 pbkdf2::pbkdf2_hmac::<sha2::Sha512>(password, salt, iterations, &mut salted);
                 salted
             }
-        }
+        })
     }
 }
 
