@@ -16,6 +16,7 @@ pub mod program;
 mod runs;
 mod scheduler;
 mod timers;
+mod turn;
 
 pub use chance::{random, seed, trace};
 pub use clock::now;

@@ -3,15 +3,14 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use rustix::thread::futex;
-
 use crate::chance::{random, trace_number};
 use crate::clock::{self, nanos, now};
+use crate::turn::Seat;
 
 /// The time that a reading of the clock takes, so that no two readings are equal.
 const TICK: Duration = Duration::from_micros(1);
@@ -49,8 +48,7 @@ pub(crate) struct Thread {
     number: usize,
     /// The number of its [`Group`].
     pub(crate) group: usize,
-    /// A real futex: 1 when the thread's turn has come.
-    may_run: AtomicU32,
+    seat: Seat,
     has_ended: AtomicBool,
 }
 
@@ -107,7 +105,12 @@ impl Scheduler {
     pub(crate) fn add_thread(&mut self, group: usize) -> &'static Thread {
         let number = self.threads.len();
         self.threads.push(Wait::default());
-        Box::leak(Box::new(Thread { number, group, may_run: 0.into(), has_ended: false.into() }))
+        Box::leak(Box::new(Thread {
+            number,
+            group,
+            seat: Seat::default(),
+            has_ended: false.into(),
+        }))
     }
 
     /// Gives the thread a turn, a seeded delay after `time`.
@@ -201,7 +204,7 @@ pub(crate) fn current_group() -> usize {
 /// Each method but `join` is called by the thread itself.
 impl Thread {
     pub(crate) fn start(&'static self) {
-        self.wait_for_turn();
+        self.seat.enter();
         CURRENT.set(Some(self));
     }
 
@@ -209,7 +212,7 @@ impl Thread {
         self.has_ended.store(true, Relaxed);
         self.wake(self.has_ended.as_ptr().addr(), usize::MAX);
         CURRENT.set(None);
-        self.start_next_turn();
+        self.seat.leave_to(next_turn());
     }
 
     pub(crate) fn join(&self, caller: &'static Thread) {
@@ -266,30 +269,18 @@ impl Thread {
         }
     }
 
-    fn give_way(&self) {
-        self.start_next_turn();
-        self.wait_for_turn();
+    fn give_way(&'static self) {
+        self.seat.pass_to(next_turn());
     }
+}
 
-    fn start_next_turn(&self) {
-        let Some(next) = scheduler().take_next() else {
-            eprintln!("deadlock after {:?}: all threads wait, none with a deadline", now());
-            std::process::abort();
-        };
-        TICKS.store(0, Relaxed);
-        trace_number(nanos(now()));
-        trace_number(next.number as u64);
-        next.may_run.store(1, Release);
-        if next.number != self.number {
-            // rustix calls the kernel itself, not the C library
-            futex::wake(&next.may_run, futex::Flags::PRIVATE, 1).expect("a valid address");
-        }
-    }
-
-    fn wait_for_turn(&self) {
-        while self.may_run.swap(0, Acquire) == 0 {
-            // it fails if the turn has just come
-            let _ = futex::wait(&self.may_run, futex::Flags::PRIVATE, 0, None);
-        }
-    }
+fn next_turn() -> &'static Seat {
+    let Some(next) = scheduler().take_next() else {
+        eprintln!("deadlock after {:?}: all threads wait, none with a deadline", now());
+        std::process::abort();
+    };
+    TICKS.store(0, Relaxed);
+    trace_number(nanos(now()));
+    trace_number(next.number as u64);
+    &next.seat
 }
