@@ -98,11 +98,14 @@ impl DurableTables {
 
     /// Answers another node's request for data on this node's disk. Pages of rows are read one at a
     /// time, with a pause after each. So this node spends at most about half a CPU core on these
-    /// reads, even if other nodes fetch many rows.
+    /// reads, even if other nodes fetch many rows. Lookups have their own queue and no pause, because
+    /// a node that is behind sends one for each login.
     async fn answer_read_request(self: Arc<Self>, topic: u8, body: Bytes, reply: Reply<Bytes>) {
         let received = Instant::now();
+        let is_lookup = read_requests::is_lookup(topic, &body);
         let permit = match topic {
             topic::DAMAGED_ROW => None,
+            _ if is_lookup => self.lookup_permits.acquire().await.ok(),
             _ => self.page_permit.acquire().await.ok(),
         };
         if permit.is_some() && received.elapsed() >= PAGE_TIME_MAX {
@@ -118,7 +121,7 @@ impl DurableTables {
             begin.elapsed()
         });
         let took = reading.await.unwrap_or_default();
-        if permit.is_some() {
+        if permit.is_some() && !is_lookup {
             sleep(took.min(PAGE_PAUSE_MAX)).await;
         }
     }

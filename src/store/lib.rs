@@ -161,6 +161,10 @@ pub fn key_of(owner: &str, rest: &[u8]) -> Vec<u8> {
 /// callers wait.
 const CHANGES_MAX: usize = 4_096;
 
+/// Maximum number of lookups of other nodes (`current_rows`) that are read at a time. Further ones
+/// wait, and are dropped when they have timed out. Unmeasured default.
+const LOOKUPS_MAX: usize = 16;
+
 /// Size of the rows that are kept in memory while the disk lacks them. Beyond it, readers need
 /// another node (`row_gaps`). Unmeasured default.
 const UNWRITTEN_BYTES_MAX: usize = 96 << 20;
@@ -212,6 +216,8 @@ pub struct DurableTables {
     change_permits: Semaphore,
     /// Has a single permit, so that only one page of rows is read for other nodes at a time.
     page_permit: Semaphore,
+    /// Limits the reads for which a login or a command waits at another node.
+    lookup_permits: Semaphore,
     change_waiters: Mutex<ChangeWaiters>,
     replies: Mutex<HashMap<u64, Reply<Bytes>>>,
     /// Rate-limits the warning about rows with timestamps in the future: every change from a node
@@ -352,6 +358,7 @@ impl DurableTables {
                 tick_due: Notify::new(),
                 change_permits: Semaphore::new(CHANGES_MAX),
                 page_permit: Semaphore::new(1),
+                lookup_permits: Semaphore::new(LOOKUPS_MAX),
                 change_waiters: Mutex::default(),
                 replies: Mutex::default(),
                 future_rows_warning: Mutex::default(),

@@ -34,6 +34,13 @@ pub fn is_read_request(topic: u8) -> bool {
     matches!(topic, topic::ROWS | topic::DAMAGED_ROW | topic::KEY_RANGES)
 }
 
+/// Whether a request is a **lookup**: a reader at the other node waits for these rows. A comparison
+/// asks for ranges too, but always with a [`PageLimit`].
+pub(super) fn is_lookup(topic: u8, body: &[u8]) -> bool {
+    topic == topic::KEY_RANGES
+        && matches!(decode_with_addition::<KeyRangesRequest, PageLimit>(body), Some((_, None)))
+}
+
 /// Answers a read-only request from another node. `topic` is the type of the request. Returns
 /// `None` if the request is malformed.
 ///

@@ -215,7 +215,7 @@ pub struct KeyRange {
 }
 
 /// Request for the rows in ranges of keys ([`topic::KEY_RANGES`]). A node uses it to copy whole
-/// tables.
+/// tables, and without a [`PageLimit`] to look up the rows of one owner.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct KeyRangesRequest {
     /// The requested ranges, in the order in which they are to be sent. Within a range, the rows

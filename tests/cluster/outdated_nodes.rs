@@ -11,7 +11,7 @@ use serde_json::json;
 
 use crate::drain::run_command;
 use crate::failed_writes::{log_in, say};
-use crate::support::raw::Raw;
+use crate::support::raw::{HEADER, Raw};
 use crate::support::{Node, Nodes, Placement, wait_for};
 
 const ROMEO: &str = "romeo@localhost";
@@ -59,6 +59,34 @@ fn node_with_a_failing_disk_checks_logins_against_current_accounts() {
     break_disk(false);
     nodes.wait_until_all_agree();
     assert!(Raw::direct(outdated).can_log_in("romeo", "second"));
+}
+
+#[test]
+fn many_logins_succeed_at_a_node_that_has_to_ask_a_starved_one() {
+    simulated!();
+    // "n,,n=romeo,r=nonce"
+    const AUTH: &[u8] = b"<auth xmlns='urn:ietf:params:xml:ns:xmpp-sasl' \
+        mechanism='SCRAM-SHA-256'>biwsbj1yb21lbyxyPW5vbmNl</auth>";
+    let nodes = start();
+    let [outdated, starved] = [0, 1].map(|at| &nodes.list[at]);
+    disk::fail_writes(outdated.folder.join("data"), true);
+    starved.jabiru(&["user", "add", "nurse@localhost"], "secret");
+    wait_for("the disk fails", || outdated.log().contains("the store has failed"));
+    let connect = |_| {
+        let mut client = Raw::direct(outdated);
+        client.send(HEADER.as_bytes());
+        client.read_until("</stream:features>");
+        client
+    };
+    let mut clients = Vec::from_iter((0..200).map(connect));
+    starved.process().set_delay_max(Duration::from_millis(30));
+    for client in &mut clients {
+        client.send(AUTH);
+    }
+    for client in &mut clients {
+        let answer = client.read_more_until_any(String::new(), &["</challenge>", "</failure>"]);
+        assert!(answer.contains("</challenge>"), "{answer}");
+    }
 }
 
 fn set_note(node: &Node, account: &str, text: &str) {
