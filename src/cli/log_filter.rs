@@ -89,6 +89,8 @@ mod tests {
         let backup = "jabiru::cluster::durable::backup=info";
         check(backup, "jabiru::store::backup", Level::INFO, true);
         check(backup, "jabiru::store::restore", Level::INFO, true);
+        let notifier = "error,jabiru::features::pep::notifier=warn";
+        check(notifier, "jabiru::router::extension", Level::WARN, true);
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! Names that modules had in the released version (commit 4ab93df), for log filters that were
-//! written for that version.
+//! Names that modules had in the released versions (commits 4ab93df and 249282e6), for log filters
+//! that were written for them.
 
 /// Former module names, each paired with the log target under which the module's messages now
 /// appear. A module that was split has several pairs.
@@ -59,6 +59,9 @@ pub(super) const FORMER_MODULES: &[(&str, &str)] = &[
     ("jabiru::features::muc::service::home_change", "jabiru::cluster::replicated::home_change"),
     ("jabiru::features::muc::service::replica_message", "jabiru::cluster::replicated::message"),
     ("jabiru::features::muc::service::replication", "jabiru::cluster::replicated::replication"),
+    ("jabiru::features::muc::service::room_rows", "jabiru::features::muc::service::late_messages"),
+    ("jabiru::features::pep::notifier", "jabiru::router::extension"),
+    ("jabiru::features::pep::remote_clients", "jabiru::router::extension"),
     ("jabiru::im::subscribing", "jabiru::router::im::subscriptions"),
     ("jabiru::router::abroad", "jabiru::features::pep::remote_clients"),
     ("jabiru::router::act", "jabiru::router::dispatch"),
@@ -105,12 +108,14 @@ pub(super) const FORMER_MODULES: &[(&str, &str)] = &[
     ("jabiru::router::im::shared_groups", "jabiru::features::shared_groups::announcer"),
     ("jabiru::server::tickets", "jabiru::server::ticket_keys"),
     ("jabiru::session_manager::auth::http_endpoint", "jabiru::net::http_client"),
+    ("jabiru::session_manager::contacts", "jabiru::router::extension"),
     ("jabiru::session_manager::draining", "jabiru::session_manager::node_drain"),
     ("jabiru::session_manager::everywhere", "jabiru::session_manager::all_nodes"),
     ("jabiru::session_manager::handing", "jabiru::session_manager::offline_delivery"),
     ("jabiru::session_manager::known", "jabiru::store::value_cache"),
     ("jabiru::session_manager::made_up", "jabiru::session_manager::cluster_secret"),
     ("jabiru::session_manager::row_cache", "jabiru::store::value_cache"),
+    ("jabiru::store::database::keeping", "jabiru::store::database::upkeep"),
     ("jabiru::upload::questions", "jabiru::features::upload::node_requests"),
     ("jabiru::xep::commands", "jabiru::admin::ad_hoc_commands"),
     ("jabiru::xep::register", "jabiru::features::register"),
