@@ -256,8 +256,15 @@ impl Router {
             token.of_sender().duty(),
             Some(Duty::Ack(..) | Duty::Client(_) | Duty::Submitted(..))
         ) || matches!(token.duty(), Some(Duty::InTransit(..)));
-        let Some(mirror) =
-            session.mirror().filter(|_| has_sender && self.is_safe_in_queue(session, &bytes))
+        // without archives, no node keeps a text either: this one stores it if the client is silent
+        let is_kept_here = || {
+            !self.archive().is_on()
+                && bytes.starts_with(b"<message")
+                && matches!(token.of_sender().duty(), Some(Duty::Ack(..)))
+        };
+        let Some(mirror) = session
+            .mirror()
+            .filter(|_| has_sender && (self.is_safe_in_queue(session, &bytes) || is_kept_here()))
         else {
             return sessions.write_to(session, bytes, token, dedup_id);
         };
@@ -279,9 +286,9 @@ impl Router {
     }
 
     /// Whether a stanza is a message for which the memory of two nodes is enough. A text that no
-    /// archive has would be lost with them, so its sender goes on keeping it. Without archives, all
-    /// but receipts (XEP-0184) and markers (XEP-0333) count as texts.
-    fn is_safe_in_queue(&self, session: &BoundSession, stanza: &[u8]) -> bool {
+    /// archive has would be lost with them, so it goes to the mailbox if it is not acknowledged.
+    /// Without archives, all but receipts (XEP-0184) and markers (XEP-0333) count as texts.
+    pub(crate) fn is_safe_in_queue(&self, session: &BoundSession, stanza: &[u8]) -> bool {
         let account = session.jid.as_jid().bare_str().as_bytes();
         let tags = || memchr::memrchr_iter(b'<', stanza).map(|at| &stanza[at..]);
         let is_own_id = |tag: &[u8]| {

@@ -470,14 +470,75 @@ fn copy_of_an_ended_session_goes_when_its_messages_are_stored() {
     fetch(&nodes.list[0], 3..=3);
 }
 
-#[test]
-fn late_acknowledgements_without_archives_store_only_texts() {
-    simulated!();
-    let nodes = Nodes::prepare(2, "[archive]\nenabled = false");
-    let nodes = start_prepared(nodes, 2);
+/// Two nodes without archives, and Romeo's phone at the first one.
+fn start_without_archives() -> (Nodes, ResumableClient) {
+    let nodes = start_prepared(Nodes::prepare(2, "[archive]\nenabled = false"), 2);
     let mut phone = ResumableClient::online(&nodes, 0, "phone");
     phone.raw.send(b"<r xmlns='urn:xmpp:sm:3'/>");
     phone.read_until("h='1'");
+    phone.acknowledge();
+    (nodes, phone)
+}
+
+#[test]
+fn acknowledgements_after_a_second_store_nothing_without_archives() {
+    simulated!();
+    // more than the nodes leave unacknowledged among themselves
+    const BURST: usize = 300;
+    let (nodes, mut phone) = start_without_archives();
+    for at in 0..2 {
+        let mut juliet = with_acks(juliet(&nodes, at));
+        for number in 1..=BURST {
+            send_numbered(&mut juliet, "romeo@localhost", at * BURST + number);
+        }
+        phone.read_until(&format!("word {}.", (at + 1) * BURST));
+        // virtual time
+        thread::sleep(Duration::from_secs(1));
+        phone.acknowledge();
+        while acknowledged(&mut juliet) != BURST.to_string() {}
+    }
+    assert!(!nodes.list.iter().any(|node| is_logged(node, "word ")));
+}
+
+#[test]
+fn text_for_a_silent_phone_survives_the_kill_of_all_nodes_without_archives() {
+    simulated!();
+    for at in 0..2 {
+        let (mut nodes, _phone) = start_without_archives();
+        let mut juliet = with_acks(juliet(&nodes, at));
+        send_numbered(&mut juliet, "romeo@localhost", 1);
+        while acknowledged(&mut juliet) != "1" {}
+        if at == 1 {
+            // it was confirmed when both nodes had it in memory
+            wait_within(Duration::from_secs(2), "the text is stored", || {
+                nodes.list.iter().all(|node| is_logged(node, "word 1."))
+            });
+        }
+        nodes.list.iter_mut().for_each(Node::kill);
+        nodes.list.iter_mut().for_each(Node::start);
+        nodes.wait_until_all_agree();
+        wait_for_count(&nodes.list[0], 1);
+    }
+}
+
+#[test]
+fn unacknowledged_text_survives_the_node_of_its_session_without_archives() {
+    simulated!();
+    let (mut nodes, mut phone) = start_without_archives();
+    send_numbered(&mut juliet(&nodes, 1), "romeo@localhost", 1);
+    // the phone does not count it
+    phone.raw.read_until("word 1.");
+    // virtual time, in which the backup node releases the sender's node
+    thread::sleep(Duration::from_millis(500));
+    nodes.list[0].kill();
+    assert!(phone.resume(&nodes, 1).starts_with("<resumed"));
+    phone.read_until("word 1.");
+}
+
+#[test]
+fn silent_phone_without_archives_has_only_its_texts_stored() {
+    simulated!();
+    let (nodes, mut phone) = start_without_archives();
     let mut juliet = juliet(&nodes, 1);
     for content in [
         "<received xmlns='urn:xmpp:receipts' id='1'/>",
