@@ -5,8 +5,9 @@
 
 use bytes::Bytes;
 use jabiru_store::budget::Need;
-use jabiru_store::schema::{BackupPolicy, TableSchema, key_names_account};
-use jabiru_store::table::{OwnerTable, PostcardValue};
+use jabiru_store::change::DurableChange;
+use jabiru_store::schema::{BackupPolicy, IndexTerms, IndexedRow, TableSchema, key_names_account};
+use jabiru_store::table::{OwnerTable, PostcardValue, RowValue};
 use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
 
@@ -50,8 +51,17 @@ pub const FORMER_OWNERS: OwnerTable<BareJid, Granted<FormerOwner>> =
 
 /// What a room has written while a namesake was possible (`service::own_rows`), by its founder and the hash
 /// of the row's key in the store.
-pub const OWN_ROWS: OwnerTable<[u8], OwnRow> =
-    OwnerTable::of_names(178, "own rows of rooms").with_backup(BackupPolicy::Excluded);
+pub const OWN_ROWS: OwnerTable<[u8], OwnRow> = OwnerTable::of_names(178, "own rows of rooms")
+    .with_backup(BackupPolicy::Excluded)
+    .indexed(own_row_terms);
+
+/// The label of all rows in [`OWN_ROWS`]. No bare address has a space.
+pub(crate) const ALL_NOTES: &str = "all notes";
+
+fn own_row_terms(row: &IndexedRow<'_>) -> IndexTerms {
+    let account = OwnRow::from_row(Bytes::copy_from_slice(row.value)).and_then(OwnRow::account);
+    IndexTerms::labels(account.iter().map(BareJid::as_str).chain([ALL_NOTES]))
+}
 
 /// The rooms on other servers with which an account has registered.
 pub const REMOTE_ROOMS: OwnerTable<BareJid, ()> =
@@ -173,6 +183,20 @@ pub struct FormerOwner {
 /// The key of a row in the store, and its value. `None` for a row that was removed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OwnRow(pub Option<(Vec<u8>, Bytes)>);
+
+impl OwnRow {
+    /// The account that the row is about.
+    pub(crate) fn account(self) -> Option<BareJid> {
+        let (stored_key, value) = self.0?;
+        let row = DurableChange::of(stored_key, None);
+        if NICKS.row_of(&row).is_some() {
+            return NickHolder::from_row(value).map(|holder| holder.0);
+        }
+        let named = MEMBERS.row_of(&row).or_else(|| REGISTRATIONS.row_of(&row));
+        let named = named.or_else(|| WORN_HATS.row_of(&row)).or_else(|| FORMER_OWNERS.row_of(&row));
+        named.map(|(_, account)| account)
+    }
+}
 
 impl PostcardValue for OwnRow {}
 impl PostcardValue for AffiliationEntry {}

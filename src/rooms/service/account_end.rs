@@ -29,7 +29,9 @@ use crate::row_access::{RowAccess, RowChanges};
 use crate::service::MucService;
 use crate::state::RoomState;
 use crate::step::{RoomChange, RoomRecipients, RoomRowAction, RoomStep};
-use crate::tables::{ACCOUNT_ROOMS, Counted, FORMER_OWNERS, MEMBERS, REGISTRATIONS, WORN_HATS};
+use crate::tables::{
+    ACCOUNT_ROOMS, Counted, FORMER_OWNERS, MEMBERS, OWN_ROWS, REGISTRATIONS, WORN_HATS,
+};
 
 /// The number of rooms that are removed from [`ACCOUNT_ROOMS`] at a time.
 const OWNERS_PER_PAGE: usize = 200;
@@ -43,8 +45,10 @@ impl AccountEndListener for MucService {
     ) -> AccountEndFuture<Vec<BareJid>> {
         Box::pin(async move {
             self.release_nicks(&ended).await?;
-            // members move from the room's own row into rows of their own, so these are read last
-            let naming = modules.durable.find_by_label(&ROOMS, &ended.names()).await?.owners();
+            // members move from the room's own row and from notes into rows of their own, so these are
+            // read last
+            let mut naming = modules.durable.find_by_label(&ROOMS, &ended.names()).await?.owners();
+            naming.extend(modules.durable.find_by_label(&OWN_ROWS, &ended.names()).await?.owners());
             let mut rooms = rooms_with_rows_of(&modules, &ended).await?;
             rooms.extend(naming.iter().filter_map(|room| BareJid::parse(room).ok()));
             for account in ended.unused(&modules, ended.accounts())? {
@@ -93,6 +97,7 @@ impl MucService {
         room: BareJid,
         ended: Arc<EndedAccounts>,
     ) -> Result<(), ChangeError> {
+        self.end_notes_of_accounts(&room, &ended).await?;
         let members = self.remove_rows(&room, &ended).await?;
         if self.node_of(&room) != self.router.me() {
             return self.end_affiliations_elsewhere(&room, &ended).await;

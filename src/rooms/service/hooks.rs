@@ -17,6 +17,7 @@ use jabiru_router::route_context::RouteContext;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::BoundSession;
+use jabiru_util::supervision::spawn;
 use jabiru_util::warn;
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{Kind, MessageType, PresenceType};
@@ -131,6 +132,9 @@ impl DomainService for MucService {
     }
 
     fn members_changed(&self, members: &Arc<ClusterMembers>) {
+        if self.members.lock().is_none() {
+            spawn(Self::review_notes(self.this.clone()));
+        }
         self.note_lost_nodes(members);
         self.note_silent_nodes(members);
         self.note_returned_nodes(members);

@@ -3,26 +3,36 @@
 //! room that stays writes again what a namesake has replaced, and drops the notes when all nodes have met.
 
 use std::collections::BTreeSet;
+use std::sync::Weak;
+use std::time::Duration;
 
 use jabiru_accounts::vcards::VCARDS;
 use jabiru_cluster::hash::stable_hash;
+use jabiru_router::account_end::EndedAccounts;
 use jabiru_router::archive::preferences::PREFERENCES;
 use jabiru_router::archive::rooms::Founder;
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::copies::absent_nodes;
 use jabiru_store::engine::StoreError;
 use jabiru_store::owner_rows::OwnerRows;
+use jabiru_util::{debug, info};
 use jabiru_xmpp::jid::BareJid;
+use tokio::time::sleep;
 
 use crate::fields::ROOMS;
 use crate::namesakes::{founder_in, stored_founder};
 use crate::service::MucService;
+use crate::service::upkeep::PAUSE;
 use crate::tables::{
-    DETAILS, FORMER_OWNERS, HATS, MEMBERS, NICKS, OWN_ROWS, OwnRow, REGISTRATIONS, WORN_HATS,
+    ALL_NOTES, DETAILS, FORMER_OWNERS, HATS, MEMBERS, NICKS, OWN_ROWS, OwnRow, REGISTRATIONS,
+    WORN_HATS,
 };
 
 /// Number of notes that are read at a time. One can have a vCard.
 const READ_ROWS: usize = 32;
+
+/// How often a node looks for the notes of rooms that are not in use. Unmeasured default.
+const REVIEW_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
 /// What the home node knows of a room's notes, and at which values of the write counters.
 #[derive(Debug, Default)]
@@ -62,7 +72,7 @@ fn contested(rows: &OwnerRows<'_>, founder: Founder) -> Result<Vec<DurableChange
 
 impl MucService {
     /// Whether no namesake can have rows that this node lacks.
-    fn has_rows_of_all_nodes(&self) -> bool {
+    pub(super) fn has_rows_of_all_nodes(&self) -> bool {
         let durable = &self.modules.durable;
         durable.is_in_database()
             || durable.has_caught_up() && absent_nodes(&self.modules.cluster).is_empty()
@@ -168,6 +178,56 @@ impl MucService {
         let notes = rows.all(&OWN_ROWS).ok()?.into_iter();
         let removals = Vec::from_iter(notes.map(|(key, _)| OWN_ROWS.remove(name.as_str(), &key)));
         self.wait_for_store(name, self.store_unnoted_rows(name, removals)).await.ok()
+    }
+
+    /// Whether all nodes have met, and this one has their rows.
+    pub(super) fn has_met_all_nodes(&self) -> bool {
+        let durable = &self.modules.durable;
+        !durable.may_lack_changes() && durable.clock_deviations().is_empty()
+    }
+
+    /// Opens the rooms that have notes when all nodes have met, because they may never be used again.
+    pub(super) async fn review_notes(this: Weak<Self>) {
+        loop {
+            sleep(REVIEW_INTERVAL).await;
+            let Some(service) = this.upgrade() else { return };
+            let durable = &service.modules.durable;
+            if durable.is_in_database() || !service.has_met_all_nodes() {
+                continue;
+            }
+            let found = durable.find_by_label(&OWN_ROWS, &[ALL_NOTES]).await;
+            let found = found.inspect_err(|error| debug!(%error, "cannot find the notes of rooms"));
+            let names = found.map(|rows| rows.owners()).unwrap_or_default();
+            let mut rooms = Vec::from_iter(names.iter().filter_map(|it| BareJid::parse(it).ok()));
+            rooms.retain(|room| service.node_of(room) == service.router.me());
+            if !rooms.is_empty() {
+                info!(
+                    count = rooms.len(),
+                    "tidying rooms that have changed while nodes were absent"
+                );
+            }
+            for room in rooms {
+                service.plan_review(&room);
+                sleep(PAUSE).await;
+            }
+        }
+    }
+
+    /// Keeps the rows of ended accounts from being written again, by whichever room stays. Must run in the
+    /// room's queue.
+    pub(super) async fn end_notes_of_accounts(
+        &self,
+        name: &BareJid,
+        ended: &EndedAccounts,
+    ) -> Result<(), ChangeError> {
+        let notes = self.modules.durable.load(name.as_str()).await?.all(&OWN_ROWS)?;
+        let mut changes = Vec::new();
+        for (key, note) in notes {
+            if !ended.unused(&self.modules, &note.account())?.is_empty() {
+                changes.push(OWN_ROWS.put(name.as_str(), &key, &OwnRow(None)));
+            }
+        }
+        if changes.is_empty() { Ok(()) } else { self.store_unnoted_rows(name, changes).await }
     }
 
     /// The changes for the notes of a room that has ended. A namesake that is away must still learn which

@@ -18,7 +18,7 @@ use crate::state::RoomState;
 use crate::step::{RoomChange, RoomStep};
 
 /// The pause before each part, in which the room handles stanzas. This is an unmeasured default.
-const PAUSE: Duration = Duration::from_millis(100);
+pub(super) const PAUSE: Duration = Duration::from_millis(100);
 
 /// The pause after the store has failed. This is an unmeasured default.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
@@ -30,6 +30,8 @@ pub(super) enum Leftovers {
     Rows,
     /// Also the archive and the vCard.
     All,
+    /// The same, but only if all nodes have met.
+    AfterAbsence,
 }
 
 impl MucService {
@@ -49,6 +51,11 @@ impl MucService {
     /// Deletes the data of a room that has ended, later and unless it exists again by then.
     pub(super) fn plan_clearing(&self, name: &BareJid) {
         self.queue_upkeep(name, RETRY_PAUSE, Leftovers::All);
+    }
+
+    /// Drops the notes of a room (`own_rows`), and all its data if it has ended on all nodes.
+    pub(super) fn plan_review(&self, name: &BareJid) {
+        self.queue_upkeep(name, PAUSE, Leftovers::AfterAbsence);
     }
 
     fn queue_upkeep(&self, name: &BareJid, pause: Duration, leftovers: Leftovers) {
@@ -74,7 +81,11 @@ impl MucService {
         if self.node_of(name) != self.router.me() {
             return;
         }
-        if self.open_room(name).await.is_err() {
+        let is_review = leftovers == Leftovers::AfterAbsence;
+        // returning occupants may bring a temporary room back
+        if self.open_room(name).await.is_err()
+            || is_review && Box::pin(self.unite(name, self.router.me())).await.is_err()
+        {
             return self.queue_upkeep(name, RETRY_PAUSE, leftovers);
         }
         if self.room_exists_here(name) {
@@ -87,14 +98,27 @@ impl MucService {
                 self.carry_out_step(name, step).await;
             }
             Box::pin(self.drop_notes(name)).await;
-        } else if !self.may_room_exist_elsewhere(name) {
-            if leftovers == Leftovers::All {
+        } else if !self.may_room_exist_elsewhere(name)
+            && (!is_review || self.has_ended_for_all(name))
+        {
+            if leftovers != Leftovers::Rows {
                 self.clear_room_data(name).await;
             } else if let Ok(false) = self.clear_some_rows(name).await {
                 self.plan_upkeep(name);
             }
         }
         self.finish_changes(name).await;
+    }
+
+    /// Whether no node can have a room that this node has opened and united in vain.
+    fn has_ended_for_all(&self, name: &BareJid) -> bool {
+        let arrival = self.latest_arrival();
+        let is_vacant = self.replicas.read(name.as_str(), |home| {
+            !home.state.exists() && !home.state.home.awaits_store && home.local.united_at >= arrival
+        });
+        is_vacant == Some(true)
+            && self.has_met_all_nodes()
+            && self.router.home_node_of(name) == self.router.me()
     }
 
     /// Writes the rows of a room's surplus members. Returns the step that takes them out of the

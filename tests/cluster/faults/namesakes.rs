@@ -1,5 +1,7 @@
 //! Rooms and publish-subscribe nodes that both sides of a split create.
 
+use std::time::Duration;
+
 use jabiru_simulator::simulated;
 
 use super::net::TestNetwork;
@@ -454,5 +456,57 @@ fn room_keeps_what_its_namesake_has_set_too() {
                 });
             }
         }
+    });
+}
+
+/// Heals the split, and waits until each node has the rows of the other.
+fn heal(network: &TestNetwork, nodes: &Nodes) {
+    run(&nodes.list[1], "room create last#");
+    run(&nodes.list[0], "room create first#");
+    (0..2).for_each(|at| network.heal(at));
+    nodes.wait_until_all_agree();
+    for (node, room) in nodes.list.iter().zip(["last@", "first@"]) {
+        wait_for("the rows have arrived", || run(node, "room list").contains(room));
+    }
+}
+
+#[test]
+fn removed_account_does_not_return_with_the_rows_that_a_namesake_has_replaced() {
+    simulated!();
+    run_alone(async {
+        let (network, nodes) = split_cluster();
+        let members = Vec::from_iter((100..166).map(|number| format!("m{number}@.example")));
+        for (node, user) in nodes.list.iter().zip(["ann", "eve"]) {
+            run(node, &format!("room create hall# --owner {user}@ --members-only true"));
+            run(node, &format!("room affiliate hall# member {}", members.join(" ")));
+            run(node, "room affiliate hall# member zoe@");
+        }
+        nodes.list[1].jabiru(&["ctl", "register", "zoe", "localhost", "secret"], "");
+        run(&nodes.list[1], "room close hall#\nctl unregister zoe localhost");
+        heal(&network, &nodes);
+        nodes.account("zoe", "secret");
+        wait_for("the room has its members", || shows(&nodes.list[0], "hall", "m165@"));
+        assert!(shows(&nodes.list[0], "hall", "!zoe@"));
+    });
+}
+
+#[test]
+fn notes_of_closed_and_unused_rooms_are_dropped_when_all_nodes_have_met() {
+    simulated!();
+    run_alone(async {
+        let (network, nodes) = split_cluster();
+        for room in ["closed", "unused"] {
+            run(&nodes.list[0], &format!("room create {room}# --owner ann@ --slow-mode-seconds 7"));
+        }
+        run(&nodes.list[0], "room close closed#");
+        heal(&network, &nodes);
+        let reviews = || {
+            std::thread::sleep(Duration::from_secs(330));
+            nodes.list.iter().map(|it| it.log().matches("tidying rooms").count()).sum::<usize>()
+        };
+        let first = reviews();
+        assert!(first > 0);
+        assert_eq!(reviews(), first, "no notes are left");
+        assert!(shows(&nodes.list[0], "unused", "ann@ slow_mode_seconds:7"));
     });
 }
