@@ -189,6 +189,11 @@ pub(super) fn note_merge(state: &mut RoomState, theirs: &RoomState) {
         times.fold(state.home.merged_micros.max(theirs.home.merged_micros), u64::max);
 }
 
+/// The time in the id of the oldest archived message in the history.
+pub(super) fn oldest_micros(state: &RoomState) -> Option<u64> {
+    state.history.iter().find_map(|past| Some(archive_id(past, &state.jid)?.micros))
+}
+
 /// Whether a message is one of those that the room has failed to load. Its occupants have entered later,
 /// except for recalled ones.
 pub(super) fn precedes_load(state: &RoomState, past: &HistoryMessage) -> bool {

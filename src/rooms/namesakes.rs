@@ -11,13 +11,14 @@ use jabiru_store::fields::without_field_times;
 use jabiru_store::owner_rows::OwnerRows;
 
 use crate::fields::ROOMS;
+use crate::granted::Granted;
 use crate::handler::finish_step;
 use crate::merge::become_stored_room;
 use crate::room_parts::StoredRoom;
 use crate::stanzas;
 use crate::state::RoomState;
 use crate::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
-use crate::tables::DETAILS;
+use crate::tables::{DETAILS, Detail};
 
 /// The key of an empty row in [`DETAILS`] that has the founder of the vCard, which is plain XML.
 pub(super) const VCARD_MARK: &str = "vcard";
@@ -33,6 +34,25 @@ pub fn founder_in(row: &[u8]) -> Founder {
 /// [`StoreError`].
 pub fn stored_founder(rows: &OwnerRows<'_>) -> Result<Founder, StoreError> {
     Ok(rows.get(&ROOMS, &())?.map_or(Founder::ANY, |row| founder_in(&row)))
+}
+
+/// The key in [`DETAILS`] of [`archive_start`].
+pub(super) fn start_key(founder: Founder) -> String {
+    format!("start {}", founder.0)
+}
+
+/// Where the archive of this founder's room begins, in microseconds since 1970, if the room was created
+/// while absent nodes may have run a namesake. Earlier messages are hidden from it instead of deleted.
+///
+/// # Errors
+/// [`StoreError`].
+pub fn archive_start(rows: &OwnerRows<'_>, founder: Founder) -> Result<Option<u64>, StoreError> {
+    if founder == Founder::ANY {
+        return Ok(None);
+    }
+    let start = rows.get(&DETAILS, start_key(founder).as_str())?;
+    // a value that cannot be read hides all
+    Ok(start.map(|Granted(Detail(micros), _)| micros.parse().unwrap_or(u64::MAX)))
 }
 
 /// The vCard of this founder's room.

@@ -12,7 +12,7 @@ use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::period::{Period, PeriodPage};
 use jabiru_router::archive::preferences::{ArchivePreferences, PREFERENCES};
 use jabiru_router::archive::rooms::{
-    ArchivedRoomMessage, Founder, RoomArchiveState, SenderVisibility, Sending,
+    ArchivedRoomMessage, Clearing, Founder, RoomArchiveState, SenderVisibility, Sending,
 };
 use jabiru_router::archive::{
     AccountArchive, ArchiveExport, ArchiveFuture, ArchivePosition, MessageArchive, MessageOrigin,
@@ -181,8 +181,12 @@ impl MessageArchive for ArchiveStore {
         Some(PREFERENCES.put(room.as_str(), &(), &ArchivePreferences::of(default)))
     }
 
-    fn clear_room<'a>(&'a self, room: &'a BareJid) -> ArchiveFuture<'a, Result<(), ChangeError>> {
-        Box::pin(self.clear_room(room))
+    fn clear_room<'a>(
+        &'a self,
+        room: &'a BareJid,
+        clearing: Clearing,
+    ) -> ArchiveFuture<'a, Result<Option<u64>, ChangeError>> {
+        Box::pin(self.clear_room(room, clearing))
     }
 
     fn answer_room_request<'a>(

@@ -63,7 +63,7 @@ pub async fn form_or_metadata(
                 store.wait_until_complete(owner).await?;
                 Ok(store
                     .storage
-                    .page(owner.as_str(), move |reader| reader.of_room(founder).first_and_last())
+                    .page(owner.as_str(), move |reader| reader.of_room(founder)?.first_and_last())
                     .await?)
             };
             Ok(mam_xml::metadata(in_time(owner, read).await?).to_bytes(CLIENT))
@@ -105,7 +105,7 @@ async fn read_complete_page(
     let (store, owner) = (Arc::clone(store), owner.clone());
     let read = spawn_blocking(move || {
         let mut finder = store.finder(&owner)?;
-        finder.messages = finder.messages.of_room(founder);
+        finder.messages = finder.messages.of_room(founder)?;
         let mut origin = QueryOrigin::default();
         let find = &mut |id: &str, named| find_place(&store, &mut finder, (id, named), &mut origin);
         let request = mam_request::parse_query(&element, find)?;

@@ -127,9 +127,10 @@ impl MucService {
         });
         if let Some(step) = step.flatten() {
             let has_ended = step.has_room_ended && step.is_replicated();
+            let founder = self.running_founder(&room);
             self.carry_out_step(&room, step).await;
             if has_ended {
-                self.clear_room_data(&room).await;
+                self.clear_room_data(&room, founder).await;
             }
             self.modules.durable.flush().await;
         }

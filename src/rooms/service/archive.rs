@@ -11,7 +11,7 @@ use bytes::Bytes;
 use jabiru_router::archive::DISKS_BEHIND;
 use jabiru_router::archive::content::is_archivable_in_room;
 use jabiru_router::archive::id::ArchiveId;
-use jabiru_router::archive::rooms::{Founder, RoomArchiveState, SenderVisibility};
+use jabiru_router::archive::rooms::{Clearing, Founder, RoomArchiveState, SenderVisibility};
 use jabiru_session_manager::server_events::{EventKind, EventQueueFull};
 use jabiru_store::change::ChangeError;
 use jabiru_util::supervision::spawn;
@@ -273,16 +273,23 @@ impl MucService {
     ///
     /// Called when a room is removed, and also before a room is created. The occupants of a new
     /// room must not see the messages of an earlier room with the same name.
-    pub(super) async fn clear_archive(&self, name: &BareJid) -> Result<(), ChangeError> {
+    pub(super) async fn clear_archive(
+        &self,
+        name: &BareJid,
+        clearing: Clearing,
+    ) -> Result<Option<u64>, ChangeError> {
         let begun = Instant::now();
-        while let Err(error) = self.router.archive().clear_room(name).await {
+        loop {
+            let error = match self.router.archive().clear_room(name, clearing).await {
+                Ok(last) => return Ok(last),
+                Err(error) => error,
+            };
             warn!(%error, room = %name, "cannot delete the archive of a room");
             if begun.elapsed() >= REQUEST_TIME_MAX {
                 return Err(error);
             }
             sleep(RETRY_PAUSE).await;
         }
-        Ok(())
     }
 
     /// Refuses a message for which the room's backup node, or the archive's queue, has no space.

@@ -1,4 +1,4 @@
-//! Reads, writes and deletes a room's rows in `muc::tables`.
+//! Reads and writes a room's rows in `muc::tables`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,9 +6,7 @@ use std::time::Duration;
 use jabiru_store::budget::Payer;
 use jabiru_store::change::{CHANGE_BYTES_MAX, ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
-use jabiru_store::owner_rows::OwnerRows;
 use jabiru_store::row::millis_from_hlc;
-use jabiru_store::table::{OwnerTable, RowKey, RowValue};
 use jabiru_util::supervision::spawn;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_util::{debug, warn};
@@ -23,13 +21,10 @@ use crate::service::MucService;
 use crate::state::RoomState;
 use crate::step::{RoomOutput, RoomStep};
 use crate::step_stanzas::StepStanzas;
-use crate::tables::{
-    CREATOR, Counted, DETAILS, FORMER_OWNERS, HATS, INDEXED, LAST_USE, MEMBERS, NICKS,
-    REGISTRATIONS, WORN_HATS,
-};
+use crate::tables::{Counted, DETAILS, FORMER_OWNERS, HATS, LAST_USE, MEMBERS, WORN_HATS};
 
 /// The maximum number of rows that are written, or deleted, in one change.
-const BATCH_ROWS_MAX: usize = 2_000;
+pub(super) const BATCH_ROWS_MAX: usize = 2_000;
 
 /// How long a room waits for the index of its accounts, whose home nodes may be lost. The index is
 /// then completed in the background. This is an unmeasured default.
@@ -37,22 +32,6 @@ const INDEX_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// The time between two records of a room's use.
 const USE_SECONDS: u64 = 3_600;
-
-/// Adds the removals of the first rows of a table. Returns whether that leaves none.
-fn remove_page<K: RowKey + ?Sized, V: RowValue>(
-    rows: &OwnerRows<'_>,
-    table: &OwnerTable<K, V>,
-    as_key: fn(&K::Parsed) -> &K,
-    removals: &mut Vec<DurableChange>,
-) -> Result<bool, StoreError> {
-    let mut next = Some(Vec::new());
-    while let Some(from) = next.take_if(|_| removals.len() < BATCH_ROWS_MAX) {
-        let page = rows.page(table, &from, BATCH_ROWS_MAX)?;
-        removals.extend(page.rows.iter().map(|(key, _)| table.remove(rows.owner(), as_key(key))));
-        next = page.next;
-    }
-    Ok(next.is_none())
-}
 
 impl MucService {
     /// Reads the room's rows again if they may have changed, and tells the occupants what has. Must
@@ -200,52 +179,6 @@ impl MucService {
             drop(done);
         });
         let _ = timeout(INDEX_TIME_MAX, is_done).await;
-    }
-
-    /// Deletes some rows of a room that has ended. Returns whether none are left.
-    pub(super) async fn clear_some_rows(&self, name: &BareJid) -> Result<bool, ChangeError> {
-        let rows = self.modules.durable.load(name.as_str()).await?;
-        let mut removals = self.end_notes(&rows)?;
-        for table in [&INDEXED, &LAST_USE, &CREATOR] {
-            let is_stored = rows.get(table, &())?.is_some();
-            removals.extend(is_stored.then(|| table.remove(name.as_str(), &())));
-        }
-        let is_done = !rows.has_any(&DETAILS, b"")?
-            || remove_page(&rows, &MEMBERS, |key| key, &mut removals)?
-                && remove_page(&rows, &REGISTRATIONS, |key| key, &mut removals)?
-                && remove_page(&rows, &NICKS, |key| key, &mut removals)?
-                && remove_page(&rows, &WORN_HATS, |key| key, &mut removals)?
-                && remove_page(&rows, &HATS, |key| key, &mut removals)?
-                && remove_page(&rows, &FORMER_OWNERS, |key| key, &mut removals)?
-                && remove_page(&rows, &DETAILS, |key| key, &mut removals)?;
-        if !removals.is_empty() {
-            self.store_unnoted_rows(name, removals).await?;
-        }
-        Ok(is_done)
-    }
-
-    /// Deletes all that an earlier room of this name has left, before a room is created.
-    pub(super) async fn clear_for_creation(&self, name: &BareJid) -> Result<(), ChangeError> {
-        while !self.clear_some_rows(name).await? {
-            // a failing disk would show the same rows again and again
-            self.modules.durable.store_error().map_or(Ok(()), Err)?;
-        }
-        self.clear_archive_and_vcard(name).await?;
-        Ok(self.refresh_rows(name).await?)
-    }
-
-    /// Deletes the archive, the vCard and the further rows of a room that has ended. The rows of a
-    /// large room are deleted by and by, and so is all that the store fails to delete.
-    pub(super) async fn clear_room_data(&self, name: &BareJid) {
-        let cleared = async {
-            self.clear_archive_and_vcard(name).await?;
-            self.clear_some_rows(name).await
-        };
-        match cleared.await {
-            Ok(true) => {}
-            Ok(false) => self.plan_upkeep(name),
-            Err(_) => self.plan_clearing(name),
-        }
     }
 
     /// Records that a persistent room is in use, unless that was done in the last hour.

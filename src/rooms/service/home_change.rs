@@ -23,6 +23,7 @@ use crate::missed_messages::missed_messages;
 use crate::namesakes::{must_stay_apart, turn_away};
 use crate::replica_merge::merge_replicas_by_row;
 use crate::service::archive::UnstoredMessages;
+use crate::service::clearing::MergedRooms;
 use crate::service::occupant_delivery::RoomEffect;
 use crate::service::own_rows::KnownNotes;
 use crate::service::roll_call::disputed_sessions;
@@ -51,6 +52,8 @@ pub struct RoomAtHome {
     pub(super) is_stand_in: bool,
     /// When another copy was last merged into this one.
     pub(super) merged_at: Option<Instant>,
+    /// The last merge, until the rows of both sides were compared with it.
+    pub(super) merged_rooms: Option<MergedRooms>,
     /// [`MucService::latest_arrival`] when all members were last asked for their copies.
     pub(super) united_at: u64,
     /// The same when they were last asked for the sessions that the room awaits.
@@ -148,6 +151,8 @@ impl Replicated for MucService {
                 }
                 return (theirs.jid.clone(), turn_away(&mut home.state, &theirs, rand::random()));
             }
+            home.local.merged_rooms =
+                MergedRooms::of([&home.state, &theirs]).or(home.local.merged_rooms);
             note_merge(&mut home.state, &theirs);
             let missed =
                 missed_messages(&home.state, &theirs, self.config_of(&theirs.jid), &catches_up);
@@ -181,6 +186,7 @@ impl Replicated for MucService {
             if let Some(step) = step.flatten() {
                 self.carry_out_step(&name, step).await;
             }
+            self.follow_merged_archive(&name).await;
             // only the archive knows the order of the two sides' messages
             self.check_history_again(&name);
             if stay_apart == Some(true) {

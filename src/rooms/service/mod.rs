@@ -13,6 +13,7 @@ pub mod admin;
 mod archive;
 mod awaited;
 mod bookmark;
+mod clearing;
 mod disco;
 mod forwarded_texts;
 mod further_rows;
@@ -59,7 +60,7 @@ use jabiru_cluster::replicated::{LoadFailed, Replicas};
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_feature_base::listings::Listings;
 use jabiru_router::Router;
-use jabiru_router::archive::rooms::{RoomArchiveState, SenderVisibility, Sending};
+use jabiru_router::archive::rooms::{Founder, RoomArchiveState, SenderVisibility, Sending};
 use jabiru_router::envelope::{EnvelopeCommand, EnvelopeHeader};
 use jabiru_router::extension::Modules;
 use jabiru_router::route_context::RouteContext;
@@ -547,7 +548,7 @@ impl MucService {
         }
         let is_entering = input.stanza.kind == Kind::Presence(PresenceType::Available);
         let from = input.stanza.from.as_ref().map(Jid::bare);
-        let is_admin = from.is_some_and(|from| self.is_admin(name, &from));
+        let is_admin = from.as_ref().is_some_and(|from| self.is_admin(name, from));
         let mut creation_error = None;
         if is_entering && !self.room_exists_here(name) {
             if self.awaits_store(name) {
@@ -562,7 +563,7 @@ impl MucService {
                     let cost = Cost::new(Need::Optional).with_row(&ROOMS, name.as_str(), (0, 0));
                     Box::pin(self.modules.durable.check_budget(&payer, &cost)).await?;
                 }
-                self.clear_for_creation(name).await?;
+                Box::pin(self.clear_for_creation(name, Founder::of(name, from.as_ref()))).await?;
             }
         }
         let archived_message = match retraction::requested_id(&input.stanza) {
@@ -615,6 +616,7 @@ impl MucService {
         archive_query: Option<(Stanza, SenderVisibility)>,
     ) -> bool {
         let has_ended = step.has_room_ended && step.is_replicated();
+        let founder = if has_ended { self.running_founder(name) } else { Founder::ANY };
         let is_stored = self.commit_step(name, step, token, archive_query).await;
         // A room that is empty only because nodes were lost may still exist on the other side of a
         // network split. The archive on that side is deleted when another room gets the same name,
@@ -623,7 +625,7 @@ impl MucService {
             // the change that waits may make the room persistent
             self.plan_clearing(name);
         } else if has_ended && !self.awaits_silent_node(name) {
-            self.clear_room_data(name).await;
+            Box::pin(self.clear_room_data(name, founder)).await;
         }
         is_stored
     }
@@ -662,6 +664,7 @@ impl MucService {
                 }
             }
             self.apply_stored_row(name).await;
+            self.follow_merged_archive(name).await;
             let repair = |state: &mut RoomState| match state.home.rows.write_count {
                 Some(_) if round > 0 => Ok(None),
                 Some(_) => Ok(restore_owner(state, rand::random())),
@@ -812,6 +815,11 @@ impl MucService {
     /// this node became the room's home node and asked the others for their replicas.
     fn may_room_exist_elsewhere(&self, name: &BareJid) -> bool {
         self.replicas.read(name.as_str(), |home| home.may_exist_elsewhere) == Some(true)
+    }
+
+    /// The founder of a room that this node runs.
+    fn running_founder(&self, name: &BareJid) -> Founder {
+        self.read_room(name, |state| state.founder).unwrap_or_default()
     }
 
     fn room_exists_here(&self, name: &BareJid) -> bool {

@@ -308,7 +308,7 @@ impl MucService {
             StoredRoom { settings, affiliations: owners.collect_map(), subject: Bytes::new() };
         let row = founder.append_to(stored.encode());
         rows.push(ROOMS.put(room.as_str(), &(), &row.into()));
-        self.clear_for_creation(room).await?;
+        self.clear_for_creation(room, founder).await?;
         self.modules.durable.change(self.with_notes(room, rows).await?).await?;
         self.update_index(room, owner.into_iter().collect(), Vec::new()).await;
         info!(%room, "room created by an operator");

@@ -232,13 +232,20 @@ impl MucService {
 
     /// The changes for the notes of a room that has ended. A namesake that is away must still learn which
     /// of its rows were replaced.
-    pub(super) fn end_notes(&self, rows: &OwnerRows<'_>) -> Result<Vec<DurableChange>, StoreError> {
+    pub(super) fn end_notes(
+        &self,
+        rows: &OwnerRows<'_>,
+        founder: Founder,
+    ) -> Result<Vec<DurableChange>, StoreError> {
         if self.modules.durable.is_in_database() || !self.has_notes(rows)? {
             return Ok(Vec::new());
         }
         let is_needed = !self.has_rows_of_all_nodes();
         let end = |(key, OwnRow(row)): (Vec<u8>, OwnRow)| {
-            if is_needed {
+            let writer = key.first_chunk::<4>().map_or(0, |bytes| u32::from_be_bytes(*bytes));
+            if Founder(writer).differs_from(founder) {
+                None
+            } else if is_needed {
                 row.map(|_| OWN_ROWS.put(rows.owner(), &key, &OwnRow(None)))
             } else {
                 Some(OWN_ROWS.remove(rows.owner(), &key))

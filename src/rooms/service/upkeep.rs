@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use jabiru_router::archive::rooms::Founder;
 use jabiru_util::supervision::spawn;
 use jabiru_xmpp::jid::BareJid;
 use tokio::time::sleep;
@@ -102,8 +103,8 @@ impl MucService {
             && (!is_review || self.has_ended_for_all(name))
         {
             if leftovers != Leftovers::Rows {
-                self.clear_room_data(name).await;
-            } else if let Ok(false) = self.clear_some_rows(name).await {
+                self.clear_room_data(name, Founder::ANY).await;
+            } else if let Ok(false) = self.clear_some_rows(name, Founder::ANY).await {
                 self.plan_upkeep(name);
             }
         }

@@ -60,13 +60,16 @@ impl MucService {
             .inspect_err(|error| warn!(%error, room = %name, "cannot store the vCard of a room"))
     }
 
-    /// Deletes a room's archive and vCard, but not its row in the table of rooms.
+    /// Deletes the vCard of this founder's room.
     ///
     /// Called when a room is removed. Also called before a room is created, because an earlier room
     /// with the same name may have left data behind.
-    pub(super) async fn clear_archive_and_vcard(&self, name: &BareJid) -> Result<(), ChangeError> {
-        self.clear_archive(name).await?;
-        if !matches!(self.read_vcard(name, Founder::ANY).await, Ok(None)) {
+    pub(super) async fn clear_vcard(
+        &self,
+        name: &BareJid,
+        founder: Founder,
+    ) -> Result<(), ChangeError> {
+        if !matches!(self.read_vcard(name, founder).await, Ok(None)) {
             self.store_vcard(name, &Bytes::new()).await?;
         }
         Ok(())

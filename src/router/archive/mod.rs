@@ -39,7 +39,7 @@ use serde::{Deserialize, Serialize};
 use crate::archive::id::ArchiveId;
 use crate::archive::period::{Period, PeriodPage};
 use crate::archive::rooms::{
-    ArchivedRoomMessage, Founder, RoomArchiveState, SenderVisibility, Sending,
+    ArchivedRoomMessage, Clearing, Founder, RoomArchiveState, SenderVisibility, Sending,
 };
 
 /// Error text used when the server has no archives.
@@ -328,10 +328,15 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
     }
 
     /// Removes a room's archive, and the room's stored setting that turns archiving on or off.
-    /// Called when a room ends or is destroyed, and before a room is created.
-    fn clear_room<'a>(&'a self, room: &'a BareJid) -> ArchiveFuture<'a, Result<(), ChangeError>> {
-        let _ = room;
-        Box::pin(ready(Ok(())))
+    /// Called when a room ends or is destroyed, and before a room is created. With [`Clearing::Nothing`],
+    /// returns the position of the last message, in microseconds.
+    fn clear_room<'a>(
+        &'a self,
+        room: &'a BareJid,
+        clearing: Clearing,
+    ) -> ArchiveFuture<'a, Result<Option<u64>, ChangeError>> {
+        let _ = (room, clearing);
+        Box::pin(ready(Ok(None)))
     }
 
     /// Answers a request for a room's archive. Returns all stanzas for the requester: the archived

@@ -83,6 +83,17 @@ pub enum SenderVisibility {
     Addresses,
 }
 
+/// Which messages are deleted when a room ends or is created.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Clearing {
+    /// All, also earlier ones that only absent nodes have.
+    All,
+    /// Those that this founder's room shows now. A namesake on absent nodes keeps its own.
+    Own(Founder),
+    /// None: they may be of a room that goes on at absent nodes.
+    Nothing,
+}
+
 /// Stands for the first owner of a room. It tells the members and the private messages of a room
 /// from those of a namesake, which another user has created on the other side of a network split.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -191,16 +191,25 @@ fn occupant(node: &Node, user: &str, room: &str, password: &str) -> Raw {
 }
 
 fn split_cluster() -> (TestNetwork, Nodes) {
+    let (network, nodes) = whole_cluster();
+    split(&network, &nodes);
+    (network, nodes)
+}
+
+fn whole_cluster() -> (TestNetwork, Nodes) {
     let network = TestNetwork::build(2);
     let mut nodes = Nodes::prepare_at(network.placements(), "[archive]\nenabled = true\n");
     nodes.list.iter_mut().for_each(Node::spawn);
     nodes.list.iter_mut().for_each(Node::wait_until_serving);
     nodes.wait_until_all_agree();
     ["ann", "eve"].iter().for_each(|user| nodes.account(user, "secret"));
+    (network, nodes)
+}
+
+fn split(network: &TestNetwork, nodes: &Nodes) {
     network.cut(0, 1);
     network.cut(1, 0);
     wait_for("the split", || nodes.list.iter().all(|it| serving_node_count(it) == Some(1)));
-    (network, nodes)
 }
 
 #[test]
@@ -508,5 +517,81 @@ fn notes_of_closed_and_unused_rooms_are_dropped_when_all_nodes_have_met() {
         assert!(first > 0);
         assert_eq!(reviews(), first, "no notes are left");
         assert!(shows(&nodes.list[0], "unused", "ann@ slow_mode_seconds:7"));
+    });
+}
+
+fn archive(client: &mut Raw, room: &str) -> String {
+    ask(client, "set", &format!("{room}@conference.localhost"), "<query xmlns='urn:xmpp:mam:2'/>")
+}
+
+#[test]
+fn closing_a_namesake_deletes_only_its_own_messages() {
+    simulated!();
+    run_alone(async {
+        let (network, nodes) = split_cluster();
+        let rooms = ["a", "b", "c", "d"];
+        let mut clients = Vec::new();
+        for room in rooms {
+            for (node, user) in nodes.list.iter().zip(["ann", "eve"]) {
+                run(node, &format!("room create {room}# --owner {user}@"));
+                clients.push(occupant(node, user, room, ""));
+            }
+            run(&nodes.list[1], &format!("room close {room}#"));
+        }
+        heal(&network, &nodes);
+        let mut ann = login(&nodes.list[0], "ann", "later");
+        for room in rooms {
+            wait_for(&format!("{room} has only its own message"), || {
+                let archived = archive(&mut ann, room);
+                archived.contains("of-ann") && !archived.contains("of-eve")
+            });
+        }
+    });
+}
+
+#[test]
+fn temporary_room_keeps_its_data_when_a_node_that_has_missed_it_creates_a_namesake() {
+    simulated!();
+    run_alone(async {
+        let (network, mut nodes) = whole_cluster();
+        // the namesakes of the first two end before the nodes meet; the others are merged
+        let rooms = ["a", "b", "c", "d", "e", "f"];
+        let form = "<x xmlns='jabber:x:data' type='submit'/>";
+        let unlock = format!("<query xmlns='{MUC}#owner'>{form}</query>");
+        let to = |room: &str| format!("{room}@conference.localhost");
+        let mut anns = rooms.map(|room| occupant(&nodes.list[0], "ann", room, ""));
+        for (ann, room) in anns.iter_mut().zip(rooms) {
+            ask(ann, "set", &to(room), &unlock);
+            ask(ann, "set", &to(room), "<vCard xmlns='vcard-temp'><FN>card</FN></vCard>");
+            assert!(archive(ann, room).contains("of-ann"));
+        }
+        split(&network, &nodes);
+        nodes.list[1].kill();
+        nodes.list[1].start();
+        let mut others = Vec::new();
+        for (room, user) in rooms.into_iter().zip(["eve", "eve", "eve", "eve", "ann", "ann"]) {
+            let mut other = login(&nodes.list[1], user, &format!("other-{room}"));
+            other.send(entry("other", room, "").as_bytes());
+            other.read_until("<subject");
+            ask(&mut other, "set", &to(room), &unlock);
+            let answer = archive(&mut other, room);
+            assert!(answer.contains("<fin") && !answer.contains("of-ann"), "{answer}");
+            assert!(
+                !ask(&mut other, "get", &to(room), "<vCard xmlns='vcard-temp'/>")
+                    .contains(">card<")
+            );
+            others.push(other);
+        }
+        run(&nodes.list[1], "room close a#\nroom close b#");
+        heal(&network, &nodes);
+        for (ann, room) in anns.iter_mut().zip(rooms) {
+            wait_for(&format!("{room} has its message"), || {
+                ann.read_available();
+                archive(ann, room).contains("of-ann")
+            });
+        }
+        for (ann, room) in anns.iter_mut().zip(rooms).take(2) {
+            assert!(ask(ann, "get", &to(room), "<vCard xmlns='vcard-temp'/>").contains(">card<"));
+        }
     });
 }

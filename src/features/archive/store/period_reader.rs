@@ -39,7 +39,7 @@ impl ArchiveStore {
             return Ok(PeriodPage::default());
         }
         let read = move |reader: &ArchiveReader<'_>| {
-            read_entries(&reader.of_room(room.unwrap_or(Founder::ANY)), period)
+            read_entries(&reader.of_room(room.unwrap_or(Founder::ANY))?, period)
         };
         let (entries, rest) = self.storage.page(owner.as_str(), read).await?;
         let mut search = RetractionSearch::new(owner);

@@ -12,7 +12,9 @@ use jabiru_router::archive::ArchivePosition;
 use jabiru_router::archive::config::ArchivePolicy;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::preferences::PREFERENCES;
-use jabiru_router::archive::rooms::{ArchivedRoomMessage, Founder, RoomArchiveState, Sending};
+use jabiru_router::archive::rooms::{
+    ArchivedRoomMessage, Clearing, Founder, RoomArchiveState, Sending,
+};
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_store::change::ChangeError;
@@ -167,7 +169,7 @@ impl ArchiveStore {
         }
         self.wait_until_complete(room).await?;
         let read = move |reader: &ArchiveReader<'_>| {
-            let reader = reader.of_room(founder);
+            let reader = reader.of_room(founder)?;
             let mut latest: Vec<ArchiveEntry> = Vec::new();
             while latest.len() < count {
                 let before = latest.last().map(|oldest| oldest.id);
@@ -230,11 +232,29 @@ impl ArchiveStore {
     ///
     /// # Errors
     /// [`ChangeError`].
-    pub async fn clear_room(&self, room: &BareJid) -> Result<(), ChangeError> {
+    pub async fn clear_room(
+        &self,
+        room: &BareJid,
+        clearing: Clearing,
+    ) -> Result<Option<u64>, ChangeError> {
         let owner = room.as_str();
         self.wait_until_stored(owner).await;
-        self.storage.clear(owner).await?;
-        self.storage.erase_marked(owner).await?;
+        let mut last = None;
+        match clearing {
+            Clearing::Own(founder) if self.storage.log().is_some() => {
+                self.storage.complete(owner).await?;
+                self.storage.erase_own(owner, founder).await?;
+            }
+            Clearing::Nothing if self.storage.log().is_some() => {
+                self.storage.complete(owner).await?;
+                let entries = self.storage.page(owner, |reader| reader.before(None, 1)).await?;
+                last = entries.first().map(|entry| entry.id.micros);
+            }
+            _ => {
+                self.storage.clear(owner).await?;
+                self.storage.erase_marked(owner).await?;
+            }
+        }
         self.remove_index_rows(owner, u64::MAX).await?;
         self.remove_overlaps(owner, u64::MAX).await?;
         let choice = self.durable.load(owner).await?.stored_row(&PREFERENCES, &())?;
@@ -242,6 +262,6 @@ impl ArchiveStore {
             self.durable.change([PREFERENCES.remove(owner, &())]).await?;
         }
         self.tails.remove(owner);
-        Ok(())
+        Ok(last)
     }
 }

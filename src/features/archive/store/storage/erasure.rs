@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jabiru_router::archive::id::ArchiveId;
+use jabiru_router::archive::rooms::Founder;
 use jabiru_store::budget::Need;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
@@ -25,6 +26,7 @@ use jabiru_util::warn;
 use tokio::runtime::Handle;
 use tokio::time::sleep;
 
+use crate::archive::store::paging::ArchiveEntries;
 use crate::archive::store::record::{ArchiveEntry, LoggedMessage, archive_id, record_id};
 use crate::archive::store::storage::ArchiveStorage;
 use crate::archive::store::storage::message_rows::message_row;
@@ -69,6 +71,27 @@ impl ArchiveStorage {
             Some(last) => self.note_erasure(owner, RecordId::MIN..=last).await,
             None => Ok(()),
         }
+    }
+
+    /// Removes the messages that a founder's room shows, and makes all nodes erase them. Unlike a mark,
+    /// this leaves those of a namesake.
+    pub(crate) async fn erase_own(
+        self: &Arc<Self>,
+        room: &str,
+        founder: Founder,
+    ) -> Result<(), ChangeError> {
+        let mut removed: Option<(ArchiveId, ArchiveId)> = None;
+        loop {
+            let after = removed.map(|(_, last)| last);
+            let page =
+                self.page(room, move |reader| reader.of_room(founder)?.after(after, READ_MAX));
+            let ids: Vec<ArchiveId> = page.await?.iter().map(|entry| entry.id).collect();
+            let Some((&first, &last)) = ids.first().zip(ids.last()) else { break };
+            self.remove(room, &ids).await?;
+            removed = Some((removed.map_or(first, |(first, _)| first), last));
+        }
+        let Some((first, last)) = removed else { return Ok(()) };
+        self.note_erasure(room, record_id(first)..=record_id(last)).await
     }
 
     /// Replaces retracted messages by their tombstones, and makes all nodes erase them.

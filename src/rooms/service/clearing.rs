@@ -1,0 +1,193 @@
+//! Deletes the data of a room when it ends, and what an earlier one has left when it is created.
+//!
+//! While nodes are absent, a namesake may run there (`namesakes`). A room then deletes only what is its own,
+//! and hides the rest from itself. That is deleted when all nodes have met and none has the room.
+
+use jabiru_cluster::protocol::Protocol;
+use jabiru_router::archive::rooms::{Clearing, Founder};
+use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_store::engine::StoreError;
+use jabiru_store::owner_rows::OwnerRows;
+use jabiru_store::table::{OwnerTable, RowKey, RowValue};
+use jabiru_xmpp::jid::BareJid;
+
+use crate::fields::ROOMS;
+use crate::granted::Granted;
+use crate::history::oldest_micros;
+use crate::namesakes::{archive_start, start_key};
+use crate::service::MucService;
+use crate::service::further_rows::BATCH_ROWS_MAX;
+use crate::service::own_rows::note_of;
+use crate::state::RoomState;
+use crate::tables::{
+    CREATOR, DETAILS, Detail, FORMER_OWNERS, HATS, INDEXED, LAST_USE, MEMBERS, NICKS,
+    REGISTRATIONS, WORN_HATS,
+};
+
+/// What two copies that were merged say of the room's age.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct MergedRooms {
+    founders: [Founder; 2],
+    oldest_micros: Option<u64>,
+}
+
+impl MergedRooms {
+    pub(super) fn of(sides: [&RoomState; 2]) -> Option<Self> {
+        sides.iter().all(|side| side.exists()).then(|| Self {
+            founders: sides.map(|side| side.founder),
+            oldest_micros: sides.into_iter().filter_map(oldest_micros).min(),
+        })
+    }
+}
+
+/// Adds the removals of the first rows of a table; with `only`, of those of that founder. Returns whether that
+/// leaves none.
+fn remove_page<K: RowKey + ?Sized, V: RowValue>(
+    rows: &OwnerRows<'_>,
+    table: &OwnerTable<K, V>,
+    as_key: fn(&K::Parsed) -> &K,
+    only: Option<Founder>,
+    removals: &mut Vec<DurableChange>,
+) -> Result<bool, StoreError> {
+    let mut next = Some(Vec::new());
+    while let Some(from) = next.take_if(|_| removals.len() < BATCH_ROWS_MAX) {
+        let page = rows.page(table, &from, BATCH_ROWS_MAX)?;
+        for (key, value) in &page.rows {
+            if only.is_none_or(|own| Founder::split_off(&value.to_row()).1 == own) {
+                removals.push(table.remove(rows.owner(), as_key(key)));
+            }
+        }
+        next = page.next;
+    }
+    Ok(next.is_none())
+}
+
+fn has_rows_of_namesake(rows: &OwnerRows<'_>, founder: Founder) -> Result<bool, StoreError> {
+    Ok(founder != Founder::ANY
+        && (rows.all(&DETAILS)?.iter().any(|(_, row)| row.1.differs_from(founder))
+            || rows.all(&HATS)?.iter().any(|(_, row)| row.1.differs_from(founder))
+            || (rows.page(&MEMBERS, b"", BATCH_ROWS_MAX)?.rows.iter())
+                .any(|(_, row)| row.1.differs_from(founder))))
+}
+
+impl MucService {
+    fn may_have_namesake(&self) -> bool {
+        !self.has_rows_of_all_nodes() && self.modules.cluster.members().version() >= Protocol::V5
+    }
+
+    /// Deletes some rows of a room that has ended, but not those of the namesakes of `founder`. Returns
+    /// whether none are left.
+    pub(super) async fn clear_some_rows(
+        &self,
+        name: &BareJid,
+        founder: Founder,
+    ) -> Result<bool, ChangeError> {
+        let rows = self.modules.durable.load(name.as_str()).await?;
+        let mut removals = self.end_notes(&rows, founder)?;
+        for table in [&INDEXED, &LAST_USE, &CREATOR] {
+            let is_stored = rows.get(table, &())?.is_some();
+            removals.extend(is_stored.then(|| table.remove(name.as_str(), &())));
+        }
+        // a namesake needs the rows without a founder too, but a registration would subscribe to the new room
+        let only = has_rows_of_namesake(&rows, founder)?.then_some(founder);
+        if only.is_some() {
+            self.counted_rooms.lock().rooms.remove(name);
+        }
+        let is_done = !rows.has_any(&DETAILS, b"")?
+            || remove_page(&rows, &MEMBERS, |key| key, only, &mut removals)?
+                && remove_page(&rows, &REGISTRATIONS, |key| key, None, &mut removals)?
+                && remove_page(&rows, &NICKS, |key| key, only, &mut removals)?
+                && remove_page(&rows, &WORN_HATS, |key| key, only, &mut removals)?
+                && remove_page(&rows, &HATS, |key| key, only, &mut removals)?
+                && remove_page(&rows, &FORMER_OWNERS, |key| key, only, &mut removals)?
+                && remove_page(&rows, &DETAILS, |key| key, only, &mut removals)?;
+        if !removals.is_empty() {
+            self.store_unnoted_rows(name, removals).await?;
+        }
+        Ok(is_done)
+    }
+
+    /// Deletes or hides all that an earlier room of this name has left, before `founder` creates one.
+    pub(super) async fn clear_for_creation(
+        &self,
+        name: &BareJid,
+        founder: Founder,
+    ) -> Result<(), ChangeError> {
+        let (own, clearing) = if self.may_have_namesake() {
+            (founder, Clearing::Nothing)
+        } else {
+            (Founder::ANY, Clearing::All)
+        };
+        // before the rows, one of which says whose it is
+        self.clear_vcard(name, own).await?;
+        while !self.clear_some_rows(name, own).await? {
+            // a failing disk would show the same rows again and again
+            self.modules.durable.store_error().map_or(Ok(()), Err)?;
+        }
+        if let Some(last) = self.clear_archive(name, clearing).await? {
+            let start = Granted(Detail(last.saturating_add(1).to_string()), founder);
+            let start = DETAILS.put(name.as_str(), start_key(founder).as_str(), &start);
+            self.store_unnoted_rows(name, vec![start]).await?;
+        }
+        self.update_room(name, |state| {
+            if !state.exists() {
+                state.founder = own;
+            }
+        });
+        Ok(self.refresh_rows(name).await?)
+    }
+
+    /// Deletes the archive, the vCard and the further rows of a room that has ended. The rows of a
+    /// large room are deleted by and by, and so is all that the store fails to delete.
+    pub(super) async fn clear_room_data(&self, name: &BareJid, founder: Founder) {
+        let (own, clearing) = if self.may_have_namesake() {
+            (founder, Clearing::Own(founder))
+        } else {
+            (Founder::ANY, Clearing::All)
+        };
+        let cleared = async {
+            self.clear_archive(name, clearing).await?;
+            self.clear_vcard(name, own).await?;
+            let is_done = self.clear_some_rows(name, own).await?;
+            if clearing != Clearing::All {
+                // any note has the room reviewed when all nodes have met
+                let note = note_of(name, Founder::ANY, &ROOMS.remove(name.as_str(), &()));
+                self.store_unnoted_rows(name, vec![note]).await?;
+            }
+            Ok::<bool, ChangeError>(is_done)
+        };
+        match cleared.await {
+            Ok(true) => {}
+            Ok(false) => self.plan_upkeep(name),
+            Err(_) => self.plan_clearing(name),
+        }
+    }
+
+    /// Shows a room the messages from before its start, if it has become one with the room that they are of.
+    /// Must run in the room's queue.
+    pub(super) async fn follow_merged_archive(&self, name: &BareJid) -> Option<()> {
+        let (merged, founder) = self
+            .replicas
+            .read(name.as_str(), |home| Some((home.local.merged_rooms?, home.state.founder)))??;
+        let durable = &self.modules.durable;
+        let has_all_rows = durable.has_caught_up() && durable.store_error().is_none();
+        let rows = durable.load(name.as_str()).await.ok()?;
+        if let Some(start) = archive_start(&rows, founder).ok()? {
+            let mut is_older = merged.oldest_micros.is_some_and(|oldest| oldest < start);
+            for other in merged.founders {
+                is_older |= has_all_rows
+                    && other.differs_from(founder)
+                    && archive_start(&rows, other).ok()?.is_none();
+            }
+            if is_older {
+                let removal = DETAILS.remove(name.as_str(), start_key(founder).as_str());
+                // a failure is logged, and the next stanza tries again
+                Box::pin(self.store_unnoted_rows(name, vec![removal])).await.ok()?;
+            }
+        }
+        if has_all_rows {
+            self.replicas.update(name.as_str(), |home| home.local.merged_rooms = None);
+        }
+        Some(())
+    }
+}
