@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jabiru_router::archive::rooms::Founder;
+use jabiru_store::fields::without_field_times;
 use jabiru_util::supervision::spawn;
 use jabiru_xmpp::jid::BareJid;
 use tokio::time::sleep;
@@ -13,6 +14,7 @@ use tokio::time::sleep;
 use crate::departures::announce_departures;
 use crate::handler::finish_step;
 use crate::members::INLINE_MEMBERS_MAX;
+use crate::room_parts::StoredRoom;
 use crate::row_access::RowAccess;
 use crate::service::MucService;
 use crate::state::RoomState;
@@ -100,7 +102,7 @@ impl MucService {
             }
             Box::pin(self.drop_notes(name)).await;
         } else if !self.may_room_exist_elsewhere(name)
-            && (!is_review || self.has_ended_for_all(name))
+            && (!is_review || self.has_ended_for_all(name).await)
         {
             if leftovers != Leftovers::Rows {
                 self.clear_room_data(name, Founder::ANY).await;
@@ -112,7 +114,15 @@ impl MucService {
     }
 
     /// Whether no node can have a room that this node has opened and united in vain.
-    fn has_ended_for_all(&self, name: &BareJid) -> bool {
+    async fn has_ended_for_all(&self, name: &BareJid) -> bool {
+        // a room whose row cannot be decoded does not run either
+        let is_closed = |row: &[u8]| {
+            StoredRoom::decode_settings(without_field_times(row))
+                .is_some_and(|it| !it.is_persistent)
+        };
+        if !self.read_row(name).await.is_ok_and(|row| row.is_none_or(|(_, row)| is_closed(&row))) {
+            return false;
+        }
         let arrival = self.latest_arrival();
         let is_vacant = self.replicas.read(name.as_str(), |home| {
             !home.state.exists() && !home.state.home.awaits_store && home.local.united_at >= arrival
