@@ -26,7 +26,6 @@ use jabiru_util::warn;
 use tokio::runtime::Handle;
 use tokio::time::sleep;
 
-use crate::archive::store::paging::ArchiveEntries;
 use crate::archive::store::record::{ArchiveEntry, LoggedMessage, archive_id, record_id};
 use crate::archive::store::storage::ArchiveStorage;
 use crate::archive::store::storage::message_rows::message_row;
@@ -50,6 +49,9 @@ const ORPHAN_AGE_MICROS: u64 = 60_000_000;
 
 /// Number of records that are read at a time.
 const READ_MAX: usize = 256;
+
+/// Number of messages that one write removes.
+const REMOVED_MAX: usize = 4_096;
 
 /// Number of messages that one change replaces.
 const REPLACED_MAX: usize = 16;
@@ -80,18 +82,25 @@ impl ArchiveStorage {
         room: &str,
         founder: Founder,
     ) -> Result<(), ChangeError> {
-        let mut removed: Option<(ArchiveId, ArchiveId)> = None;
-        loop {
-            let after = removed.map(|(_, last)| last);
-            let page =
-                self.page(room, move |reader| reader.of_room(founder)?.after(after, READ_MAX));
-            let ids: Vec<ArchiveId> = page.await?.iter().map(|entry| entry.id).collect();
-            let Some((&first, &last)) = ids.first().zip(ids.last()) else { break };
-            self.remove(room, &ids).await?;
-            removed = Some((removed.map_or(first, |(first, _)| first), last));
+        let ids = self.ids_of_founder(room, founder, RecordId::MAX).await?;
+        let Some((first, last)) = ids.first().zip(ids.last()) else { return Ok(()) };
+        // one id alone would be a retraction
+        let end = record_id(*last).next().unwrap_or(RecordId::MAX);
+        self.note_erasure(room, record_id(*first)..=end).await?;
+        for batch in ids.chunks(REMOVED_MAX) {
+            self.remove(room, batch).await?;
         }
-        let Some((first, last)) = removed else { return Ok(()) };
-        self.note_erasure(room, record_id(first)..=record_id(last)).await
+        Ok(())
+    }
+
+    /// The ranges that [`Self::erase_own`] has noted.
+    pub(super) async fn ranges_of_closed_rooms(
+        &self,
+        owner: &str,
+    ) -> Result<Vec<RangeInclusive<RecordId>>, StoreError> {
+        let mut ranges = self.erased_ranges(owner).await?;
+        ranges.retain(|range| *range.start() > RecordId::MIN && range.start() != range.end());
+        Ok(ranges)
     }
 
     /// Replaces retracted messages by their tombstones, and makes all nodes erase them.

@@ -170,9 +170,11 @@ impl ArchiveStorage {
     ) -> Result<Vec<DurableChange>, StoreError> {
         let is_recreated = self.durable.load(owner).await?.is_recreated()?;
         let view = self.deletions.view(owner)?;
+        let closed = self.ranges_of_closed_rooms(owner).await?;
         let (mut records, mut rows) = (Vec::new(), Vec::new());
         for entry in messages {
-            let is_hidden = view.is_room_closed && record_id(entry.id) < view.mark;
+            let is_hidden = view.is_room_closed && record_id(entry.id) < view.mark
+                || closed.iter().any(|range| range.contains(&record_id(entry.id)));
             if is_recreated || is_hidden || self.log.is_none() {
                 rows.push(message_row(owner, entry.id, &entry.record));
                 continue;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use jabiru_accounts::accounts::ACCOUNTS;
 use jabiru_router::archive::id::ArchiveId;
+use jabiru_router::archive::rooms::Founder;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_store::index::REMOVED;
@@ -135,7 +136,18 @@ impl ArchiveStorage {
         owner: &str,
         end: RecordId,
     ) -> Result<Vec<ArchiveId>, StoreError> {
+        self.ids_of_founder(owner, Founder::ANY, end).await
+    }
+
+    /// The same for the messages that a founder's room shows.
+    pub(super) async fn ids_of_founder(
+        self: &Arc<Self>,
+        owner: &str,
+        founder: Founder,
+        end: RecordId,
+    ) -> Result<Vec<ArchiveId>, StoreError> {
         self.page(owner, move |reader| {
+            let reader = reader.of_room(founder)?;
             let mut ids: Vec<ArchiveId> = Vec::new();
             loop {
                 let entries = reader.after(ids.last().copied(), READ_MAX)?;
