@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use jabiru_accounts::accounts::ACCOUNTS;
+use jabiru_rooms::namesakes::archive_start;
 use jabiru_router::archive::config::Config;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::preferences::BACKUP;
@@ -27,6 +28,7 @@ use jabiru_store::engine::StoreError;
 use jabiru_store::log::driver::RetentionPolicy;
 use jabiru_store::log::record::{LogRecord, RecordId};
 use jabiru_store::log::store::LogSize;
+use jabiru_store::owner_rows::OwnerRows;
 use jabiru_store::row_owners::AccountIncarnation;
 use jabiru_store::schema::{IndexTerms, Place};
 use jabiru_store::table::OwnerTable;
@@ -95,6 +97,16 @@ fn mark_value(is_room_closed: bool) -> Bytes {
 }
 
 impl ArchiveView {
+    /// The view of a founder's room: without the private messages of namesakes, and all before its start.
+    pub(super) fn of_room(
+        self,
+        rows: &OwnerRows<'_>,
+        founder: Founder,
+    ) -> Result<Self, StoreError> {
+        let start = archive_start(rows, founder)?.map_or(RecordId::MIN, RecordId::first_at);
+        Ok(Self { founder, mark: self.mark.max(start), ..self })
+    }
+
     /// No record before this id is visible.
     pub(super) fn first_id(&self) -> RecordId {
         self.first_unmarked().max(self.removed_at.unwrap_or_default())

@@ -102,8 +102,8 @@ impl ArchiveStorage {
 
     /// Exported messages name no founder, so those of a room's namesakes are left out.
     fn exported_view(&self, owner: &str) -> Result<ArchiveView, StoreError> {
-        let founder = stored_founder(&self.durable.loaded(owner)?)?;
-        Ok(ArchiveView { founder, ..self.deletions.view(owner)? })
+        let rows = self.durable.loaded(owner)?;
+        self.deletions.view(owner)?.of_room(&rows, stored_founder(&rows)?)
     }
 
     fn to_backup_rows(&self, records: &[OwnedRecord]) -> Result<Vec<BackupRow>, StoreError> {

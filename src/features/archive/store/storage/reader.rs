@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use jabiru_rooms::namesakes::{archive_start, stored_founder};
+use jabiru_rooms::namesakes::stored_founder;
 use jabiru_router::archive::ArchivePosition;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::rooms::Founder;
@@ -78,10 +78,8 @@ impl ArchiveStorage {
 impl ArchiveReader<'_> {
     /// A reader that skips the private messages of a room's namesakes, and all from before its start.
     pub(crate) fn of_room(&self, founder: Founder) -> Result<Self, StoreError> {
-        let start = archive_start(&self.durable.loaded(self.owner)?, founder)?;
-        let start = start.map_or(RecordId::MIN, RecordId::first_at);
-        let view = ArchiveView { founder, mark: self.view.mark.max(start), ..self.view };
-        Ok(Self { view, first_id: self.first_id.max(start), ..*self })
+        let view = self.view.of_room(&self.durable.loaded(self.owner)?, founder)?;
+        Ok(Self { view, first_id: self.first_id.max(view.first_id()), ..*self })
     }
 
     /// The size of the messages from `first` on, without reading them. It may be too large.
