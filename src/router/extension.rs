@@ -203,6 +203,16 @@ pub enum Effect {
         /// The address that gets the presence.
         viewer: Jid,
     },
+    /// Ends the presence that `viewer` may have got from sessions that have become available while it
+    /// was losing its right to see them.
+    HideNewSessions {
+        /// The account of the sessions.
+        account: BareJid,
+        /// The address that may no longer see them.
+        viewer: Jid,
+        /// The sessions that were available before.
+        earlier: Vec<Jid>,
+    },
     /// Sends an event of a PEP node to all clients that have asked for events of this PEP node and
     /// may read it.
     SendPepEvent {

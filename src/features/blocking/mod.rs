@@ -15,6 +15,7 @@ use jabiru_router::extension::{
     Answer, Effect, Extension, ExtensionInfo, HookVerdict, IqContext, IqReply, IqResult, LateCheck,
     Modules, SessionFlagChange, StanzaHooks,
 };
+use jabiru_router::im::presence::unavailable_presence;
 use jabiru_router::unread_rows::RowsRead;
 use jabiru_session_manager::session;
 use jabiru_store::change::ChangeError;
@@ -280,13 +281,13 @@ impl Blocking {
         let after = before.after(&new, BlockListChange::Block);
         let hidden = newly_covered(modules, account, &before, &after, &new)?;
         let notifications = reporting::store_reports(modules, account, element).await?;
+        let effects_before = hide_presence(modules, account, hidden);
         // all of them, because the other side of a split may have unblocked some
         let written = Vec::from_iter(items.iter().cloned());
         self.change(modules, account, &before, &written, BlockListChange::Block).await?;
         let mut effects_after =
             pushes(modules, account, &item_list("block", items.iter().map(Jid::as_str)));
         effects_after.extend(notifications);
-        let effects_before = hide_presence(modules, account, hidden);
         Ok(IqReply { effects_before, effects_after, ..IqReply::default() })
     }
 
@@ -380,7 +381,7 @@ fn changed_in(
     modules.durable.loaded(account.as_str())?.changed_in(&BLOCKED, &millis)
 }
 
-/// The presence that follows from a block. `blocked` comes from [`newly_covered`].
+/// The presence that follows from a block (§3.3). `blocked` comes from [`newly_covered`].
 fn hide_presence(
     modules: &Modules,
     account: &BareJid,
@@ -515,16 +516,6 @@ fn affected_contacts(
     }
     let accounts: BTreeSet<BareJid> = changed.iter().map(Jid::bare).collect_set();
     accounts.iter().map(|jid| modules.contacts.contact(account, jid)).collect()
-}
-
-/// Builds unavailable presence for `contact`, an address that the account has just blocked (§3.3).
-/// There is one stanza from each of the account's available sessions.
-fn unavailable_presence(modules: &Modules, account: &BareJid, contact: &Jid) -> Vec<Effect> {
-    let entries = modules.sessions.of(account.as_str());
-    let available = entries.iter().filter(|entry| entry.row.priority.is_some());
-    let sessions = available.filter_map(|entry| Jid::parse(&entry.row.jid).ok());
-    let stanzas = sessions.map(|from| presence(PresenceType::Unavailable, from, contact.clone()));
-    stanzas.map(Effect::Route).collect()
 }
 
 fn presence(kind: PresenceType, from: Jid, to: Jid) -> Stanza {

@@ -37,6 +37,7 @@ pub(super) fn presence_type(request: SubscriptionStanza) -> PresenceType {
 
 /// Returns effects that notify a contact that it was removed from the account's roster, with the
 /// presence stanzas of RFC 6121 §2.5.2. `contact` must be the contact as it was before the removal.
+/// As for [`unavailable_presence`], the removal must not be stored yet.
 pub fn end_subscriptions(modules: &Modules, account: &BareJid, contact: &Contact) -> Vec<Effect> {
     let state = contact.subscription.state;
     let presence = |request| {
@@ -52,7 +53,7 @@ pub fn end_subscriptions(modules: &Modules, account: &BareJid, contact: &Contact
         .shared_contact(account, &contact.jid)
         .is_some_and(|shared| shared.is_subscriber());
     if state.has_from() && !is_shared {
-        effects.extend(unavailable_presence(modules, account, &contact.jid));
+        effects.extend(unavailable_presence(modules, account, contact.jid.as_jid()));
     }
     if state.has_from() || state.is_pending_in() {
         effects.push(presence(SubscriptionStanza::Unsubscribed));
@@ -61,15 +62,17 @@ pub fn end_subscriptions(modules: &Modules, account: &BareJid, contact: &Contact
 }
 
 /// Returns effects that send unavailable presence to `to` from each available session of an
-/// account. Used when `to` is no longer allowed to see the account's presence.
-pub fn unavailable_presence(modules: &Modules, account: &BareJid, to: &BareJid) -> Vec<Effect> {
+/// account. Call this before the change is stored that ends the right of `to` to see them: it takes
+/// effect before it is confirmed, and `to` must not learn of a session that begins in between.
+pub fn unavailable_presence(modules: &Modules, account: &BareJid, to: &Jid) -> Vec<Effect> {
     let entries = modules.sessions.of(account.as_str());
     let available = entries.iter().filter(|entry| entry.row.priority.is_some());
-    let sessions = available.filter_map(|entry| Jid::parse(&entry.row.jid).ok());
-    sessions
-        .map(|from| empty_presence(PresenceType::Unavailable, from, Some(to.clone().into())))
-        .map(Effect::Route)
-        .collect()
+    let earlier: Vec<Jid> = available.filter_map(|entry| Jid::parse(&entry.row.jid).ok()).collect();
+    let farewell =
+        |from: &Jid| empty_presence(PresenceType::Unavailable, from.clone(), Some(to.clone()));
+    let mut effects: Vec<Effect> = earlier.iter().map(farewell).map(Effect::Route).collect();
+    effects.push(Effect::HideNewSessions { account: account.clone(), viewer: to.clone(), earlier });
+    effects
 }
 
 /// Returns an effect that sends presence from the bare address of an account. Unlike

@@ -244,8 +244,8 @@ async fn remove(modules: &Modules, account: &BareJid, jid: &BareJid) -> IqResult
     if before.item.is_none() {
         return Err(StanzaCondition::ItemNotFound.into());
     }
-    let (_, effects_before) = store_removal::<StanzaError>(modules, account, &before).await?;
     let effects_after = presence::end_subscriptions(modules, account, &before);
+    let (_, effects_before) = store_removal::<StanzaError>(modules, account, &before).await?;
     Ok(IqReply { effects_before, effects_after, ..IqReply::default() })
 }
 

@@ -52,6 +52,7 @@ pub async fn set_contact(
     };
     let after = Contact { item: Some(item), subscription, ..before.clone() };
     let unfinished = roster::unfinished_push(modules, account, (&before, &after), 0);
+    let farewells = presence::unavailable_presence(modules, account, contact.as_jid());
     let confirmation =
         modules.contacts.save(account, &before, &after, stated, unfinished.as_ref()).await?;
     let mut effects = Vec::from_iter(unfinished.map(Effect::Finish));
@@ -61,7 +62,7 @@ pub async fn set_contact(
         effects.extend(roster::push(modules, account, &after));
     }
     if old.is_subscriber() && !new.is_subscriber() {
-        effects.extend(presence::unavailable_presence(modules, account, contact));
+        effects.extend(farewells);
     }
     // The account receives the contact's presence only if the contact's own roster allows that. If
     // it does not, the presence is sent later, when the contact's roster is changed.
@@ -132,9 +133,10 @@ pub async fn remove_contact(
     if before.item.is_none() {
         return Err(AccountCommandError::NoContact);
     }
+    let endings = presence::end_subscriptions(modules, account, &before);
     let (confirmation, mut effects) =
         roster::store_removal::<AccountCommandError>(modules, account, &before).await?;
-    effects.extend(presence::end_subscriptions(modules, account, &before));
+    effects.extend(endings);
     Ok((confirmation, effects))
 }
 

@@ -108,6 +108,7 @@ pub async fn send_request(
         let stanzas = routed.iter().map(stored_request).collect();
         UnfinishedChange::new(&modules.durable, (&account, &contact), kind, stanzas)
     });
+    let farewells = presence::unavailable_presence(modules, &account, contact.as_jid());
     match modules
         .contacts
         .save_computed(&account, &before, &after, stated, unfinished.as_ref())
@@ -127,7 +128,7 @@ pub async fn send_request(
     let mut effects = Vec::from_iter(unfinished.map(Effect::Finish));
     let loses_presence = before.is_subscriber() && !after.is_subscriber();
     if loses_presence {
-        effects.extend(presence::unavailable_presence(modules, &account, &contact));
+        effects.extend(farewells);
     } else if repeats(SubscriptionStanza::Unsubscribed) && !after.is_subscriber() {
         effects.push(presence::of_account(PresenceType::Unavailable, &account, &contact));
     }
@@ -207,6 +208,7 @@ pub async fn receive_request(
         )
     });
     let stated = ContactParts::NONE;
+    let farewells = presence::unavailable_presence(modules, &account, contact.as_jid());
     match modules
         .contacts
         .save_computed(&account, &before, &after, stated, unfinished.as_ref())
@@ -225,7 +227,7 @@ pub async fn receive_request(
     effects.extend(push_for_attempt(modules, &account, (&before, &after), attempt));
     let (before, after) = merged(modules, &account, before, after);
     if before.is_subscriber() && !after.is_subscriber() {
-        effects.extend(presence::unavailable_presence(modules, &account, &contact));
+        effects.extend(farewells);
     } else if repeats(SubscriptionStanza::Unsubscribe) && !after.is_subscriber() {
         effects.push(presence::of_account(PresenceType::Unavailable, &account, &contact));
     }

@@ -198,6 +198,7 @@ impl Presence {
         is_asked: impl Fn(&BoundSession) -> bool,
     ) {
         for address in addresses {
+            self.hide_if_probed(address, viewer);
             let account = address.bare();
             if !self.may_show(&account, viewer) {
                 continue;

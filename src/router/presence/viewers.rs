@@ -1,9 +1,10 @@
 //! Remembers which contacts have got the presence of a session. If a contact loses its right on the other
-//! side of a split, these sessions end their presence for it. The others stay silent, because unavailable
-//! presence would tell the contact their names.
+//! side of a split, or while they log in, these sessions end their presence for it. The others stay silent,
+//! because unavailable presence would tell the contact their names.
 
 use jabiru_accounts::contacts::PresenceContacts;
 use jabiru_cluster::hash::stable_hash;
+use jabiru_cluster::protocol::Protocol;
 use jabiru_session_manager::session::{BoundSession, CONTINUED, SentPresence};
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::PresenceType;
@@ -45,6 +46,37 @@ impl Presence {
     fn is_shared_viewer(&self, account: &BareJid, viewer: &Jid) -> bool {
         let view = self.modules.contacts.shared().of_account(account);
         view.is_some_and(|view| view.is_seen_by(&viewer.bare()))
+    }
+
+    /// Implements [`Effect::HideNewSessions`](crate::extension::Effect::HideNewSessions). Only the node of
+    /// such a session knows whether `viewer` has got its presence, so it gets a probe.
+    pub(crate) fn hide_new_sessions(&self, account: &BareJid, viewer: &Jid, earlier: &[Jid]) {
+        let entries = self.modules.sessions.of(account.as_str());
+        for entry in entries.iter().filter(|entry| entry.row.priority.is_some()) {
+            let jid = Jid::parse(&entry.row.jid).ok().filter(|jid| !earlier.contains(jid));
+            let Some(jid) = jid else { continue };
+            let protocol = self.modules.cluster.members().protocol_of(entry.owner);
+            let knows_viewers = entry.row.flags & CONTINUED == 0 && protocol >= Some(Protocol::V5);
+            // if only one session of a contact is blocked, its others may see the name anyway
+            if knows_viewers && viewer.resource().is_none() {
+                self.send_probes(viewer, [(entry.owner, vec![jid])].into());
+            } else {
+                let farewell = empty_presence(PresenceType::Unavailable, jid, Some(viewer.clone()));
+                self.router.route_with(farewell, RouteContext::default());
+            }
+        }
+    }
+
+    /// Calls [`Self::hide_from`] if an account probes a single session, as no login does.
+    pub(super) fn hide_if_probed(&self, address: &Jid, viewer: &Jid) {
+        if address.resource().is_none() || viewer.resource().is_some() {
+            return;
+        }
+        for session in self.router.resumption.sessions_here(address.bare_str()) {
+            if session.jid.as_jid() == address && session.row().flags & CONTINUED == 0 {
+                self.hide_from(&session, std::slice::from_ref(viewer));
+            }
+        }
     }
 
     /// Ends the presence of `session` for those of `contacts` that have got it, and may no longer see it.

@@ -289,9 +289,7 @@ fn contact_that_is_unsubscribed_during_a_split_sees_no_session_of_the_other_side
         bob.watch("bob", ("ann", &mut ann));
         site.cut_off();
         ann.raw.send(b"<presence to='bob@localhost' type='unsubscribed'/>");
-        // unlike a read, a change follows all that the home node does for the cancellation
-        let other = "<query xmlns='jabber:iq:roster'><item jid='cyd@localhost'/></query>";
-        ann.ask("ann@localhost", "set", other);
+        ann.ask("ann@localhost", "get", "<query xmlns='jabber:iq:roster'/>");
         let _later = [("desk", 0), ("phone", 2)].map(|(resource, at)| {
             let mut client = site.bind("ann", resource, at);
             client.raw.send(b"<presence/>");
