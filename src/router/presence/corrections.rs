@@ -94,7 +94,11 @@ impl Presence {
 
     fn note(&self, from: &Jid, to: Option<&Jid>) {
         let are_needed = self.modules.sessions.may_have_to_catch_up();
-        if are_needed || self.modules.cluster.members().count() > 1 {
+        let is_crowded = are_needed && self.recent.lock().is_crowded();
+        let is_stranger = |to| self.is_foreign(from) && !self.has_asked_for(to, from);
+        if is_crowded && to.is_some_and(is_stranger) {
+            self.recent.lock().skip(Instant::now());
+        } else if are_needed || self.modules.cluster.members().count() > 1 {
             self.recent.lock().insert((from.clone(), to.cloned()), Instant::now(), are_needed);
         }
     }

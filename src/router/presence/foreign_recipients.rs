@@ -48,6 +48,16 @@ pub(super) struct ForeignRecipients {
 }
 
 impl ForeignRecipients {
+    /// Whether `session` has directed presence to an address with the bare JID of `other`.
+    pub(super) fn has(&self, session: FullJid, other: &Jid) -> bool {
+        let bare = other.bare_str();
+        let first: Direction = (session, other.bare().into());
+        let later = self.all.range(first.clone()..);
+        later
+            .take_while(|(from, to)| *from == first.0 && to.as_str().starts_with(bare))
+            .any(|(_, to)| to.bare_str() == bare)
+    }
+
     fn apply(&mut self, direction: Direction, is_shown: bool) {
         let bytes = OVERHEAD_BYTES + direction.0.as_str().len() + direction.1.as_str().len();
         if !is_shown {

@@ -34,6 +34,9 @@ const LATEST: Service<Duration, Vec<(Duration, Bytes)>> =
 /// an unmeasured default.
 const BYTES_MAX: usize = 16 << 20;
 
+/// From this size on, only presence that its recipient has asked for is kept.
+const CROWDED_BYTES: usize = BYTES_MAX / 2;
+
 /// Estimated memory of a kept stanza besides its bytes.
 const OVERHEAD_BYTES: usize = 256;
 
@@ -73,14 +76,20 @@ impl ForeignSenders {
         }
     }
 
-    fn insert(&mut self, (from, to): (&Jid, &Jid), kept: KeptPresence, are_needed: bool) {
+    fn insert(
+        &mut self,
+        (from, to): (&Jid, &Jid),
+        kept: KeptPresence,
+        are_needed: bool,
+        bytes_max: usize,
+    ) {
         if (!are_needed || self.bytes >= BYTES_MAX) && self.pruned_at.elapsed() >= KEPT_TIME_MIN {
             self.prune();
         }
         if let Some(former) = self.latest.get_mut(to).and_then(|senders| senders.remove(from)) {
             self.bytes -= former.bytes();
         }
-        if self.bytes < BYTES_MAX {
+        if self.bytes < bytes_max {
             self.bytes += kept.bytes();
             self.latest.entry(to.clone()).or_default().insert(from.clone(), kept);
         } else if are_needed && let Some(stanzas) = self.overflow_warning.record_event() {
@@ -147,6 +156,17 @@ impl Presence {
         !self.modules.serves(jid.domain()) && !self.modules.muc_domains.contains(jid.domain())
     }
 
+    /// Whether the local user `to` is subscribed to `from`, or has directed presence to it, as to a room.
+    pub(super) fn has_asked_for(&self, to: &Jid, from: &Jid) -> bool {
+        let is_subscribed = || {
+            let contact = self.modules.contacts.contact(&to.bare(), &from.bare());
+            contact.is_ok_and(|contact| contact.is_subscribed_to())
+        };
+        let is_shown = |session| self.foreign_recipients.lock().has(session, from);
+        to.to_full().is_some_and(is_shown)
+            || self.modules.durable.is_loaded(to.bare_str()) && is_subscribed()
+    }
+
     /// Keeps a stanza for a local user, if it is presence from another domain.
     pub(super) fn keep_if_foreign(&self, presence: &Stanza, is_delivered: bool) {
         let (Some(from), Some(to)) = (&presence.from, &presence.to) else { return };
@@ -164,12 +184,15 @@ impl Presence {
         }
         let stanza = presence.write();
         let has_left = is_exit(presence);
+        let is_crowded = self.foreign_senders.lock().bytes >= CROWDED_BYTES;
+        let bytes_max =
+            if is_crowded && !self.has_asked_for(to, from) { CROWDED_BYTES } else { BYTES_MAX };
         let mut senders = self.foreign_senders.lock();
         if has_left {
             senders.forget_room(from.bare_str(), to);
         }
         let kept = KeptPresence { at: Instant::now(), stanza, is_delivered };
-        senders.insert((from, to), kept, are_needed);
+        senders.insert((from, to), kept, are_needed, bytes_max);
     }
 
     /// The latest stanzas of the last `time` for this node's accounts. `None` if a node has not answered.
@@ -232,6 +255,7 @@ impl Presence {
             if !is_allowed {
                 continue;
             }
+            let is_known = self.has_asked_for(to, from);
             // the lock keeps presence that is just arriving behind this one
             let mut senders = self.foreign_senders.lock();
             let own = senders.latest.get(to).and_then(|senders| senders.get(from));
@@ -240,7 +264,10 @@ impl Presence {
             // a stanza for the account may have reached only another session
             if !newest.is_delivered || is_merged || to.resource().is_none() {
                 self.router.write_to_session(session, newest.stanza.clone());
-                senders.insert((from, to), KeptPresence { is_delivered: true, ..newest }, true);
+                // a stranger's stanzas from several nodes must not fill this one
+                let bytes_max = if is_known { BYTES_MAX } else { CROWDED_BYTES };
+                let delivered = KeptPresence { is_delivered: true, ..newest };
+                senders.insert((from, to), delivered, true, bytes_max);
             }
         }
     }

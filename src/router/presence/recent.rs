@@ -81,6 +81,16 @@ impl RecentPresence {
         self.losses.truncate(LOSSES_MAX);
     }
 
+    /// Whether the remaining room is left to notes that no stranger can cause.
+    pub(super) fn is_crowded(&self) -> bool {
+        self.bytes >= BYTES_MAX / 2
+    }
+
+    /// Records that a note is left out.
+    pub(super) fn skip(&mut self, now: Instant) {
+        self.complete_since = now;
+    }
+
     /// Adds a note. No earlier one is forgotten while they `are_needed`.
     pub(super) fn insert(&mut self, note: Note, now: Instant, are_needed: bool) {
         if !are_needed && now.duration_since(self.pruned_at) >= KEPT_TIME_MIN {
@@ -92,7 +102,7 @@ impl RecentPresence {
             self.bytes += bytes_of(&note);
             self.notes.insert(note, now);
         } else {
-            self.complete_since = now;
+            self.skip(now);
         }
     }
 

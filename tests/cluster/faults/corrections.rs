@@ -518,13 +518,21 @@ fn occupant_presence(nickname: &str, attributes: &str) -> String {
 
 #[test]
 fn presence_from_a_foreign_room_reaches_the_other_side_of_a_split() {
-    simulated!(0..2);
+    simulated!(0..3);
     run_alone(async {
         let site = Site::start_with_gateway();
         let (mut room, mut ann) = site.enter_foreign_room();
         room.send(&occupant_presence("gone", ""));
         ann.wait_for("of gone");
         site.cut_off();
+        if seed() == 2 {
+            // a stranger sends more than a node keeps
+            let status = format!("<status>{}</status>", "a".repeat(256 << 10));
+            for number in 0..70 {
+                let addresses = format!("from='eve@gw.localhost/{number}' to='bob@localhost/pc'");
+                room.send(&format!("<presence {addresses}>{status}</presence>"));
+            }
+        }
         room.send(&occupant_presence("gone", " type='unavailable'"));
         room.send(&occupant_presence("new", ""));
         let ping = "<ping xmlns='urn:xmpp:ping'/>";
