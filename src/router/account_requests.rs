@@ -405,6 +405,7 @@ impl Router {
                     let identity = RequestIdentity {
                         dedup_id: context.dedup_id,
                         is_repeated: context.is_repeated,
+                        is_forwarded: context.hops > 0,
                     };
                     let is_pushed = is_pushed_change(&stanza) || stanza.kind.is_subscription();
                     let backups = is_pushed.then(|| Arc::clone(&router.adoption.backups));

@@ -15,6 +15,7 @@ tokio::task_local! {
 pub(crate) struct RequestIdentity {
     pub(crate) dedup_id: DedupId,
     pub(crate) is_repeated: bool,
+    pub(crate) is_forwarded: bool,
 }
 
 /// The deduplication id of the stanza that `session` has just sent. It is 0 unless that is a request
@@ -56,4 +57,10 @@ pub fn current_seed() -> u128 {
 /// Whether a lost node may have carried out the request that this job of an account queue handles.
 pub fn is_repeated() -> bool {
     CURRENT.try_with(|request| request.is_repeated).unwrap_or(false)
+}
+
+/// Whether that request has come from another node, which repeats a change of published data if this one
+/// is lost before its events are safe.
+pub fn is_forwarded() -> bool {
+    CURRENT.try_with(|request| request.is_forwarded).unwrap_or(false)
 }

@@ -169,10 +169,11 @@ impl Pep {
         let mut outcome =
             outcome.map_err(|error| change.failed(cx, (account, node.as_str()), error))?;
         if copy.is_none()
-            && outcome.item.is_none()
+            && (outcome.item.is_none() || !request_identity::is_forwarded())
             && let Some(event) = outcome.event.clone()
         {
-            copy = Box::pin(copy_event(&context, event, None)).await;
+            let replaced = outcome.item.clone().map(|(id, time)| Removal::Replaced(id, time));
+            copy = Box::pin(copy_event(&context, event, replaced)).await;
         }
         if let Some(copy) = copy {
             copy.outlive_job(&context);
@@ -235,7 +236,7 @@ impl Pep {
     }
 }
 
-/// Gives a second cluster node an event that leaves no item.
+/// Gives a second cluster node an event that no repetition of its request would bring.
 async fn copy_event(
     cx: &NodeContext<'_>,
     (event, access): (Stanza, AccessModel),

@@ -1,5 +1,6 @@
 //! Keeps an event that leaves no item on a second cluster node until it is delivered. That node delivers
-//! it if the home node is lost. Other events follow from the stored items (`missed_events`).
+//! it if the home node is lost. Other events of a service follow from the stored items (`missed_events`).
+//! Those of an account are kept too, unless another node repeats their request.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,6 +15,7 @@ use jabiru_cluster::services::{Codec, Service};
 use jabiru_router::Router;
 use jabiru_router::extension::{Effect, Modules};
 use jabiru_session_manager::dedup::DedupId;
+use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
 use jabiru_store::engine::StoreError;
 use jabiru_util::log_rate_limiter::LogRateLimiter;
 use jabiru_util::supervision::spawn;
@@ -67,7 +69,7 @@ struct EventCopy {
     /// [`RowOwner::name`], or the account.
     node: String,
     event: Bytes,
-    /// Set if the change was not stored yet. The event is then delivered only if this is gone.
+    /// If set, the event is delivered only if the rows show this change.
     removal: Option<Removal>,
     pep: Option<PepAudience>,
 }
@@ -92,13 +94,15 @@ pub(crate) struct PepAudience {
     pub(crate) direct: Vec<Jid>,
 }
 
-/// What a request is about to remove.
+/// What a request removes.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Removal {
     /// The node, with these subscribers.
     Node(Vec<Jid>),
     /// The item with this id, and perhaps others.
     Item(String),
+    /// Any former item with this id, by storing one with this time.
+    Replaced(String, u64),
 }
 
 /// The event that `request` will cause, if it is a removal and has an `audience`.
@@ -141,13 +145,16 @@ pub(crate) struct CopyGuard {
 }
 
 impl CopyGuard {
-    /// Keeps the copy until all members have the events of the running job of the account's queue.
+    /// Keeps the copy until all members, and the copies of this node's sessions, have the events of the
+    /// running job of the account's queue.
     pub(crate) fn outlive_job(self, cx: &NodeContext<'_>) {
         let Some(router) = Pubsub::of(cx.modules).router() else { return };
+        let backups = Arc::clone(&router.adoption.backups);
         let job = async move {
             spawn(async move {
                 self.cluster.barrier().await;
-                drop(self);
+                let token = DeliveryToken::default().with_transit(Transit::of(self));
+                backups.forward_when_mirrored(token);
             });
         };
         let account = cx.store.address.as_str();
@@ -271,6 +278,9 @@ async fn deliver_for_account(router: &Arc<Router>, copy: EventCopy) -> Option<()
     let is_true = match copy.removal {
         Some(Removal::Node(_)) => !has_node,
         Some(Removal::Item(id)) => has_node && store.item(&node, &id).ok()?.is_none(),
+        Some(Removal::Replaced(id, time)) => {
+            has_node && store.item(&node, &id).ok()?.is_some_and(|item| item.time == time)
+        }
         None => has_node,
     };
     if !is_true {

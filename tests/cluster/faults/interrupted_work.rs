@@ -418,6 +418,36 @@ fn event_without_an_item_outlives_the_home_node_of_its_account() {
     expect(&mut phone, event);
 }
 
+#[test]
+fn event_of_a_confirmed_item_outlives_the_home_node_of_its_account() {
+    simulated!(0..4);
+    const ACCOUNT: &str = "juliet@localhost";
+    let (network, mut nodes, [home, mut one, mut other]) = start(ACCOUNT, "");
+    let names = [0, 1, 2].map(|at| nodes.list[at].name.parse::<NodeName>().expect("a name"));
+    if *rendezvous_order(ACCOUNT.as_bytes(), &names)[1] == names[other] {
+        std::mem::swap(&mut one, &mut other);
+    }
+    let mut juliet = juliet(&nodes, if seed() % 2 == 1 { one } else { home });
+    let create = "<create node='news'/><configure><x xmlns='jabber:x:data' type='submit'>\
+                  <field var='pubsub#access_model'><value>open</value></field></x></configure>";
+    juliet.send(pubsub_set("create", ACCOUNT, create).as_bytes());
+    juliet.read_until("id='create'");
+    let mut phone = device(&nodes, other, "phone");
+    let subscribe = format!("<subscribe node='news' jid='{ROMEO}'/>");
+    phone.raw.send(pubsub_set("follow", ACCOUNT, &subscribe).as_bytes());
+    expect(&mut phone, "id='follow'");
+    nodes.wait_until_all_agree();
+    let [from, to] = [home, other].map(|at| network.host(at).into());
+    jabiru_simulator::network::set_delay(from, to, GAP / 2);
+    let item = "<publish node='news'><item id='1'><entry xmlns='urn:example'/></item></publish>";
+    juliet.send(pubsub_set("item", ACCOUNT, item).as_bytes());
+    juliet.read_until("id='item'");
+    network.cut(home, other);
+    jabiru_simulator::network::reset_connections(from, to);
+    nodes.list[home].lose_power();
+    expect(&mut phone, "<entry ");
+}
+
 fn archived_numbers(client: &mut ResumableClient) -> Vec<usize> {
     sleep(10 * GAP);
     client.raw.send(b"<iq type='set' id='q'><query xmlns='urn:xmpp:mam:2'/></iq>");
