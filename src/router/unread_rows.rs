@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use jabiru_accounts::contacts::{ROSTER, SUBSCRIPTIONS};
+use jabiru_session_manager::session::BoundSession;
 use jabiru_store::DurableTables;
 use jabiru_store::engine::StoreError;
 use jabiru_util::log_rate_limiter::LogRateLimiter;
@@ -13,9 +14,12 @@ use jabiru_xmpp::jid::{BareJid, Jid};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-/// Maximum number of accounts, and of farewells. Further accounts are dropped, and further farewells
-/// replace others, with a warning. This is an unmeasured default.
-const ENTRIES_MAX: usize = 50_000;
+/// Maximum number of accounts. Further ones are dropped, with a warning. This is an unmeasured default.
+const ACCOUNTS_MAX: usize = 50_000;
+
+/// Maximum size of the farewells, of which those that name no noted account get half. Further ones are
+/// dropped, with a warning: later sessions are less likely to be shown. This is an unmeasured default.
+const FAREWELL_BYTES_MAX: usize = 8 << 20;
 
 /// Repeats the read of an account's rows that has failed.
 pub type RowsRead = fn(&Arc<DurableTables>, &BareJid) -> Result<(), StoreError>;
@@ -23,6 +27,10 @@ pub type RowsRead = fn(&Arc<DurableTables>, &BareJid) -> Result<(), StoreError>;
 /// The sender of unavailable presence that was held back, and its recipient unless it was for all who see
 /// the sender. Unlike other presence, it does not follow from the present state.
 pub type Farewell = (Jid, Option<Jid>);
+
+fn bytes_of((from, to): &Farewell) -> usize {
+    size_of::<Farewell>() + from.as_str().len() + to.as_ref().map_or(0, |to| to.as_str().len())
+}
 
 /// The [`RowsRead`] of an account's contacts.
 ///
@@ -47,6 +55,7 @@ pub(crate) struct UnreadState {
     pub(crate) omissions: Omissions,
     /// An account has none while the nodes make up for it.
     pub(crate) reads: BTreeMap<BareJid, RowsRead>,
+    farewell_bytes: usize,
     overflow_warning: LogRateLimiter,
 }
 
@@ -75,7 +84,7 @@ impl UnreadRows {
     pub(crate) fn insert(&self, account: &BareJid, since: u64, read: RowsRead) -> bool {
         self.0.send_if_modified(|state| {
             let accounts = &mut state.omissions.accounts;
-            if accounts.len() >= ENTRIES_MAX && !accounts.contains_key(account) {
+            if accounts.len() >= ACCOUNTS_MAX && !accounts.contains_key(account) {
                 state.warn_of_overflow();
                 return false;
             }
@@ -99,18 +108,45 @@ impl UnreadRows {
         });
     }
 
-    /// Keeps farewells that the noted accounts may have missed. Does nothing if there are no such accounts.
+    /// Keeps those of `farewells` that are from or to a noted account.
     pub fn keep_farewells(&self, farewells: impl IntoIterator<Item = Farewell>) {
+        self.keep(farewells, false);
+    }
+
+    /// Also keeps all broadcasts, if one of `viewers` is of a noted account: its contacts are unknown.
+    pub(crate) fn keep_farewells_for(
+        &self,
+        viewers: &[Arc<BoundSession>],
+        farewells: impl IntoIterator<Item = Farewell>,
+    ) {
+        let is_noted = |session: &Arc<BoundSession>| {
+            self.0.borrow().omissions.accounts.contains_key(&session.jid.bare())
+        };
+        self.keep(farewells, !self.is_empty() && viewers.iter().any(is_noted));
+    }
+
+    fn keep(&self, farewells: impl IntoIterator<Item = Farewell>, keeps_broadcasts: bool) {
         self.0.send_if_modified(|state| {
             if state.omissions.accounts.is_empty() {
                 return false;
             }
             let mut has_changed = false;
             for farewell in farewells {
-                has_changed |= state.omissions.farewells.insert(farewell);
-                if state.omissions.farewells.len() > ENTRIES_MAX {
-                    state.omissions.farewells.pop_first();
+                let (from, to) = &farewell;
+                let is_noted = |jid: &Jid| state.omissions.accounts.contains_key(&jid.bare());
+                let bytes_max = if is_noted(from) || to.as_ref().is_some_and(is_noted) {
+                    FAREWELL_BYTES_MAX
+                } else if keeps_broadcasts && to.is_none() {
+                    FAREWELL_BYTES_MAX / 2
+                } else {
+                    continue;
+                };
+                let bytes = bytes_of(&farewell);
+                if state.farewell_bytes + bytes > bytes_max {
                     state.warn_of_overflow();
+                } else if state.omissions.farewells.insert(farewell) {
+                    state.farewell_bytes += bytes;
+                    has_changed = true;
                 }
             }
             if has_changed && state.reads.len() < state.omissions.accounts.len() {
@@ -127,7 +163,7 @@ impl UnreadRows {
         for (account, since) in &omissions.accounts {
             self.insert(account, *since, read_contacts);
         }
-        self.keep_farewells(omissions.farewells);
+        self.keep(omissions.farewells, true);
     }
 
     /// The omissions for accounts that can be read again. They stay until [`Self::finish`].
@@ -143,14 +179,49 @@ impl UnreadRows {
 
     /// Forgets the accounts of [`Self::begin`], unless they have missed more since.
     pub(crate) fn finish(&self) {
-        self.0.send_modify(|UnreadState { omissions, reads, .. }| {
+        self.0.send_modify(|UnreadState { omissions, reads, farewell_bytes, .. }| {
             let all = std::mem::take(&mut omissions.accounts).into_iter();
             let (open, done): (BTreeMap<_, _>, BTreeMap<_, _>) =
                 all.partition(|(account, _)| reads.contains_key(account));
             omissions.farewells.retain(|(from, to)| {
                 !open.is_empty() && !done.contains_key(&to.as_ref().unwrap_or(from).bare())
             });
+            *farewell_bytes = omissions.farewells.iter().map(bytes_of).sum();
             omissions.accounts = open;
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn jid(text: &str) -> Jid {
+        Jid::parse(text).expect("an address")
+    }
+
+    fn with_unread_account() -> UnreadRows {
+        let unread = UnreadRows::default();
+        unread.insert(&jid("a@b").bare(), 0, read_contacts);
+        unread
+    }
+
+    #[test]
+    fn farewells_between_readable_accounts_are_not_kept() {
+        let unread = with_unread_account();
+        let needed = [(jid("a@b/1"), None), (jid("c@b/1"), Some(jid("a@b")))];
+        unread.keep_farewells([(jid("c@b/2"), None), (jid("c@b/2"), Some(jid("d@b")))]);
+        unread.keep_farewells(needed.clone());
+        assert_eq!(unread.0.borrow().omissions.farewells, BTreeSet::from(needed));
+    }
+
+    #[test]
+    fn farewells_of_others_leave_room_for_those_of_an_unread_account() {
+        let unread = with_unread_account();
+        unread.keep((0..200_000).map(|number| (jid(&format!("c@b/{number}")), None)), true);
+        unread.keep_farewells([(jid("a@b/1"), None)]);
+        let state = unread.0.borrow();
+        assert!(state.omissions.farewells.len() < 200_000);
+        assert!(state.omissions.farewells.contains(&(jid("a@b/1"), None)));
     }
 }

@@ -225,7 +225,8 @@ impl Presence {
         .await?;
         // for the sessions whose rows could not be read
         self.modules.unread.reach_back(period.first);
-        self.modules.unread.keep_farewells(answers.into_iter().flat_map(|(_, notes)| notes.all));
+        let farewells = answers.into_iter().flat_map(|(_, notes)| notes.all);
+        self.modules.unread.keep_farewells_for(&all_sessions, farewells);
         Some(separation)
     }
 

@@ -103,7 +103,7 @@ impl Presence {
         self.tell_local_sessions_of_loss(&lost);
         self.handle_lost_accounts(&lost);
         let farewells = lost.into_values().flatten().map(|jid| (jid.into(), None));
-        self.modules.unread.keep_farewells(farewells);
+        self.modules.unread.keep_farewells_for(&self.modules.sessions.all_local(), farewells);
     }
 
     /// Removes from the queue of an adopted session the farewells that its node has concluded from a
