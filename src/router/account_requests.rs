@@ -29,7 +29,7 @@ use tokio::sync::oneshot;
 use crate::Router;
 use crate::dispatch::HOPS_MAX;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader, StanzaEnvelopeToken};
-use crate::extension::{Effect, IqAddressee, IqResult};
+use crate::extension::{Effect, HookVerdict, IqAddressee, IqResult};
 use crate::im::subscriptions::{self, SubscriptionAttempt};
 use crate::im::{roster, roster_admin};
 use crate::interrupted_changes::track;
@@ -57,6 +57,12 @@ fn is_pushed_change(stanza: &Stanza) -> bool {
             .child
             .as_ref()
             .is_some_and(|child| matches!(&*child.ns, ROSTER | BLOCKING | PUBSUB | PUBSUB_OWNER))
+}
+
+/// A list that cannot be read is no block: nothing would make up for the stanza.
+fn is_blocked_by_sender(router: &Router, stanza: &Stanza) -> bool {
+    let verdict = router.local_router.filter_sent(stanza);
+    matches!(verdict, HookVerdict::Reject(error) if error.condition == StanzaCondition::NotAcceptable)
 }
 
 /// What the effects of a change take over from the stanza that has asked for it.
@@ -494,7 +500,8 @@ impl Router {
     fn apply_effects_of(&self, cause: &mut Cause, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
-                Effect::Route(stanza) => {
+                Effect::RouteUnlessBlocked(stanza) if is_blocked_by_sender(self, &stanza) => {}
+                Effect::Route(stanza) | Effect::RouteUnlessBlocked(stanza) => {
                     let context = cause.context_for(&stanza);
                     self.route_with(stanza, context);
                 }

@@ -190,6 +190,8 @@ pub struct IqContext<'a> {
 pub enum Effect {
     /// Routes this stanza like any other.
     Route(Stanza),
+    /// Like [`Self::Route`], unless the sender is known to have blocked the recipient.
+    RouteUnlessBlocked(Stanza),
     /// Routes a new message as if a client had sent it: the recipient's archive gets it too.
     SendMessage(Stanza),
     /// Writes this stanza to these sessions, unchanged and without routing it.

@@ -15,7 +15,7 @@ use jabiru_router::extension::{
     Answer, Effect, Extension, ExtensionInfo, HookVerdict, IqContext, IqReply, IqResult, LateCheck,
     Modules, SessionFlagChange, StanzaHooks,
 };
-use jabiru_router::im::presence::unavailable_presence;
+use jabiru_router::im::presence::unavailable_presence_at_block;
 use jabiru_router::unread_rows::RowsRead;
 use jabiru_session_manager::session;
 use jabiru_store::change::ChangeError;
@@ -390,7 +390,7 @@ fn hide_presence(
     let mut effects = Vec::new();
     for (contact, address) in blocked {
         if contact.is_subscriber() {
-            effects.extend(unavailable_presence(modules, account, &address));
+            effects.extend(unavailable_presence_at_block(modules, account, &address));
         }
     }
     effects

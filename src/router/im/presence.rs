@@ -65,12 +65,30 @@ pub fn end_subscriptions(modules: &Modules, account: &BareJid, contact: &Contact
 /// account. Call this before the change is stored that ends the right of `to` to see them: it takes
 /// effect before it is confirmed, and `to` must not learn of a session that begins in between.
 pub fn unavailable_presence(modules: &Modules, account: &BareJid, to: &Jid) -> Vec<Effect> {
+    farewells(modules, account, to, Effect::RouteUnlessBlocked)
+}
+
+/// Like [`unavailable_presence`], for an address that the change blocks.
+pub fn unavailable_presence_at_block(
+    modules: &Modules,
+    account: &BareJid,
+    to: &Jid,
+) -> Vec<Effect> {
+    farewells(modules, account, to, Effect::Route)
+}
+
+fn farewells(
+    modules: &Modules,
+    account: &BareJid,
+    to: &Jid,
+    route: fn(Stanza) -> Effect,
+) -> Vec<Effect> {
     let entries = modules.sessions.of(account.as_str());
     let available = entries.iter().filter(|entry| entry.row.priority.is_some());
     let earlier: Vec<Jid> = available.filter_map(|entry| Jid::parse(&entry.row.jid).ok()).collect();
     let farewell =
         |from: &Jid| empty_presence(PresenceType::Unavailable, from.clone(), Some(to.clone()));
-    let mut effects: Vec<Effect> = earlier.iter().map(farewell).map(Effect::Route).collect();
+    let mut effects: Vec<Effect> = earlier.iter().map(farewell).map(route).collect();
     effects.push(Effect::HideNewSessions { account: account.clone(), viewer: to.clone(), earlier });
     effects
 }

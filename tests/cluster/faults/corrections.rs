@@ -307,6 +307,27 @@ fn contact_that_is_unsubscribed_during_a_split_sees_no_session_of_the_other_side
 }
 
 #[test]
+fn blocked_contact_learns_of_no_session_when_it_is_removed() {
+    simulated!();
+    run_alone(async {
+        let site = Site::start();
+        let mut ann = site.log_in("ann", 0, &[]);
+        let mut bob = site.log_in("bob", 1, &[]);
+        bob.ask("bob@localhost", "get", "<query xmlns='jabber:iq:roster'/>");
+        bob.watch("bob", ("ann", &mut ann));
+        ann.ask("ann@localhost", "set", BLOCK_BOB);
+        let mut desk = site.bind("ann", "desk", 0);
+        desk.raw.send(b"<presence/>");
+        ann.wait_for("from='ann@localhost/desk'");
+        site.nodes.wait_until_all_agree();
+        let item = "<item jid='bob@localhost' subscription='remove'/>";
+        ann.ask("ann@localhost", "set", &format!("<query xmlns='jabber:iq:roster'>{item}</query>"));
+        bob.wait_for("type='unsubscribed'");
+        assert!(!bob.shows("ann") && !bob.received.contains("/desk"), "{}", bob.received);
+    });
+}
+
+#[test]
 fn farewell_that_waits_behind_a_message_does_not_hide_the_next_login() {
     simulated!(0..3);
     run_alone(async {
