@@ -51,7 +51,7 @@ use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::Kind;
 use jabiru_xmpp::stanza::Stanza;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::archive::metrics;
 use crate::archive::store::retractions::Retractions;
@@ -80,6 +80,10 @@ const SHORT_BYTES_MAX: usize = 8 << 10;
 /// them on. Its disk may hang, and later messages wait only for [`WAIT_TIME_MAX`]. This is an unmeasured
 /// default.
 const LOOKUP_TIME: Duration = Duration::from_millis(500);
+
+/// How long the home node searches. Its role moves much earlier if another disk answers. As in a round of
+/// catching up, a disk that is silent for so long must not stop all chat.
+const LOOKUP_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// The pause after which messages that were passed on are looked at again.
 const PASS_ON_PAUSE: Duration = Duration::from_millis(20);
@@ -150,10 +154,16 @@ async fn look_up(
     if repeated.is_empty() {
         return HashMap::new();
     }
-    router.wait_for_lost_node_changes().await;
-    let mut ids = Arc::clone(router.archive()).recent_ids(account).await;
-    repeated.retain(|(id, stanza)| is_conversation(stanza.kind) && !ids.contains_key(id));
-    ids.extend(router.archive().find_originals(account, repeated).await);
+    let mut ids = HashMap::new();
+    let search = async {
+        router.wait_for_lost_node_changes().await;
+        ids = Arc::clone(router.archive()).recent_ids(account).await;
+        repeated.retain(|(id, stanza)| is_conversation(stanza.kind) && !ids.contains_key(id));
+        ids.extend(router.archive().find_originals(account, repeated).await);
+    };
+    if timeout(LOOKUP_TIME_MAX, search).await.is_err() {
+        warn!(%account, "an archive does not answer: messages may be archived twice; check the disks");
+    }
     ids
 }
 

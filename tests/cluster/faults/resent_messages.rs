@@ -1,5 +1,8 @@
 //! Messages that a node or a client sends again are archived once, and in their sender's order.
 
+use std::thread::sleep;
+use std::time::Duration;
+
 use jabiru::cluster::home_node::home_node;
 use jabiru::cluster::node::NodeName;
 use jabiru_simulator::{disk, simulated};
@@ -109,6 +112,22 @@ fn resent_message_leaves_a_home_node_whose_disk_hangs_ahead_of_later_ones() {
     assert_eq!(texts(&reader.read_until("last</body>")), ["first", "resent", "last"]);
     disk::hang(&nodes.list[1].folder, false);
     assert_eq!(texts(&query(&mut reader, &archive)), ["before", "first", "resent", "last"]);
+}
+
+#[test]
+fn message_that_may_be_resent_is_delivered_while_all_disks_hang() {
+    simulated!();
+    let nodes = Nodes::start(2);
+    let [from, to] = [0, 1].map(|node| users_at_home(&nodes, node).remove(0));
+    nodes.account(&from, "secret");
+    nodes.account(&to, "secret");
+    let mut reader = log_in(&nodes.list[1], &to);
+    let mut writer = log_in_after_failed_resumption(&nodes.list[0], &from);
+    nodes.list.iter().for_each(|node| disk::hang(&node.folder, true));
+    writer.send((chat(&to, "1", "first") + &chat(&to, UUID, "last")).as_bytes());
+    sleep(Duration::from_secs(35));
+    assert_eq!(texts(&reader.read_until("last</body>")), ["first", "last"]);
+    nodes.list.iter().for_each(|node| disk::hang(&node.folder, false));
 }
 
 #[test]
