@@ -518,3 +518,27 @@ fn keep_stored_copy(item: &mut OutboxItem<DeliveryToken>) {
         std::mem::replace(&mut item.token, only_id).stored();
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
+    use super::*;
+
+    #[test]
+    fn answers_without_a_stream_keep_their_wire_format() {
+        let account = BareJid::parse("romeo@im").expect("an address");
+        let search = StreamSearch { account, id: "id".into(), h: Some(3), epoch: None };
+        let mut wire_format = WireFormatTest::load("c2s", "search for a stream");
+        for (name, answer) in [
+            ("unknown", StreamAnswer::Unknown),
+            ("ended", StreamAnswer::Ended(4)),
+            ("taken", StreamAnswer::Taken),
+            ("wrong count", StreamAnswer::WrongCount { handled: 4, sent: 2 }),
+            ("pending", StreamAnswer::Pending),
+        ] {
+            wire_format.check_encoding(name, &FIND.sample(&search, &answer));
+        }
+        wire_format.finish();
+    }
+}
