@@ -4,13 +4,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use jabiru_cluster::node::{NodeId, NodeState};
+use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_net::outbox::{Outbox, OutboxItem};
-use jabiru_router::resumption::SETTLE_TIME_MAX;
+use jabiru_router::adoption::fail_requests;
+use jabiru_router::resumption::{SETTLE_TIME_MAX, hold_behind_gap};
 use jabiru_session_manager::client_tokens::ClientTokens;
 use jabiru_session_manager::delivery_token::DeliveryToken;
-use jabiru_session_manager::session::{BoundSession, DISCONNECTED, SessionRef};
+use jabiru_session_manager::session::{BoundSession, DISCONNECTED, SessionRef, content_id};
 use jabiru_session_manager::session_copy::SessionCopy;
 use jabiru_session_manager::session_description::SessionDescription;
 use jabiru_session_manager::session_mirror::SessionMirror;
@@ -176,7 +179,7 @@ impl C2sListener {
         // a client that is resuming at this moment has failed to take the stream from the lost node
         let _arriving = self.whereabouts.begin_arrival(&facts.id);
         if self.resumption_table.contains(&facts.id) {
-            return self.merge_copy(&description, &copy);
+            return self.merge_copy(&description, copy);
         }
         let queued = u32::try_from(copy.ready.len()).ok()?;
         let silence =
@@ -196,6 +199,9 @@ impl C2sListener {
             drop(session.write_missed(OutboxItem { bytes, token: DeliveryToken::default() }, 0));
         }
         resumption.wait_for_adoption(&session);
+        if !held.is_empty() {
+            hold_behind_gap(&session);
+        }
         for (bytes, dedup_id) in held {
             let token = self.router.offline.token_of_uncertain(
                 &session,
@@ -208,17 +214,25 @@ impl C2sListener {
         self.keep_revived(suspended, &description.facts.id).then_some(session)
     }
 
-    /// Gives the messages of a copy to the session of this node that continues the same stream: its
+    /// Gives the stanzas of a copy to the session of this node that continues the same stream: its
     /// client has resumed it here, or it was adopted at an earlier loss of the same node.
     fn merge_copy(
         &self,
         description: &SessionDescription,
-        copy: &SessionCopy,
+        mut copy: SessionCopy,
     ) -> Option<Arc<BoundSession>> {
         let session =
             self.session_of_stream(&description.state.jid.bare(), &description.facts.id)?;
         copy.seen.iter().for_each(|dedup_id| session.note_seen(*dedup_id));
-        for (bytes, dedup_id) in copy.stanzas().filter(|(_, dedup_id)| *dedup_id != 0) {
+        // any other session may have had them long ago
+        let has_gap = (session.awaits_predecessor() || session.awaits_merge())
+            && session.adoption().is_none()
+            && self.cluster.members().version() >= Protocol::V5;
+        let is_lacking = |stanza: &Bytes| {
+            has_gap && content_id(stanza).is_some_and(|id| !session.dedup_window().contains(id))
+        };
+        for (bytes, dedup_id) in copy.stanzas().filter(|(bytes, id)| *id != 0 || is_lacking(bytes))
+        {
             let token = self.router.offline.token_of_uncertain(
                 &session,
                 bytes,
@@ -230,6 +244,10 @@ impl C2sListener {
             {
                 self.router.reroute_unwritten(vec![item]);
             }
+        }
+        if has_gap {
+            copy.keep_only_window();
+            fail_requests(&session, copy.requests);
         }
         Some(session)
     }

@@ -6,13 +6,14 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use jabiru_cluster::node::NodeId;
+use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_net::outbox::OutboxItem;
 use jabiru_router::resumption::{HANDOVER_TIME_MAX, SETTLE_TIME_MAX};
 use jabiru_session_manager::archive_order;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
 use jabiru_session_manager::session::{
-    BoundSession, SessionNumber, SessionRef, keep_latest_presence,
+    BoundSession, SessionNumber, SessionRef, content_id, keep_latest_presence,
 };
 use jabiru_session_manager::session_backups::{MARKER_ID, ping};
 use jabiru_session_manager::session_copy::{CopiedStanza, SessionStep};
@@ -378,7 +379,8 @@ impl C2sListener {
         };
         let mut written: Vec<CopiedStanza> = ready.into_iter().take(count as usize).collect();
         description.state.dedup_ids = session.delivered_ids();
-        description.state.dedup_ids.extend(written.iter().map(|(_, dedup_id)| dedup_id));
+        let ids = written.iter().map(|(stanza, dedup_id)| content_id(stanza).unwrap_or(*dedup_id));
+        description.state.dedup_ids.extend(ids);
         if search.h.is_some() {
             written.clear();
         }
@@ -461,8 +463,13 @@ impl C2sListener {
                 let is_back =
                     adoption.is_some_and(|from| self.cluster.members().contains(from.node));
                 let count = adoption.map_or(0, |adoption| adoption.known_count as usize);
+                let has_content_ids = self.cluster.members().version() >= Protocol::V5;
                 let is_known = |item: &mut OutboxItem<DeliveryToken>| {
-                    is_back || !item.bytes.starts_with(b"<message")
+                    let id = content_id(&item.bytes).filter(|_| has_content_ids);
+                    if let Some(id) = id {
+                        item.token = std::mem::take(&mut item.token).with_dedup_id(id);
+                    }
+                    is_back || (id.is_none() && !item.bytes.starts_with(b"<message"))
                 };
                 let known = items.extract_if(..count.min(items.len()), is_known);
                 known.for_each(|item| item.token.stored());

@@ -28,9 +28,10 @@ use jabiru_session_manager::csi::CsiState;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
 use jabiru_session_manager::session::{
     BoundSession, CARBONS, DISCONNECTED, GapHold, SessionNumber, SessionRef, SessionWriteError,
+    content_id,
 };
 use jabiru_session_manager::sessions::bound_at;
-use jabiru_session_manager::stream_life::{StreamEvent, StreamLife};
+use jabiru_session_manager::stream_life::{InheritedPart, StreamEvent, StreamLife};
 use jabiru_util::compact::CompactSort;
 use jabiru_util::supervision::{is_fault_wanted, spawn};
 use jabiru_util::unix_time::since_1970;
@@ -143,6 +144,26 @@ const ADOPTION_TIME_MAX: Duration = Duration::from_secs(300);
 
 /// Upper bound of [`Resumption::wait_until_settled`]. A node that asks for a stream allows for it.
 pub const SETTLE_TIME_MAX: Duration = HOLD_TIME_MAX;
+
+/// For a session that gets the stanzas [behind a gap](InheritedPart::BehindGap) before those of the gap. It
+/// holds back both as for a round, whose end puts them in order.
+pub fn hold_behind_gap(session: &Arc<BoundSession>) {
+    if session.awaited_round().is_none() {
+        let now = Instant::now();
+        session.hold_for_round(now);
+        // the merge of an adopted session takes its queue
+        let is_adopted = session.is_being_adopted();
+        let held = Arc::clone(session);
+        spawn(async move {
+            let has_all = move |life: &StreamLife| {
+                life.inheritance().is_none() && (is_adopted || life.awaited_merge().is_none())
+            };
+            held.wait_for(has_all).await;
+            held.end_round_hold(now);
+        });
+    }
+    session.apply(StreamEvent::SkipGap);
+}
 
 /// Passes the stanzas of sessions on to the sessions that resume them.
 #[derive(Debug)]
@@ -399,7 +420,19 @@ impl Resumption {
         }
         let result = match self.modules.sessions.local(number) {
             Some(session) => {
-                let (dedup_id, members) = (token.dedup_id(), self.modules.cluster.members());
+                let mut dedup_id = token.dedup_id();
+                if let Some(id) = content_id(&stanza) {
+                    // from the copy of a lost node, which may have passed it on
+                    if dedup_id == id {
+                        let is_lacking = session.inherited_part() == Some(InheritedPart::Gap);
+                        if !is_lacking || session.dedup_window().contains(id) {
+                            return token.delivered();
+                        }
+                        dedup_id = 0;
+                    }
+                    session.note_seen(id);
+                }
+                let members = self.modules.cluster.members();
                 let from = match token.duty() {
                     Some(Duty::Ack(ack_duty, _)) => ack_duty.from(),
                     _ => members.me(),
@@ -420,12 +453,7 @@ impl Resumption {
                     }
                     false => token,
                 };
-                let item = OutboxItem { bytes: stanza, token };
-                let result = if session.lacks_marker() {
-                    session.write_ahead(item, dedup_id)
-                } else {
-                    session.write_missed(item, dedup_id)
-                };
+                let result = session.write_inherited(OutboxItem { bytes: stanza, token }, dedup_id);
                 session.forward_when_mirrored(sender);
                 result
             }
@@ -520,21 +548,12 @@ impl Resumption {
         self.router.adoption.absences.demand_merges(node, vec![Arc::clone(session)], time);
     }
 
-    /// Answers [`GAP`]. The predecessor's later messages arrive before those of the merge, so the
-    /// session holds back both as for a round, which puts them in order.
+    /// Answers [`GAP`]. The predecessor's later stanzas arrive before those of the merge.
     async fn take_over_gap(&self, number: SessionNumber, node: NodeId, time: Duration) -> bool {
         let Some(session) = self.current_or_former(number) else { return false };
         self.demand_merge(&session, node, time).await;
-        if self.successor_of(number).is_none() && session.awaited_round().is_none() {
-            let now = Instant::now();
-            session.hold_for_round(now);
-            spawn(async move {
-                let has_all = |life: &StreamLife| {
-                    life.inheritance().is_none() && life.awaited_merge().is_none()
-                };
-                session.wait_for(has_all).await;
-                session.end_round_hold(now);
-            });
+        if self.successor_of(number).is_none() {
+            hold_behind_gap(&session);
         }
         true
     }

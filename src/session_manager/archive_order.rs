@@ -22,6 +22,8 @@ const AGE_MICROS_MAX: u64 = 1 << 42;
 pub(super) enum Source {
     /// In another queue, whose order holds for messages of all kinds.
     Queue,
+    /// In the later part of such a queue, which may arrive before the earlier one.
+    BehindGap,
     Archive,
 }
 
@@ -55,23 +57,27 @@ pub(super) fn restore_missed(
     missed: &[(DedupId, Source)],
 ) -> Option<Vec<usize>> {
     let sources: HashMap<DedupId, Source> = missed.iter().copied().collect();
-    let mut keys: Vec<(u64, usize)> = Vec::with_capacity(items.len());
+    let source_of = |item: &OutboxItem<DeliveryToken>| sources.get(&item.token.dedup_id()).copied();
+    let (later, mut queue): (Vec<_>, Vec<_>) =
+        items.iter().enumerate().partition(|(_, item)| source_of(item) == Some(Source::BehindGap));
+    queue.extend(later);
+    let mut keys: Vec<(u64, usize, usize)> = Vec::with_capacity(items.len());
     // a stamp is from the end of the way, so it can be later than the id of the next message
     let mut next_in_queue = u64::MAX - 1;
-    for (index, item) in items.iter().enumerate().rev() {
+    for (place, (index, item)) in queue.into_iter().enumerate().rev() {
         let time = || time_of(&item.bytes).unwrap_or(u64::MAX - 1);
-        let key = match sources.get(&item.token.dedup_id()) {
-            Some(Source::Queue) => {
+        let key = match source_of(item) {
+            Some(Source::Queue | Source::BehindGap) => {
                 next_in_queue = next_in_queue.min(time());
                 next_in_queue
             }
             Some(Source::Archive) => time(),
             None => u64::MAX,
         };
-        keys.push((key, index));
+        keys.push((key, place, index));
     }
     keys.compact_sort();
-    restore_from(items, &Vec::from_iter(keys.into_iter().map(|(_, index)| index)))
+    restore_from(items, &Vec::from_iter(keys.into_iter().map(|(.., index)| index)))
 }
 
 /// [`restore`] for the items in the sequence `first_order`.
@@ -134,6 +140,18 @@ mod tests {
         let mut items = Vec::from(stanzas.map(item));
         assert_eq!(restore(&mut items), Some(vec![6, 4, 0, 1, 2, 5, 3, 7, 8]));
         assert_eq!((restore(&mut items), items.len()), (None, 9));
+    }
+
+    #[test]
+    fn stanzas_behind_a_gap_are_between_those_of_the_gap_and_new_ones() {
+        let (later, earlier) = (Some(Source::BehindGap), Some(Source::Queue));
+        let (mut items, mut missed) = (Vec::new(), Vec::new());
+        for (source, dedup_id) in [None, later, earlier, later, earlier].into_iter().zip(1..) {
+            let token = DeliveryToken::default().with_dedup_id(dedup_id);
+            items.push(OutboxItem { bytes: "<message/>".into(), token });
+            missed.extend(source.map(|source| (dedup_id, source)));
+        }
+        assert_eq!(restore_missed(&mut items, &missed), Some(vec![2, 4, 1, 3, 0]));
     }
 
     #[test]

@@ -17,6 +17,7 @@ use std::time::{Duration, Instant, SystemTime};
 use bytes::Bytes;
 use jabiru_cluster::ephemeral_rows::SessionRow;
 pub use jabiru_cluster::ephemeral_table::RESUMABLE;
+use jabiru_cluster::hash::stable_hash;
 use jabiru_net::ack_tracker::OutboxToken;
 use jabiru_net::outbox::{HoldRule, Outbox, OutboxError, OutboxItem};
 use jabiru_store::DurableTables;
@@ -42,7 +43,8 @@ use crate::session_copy::{QueuePart, SessionCopy, SessionStep};
 use crate::session_mirror::SessionMirror;
 pub use crate::session_ref::{SessionNumber, SessionRef};
 use crate::stream_life::{
-    AdoptedFrom, Change, Epoch, Role, StreamEvent, StreamFacts, StreamLife, Successor, Suspension,
+    AdoptedFrom, Change, Epoch, InheritedPart, Role, StreamEvent, StreamFacts, StreamLife,
+    Successor, Suspension,
 };
 pub use crate::write_outcome::{SessionWriteError, SessionWriteOutcome};
 use crate::written_stanza::written_attribute;
@@ -315,6 +317,16 @@ impl BoundSession {
     /// Whether the session still waits for stanzas of its predecessor.
     pub fn awaits_predecessor(&self) -> bool {
         self.life.lock().inheritance().is_some()
+    }
+
+    /// `None` unless the session [waits for a predecessor](Self::awaits_predecessor).
+    pub fn inherited_part(&self) -> Option<InheritedPart> {
+        self.life.lock().inheritance().map(|inheritance| inheritance.part)
+    }
+
+    /// Whether it gets the stanzas [behind a gap](InheritedPart::BehindGap).
+    pub fn is_behind_gap(&self) -> bool {
+        self.inherited_part() == Some(InheritedPart::BehindGap)
     }
 
     /// See [`StreamLife::awaited_round`].
@@ -896,7 +908,25 @@ impl BoundSession {
         item: OutboxItem<DeliveryToken>,
         dedup_id: DedupId,
     ) -> Result<(), OutboxItem<DeliveryToken>> {
-        self.queue_missed(item, dedup_id, Some(Source::Queue))
+        // what was on its way to the lost node follows what that node had held back
+        let is_later = self.is_behind_gap() && self.is_being_adopted();
+        let source = if is_later { Source::BehindGap } else { Source::Queue };
+        self.queue_missed(item, dedup_id, Some(source))
+    }
+
+    /// Like [`Self::write_missed`], for a stanza of a predecessor. For an adopted session, that is the
+    /// predecessor of the lost one.
+    ///
+    /// # Errors
+    /// Returns the stanza if the session has ended or is ending.
+    pub fn write_inherited(
+        &self,
+        item: OutboxItem<DeliveryToken>,
+        dedup_id: DedupId,
+    ) -> Result<(), OutboxItem<DeliveryToken>> {
+        let is_later = self.is_behind_gap() && !self.is_being_adopted();
+        let source = if is_later { Source::BehindGap } else { Source::Queue };
+        self.queue_missed(item, dedup_id, (!self.lacks_marker()).then_some(source))
     }
 
     /// Like [`Self::write_missed`], for a message that was read from an archive.
@@ -944,6 +974,14 @@ impl BoundSession {
         // an answer of a component has the id of its request
         let dedup_id = if item.bytes.starts_with(b"<message") { dedup_id } else { 0 };
         if self.dedup_window().contains(dedup_id) {
+            if source == Some(Source::Queue) {
+                // the end of the earlier part may have come behind the news of the gap
+                let mut missed = self.missed.lock();
+                let known = missed.iter_mut().find(|one| **one == (dedup_id, Source::BehindGap));
+                if let Some((_, known_source)) = known {
+                    *known_source = Source::Queue;
+                }
+            }
             // a stored copy stays until the client has the first one
             item.token.stored();
             return Ok(());
@@ -953,12 +991,17 @@ impl BoundSession {
             && (dedup_id != 0 || archive_order::place_of(&item.bytes).is_some())
             && !is_archive_result(&item.bytes);
         let rule = match source {
-            Some(source) if must_wait => {
-                if item.token.dedup_id() == 0 {
-                    item.token = std::mem::take(&mut item.token).with_dedup_id(dedup_id);
+            Some(Source::BehindGap) if self.awaited_round().is_some() => {
+                match self.hold_rule(&item.bytes) {
+                    rule @ HoldRule::Always(_) => {
+                        self.note_missed(&mut item, dedup_id, Source::BehindGap);
+                        rule
+                    }
+                    HoldRule::Never | HoldRule::BehindFlow(_) => HoldRule::Never,
                 }
-                let mark = item.token.dedup_id();
-                self.missed.lock().extend((mark != 0).then_some((mark, source)));
+            }
+            Some(source) if must_wait => {
+                self.note_missed(&mut item, dedup_id, source);
                 HoldRule::Always(0)
             }
             // its results may be held back, because they have come on another way too
@@ -979,8 +1022,20 @@ impl BoundSession {
         Ok(())
     }
 
+    /// Lets [`Self::end_round_hold`] recognise `item`.
+    fn note_missed(&self, item: &mut OutboxItem<DeliveryToken>, dedup_id: DedupId, source: Source) {
+        if item.token.dedup_id() == 0 {
+            let mark = if dedup_id == 0 { rand::random::<DedupId>().max(1) } else { dedup_id };
+            item.token = std::mem::take(&mut item.token).with_dedup_id(mark);
+        }
+        self.missed.lock().push((item.token.dedup_id(), source));
+    }
+
     /// Queues a stanza that waits during any hold, such as one that the predecessor had held back.
-    pub fn hold_again(&self, item: OutboxItem<DeliveryToken>, dedup_id: DedupId) {
+    pub fn hold_again(&self, mut item: OutboxItem<DeliveryToken>, dedup_id: DedupId) {
+        if self.is_behind_gap() && self.is_being_adopted() {
+            self.note_missed(&mut item, dedup_id, Source::BehindGap);
+        }
         let pushed = self.outbox.push_tagged(item, dedup_id, |_| HoldRule::Always(0));
         if let Err(OutboxError::Full(item)) = pushed {
             drop(self.outbox.push_returned_tagged(item, dedup_id));
@@ -1106,6 +1161,14 @@ pub fn keep_latest_presence(items: &mut Vec<OutboxItem<DeliveryToken>>) {
         }
     }
     items.reverse();
+}
+
+/// An id for an IQ or a subscription stanza, which have none in a queue. Equal stanzas share it, so it is
+/// used only to tell which ones a lost node has handed over.
+pub fn content_id(stanza: &[u8]) -> Option<DedupId> {
+    let is_subscription = stanza.starts_with(b"<presence")
+        && memchr::memmem::find(written_attribute(stanza, b" type='"), b"subscribe").is_some();
+    (is_subscription || stanza.starts_with(b"<iq")).then(|| stable_hash(stanza))
 }
 
 /// Whether a stanza may be a reason to wake a disconnected client: a message, or a call's request.

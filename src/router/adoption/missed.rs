@@ -7,7 +7,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use jabiru_cluster::node::NodeId;
 use jabiru_net::outbox::OutboxItem;
-use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
 use jabiru_session_manager::session::{BoundSession, SessionNumber, SessionRef};
 use jabiru_util::compact::CompactCollect;
@@ -114,7 +113,7 @@ impl Adoption {
                 Vec::from_iter(numbers.iter().filter_map(|one| adoptees.all.get(one).cloned()));
             drop(adoptees);
             let item = OutboxItem { bytes: content, token };
-            return self.write_named(sessions.iter(), item, header.dedup_id, is_taken);
+            return self.write_named(sessions.iter(), item, &header, is_taken);
         }
         drop(adoptees);
         let sender = match token.duty() {
@@ -155,7 +154,7 @@ impl Adoption {
             Some(named) => {
                 let sessions = named.iter().filter_map(|number| recipients.sessions.get(number));
                 let item = OutboxItem { bytes, token: DeliveryToken::default() };
-                self.write_named(sessions, item, header.dedup_id, false);
+                self.write_named(sessions, item, &header, false);
             }
             None => self.write_unnamed(&recipients, sender, &header, bytes),
         });
@@ -209,14 +208,19 @@ impl Adoption {
         &self,
         sessions: impl Iterator<Item = &'a Arc<BoundSession>>,
         OutboxItem { bytes, token }: OutboxItem<DeliveryToken>,
-        dedup_id: DedupId,
+        header: &EnvelopeHeader,
         mut is_taken: bool,
     ) {
         // the end of a handover
         if bytes.is_empty() {
             return token.delivered();
         }
+        let dedup_id = header.dedup_id;
         let token = token.with_dedup_id(dedup_id);
+        let write = match header.command {
+            EnvelopeCommand::FromPredecessor(_) => BoundSession::write_inherited,
+            _ => BoundSession::write_missed,
+        };
         for session in sessions {
             let session_ref = SessionRef { owner: self.router.me(), number: session.number };
             if self.router.is_kept_from(session_ref, &bytes) {
@@ -229,7 +233,7 @@ impl Adoption {
             } else {
                 DeliveryToken::default()
             };
-            match session.write_missed(OutboxItem { bytes: bytes.clone(), token: kept }, dedup_id) {
+            match write(session, OutboxItem { bytes: bytes.clone(), token: kept }, dedup_id) {
                 Ok(()) => is_taken = true,
                 Err(item) => item.token.stored(),
             }
@@ -239,25 +243,23 @@ impl Adoption {
             false => self.router.reroute_unwritten(vec![OutboxItem { bytes, token }]),
         }
     }
+}
 
-    /// Answers with an error the requests that were lost with the node of an adopted session.
-    pub(super) fn answer_open_requests(&self, session: &BoundSession) {
-        let Some(mirror) = session.mirror() else { return };
-        for (_, request) in mirror.copy(|copy| copy.requests.clone()) {
-            let Some((id, to)) =
-                str::from_utf8(&request).ok().and_then(|text| text.split_once(' '))
-            else {
-                continue;
-            };
-            let (from, to) = (Some(session.jid.as_jid().clone()), Jid::parse(to).ok());
-            let request = Stanza::new(Kind::Iq(IqType::Get), from, to, Bytes::new());
-            let error = StanzaError::from(StanzaCondition::InternalServerError)
-                .with_type(ErrorType::Wait)
-                .with_text("a node of the server has failed; send the request again");
-            if let Some(answer) = (Stanza { id: Some(id.into()), ..request }).error(error) {
-                let item = OutboxItem { bytes: answer.write(), token: DeliveryToken::default() };
-                drop(session.write_missed(item, 0));
-            }
+/// Answers with an error the `requests` of a copy, which were lost with its node.
+pub fn fail_requests(session: &BoundSession, requests: Vec<(u32, Bytes)>) {
+    for (_, request) in requests {
+        let Some((id, to)) = str::from_utf8(&request).ok().and_then(|text| text.split_once(' '))
+        else {
+            continue;
+        };
+        let (from, to) = (Some(session.jid.as_jid().clone()), Jid::parse(to).ok());
+        let request = Stanza::new(Kind::Iq(IqType::Get), from, to, Bytes::new());
+        let error = StanzaError::from(StanzaCondition::InternalServerError)
+            .with_type(ErrorType::Wait)
+            .with_text("a node of the server has failed; send the request again");
+        if let Some(answer) = (Stanza { id: Some(id.into()), ..request }).error(error) {
+            let item = OutboxItem { bytes: answer.write(), token: DeliveryToken::default() };
+            drop(session.write_missed(item, 0));
         }
     }
 }

@@ -49,6 +49,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use self::absence::Absences;
 use self::adoptees::Adoptees;
 use self::lost_sessions::SUCCESSORS;
+pub use self::missed::fail_requests;
 use self::turns::Turns;
 use self::waiting_clients::{PARKED, ParkedByNode};
 use crate::RouterRef;
@@ -393,11 +394,17 @@ impl Adoption {
     /// Ends the adoption of a session that has all that was on its way to the lost node.
     fn release(&self, session: &Arc<BoundSession>) {
         if session.adoption().is_some() {
-            self.answer_open_requests(session);
+            if let Some(mirror) = session.mirror() {
+                fail_requests(session, mirror.copy(|copy| copy.requests.clone()));
+            }
         } else {
             // it has resumed a session of the lost node, and has all of that one's stanzas
             session.apply(StreamEvent::Merge(Instant::now()));
             self.router.presence.exchange_again(session);
+            // a session between the two still sends its part
+            if session.is_behind_gap() {
+                return;
+            }
         }
         session.apply(StreamEvent::EndAdoption);
         self.router.resumption.end_predecessor_wait(session.number);

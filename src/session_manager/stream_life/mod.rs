@@ -57,6 +57,19 @@ pub struct Inheritance {
     pub since: Instant,
     /// Whether the domain services, such as rooms, know the session.
     pub is_announced: bool,
+    /// What arrives meanwhile.
+    pub part: InheritedPart,
+}
+
+/// A node that is lost during a handover leaves a gap in the stream. Its stanzas come on another way.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum InheritedPart {
+    /// The next stanzas of the stream.
+    Next,
+    /// Those behind a gap. They are older than the new ones that the session holds back.
+    BehindGap,
+    /// Those of the gap, from a merge that was demanded.
+    Gap,
 }
 
 /// Whether a session and another one of its stream have joined their queues.
@@ -127,6 +140,8 @@ pub enum StreamEvent {
     Inherit(Instant),
     /// See [`Inheritance::is_announced`].
     Announce,
+    /// See [`InheritedPart::BehindGap`].
+    SkipGap,
     /// The session has these stanzas, or will not get them.
     EndInheritance,
     /// The client is asked to log in at another node.
@@ -243,7 +258,7 @@ impl StreamLife {
             E::Acknowledge(_) | E::Adopt | E::EndAdoption => Change::Facts,
             E::Offer | E::Contest | E::EndContest | E::Leave | E::HandOver(_) => Change::Local,
             E::DemandMerge(..) | E::Merge(_) | E::ForgoMerge => Change::Local,
-            E::Inherit(_) | E::Announce | E::EndInheritance => Change::Local,
+            E::Inherit(_) | E::Announce | E::SkipGap | E::EndInheritance => Change::Local,
             E::AwaitRound(_) | E::EndRound(_) => Change::Local,
             E::Redirect | E::Dismiss | E::OpenGap | E::CloseGap => Change::Local,
         };
@@ -314,8 +329,14 @@ impl StreamLife {
                 self.role = R::Dismissed;
             }
             (E::Inherit(since), ..) => {
-                self.inheritance = Some(Inheritance { since, is_announced: false })
+                let is_demanded = matches!(self.merge, MergePhase::Awaited(_));
+                let part = if is_demanded { InheritedPart::Gap } else { InheritedPart::Next };
+                self.inheritance = Some(Inheritance { since, is_announced: false, part });
             }
+            (E::SkipGap, ..) => match &mut self.inheritance {
+                Some(inheritance) => inheritance.part = InheritedPart::BehindGap,
+                None => return Change::Refused,
+            },
             (E::Announce, ..) => match &mut self.inheritance {
                 Some(inheritance) => inheritance.is_announced = true,
                 None => return Change::Refused,

@@ -43,6 +43,7 @@ fn events() -> impl Strategy<Value = Vec<StreamEvent>> {
         E::ForgoMerge,
         E::Inherit(now),
         E::Announce,
+        E::SkipGap,
         E::EndInheritance,
         E::EndFork,
         E::Acknowledge(4),

@@ -72,12 +72,7 @@ fn check_kill_during_a_move(begin: fn(&Nodes, [usize; 3], &mut ResumableClient) 
     let (hosts, mut nodes, places @ [home, own, other]) = start(ROMEO, "");
     let mut juliet = juliet(&nodes, other);
     let mut phone = device(&nodes, own, "phone");
-    let mut send = |number: usize| {
-        let body = format!("<body>word {number}.</body>");
-        juliet.send(
-            format!("<message to='{ROMEO}/phone' type='headline'>{body}</message>").as_bytes(),
-        );
-    };
+    let mut send = |number: usize| send_headline(&mut juliet, number);
     send(1);
     phone.raw.read_until("word 1.");
     slow_down(&hosts);
@@ -171,6 +166,90 @@ fn check_broken_handover(goes_to_home_node: bool) {
     assert_eq!(message_numbers(&phone.received), Vec::from_iter(1..=last));
 }
 
+/// No archive has a headline, so only the queues know its place.
+fn send_headline(from: &mut Raw, number: usize) {
+    let body = format!("<body>word {number}.</body>");
+    from.send(format!("<message to='{ROMEO}/phone' type='headline'>{body}</message>").as_bytes());
+}
+
+/// The first node of a stream takes stanzas that only its backup node gets, and falls silent. The client stays,
+/// or resumes once more. Returns the client, the sender, and the number of the last stanza.
+fn break_handover_off(
+    hosts: &TestNetwork,
+    nodes: &mut Nodes,
+    [home, own, other]: [usize; 3],
+    send: fn(&mut Raw, usize),
+) -> (ResumableClient, Raw, usize) {
+    let mut juliet = juliet(nodes, home);
+    let mut phone = device(nodes, own, "phone");
+    slow_down(hosts);
+    ask_to_resume(nodes, other, &mut phone);
+    let begin = Instant::now();
+    let mut last = 0;
+    let mut send_next = || {
+        last += 1;
+        send(&mut juliet, last);
+        sleep(HOP / 2);
+    };
+    while !nodes.list[other].log().contains("session resumed") {
+        assert!(begin.elapsed() < Duration::from_secs(1), "the stream is not resumed");
+        send_next();
+    }
+    hosts.cut(own, other);
+    (0..8).for_each(|_| send_next());
+    sleep(GAP);
+    hosts.cut(own, home);
+    nodes.list[own].lose_power();
+    if let Some(second) = [None, Some(home), Some(other)][seed() as usize % 3] {
+        resume(&mut phone, nodes, second);
+    }
+    send_next();
+    (phone, juliet, last)
+}
+
+#[test]
+fn messages_that_no_archive_has_keep_their_order_if_a_handover_breaks_off() {
+    simulated!(0..6);
+    let (hosts, mut nodes, places) = start(ROMEO, "");
+    let (mut phone, _juliet, last) = break_handover_off(&hosts, &mut nodes, places, send_headline);
+    phone.read_until(&format!("word {last}."));
+    assert_eq!(message_numbers(&phone.received), Vec::from_iter(1..=last));
+}
+
+#[test]
+fn results_come_once_if_a_handover_breaks_off() {
+    simulated!(0..6);
+    let (hosts, mut nodes, places) = start(ROMEO, "");
+    let send = |from: &mut Raw, number: usize| {
+        from.send(format!("<iq type='result' id='r{number}' to='{ROMEO}/phone'/>").as_bytes());
+    };
+    let (mut phone, _juliet, last) = break_handover_off(&hosts, &mut nodes, places, send);
+    phone.read_until(&format!("id='r{last}'"));
+    for id in (1..=last).map(|number| format!("id='r{number}'")) {
+        assert_eq!(phone.received.matches(&id).count(), 1, "{id}: {}", phone.received);
+    }
+}
+
+#[test]
+fn messages_that_a_lost_node_has_held_back_precede_those_on_their_way_to_it() {
+    simulated!(0..2);
+    let (_hosts, mut nodes, [home, own, other]) = start(ROMEO, "handover:slow:2");
+    let mut juliet = juliet(&nodes, home);
+    let mut phone = device(&nodes, own, "phone");
+    resume(&mut phone, &nodes, other);
+    sleep(GAP);
+    send_headline(&mut juliet, 1);
+    sleep(GAP);
+    nodes.list[other].signal("-STOP");
+    send_headline(&mut juliet, 2);
+    sleep(GAP);
+    nodes.list[other].kill();
+    resume(&mut phone, &nodes, [home, own][seed() as usize % 2]);
+    send_headline(&mut juliet, 3);
+    phone.read_until("word 3.");
+    assert_eq!(message_numbers(&phone.received), [1, 2, 3]);
+}
+
 /// The backup node adopts the rest of a handover, with the counts from before the resumption.
 #[test]
 fn client_does_not_resume_the_copy_of_a_session_that_it_has_left() {
@@ -199,12 +278,7 @@ fn session_outlives_the_stop_of_the_node_at_which_it_is_being_resumed() {
     let (hosts, mut nodes, [home, own, other]) = start(ROMEO, "");
     let mut juliet = juliet(&nodes, home);
     let mut phone = device(&nodes, own, "phone");
-    let mut send = |number: usize| {
-        let body = format!("<body>word {number}.</body>");
-        juliet.send(
-            format!("<message to='{ROMEO}/phone' type='headline'>{body}</message>").as_bytes(),
-        );
-    };
+    let mut send = |number: usize| send_headline(&mut juliet, number);
     send(1);
     phone.raw.read_until("word 1.");
     // the node closes its connections when it has handed this session over
