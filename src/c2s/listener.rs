@@ -11,7 +11,6 @@ use jabiru_accounts::failed_logins::FAILED_LOGINS;
 use jabiru_accounts::sha1_accounts::Sha1Accounts;
 use jabiru_cluster::handle::Cluster;
 use jabiru_features::upload::Uploads;
-use jabiru_host::thread::spawn_blocking;
 use jabiru_net::connections::address_limiter::AddressLimiter;
 use jabiru_net::connections::refused_connections::RefusedConnections;
 use jabiru_net::connections::resumption_table::ResumptionTable;
@@ -256,7 +255,7 @@ impl C2sListener {
                     spawn(async move { answer.send(this.hand_over(&session).await) });
                 }
                 StreamOrder::Adopt(lost, sessions, answer) => {
-                    spawn_blocking(move || drop(answer.send(this.adopt_all(lost, sessions))));
+                    spawn(async move { drop(answer.send(this.adopt_all(lost, sessions).await)) });
                 }
             }
         }

@@ -182,6 +182,9 @@ impl C2sListener {
         (address, outbox): (SocketAddr, &Arc<Outbox<DeliveryToken>>),
     ) -> Option<ResumedSession> {
         let _arriving = self.whereabouts.begin_arrival(&claim.id)?;
+        if self.must_merge_first(&claim.account, &claim.id, from) {
+            return None;
+        }
         let bound = self.sessions.next_bind_stamp(&claim.account);
         let bound = bound.max(description.bound.saturating_add(STAMP_STEP));
         let session =
@@ -204,14 +207,7 @@ impl C2sListener {
         }
         let is_local = from.owner == self.cluster.me().id;
         if !is_local {
-            let was_here = self.resumption_table.contains(&claim.id);
             self.router.adoption.backups.fill_ahead(&session).await;
-            // This node has adopted an earlier session of the stream meanwhile. Two sessions of one node
-            // are not merged, so that one must first meet the predecessor.
-            if !was_here && self.resumption_table.contains(&claim.id) {
-                self.discard_successor(&session);
-                return None;
-            }
         }
         self.router.resumption.wait_for_predecessor(&session, from.owner);
         let to = SessionRef { owner: self.cluster.me().id, number: session.number };

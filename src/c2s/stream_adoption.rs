@@ -8,6 +8,7 @@ use bytes::Bytes;
 use jabiru_cluster::node::{NodeId, NodeState};
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
+use jabiru_host::thread::spawn_blocking;
 use jabiru_net::outbox::{Outbox, OutboxItem};
 use jabiru_router::adoption::fail_requests;
 use jabiru_router::resumption::{SETTLE_TIME_MAX, hold_behind_gap};
@@ -150,21 +151,45 @@ impl C2sListener {
         self.keep_revived(suspended, &taking.id)
     }
 
-    pub(super) fn adopt_all(
+    /// Adopts `sessions` in their order. A stream that is arriving from another node is waited for: the
+    /// copy belongs to its successor, unless that is discarded.
+    pub(super) async fn adopt_all(
+        self: Arc<Self>,
+        lost: NodeId,
+        mut sessions: LostSessions,
+    ) -> AdoptedSessions {
+        let mut adopted = AdoptedSessions::new();
+        loop {
+            let this = Arc::clone(&self);
+            let turn = spawn_blocking(move || this.adopt_until_arrival(lost, sessions));
+            let Ok((some, rest)) = turn.await else { return adopted };
+            adopted.extend(some);
+            let Some((id, rest)) = rest else { return adopted };
+            self.whereabouts.wait_for_arrival(&id).await;
+            sessions = rest;
+        }
+    }
+
+    /// Also returns the id of the first stream that is arriving, and the sessions from that one on.
+    fn adopt_until_arrival(
         self: &Arc<Self>,
         lost: NodeId,
         sessions: LostSessions,
-    ) -> AdoptedSessions {
+    ) -> (AdoptedSessions, Option<(Box<str>, LostSessions)>) {
         let mut adopted = AdoptedSessions::new();
-        for (entry, copy) in sessions {
-            if !self.sessions.has_outlived_successor(&entry)
-                && let Some(Some(session)) =
-                    catch_panic(|| self.adopt(lost, entry.row.bound, *copy))
-            {
-                adopted.insert(entry.number, session);
-            }
+        let mut sessions = sessions.into_iter();
+        while let Some((entry, copy)) = sessions.next() {
+            let description = SessionDescription::in_copy(&copy)
+                .filter(|_| !self.sessions.has_outlived_successor(&entry));
+            let Some(description) = description else { continue };
+            let Some(_arriving) = self.whereabouts.begin_arrival(&description.facts.id) else {
+                let rest = std::iter::once((entry, copy)).chain(sessions).collect();
+                return (adopted, Some((description.facts.id, rest)));
+            };
+            let session = catch_panic(|| self.adopt(lost, entry.row.bound, description, *copy));
+            adopted.extend(session.flatten().map(|session| (entry.number, session)));
         }
-        adopted
+        (adopted, None)
     }
 
     /// Returns `None` if the session must not go on. `bound` is the bind stamp of its row.
@@ -172,12 +197,10 @@ impl C2sListener {
         self: &Arc<Self>,
         lost: NodeId,
         bound: u64,
+        mut description: SessionDescription,
         mut copy: SessionCopy,
     ) -> Option<Arc<BoundSession>> {
-        let mut description = SessionDescription::in_copy(&copy)?;
         let facts = &description.facts;
-        // a client that is resuming at this moment has failed to take the stream from the lost node
-        let _arriving = self.whereabouts.begin_arrival(&facts.id);
         if self.resumption_table.contains(&facts.id) {
             return self.merge_copy(&description, copy);
         }

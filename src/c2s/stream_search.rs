@@ -154,7 +154,15 @@ impl C2sListener {
         // a refused client needs time to log in
         let deadline = Instant::now() + self.config.negotiation_timeout.get() / 2;
         loop {
-            match self.find_stream(search).await {
+            let answer = match self.find_stream(search).await {
+                StreamAnswer::Found(found)
+                    if self.must_merge_first(&search.account, &search.id, found.from) =>
+                {
+                    StreamAnswer::Pending
+                }
+                answer => answer,
+            };
+            match answer {
                 StreamAnswer::Pending if Instant::now() < deadline => {}
                 StreamAnswer::Found(found) => {
                     if absences.are_absent(&found.absent).await {
@@ -277,6 +285,14 @@ impl C2sListener {
         self.sessions.local_sessions(account).into_iter().find(|session| {
             !session.is_handed_over() && session.facts(|facts| *facts.id == *id) == Some(true)
         })
+    }
+
+    /// Whether this node has adopted a session of the stream that must meet `found` before a successor of
+    /// that comes here. Two sessions of one node are not merged.
+    pub(super) fn must_merge_first(&self, account: &BareJid, id: &str, found: SessionRef) -> bool {
+        let adoption = self.session_of_stream(account, id).and_then(|session| session.adoption());
+        found.owner != self.cluster.me().id
+            && adoption.is_some_and(|from| !self.cluster.members().contains(from.node))
     }
 
     async fn find_here(&self, search: &StreamSearch) -> StreamAnswer {

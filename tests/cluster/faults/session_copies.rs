@@ -250,6 +250,30 @@ fn messages_that_a_lost_node_has_held_back_precede_those_on_their_way_to_it() {
     assert_eq!(message_numbers(&phone.received), [1, 2, 3]);
 }
 
+/// The node adopts the first session of the stream at some step of taking the second.
+#[test]
+fn session_outlives_an_adoption_by_the_node_at_which_it_is_being_resumed() {
+    simulated!(0..14);
+    let (hosts, mut nodes, [home, own, other]) = start(ROMEO, "handover:slow:3");
+    let mut juliet = juliet(&nodes, home);
+    let mut phone = device(&nodes, own, "phone");
+    resume(&mut phone, &nodes, other);
+    send_headline(&mut juliet, 1);
+    sleep(GAP);
+    slow_down(&hosts);
+    phone.raw = Raw::direct(&nodes.list[home]);
+    phone.raw.authenticate("romeo", "r0m30");
+    let ResumableClient { handled, id, .. } = &phone;
+    let request = format!("<resume xmlns='{SM}' h='{handled}' previd='{id}'/>");
+    phone.raw.send(request.as_bytes());
+    sleep(HOP * seed() as u32 + HOP / 2);
+    nodes.list[own].kill();
+    phone.read_until("word 1.");
+    send_headline(&mut juliet, 2);
+    phone.read_until("word 2.");
+    assert_eq!(message_numbers(&phone.received), [1, 2]);
+}
+
 /// The backup node adopts the rest of a handover, with the counts from before the resumption.
 #[test]
 fn client_does_not_resume_the_copy_of_a_session_that_it_has_left() {
