@@ -354,11 +354,18 @@ impl Presence {
                 }
                 continue;
             }
+            let pair = self.router.order.pair_of(&copy);
             if !is_local {
-                self.router.route(copy.clone());
+                let next: NextStep = |router, stanza, context| {
+                    if router.presence.is_withdrawn(&stanza) {
+                        return context.token.returned();
+                    }
+                    router.route_to_other_domain(stanza, context);
+                };
+                let context = RouteContext { is_first: true, ..RouteContext::default() };
+                self.router.order.send_after_subscriptions(pair, copy.clone(), context, next);
                 continue;
             }
-            let pair = self.router.order.pair_of(&copy);
             let guards: Option<SmallVec<[WayGuard; 2]>> =
                 owners.iter().map(|_| self.router.order.begin_straight(pair)).collect();
             let Some(guards) = guards else {
@@ -385,9 +392,19 @@ impl Presence {
         }
     }
 
+    /// Whether the recipient of an available broadcast has lost its right to it. The broadcast may have
+    /// waited behind the very cancellation, whose farewells do not wait.
+    fn is_withdrawn(&self, broadcast: &Stanza) -> bool {
+        let (Some(from), Some(to)) = (&broadcast.from, &broadcast.to) else { return false };
+        broadcast.kind == Kind::Presence(PresenceType::Available)
+            && (self.modules.may_see(&from.bare(), to) == Ok(false) || !self.may_send(broadcast))
+    }
+
     /// Sends broadcast presence to the one account in its `to`, behind an earlier stanza.
     fn send_to_account(&self, stanza: Stanza, mut context: RouteContext) {
-        let Some(to) = stanza.to.clone() else { return context.token.returned() };
+        let Some(to) = stanza.to.clone().filter(|_| !self.is_withdrawn(&stanza)) else {
+            return context.token.returned();
+        };
         match self
             .router
             .archive_routing()

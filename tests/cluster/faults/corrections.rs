@@ -307,6 +307,49 @@ fn contact_that_is_unsubscribed_during_a_split_sees_no_session_of_the_other_side
 }
 
 #[test]
+fn contact_that_loses_its_right_sees_no_session_that_begins_meanwhile() {
+    simulated!(0..6);
+    run_alone(async {
+        let site = Site::start();
+        let user = site.account_at_home("user", 0);
+        let mut owner = site.log_in(&user, 0, &[]);
+        let mut bob = site.log_in("bob", 1, &[]);
+        bob.watch("bob", (&user, &mut owner));
+        let mut sessions = [0, 1, 2].map(|at| site.bind(&user, &format!("new{at}"), at));
+        let jids = [0, 1, 2].map(|at| format!("{user}@localhost/new{at}"));
+        site.nodes.wait_until_all_agree();
+        // one node has the change on its disk, and its confirmation waits for the others
+        let hang_other_disks = |hangs| {
+            for at in (0..3).filter(|at| *at != seed() as usize % 2) {
+                disk::hang_syncs(site.nodes.list[at].folder.join("data"), hangs);
+            }
+        };
+        hang_other_disks(true);
+        let set = |child: &str| format!("<iq type='set' id='end'>{child}</iq>");
+        let removal = "<item jid='bob@localhost' subscription='remove'/>";
+        let change = match seed() % 3 {
+            0 => "<presence to='bob@localhost' type='unsubscribed'/>".to_owned(),
+            1 => set(&format!("<query xmlns='jabber:iq:roster'>{removal}</query>")),
+            _ => set(BLOCK_BOB),
+        };
+        owner.raw.send(change.as_bytes());
+        // long enough for a disk, too short to go on without one
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        for (session, jid) in sessions.iter_mut().zip(&jids) {
+            session.raw.send(b"<presence/>");
+            owner.wait_for(&format!("from='{jid}'"));
+        }
+        hang_other_disks(false);
+        wait_for("all are hidden", || {
+            !bob.shows(&user) && jids.iter().all(|jid| !bob.shows_session(jid))
+        });
+        site.nodes.wait_until_all_agree();
+        assert!(jids.iter().all(|jid| !bob.shows_session(jid)), "{}", bob.received);
+        assert!(!bob.received.contains(&jids[seed() as usize % 2]), "{}", bob.received);
+    });
+}
+
+#[test]
 fn blocked_contact_learns_of_no_session_when_it_is_removed() {
     simulated!();
     run_alone(async {
