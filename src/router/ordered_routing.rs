@@ -123,6 +123,11 @@ impl OrderedRouting {
         }
     }
 
+    /// Whether any stanza of `pair` can be sent at once.
+    pub(super) fn is_free(&self, pair: Pair) -> bool {
+        self.pairs.is_free(pair)
+    }
+
     /// The pair of a stanza's sender and recipient.
     pub(super) fn pair_of(&self, stanza: &Stanza) -> Pair {
         self.pairs.pair(bare_str(stanza.from.as_ref()), bare_str(stanza.to.as_ref()))

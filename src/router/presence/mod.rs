@@ -45,7 +45,7 @@ use crate::envelope::{EnvelopeCommand, EnvelopeHeader, StanzaEnvelopeToken, addr
 use crate::extension::{HookVerdict, Modules, VisibleAccounts};
 use crate::im::presence;
 use crate::ordered_routing::NextStep;
-use crate::pair_order::{Way, WayGuard};
+use crate::pair_order::{Pair, Way, WayGuard};
 use crate::route_context::RouteContext;
 use crate::unread_rows::{Omissions, read_contacts};
 
@@ -356,14 +356,7 @@ impl Presence {
             }
             let pair = self.router.order.pair_of(&copy);
             if !is_local {
-                let next: NextStep = |router, stanza, context| {
-                    if router.presence.is_withdrawn(&stanza) {
-                        return context.token.returned();
-                    }
-                    router.route_to_other_domain(stanza, context);
-                };
-                let context = RouteContext { is_first: true, ..RouteContext::default() };
-                self.router.order.send_after_subscriptions(pair, copy.clone(), context, next);
+                self.send_to_other_domain(pair, copy.clone());
                 continue;
             }
             let guards: Option<SmallVec<[WayGuard; 2]>> =
@@ -398,6 +391,21 @@ impl Presence {
         let (Some(from), Some(to)) = (&broadcast.from, &broadcast.to) else { return false };
         broadcast.kind == Kind::Presence(PresenceType::Available)
             && (self.modules.may_see(&from.bare(), to) == Ok(false) || !self.may_send(broadcast))
+    }
+
+    /// Sends broadcast presence to the foreign contact in its `to`. Rows are read again only if it waits.
+    fn send_to_other_domain(&self, pair: Pair, stanza: Stanza) {
+        let context = RouteContext { is_first: true, ..RouteContext::default() };
+        if self.router.order.is_free(pair) {
+            return self.router.route_to_other_domain(stanza, context);
+        }
+        let next: NextStep = |router, stanza, context| {
+            if router.presence.is_withdrawn(&stanza) {
+                return context.token.returned();
+            }
+            router.route_to_other_domain(stanza, context);
+        };
+        self.router.order.send_in_order(pair, Way::Straight, stanza, context, next);
     }
 
     /// Sends broadcast presence to the one account in its `to`, behind an earlier stanza.
