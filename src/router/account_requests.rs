@@ -29,7 +29,7 @@ use tokio::sync::oneshot;
 use crate::Router;
 use crate::dispatch::HOPS_MAX;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader, StanzaEnvelopeToken};
-use crate::extension::{Effect, HookVerdict, IqAddressee, IqResult};
+use crate::extension::{Effect, HookVerdict, IqAddressee, IqResult, Modules};
 use crate::im::subscriptions::{self, SubscriptionAttempt};
 use crate::im::{roster, roster_admin};
 use crate::interrupted_changes::track;
@@ -63,6 +63,15 @@ fn is_pushed_change(stanza: &Stanza) -> bool {
 fn is_blocked_by_sender(router: &Router, stanza: &Stanza) -> bool {
     let verdict = router.local_router.filter_sent(stanza);
     matches!(verdict, HookVerdict::Reject(error) if error.condition == StanzaCondition::NotAcceptable)
+}
+
+/// Returns when this node reads the rows that other nodes have sent so far. Envelopes and their
+/// acknowledgements overtake rows while these wait among the events, or for the disk.
+pub(crate) async fn wait_for_received_rows(modules: &Modules) {
+    let (marker, passed) = oneshot::channel::<()>();
+    modules.cluster.events.send(ClusterEvent::Job(ClusterJob::new(move || drop(marker))));
+    let _ = passed.await;
+    modules.durable.flush().await;
 }
 
 /// What the effects of a change take over from the stanza that has asked for it.
@@ -366,11 +375,7 @@ impl Router {
         session.begin_account_change();
         spawn(async move {
             let _ = handled.await;
-            // the home node's acknowledgement overtakes its rows while they wait among the events
-            let (marker, passed) = oneshot::channel::<()>();
-            modules.cluster.events.send(ClusterEvent::Job(ClusterJob::new(move || drop(marker))));
-            let _ = passed.await;
-            modules.durable.flush().await;
+            wait_for_received_rows(&modules).await;
             session.end_account_change();
         });
         DeliveryToken::default().with_transit(Transit::of(guard))

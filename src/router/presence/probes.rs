@@ -198,7 +198,6 @@ impl Presence {
         is_asked: impl Fn(&BoundSession) -> bool,
     ) {
         for address in addresses {
-            self.hide_if_probed(address, viewer);
             let account = address.bare();
             if !self.may_show(&account, viewer) {
                 continue;
@@ -225,6 +224,10 @@ impl Presence {
                     }
                 }
             }
+        }
+        // behind the answers, which may follow from outdated rows
+        for address in addresses {
+            self.hide_if_probed(address, viewer);
         }
     }
 

@@ -2,15 +2,19 @@
 //! side of a split, or while they log in, these sessions end their presence for it. The others stay silent,
 //! because unavailable presence would tell the contact their names.
 
+use std::sync::Arc;
+
 use jabiru_accounts::contacts::PresenceContacts;
 use jabiru_cluster::hash::stable_hash;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_session_manager::session::{BoundSession, CONTINUED, SentPresence};
+use jabiru_util::supervision::spawn;
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::PresenceType;
 use jabiru_xmpp::stanza::Stanza;
 
 use super::Presence;
+use crate::account_requests::wait_for_received_rows;
 use crate::im::presence::empty_presence;
 use crate::route_context::RouteContext;
 
@@ -67,15 +71,26 @@ impl Presence {
         }
     }
 
-    /// Calls [`Self::hide_from`] if an account probes a single session, as no login does.
+    /// Calls [`Self::hide_from`] if an account probes a single session, as no login does. Two disks
+    /// confirm a change, so the probe can be here before this node reads it.
     pub(super) fn hide_if_probed(&self, address: &Jid, viewer: &Jid) {
         if address.resource().is_none() || viewer.resource().is_some() {
             return;
         }
         for session in self.router.resumption.sessions_here(address.bare_str()) {
-            if session.jid.as_jid() == address && session.row().flags & CONTINUED == 0 {
-                self.hide_from(&session, std::slice::from_ref(viewer));
+            if session.jid.as_jid() != address || session.row().flags & CONTINUED != 0 {
+                continue;
             }
+            let this = Arc::clone(&self.router.presence);
+            let viewer = viewer.clone();
+            let permit = Arc::clone(&self.waiting_probes).try_acquire_owned();
+            spawn(async move {
+                // above the limit, the rows decide as they are
+                if let Ok(_permit) = permit {
+                    wait_for_received_rows(&this.modules).await;
+                }
+                this.hide_from(&session, &[viewer]);
+            });
         }
     }
 

@@ -319,12 +319,12 @@ fn contact_that_loses_its_right_sees_no_session_that_begins_meanwhile() {
         let jids = [0, 1, 2].map(|at| format!("{user}@localhost/new{at}"));
         site.nodes.wait_until_all_agree();
         // one node has the change on its disk, and its confirmation waits for the others
-        let hang_other_disks = |hangs| {
-            for at in (0..3).filter(|at| *at != seed() as usize % 2) {
-                disk::hang_syncs(site.nodes.list[at].folder.join("data"), hangs);
-            }
+        let informed = seed() as usize % 2;
+        let hang_disk = |at: usize, hangs: bool| {
+            disk::hang_syncs(site.nodes.list[at].folder.join("data"), hangs);
         };
-        hang_other_disks(true);
+        hang_disk(1 - informed, true);
+        hang_disk(2, true);
         let set = |child: &str| format!("<iq type='set' id='end'>{child}</iq>");
         let removal = "<item jid='bob@localhost' subscription='remove'/>";
         let change = match seed() % 3 {
@@ -339,13 +339,19 @@ fn contact_that_loses_its_right_sees_no_session_that_begins_meanwhile() {
             session.raw.send(b"<presence/>");
             owner.wait_for(&format!("from='{jid}'"));
         }
-        hang_other_disks(false);
-        wait_for("all are hidden", || {
-            !bob.shows(&user) && jids.iter().all(|jid| !bob.shows_session(jid))
-        });
+        // two disks confirm the change before the third node reads it
+        hang_disk(1 - informed, false);
+        wait_for("the earlier session is hidden", || !bob.shows(&user));
+        hang_disk(2, false);
+        wait_for("all are hidden", || jids.iter().all(|jid| !bob.shows_session(jid)));
         site.nodes.wait_until_all_agree();
         assert!(jids.iter().all(|jid| !bob.shows_session(jid)), "{}", bob.received);
-        assert!(!bob.received.contains(&jids[seed() as usize % 2]), "{}", bob.received);
+        assert!(!bob.received.contains(&jids[informed]), "{}", bob.received);
+        // the first presence at the owner's node waits behind a cancellation, and is then dropped
+        let has_waited = change.starts_with("<presence");
+        for jid in &jids[usize::from(has_waited)..] {
+            assert_ne!(bob.presence_of(jid).first(), Some(&false), "{}", bob.received);
+        }
     });
 }
 
