@@ -242,6 +242,9 @@ async fn copy_event(
     (event, access): (Stanza, AccessModel),
     removal: Option<Removal>,
 ) -> Option<CopyGuard> {
+    if cx.modules.cluster.members().count() == 1 {
+        return None;
+    }
     let account = cx.store.address;
     let direct = if access == AccessModel::Whitelist && matches!(removal, Some(Removal::Node(_))) {
         // their affiliations end with the node
