@@ -88,11 +88,18 @@ impl ArchiveStorage {
         self.remove_rows(room, RecordId::MAX).await?;
         if self.log.is_some() {
             self.complete(room).await?;
-            return self.hide_before(room, RecordId::MAX, true).await;
+            self.hide_before(room, RecordId::MAX, true).await?;
         }
-        let (view, now) = (self.deletions.view(room)?, RecordId::first_at(self.deletions.now()));
-        match self.has_closed_log && now > view.mark {
-            true => self.deletions.raise(room, &view, now, true).await,
+        let end = if self.has_closed_log {
+            RecordId::first_at(self.deletions.now())
+        } else {
+            // the removals of these messages have gone only to the keepers of the archive
+            let closed = self.ranges_of_closed_rooms(room).await?;
+            closed.iter().map(|range| *range.end()).max().unwrap_or(RecordId::MIN)
+        };
+        let view = self.deletions.view(room)?;
+        match end > view.mark {
+            true => self.deletions.raise(room, &view, end, true).await,
             false => Ok(()),
         }
     }
