@@ -218,6 +218,7 @@ impl C2sListener {
             self.revive(&description, copy, bound.max(description.bound).saturating_add(1));
         suspended.silence = silence;
         let (session, resumption) = (Arc::clone(&suspended.session), &self.router.resumption);
+        suspended.window.items_mut().for_each(|item| session.note_from_copy(&item.bytes));
         for (bytes, _) in deferred {
             drop(session.write_missed(OutboxItem { bytes, token: DeliveryToken::default() }, 0));
         }
@@ -226,6 +227,7 @@ impl C2sListener {
             hold_behind_gap(&session);
         }
         for (bytes, dedup_id) in held {
+            session.note_from_copy(&bytes);
             let token = self.router.offline.token_of_uncertain(
                 &session,
                 &bytes,
@@ -269,6 +271,7 @@ impl C2sListener {
             }
         }
         if has_gap {
+            copy.stanzas().for_each(|(bytes, _)| session.note_from_copy(bytes));
             copy.keep_only_window();
             fail_requests(&session, copy.requests);
         }

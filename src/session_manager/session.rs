@@ -447,6 +447,23 @@ impl BoundSession {
         }
     }
 
+    /// Notes a stanza from the copy of a lost node's session. Its sender may not know that it has arrived.
+    pub fn note_from_copy(&self, stanza: &[u8]) {
+        if let Some(id) = self.id_of_copied_iq(stanza) {
+            self.remember(id);
+        }
+    }
+
+    /// Whether `stanza` is an IQ for which [`Self::note_from_copy`] was called.
+    pub fn has_iq_from_copy(&self, stanza: &[u8]) -> bool {
+        self.id_of_copied_iq(stanza).is_some_and(|id| self.dedup_window().contains(id))
+    }
+
+    /// Unlike [`content_id`], it means nothing to a successor, which may get an equal IQ much later.
+    fn id_of_copied_iq(&self, stanza: &[u8]) -> Option<DedupId> {
+        stanza.starts_with(b"<iq").then(|| stable_hash(stanza) ^ !self.number)
+    }
+
     fn remember(&self, dedup_id: DedupId) -> bool {
         let backlog = || {
             self.mirror().map_or(0, |mirror| mirror.copy(|copy| copy.ready.len() + copy.held.len()))

@@ -223,7 +223,7 @@ impl Adoption {
         };
         for session in sessions {
             let session_ref = SessionRef { owner: self.router.me(), number: session.number };
-            if self.router.is_kept_from(session_ref, &bytes) {
+            if session.has_iq_from_copy(&bytes) || self.router.is_kept_from(session_ref, &bytes) {
                 is_taken = true;
                 continue;
             }

@@ -216,18 +216,41 @@ fn messages_that_no_archive_has_keep_their_order_if_a_handover_breaks_off() {
     assert_eq!(message_numbers(&phone.received), Vec::from_iter(1..=last));
 }
 
-#[test]
-fn results_come_once_if_a_handover_breaks_off() {
-    simulated!(0..6);
-    let (hosts, mut nodes, places) = start(ROMEO, "");
-    let send = |from: &mut Raw, number: usize| {
-        from.send(format!("<iq type='result' id='r{number}' to='{ROMEO}/phone'/>").as_bytes());
-    };
-    let (mut phone, _juliet, last) = break_handover_off(&hosts, &mut nodes, places, send);
+fn send_result(from: &mut Raw, number: usize) {
+    from.send(format!("<iq type='result' id='r{number}' to='{ROMEO}/phone'/>").as_bytes());
+}
+
+fn expect_each_result_once(phone: &mut ResumableClient, last: usize) {
     phone.read_until(&format!("id='r{last}'"));
     for id in (1..=last).map(|number| format!("id='r{number}'")) {
         assert_eq!(phone.received.matches(&id).count(), 1, "{id}: {}", phone.received);
     }
+}
+
+#[test]
+fn results_come_once_if_a_handover_breaks_off() {
+    simulated!(0..6);
+    let (hosts, mut nodes, places) = start(ROMEO, "");
+    let (mut phone, _juliet, last) = break_handover_off(&hosts, &mut nodes, places, send_result);
+    expect_each_result_once(&mut phone, last);
+}
+
+/// At each moment, the copy has some that their sender's node still keeps.
+#[test]
+fn results_come_once_if_their_node_is_killed_before_it_acknowledges_them() {
+    simulated!(0..2);
+    let (hosts, mut nodes, [home, own, other]) = start(ROMEO, "");
+    let mut juliet = juliet(&nodes, other);
+    let mut phone = device(&nodes, own, "phone");
+    slow_down(&hosts);
+    for number in 1..=20 {
+        send_result(&mut juliet, number);
+        sleep(HOP / 2);
+    }
+    nodes.list[own].kill();
+    resume(&mut phone, &nodes, [home, other][seed() as usize % 2]);
+    send_result(&mut juliet, 21);
+    expect_each_result_once(&mut phone, 21);
 }
 
 #[test]
