@@ -303,11 +303,18 @@ mod tests {
     #[test]
     fn format_of_copies_of_events_is_stable() {
         let mut wire_format = WireFormatTest::load("xep", "copies of events");
-        let removal = Some(Removal::Node(vec![Jid::parse("a@b").expect("an address")]));
-        let pep =
-            Some(PepAudience { node: "n".into(), access: AccessModel::Open, direct: Vec::new() });
-        let copy = EventCopy { node: "s/n".into(), event: Bytes::from_static(b"e"), removal, pep };
-        wire_format.check_encoding("a copy", &COPY.sample(&(7, Some(copy)), &()));
+        for (name, removal) in [
+            ("a copy", Removal::Node(vec![Jid::parse("a@b").expect("an address")])),
+            ("of a retraction", Removal::Item("i".into())),
+            ("of a stored item", Removal::Replaced("i".into(), 9)),
+        ] {
+            let pep =
+                PepAudience { node: "n".into(), access: AccessModel::Open, direct: Vec::new() };
+            let event = Bytes::from_static(b"e");
+            let copy =
+                EventCopy { node: "s/n".into(), event, removal: Some(removal), pep: Some(pep) };
+            wire_format.check_encoding(name, &COPY.sample(&(7, Some(copy)), &()));
+        }
         wire_format.finish();
     }
 }
