@@ -17,6 +17,7 @@ use crate::clock::ClockReading;
 use crate::comparison::{
     Comparison, ComparisonStep, PagePosition, announce_keys, announce_new_rows,
 };
+use crate::comparison_schedule::RETRY_PAUSE_MILLIS;
 use crate::core::{DurableCore, PAGE_TIME_MAX, QUICK_ANSWER_TIME_MAX, is_joining};
 use crate::engine::{StoreError, StoredRows};
 use crate::events::{DurableAction, DurableLogMessage};
@@ -65,6 +66,7 @@ impl DurableCore {
             unwritten_bytes: 0,
             is_copying: false,
             has_failed_write: false,
+            has_refused_rows: false,
             fetched_rows: 0,
             announcement: RowAnnouncement::default(),
             discarded_rows: 0,
@@ -257,6 +259,7 @@ impl DurableCore {
             announce_new_rows(&mut comparison, out);
         }
         comparison.discarded_rows += outcome.discarded_rows;
+        comparison.has_refused_rows |= !outcome.future_rows.is_empty();
         self.report_future_rows(at, comparison.node, outcome.future_rows, out);
         self.continue_comparison(at, comparison, Some(ComparisonAction::FetchRows), out);
     }
@@ -494,8 +497,13 @@ impl DurableCore {
             }));
         }
         if comparison.has_found_difference {
-            // the other node may lack rows that this node has: ask it to compare too
-            self.nodes_behind.insert(from, at.steady);
+            // The other node may lack rows that this node has: ask it to compare too. While a
+            // difference lasts, it asks this node again at once.
+            if comparison.has_refused_rows {
+                self.nodes_behind.entry(from).or_insert(at.steady + RETRY_PAUSE_MILLIS);
+            } else {
+                self.nodes_behind.insert(from, at.steady);
+            }
             self.notify_nodes_behind(at, out);
         }
         let before = self.freshness(at);

@@ -71,6 +71,8 @@ pub(super) struct Comparison {
     pub(super) is_copying: bool,
     /// Whether the disk has not taken a page, so that the comparison cannot succeed.
     pub(super) has_failed_write: bool,
+    /// Whether rows were refused, so that the next comparison may find the same difference.
+    pub(super) has_refused_rows: bool,
     pub(super) fetched_rows: usize,
     /// The keys of the offline messages and archived messages that this comparison has copied from
     /// the other node. When the comparison ends, the keys are reported to the rest of the server,
