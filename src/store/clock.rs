@@ -16,16 +16,15 @@ use jabiru_cluster::node::NodeId;
 
 use crate::row::hlc_from_millis;
 
-/// How far a row's timestamp may be ahead of cluster time. Rows that are further ahead are refused.
-/// In a conflict the later timestamp wins, so such a row would override newer changes.
+/// How far a timestamp may be ahead of cluster time. One that is further ahead comes from a wrong clock.
 pub const AHEAD_MAX: Duration = Duration::from_secs(5 * 60);
 
-/// How far in the future a refused row must be to get a new timestamp from its sender. This is an
-/// unmeasured default.
+/// How far in the future a row must be to be refused, and to get a new timestamp from its sender. In
+/// a conflict the later timestamp wins, so it would override newer changes. This is an unmeasured
+/// default.
 ///
-/// Nodes refuse rows that are more than `AHEAD_MAX` in the future. A row that is ten minutes ahead
-/// keeps its timestamp, because it soon becomes acceptable. A row that is a day ahead would be
-/// refused for too long, so it gets a new timestamp.
+/// A row that keeps its timestamp is never refused: it would win all the same when its time has come,
+/// and until then the node would lack a confirmed change.
 pub const RESTAMP_AHEAD_MIN: Duration = Duration::from_secs(60 * 60);
 
 /// Threshold for detecting a jump of the system clock, in milliseconds. Between two readings, the
@@ -187,8 +186,14 @@ impl ClusterClock {
     /// The latest timestamp that this node accepts in a row from another node, in the format of
     /// [`RowTimestamp::time`](super::row::RowTimestamp::time).
     pub fn time_max(&self, at: ClockReading) -> u64 {
-        hlc_after(self.now(at), AHEAD_MAX)
+        hlc_after(self.now(at), RESTAMP_AHEAD_MIN)
     }
+}
+
+/// Whether the timestamp `time` comes from a wrong clock. `time_max` is from
+/// [`ClusterClock::time_max`].
+pub(super) fn is_ahead(time: u64, time_max: u64) -> bool {
+    time > time_max.saturating_sub(hlc_after(0, RESTAMP_AHEAD_MIN.saturating_sub(AHEAD_MAX)))
 }
 
 /// The median of sorted numbers. If their count is even, the lower of the two in the middle.

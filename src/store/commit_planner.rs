@@ -14,6 +14,7 @@ use jabiru_cluster::node::NodeId;
 
 use crate::change::{ChangeError, DurableChange, Precondition};
 use crate::checksums::{BucketChecksums, ChecksumDelta, JournalExtent};
+use crate::clock::is_ahead;
 use crate::commit_overlay::CommitOverlay;
 use crate::engine::{StoreError, StoreReader, StoreWrite, StoredRows};
 use crate::expiry::{discard_stale_rows, expire_tombstones};
@@ -367,8 +368,10 @@ impl CommitPlanner {
             }
             // If all clocks were ahead, this node has a version from the future itself, and only a
             // later one can replace it.
-            let is_ahead = |row: &DurableRow| row.stamp.time > incoming.time_max;
-            if is_ahead(&row) && !matches!(overlay.row(&key)?, Ok(Some(old)) if is_ahead(&old)) {
+            let is_future = |old: &DurableRow| is_ahead(old.stamp.time, incoming.time_max);
+            if row.stamp.time > incoming.time_max
+                && !matches!(overlay.row(&key)?, Ok(Some(old)) if is_future(&old))
+            {
                 outcome.future_rows.push((key, row.stamp));
                 continue;
             }

@@ -1,6 +1,5 @@
-//! Handles replicated rows whose timestamps are in the future. The receiving node refuses such rows
-//! and reports them to the sender. If a row is so far ahead that it would be refused for a long
-//! time, the sender gives it a new timestamp.
+//! Handles replicated rows whose timestamps are far in the future. The receiving node refuses such
+//! rows and reports them to the sender, which gives them new timestamps.
 //!
 //! Refused rows are offered again in the next **comparison**, in which a node compares its rows
 //! with another node's and fetches those that it lacks (`anti_entropy`).
@@ -80,8 +79,9 @@ impl DurableCore {
     /// timestamps are in the future. `by` is the refusing node, and `wall` is the time on its
     /// clock.
     ///
-    /// Rows that are more than [`RESTAMP_AHEAD_MIN`] in the future get new timestamps. The
-    /// remaining rows are left unchanged, and will be accepted once enough time has passed.
+    /// Rows that are more than [`RESTAMP_AHEAD_MIN`] in the future get new timestamps. Others
+    /// are refused by older versions, or while the nodes disagree on cluster time, and are accepted
+    /// later.
     pub(super) fn handle_refused_rows(
         &mut self,
         at: ClockReading,

@@ -323,6 +323,22 @@ fn node_away_for_too_long_drops_deleted_rows() {
     }
 }
 
+#[test]
+fn change_of_a_clock_that_was_minutes_ahead_reaches_the_other_nodes_at_once() {
+    simulated!();
+    let mut nodes = Nodes::prepare(2, "");
+    // a node follows its own clock while it is alone
+    nodes.list[0].start();
+    nodes.wait_until_all_agree();
+    let node = &nodes.list[0];
+    node.process().shift_clock(30 * 60 * 1_000);
+    node.jabiru(&["user", "add", &format!("romeo@{DOMAIN}")], "secret");
+    node.process().shift_clock(0);
+    nodes.list[1].start();
+    nodes.wait_until_all_agree();
+    assert_eq!(nodes.list[1].accounts(), [format!("romeo@{DOMAIN}")]);
+}
+
 /// Copies the files of a folder, without its subfolders, which have uploaded files.
 fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).expect("writable");

@@ -136,8 +136,7 @@ const REPEATABLE_SECONDS: u64 = 3_600;
 /// It is the tolerance with which `Invites::is_inviter_valid` compares the creation times of an
 /// invitation and of its inviter's account. The two times may come from different nodes.
 ///
-/// The value equals `store::clock::AHEAD_MAX`, which limits how far in the future the timestamp of
-/// a stored row may be.
+/// The value equals `store::clock::AHEAD_MAX`.
 const CLOCK_SKEW_SECONDS_MAX: u64 = 300;
 
 /// Creates, finds and uses invitations.

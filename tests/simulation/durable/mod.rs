@@ -90,7 +90,7 @@ impl Run {
         self.world.end_all_faults();
         self.world.run_for(20 * SECOND);
         self.world.is_busy = false;
-        // rows with a timestamp in the future are accepted only when that time has come
+        // until the timestamps in the future have passed
         let settle_time = if self.is_skewed { 26 * MINUTE } else { 4 * MINUTE };
         self.world.run_for(settle_time);
     }
