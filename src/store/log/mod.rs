@@ -41,9 +41,10 @@
 //! An archive is stored on the three nodes with the highest rendezvous hashes for its owner
 //! (`keepers`). The first of them is the home node. It sends new records to the other two while it
 //! writes them to its own disk, and confirms them once they are on two disks. If a node fails to
-//! store the records, they are sent to a further node. In a cluster of one node, one disk is
-//! enough. If another node has become the home node in the meantime, the records must reach its
-//! disk as well, because that node serves reads and places new records after the last one it has.
+//! store the records, they are sent to a further node, and at last to a leaving one. In a cluster of
+//! one node, one disk is enough. If another node has become the home node in the meantime, the
+//! records must reach its disk as well, because that node serves reads and places new records after
+//! the last one it has.
 //!
 //! This does not guarantee that a node receives every record, because it may be slow, restarting or
 //! unreachable. Each node therefore regularly asks every other node which archives have changed,

@@ -501,7 +501,8 @@ impl ReplicationCore {
     /// Sends the records of a pending append to further nodes, if necessary:
     /// - to a new home node of an owner, unless this node has already sent them there;
     /// - to a substitute for a node that has failed to store them, so that they reach [`DISKS_MIN`]
-    ///   disks.
+    ///   disks;
+    /// - to a leaving node, if they would otherwise be confirmed with one disk.
     fn ask_further_nodes(&mut self, append: u64, out: &mut Vec<ReplicationAction>) {
         let Some(pending) = self.appends.get(&append) else { return };
         let mut further: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
@@ -509,6 +510,13 @@ impl ReplicationCore {
             let mut nodes = self.substitutes(group, pending.is_unwritten);
             nodes.extend(pending.homes.difference(&group.asked));
             nodes.remove(&self.members.me());
+            // it is asked last, so that it never has the only copy
+            let is_decided = nodes.is_empty() && group.unanswered.is_empty();
+            if is_decided && !pending.is_unwritten && group.holders.len() == 1 {
+                let leaving = self.members.others().filter(|member| !is_staying(member));
+                let mut leaving = leaving.map(|member| member.node.id);
+                nodes.extend(leaving.find(|node| !group.asked.contains(node)));
+            }
             for node in nodes {
                 further.entry(node).or_default().push(at);
             }
@@ -724,8 +732,8 @@ impl ReplicationCore {
     }
 }
 
-/// Whether `member` stays in the cluster. The copies on a leaving member's disk do not count
-/// towards the required number of copies, because the disk leaves with the member.
+/// Whether `member` stays in the cluster. A leaving member gets new records only if there is no
+/// other second disk, because its disk leaves with it.
 fn is_staying(member: &ClusterMember) -> bool {
     member.state != NodeState::Leaving
 }
@@ -757,7 +765,15 @@ mod tests {
     /// the number of other nodes that got it. The first number is 0 if there is no result yet, and
     /// `None` if the result is an error.
     fn append(nodes: u64, is_written: bool, answers: &[bool]) -> (Option<u32>, usize) {
-        let members = Arc::new(ClusterMembers::new(member(1), (2..=nodes).map(member)));
+        append_beside((2..=nodes).map(member).collect(), is_written, answers)
+    }
+
+    fn append_beside(
+        others: Vec<ClusterMember>,
+        is_written: bool,
+        answers: &[bool],
+    ) -> (Option<u32>, usize) {
+        let members = Arc::new(ClusterMembers::new(member(1), others));
         let owners = (0..).map(|number| format!("u{number}@im"));
         let mut homes = owners.filter(|owner| members.home_node(owner.as_bytes()) == members.me());
         let owner = homes.next().expect("a part of them").as_str().into();
@@ -1041,5 +1057,17 @@ mod tests {
         assert_eq!(append(3, false, &[false, false]), (None, 2));
         assert_eq!(append(5, true, &[false, false, false, true]), (Some(2), 4));
         assert_eq!(append(5, false, &[true, false, true]), (Some(2), 3));
+    }
+
+    #[test]
+    fn leaving_node_is_the_second_disk_if_there_is_no_other() {
+        let leaving = || ClusterMember { state: NodeState::Leaving, ..member(2) };
+        let (one, two) = (|| vec![leaving()], || vec![leaving(), member(3)]);
+        assert_eq!(append_beside(one(), true, &[]), (Some(0), 1), "it waits");
+        assert_eq!(append_beside(one(), true, &[true]), (Some(2), 1));
+        assert_eq!(append_beside(one(), true, &[false]), (Some(1), 1));
+        assert_eq!(append_beside(one(), false, &[true]), (None, 0), "it gets no only copy");
+        assert_eq!(append_beside(two(), true, &[true]), (Some(2), 1));
+        assert_eq!(append_beside(two(), true, &[false, true]), (Some(2), 2));
     }
 }
