@@ -1,6 +1,7 @@
 //! Streams that come to this node without their client: from the copy of a lost node's session, or
 //! from a node that drains or stops. They wait here to be resumed.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -248,7 +249,10 @@ impl C2sListener {
     ) -> Option<Arc<BoundSession>> {
         let session =
             self.session_of_stream(&description.state.jid.bare(), &description.facts.id)?;
-        copy.seen.iter().for_each(|dedup_id| session.note_seen(*dedup_id));
+        // a room's message has the id of its envelope, which is seen also if the message came late
+        let queued = BTreeSet::from_iter(copy.stanzas().map(|(_, dedup_id)| dedup_id));
+        let gone = copy.seen.iter().filter(|dedup_id| !queued.contains(dedup_id));
+        gone.for_each(|dedup_id| session.note_seen(*dedup_id));
         // any other session may have had them long ago
         let has_gap = (session.awaits_predecessor() || session.awaits_merge())
             && session.adoption().is_none()

@@ -30,6 +30,7 @@ use jabiru_session_manager::session::{
     BoundSession, CARBONS, DISCONNECTED, GapHold, SessionNumber, SessionRef, SessionWriteError,
     content_id,
 };
+use jabiru_session_manager::session_copy::QueuePart;
 use jabiru_session_manager::sessions::bound_at;
 use jabiru_session_manager::stream_life::{InheritedPart, StreamEvent, StreamLife};
 use jabiru_util::compact::CompactSort;
@@ -118,6 +119,16 @@ struct FormerSession {
 /// successor after all earlier stanzas. The queue then becomes `None`, and new stanzas are
 /// forwarded immediately.
 type LateStanzas = Option<Vec<OutboxItem<DeliveryToken>>>;
+
+/// Adds a late stanza to the copy of a former session, unless another node keeps it. An envelope for many
+/// sessions, such as that of a room, is acknowledged when their copies have its stanzas.
+fn add_to_copy(session: &BoundSession, item: &mut OutboxItem<DeliveryToken>, part: QueuePart) {
+    if !item.token.needs_ack()
+        && let Some(mirror) = session.mirror()
+    {
+        mirror.note_late(item, part);
+    }
+}
 
 /// Dropped when the domain services know this successor.
 #[derive(Debug)]
@@ -325,30 +336,35 @@ impl Resumption {
         number: SessionNumber,
         item: OutboxItem<DeliveryToken>,
     ) -> Result<(), OutboxItem<DeliveryToken>> {
-        self.forward_or_queue(number, item, |former| &mut former.late)
+        self.forward_or_queue(number, item, QueuePart::Held)
     }
 
+    /// `part` is [`QueuePart::Ready`] for a stanza from the former session's own predecessor.
     fn forward_or_queue(
         &self,
         number: SessionNumber,
-        item: OutboxItem<DeliveryToken>,
-        select_queue: impl Fn(&mut FormerSession) -> &mut LateStanzas,
+        mut item: OutboxItem<DeliveryToken>,
+        part: QueuePart,
     ) -> Result<(), OutboxItem<DeliveryToken>> {
         let (session, to) = {
             let Some(mut former) = self.former_sessions.get_mut(&number) else { return Err(item) };
-            match select_queue(&mut former) {
-                Some(late) if late.len() >= LATE_STANZAS_MAX => return Err(item),
-                Some(late) => {
-                    late.push(item);
+            let FormerSession { session, successor, from_predecessor, late, .. } = &mut *former;
+            let queue = if part == QueuePart::Ready { from_predecessor } else { late };
+            match queue {
+                Some(queue) if queue.len() >= LATE_STANZAS_MAX => return Err(item),
+                Some(queue) => {
+                    add_to_copy(session, &mut item, part);
+                    queue.push(item);
                     return Ok(());
                 }
-                None => (Arc::clone(&former.session), former.successor),
+                None => (Arc::clone(session), *successor),
             }
         };
         // the successor's node would route the stanza back to this session's row
         if self.modules.sessions.successor_of(&session).is_none() {
             return Err(item);
         }
+        add_to_copy(&session, &mut item, part);
         self.send_to_successor(vec![item], to);
         Ok(())
     }
@@ -462,9 +478,7 @@ impl Resumption {
         match result {
             Ok(()) => {}
             Err(item) => {
-                let forwarded =
-                    self.forward_or_queue(number, item, |former| &mut former.from_predecessor);
-                if let Err(item) = forwarded {
+                if let Err(item) = self.forward_or_queue(number, item, QueuePart::Ready) {
                     self.router.reroute_unwritten(vec![item]);
                 }
             }

@@ -314,6 +314,16 @@ impl SessionMirror {
         self.step(&mut self.state.lock(), step, payload);
     }
 
+    /// Adds a stanza that has come too late for the outbox, and goes to the session's successor. A
+    /// message gets an id, so that the successor recognises it if the copy brings it too.
+    pub fn note_late(&self, item: &mut OutboxItem<DeliveryToken>, part: QueuePart) {
+        if item.bytes.starts_with(b"<message") && item.token.dedup_id() == 0 {
+            let dedup_id = rand::random::<DedupId>().max(1);
+            item.token = std::mem::take(&mut item.token).with_dedup_id(dedup_id);
+        }
+        self.queued(item, 0, part == QueuePart::Held);
+    }
+
     /// Lets the copy remember at least `count` ids of stanzas that have left the queue.
     pub(super) fn keep_seen(&self, count: usize) {
         let mut state = self.state.lock();

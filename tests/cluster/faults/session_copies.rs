@@ -273,6 +273,43 @@ fn messages_that_a_lost_node_has_held_back_precede_those_on_their_way_to_it() {
     assert_eq!(message_numbers(&phone.received), [1, 2, 3]);
 }
 
+/// The room's node learns late of the third session. The second one keeps what it still gets, because it
+/// waits for the rest of the first.
+#[test]
+fn room_messages_for_a_former_session_outlive_its_node() {
+    simulated!(0..2);
+    let (hosts, mut nodes, [home, own, other]) = start(ROMEO, "handover:slow:4");
+    let names = [0, 1, 2].map(|at| nodes.list[at].name.parse::<NodeName>().expect("a name"));
+    let mut rooms = (0..99).map(|number| format!("hall{number}@conference.localhost"));
+    let is_on_own = |room: &String| *rendezvous_order(room.as_bytes(), &names)[0] == names[own];
+    let room = rooms.find(is_on_own).expect("a room");
+    let mut juliet = juliet(&nodes, own);
+    juliet.send((enter_room(&room, "Juliet") + &open_room(&room)).as_bytes());
+    juliet.read_until("id='open'");
+    let mut say = |number: usize| {
+        juliet.send(room_message(&room, &format!("word {number}.")).as_bytes());
+    };
+    let mut phone = device(&nodes, own, "phone");
+    phone.raw.send(enter_room(&room, "Romeo").as_bytes());
+    phone.read_until("<subject");
+    resume(&mut phone, &nodes, other);
+    sleep(GAP);
+    phone.raw = Raw::direct(&nodes.list[home]);
+    phone.raw.authenticate("romeo", "r0m30");
+    network::set_delay(hosts.host(home).into(), hosts.host(own).into(), 10 * HOP);
+    let ResumableClient { handled, id, .. } = &phone;
+    let request = format!("<resume xmlns='{SM}' h='{handled}' previd='{id}'/>");
+    phone.raw.send(request.as_bytes());
+    for number in 1..=30 {
+        say(number);
+        sleep(2 * HOP);
+    }
+    nodes.list[other].kill();
+    say(31);
+    phone.read_until("word 31.");
+    assert_eq!(message_numbers(&phone.received), Vec::from_iter(1..=31));
+}
+
 /// The node adopts the first session of the stream at some step of taking the second.
 #[test]
 fn session_outlives_an_adoption_by_the_node_at_which_it_is_being_resumed() {
