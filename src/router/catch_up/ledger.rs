@@ -32,7 +32,8 @@ pub(super) struct Absence {
     pub(super) process: Option<NodeId>,
     pub(super) is_silent: bool,
     pub(super) period: Period,
-    /// This node, and the members that were taking copies at the beginning.
+    /// This node, and the members that were taking copies at the beginning. Empty once the two nodes have
+    /// compared their absences: it then only tells third nodes what `node` has lacked.
     pub(super) company: Vec<NodeName>,
     #[serde(skip)]
     pub(super) is_lasting: bool,
@@ -64,6 +65,10 @@ impl Absence {
     pub(super) fn with_margin(&self) -> Period {
         let margin = if self.is_silent { SILENCE_MICROS } else { SLACK_MICROS };
         Period { first: self.period.first.saturating_sub(margin), ..self.period }
+    }
+
+    pub(super) fn is_compared(&self) -> bool {
+        self.company.is_empty()
     }
 }
 
@@ -123,6 +128,7 @@ impl Ledger {
             let is_joint = self.absences.iter().any(|other| {
                 other.node != absence.node
                     && other.process.is_some()
+                    && !other.is_compared()
                     && other.period.first.abs_diff(lost) <= SLACK_MICROS
             });
             if is_joint && absence.process != Some(member.node.id) {
@@ -180,6 +186,30 @@ impl Ledger {
         }
     }
 
+    /// Notes that the ended absences of `node` in `told` have been compared. They stay, as one entry, while
+    /// one of the same time is not: that node may have counted on the data of this one.
+    pub(super) fn note_compared(&mut self, node: &NodeName, told: &Testimony, now: u64) {
+        let is_done = |one: &mut Absence| {
+            one.node == *node
+                && !one.is_lasting
+                && (one.is_compared() || told.absences.contains(one))
+        };
+        let done = self.absences.extract_if(.., is_done);
+        if let Some(earliest) = done.min_by_key(|one| one.with_margin().first) {
+            let period = Period { last: now.max(earliest.period.first), ..earliest.period };
+            self.absences.push(Absence { period, company: Vec::new(), ..earliest });
+        }
+        self.forget_compared();
+    }
+
+    /// Forgets the compared absences that no comparison needs.
+    pub(super) fn forget_compared(&mut self) {
+        let open = self.absences.iter().filter(|one| !one.is_compared());
+        let open: Vec<Period> = open.map(|one| one.period).collect();
+        self.absences
+            .retain(|one| !one.is_compared() || open.iter().any(|it| it.overlaps(one.period)));
+    }
+
     /// Ends the lasting periods. To be called after a barrier with the present members.
     pub(super) fn end_periods(&mut self, now: u64) {
         for debt in self.debts.iter_mut().filter(|debt| debt.is_lasting) {
@@ -196,7 +226,7 @@ impl Ledger {
 
     /// Whether the absence of a node that is back may still turn into a debt.
     pub(super) fn awaits_comparison(&self, members: &ClusterMembers) -> bool {
-        self.absences.iter().any(|absence| members.named(&absence.node).is_some())
+        self.absences.iter().any(|one| !one.is_compared() && members.named(&one.node).is_some())
     }
 }
 
@@ -217,7 +247,7 @@ pub(super) struct Testimony {
 
 impl Testimony {
     pub(super) fn of<'a>(&'a self, node: &'a NodeName) -> impl Iterator<Item = &'a Absence> {
-        self.absences.iter().filter(move |absence| absence.node == *node)
+        self.absences.iter().filter(move |absence| absence.node == *node && !absence.is_compared())
     }
 
     /// The periods in which either node has stored what the sessions of the other could not get. There
@@ -240,8 +270,12 @@ impl Testimony {
 
     /// The other side has all that this node had stored while one of its members was still here.
     fn apart_since(&self, earlier: &Absence, later: &Absence) -> u64 {
+        let is_relevant = |one: &&Absence| {
+            let had_caught_up = one.is_compared() && one.period.last < later.with_margin().first;
+            one.period.overlaps(earlier.period) && !had_caught_up
+        };
         let lacked_since = |node: &NodeName| {
-            let lacking = self.of(node).filter(|one| one.period.overlaps(earlier.period));
+            let lacking = self.absences.iter().filter(|one| one.node == *node).filter(is_relevant);
             lacking.map(|one| one.with_margin().first).min().unwrap_or(u64::MAX)
         };
         let all_since = later.company.iter().map(lacked_since).max().unwrap_or(u64::MAX);

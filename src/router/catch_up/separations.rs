@@ -270,6 +270,7 @@ impl Separations {
         let mut ledger = self.ledger.lock();
         ledger.prolong(now);
         ledger.absences.retain(|absence| !cluster.is_removed(&absence.node));
+        ledger.forget_compared();
         ledger.debts.retain(|debt| {
             let is_fetched = members.named(&debt.node).is_some_and(|one| has_records(one.node.id));
             !(debt.is_swept && (is_fetched || cluster.is_removed(&debt.node)))
@@ -277,7 +278,8 @@ impl Separations {
         let is_only_node = members.count() == 1 && *ledger == Ledger::default();
         self.is_only_node.store(is_only_node, Ordering::Relaxed);
         self.publish(&ledger);
-        for member in ledger.absences.iter().filter_map(|absence| members.named(&absence.node)) {
+        let open = ledger.absences.iter().filter(|absence| !absence.is_compared());
+        for member in open.filter_map(|absence| members.named(&absence.node)) {
             if self.asked.lock().insert(member.node.id) {
                 spawn(Arc::clone(self).compare_with(member.node.clone()));
             }
@@ -302,8 +304,7 @@ impl Separations {
                 for period in periods {
                     ledger.owe(&node.name, period, now);
                 }
-                let is_compared = |one: &Absence| ours.of(&node.name).any(|told| told == one);
-                ledger.absences.retain(|absence| absence.is_lasting || !is_compared(absence));
+                ledger.note_compared(&node.name, &ours, now);
             });
         } else {
             sleep(RETRY_PAUSE).await;

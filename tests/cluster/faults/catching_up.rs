@@ -7,6 +7,7 @@ use tokio::time::sleep;
 
 use super::occupants::{Client, Site};
 use super::run_alone;
+use super::scenario::serving_node_count;
 use crate::support::resumption::{SM, message_numbers, send_numbered};
 use crate::support::{STEP_TIME_MAX, wait_for};
 
@@ -98,6 +99,37 @@ fn new_messages_follow_the_missed_ones_while_the_nodes_meet_one_by_one() {
             sleep(Duration::from_millis(1)).await;
         }
         check_order(&mut clients, LAST);
+    });
+}
+
+#[test]
+fn last_message_of_a_lone_node_arrives_if_it_first_meets_a_node_without_clients() {
+    simulated!();
+    run_alone(async {
+        let mut site = Site::start();
+        site.nodes.wait_until_all_agree();
+        site.nodes.list[0].kill();
+        site.nodes.list[1].kill();
+        wait_for("n2 is alone", || serving_node_count(&site.nodes.list[2]) == Some(1));
+        let mut ann = online(&site, "ann", 2, true);
+        let mut bob = online(&site, "bob", 2, false);
+        send_numbered(&mut ann.raw, "bob@localhost", 1);
+        bob.wait_for("word 1.");
+        confirm(&mut ann, 2);
+        // longer than the margin of the freeze below
+        sleep(Duration::from_secs(15)).await;
+        site.nodes.list[2].kill();
+        site.nodes.list[0].start();
+        site.nodes.list[1].start();
+        site.nodes.wait_until_all_agree();
+        let mut bob = online(&site, "bob", 1, false);
+        bob.ask("bob@localhost", "set", "<query xmlns='urn:xmpp:mam:2'/>");
+        assert!(!bob.received.contains("word 1."), "{}", bob.received);
+        site.nodes.list[1].signal("-STOP");
+        site.nodes.list[2].start();
+        wait_for("n2 has met n0", || serving_node_count(&site.nodes.list[2]) == Some(2));
+        site.nodes.list[1].signal("-CONT");
+        bob.wait_for("word 1.");
     });
 }
 
