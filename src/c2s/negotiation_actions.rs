@@ -202,7 +202,7 @@ impl PendingClient<'_> {
         resource: Option<&str>,
     ) -> Result<FullJid, StanzaError> {
         let (listener, outbox) = (self.listener, Arc::clone(&self.outbox));
-        listener.router.catch_up.note_login();
+        listener.router.catch_up.note_work();
         let bind = || listener.sessions.bind(account, resource, self.address, outbox);
         let session = if is_guest(account.as_str()) {
             let modules = &listener.router.modules;

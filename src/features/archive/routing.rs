@@ -640,6 +640,7 @@ impl ArchiveRouter {
         {
             return self.refuse_archive(router, &stanza, party, context, error);
         }
+        router.catch_up.note_work();
         let is_reported =
             party == ArchiveParty::Recipient && router.hooks.wants_archived_messages(&account);
         let reported = is_reported.then(|| stanza.clone());

@@ -1,7 +1,7 @@
 //! When this node has run without which others, and for which periods sessions have yet to catch up.
 //! Does no I/O. Times are cluster time, in microseconds since 1970.
 
-use jabiru_cluster::members::ClusterMembers;
+use jabiru_cluster::members::{ClusterMember, ClusterMembers};
 use jabiru_cluster::node::{NodeId, NodeName, NodeState};
 use jabiru_store::log::replication::is_settled;
 use jabiru_util::compact::CompactSort;
@@ -93,6 +93,16 @@ impl Ledger {
         for (node, period) in self.joint_losses(present, now) {
             self.owe(&node, period, now);
         }
+        // Two nodes that serve when they meet are home nodes before they know each other's sessions.
+        // One that has started alone, and has had no work yet, has noted no absence.
+        let has_served_apart = |member: &ClusterMember| {
+            former.is_home_candidate() && member.state != NodeState::Joining
+        };
+        for member in present.others() {
+            if has_served_apart(member) && !former.contains(member.node.id) {
+                self.begin(&member.node.name, None, former, now);
+            }
+        }
         let mut separations = Vec::new();
         for absence in self.absences.iter_mut().filter(|absence| absence.is_lasting) {
             let Some(member) = present.named(&absence.node) else { continue };
@@ -107,8 +117,9 @@ impl Ledger {
                 || absence.process.is_none()
                 || member.state != NodeState::Joining;
             // it may have been frozen, and have no absence of its own
-            if absence.process == Some(member.node.id) {
-                absence.is_silent = true;
+            let is_same_process = absence.process == Some(member.node.id);
+            absence.is_silent |= is_same_process;
+            if is_same_process || has_served_apart(member) {
                 separations.push((absence.node.clone(), absence.with_margin()));
             }
         }
@@ -285,7 +296,6 @@ impl Testimony {
 
 #[cfg(test)]
 mod tests {
-    use jabiru_cluster::members::ClusterMember;
     use jabiru_cluster::node::ClusterNode;
 
     use super::*;
@@ -351,6 +361,23 @@ mod tests {
         };
         let states = [NodeState::Serving, NodeState::Leaving, NodeState::Joining];
         assert_eq!(states.map(first_second), [19, 9, 9]);
+    }
+
+    #[test]
+    fn nodes_that_meet_owe_a_round_only_if_both_serve() {
+        let member = |letter: char, state| {
+            let node = ClusterNode { id: NodeId::new(letter.into(), 0), name: name(letter) };
+            ClusterMember { node, state, arrival: 0 }
+        };
+        let owes = |(own, other)| {
+            let present = ClusterMembers::new(member('a', own), [member('b', other)]);
+            let mut ledger = Ledger::default();
+            ledger.note_members(&present.with_others(|_| false), &present, 10 * SECOND);
+            ledger.debts.iter().any(|debt| debt.is_lasting)
+        };
+        let (serving, joining) = (NodeState::Serving, NodeState::Joining);
+        let meetings = [(serving, serving), (serving, joining), (joining, serving)];
+        assert_eq!(meetings.map(owes), [true, false, false]);
     }
 
     #[test]

@@ -173,9 +173,9 @@ impl CatchUp {
         }
     }
 
-    /// To be called before a client logs in at this node.
-    pub fn note_login(&self) {
-        self.separations.note_session();
+    /// To be called before a client logs in at this node, and before an account's message is archived here.
+    pub fn note_work(&self) {
+        self.separations.note_work();
     }
 
     /// Notes what a request to its own account shows of the messages that a client has.

@@ -52,7 +52,7 @@ pub(super) struct Separations {
     asked: Mutex<BTreeSet<NodeId>>,
     /// The nodes that only other members have met, since the members have last changed.
     announced: Mutex<BTreeSet<NodeId>>,
-    has_had_sessions: AtomicBool,
+    has_worked: AtomicBool,
     pub(super) is_only_node: AtomicBool,
     has_changed: Notify,
     has_debts: Notify,
@@ -84,7 +84,7 @@ impl Separations {
             members: Mutex::new(Arc::new(modules.cluster.members().with_others(|_| false))),
             asked: Mutex::default(),
             announced: Mutex::default(),
-            has_had_sessions: AtomicBool::new(false),
+            has_worked: AtomicBool::new(false),
             is_only_node: AtomicBool::new(false),
             has_changed: Notify::new(),
             has_debts: Notify::new(),
@@ -153,12 +153,12 @@ impl Separations {
         announced.len() > count
     }
 
-    /// A node that starts before others notes their absence with its first session.
-    pub(super) fn note_session(&self) {
-        if self.has_had_sessions.load(Ordering::Relaxed) {
+    /// A node that starts before others notes their absence with its first session or archived message.
+    pub(super) fn note_work(&self) {
+        if self.has_worked.load(Ordering::Relaxed) {
             return;
         }
-        self.has_had_sessions.store(true, Ordering::Relaxed);
+        self.has_worked.store(true, Ordering::Relaxed);
         let now = self.now();
         let absent = absent_nodes(&self.modules.cluster);
         let members = self.members.lock();
@@ -167,12 +167,12 @@ impl Separations {
         }
     }
 
-    /// Like [`Self::note_session`], for a session that continues a stream: it may be the first one too.
+    /// Like [`Self::note_work`], for a session that continues a stream: it may be the first one too.
     pub(super) fn note_successor(&self) {
-        if !self.has_had_sessions.load(Ordering::Relaxed)
+        if !self.has_worked.load(Ordering::Relaxed)
             && !absent_nodes(&self.modules.cluster).is_empty()
         {
-            self.note_session();
+            self.note_work();
         }
     }
 

@@ -8,6 +8,8 @@ use tokio::time::sleep;
 use super::occupants::{Client, Site};
 use super::run_alone;
 use super::scenario::serving_node_count;
+use super::scenario::serving_node_count;
+use crate::support::raw::Raw;
 use crate::support::resumption::{SM, message_numbers, send_numbered};
 use crate::support::{STEP_TIME_MAX, wait_for};
 
@@ -130,6 +132,46 @@ fn last_message_of_a_lone_node_arrives_if_it_first_meets_a_node_without_clients(
         wait_for("n2 has met n0", || serving_node_count(&site.nodes.list[2]) == Some(2));
         site.nodes.list[1].signal("-CONT");
         bob.wait_for("word 1.");
+    });
+}
+
+/// That node is the home node of ann. It learns of her session at n1 well before that at n0.
+#[test]
+fn device_gets_the_first_messages_of_a_home_node_that_has_started_alone() {
+    simulated!(0..2);
+    run_alone(async {
+        const LAST: usize = 20;
+        let mut site = Site::start();
+        let mut bob = online(&site, "bob", 1, false);
+        let laptop = online(&site, "ann", 0, false);
+        let mut phone = Client { raw: Raw::direct(&site.nodes.list[1]), received: String::new() };
+        phone.raw.bind("ann", "secret", "phone");
+        phone.raw.send(b"<presence/>");
+        phone.wait_for("<presence");
+        site.nodes.list[2].kill();
+        let hosts = [0, 1, 2].map(|at| site.network.host(at).into());
+        for other in [0, 1] {
+            network::set_delay(hosts[other], hosts[1 - other], Duration::from_millis(40));
+            network::cut(hosts[2], hosts[other]);
+            network::cut(hosts[other], hosts[2]);
+        }
+        site.nodes.list[2].start();
+        wait_for("n2 serves alone", || serving_node_count(&site.nodes.list[2]) == Some(1));
+        let joined = || site.nodes.list[1].log().matches("node joined").count();
+        let count = joined();
+        network::heal(hosts[1], hosts[2]);
+        network::heal(hosts[2], hosts[1]);
+        let begin = Instant::now();
+        while joined() == count {
+            assert!(begin.elapsed() < STEP_TIME_MAX, "the nodes do not meet");
+            sleep(Duration::from_millis(1)).await;
+        }
+        for number in 1..=LAST {
+            send_numbered(&mut bob.raw, "ann@localhost", number);
+            sleep(Duration::from_millis(5)).await;
+        }
+        site.heal();
+        check_order(&mut [laptop, phone], LAST);
     });
 }
 
