@@ -11,7 +11,6 @@ use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_host::thread::spawn_blocking;
 use jabiru_net::outbox::{Outbox, OutboxItem};
-use jabiru_router::adoption::fail_requests;
 use jabiru_router::resumption::{SETTLE_TIME_MAX, hold_behind_gap};
 use jabiru_session_manager::client_tokens::ClientTokens;
 use jabiru_session_manager::delivery_token::DeliveryToken;
@@ -203,7 +202,7 @@ impl C2sListener {
     ) -> Option<Arc<BoundSession>> {
         let facts = &description.facts;
         if self.resumption_table.contains(&facts.id) {
-            return self.merge_copy(&description, copy);
+            return self.merge_copy(&description, &copy);
         }
         let queued = u32::try_from(copy.ready.len()).ok()?;
         let silence =
@@ -245,7 +244,7 @@ impl C2sListener {
     fn merge_copy(
         &self,
         description: &SessionDescription,
-        mut copy: SessionCopy,
+        copy: &SessionCopy,
     ) -> Option<Arc<BoundSession>> {
         let session =
             self.session_of_stream(&description.state.jid.bare(), &description.facts.id)?;
@@ -276,8 +275,6 @@ impl C2sListener {
         }
         if has_gap {
             copy.stanzas().for_each(|(bytes, _)| session.note_from_copy(bytes));
-            copy.keep_only_window();
-            fail_requests(&session, copy.requests);
         }
         Some(session)
     }

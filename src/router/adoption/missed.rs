@@ -246,7 +246,7 @@ impl Adoption {
 }
 
 /// Answers with an error the `requests` of a copy, which were lost with its node.
-pub fn fail_requests(session: &BoundSession, requests: Vec<(u32, Bytes)>) {
+pub(super) fn fail_requests(session: &BoundSession, requests: Vec<(u32, Bytes)>) {
     for (_, request) in requests {
         let Some((id, to)) = str::from_utf8(&request).ok().and_then(|text| text.split_once(' '))
         else {

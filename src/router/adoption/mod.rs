@@ -49,7 +49,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use self::absence::Absences;
 use self::adoptees::Adoptees;
 use self::lost_sessions::SUCCESSORS;
-pub use self::missed::fail_requests;
+use self::missed::fail_requests;
 use self::turns::Turns;
 use self::waiting_clients::{PARKED, ParkedByNode};
 use crate::RouterRef;
