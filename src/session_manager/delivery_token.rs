@@ -16,7 +16,7 @@
 //! an account (XEP-0313).
 
 use std::any::Any;
-use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
@@ -78,13 +78,13 @@ pub struct MirroredDuty {
     /// What this node routes again if the message is abandoned after that.
     message: Option<Bytes>,
     recovery: RecoverySender,
-    was_overdue: AtomicBool,
+    overdue_count: AtomicU32,
 }
 
 impl MirroredDuty {
-    /// Notes that the client's acknowledgement is overdue. Returns whether that is the first time.
-    pub fn note_overdue(&self) -> bool {
-        !self.was_overdue.swap(true, Ordering::Relaxed)
+    /// Notes that the client's acknowledgement is overdue. Returns how often it was before.
+    pub fn note_overdue(&self) -> u32 {
+        self.overdue_count.fetch_add(1, Ordering::Relaxed)
     }
 
     /// Takes the token with which the message has come, because the message leaves the queue.
@@ -397,7 +397,7 @@ impl DeliveryToken {
             sender: Mutex::new(self),
             message: Some(message.clone()),
             recovery: recovery.clone(),
-            was_overdue: AtomicBool::new(false),
+            overdue_count: AtomicU32::new(0),
         }))
     }
 

@@ -486,18 +486,47 @@ fn acknowledgements_after_a_second_store_nothing_without_archives() {
     // more than the nodes leave unacknowledged among themselves
     const BURST: usize = 300;
     let (nodes, mut phone) = start_without_archives();
-    for at in 0..2 {
-        let mut juliet = with_acks(juliet(&nodes, at));
-        for number in 1..=BURST {
-            send_numbered(&mut juliet, "romeo@localhost", at * BURST + number);
-        }
-        phone.read_until(&format!("word {}.", (at + 1) * BURST));
-        // virtual time
-        thread::sleep(Duration::from_secs(1));
-        phone.acknowledge();
-        while acknowledged(&mut juliet) != BURST.to_string() {}
+    let mut juliet = with_acks(juliet(&nodes, 1));
+    for number in 1..=BURST {
+        send_numbered(&mut juliet, "romeo@localhost", number);
     }
+    phone.read_until(&format!("word {BURST}."));
+    // virtual time
+    thread::sleep(Duration::from_secs(1));
+    phone.acknowledge();
+    while acknowledged(&mut juliet) != BURST.to_string() {}
     assert!(!nodes.list.iter().any(|node| is_logged(node, "word ")));
+}
+
+#[test]
+fn no_sender_waits_long_for_a_silent_phone_without_archives() {
+    simulated!();
+    for at in 0..2 {
+        let (nodes, _phone) = start_without_archives();
+        let mut juliet = with_acks(juliet(&nodes, at));
+        let begin = Instant::now();
+        send_numbered(&mut juliet, "romeo@localhost", 1);
+        while acknowledged(&mut juliet) != "1" {}
+        assert!(begin.elapsed() < Duration::from_millis(600), "{at}: {:?}", begin.elapsed());
+    }
+}
+
+#[test]
+fn text_for_a_phone_that_lags_steadily_is_stored_without_archives() {
+    simulated!();
+    let (nodes, mut phone) = start_without_archives();
+    let mut juliet = juliet(&nodes, 1);
+    for number in 1..=8 {
+        send_numbered(&mut juliet, "romeo@localhost", number);
+    }
+    let before = phone.handled;
+    phone.read_until("word 8.");
+    for h in before + 1..=before + 6 {
+        // virtual time
+        thread::sleep(Duration::from_millis(600));
+        phone.raw.send(format!("<a xmlns='urn:xmpp:sm:3' h='{h}'/>").as_bytes());
+    }
+    assert!(nodes.list.iter().any(|node| is_logged(node, "word 8.")));
 }
 
 #[test]

@@ -75,8 +75,6 @@ pub(crate) struct StreamManagementState {
     acknowledged: Option<u32>,
     /// How many of the messages after that count were reported as waiting.
     reported_count: usize,
-    /// How often the acknowledgement was overdue since that count.
-    overdue_count: usize,
 }
 
 impl StreamManagementState {
@@ -91,7 +89,6 @@ impl StreamManagementState {
             ack_timer: AnswerTimer::default(),
             acknowledged: None,
             reported_count: 0,
-            overdue_count: 0,
         }
     }
 
@@ -179,11 +176,7 @@ impl C2sStream<'_> {
             state.reported_count += messages.len();
             router.hooks.report_messages_of_session(&self.session, &messages);
         }
-        let overdue_count = self.stream_management.as_mut().map_or(usize::MAX, |state| {
-            state.overdue_count += 1;
-            state.overdue_count
-        });
-        if !router.offline.copy_unacknowledged(&self.session, items.into_iter(), overdue_count) {
+        if !router.offline.copy_unacknowledged(&self.session, items.into_iter()) {
             connection.repeat_overdue();
         }
     }
@@ -210,12 +203,11 @@ impl C2sStream<'_> {
                     self.session.outbox().finish(ack::too_high(h, connection.sent_count()));
                     return Err(StreamCondition::UndefinedCondition.into());
                 }
-                if state.acknowledged.replace(h) != Some(h) {
-                    state.overdue_count = 0;
-                    if std::mem::take(&mut state.reported_count) > 0 {
-                        // cancels a push notification that is not sent yet
-                        self.listener.router.hooks.report_connected_client(&self.session);
-                    }
+                if state.acknowledged.replace(h) != Some(h)
+                    && std::mem::take(&mut state.reported_count) > 0
+                {
+                    // cancels a push notification that is not sent yet
+                    self.listener.router.hooks.report_connected_client(&self.session);
                 }
                 if let Some(mirror) = self.session.mirror() {
                     mirror.record(SessionStep::Acknowledge(h), Bytes::new());

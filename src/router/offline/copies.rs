@@ -1,7 +1,7 @@
 //! Copies messages from a session's queue to the mailbox, so that no sender waits for a client: if
 //! the acknowledgement is overdue and no backup node has released the sender, or if the account's
-//! last device falls asleep (`queues`). Without archives, texts are also copied if the client stays
-//! silent, so that they outlast the loss of all nodes.
+//! last device falls asleep (`queues`). Without archives, texts are also copied if the client is
+//! very late, so that they outlast the loss of all nodes.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use jabiru_cluster::services::Reply;
 use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::congestion::is_from_own_account;
-use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
+use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, MirroredDuty};
 use jabiru_session_manager::offline::SenderQuotas;
 use jabiru_session_manager::offline_copies::{
     CopyStage, MessageToCopy, OfflineCopy, OfflineCopyAnswer, OfflineCopyRequest, STORE_COPIES,
@@ -33,9 +33,9 @@ use crate::route_context::RouteContext;
 /// The value is a quarter of the length at which that begins (`PAUSE_PER_THOUSAND` in `cluster/inbound`).
 const PENDING_ACKS_MAX: usize = 256;
 
-/// How often in a row the acknowledgement of a client with a backup node may be overdue, every 0.4 s,
-/// before its texts are stored if archives are off. A phone can need a second. Unmeasured default.
-const OVERDUE_COUNT_MAX: usize = 3;
+/// How often the acknowledgement of a text that two nodes have may be overdue, every 0.4 s, before it is
+/// stored if archives are off. A phone can need a second. Unmeasured default.
+const OVERDUE_COUNT_MAX: u32 = 3;
 
 /// Approximate maximum size of the messages in one request to store copies.
 const REQUEST_BYTES_MAX: usize = 256 << 10;
@@ -46,20 +46,18 @@ pub(crate) type PendingOfflineCopies = Vec<(Arc<OfflineCopy>, MessageToCopy)>;
 
 impl OfflineMessages {
     /// Releases the clients and nodes that still wait for `items`, whose acknowledgement is overdue.
-    /// `overdue_count` numbers the calls since the client's last progress, from 1. Returns `false` if
-    /// some are left for a later call.
+    /// Returns `false` if some are left for a later call.
     pub fn copy_unacknowledged<'a>(
         &self,
         session: &BoundSession,
         items: impl Iterator<Item = &'a mut OutboxItem<DeliveryToken>>,
-        overdue_count: usize,
     ) -> bool {
         let has_backup = session.mirror().is_some_and(|mirror| mirror.backup_node().is_some());
         let mut pending = PendingOfflineCopies::new();
         let mut is_done = true;
         for item in items {
-            if self.is_text_without_archives(session, item) {
-                if has_backup && overdue_count <= OVERDUE_COUNT_MAX {
+            if let Some(duty) = self.mirrored_text(session, item) {
+                if has_backup && duty.note_overdue() < OVERDUE_COUNT_MAX {
                     is_done = false;
                 } else {
                     pending.push(self.create_copy(session, item));
@@ -70,7 +68,8 @@ impl OfflineMessages {
                 continue;
             }
             let duty = item.token.duty();
-            if has_backup && matches!(duty, Some(Duty::Mirrored(duty)) if duty.note_overdue()) {
+            if has_backup && matches!(duty, Some(Duty::Mirrored(duty)) if duty.note_overdue() == 0)
+            {
                 // it may have been written a moment ago
                 is_done = false;
             } else if is_worth_storing(item) {
@@ -87,22 +86,19 @@ impl OfflineMessages {
         is_done
     }
 
-    /// Whether archives are off, and `item` is a text for which no other node and no application
-    /// waits. A sender on this node does wait: its message is not confirmed from memory.
-    fn is_text_without_archives(
+    /// The duty of `item` if archives are off, and it is a text whose sender the backup node has released.
+    /// That is never a sender on this node, whose text is stored as soon as it is overdue.
+    fn mirrored_text<'a>(
         &self,
         session: &BoundSession,
-        item: &OutboxItem<DeliveryToken>,
-    ) -> bool {
-        if self.router.archive().is_on() {
-            return false;
-        }
-        let may_wait = match item.token.of_sender().duty() {
-            Some(Duty::Mirrored(_)) => !item.token.needs_ack(),
-            Some(Duty::Client(_)) => item.token.is_awaited(),
-            _ => false,
-        };
-        may_wait && !self.router.is_safe_in_queue(session, &item.bytes) && is_worth_storing(item)
+        item: &'a OutboxItem<DeliveryToken>,
+    ) -> Option<&'a MirroredDuty> {
+        let Some(Duty::Mirrored(duty)) = item.token.of_sender().duty() else { return None };
+        let is_text = !self.router.archive().is_on()
+            && !item.token.needs_ack()
+            && !self.router.is_safe_in_queue(session, &item.bytes)
+            && is_worth_storing(item);
+        is_text.then_some(duty)
     }
 
     pub(crate) fn has_too_many_pending_acks(&self) -> bool {
