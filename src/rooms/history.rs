@@ -248,15 +248,36 @@ pub(super) fn replace_history(
     if !state.exists() || merged.is_empty() || state.history == merged {
         return None;
     }
-    let mut step = RoomStep { dedup_id, ..RoomStep::default() };
-    let mut removed = u32::try_from(state.history.len()).unwrap_or(u32::MAX);
-    for message in merged {
-        let change = RoomChange::HistoryMessage { message, removed: std::mem::take(&mut removed) };
-        state.apply(&change);
-        step.changes.push(change);
-    }
+    let step = RoomStep { dedup_id, changes: set_history(state, merged), ..RoomStep::default() };
     let is_persistent = state.stored.settings.is_persistent;
     Some(finish_step(state, step, is_persistent))
+}
+
+/// Returns the changes for the backup node. None can empty its history, so the next message does that.
+fn set_history(state: &mut RoomState, messages: Vec<HistoryMessage>) -> Vec<RoomChange> {
+    if messages.is_empty() {
+        state.history.clear();
+        state.rebuild_indexes();
+    }
+    let mut changes = Vec::new();
+    let mut removed = u32::MAX;
+    for message in messages {
+        let change = RoomChange::HistoryMessage { message, removed: std::mem::take(&mut removed) };
+        state.apply(&change);
+        changes.push(change);
+    }
+    changes
+}
+
+/// Removes the messages from before `start`, which are of a room that has ended.
+pub(super) fn drop_former_messages(state: &mut RoomState, start: Option<u64>) -> Vec<RoomChange> {
+    let Some(start) = start else { return Vec::new() };
+    let is_own = |past: &&HistoryMessage| match archive_id(past, &state.jid) {
+        Some(id) => id.micros >= start,
+        None => past.at >= start / 1_000_000,
+    };
+    let own: Vec<HistoryMessage> = state.history.iter().filter(is_own).cloned().collect();
+    if own.len() == state.history.len() { Vec::new() } else { set_history(state, own) }
 }
 
 #[cfg(test)]

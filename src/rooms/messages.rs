@@ -237,6 +237,8 @@ impl RoomHandler<'_> {
         let removed = self.state.history.len() - remaining;
         let past = HistoryMessage { step: self.state.steps + 1, at: self.seconds(), message };
         let removed = u32::try_from(removed).unwrap_or(u32::MAX);
+        // the backup node may still have the messages of a former room
+        let removed = if self.state.history.is_empty() { u32::MAX } else { removed };
         self.apply_change(RoomChange::HistoryMessage { message: past, removed });
     }
 

@@ -18,7 +18,7 @@ use crate::room_parts::StoredRoom;
 use crate::stanzas;
 use crate::state::RoomState;
 use crate::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
-use crate::tables::{DETAILS, Detail};
+use crate::tables::{DETAILS, Detail, succession_key};
 
 /// The key of an empty row in [`DETAILS`] that has the founder of the vCard, which is plain XML.
 pub(super) const VCARD_MARK: &str = "vcard";
@@ -36,9 +36,18 @@ pub fn stored_founder(rows: &OwnerRows<'_>) -> Result<Founder, StoreError> {
     Ok(rows.get(&ROOMS, &())?.map_or(Founder::ANY, |row| founder_in(&row)))
 }
 
-/// The key in [`DETAILS`] of [`archive_start`].
+/// The key in [`DETAILS`] of the time behind the messages that a room has found at its creation. They may be of a
+/// namesake, so a merge can lower it.
 pub(super) fn start_key(founder: Founder) -> String {
     format!("start {}", founder.0)
+}
+
+/// The time in the row of [`start_key`] or [`succession_key`].
+pub(super) fn time_in(rows: &OwnerRows<'_>, key: &str) -> Result<Option<u64>, StoreError> {
+    // a value that cannot be read hides all
+    Ok(rows
+        .get(&DETAILS, key)?
+        .map(|Granted(Detail(micros), _)| micros.parse().unwrap_or(u64::MAX)))
 }
 
 /// Where the archive of this founder's room begins, in microseconds since 1970, if the room was created
@@ -50,9 +59,7 @@ pub fn archive_start(rows: &OwnerRows<'_>, founder: Founder) -> Result<Option<u6
     if founder == Founder::ANY {
         return Ok(None);
     }
-    let start = rows.get(&DETAILS, start_key(founder).as_str())?;
-    // a value that cannot be read hides all
-    Ok(start.map(|Granted(Detail(micros), _)| micros.parse().unwrap_or(u64::MAX)))
+    Ok(time_in(rows, &start_key(founder))?.max(time_in(rows, &succession_key(founder))?))
 }
 
 /// The vCard of this founder's room.

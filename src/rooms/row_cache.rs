@@ -13,7 +13,9 @@ use crate::options::RoomOptions;
 use crate::rates::Rates;
 use crate::room_parts::AffiliationEntry;
 use crate::row_access::RowAccess;
-use crate::tables::{Counted, DETAILS, Detail, FORMER_OWNERS, FormerOwner, HATS, Hat, WORN_HATS};
+use crate::tables::{
+    Counted, DETAILS, Detail, FORMER_OWNERS, FormerOwner, HATS, Hat, WORN_HATS, succession_key,
+};
 
 /// The rows of one account in a room.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -99,6 +101,11 @@ impl RowCache {
 
     pub(super) fn count(&self, counted: Counted) -> usize {
         self.details.get(counted.key()).and_then(|Detail(number)| number.parse().ok()).unwrap_or(0)
+    }
+
+    /// The time in the row of [`succession_key`].
+    pub(super) fn succession_micros(&self) -> Option<u64> {
+        self.details.get(&succession_key(self.founder))?.0.parse().ok()
     }
 
     pub(super) fn may_have_account_rows(&self) -> bool {

@@ -6,6 +6,7 @@ use jabiru_store::engine::StoreError;
 
 use crate::affiliation::{Affiliation, Role};
 use crate::handler::finish_step;
+use crate::history::drop_former_messages;
 use crate::merge::{apply_merged_changes, entry_role, update_occupant};
 use crate::room_parts::{AffiliationEntry, Occupant};
 use crate::row_access::RowAccess;
@@ -51,6 +52,9 @@ pub(super) fn apply_rows(
     if !is_first && state.exists() && (old.options != rows.options || old.hats != rows.hats) {
         let message = stanzas::configuration_message(&state.jid, [104]);
         step.outputs.push(RoomOutput::Stanza(RoomRecipients::All, message));
+    }
+    if state.exists() {
+        step.changes.extend(drop_former_messages(state, rows.succession_micros()));
     }
     state.home.rows = rows;
     for (occupant, before) in changed {

@@ -4,6 +4,7 @@
 //! [`DETAILS`].
 
 use bytes::Bytes;
+use jabiru_router::archive::rooms::Founder;
 use jabiru_store::budget::Need;
 use jabiru_store::change::DurableChange;
 use jabiru_store::schema::{BackupPolicy, IndexTerms, IndexedRow, TableSchema, key_names_account};
@@ -107,6 +108,12 @@ pub(crate) const ROOM_TABLES: &[TableSchema] = &[
     DOMAIN_NICKS.schema(),
     DOMAIN_NICK_HOLDERS.schema(),
 ];
+
+/// The key in [`DETAILS`] of the time at which a room was created in place of one that had ended. Absent nodes
+/// may still run that one, so no merge lowers it.
+pub(super) fn succession_key(founder: Founder) -> String {
+    format!("succession {}", founder.0)
+}
 
 /// A kind of row whose number is in [`DETAILS`]. The entry exists from the first such row on. After
 /// a network split or a restore, the number is approximate until `service::recount` corrects it.

@@ -4,7 +4,7 @@
 //! and hides the rest from itself. That is deleted when all nodes have met and none has the room.
 
 use jabiru_cluster::protocol::Protocol;
-use jabiru_router::archive::rooms::{Clearing, Founder};
+use jabiru_router::archive::rooms::{Clearing, Founder, Sending};
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
 use jabiru_store::owner_rows::OwnerRows;
@@ -14,14 +14,14 @@ use jabiru_xmpp::jid::BareJid;
 use crate::fields::ROOMS;
 use crate::granted::Granted;
 use crate::history::oldest_micros;
-use crate::namesakes::{archive_start, start_key};
+use crate::namesakes::{archive_start, start_key, time_in};
 use crate::service::MucService;
 use crate::service::further_rows::BATCH_ROWS_MAX;
-use crate::service::own_rows::note_of;
+use crate::service::own_rows::{note_key, note_of};
 use crate::state::RoomState;
 use crate::tables::{
-    CREATOR, DETAILS, Detail, FORMER_OWNERS, HATS, INDEXED, LAST_USE, MEMBERS, NICKS,
-    REGISTRATIONS, WORN_HATS,
+    CREATOR, DETAILS, Detail, FORMER_OWNERS, HATS, INDEXED, LAST_USE, MEMBERS, NICKS, OWN_ROWS,
+    REGISTRATIONS, WORN_HATS, succession_key,
 };
 
 /// What two copies that were merged say of the room's age.
@@ -68,6 +68,15 @@ fn has_rows_of_namesake(rows: &OwnerRows<'_>, founder: Founder) -> Result<bool, 
             || rows.all(&HATS)?.iter().any(|(_, row)| row.1.differs_from(founder))
             || (rows.page(&MEMBERS, b"", BATCH_ROWS_MAX)?.rows.iter())
                 .any(|(_, row)| row.1.differs_from(founder))))
+}
+
+/// The change whose note says that a room has ended while nodes were absent.
+fn end_of(name: &BareJid) -> DurableChange {
+    ROOMS.remove(name.as_str(), &())
+}
+
+fn put_time(name: &BareJid, key: &str, micros: u64, founder: Founder) -> DurableChange {
+    DETAILS.put(name.as_str(), key, &Granted(Detail(micros.to_string()), founder))
 }
 
 impl MucService {
@@ -118,16 +127,28 @@ impl MucService {
         } else {
             (Founder::ANY, Clearing::All)
         };
+        let durable = &self.modules.durable;
+        let mut times = Vec::new();
+        if clearing == Clearing::Nothing {
+            let end = note_key(Founder::ANY, &end_of(name));
+            if durable.load(name.as_str()).await?.get(&OWN_ROWS, &end[..])?.is_some() {
+                // no message of the new room gets an earlier position
+                let now = durable.cluster_time_millis().saturating_mul(1_000);
+                let first = now.saturating_sub(Sending::PROMPT_MICROS_MAX);
+                times.push(put_time(name, &succession_key(founder), first, founder));
+            }
+        }
         // before the rows, one of which says whose it is
         self.clear_vcard(name, own).await?;
         while !self.clear_some_rows(name, own).await? {
             // a failing disk would show the same rows again and again
-            self.modules.durable.store_error().map_or(Ok(()), Err)?;
+            durable.store_error().map_or(Ok(()), Err)?;
         }
         if let Some(last) = self.clear_archive(name, clearing).await? {
-            let start = Granted(Detail(last.saturating_add(1).to_string()), founder);
-            let start = DETAILS.put(name.as_str(), start_key(founder).as_str(), &start);
-            self.store_unnoted_rows(name, vec![start]).await?;
+            times.push(put_time(name, &start_key(founder), last.saturating_add(1), founder));
+        }
+        if !times.is_empty() {
+            self.store_unnoted_rows(name, times).await?;
         }
         self.update_room(name, |state| {
             if !state.exists() {
@@ -151,7 +172,7 @@ impl MucService {
             let is_done = self.clear_some_rows(name, own).await?;
             if clearing != Clearing::All {
                 // any note has the room reviewed when all nodes have met
-                let note = note_of(name, Founder::ANY, &ROOMS.remove(name.as_str(), &()));
+                let note = note_of(name, Founder::ANY, &end_of(name));
                 self.store_unnoted_rows(name, vec![note]).await?;
             }
             Ok::<bool, ChangeError>(is_done)
@@ -163,7 +184,7 @@ impl MucService {
         }
     }
 
-    /// Shows a room the messages from before its start, if it has become one with the room that they are of.
+    /// Lowers the start of a room to that of the room with which it has become one.
     /// Must run in the room's queue.
     pub(super) async fn follow_merged_archive(&self, name: &BareJid) -> Option<()> {
         let (merged, founder) = self
@@ -172,17 +193,18 @@ impl MucService {
         let durable = &self.modules.durable;
         let has_all_rows = durable.has_caught_up() && durable.store_error().is_none();
         let rows = durable.load(name.as_str()).await.ok()?;
-        if let Some(start) = archive_start(&rows, founder).ok()? {
-            let mut is_older = merged.oldest_micros.is_some_and(|oldest| oldest < start);
-            for other in merged.founders {
-                is_older |= has_all_rows
-                    && other.differs_from(founder)
-                    && archive_start(&rows, other).ok()?.is_none();
-            }
-            if is_older {
-                let removal = DETAILS.remove(name.as_str(), start_key(founder).as_str());
+        let key = start_key(founder);
+        if let Some(start) = time_in(&rows, &key).ok()? {
+            let other_start = match merged.founders.into_iter().find(|it| it.differs_from(founder))
+            {
+                Some(other) => archive_start(&rows, other).ok()?.or(has_all_rows.then_some(0)),
+                // two rooms of one founder share the row, so only the history tells
+                None => None,
+            };
+            if let Some(lower) = other_start.or(merged.oldest_micros).filter(|it| *it < start) {
+                let change = put_time(name, &key, lower, founder);
                 // a failure is logged, and the next stanza tries again
-                Box::pin(self.store_unnoted_rows(name, vec![removal])).await.ok()?;
+                Box::pin(self.store_unnoted_rows(name, vec![change])).await.ok()?;
             }
         }
         if has_all_rows {

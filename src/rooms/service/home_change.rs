@@ -18,7 +18,7 @@ use jabiru_xmpp::kind::{Kind, PresenceType};
 
 use crate::exit::remove_lost_sessions;
 use crate::handler::RoomInput;
-use crate::history::{merge_history, note_merge};
+use crate::history::{drop_former_messages, merge_history, note_merge};
 use crate::missed_messages::missed_messages;
 use crate::namesakes::{must_stay_apart, turn_away};
 use crate::replica_merge::merge_replicas_by_row;
@@ -121,13 +121,12 @@ impl Replicated for MucService {
         self.load_room(BareJid::parse(room).map_err(|_| LoadFailed)?).await
     }
 
-    async fn merge(&self, room: &str, theirs: RoomState) {
+    async fn merge(&self, room: &str, mut theirs: RoomState) {
         self.counted_rooms.lock().rooms.remove(&theirs.jid);
         self.update_room(&theirs.jid, |ours| {
             ours.home.rates.merge(&theirs.home.rates.encode());
         });
         self.wait_for_members(&theirs.jid, self.router.me()).await;
-        let mut history = theirs.history.clone();
         let row = self.read_merged_row(&theirs).await;
         let stay_apart = self.read_room(&theirs.jid, |ours| must_stay_apart(ours, &theirs));
         // without a common state, only the row says who may get the other side's messages
@@ -136,6 +135,9 @@ impl Replicated for MucService {
             self.apply_stored_row(&theirs.jid).await;
         }
         self.learn_occupants(&theirs).await;
+        let start = self.read_room(&theirs.jid, |ours| ours.home.rows.succession_micros());
+        drop_former_messages(&mut theirs, start.flatten());
+        let mut history = theirs.history.clone();
         let catches_up = self.catches_up(&theirs.jid);
         let disputed = self.read_room(&theirs.jid, |ours| disputed_sessions(ours, &theirs));
         let disputed = disputed.unwrap_or_default();

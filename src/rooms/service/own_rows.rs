@@ -41,11 +41,16 @@ pub(super) struct KnownNotes {
     restored_at: Option<u64>,
 }
 
+/// The key in [`OWN_ROWS`] of [`note_of`].
+pub(super) fn note_key(founder: Founder, change: &DurableChange) -> Vec<u8> {
+    let hash = stable_hash(change.stored_key()).to_be_bytes();
+    [&founder.0.to_be_bytes()[..], &hash].concat()
+}
+
 /// The change that notes `change` for a founder.
 pub(super) fn note_of(room: &BareJid, founder: Founder, change: &DurableChange) -> DurableChange {
-    let hash = stable_hash(change.stored_key()).to_be_bytes();
     let row = change.value().map(|value| (change.stored_key().to_vec(), value.clone()));
-    OWN_ROWS.put(room.as_str(), &[&founder.0.to_be_bytes()[..], &hash].concat(), &OwnRow(row))
+    OWN_ROWS.put(room.as_str(), &note_key(founder, change), &OwnRow(row))
 }
 
 /// The rows that a founder's room has written, and that a namesake has written or removed too.

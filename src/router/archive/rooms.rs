@@ -67,6 +67,10 @@ impl Sending {
     /// an archive takes a message for displaced.
     pub const WAIT_MICROS_MAX: u64 = 9_000_000;
 
+    /// The wait up to which a message's position may be the time in its id. After a longer one, a former home
+    /// node may have given later positions. This is an unmeasured default.
+    pub const PROMPT_MICROS_MAX: u64 = 100_000;
+
     /// The time in the id of the message that gets `position`. It does not decrease from one message of a
     /// sender to the next, however long they have waited, because devices sort by it.
     pub fn id_micros(self, position: ArchivePosition) -> u64 {

@@ -595,3 +595,82 @@ fn temporary_room_keeps_its_data_when_a_node_that_has_missed_it_creates_a_namesa
         }
     });
 }
+
+#[test]
+fn room_that_follows_a_closed_one_shows_nothing_that_the_other_side_has_said_there() {
+    simulated!();
+    run_alone(async {
+        let (network, nodes) = whole_cluster();
+        nodes.account("bob", "secret");
+        let rooms = ["a", "b", "c", "d"];
+        let mut clients = Vec::new();
+        for room in rooms {
+            run(&nodes.list[0], &format!("room create {room}# --owner ann@"));
+            clients.push(occupant(&nodes.list[0], "ann", room, ""));
+        }
+        split(&network, &nodes);
+        clients.extend(rooms.map(|room| occupant(&nodes.list[0], "eve", room, "")));
+        // virtual time
+        std::thread::sleep(Duration::from_secs(2));
+        for room in rooms {
+            run(&nodes.list[1], &format!("room close {room}#\nroom create {room}# --owner ann@"));
+            clients.push(occupant(&nodes.list[1], "bob", room, ""));
+        }
+        heal(&network, &nodes);
+        // virtual time, in which the rooms and their archives are merged
+        std::thread::sleep(Duration::from_secs(10));
+        for room in rooms {
+            let mut later = login(&nodes.list[0], "bob", &format!("later-{room}"));
+            later.send(entry("later", room, "").as_bytes());
+            let history = later.read_until("<subject");
+            let archived = archive(&mut later, room);
+            assert!(archived.contains("of-bob"), "{room}: {archived}");
+            let shown = history + archived.as_str();
+            assert!(!shown.contains("of-ann") && !shown.contains("of-eve"), "{room}: {shown}");
+        }
+    });
+}
+
+#[test]
+fn merged_namesakes_show_nothing_of_a_room_before_both() {
+    simulated!();
+    run_alone(async {
+        let (network, mut nodes) = whole_cluster();
+        nodes.account("bob", "secret");
+        let rooms = ["a", "b", "c", "d", "e", "f"];
+        let form = "<x xmlns='jabber:x:data' type='submit'/>";
+        let unlock = format!("<query xmlns='{MUC}#owner'>{form}</query>");
+        let create_all = |node: &Node, user: &str| {
+            rooms.map(|room| {
+                let mut client = occupant(node, user, room, "");
+                ask(&mut client, "set", &format!("{room}@conference.localhost"), &unlock);
+                assert!(archive(&mut client, room).contains(&format!("of-{user}")));
+                client
+            })
+        };
+        // virtual time, in which both nodes get everything
+        let settle = || std::thread::sleep(Duration::from_secs(10));
+        let _anns = create_all(&nodes.list[0], "ann");
+        settle();
+        nodes.list.iter_mut().for_each(Node::kill);
+        nodes.list[0].start();
+        let _eves = create_all(&nodes.list[0], "eve");
+        nodes.list[1].start();
+        nodes.wait_until_all_agree();
+        settle();
+        split(&network, &nodes);
+        nodes.list[1].kill();
+        nodes.list[1].start();
+        let _bobs = create_all(&nodes.list[1], "bob");
+        heal(&network, &nodes);
+        settle();
+        let mut later = login(&nodes.list[0], "eve", "later");
+        for room in rooms {
+            let archived = archive(&mut later, room);
+            assert!(
+                archived.contains("of-eve") && !archived.contains("of-ann"),
+                "{room}: {archived}"
+            );
+        }
+    });
+}

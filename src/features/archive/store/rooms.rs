@@ -30,10 +30,6 @@ use crate::archive::store::record::{ArchiveEntry, ArchiveRecord, message_time};
 use crate::archive::store::storage::ArchiveReader;
 use crate::archive::store::write_queue::ArchiveWrite;
 
-/// The wait up to which a message's position may be the time in its id, in microseconds. After a longer one,
-/// a former home node may have given later positions. This is an unmeasured default.
-const PROMPT_MICROS_MAX: u64 = 100_000;
-
 /// Runs `read`, which may block this thread because it reads from the disk. Meanwhile, the async
 /// runtime runs the other tasks of this thread on another thread.
 fn read_in_place<T>(read: impl FnOnce() -> T) -> T {
@@ -94,8 +90,9 @@ impl ArchiveStore {
                 self.continue_numbers(room);
             }
             let now = self.now_micros();
-            let prompt = sending
-                .filter(|sent| !sent.is_repeated && sent.micros.abs_diff(now) <= PROMPT_MICROS_MAX);
+            let prompt = sending.filter(|sent| {
+                !sent.is_repeated && sent.micros.abs_diff(now) <= Sending::PROMPT_MICROS_MAX
+            });
             let earliest = self.new_position(0).max(prompt.map_or(now, |sent| sent.micros));
             self.with_tail(room, |tail| {
                 if let Some(position) = handle(RoomArchiveState::On(tail.next_position(earliest))) {
