@@ -37,6 +37,9 @@ pub(super) struct Absence {
     pub(super) company: Vec<NodeName>,
     #[serde(skip)]
     pub(super) is_lasting: bool,
+    /// The first part of the period, in which this node stood still and could not notice the loss.
+    #[serde(skip)]
+    pub(super) unnoticed_micros: u64,
 }
 
 /// A period in which this node and `node` were apart.
@@ -74,11 +77,13 @@ impl Absence {
 
 impl Ledger {
     /// Notes a change of the members. Returns whether a node has come that may have run apart from this one.
+    /// `unnoticed_micros`: for how long a standstill has kept this node from hearing the others, or 0.
     pub(super) fn note_members(
         &mut self,
         former: &ClusterMembers,
         present: &ClusterMembers,
         now: u64,
+        unnoticed_micros: u64,
     ) -> bool {
         for member in former.others() {
             let id = member.node.id;
@@ -87,6 +92,13 @@ impl Ledger {
             let is_parting = present.announced_state() == NodeState::Leaving;
             if !has_stayed && (!is_parting || present.is_silent(id)) {
                 self.begin(&member.node.name, Some(id), present, now);
+                // it may have been silent since the standstill began, however its end shows now
+                let lasting = |one: &&mut Absence| one.is_lasting && one.process == Some(id);
+                if let Some(absence) = self.absences.iter_mut().find(lasting) {
+                    absence.period.first = now.saturating_sub(unnoticed_micros);
+                    absence.is_silent |= unnoticed_micros > 0;
+                    absence.unnoticed_micros = unnoticed_micros;
+                }
             }
         }
         let mut may_owe = false;
@@ -143,7 +155,7 @@ impl Ledger {
                     && other.period.first.abs_diff(lost) <= SLACK_MICROS
             });
             if is_joint && absence.process != Some(member.node.id) {
-                let last = lost.saturating_add(SLACK_MICROS).min(now);
+                let last = lost.saturating_add(absence.unnoticed_micros + SLACK_MICROS).min(now);
                 found.push((absence.node.clone(), Period { last, ..absence.with_margin() }));
             }
         }
@@ -170,6 +182,7 @@ impl Ledger {
             period: Period { first: now, last: now + 2 * LEAD_MICROS },
             company: company.map(|member| member.node.name.clone()).collect(),
             is_lasting: true,
+            unnoticed_micros: 0,
         });
         self.absences.drain(..self.absences.len().saturating_sub(ENTRIES_MAX));
     }
@@ -317,6 +330,7 @@ mod tests {
             period: Period { first: first * SECOND, last: last * SECOND },
             company: company.chars().map(name).collect(),
             is_lasting: false,
+            unnoticed_micros: 0,
         };
         let a = Testimony { node: name('a'), absences: of_a.iter().map(absence).collect() };
         let b = Testimony { node: name('b'), absences: of_b.iter().map(absence).collect() };
@@ -372,7 +386,7 @@ mod tests {
         let owes = |(own, other)| {
             let present = ClusterMembers::new(member('a', own), [member('b', other)]);
             let mut ledger = Ledger::default();
-            ledger.note_members(&present.with_others(|_| false), &present, 10 * SECOND);
+            ledger.note_members(&present.with_others(|_| false), &present, 10 * SECOND, 0);
             ledger.debts.iter().any(|debt| debt.is_lasting)
         };
         let (serving, joining) = (NodeState::Serving, NodeState::Joining);

@@ -8,7 +8,6 @@ use tokio::time::sleep;
 use super::occupants::{Client, Site};
 use super::run_alone;
 use super::scenario::serving_node_count;
-use super::scenario::serving_node_count;
 use crate::support::raw::Raw;
 use crate::support::resumption::{SM, message_numbers, send_numbered};
 use crate::support::{STEP_TIME_MAX, wait_for};
@@ -132,6 +131,37 @@ fn last_message_of_a_lone_node_arrives_if_it_first_meets_a_node_without_clients(
         wait_for("n2 has met n0", || serving_node_count(&site.nodes.list[2]) == Some(2));
         site.nodes.list[1].signal("-CONT");
         bob.wait_for("word 1.");
+    });
+}
+
+/// That node is the home node of ann. It sees only afterwards that the others have ended.
+#[test]
+fn device_gets_the_last_message_of_a_node_that_has_frozen_before_it_noticed_a_loss() {
+    simulated!();
+    run_alone(async {
+        let mut site = Site::start();
+        let mut bob = online(&site, "bob", 2, false);
+        let mut laptop = online(&site, "ann", 2, false);
+        site.nodes.wait_until_all_agree();
+        site.nodes.list[0].signal("-STOP");
+        site.nodes.list[1].signal("-STOP");
+        send_numbered(&mut bob.raw, "ann@localhost", 1);
+        laptop.wait_for("word 1.");
+        site.nodes.list[2].signal("-STOP");
+        site.nodes.list[0].kill();
+        site.nodes.list[1].kill();
+        // longer than the margin of a silent loss
+        sleep(Duration::from_secs(15)).await;
+        site.nodes.list[0].start();
+        site.nodes.list[1].start();
+        wait_for("n1 has met n0", || serving_node_count(&site.nodes.list[1]) == Some(2));
+        let mut phone = Client { raw: Raw::direct(&site.nodes.list[1]), received: String::new() };
+        phone.raw.bind("ann", "secret", "phone");
+        phone.raw.send(b"<presence/>");
+        phone.ask("ann@localhost", "set", "<query xmlns='urn:xmpp:mam:2'/>");
+        assert!(!phone.received.contains("word 1."), "{}", phone.received);
+        site.nodes.list[2].signal("-CONT");
+        phone.wait_for("word 1.");
     });
 }
 
