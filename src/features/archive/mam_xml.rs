@@ -31,7 +31,7 @@ pub fn query_form() -> Element {
 /// Builds the `<result/>` element for one archived message (XEP-0313 §4.2). `query` is the client's
 /// `queryid`, if it sent one.
 pub fn result(entry: &ArchiveEntry, query: Option<&str>) -> Bytes {
-    let stamp = utc_millis(UNIX_EPOCH + Duration::from_millis(entry.record.archived_millis));
+    let stamp = utc_millis(UNIX_EPOCH + Duration::from_millis(entry.stamp_millis()));
     let delay = Element::new("delay", DELAY).attr("stamp", stamp).to_bytes(FORWARD);
     let result = Element::new("result", MAM);
     let result = query.into_iter().fold(result, |result, query| result.attr("queryid", query));
@@ -75,7 +75,7 @@ pub fn metadata(ends: Option<(ArchiveEntry, ArchiveEntry)>) -> Element {
     let metadata = Element::new("metadata", MAM);
     let Some((first, last)) = ends else { return metadata };
     let entry_element = |name: &str, entry: &ArchiveEntry| {
-        let stamp = utc_millis(UNIX_EPOCH + Duration::from_millis(entry.record.archived_millis));
+        let stamp = utc_millis(UNIX_EPOCH + Duration::from_millis(entry.stamp_millis()));
         Element::new(name, MAM).attr("id", entry.public_id()).attr("timestamp", stamp)
     };
     metadata.child(entry_element("start", &first)).child(entry_element("end", &last))

@@ -177,7 +177,7 @@ pub async fn query(
     let (_, page) = read_page(store, owner, founder, element, Ok).await?;
     let message = |entry: &ArchiveEntry| QueriedMessage {
         id: entry.public_id(),
-        archived_millis: entry.record.archived_millis,
+        archived_millis: entry.stamp_millis(),
         with: entry.record.with.to_string(),
         message: entry.record.message.clone(),
     };

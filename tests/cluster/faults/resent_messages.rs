@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use jabiru::cluster::home_node::home_node;
 use jabiru::cluster::node::NodeName;
-use jabiru_simulator::{disk, simulated};
+use jabiru::xmpp::date;
+use jabiru_simulator::{disk, network, simulated};
 
 use super::net::TestNetwork;
 use super::run_alone;
 use crate::support::raw::Raw;
+use crate::support::resumption::attribute;
 use crate::support::{DOMAIN, Node, Nodes, wait_for};
 
 const UUID: &str = "5f3c1d1e-8a47-4c0b-9d52-7b6e0a91c2f4";
@@ -112,6 +114,34 @@ fn resent_message_leaves_a_home_node_whose_disk_hangs_ahead_of_later_ones() {
     assert_eq!(texts(&reader.read_until("last</body>")), ["first", "resent", "last"]);
     disk::hang(&nodes.list[1].folder, false);
     assert_eq!(texts(&query(&mut reader, &archive)), ["before", "first", "resent", "last"]);
+}
+
+/// A late delivery has that stamp too, and a device sorts both kinds by it.
+#[test]
+fn query_stamps_an_overtaken_message_with_the_time_in_its_id() {
+    simulated!();
+    let hosts = TestNetwork::build(2);
+    let mut nodes = Nodes::prepare_at(hosts.placements(), "");
+    nodes.list.iter_mut().for_each(Node::start);
+    nodes.wait_until_all_agree();
+    let [far, near] = [0, 1].map(|node| users_at_home(&nodes, node).remove(0));
+    nodes.account(&far, "secret");
+    nodes.account(&near, "secret");
+    let mut writer = log_in(&nodes.list[0], &far);
+    let mut reader = log_in(&nodes.list[1], &near);
+    writer.send(chat(&near, "1", "before").as_bytes());
+    reader.read_until("before</body>");
+
+    network::set_delay(hosts.host(0).into(), hosts.host(1).into(), Duration::from_millis(100));
+    writer.send(chat(&near, "2", "slow").as_bytes());
+    sleep(Duration::from_millis(50));
+    reader.send(chat(&far, "3", "quick").as_bytes());
+    reader.read_until("slow</body>");
+    let page = query(&mut reader, &format!("{near}@{DOMAIN}"));
+    let result = page.rsplit("<result ").next().expect("a result");
+    assert_eq!(texts(result), ["slow"], "{page}");
+    let micros = i64::from_str_radix(&attribute(result, " id")[..16], 16).expect("a time");
+    assert_eq!(date::parse(&attribute(result, " stamp")), Some(micros / 1_000 * 1_000), "{page}");
 }
 
 #[test]

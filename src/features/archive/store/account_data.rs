@@ -150,7 +150,7 @@ fn result_element(owner: &BareJid, entry: &ArchiveEntry) -> Option<Element> {
         let item = Element::new("item", MUC_USER).attr("jid", &*record.with);
         message = message.child(Element::new("x", MUC_USER).child(item));
     }
-    let stamp = utc_millis(UNIX_EPOCH.checked_add(Duration::from_millis(record.archived_millis))?);
+    let stamp = utc_millis(UNIX_EPOCH.checked_add(Duration::from_millis(entry.stamp_millis()))?);
     let delay = Element::new("delay", DELAY).attr("stamp", stamp);
     let forwarded = Element::new("forwarded", FORWARD).child(delay).child(message);
     Some(Element::new("result", MAM).attr("id", entry.public_id()).child(forwarded))

@@ -413,7 +413,7 @@ struct BehindPeriod {
     /// Positions of displaced messages. Their run may have just begun, or be from an import or an older
     /// version.
     unnoted_runs: Vec<u64>,
-    /// The messages that have waited for their room, and whose stamps are in the period.
+    /// The messages that have waited for their places, and whose stamps are in the period.
     stamped_within: Vec<ArchiveId>,
 }
 

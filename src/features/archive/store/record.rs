@@ -115,10 +115,18 @@ impl ArchiveEntry {
         message_time(self.id.micros, self.record.archived_millis)
     }
 
-    /// The time that clients are told, in microseconds since 1970. It is before [`Self::time`] if the
-    /// message has waited for its room.
+    /// The time that clients are told, in milliseconds since 1970. If the message has waited for its
+    /// place, it is the time in its id, with which a late delivery is stamped too.
+    pub fn stamp_millis(&self) -> u64 {
+        let archived = self.record.archived_millis;
+        let known = self.record.known_id().and_then(|id| id.parse::<ArchiveId>().ok());
+        let own = known.filter(|known| known.dedup_id == self.id.dedup_id);
+        own.map_or(archived, |own| archived.min(own.micros / 1_000))
+    }
+
+    /// [`Self::stamp_millis`] in microseconds. It is not after [`Self::time`].
     pub(super) fn stamp(&self) -> u64 {
-        let (time, millis) = (self.time(), self.record.archived_millis);
+        let (time, millis) = (self.time(), self.stamp_millis());
         if (1..time / 1_000).contains(&millis) { millis * 1_000 } else { time }
     }
 
