@@ -55,6 +55,16 @@ struct MissingPresence {
     not_sent: BTreeSet<(NodeId, FullJid)>,
 }
 
+/// The sessions of `later` whose addresses are in `earlier`. They may have moved to other nodes in between.
+fn still_missing(
+    earlier: &BTreeSet<(NodeId, FullJid)>,
+    mut later: BTreeSet<(NodeId, FullJid)>,
+) -> BTreeSet<(NodeId, FullJid)> {
+    let addresses: BTreeSet<&str> = earlier.iter().map(|(_, jid)| jid.as_str()).collect();
+    later.retain(|(_, jid)| addresses.contains(jid.as_str()));
+    later
+}
+
 impl Presence {
     /// Starts to record with whom a session exchanges presence, and schedules the repair of missing
     /// presence. Called when the session becomes available.
@@ -202,13 +212,13 @@ impl Presence {
         let second = find_missing().await?;
         let session = self.repaired_session(number)?;
         let mut probed: BTreeMap<NodeId, Vec<Jid>> = BTreeMap::new();
-        for (owner, jid) in &second.not_received & &first.not_received {
+        for (owner, jid) in still_missing(&first.not_received, second.not_received) {
             probed.entry(owner).or_default().push(jid.into());
         }
         self.send_probes(session.jid.as_jid(), probed);
         // a session that is new as well has probed this one meanwhile
         let third = find_missing().await?;
-        self.send_missed_presence(&session, &third.not_sent & &first.not_sent);
+        self.send_missed_presence(&session, still_missing(&first.not_sent, third.not_sent));
         Some(())
     }
 

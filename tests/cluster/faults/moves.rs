@@ -11,7 +11,7 @@ use super::delay::Delay;
 use super::net::TestNetwork;
 use super::run_alone;
 use crate::support::raw::Raw;
-use crate::support::resumption::{MovingClient, check_quick_moves};
+use crate::support::resumption::{MovingClient, ResumableClient, SM, attribute, check_quick_moves};
 use crate::support::{Node, Nodes, STEP_TIME_MAX};
 
 const NODES: usize = 3;
@@ -273,5 +273,36 @@ fn end_of_a_replaced_session_does_not_undo_the_presence_of_the_new_one() {
                 .is_some_and(|one| one.contains("back") && !one.contains("unavailable")),
             "{seen}"
         );
+    });
+}
+
+#[test]
+fn sessions_that_log_in_at_once_and_then_move_see_each_other() {
+    simulated!();
+    run_alone(async {
+        let network = TestNetwork::build(NODES);
+        let nodes = start(&network);
+        let delay = Delay::begin(&network, NODES, Duration::from_millis(5), Duration::ZERO);
+        let log_in = |at: usize, resource: &str| {
+            let mut raw = Raw::direct(&nodes.list[at]);
+            raw.bind("romeo", "r0m30", resource);
+            raw.send(format!("<enable xmlns='{SM}' resume='true'/>").as_bytes());
+            let id = attribute(&raw.read_until("/>"), " id");
+            ResumableClient { raw, id, handled: 0, received: String::new() }
+        };
+        // a node looks for missing presence every 250 ms: the moves are between its first two looks
+        for pause in [100, 190, 280] {
+            let names = ["phone", "laptop"].map(|name| format!("{name}{pause}"));
+            let mut phone = log_in(0, &names[0]);
+            let mut laptop = log_in(1, &names[1]);
+            phone.raw.send(b"<presence/>");
+            laptop.raw.send(b"<presence/>");
+            thread::sleep(Duration::from_millis(pause));
+            assert!(phone.resume(&nodes, 2).starts_with("<resumed"));
+            assert!(laptop.resume(&nodes, 0).starts_with("<resumed"));
+            phone.read_until(&format!("from='romeo@localhost/{}'", names[1]));
+            laptop.read_until(&format!("from='romeo@localhost/{}'", names[0]));
+        }
+        end(&network, delay);
     });
 }
