@@ -57,6 +57,15 @@ pub struct ClockReading {
     pub wall: u64,
 }
 
+/// The clock whose jump was the latest, if it went back. A node that is new has not seen it, so all
+/// forget it then.
+#[derive(Debug, Clone, Copy)]
+enum SetBack {
+    Nothing,
+    Local,
+    Peer(NodeId),
+}
+
 /// Computes cluster time from the local clock and those of the other nodes.
 #[derive(Debug)]
 pub struct ClusterClock {
@@ -65,6 +74,9 @@ pub struct ClusterClock {
     deviation_millis_max: u64,
     /// How many milliseconds the clock of each other node is ahead of the local one.
     offsets_millis: BTreeMap<NodeId, i64>,
+    /// The offsets that messages have proven at least. They tell a jump from a first measurement.
+    proven_millis: BTreeMap<NodeId, i64>,
+    set_back: SetBack,
     last_reading: Option<ClockReading>,
 }
 
@@ -73,7 +85,13 @@ impl ClusterClock {
     /// far a node's clock may be from cluster time.
     pub fn new(deviation_max: Duration) -> Self {
         let deviation_millis_max = u64::try_from(deviation_max.as_millis()).unwrap_or(u64::MAX);
-        Self { deviation_millis_max, offsets_millis: BTreeMap::new(), last_reading: None }
+        Self {
+            deviation_millis_max,
+            offsets_millis: BTreeMap::new(),
+            proven_millis: BTreeMap::new(),
+            set_back: SetBack::Nothing,
+            last_reading: None,
+        }
     }
 
     /// Compensates for a jump of the local system clock. Must be called for each `DurableEvent`.
@@ -86,7 +104,9 @@ impl ClusterClock {
             if leap.abs() > LEAP_MILLIS_MIN {
                 self.offsets_millis
                     .values_mut()
+                    .chain(self.proven_millis.values_mut())
                     .for_each(|offset| *offset = offset.saturating_sub(leap));
+                self.set_back = if leap < 0 { SetBack::Local } else { SetBack::Nothing };
             }
         }
         self.last_reading = Some(at);
@@ -104,9 +124,11 @@ impl ClusterClock {
     pub fn record_peer_time(&mut self, at: ClockReading, node: NodeId, wall: u64) {
         let least = difference(wall, at.wall);
         let offset = self.offsets_millis.entry(node).or_default();
-        if !(0..=TRANSIT_MILLIS_MAX).contains(&offset.saturating_sub(least)) {
+        let transit = offset.saturating_sub(least);
+        if !(0..=TRANSIT_MILLIS_MAX).contains(&transit) {
             *offset = least;
         }
+        self.note_bounds(node, least, if transit > TRANSIT_MILLIS_MAX { least } else { i64::MAX });
     }
 
     /// Records the system time `wall` in an answer of `node`, which has read it after the request was
@@ -117,25 +139,48 @@ impl ClusterClock {
         let most = least.saturating_add_unsigned(at.steady.saturating_sub(asked_at) + 1);
         let offset = self.offsets_millis.entry(node).or_default();
         *offset = (*offset).clamp(least, most);
+        self.note_bounds(node, least, most);
+    }
+
+    /// Notes whether the clock of `node` has jumped, given the bounds of its present offset.
+    fn note_bounds(&mut self, node: NodeId, least: i64, most: i64) {
+        let before = self.proven_millis.get(&node).copied();
+        let proven = before.map_or(least, |before| before.clamp(least, most));
+        self.proven_millis.insert(node, proven);
+        match before.map(|before| proven.saturating_sub(before)) {
+            Some(leap) if leap < -LEAP_MILLIS_MIN => self.set_back = SetBack::Peer(node),
+            Some(leap) if leap <= LEAP_MILLIS_MIN => {}
+            _ => self.set_back = SetBack::Nothing,
+        }
     }
 
     /// Forgets the clocks of all nodes for which `is_member` returns `false`.
     pub fn retain_nodes(&mut self, is_member: impl Fn(NodeId) -> bool) {
         self.offsets_millis.retain(|node, _| is_member(*node));
+        self.proven_millis.retain(|node, _| is_member(*node));
     }
 
     /// Returns cluster time in milliseconds since 1970: the median of the clocks that roughly
     /// agree.
     ///
     /// An even number of clocks has two middle clocks. The earlier one is used, because nodes
-    /// refuse timestamps that are too far ahead, but accept those that are behind.
+    /// refuse timestamps that are too far ahead, but accept those that are behind. But not if it was
+    /// set back: the times in the ids of messages, which decide their order, would go back with it.
     pub fn now(&self, at: ClockReading) -> u64 {
         at.wall.saturating_add_signed(self.offset_millis())
     }
 
     /// How far the cluster time is ahead of this node's clock.
     pub fn offset_millis(&self) -> i64 {
-        median(&self.agreeing_offsets())
+        let offsets = self.agreeing_offsets();
+        let set_back = match self.set_back {
+            SetBack::Nothing => None,
+            SetBack::Local => Some(0),
+            SetBack::Peer(node) => self.offsets_millis.get(&node).copied(),
+        };
+        let earlier = median(&offsets);
+        let later = offsets.get(offsets.len() / 2).copied().unwrap_or(earlier);
+        if set_back == Some(earlier) { later } else { earlier }
     }
 
     /// Returns the latest time that any node's clock shows, ignoring clocks that are too far from
@@ -159,7 +204,7 @@ impl ClusterClock {
     /// The nodes whose clocks are too far from cluster time, and by how many milliseconds each is
     /// ahead of the local clock.
     pub fn deviations(&self) -> Vec<(NodeId, i64)> {
-        let now = median(&self.agreeing_offsets());
+        let now = self.offset_millis();
         let is_deviating = |offset: i64| offset.abs_diff(now) > self.deviation_millis_max;
         let offsets = self.offsets_millis.iter().map(|(node, offset)| (*node, *offset));
         offsets.filter(|(_, offset)| is_deviating(*offset)).collect()
@@ -231,8 +276,24 @@ mod tests {
         check(&clock, 2_000_000);
         clock.record_peer_time(now, NodeId::new(2, 0), 5);
         check(&clock, 1_000_000);
-        clock.retain_nodes(|node| node == NodeId::new(2, 0));
+        clock.retain_nodes(|_| false);
+        clock.record_peer_time(now, NodeId::new(2, 0), 5);
         check(&clock, 5);
+    }
+
+    #[test]
+    fn neither_of_two_clocks_takes_cluster_time_along_when_it_jumps() {
+        let (node, mut clock) = (NodeId::new(1, 0), ClusterClock::new(AHEAD_MAX * 12));
+        // each is set back, corrected, set forward and corrected
+        let errors = [0, -9_000, 0, 9_000, 0].map(|error| [(error, 0), (0, error)]);
+        for side in [0, 1, 0] {
+            for (local, peer) in errors.map(|both| both[side]) {
+                let now = at(0, 1_000_000_u64.saturating_add_signed(local));
+                clock.adjust_to_leap(now);
+                clock.record_answer_time(now, node, 1_000_000_u64.saturating_add_signed(peer), 0);
+                assert!(clock.now(now).abs_diff(1_000_000) <= 1, "{local} {peer}");
+            }
+        }
     }
 
     #[test]

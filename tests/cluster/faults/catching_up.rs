@@ -298,6 +298,32 @@ fn occupant_gets_the_last_message_of_a_room_whose_nodes_fall_silent_before_the_n
     });
 }
 
+/// Held messages are sorted by these times. Odd seeds set the clock of the other node back.
+#[test]
+fn times_in_ids_do_not_go_back_with_one_of_two_clocks() {
+    simulated!(0..2);
+    run_alone(async {
+        let mut site = Site::start();
+        site.nodes.list[2].kill();
+        wait_for("n2 is gone", || serving_node_count(&site.nodes.list[0]) == Some(2));
+        let mut ann = online(&site, "ann", 0, false);
+        let mut clients = RECIPIENTS.map(|user| online(&site, user, 1, false));
+        write_to_all(&mut ann, 1);
+        check_order(&mut clients, 1);
+        site.nodes.list[usize::from(seed() % 2 == 1)].process().shift_clock(-500_000);
+        // the nodes compare their clocks meanwhile
+        sleep(Duration::from_secs(3)).await;
+        write_to_all(&mut ann, 2);
+        check_order(&mut clients, 2);
+        for client in &mut clients {
+            client.ask("localhost", "get", "<ping xmlns='urn:xmpp:ping'/>");
+            let tags = client.received.split("<stanza-id ").skip(1);
+            let times = Vec::from_iter(tags.filter_map(|tag| tag.split_once(" id='")?.1.get(..16)));
+            assert!(times.len() == 2 && times.is_sorted(), "{times:?}");
+        }
+    });
+}
+
 #[test]
 fn clock_that_is_behind_makes_no_message_late() {
     simulated!();
