@@ -42,7 +42,7 @@ const RECORD_TIME: Duration = Duration::from_secs(5);
 pub(super) struct PresenceExchange {
     /// Sessions whose presence the new session has received.
     received_from: HashSet<Box<str>>,
-    /// Sessions on other nodes that have received the new session's presence.
+    /// Sessions that have received the new session's presence. Local ones may be left out.
     sent_to: HashSet<Box<str>>,
 }
 
@@ -102,7 +102,7 @@ impl Presence {
     }
 
     /// Records the sessions of `accounts` as recipients of the presence of the new session
-    /// `number`. Only sessions on other nodes are recorded.
+    /// `number`. Only [`Self::rows_that_may_miss`] are recorded.
     ///
     /// Call this before sending the presence. Otherwise a session that appears in between would be
     /// recorded without having received the presence.
@@ -112,7 +112,7 @@ impl Presence {
         accounts: &[BareJid],
     ) {
         if let Some(mut exchange) = self.presence_exchanges.get_mut(&number) {
-            let rows = accounts.iter().flat_map(|account| self.rows_on_other_nodes(account));
+            let rows = accounts.iter().flat_map(|account| self.rows_that_may_miss(account));
             exchange.sent_to.extend(rows.map(|(_, jid)| jid));
         }
     }
@@ -158,35 +158,21 @@ impl Presence {
             entries.iter().all(|it| it.row.bound > moved_at && it.row.flags & CONTINUED == 0)
         };
         let is_due = |(_, jid): &(NodeId, FullJid)| {
-            moved_at.is_none_or(|moved_at| *jid != session.jid && !is_later(jid, moved_at))
+            *jid != session.jid && moved_at.is_none_or(|moved_at| !is_later(jid, moved_at))
         };
-        let on_other_nodes = |accounts: Vec<BareJid>| {
-            accounts
-                .into_iter()
-                .flat_map(move |account| self.sessions_on_other_nodes(&account))
-                .filter(is_due)
+        let others = |accounts: Vec<BareJid>| {
+            let rows =
+                accounts.into_iter().flat_map(move |account| self.rows_that_may_miss(&account));
+            rows.filter_map(|(owner, jid)| Some((owner, FullJid::parse(&jid).ok()?))).filter(is_due)
         };
         let has_received = |jid: &FullJid| {
             let exchange = self.presence_exchanges.get(&number);
             exchange.is_some_and(|exchange| exchange.received_from.contains(jid.as_str()))
         };
         let watched = contacts.watched(account, |jid| self.modules.is_online(jid));
-        // the probe has gone to their former nodes, which may have died before they passed it on
-        let mut moved_here = Vec::new();
-        for other in watched.iter().flat_map(|it| self.modules.sessions.local_sessions(it)) {
-            if other.row().flags & CONTINUED != 0
-                && other.is_available()
-                && other.jid != session.jid
-            {
-                moved_here.push((self.router.me(), other.jid.clone()));
-            }
-        }
         Some(MissingPresence {
-            not_received: on_other_nodes(watched)
-                .chain(moved_here.into_iter().filter(is_due))
-                .filter(|(_, jid)| !has_received(jid))
-                .collect(),
-            not_sent: on_other_nodes(self.watchers(account, contacts))
+            not_received: others(watched).filter(|(_, jid)| !has_received(jid)).collect(),
+            not_sent: others(self.watchers(account, contacts))
                 .filter(|(_, jid)| !self.has_sent_presence_to(number, jid))
                 .collect(),
         })
@@ -259,16 +245,22 @@ impl Presence {
 
     /// Available sessions of an account on other nodes.
     fn sessions_on_other_nodes(&self, account: &BareJid) -> Vec<(NodeId, FullJid)> {
-        let rows = self.rows_on_other_nodes(account);
+        let rows = self.rows_that_may_miss(account).filter(|(owner, _)| *owner != self.router.me());
         rows.filter_map(|(owner, jid)| Some((owner, FullJid::parse(&jid).ok()?))).collect()
     }
 
-    /// Like [`Self::sessions_on_other_nodes`], without parsing the addresses.
-    fn rows_on_other_nodes(&self, account: &BareJid) -> impl Iterator<Item = (NodeId, Box<str>)> {
+    /// The available sessions of an account that a login here may have missed: those on other nodes, and
+    /// those that have moved here. The former node of these may have ended before its own repair.
+    fn rows_that_may_miss(
+        &self,
+        account: &BareJid,
+    ) -> impl Iterator<Item = (NodeId, Box<str>)> + use<> {
         let (entries, me) =
             (self.modules.sessions.of(account.as_str()), self.modules.cluster.me().id);
         let available = entries.into_iter().filter(|entry| entry.row.priority.is_some());
-        available.filter(move |entry| entry.owner != me).map(|entry| (entry.owner, entry.row.jid))
+        available
+            .filter(move |entry| entry.owner != me || entry.row.flags & CONTINUED != 0)
+            .map(|entry| (entry.owner, entry.row.jid))
     }
 
     /// Whether the new session `number` is known to have sent its presence to all available

@@ -306,3 +306,29 @@ fn sessions_that_log_in_at_once_and_then_move_see_each_other() {
         end(&network, delay);
     });
 }
+
+#[test]
+fn session_that_moves_to_a_simultaneous_login_sees_it_although_its_former_node_ends() {
+    simulated!(0..2);
+    run_alone(async {
+        let network = TestNetwork::build(NODES);
+        let mut nodes = start(&network);
+        let delay = Delay::begin(&network, NODES, Duration::from_millis(5), Duration::ZERO);
+        let [mut phone, mut laptop] = [(0, "phone"), (1, "laptop")].map(|(at, resource)| {
+            let mut raw = Raw::direct(&nodes.list[at]);
+            raw.bind("romeo", "r0m30", resource);
+            raw.send(format!("<enable xmlns='{SM}' resume='true'/>").as_bytes());
+            let id = attribute(&raw.read_until("/>"), " id");
+            ResumableClient { raw, id, handled: 0, received: String::new() }
+        });
+        phone.raw.send(b"<presence/>");
+        laptop.raw.send(b"<presence/>");
+        // the move is over before the second look for missing presence
+        thread::sleep(Duration::from_millis(50));
+        assert!(laptop.resume(&nodes, 0).starts_with("<resumed"));
+        nodes.list[1].kill();
+        phone.read_until("from='romeo@localhost/laptop'");
+        laptop.read_until("from='romeo@localhost/phone'");
+        end(&network, delay);
+    });
+}
