@@ -6,6 +6,7 @@
 //! stanza. A message that is sent again keeps its deduplication id, so that the session can drop
 //! the second copy.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::SocketAddr;
@@ -860,12 +861,28 @@ impl BoundSession {
         }
         // the mailbox may have given it a later place
         let micros = archive_order::place_of(stored).map_or(micros, |(_, time)| time);
-        self.outbox.release_while(|held| {
+        let is_older = |held: &[u8]| {
             // the stamp of a sender does not make a message a missed one
             let archive = archive_order::place_of(held).map(|(by, _)| by);
             stampers(held).any(|from| from == self.jid.domain().as_bytes() || archive == Some(from))
                 && archive_order::time_of(held).is_some_and(|time| time < micros)
+        };
+        // the mailbox has no stanzas of other kinds, such as events, so these may go with older messages
+        let may_be_stored = |held: &[u8]| {
+            held.starts_with(b"<message")
+                && !matches!(written_attribute(held, b" type='"), b"groupchat" | b"headline")
+        };
+        let due_count = Cell::new(0_usize);
+        self.outbox.reorder_held(|items| {
+            for (index, item) in items.iter().enumerate() {
+                if is_older(&item.bytes) {
+                    due_count.set(index + 1);
+                } else if may_be_stored(&item.bytes) {
+                    break;
+                }
+            }
         });
+        self.outbox.release_while(|_| due_count.replace(due_count.get().saturating_sub(1)) > 0);
     }
 
     fn push(
@@ -1250,14 +1267,15 @@ mod tests {
             let id = format!("<stanza-id by='juliet@im' id='{:016x}'/>", now - age);
             format!("<message>{id}<delay from='im' stamp='2027-01-01T00:00:00Z'/></message>")
         };
-        for age in [3, 1] {
-            session.write(message(age).into(), DeliveryToken::default(), 0).expect("space");
+        let event = || "<message type='headline'/>".to_owned();
+        for stanza in [message(4), event(), message(3), event(), message(1)] {
+            session.write(stanza.into(), DeliveryToken::default(), 0).expect("space");
         }
         session.release_before(message(2).as_bytes(), now);
         let [ready, held] =
             session.take_split().map(|items| Vec::from_iter(items.into_iter().map(|it| it.bytes)));
-        assert_eq!(ready, [message(3)]);
-        assert_eq!(held, [message(1)]);
+        assert_eq!(ready, [message(4), event(), message(3)]);
+        assert_eq!(held, [event(), message(1)]);
     }
 
     #[test]
