@@ -119,7 +119,10 @@ impl Ledger {
         for absence in self.absences.iter_mut().filter(|absence| absence.is_lasting) {
             let Some(member) = present.named(&absence.node) else { continue };
             absence.is_lasting = false;
-            absence.period.last = now.max(absence.period.first);
+            // an end that is further ahead is from a clock that has been set back, as messages may be
+            if absence.period.last <= end_ahead(absence.period, now).saturating_add(SLACK_MICROS) {
+                absence.period.last = now.max(absence.period.first);
+            }
             for debt in self.debts.iter_mut().filter(|debt| debt.node == absence.node) {
                 debt.is_swept = false;
                 may_owe = true;
@@ -191,7 +194,7 @@ impl Ledger {
     pub(super) fn prolong(&mut self, now: u64) {
         for Absence { period, .. } in self.absences.iter_mut().filter(|one| one.is_lasting) {
             if period.last < now + LEAD_MICROS {
-                period.last = now + 2 * LEAD_MICROS + now.saturating_sub(period.first) / 8;
+                period.last = end_ahead(*period, now);
             }
         }
     }
@@ -252,6 +255,11 @@ impl Ledger {
     pub(super) fn awaits_comparison(&self, members: &ClusterMembers) -> bool {
         self.absences.iter().any(|one| !one.is_compared() && members.named(&one.node).is_some())
     }
+}
+
+/// The end that a lasting absence gets at `now`.
+fn end_ahead(period: Period, now: u64) -> u64 {
+    now + 2 * LEAD_MICROS + now.saturating_sub(period.first) / 8
 }
 
 /// The one of `periods` that ends last, joined with all that are connected with it.
@@ -392,6 +400,25 @@ mod tests {
         let (serving, joining) = (NodeState::Serving, NodeState::Joining);
         let meetings = [(serving, serving), (serving, joining), (joining, serving)];
         assert_eq!(meetings.map(owes), [true, false, false]);
+    }
+
+    #[test]
+    fn catch_up_covers_the_times_of_a_clock_that_was_ahead_meanwhile() {
+        let member = |letter: char| {
+            let node = ClusterNode { id: NodeId::new(letter.into(), 0), name: name(letter) };
+            ClusterMember { node, state: NodeState::Serving, arrival: 0 }
+        };
+        let both = ClusterMembers::new(member('a'), [member('b')]);
+        let alone = both.with_others(|_| false);
+        let last_second = |meanwhile: u64| {
+            let mut ledger = Ledger::default();
+            ledger.note_members(&both, &alone, 10 * SECOND, 0);
+            ledger.prolong(meanwhile * SECOND);
+            ledger.note_members(&alone, &both, 14 * SECOND, 0);
+            ledger.next_period().expect("a debt").last / SECOND
+        };
+        assert_eq!(last_second(13), 14);
+        assert!(last_second(180) > 180);
     }
 
     #[test]
