@@ -59,7 +59,7 @@ pub struct ClockReading {
 
 /// The clock whose jump was the latest, if it went back. A node that is new has not seen it, so all
 /// forget it then.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SetBack {
     Nothing,
     Local,
@@ -77,6 +77,8 @@ pub struct ClusterClock {
     /// The offsets that messages have proven at least. They tell a jump from a first measurement.
     proven_millis: BTreeMap<NodeId, i64>,
     set_back: SetBack,
+    /// How far that clock has gone back in all.
+    set_back_millis: u64,
     last_reading: Option<ClockReading>,
 }
 
@@ -90,6 +92,7 @@ impl ClusterClock {
             offsets_millis: BTreeMap::new(),
             proven_millis: BTreeMap::new(),
             set_back: SetBack::Nothing,
+            set_back_millis: 0,
             last_reading: None,
         }
     }
@@ -106,7 +109,7 @@ impl ClusterClock {
                     .values_mut()
                     .chain(self.proven_millis.values_mut())
                     .for_each(|offset| *offset = offset.saturating_sub(leap));
-                self.set_back = if leap < 0 { SetBack::Local } else { SetBack::Nothing };
+                self.note_jump(if leap < 0 { SetBack::Local } else { SetBack::Nothing }, leap);
             }
         }
         self.last_reading = Some(at);
@@ -148,10 +151,16 @@ impl ClusterClock {
         let proven = before.map_or(least, |before| before.clamp(least, most));
         self.proven_millis.insert(node, proven);
         match before.map(|before| proven.saturating_sub(before)) {
-            Some(leap) if leap < -LEAP_MILLIS_MIN => self.set_back = SetBack::Peer(node),
+            Some(leap) if leap < -LEAP_MILLIS_MIN => self.note_jump(SetBack::Peer(node), leap),
             Some(leap) if leap <= LEAP_MILLIS_MIN => {}
             _ => self.set_back = SetBack::Nothing,
         }
+    }
+
+    fn note_jump(&mut self, set_back: SetBack, leap: i64) {
+        let before = if self.set_back == set_back { self.set_back_millis } else { 0 };
+        self.set_back_millis = before.saturating_add(leap.unsigned_abs());
+        self.set_back = set_back;
     }
 
     /// Forgets the clocks of all nodes for which `is_member` returns `false`.
@@ -180,7 +189,10 @@ impl ClusterClock {
         };
         let earlier = median(&offsets);
         let later = offsets.get(offsets.len() / 2).copied().unwrap_or(earlier);
-        if set_back == Some(earlier) { later } else { earlier }
+        // a clock that was ahead before the jump would take cluster time forward
+        let were_alike = later.abs_diff(earlier)
+            <= self.set_back_millis.saturating_add(LEAP_MILLIS_MIN.unsigned_abs());
+        if set_back == Some(earlier) && were_alike { later } else { earlier }
     }
 
     /// Returns the latest time that any node's clock shows, ignoring clocks that are too far from
@@ -293,6 +305,17 @@ mod tests {
                 clock.record_answer_time(now, node, 1_000_000_u64.saturating_add_signed(peer), 0);
                 assert!(clock.now(now).abs_diff(1_000_000) <= 1, "{local} {peer}");
             }
+        }
+    }
+
+    #[test]
+    fn small_step_back_does_not_hand_cluster_time_to_a_clock_that_is_far_ahead() {
+        let (node, mut clock) = (NodeId::new(1, 0), ClusterClock::new(AHEAD_MAX * 12));
+        for local in [1_000_000, 998_000] {
+            let now = at(0, local);
+            clock.adjust_to_leap(now);
+            clock.record_answer_time(now, node, 1_600_000, 0);
+            assert_eq!(clock.now(now), local);
         }
     }
 
