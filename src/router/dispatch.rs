@@ -304,8 +304,8 @@ impl Router {
         }
     }
 
-    /// Whether a stanza must not be written to a session of this node; its sender then has an error.
-    /// Notes the sender of presence.
+    /// Whether a stanza must not be written to a session of this node; its sender then has an error,
+    /// unless it is a room. Notes the sender of presence.
     pub(super) fn is_kept_from(&self, session_ref: SessionRef, bytes: &Bytes) -> bool {
         if self.hooks.is_refused_for_session(session_ref, bytes) {
             return true;
@@ -314,7 +314,33 @@ impl Router {
             self.presence.note_sender(session_ref, bytes);
             return false;
         }
-        self.refuse_unpermitted_iq(session_ref, bytes)
+        self.is_from_room_not_entered(session_ref, bytes)
+            || self.refuse_unpermitted_iq(session_ref, bytes)
+    }
+
+    /// Whether a stanza is an archived message of a room of this server that the session is not in. It was
+    /// meant for an earlier session with the same address. The client may discard it, but the session would
+    /// know its id and not catch up on it. An error could remove the client from the room as it enters.
+    fn is_from_room_not_entered(&self, session_ref: SessionRef, bytes: &[u8]) -> bool {
+        if written_attribute(bytes, b" type='") != b"groupchat"
+            || memchr::memmem::rfind(bytes, b"<stanza-id ").is_none()
+        {
+            return false;
+        }
+        let from = str::from_utf8(written_attribute(bytes, b" from='")).unwrap_or_default();
+        let room = from.split_once('/').map_or(from, |(room, _)| room);
+        let domain = room.split_once('@').map_or(room, |(_, domain)| domain);
+        if !self.modules.muc_domains.contains(domain) {
+            return false;
+        }
+        let Some(session) = self.modules.sessions.local(session_ref.number) else { return false };
+        let sent = session.sent_presence();
+        let is_inside =
+            sent.directed_to.iter().any(|to| to.bare_str() == room && !sent.entering.contains(to));
+        if !is_inside {
+            debug!(session = session.number, "dropped a message of a room that it is not in");
+        }
+        !is_inside
     }
 
     /// Writes a stanza, such as presence, an event or a request, to one session of this node. If

@@ -298,6 +298,46 @@ fn occupant_gets_the_last_message_of_a_room_whose_nodes_fall_silent_before_the_n
     });
 }
 
+/// Its former session has not acknowledged the message, and it ignores rooms that it has not entered.
+#[test]
+fn new_session_catches_up_on_a_room_message_that_the_replaced_one_has_left() {
+    simulated!(0..2);
+    run_alone(async {
+        let site = Site::start();
+        let rooms = &site.rooms[2..];
+        let room = &rooms[0];
+        let muc = "http://jabber.org/protocol/muc";
+        let mut ann = site.enter_with("", "ann", 0, rooms);
+        let field = "<field var='muc#roomconfig_persistentroom'><value>1</value></field>";
+        let form = format!("<x xmlns='jabber:x:data' type='submit'>{field}</x>");
+        ann.ask(room, "set", &format!("<query xmlns='{muc}#owner'>{form}</query>"));
+        let _cyd = online(&site, "cyd", 2, false);
+        site.cut_off();
+        let mut say = |number: usize| {
+            let body = format!("<body>word {number}.</body>");
+            let message = format!("<message to='{room}' type='groupchat'>{body}</message>");
+            ann.raw.send(message.as_bytes());
+            ann.wait_for(&body);
+        };
+        let enable = format!("<enable xmlns='{SM}' resume='true'/>");
+        let mut former = site.enter_with(&enable, "bob", 0, rooms);
+        say(1);
+        former.wait_for("word 1.");
+        drop(former);
+        let mut bob = online(&site, "bob", 0, true);
+        bob.ask("bob@localhost", "set", "<query xmlns='urn:xmpp:mam:2'/>");
+        bob.received.clear();
+        let entry = format!("<x xmlns='{muc}'><history maxstanzas='0'/></x>");
+        bob.raw.send(format!("<presence to='{room}/bob'>{entry}</presence>").as_bytes());
+        bob.wait_for("<subject");
+        assert!(!bob.received.contains("word 1."), "{}", bob.received);
+        site.heal();
+        bob.wait_for("word 1.");
+        say(2);
+        check_order(&mut [bob], 2);
+    });
+}
+
 /// Held messages are sorted by these times. Odd seeds set the clock of the other node back.
 #[test]
 fn times_in_ids_do_not_go_back_with_one_of_two_clocks() {
