@@ -28,10 +28,11 @@ const ANSWER_TIME_MAX: Duration = Duration::from_secs(2);
 /// Once the first seed has answered, this node waits at most this long for the remaining seeds.
 const OTHERS_TIME_MAX: Duration = Duration::from_millis(300);
 
-/// How long this node keeps asking for admission if it is told that its name is in use. The name
-/// may belong to this node's previous process, which has just died. The cluster notices such a
-/// death within a second.
-const NAME_TAKEN_TIME_MAX: Duration = Duration::from_secs(3);
+/// How often this node asks again if it is told that its name is in use, which takes at least 3 s.
+/// The name may belong to this node's previous process, which has just died. The cluster notices
+/// such a death within a second. A time limit would also pass while this process is frozen, and
+/// make an outdated answer final.
+const NAME_TAKEN_RETRIES_MAX: u32 = 15;
 /// Pause between two requests for admission while another node has the name of this node.
 const NAME_TAKEN_PAUSE: Duration = Duration::from_millis(200);
 
@@ -72,14 +73,15 @@ pub async fn request_admission(
     let handshaker = Arc::new(Handshaker::new(me.clone(), Arc::clone(ring), newest)?);
     let request =
         if revokes_removal { HandshakeRequest::Return } else { HandshakeRequest::Inquire };
-    let begin = Instant::now();
+    let mut retries = 0;
     loop {
         let admission = ask_seeds(&handshaker, resolve_seeds(seeds).await, request).await;
         let is_name_taken =
             matches!(admission, Admission::Refused { verdict: AdmissionVerdict::NameTaken, .. });
-        if !is_name_taken || begin.elapsed() > NAME_TAKEN_TIME_MAX {
+        if !is_name_taken || retries == NAME_TAKEN_RETRIES_MAX {
             return Ok(admission);
         }
+        retries += 1;
         sleep(NAME_TAKEN_PAUSE).await;
     }
 }
