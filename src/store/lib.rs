@@ -89,6 +89,7 @@ mod driver;
 pub mod index;
 pub mod interrupted_changes;
 pub mod mailbox;
+mod noted_absences;
 pub mod owner_rows;
 mod queries;
 mod queued_rows;
@@ -106,6 +107,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use jabiru_cluster::handle::Cluster;
+use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::services::Reply;
 use jabiru_cluster::standstill::request_start;
@@ -195,6 +197,8 @@ pub struct DurableTables {
     database: Option<Arc<Database>>,
     tables: Arc<TableRegistry>,
     arrival_listeners: ArrivalListeners,
+    /// The latest argument of [`Self::absences_are_stored`].
+    noted_members: watch::Sender<Option<Arc<ClusterMembers>>>,
     budgets: Budgets,
     /// Their messages count towards budgets, and move into a database.
     mailboxes: OnceLock<Weak<mailbox::Mailboxes>>,
@@ -344,6 +348,7 @@ impl DurableTables {
                 database,
                 tables,
                 arrival_listeners: ArrivalListeners::default(),
+                noted_members: watch::Sender::new(None),
                 budgets: Budgets::default(),
                 mailboxes: OnceLock::new(),
                 deletion_millis_max: AtomicU64::new(core.deletion_clock.time_max()),
@@ -415,10 +420,12 @@ impl DurableTables {
         if is_key_long || are_long {
             return Err(ChangeError::Store("the rows are too large to be stored".into()));
         }
-        match &self.database {
-            Some(database) => Box::pin(self.change_with_database(database, changes)).await,
-            None => self.change_embedded(changes).await,
-        }
+        let confirmation = match &self.database {
+            Some(database) => Box::pin(self.change_with_database(database, changes)).await?,
+            None => self.change_embedded(changes).await?,
+        };
+        self.wait_for_noted_absences().await;
+        Ok(confirmation)
     }
 
     async fn change_embedded(

@@ -5,7 +5,6 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use jabiru_cluster::members::ClusterMembers;
 use jabiru_router::archive::QueriedPage;
 use jabiru_router::archive::config::ArchivePolicy;
 use jabiru_router::archive::id::ArchiveId;
@@ -104,10 +103,6 @@ impl MessageArchive for ArchiveStore {
 
     fn store_separation(&self, period: Period) -> ArchiveFuture<'_, Result<(), ChangeError>> {
         Box::pin(self.store_separation(period))
-    }
-
-    fn absences_are_stored(&self, members: Arc<ClusterMembers>) {
-        self.noted_members.send_replace(members);
     }
 
     fn store_error(&self) -> Option<StoreError> {

@@ -23,7 +23,6 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use jabiru_cluster::members::ClusterMembers;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_store::backup::FurtherBackupRows;
@@ -188,12 +187,6 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
     fn store_separation(&self, period: Period) -> ArchiveFuture<'_, Result<(), ChangeError>> {
         let _ = period;
         Box::pin(ready(Ok(())))
-    }
-
-    /// Called when this node's disk knows that all nodes but `members` are absent. A message that is
-    /// confirmed before could stay unknown to their sessions.
-    fn absences_are_stored(&self, members: Arc<ClusterMembers>) {
-        drop(members);
     }
 
     /// The size of the messages that wait for the disks, if these are behind.

@@ -270,7 +270,7 @@ impl Separations {
                     saved = ledger;
                 }
             }
-            self.router.archive().absences_are_stored(members);
+            self.modules.durable.absences_are_stored(members);
         }
     }
 

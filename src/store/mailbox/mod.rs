@@ -292,7 +292,9 @@ impl Mailboxes {
         let (caller, result) = oneshot::channel();
         // a failure drops `caller`
         let _ = self.writes.send((records, caller)).await;
-        result.await.unwrap_or_else(|_| Err(failure("this node is stopping")))
+        result.await.unwrap_or_else(|_| Err(failure("this node is stopping")))?;
+        self.durable.wait_for_noted_absences().await;
+        Ok(())
     }
 
     async fn report(self: Arc<Self>, mut received: mpsc::Receiver<ReceivedRecords>) {

@@ -380,6 +380,37 @@ fn event_without_an_item_outlives_the_home_node_of_its_node() {
     expect(&mut phone, event);
 }
 
+/// The item is on the disk by then, and waits only for a second node.
+#[test]
+fn event_outlives_a_node_that_has_confirmed_its_item_just_when_it_was_left_alone() {
+    simulated!();
+    const SERVICE: &str = "pubsub.localhost";
+    let (network, mut nodes, [home, one, other]) = start("pubsub.localhost/news", "");
+    nodes.list[home].jabiru(&["pubsub", "add", SERVICE, "news"], "");
+    let owner = ["pubsub", "affiliate", SERVICE, "news", "juliet@localhost", "owner"];
+    nodes.list[home].jabiru(&owner, "");
+    let mut juliet = juliet(&nodes, home);
+    let mut phone = device(&nodes, other, "phone");
+    let subscribe = format!("<subscribe node='news' jid='{ROMEO}'/>");
+    phone.raw.send(pubsub_set("follow", SERVICE, &subscribe).as_bytes());
+    expect(&mut phone, "id='follow'");
+    sleep(GAP);
+    disk::set_sync_time(&nodes.list[home].folder, Duration::from_millis(100));
+    for at in [one, other] {
+        network.cut(home, at);
+        network.cut(at, home);
+    }
+    let item = "<publish node='news'><item id='1'><entry xmlns='urn:example'/></item></publish>";
+    juliet.send(pubsub_set("item", SERVICE, item).as_bytes());
+    juliet.read_until("id='item'");
+    nodes.list[home].lose_power();
+    disk::set_sync_time(&nodes.list[home].folder, Duration::ZERO);
+    wait_for("the loss is noticed", || nodes.list[other].log().contains("node gone"));
+    (0..3).for_each(|at| network.heal(at));
+    nodes.list[home].start();
+    expect(&mut phone, "<entry ");
+}
+
 #[test]
 fn event_without_an_item_outlives_the_home_node_of_its_account() {
     simulated!(0..4);

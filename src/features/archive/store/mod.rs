@@ -41,7 +41,6 @@ use std::time::Duration;
 use dashmap::{DashMap, DashSet};
 use jabiru_accounts::contacts::ContactStore;
 use jabiru_accounts::row_cache::AccountRowCache;
-use jabiru_cluster::members::ClusterMembers;
 use jabiru_router::archive::config::Config;
 use jabiru_router::archive::content::is_archivable;
 use jabiru_router::archive::id::ArchiveId;
@@ -63,7 +62,6 @@ use jabiru_util::supervision::{spawn, spawn_critical};
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::stanza::Stanza;
 use parking_lot::Mutex;
-use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::archive::metrics;
@@ -124,8 +122,6 @@ pub struct ArchiveStore {
     durable: Arc<DurableTables>,
     pub(super) storage: Arc<ArchiveStorage>,
     late_messages: LateMessages,
-    /// See `MessageArchive::absences_are_stored`.
-    pub(super) noted_members: watch::Sender<Arc<ClusterMembers>>,
     /// Cache of the settings of accounts and rooms. `AccountRowCache` holds a list for each owner;
     /// here each list has one entry.
     settings: AccountRowCache<OwnerSettings>,
@@ -204,7 +200,6 @@ impl ArchiveStore {
             by_domain: modules.per_domain().clone(),
             durable: Arc::clone(&modules.durable),
             storage,
-            noted_members: watch::Sender::new(modules.cluster.members()),
             late_messages: LateMessages::new(received),
             settings: AccountRowCache::new(CACHED_SETTINGS_MAX),
             contacts: Arc::clone(&modules.contacts),

@@ -29,10 +29,6 @@ use crate::archive::store::write_queue::{ArchiveWrite, to_logged};
 /// default.
 const RUNNING_MAX: usize = 10;
 
-/// How long a confirmation waits until the disk knows that a node is absent. This is an
-/// unmeasured default.
-const NOTE_TIME_MAX: Duration = Duration::from_secs(1);
-
 /// The pause before a failed write is repeated.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
@@ -90,7 +86,6 @@ impl ArchiveStore {
     fn append(&self, owners: WritesByOwner) -> impl Future<Output = Vec<ArchiveWrite>> + use<> {
         let stored = self.storage.append(to_logged(owners.values().flatten()));
         let durable = Arc::clone(&self.durable);
-        let mut noted = self.noted_members.subscribe();
         async move {
             let writes = owners.into_values().flatten();
             if let Err(error) = stored.await {
@@ -100,11 +95,7 @@ impl ArchiveStore {
                 );
                 return writes.collect();
             }
-            let is_noted = noted.wait_for(|noted| {
-                let members = durable.cluster().members();
-                noted.others().all(|member| members.contains(member.node.id))
-            });
-            drop(timeout(NOTE_TIME_MAX, is_noted).await);
+            durable.wait_for_noted_absences().await;
             writes.for_each(|write| write.token.stored());
             Vec::new()
         }
