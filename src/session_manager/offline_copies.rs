@@ -255,11 +255,9 @@ impl OfflineCopy {
         }
     }
 
-    /// Ends the message's delivery token, because no sender must wait for a sleeping client.
-    pub fn end_sender_duty(&self) {
-        let token = self.state.lock().token.take().unwrap_or_default();
-        token.release_sender();
-        token.forwarded();
+    /// Takes the token with which the message has come, so that its sender need not wait for the client.
+    pub fn take_sender(&self) -> DeliveryToken {
+        self.state.lock().token.take().unwrap_or_default()
     }
 
     /// Takes the message's delivery token back from this copy. Used when the copy is not known to

@@ -74,9 +74,8 @@ impl OfflineMessages {
                 is_done = false;
             } else if is_worth_storing(item) {
                 pending.push(self.create_copy(session, item));
-            } else if has_backup && !matches!(duty, Some(Duty::OfflineCopy(_))) {
-                session.forward_when_mirrored(item.token.share());
-                item.token = std::mem::take(&mut item.token).without_sender_duty();
+            } else if has_backup {
+                release_when_mirrored(session, item);
             } else {
                 item.token.release_sender();
             }
@@ -239,6 +238,17 @@ impl OfflineMessages {
         }
         Some(stored.times.into_iter().map(|time| (time != 0).then_some(time)).collect())
     }
+}
+
+/// Releases the sender of a queued stanza when the backup node has it. An adopted session gets only
+/// what is in its copy, and what the senders still keep.
+pub(super) fn release_when_mirrored(session: &BoundSession, item: &mut OutboxItem<DeliveryToken>) {
+    let sender = match item.token.duty() {
+        Some(Duty::OfflineCopy(copy)) => copy.take_sender(),
+        _ => item.token.share(),
+    };
+    item.token = std::mem::take(&mut item.token).without_sender_duty();
+    session.forward_when_mirrored(sender);
 }
 
 /// Whether a stanza is a message that the offline store keeps for its recipient.

@@ -27,7 +27,7 @@ use jabiru_xmpp::kind::{Kind, MessageType};
 use jabiru_xmpp::stanza::Stanza;
 
 use super::OfflineMessages;
-use super::copies::{PendingOfflineCopies, is_worth_storing};
+use super::copies::{PendingOfflineCopies, is_worth_storing, release_when_mirrored};
 use crate::dispatch::{dedup_id, owner_nodes};
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader, SessionRefs, StanzaEnvelopeToken};
 use crate::extension::{CopySide, Effect};
@@ -281,11 +281,12 @@ impl OfflineMessages {
                 );
                 std::mem::replace(&mut item.token, token).stored();
             }
-            Some(Duty::OfflineCopy(copy)) if copy.is_unknown() => copy.end_sender_duty(),
+            Some(Duty::OfflineCopy(copy)) if copy.is_unknown() => {
+                release_when_mirrored(session, item)
+            }
             Some(Duty::OfflineCopy(_)) => {}
             _ => {
-                item.token.release_sender();
-                item.token = std::mem::take(&mut item.token).without_sender_duty();
+                release_when_mirrored(session, item);
                 self.mark_uncertain(session, item);
             }
         }

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use jabiru::cluster::home_node::rendezvous_order;
 use jabiru::cluster::node::NodeName;
+use jabiru::router::resumption::DISCONNECTED_AFTER;
 use jabiru_simulator::{network, seed, simulated};
 
 use super::interrupted_work::{GAP, ROMEO, cut_off, device, start};
@@ -170,6 +171,26 @@ fn check_broken_handover(goes_to_home_node: bool) {
 fn send_headline(from: &mut Raw, number: usize) {
     let body = format!("<body>word {number}.</body>");
     from.send(format!("<message to='{ROMEO}/phone' type='headline'>{body}</message>").as_bytes());
+}
+
+/// The message comes just before the session is marked as disconnected, and does not reach the copy.
+#[test]
+fn session_that_falls_asleep_releases_no_sender_before_its_copy_has_the_message() {
+    simulated!(0..2);
+    let (hosts, mut nodes, [backup, own, other]) = start(ROMEO, "");
+    let mut juliet = juliet(&nodes, other);
+    let mut phone = device(&nodes, own, "phone");
+    phone.raw = Raw::direct(&nodes.list[other]);
+    sleep(DISCONNECTED_AFTER.saturating_sub(GAP));
+    hosts.cut(own, backup);
+    send_headline(&mut juliet, 1);
+    sleep(GAP + 5 * HOP);
+    hosts.cut(own, other);
+    nodes.list[own].lose_power();
+    resume(&mut phone, &nodes, other);
+    send_headline(&mut juliet, 2);
+    phone.read_until("word 2.");
+    assert_eq!(message_numbers(&phone.received), [1, 2]);
 }
 
 /// The first node of a stream takes stanzas that only its backup node gets, and falls silent. The client stays,
