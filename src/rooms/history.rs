@@ -181,12 +181,14 @@ fn identify(past: &HistoryMessage, room: &BareJid) -> Option<(String, bool)> {
     Some((id.to_owned(), !elements.iter().any(|element| element.is("body", CLIENT))))
 }
 
-/// Notes how far the messages of two copies go. Must precede the first step of their merge, with which the
-/// backup node gets it.
-pub(super) fn note_merge(state: &mut RoomState, theirs: &RoomState) {
-    let times = state.history.iter().chain(&theirs.history).map(|past| micros_of(past, &state.jid));
-    state.home.merged_micros =
-        times.fold(state.home.merged_micros.max(theirs.home.merged_micros), u64::max);
+/// Notes that the room is about to get sessions that may lack any message so far: those of the copy
+/// `theirs`, or lost ones. `now` is the cluster time. The backup node gets it only with a new copy.
+pub(super) fn note_reunion(state: &mut RoomState, theirs: Option<&RoomState>, now: u64) {
+    let latest = |copy: &RoomState| {
+        let times = copy.history.iter().map(|past| micros_of(past, &copy.jid));
+        times.fold(copy.home.merged_micros.max(now), u64::max)
+    };
+    state.home.merged_micros = latest(state).max(theirs.map_or(0, latest));
 }
 
 /// The time in the id of the oldest archived message in the history.

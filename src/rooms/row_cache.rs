@@ -58,7 +58,7 @@ pub(super) struct HomeState {
     /// When the room was loaded, in microseconds since 1970, until its archive has been read whole; then 0.
     /// Earlier messages are from before all entries. Other nodes get it with the state.
     pub(super) unread_before: u64,
-    /// The time of the newest message at the last merge of two copies, in the same unit. They get it too.
+    /// When the room has last merged a copy or taken lost sessions back, in the same unit. They get it too.
     pub(super) merged_micros: u64,
 }
 

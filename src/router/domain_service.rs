@@ -138,7 +138,7 @@ pub trait DomainService: fmt::Debug + Send + Sync {
 
     /// The founder of a room whose home node this is, and the sessions in it, after its copies are
     /// merged. `None` if they are not known yet.
-    /// The number is the time of the newest message from before the room's last merge, in microseconds.
+    /// The number is the time up to which the room's messages may have missed some of them, in microseconds.
     fn archive_readers<'a>(
         &'a self,
         room: &'a BareJid,

@@ -18,7 +18,7 @@ use jabiru_xmpp::kind::{Kind, PresenceType};
 
 use crate::exit::remove_lost_sessions;
 use crate::handler::RoomInput;
-use crate::history::{drop_former_messages, merge_history, note_merge};
+use crate::history::{drop_former_messages, merge_history, note_reunion};
 use crate::missed_messages::missed_messages;
 use crate::namesakes::{must_stay_apart, turn_away};
 use crate::replica_merge::merge_replicas_by_row;
@@ -144,6 +144,7 @@ impl Replicated for MucService {
         let leavers = self.find_leavers(&theirs, &disputed).await;
         let left = leavers.iter().map(|one| one.jid.clone()).collect();
         let mut missed_history = Vec::new();
+        let now = self.modules.durable.cluster_time_micros();
         let merged = self.replicas.update(room, |home| {
             home.local.merged_at = Some(Instant::now());
             if stay_apart == Some(true) {
@@ -155,7 +156,7 @@ impl Replicated for MucService {
             }
             home.local.merged_rooms =
                 MergedRooms::of([&home.state, &theirs]).or(home.local.merged_rooms);
-            note_merge(&mut home.state, &theirs);
+            note_reunion(&mut home.state, Some(&theirs), now);
             let missed =
                 missed_messages(&home.state, &theirs, self.config_of(&theirs.jid), &catches_up);
             let differ = theirs.stored != home.state.stored;

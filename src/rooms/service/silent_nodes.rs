@@ -26,6 +26,7 @@ use tokio::time::sleep;
 use crate::affiliation::Role;
 use crate::exit::{SESSION_ENDED_ID, remove_lost_sessions};
 use crate::handler::RoomInput;
+use crate::history::note_reunion;
 use crate::occupant_id::occupant_id;
 use crate::readmission::readmit;
 use crate::room_parts::{LostSession, Occupant, OccupantSession};
@@ -446,20 +447,23 @@ impl MucService {
             // a failure is logged, and the next stanza reads again
             let _ = self.refresh_rows(name).await;
         }
+        let now = self.modules.durable.cluster_time_micros();
+        self.update_room(name, |state| note_reunion(state, None, now));
         for (mut lost, unloads) in back.lost.into_values() {
             if unloads != u8::from(vacant.is_some()) {
                 lost.step = 0;
             }
             self.take_back(name, lost).await;
         }
-        let vacant = vacant?;
-        self.update_room(name, |state| {
-            // their numbers are those of the room that has ended
-            state.history.iter_mut().for_each(|past| past.step = 0);
-            if !state.exists() {
-                vacant.restore(state);
-            }
-        });
+        if let Some(vacant) = vacant {
+            self.update_room(name, |state| {
+                // their numbers are those of the room that has ended
+                state.history.iter_mut().for_each(|past| past.step = 0);
+                if !state.exists() {
+                    vacant.restore(state);
+                }
+            });
+        }
         self.replicas.renew_copy(name.as_str()).await;
         Some(())
     }

@@ -169,7 +169,7 @@ async fn read(router: &Router, owner: &BareJid, mut period: Period) -> Option<Re
     let (founder, mut occupants) = match service {
         Some(service) => {
             let (founder, occupants, merged_micros) = service.archive_readers(owner).await?;
-            // two copies of a room go on until their merge, which can be after the nodes have met
+            // a room goes on without the occupants of the other side for a while after the nodes have met
             if merged_micros > period.last {
                 period.last = merged_micros.saturating_add(Sending::WAIT_MICROS_MAX);
             }

@@ -298,6 +298,32 @@ fn occupant_gets_the_last_message_of_a_room_whose_nodes_fall_silent_before_the_n
     });
 }
 
+/// The room takes its lost occupant back only in the round, which waits for the archive of ann at n2.
+#[test]
+fn occupant_gets_a_message_from_between_the_return_of_its_node_and_its_own() {
+    simulated!();
+    run_alone(async {
+        let site = Site::start();
+        let rooms = &site.rooms[2..];
+        let mut ann = site.enter_with("", "ann", 0, rooms);
+        let mut bob = site.enter_with("", "bob", 2, rooms);
+        bob.ask("bob@localhost", "set", "<query xmlns='urn:xmpp:mam:2'/>");
+        site.cut_off();
+        ann.wait_for("type='unavailable'");
+        disk::hang_syncs(&site.nodes.list[2].folder, true);
+        send_numbered(&mut bob.raw, "ann@localhost", 1);
+        end_cut(&site);
+        wait_for("n2 is back", || serving_node_count(&site.nodes.list[0]) == Some(3));
+        sleep(Duration::from_millis(500)).await;
+        let message =
+            format!("<message to='{}' type='groupchat'><body>word 2.</body></message>", rooms[0]);
+        ann.raw.send(message.as_bytes());
+        sleep(Duration::from_millis(100)).await;
+        disk::hang_syncs(&site.nodes.list[2].folder, false);
+        bob.wait_for("word 2.");
+    });
+}
+
 /// Its former session has not acknowledged the message, and it ignores rooms that it has not entered.
 #[test]
 fn new_session_catches_up_on_a_room_message_that_the_replaced_one_has_left() {
