@@ -485,6 +485,7 @@ impl ClusterCore {
             out.push(CoreAction::MemberLost { node, cause, nodes });
         }
         self.replicator.set_visible(id, false);
+        self.reliable_delivery.withhold_acks(id);
         // before the envelopes are returned: upper modules that route them again must not choose
         // the lost node
         self.emit_members(out);

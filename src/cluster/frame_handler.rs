@@ -110,6 +110,7 @@ impl ClusterCore {
                 return;
             }
         }
+        self.reliable_delivery.note_heard(now, from);
         let Some(peer) = self.membership.peers.get_mut(&from) else { return };
         let former_state = peer.state;
         peer.record_state(heartbeat.state, heartbeat.stamp);
@@ -148,6 +149,7 @@ impl ClusterCore {
         out: &mut Vec<CoreAction>,
     ) {
         let ReceivedPayload { from, fresh, payload } = received;
+        self.reliable_delivery.note_heard(now, from);
         let mut rows = Vec::new();
         match payload {
             FramePayload::Envelope(envelope) => {

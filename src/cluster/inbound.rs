@@ -75,6 +75,8 @@ pub(super) struct InboundEnvelopes {
     /// Normally an arriving envelope must wake a thread to set the timer for its acknowledgement.
     /// While this flag is set, `next_ack` schedules the timer in advance, which saves the wake-up.
     is_busy: bool,
+    /// Whether the peer was given up, and has sent nothing since. It gets no acknowledgements then.
+    is_given_up: bool,
 }
 
 impl InboundEnvelopes {
@@ -135,6 +137,18 @@ impl InboundEnvelopes {
         self.ack_by(now);
     }
 
+    /// Withholds all acknowledgements until [`Self::resume_acks`].
+    pub(super) fn withhold_acks(&mut self) {
+        self.is_given_up = true;
+    }
+
+    /// Makes an acknowledgement due at once if they were withheld.
+    pub(super) fn resume_acks(&mut self, now: Moment) {
+        if std::mem::take(&mut self.is_given_up) {
+            self.ack_by(now);
+        }
+    }
+
     /// Makes the next acknowledgement due at once, if there is anything to acknowledge.
     pub(super) fn hasten_ack(&mut self, now: Moment) {
         self.ack_due = self.ack_due.map(|due| due.min(now.max(self.paused_until)));
@@ -169,6 +183,9 @@ impl InboundEnvelopes {
         let since_last = now.since(self.acked_at);
         let is_early = is_shared && since_last >= SHARED_ACK_INTERVAL && now >= self.paused_until;
         self.ack_due.take_if(|due| is_early || *due <= now)?;
+        if self.is_given_up {
+            return None;
+        }
         // timers are a little late
         self.is_busy = since_last <= 2 * ACK_INTERVAL;
         self.acked_at = now;
@@ -228,6 +245,21 @@ mod tests {
             inbound.mark_processed(at(300), number);
         }
         assert_eq!(inbound.take_ack(at(300), false), ack(9, 9, &[]));
+    }
+
+    #[test]
+    fn peer_that_was_given_up_gets_its_acknowledgement_when_it_is_heard_again() {
+        let mut inbound = InboundEnvelopes::default();
+        assert!(receive(&mut inbound, 100, 1));
+        inbound.withhold_acks();
+        inbound.mark_processed(at(700), 1);
+        inbound.path_changed(at(700));
+        assert_eq!(inbound.take_ack(at(700), false), None);
+        assert_eq!(inbound.next_ack(at(700)), None);
+        inbound.resume_acks(at(900));
+        assert_eq!(inbound.take_ack(at(900), false), ack(1, 1, &[]));
+        inbound.resume_acks(at(1_000));
+        assert_eq!(inbound.take_ack(at(1_000), false), None);
     }
 
     #[test]

@@ -217,6 +217,21 @@ impl ReliableDelivery {
         self.update_inbound(now, to, |inbound| inbound.hasten_ack(now));
     }
 
+    /// Sends `peer` no acknowledgements until [`Self::note_heard`]. Called when it is no longer a
+    /// member: its envelopes are then processed without their effects on its own sessions and disk.
+    /// If it is frozen and wakes alone, it must get them back, and not find them acknowledged.
+    pub(super) fn withhold_acks(&mut self, peer: NodeId) {
+        if let Some(inbound) = self.inbound.get_mut(&peer) {
+            inbound.withhold_acks();
+        }
+    }
+
+    /// Records that `peer` has sent something. A neighbour's report of a link with it is not enough,
+    /// because that can be outdated.
+    pub(super) fn note_heard(&mut self, now: Moment, peer: NodeId) {
+        self.update_inbound(now, peer, |inbound| inbound.resume_acks(now));
+    }
+
     /// Makes the pending acknowledgements to all nodes due now.
     pub(super) fn hasten_acks(&mut self, now: Moment) {
         self.inbound.values_mut().for_each(|inbound| inbound.hasten_ack(now));

@@ -263,64 +263,68 @@ fn message_that_a_slow_link_has_delayed_is_stamped() {
     });
 }
 
+/// Ann at the first node and Bob at the last, in a persistent room that the first two nodes have.
+fn enter_room_of_two_nodes(site: &Site) -> [Client; 2] {
+    let rooms = &site.rooms[2..];
+    let mut ann = site.enter_with("", "ann", 0, rooms);
+    let field = "<field var='muc#roomconfig_persistentroom'><value>1</value></field>";
+    let form = format!("<x xmlns='jabber:x:data' type='submit'>{field}</x>");
+    let owner = "http://jabber.org/protocol/muc#owner";
+    ann.ask(&rooms[0], "set", &format!("<query xmlns='{owner}'>{form}</query>"));
+    let mut bob = site.enter_with("", "bob", 2, rooms);
+    bob.ask("bob@localhost", "set", "<query xmlns='urn:xmpp:mam:2'/>");
+    site.nodes.wait_until_all_agree();
+    [ann, bob]
+}
+
+fn say_in_that_room(site: &Site, client: &mut Client, number: usize) {
+    let (room, body) = (&site.rooms[2], format!("<body>word {number}.</body>"));
+    client.raw.send(format!("<message to='{room}' type='groupchat'>{body}</message>").as_bytes());
+}
+
+/// Lets the frozen last node go on alone, and checks that Bob gets an earlier message before his next.
+fn check_order_after_waking_alone(site: &Site, bob: &mut Client) {
+    for other in [0, 1] {
+        site.network.cut(2, other);
+        site.network.cut(other, 2);
+    }
+    site.nodes.list[2].signal("-CONT");
+    say_in_that_room(site, bob, 2);
+    bob.wait_for("word 2.");
+    assert_eq!(message_numbers(&bob.received), [1, 2]);
+}
+
 #[test]
 fn occupant_gets_the_last_message_of_a_room_whose_nodes_fall_silent_before_the_next_one() {
     simulated!(0..2);
     run_alone(async {
         let site = Site::start();
-        let rooms = &site.rooms[2..];
-        let room = &rooms[0];
-        let mut ann = site.enter_with("", "ann", 0, rooms);
-        let field = "<field var='muc#roomconfig_persistentroom'><value>1</value></field>";
-        let form = format!("<x xmlns='jabber:x:data' type='submit'>{field}</x>");
-        let owner = "http://jabber.org/protocol/muc#owner";
-        ann.ask(room, "set", &format!("<query xmlns='{owner}'>{form}</query>"));
-        let mut bob = site.enter_with("", "bob", 2, rooms);
-        bob.ask("bob@localhost", "set", "<query xmlns='urn:xmpp:mam:2'/>");
-        site.nodes.wait_until_all_agree();
-        let say = |client: &mut Client, number: usize| {
-            let body = format!("<body>word {number}.</body>");
-            let message = format!("<message to='{room}' type='groupchat'>{body}</message>");
-            client.raw.send(message.as_bytes());
-            client.wait_for(&body);
-        };
+        let [mut ann, mut bob] = enter_room_of_two_nodes(&site);
         site.nodes.list[2].signal("-STOP");
-        say(&mut ann, 1);
+        say_in_that_room(&site, &mut ann, 1);
+        ann.wait_for("word 1.");
         // the frozen node refuses the envelope as too old
         sleep(Duration::from_millis(400)).await;
-        for other in [0, 1] {
-            site.network.cut(2, other);
-            site.network.cut(other, 2);
-        }
-        site.nodes.list[2].signal("-CONT");
-        say(&mut bob, 2);
-        assert_eq!(message_numbers(&bob.received), [1, 2]);
+        check_order_after_waking_alone(&site, &mut bob);
     });
 }
 
-/// The room takes its lost occupant back only in the round, which waits for the archive of ann at n2.
+/// The backup node wakes first. It still reports a link with Bob's node, and would relay to it.
 #[test]
-fn occupant_gets_a_message_from_between_the_return_of_its_node_and_its_own() {
-    simulated!();
+fn message_that_a_room_has_finished_without_its_frozen_node_keeps_its_place_there() {
+    simulated!(0..2);
     run_alone(async {
         let site = Site::start();
-        let rooms = &site.rooms[2..];
-        let mut ann = site.enter_with("", "ann", 0, rooms);
-        let mut bob = site.enter_with("", "bob", 2, rooms);
-        bob.ask("bob@localhost", "set", "<query xmlns='urn:xmpp:mam:2'/>");
-        site.cut_off();
-        ann.wait_for("type='unavailable'");
-        disk::hang_syncs(&site.nodes.list[2].folder, true);
-        send_numbered(&mut bob.raw, "ann@localhost", 1);
-        end_cut(&site);
-        wait_for("n2 is back", || serving_node_count(&site.nodes.list[0]) == Some(3));
-        sleep(Duration::from_millis(500)).await;
-        let message =
-            format!("<message to='{}' type='groupchat'><body>word 2.</body></message>", rooms[0]);
-        ann.raw.send(message.as_bytes());
+        let [mut ann, mut bob] = enter_room_of_two_nodes(&site);
+        site.nodes.list[1].signal("-STOP");
+        say_in_that_room(&site, &mut bob, 1);
         sleep(Duration::from_millis(100)).await;
-        disk::hang_syncs(&site.nodes.list[2].folder, false);
-        bob.wait_for("word 2.");
+        site.nodes.list[2].signal("-STOP");
+        ann.wait_for("word 1.");
+        sleep(Duration::from_secs(2)).await;
+        site.nodes.list[1].signal("-CONT");
+        sleep(Duration::from_secs(1)).await;
+        check_order_after_waking_alone(&site, &mut bob);
     });
 }
 
