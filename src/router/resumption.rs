@@ -6,7 +6,8 @@
 //! The successor holds back new stanzas until the predecessor's node ends the handover. That node
 //! does so when no stanza can be on its way to the predecessor any more: the client's rooms have
 //! answered that they know the successor, all nodes have answered that they have queued their last
-//! stanza for the predecessor, and after that they have passed a barrier.
+//! stanza for the predecessor, and after that they have passed a barrier. The predecessor's row and
+//! copy stay until the successor's node has handled that end.
 //!
 //! The predecessor's queue is complete (`offline/queues.rs`), so the successor reads no mailbox.
 //! `c2s/resumption.rs` recognises the client when it resumes.
@@ -113,6 +114,9 @@ struct FormerSession {
     /// Stanzas that have arrived for this session since it ended, except those that belong in
     /// `from_predecessor`.
     late: LateStanzas,
+    /// Whether all nodes send to the successor. A broadcast that this session forwarded would then be a
+    /// repetition, and could follow a later one.
+    is_bypassed: bool,
 }
 
 /// A queue of stanzas that reach a former session during the handover. They are forwarded to the
@@ -281,10 +285,15 @@ impl Resumption {
         session.dedup_window().remove_all(all.map(|item| item.token.dedup_id()));
         let (from_predecessor, late) = (Some(Vec::new()), Some(Vec::new()));
         let (number, session) = (session.number, Arc::clone(session));
-        self.former_sessions.insert(
-            number,
-            FormerSession { session, successor: to, waiting, from_predecessor, late },
-        );
+        let former = FormerSession {
+            session,
+            successor: to,
+            waiting,
+            from_predecessor,
+            late,
+            is_bypassed: false,
+        };
+        self.former_sessions.insert(number, former);
         self.send_to_successor(items, to);
     }
 
@@ -313,7 +322,11 @@ impl Resumption {
         numbers.compact_sort();
         let mut sessions = SmallVec::<[Arc<BoundSession>; 2]>::new();
         for number in numbers {
-            if let Some(session) = self.current_or_former(number) {
+            let former = || {
+                let former = self.former_sessions.get(&number)?;
+                (!former.is_bypassed).then(|| Arc::clone(&former.session))
+            };
+            if let Some(session) = self.modules.sessions.local(number).or_else(former) {
                 sessions.retain(|earlier| earlier.jid != session.jid);
                 sessions.push(session);
             }
@@ -650,11 +663,14 @@ impl Resumption {
     ) {
         let has_moved = self.forward_rest(session, to, described).await;
         session.apply(StreamEvent::EndInheritance);
-        session.end_mirror();
         // a successor must not go on if it has not appeared in time, or if this session lacks stanzas
         if (has_moved || session.is_dismissed()) && !session.awaits_merge() {
             self.end_handover(to);
         }
+        if has_moved {
+            self.remove_former_row(session, to).await;
+        }
+        session.end_mirror();
         self.unfinished.send_modify(|all| _ = all.remove(&session.number));
         if has_moved {
             sleep(HANDOVER_TIME_MAX).await;
@@ -756,7 +772,7 @@ impl Resumption {
     }
 
     /// Waits until no node sends stanzas to a former session any more, and all that were sent have
-    /// arrived. Then removes the session's row.
+    /// arrived.
     async fn wait_for_senders(&self, session: &BoundSession, to: SessionRef) {
         let cluster = &self.modules.cluster;
         let may_be_in_rooms = !session.sent_presence().directed_to.is_empty();
@@ -770,6 +786,16 @@ impl Resumption {
         let request = (account.as_str().into(), to);
         tokio::join!(rooms, cluster.call_all(AWAIT_CHOICES, &request));
         tokio::join!(sleepers::wait_for_home_node(&self.router, session), cluster.barrier());
+        if let Some(mut former) = self.former_sessions.get_mut(&session.number) {
+            former.is_bypassed = true;
+        }
+    }
+
+    /// Removes the row of a former session when the node of its successor has all that was sent to it.
+    /// If this node is lost before, the row makes its backup node adopt the copy, which has the rest.
+    async fn remove_former_row(&self, session: &BoundSession, to: SessionRef) {
+        let cluster = &self.modules.cluster;
+        cluster.barrier_with(to.owner).await;
         cluster.remove_row(session.number);
         // while this row was there, no node reported the client as lost with the successor's node
         if !cluster.members().contains(to.owner) {

@@ -331,6 +331,29 @@ fn room_messages_for_a_former_session_outlive_its_node() {
     assert_eq!(message_numbers(&phone.received), Vec::from_iter(1..=31));
 }
 
+/// The second session of the stream passes on what it has held back when the first handover ends, which
+/// takes a second. Only its backup node hears from it then.
+#[test]
+fn copy_of_a_former_session_stays_until_its_successor_has_the_last_stanzas() {
+    simulated!(0..2);
+    let (hosts, mut nodes, [home, own, other]) = start(ROMEO, "handover:slow:1");
+    let mut juliet = juliet(&nodes, home);
+    let mut phone = device(&nodes, home, "phone");
+    resume(&mut phone, &nodes, other);
+    let begin = Instant::now();
+    sleep(GAP);
+    send_headline(&mut juliet, 1);
+    sleep(GAP);
+    resume(&mut phone, &nodes, own);
+    sleep((Duration::from_secs(1) - GAP).saturating_sub(begin.elapsed()));
+    hosts.cut(other, own);
+    sleep(2 * GAP);
+    nodes.list[other].lose_power();
+    send_headline(&mut juliet, 2);
+    phone.read_until("word 2.");
+    assert_eq!(message_numbers(&phone.received), [1, 2]);
+}
+
 /// The node adopts the first session of the stream at some step of taking the second.
 #[test]
 fn session_outlives_an_adoption_by_the_node_at_which_it_is_being_resumed() {
