@@ -5,9 +5,10 @@ mod shortfall;
 
 use std::collections::HashMap;
 use std::path::Path;
+use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -189,6 +190,12 @@ pub trait RetentionPolicy: Send + Sync {
     fn report_size(&self, size: LogSize);
 }
 
+/// The records that the user of a log has accepted, and has yet to pass to [`ReplicatedLog::append`].
+pub trait UnsentRecords: Send + Sync {
+    /// Waits until it has passed on the present ones of `owner`, or of all owners.
+    fn wait_until_sent(&self, owner: Option<&str>) -> Pin<Box<dyn Future<Output = ()> + Send>>;
+}
+
 /// Owners and ids of records that another node has sent and that are on this node's disk.
 pub type ReceivedRecords = Vec<(Arc<str>, RecordId)>;
 
@@ -228,6 +235,7 @@ pub struct ReplicatedLog {
     started: Instant,
     next_number: AtomicU64,
     policy: Arc<dyn RetentionPolicy>,
+    unsent: OnceLock<Weak<dyn UnsentRecords>>,
     health: StoreHealth,
     /// The cached result of [`Self::has_caught_up`]. It is updated whenever the replication state
     /// machine has handled an event.
@@ -323,6 +331,7 @@ impl ReplicatedLog {
             started: Instant::now(),
             next_number: AtomicU64::new(1),
             policy,
+            unsent: OnceLock::new(),
             health,
             has_caught_up: AtomicBool::new(false),
             was_caught_up: AtomicBool::new(false),
@@ -341,6 +350,11 @@ impl ReplicatedLog {
         replicated_log.cluster.serve(kind.requests, &replicated_log, Self::handle_request);
         replicated_log.serve_sizes();
         Ok((replicated_log, received_records))
+    }
+
+    /// Lets other nodes get these records before they take their copies for complete. Called once.
+    pub fn set_unsent(&self, unsent: Weak<dyn UnsentRecords>) {
+        self.unsent.get_or_init(|| unsent);
     }
 
     /// The members of the cluster that have this kind of log.
@@ -462,14 +476,26 @@ impl ReplicatedLog {
     async fn fetch_missing(&self, number: u64, owner: &str) -> bool {
         // this node may have become the home node a moment ago
         self.update_members();
+        self.flush_for_new_homes().await;
+        let (sender, mut finished) = oneshot::channel();
+        self.completions.lock().insert(number, sender);
+        self.handle_event(ReplicationEvent::Complete { number, owner: owner.into() });
+        if let Ok(is_complete) = finished.try_recv() {
+            return is_complete;
+        }
+        let is_complete = finished.await.unwrap_or(false);
+        if self.unsent.get().is_some() {
+            // a former home node has sent its last records ahead of its answer
+            self.flush_for_new_homes().await;
+        }
+        is_complete
+    }
+
+    async fn flush_for_new_homes(&self) {
         let has_new_homes = self.core.lock().has_new_homes();
         if has_new_homes && self.queued_bytes.load(Ordering::Relaxed) > 0 {
             self.flush().await;
         }
-        let (sender, finished) = oneshot::channel();
-        self.completions.lock().insert(number, sender);
-        self.handle_event(ReplicationEvent::Complete { number, owner: owner.into() });
-        finished.await.unwrap_or(false)
     }
 
     /// Waits until all records that have arrived so far are on this node's disk, or could not be
@@ -664,9 +690,11 @@ impl ReplicatedLog {
             warn!("another node needs archives that this one does not have completely yet");
             return reply.send(&NO_ANSWER);
         }
-        let _permit = self.read_permits.acquire().await;
         self.update_members();
         let (log, view) = (Arc::clone(&self), self.core.lock().view());
+        // after the view, so that the answer covers what this node has accepted under earlier ones
+        let _ = timeout(CATCH_UP_TIME_MAX, self.wait_for_unsent(&request)).await;
+        let _permit = self.read_permits.acquire().await;
         let read = move || {
             let first_compared = |owner: &str| first_compared(&*log.policy, owner);
             match requests::answer(&log.log, &first_compared, view, &request) {
@@ -682,6 +710,24 @@ impl ReplicatedLog {
         };
         // reading from the disk would block the async runtime; a panic has been logged
         let _ = spawn_blocking(read).await;
+    }
+
+    /// Waits until this node has sent the records that it may have accepted as a former home node.
+    async fn wait_for_unsent(&self, request: &LogRequest) {
+        let Some(unsent) = self.unsent.get().and_then(Weak::upgrade) else { return };
+        match request {
+            LogRequest::List(_) => unsent.wait_until_sent(None).await,
+            LogRequest::Fetch(wanted) => {
+                let members = self.members();
+                for one in wanted {
+                    // the home node must not wait, because a former one may fetch before it sends
+                    if members.home_node(one.owner.as_bytes()) != members.me() {
+                        unsent.wait_until_sent(Some(&*one.owner)).await;
+                    }
+                }
+            }
+            _ => {}
+        }
     }
 
     /// Also true before the state machine has been told of the loss.

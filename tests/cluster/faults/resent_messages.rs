@@ -188,6 +188,49 @@ fn query_is_refused_while_the_first_message_of_an_archive_is_out_of_reach() {
     assert!(answer.contains("a server that cannot be reached"), "{answer}");
 }
 
+/// A node that has just started fetches the end of an archive before it writes a message, for up to 2 s.
+#[test]
+fn query_has_a_message_that_the_former_home_node_has_yet_to_write() {
+    simulated!();
+    let hosts = TestNetwork::build(3);
+    let mut nodes = Nodes::prepare_at(hosts.placements(), "");
+    let names: Vec<NodeName> =
+        nodes.list[..2].iter().map(|node| node.name.parse().expect("a name")).collect();
+    let is_first_at_n1 =
+        |user: &String| home_node(format!("{user}@{DOMAIN}").as_bytes(), &names) == names.get(1);
+    let user = users_at_home(&nodes, 2).into_iter().find(is_first_at_n1).expect("a name");
+    let archive = format!("{user}@{DOMAIN}");
+    nodes.list[0].start();
+    nodes.account(&user, "secret");
+    let mut phone = log_in(&nodes.list[0], &user);
+    phone.send(chat(&user, "1", "before").as_bytes());
+    phone.read_until("</message>");
+    query(&mut phone, &archive);
+    let wait_for_serving = |observer: &Node, count: usize| {
+        wait_for("n0 knows that the new node serves", || {
+            let status = observer.status().unwrap_or_default();
+            (0..count).all(|at| status["nodes"][at]["state"] == "serving")
+        });
+    };
+
+    // n1 opens its log, and cannot store the first message in it
+    network::set_delay(hosts.host(0).into(), hosts.host(1).into(), Duration::from_millis(40));
+    nodes.list[1].spawn();
+    wait_for("n1 has met n0", || nodes.list[1].log().contains("node joined"));
+    let folder = nodes.list[1].folder.join("data/archives");
+    disk::hang(&folder, true);
+    wait_for_serving(&nodes.list[0], 2);
+    phone.send(chat(&user, "2", "delivered").as_bytes());
+    phone.read_until("delivered</body>");
+    nodes.list[2].start();
+    wait_for_serving(&nodes.list[0], 3);
+
+    let mut laptop = Raw::direct(&nodes.list[2]);
+    laptop.bind(&user, "secret", "laptop");
+    assert_eq!(texts(&query(&mut laptop, &archive)), ["before", "delivered"]);
+    disk::hang(&folder, false);
+}
+
 #[test]
 fn resent_message_is_not_overtaken_when_its_home_node_returns() {
     simulated!();

@@ -218,6 +218,7 @@ impl ArchiveStore {
         }
         spawn_critical("archives", Arc::clone(self).write_messages());
         if let Some(log) = self.storage.log() {
+            log.set_unsent(Arc::<Self>::downgrade(self));
             spawn_critical("log of archives", Arc::clone(log).keep_in_sync());
             spawn_critical("rows of archives", Arc::clone(&self.storage).move_all_rows());
             spawn_critical("erasure of archives", Arc::clone(&self.storage).erase_regularly());
@@ -390,9 +391,13 @@ impl ArchiveStore {
 
     async fn wait_until_stored(&self, owner: &str) {
         // on a busy node, messages of other archives are always queued
+        self.write_queue.wait_until_stored(self.queued_count(owner)).await;
+    }
+
+    /// See [`Tail::queued_count`].
+    fn queued_count(&self, owner: &str) -> u64 {
         let tail = self.tails.get(owner).map(|tail| Arc::clone(&tail));
-        let queued_count = tail.map_or(0, |tail| tail.lock().queued_count);
-        self.write_queue.wait_until_stored(queued_count).await;
+        tail.map_or(0, |tail| tail.lock().queued_count)
     }
 
     /// Returns a lower bound for the position of a new message. This is the current time, or one

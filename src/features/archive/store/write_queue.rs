@@ -35,6 +35,9 @@ pub(crate) struct ArchiveWriteQueue {
     bytes: AtomicUsize,
     /// The number of messages queued since the process started.
     queued_count: AtomicU64,
+    /// The number of those that were passed to the log. `u64::MAX` while the writer has to wait for the
+    /// disks, which may hang for hours.
+    pub(super) sent_count: watch::Sender<u64>,
     /// The number of messages written to disk since the process started.
     stored_count: watch::Sender<u64>,
 }
@@ -95,6 +98,7 @@ impl Default for ArchiveWriteQueue {
             has_backlog: Notify::new(),
             bytes: AtomicUsize::new(0),
             queued_count: AtomicU64::new(0),
+            sent_count: watch::Sender::new(0),
             stored_count: watch::Sender::new(0),
         }
     }
@@ -162,14 +166,18 @@ impl ArchiveWriteQueue {
 
     /// The number of messages that are not on disk yet.
     pub(super) fn waiting_count(&self) -> usize {
-        let count =
-            self.queued_count.load(Ordering::SeqCst).saturating_sub(*self.stored_count.borrow());
+        let count = self.queued_count().saturating_sub(*self.stored_count.borrow());
         usize::try_from(count).unwrap_or(usize::MAX)
+    }
+
+    /// The number of messages queued since the process started.
+    pub(super) fn queued_count(&self) -> u64 {
+        self.queued_count.load(Ordering::SeqCst)
     }
 
     /// Waits until all messages queued so far are on disk.
     pub(super) async fn flush(&self) {
-        self.wait_until_stored(self.queued_count.load(Ordering::SeqCst)).await;
+        self.wait_until_stored(self.queued_count()).await;
     }
 
     /// Waits until a message and all earlier ones are on disk. `count` is the number that

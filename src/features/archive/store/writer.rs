@@ -1,12 +1,14 @@
 //! Writes queued messages in batches. A batch starts without waiting for the previous batch to
 //! reach the disks, because that takes a long time if the nodes are far apart.
 
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use jabiru_host::hash::HashMap;
 use jabiru_host::thread::spawn_blocking;
 use jabiru_store::DurableTables;
+use jabiru_store::log::driver::UnsentRecords;
 use jabiru_store::log::requests::APPEND_BYTES_MAX;
 use jabiru_util::beat::Pace;
 use jabiru_util::supervision::spawn;
@@ -53,6 +55,24 @@ struct RunningBatch {
     bytes: usize,
 }
 
+/// These messages are delivered already. A client that has logged in since finds them only by a query,
+/// which a new home node may answer.
+impl UnsentRecords for ArchiveStore {
+    fn wait_until_sent(&self, owner: Option<&str>) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+        let count = match owner {
+            // the log is only a spool then
+            _ if self.durable.is_in_database() => 0,
+            Some(owner) => self.queued_count(owner),
+            None => self.write_queue.queued_count(),
+        };
+        let mut sent_count = self.write_queue.sent_count.subscribe();
+        Box::pin(async move {
+            // fails only when the process ends
+            let _ = sent_count.wait_for(|sent| *sent >= count).await;
+        })
+    }
+}
+
 impl ArchiveStore {
     /// Writes queued messages; runs until the process ends.
     pub(super) async fn write_messages(self: Arc<Self>) {
@@ -63,8 +83,10 @@ impl ArchiveStore {
 
     async fn begin_batches(self: &Arc<Self>, begun: mpsc::Sender<RunningBatch>) {
         let (mut pace, mut is_behind) = (Pace::default(), false);
+        let mut sent_count = 0_u64;
         // fails only if the other task has panicked, which ends the process
         while let Ok(place) = begun.reserve().await {
+            self.write_queue.sent_count.send_replace(sent_count);
             self.write_queue.wait_for_entries().await;
             // many tiny batches would take most of the CPU time, but one batch for each beat would
             // limit the rate
@@ -79,6 +101,10 @@ impl ArchiveStore {
             self.number_messages(&mut owners).await;
             let logging = spawn(self.append(owners));
             place.send(RunningBatch { logging, count, bytes });
+            sent_count += count as u64;
+            if begun.capacity() == 0 {
+                self.write_queue.sent_count.send_replace(u64::MAX);
+            }
         }
     }
 
