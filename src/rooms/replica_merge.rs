@@ -222,8 +222,10 @@ pub(super) fn merge_replicas_by_row(
         if let Some((known, row)) = rows {
             theirs = merge::where_row_has_base((row, &base), &base, &other.stored);
             base = merge::where_row_has_base((row, &base), known, &base);
-            // it may have the changes of a third side too
-            let changes = merge::merge_changes(&base, &state.stored, row);
+            // The row may have the changes of a third side too. Those of a stalled node are the
+            // earlier ones, so they do not win over it.
+            let applied = if state.fork.is_some() { &base } else { known };
+            let changes = merge::merge_changes(applied, &state.stored, row);
             merge::apply_merged_changes(state, changes, &mut step);
         }
         let ours = state.stored.clone();
