@@ -6,7 +6,7 @@ use std::sync::Arc;
 use jabiru_accounts::account_commands::{
     AccountCommand, AccountCommandDone, AccountCommandError, AccountCommandResult, COMMAND,
 };
-use jabiru_accounts::accounts::AccountBan;
+use jabiru_accounts::accounts::{ACCOUNTS, AccountBan};
 use jabiru_accounts::guests::is_guest;
 use jabiru_accounts::vcards::VCARDS;
 use jabiru_cluster::standstill::request_start;
@@ -39,7 +39,10 @@ impl AccountCommands {
             |(account, _)| account.as_str(),
             |this, (account, command)| async move {
                 let work = Box::pin(this.execute(&account, command));
-                this.modules.durable.unless_overtaken(account.as_str(), work).await?
+                this.modules
+                    .durable
+                    .unless_overtaken(ACCOUNTS.schema(), account.as_str(), work)
+                    .await?
             },
         );
     }

@@ -17,6 +17,7 @@ use crate::layout::{KeySpace, row_key};
 use crate::requests::KeyRange;
 use crate::row::{DurableRow, millis_from_hlc};
 use crate::row_owners::account_times;
+use crate::schema::TableSchema;
 
 /// The standstills during one request.
 #[derive(Debug)]
@@ -109,23 +110,25 @@ impl DurableTables {
     }
 
     /// Runs a request that also has other effects than changes of rows. It pauses at a standstill,
-    /// and is dropped if other nodes have changed or removed `account` itself meanwhile.
+    /// and is dropped if other nodes have changed or removed the row of `owner` meanwhile.
+    /// `table` has one row for each owner.
     ///
     /// # Errors
     /// [`ChangeError`] if the request was dropped.
     pub async fn unless_overtaken<F: Future>(
         &self,
-        account: &str,
+        table: TableSchema,
+        owner: &str,
         request: F,
     ) -> Result<F::Output, ChangeError> {
         let start = request_start();
         let mut request = pin!(request);
-        let key = row_key(KeySpace::ACCOUNTS, account.as_bytes());
+        let key = table.key_prefix(owner);
         loop {
             if self.interruption(start).is_some() {
                 self.fetch_if_behind(&|| vec![KeyRange::of_key(&key)]).await?;
                 if let Some(database) = self.used_database() {
-                    let refreshed = Box::pin(database.refresh(account.as_bytes())).await;
+                    let refreshed = Box::pin(database.refresh(owner.as_bytes())).await;
                     refreshed.map_err(StoreError::from)?;
                 }
                 let stored = self.rows.get(&key)?;

@@ -10,11 +10,13 @@ use jabiru_simulator::{disk, network, seed, simulated};
 use serde_json::json;
 
 use crate::drain::run_command;
-use crate::failed_writes::{log_in, say};
+use crate::failed_writes::{acknowledged, log_in, say, with_acks};
 use crate::support::raw::{HEADER, Raw};
 use crate::support::{Node, Nodes, Placement, wait_for};
 
 const ROMEO: &str = "romeo@localhost";
+const HALL: &str = "hall@conference.localhost";
+const MUC: &str = "http://jabber.org/protocol/muc";
 
 fn start() -> Nodes {
     let nodes = Nodes::start(3);
@@ -224,14 +226,19 @@ fn block_holds_at_a_node_with_a_failing_disk() {
     assert!(phone.read_until("</message>").contains("<blocked"));
 }
 
+/// The home node of an account or a room, and the two other nodes.
+fn home_first<'a>(nodes: &'a Nodes, key: &str) -> [&'a Node; 3] {
+    let names: Vec<NodeName> =
+        nodes.list.iter().map(|node| node.name.parse().expect("a name")).collect();
+    let home = home_node(key.as_bytes(), &names);
+    let at = names.iter().position(|name| Some(name) == home).expect("a home node");
+    [at, at + 1, at + 2].map(|at| &nodes.list[at % 3])
+}
+
 /// Freezes Romeo's home node while `command` waits there for the disk, and runs `later` at the node
 /// that has repeated the command.
 fn interrupt(nodes: &Nodes, command: &[&str], later: impl FnOnce(&Node)) {
-    let names: Vec<NodeName> =
-        nodes.list.iter().map(|node| node.name.parse().expect("a name")).collect();
-    let home = home_node(ROMEO.as_bytes(), &names);
-    let at = names.iter().position(|name| Some(name) == home).expect("a home node");
-    let [home, other] = [at, at + 1].map(|at| &nodes.list[at % 3]);
+    let [home, other, _] = home_first(nodes, ROMEO);
     disk::hang_syncs(home.folder.join("data"), true);
     std::thread::scope(|scope| {
         // the command waits behind another one, or has written its first rows
@@ -289,6 +296,88 @@ fn interrupted_removal_spares_the_next_account_of_that_name() {
     }
 }
 
+fn enter_hall(client: &mut Raw) {
+    client.send(format!("<presence to='{HALL}/romeo'><x xmlns='{MUC}'/></presence>").as_bytes());
+}
+
+/// Sends a request with the id `id` that makes the hall persistent, and sets `field` to `id`.
+fn configure_hall(client: &mut Raw, field: &str, id: &str) {
+    let request = format!(
+        "<iq type='set' id='{id}' to='{HALL}'><query xmlns='{MUC}#owner'>\
+         <x xmlns='jabber:x:data' type='submit'>\
+         <field var='muc#roomconfig_persistentroom'><value>1</value></field>\
+         <field var='muc#roomconfig_{field}'><value>{id}</value></field></x></query></iq>"
+    );
+    client.send(request.as_bytes());
+}
+
+/// Asks the hall, behind all changes that wait in its queue at `home`.
+fn ask_hall(home: &Node, kind: &str, namespace: &str) -> String {
+    let mut client = log_in(home, "romeo");
+    configure_hall(&mut client, "roomdesc", "last");
+    client.read_until("id='last'");
+    let query = format!("<query xmlns='{namespace}'/>");
+    client.send(format!("<iq type='{kind}' id='ask' to='{HALL}'>{query}</iq>").as_bytes());
+    client.read_until("</iq>")
+}
+
+#[test]
+fn interrupted_configuration_of_a_room_does_not_undo_a_later_one() {
+    simulated!(0..2);
+    let nodes = start();
+    let [home, other, _] = home_first(&nodes, HALL);
+    let mut romeo = log_in(other, "romeo");
+    enter_hall(&mut romeo);
+    configure_hall(&mut romeo, "roomname", "first");
+    romeo.read_until("id='first'");
+    disk::hang_syncs(home.folder.join("data"), true);
+    // the request waits behind another one, or has written its row
+    if seed() % 2 == 1 {
+        configure_hall(&mut romeo, "roomname", "second");
+    }
+    configure_hall(&mut romeo, "roomname", "third");
+    // virtual time, in which the nodes do all that the disk does not hold up
+    std::thread::sleep(Duration::from_millis(300));
+    freeze(home, other);
+    configure_hall(&mut romeo, "roomname", "fourth");
+    romeo.read_until("id='fourth'");
+    disk::hang_syncs(home.folder.join("data"), false);
+    home.signal("-CONT");
+    nodes.wait_until_all_agree();
+    let answer = ask_hall(home, "get", "http://jabber.org/protocol/disco#info");
+    assert!(answer.contains("'fourth'"), "{answer}");
+}
+
+#[test]
+fn interrupted_creation_of_a_room_spares_its_repetition() {
+    simulated!(0..2);
+    let mut nodes = Nodes::prepare_at(Placement::separate(3), "");
+    nodes.list.iter_mut().for_each(Node::start);
+    nodes.wait_until_all_agree();
+    nodes.account("romeo", "secret");
+    let [home, other, slow] = home_first(&nodes, HALL);
+    let mut romeo = with_acks(log_in(other, "romeo"));
+    network::set_delay(slow.placement.host, home.placement.host, Duration::from_millis(100));
+    enter_hall(&mut romeo);
+    configure_hall(&mut romeo, "roomname", "first");
+    // virtual time, in which the home node asks the others whether they have the room
+    std::thread::sleep(Duration::from_millis(50));
+    freeze(home, other);
+    romeo.read_until("id='first'");
+    let is_closed = seed() % 2 == 1;
+    if is_closed {
+        other.jabiru(&["room", "close", HALL], "");
+    } else {
+        let message = format!("<message to='{HALL}' type='groupchat'><body>kept</body></message>");
+        romeo.send(message.as_bytes());
+        wait_for("the message is stored", || acknowledged(&mut romeo) == "3");
+    }
+    home.signal("-CONT");
+    nodes.wait_until_all_agree();
+    let answer = ask_hall(home, "set", "urn:xmpp:mam:2");
+    assert!(answer.contains(if is_closed { "<item-not-found" } else { "kept" }), "{answer}");
+}
+
 #[test]
 fn thawed_node_drops_a_command_whose_caller_has_given_up() {
     simulated!();
@@ -307,10 +396,7 @@ fn thawed_node_drops_a_command_whose_caller_has_given_up() {
 fn thawed_node_removes_an_account_that_was_created_without_it() {
     simulated!();
     let nodes = start();
-    let names = Vec::from_iter(nodes.list.iter().map(|it| it.name.parse::<NodeName>().unwrap()));
-    let home = home_node(b"nurse@localhost", &names);
-    let at = names.iter().position(|name| Some(name) == home).unwrap();
-    let [frozen, other] = [at, at + 1].map(|at| &nodes.list[at % 3]);
+    let [frozen, other, _] = home_first(&nodes, "nurse@localhost");
     freeze(frozen, other);
     other.jabiru(&["user", "add", "nurse@localhost"], "secret");
     disk::set_sync_time(frozen.folder.join("data"), Duration::from_millis(150));

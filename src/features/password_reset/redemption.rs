@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use jabiru_accounts::account_commands;
 use jabiru_cluster::services::{Codec, Service};
+use jabiru_cluster::standstill::as_request;
 use jabiru_router::extension::{Modules, RouterHandle};
 use jabiru_sasl::credentials::Credentials;
 use jabiru_session_manager::all_nodes;
@@ -61,7 +62,7 @@ pub(super) fn serve(router: &Arc<dyn RouterHandle>) {
             }));
         };
         // if the queue is full, the call fails
-        router.run_in_account_queue(account.as_str(), Box::pin(job));
+        router.run_in_account_queue(account.as_str(), Box::pin(as_request(job)));
     });
 }
 

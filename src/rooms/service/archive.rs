@@ -26,6 +26,7 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::affiliation::Role;
+use crate::fields::ROOMS;
 use crate::handler::{self, Origin, RoomContext, RoomInput};
 use crate::history::{has_original, is_in_history};
 use crate::retraction;
@@ -280,7 +281,10 @@ impl MucService {
     ) -> Result<Option<u64>, ChangeError> {
         let begun = Instant::now();
         loop {
-            let error = match self.router.archive().clear_room(name, clearing).await {
+            // after a standstill, the messages may be those of a room that other nodes have created
+            let work = self.router.archive().clear_room(name, clearing);
+            let work = self.modules.durable.unless_overtaken(ROOMS.schema(), name.as_str(), work);
+            let error = match Box::pin(work).await? {
                 Ok(last) => return Ok(last),
                 Err(error) => error,
             };

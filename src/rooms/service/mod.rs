@@ -58,6 +58,7 @@ use jabiru_cluster::replicated::message::PartRequest;
 use jabiru_cluster::replicated::network::ClusterNetwork;
 use jabiru_cluster::replicated::{LoadFailed, Replicas};
 use jabiru_cluster::services::{Codec, Service};
+use jabiru_cluster::standstill::as_request;
 use jabiru_feature_base::listings::Listings;
 use jabiru_router::Router;
 use jabiru_router::archive::rooms::{Founder, RoomArchiveState, SenderVisibility, Sending};
@@ -433,9 +434,11 @@ impl MucService {
             room.as_str(),
             passing::order_of(&input.stanza),
             (input, context),
-            |(input, context)| async move {
-                service.handle_in_room(&name, input, context).await;
-                drop(route_guard);
+            |(input, context)| {
+                as_request(async move {
+                    service.handle_in_room(&name, input, context).await;
+                    drop(route_guard);
+                })
             },
         );
         if let Err(AccountQueueFull((RoomInput { stanza, session_ref, dedup_id, .. }, context))) =

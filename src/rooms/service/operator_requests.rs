@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use jabiru_cluster::standstill::as_request;
 use jabiru_feature_base::operator::check_text;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::rooms::{Founder, SenderVisibility};
@@ -110,14 +111,11 @@ impl MucService {
         let ((sender, receiver), service) = (oneshot::channel(), Arc::clone(&self));
         let order = passing::order_of_request(&request);
         // a full queue drops the job and with it the sender
-        let _ = self.router.account_queues.push_ordered(
-            &room.to_string(),
-            order,
-            (),
-            |()| async move {
+        let _ = self.router.account_queues.push_ordered(&room.to_string(), order, (), |()| {
+            as_request(async move {
                 drop(sender.send(service.execute_request(&room, request).await));
-            },
-        );
+            })
+        });
         let busy = |_| RoomError::Unable("the room is busy: try again".into());
         let answer = receiver.await.map_err(busy)??;
         if let RoomAnswer::Posted(Some(_)) = answer {

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use jabiru_cluster::standstill::as_request;
 use jabiru_router::archive::rooms::Founder;
 use jabiru_store::fields::without_field_times;
 use jabiru_util::supervision::spawn;
@@ -71,7 +72,7 @@ impl MucService {
             loop {
                 sleep(pause).await;
                 let (worker, room) = (Arc::clone(&service), name.clone());
-                let job = async move { worker.keep_up(&room, leftovers).await };
+                let job = as_request(async move { worker.keep_up(&room, leftovers).await });
                 if service.router.account_queues.push(name.as_str(), job).is_ok() {
                     return;
                 }
