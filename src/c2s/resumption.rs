@@ -178,7 +178,7 @@ impl C2sListener {
     async fn take_for_client(
         &self,
         claim: &StreamClaim,
-        FoundStream { from, description, handled, may_repeat, .. }: FoundStream,
+        FoundStream { from, description, handled, may_repeat, requests, .. }: FoundStream,
         (address, outbox): (SocketAddr, &Arc<Outbox<DeliveryToken>>),
     ) -> Option<ResumedSession> {
         let _arriving = self.whereabouts.begin_arrival(&claim.id)?;
@@ -197,6 +197,7 @@ impl C2sListener {
         let question = may_repeat.then(|| client_tokens.expect_repetitions());
         let copy = SessionCopy::of_successor(handled, claim.h, &description.state.dedup_ids);
         let mirror = SessionMirror::new(session.number, copy, Arc::clone(&client_tokens));
+        mirror.inherit_requests(requests.unwrap_or_default());
         session.begin_stream(facts, mirror, None);
         if let Some(marker) = marker {
             // the client may go back to the silent node before it gets the marker

@@ -124,6 +124,7 @@ impl C2sListener {
             may_repeat,
             written: (acknowledged, ready),
             absent,
+            requests,
         } = *found;
         if !self.router.adoption.absences.are_absent(&absent).await {
             return false;
@@ -139,6 +140,9 @@ impl C2sListener {
         copy.ready = ready.into();
         let mut suspended = self.revive(&description, copy, description.bound.saturating_add(1));
         let session = Arc::clone(&suspended.session);
+        if let Some(mirror) = session.mirror() {
+            mirror.inherit_requests(requests.unwrap_or_default());
+        }
         self.router.adoption.backups.fill_ahead(&session).await;
         self.router.resumption.wait_for_predecessor(&session, owner);
         let to = SessionRef { owner: members.me(), number: session.number };

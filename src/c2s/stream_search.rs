@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::Protocol;
-use jabiru_cluster::services::{Codec, Service};
+use jabiru_cluster::services::{Codec, Service, appended};
 use jabiru_net::outbox::OutboxItem;
 use jabiru_router::resumption::{HANDOVER_TIME_MAX, SETTLE_TIME_MAX};
 use jabiru_session_manager::archive_order;
@@ -18,6 +18,7 @@ use jabiru_session_manager::session::{
 use jabiru_session_manager::session_backups::{MARKER_ID, ping};
 use jabiru_session_manager::session_copy::{CopiedStanza, SessionStep};
 use jabiru_session_manager::session_description::SessionDescription;
+use jabiru_session_manager::session_mirror::OpenRequest;
 use jabiru_session_manager::stream_life::whereabouts::StreamExit;
 use jabiru_session_manager::stream_life::{Epoch, StreamEvent, Successor};
 use jabiru_util::backoff::Backoff;
@@ -115,6 +116,9 @@ pub(super) struct FoundStream {
     pub(super) written: (u32, Vec<CopiedStanza>),
     /// The nodes that have yet to report what the session has missed.
     pub(super) absent: Vec<NodeId>,
+    /// Those among the handled stanzas. Nodes of 0.2.0 do not send them.
+    #[serde(deserialize_with = "appended")]
+    pub(super) requests: Option<Vec<OpenRequest>>,
 }
 
 /// Why a stream is taken.
@@ -411,6 +415,7 @@ impl C2sListener {
             may_repeat,
             written: (acknowledged, written),
             absent: absences.unreported_nodes(number)?,
+            requests: Some(mirror.open_requests(handled, from.owner)),
         };
         (!session.is_handed_over()).then(|| StreamAnswer::Found(Box::new(found)))
     }

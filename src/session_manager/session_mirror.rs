@@ -13,6 +13,7 @@ use jabiru_cluster::replicated::mirror::{CopyChange, Held, MirrorLink, MirroredS
 use jabiru_net::outbox::{OutboxItem, OutboxTap};
 use jabiru_xmpp::stanza::is_stanza;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
@@ -39,6 +40,17 @@ const COPY_TIME_MAX: Duration = Duration::from_secs(4);
 /// The stream of steps to one backup node.
 pub type BackupLink = MirrorLink<SessionCopy>;
 
+/// A request without an answer, which the client does not send again.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct OpenRequest {
+    /// The node that has received it.
+    pub node: NodeId,
+    /// See [`SessionStep::Ask`].
+    number: u32,
+    /// The payload of that step.
+    pub payload: Bytes,
+}
+
 /// See the top of this file.
 #[derive(Debug)]
 pub struct SessionMirror {
@@ -55,6 +67,8 @@ struct State {
     copy: SessionCopy,
     /// When the latest messages were queued. No longer than the queue of `copy`.
     queued_at: VecDeque<(DedupId, SystemTime)>,
+    /// The numbers of the requests that predecessors have received, and their nodes.
+    inherited_requests: Box<[(u32, NodeId)]>,
     link: Option<Arc<BackupLink>>,
     /// Whether the link knows that the session has changes without a step.
     is_touched: bool,
@@ -118,6 +132,7 @@ impl SessionMirror {
         let state = Mutex::new(State {
             copy,
             queued_at: VecDeque::new(),
+            inherited_requests: Box::default(),
             link: None,
             is_touched: false,
             is_described: false,
@@ -369,6 +384,29 @@ impl SessionMirror {
         self.step(&mut state, SessionStep::Ask(number), [id, to].join(" ").into());
     }
 
+    /// The open requests among the client's first `count` stanzas. `me` is this node.
+    pub fn open_requests(&self, count: u32, me: NodeId) -> Vec<OpenRequest> {
+        let state = self.state.lock();
+        let mut open = Vec::new();
+        for (number, payload) in &state.copy.requests {
+            if count.wrapping_sub(*number) < u32::MAX / 2 {
+                let inherited = state.inherited_requests.iter().find(|(one, _)| one == number);
+                let node = inherited.map_or(me, |(_, node)| *node);
+                open.push(OpenRequest { node, number: *number, payload: payload.clone() });
+            }
+        }
+        open
+    }
+
+    /// Follows the [`Self::open_requests`] of the predecessor. To be called before its stanzas arrive.
+    pub fn inherit_requests(&self, requests: Vec<OpenRequest>) {
+        let mut state = self.state.lock();
+        state.inherited_requests = requests.iter().map(|one| (one.number, one.node)).collect();
+        for OpenRequest { number, payload, .. } in requests {
+            self.step(&mut state, SessionStep::Ask(number), payload);
+        }
+    }
+
     /// Gives each of `items` whose token has no deduplication id the one that its copy has.
     pub fn add_dedup_ids<'a>(
         &self,
@@ -491,5 +529,21 @@ impl OutboxTap<DeliveryToken> for SessionMirror {
 
     fn removed(&self, item: &OutboxItem<DeliveryToken>) {
         self.note_removed(QueuePart::Ready, &item.bytes);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
+    use super::*;
+
+    #[test]
+    fn open_requests_keep_their_wire_format() {
+        let request = OpenRequest { node: NodeId::new(1, 2), number: 3, payload: "q im".into() };
+        let bytes = postcard::to_stdvec(&request).expect("postcard knows all fields");
+        let mut wire_format = WireFormatTest::load("c2s", "open requests");
+        wire_format.check_encoding("a request", &bytes);
+        wire_format.finish();
     }
 }

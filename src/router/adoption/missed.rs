@@ -12,9 +12,7 @@ use jabiru_session_manager::session::{BoundSession, SessionNumber, SessionRef};
 use jabiru_util::compact::CompactCollect;
 use jabiru_util::supervision::for_each_caught;
 use jabiru_util::warn;
-use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
-use jabiru_xmpp::jid::{BareJid, Jid};
-use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::stanza::Stanza;
 use parking_lot::Mutex;
 
@@ -241,25 +239,6 @@ impl Adoption {
         match is_taken {
             true => self.backups.forward_when_mirrored(token),
             false => self.router.reroute_unwritten(vec![OutboxItem { bytes, token }]),
-        }
-    }
-}
-
-/// Answers with an error the `requests` of a copy, which were lost with its node.
-pub(super) fn fail_requests(session: &BoundSession, requests: Vec<(u32, Bytes)>) {
-    for (_, request) in requests {
-        let Some((id, to)) = str::from_utf8(&request).ok().and_then(|text| text.split_once(' '))
-        else {
-            continue;
-        };
-        let (from, to) = (Some(session.jid.as_jid().clone()), Jid::parse(to).ok());
-        let request = Stanza::new(Kind::Iq(IqType::Get), from, to, Bytes::new());
-        let error = StanzaError::from(StanzaCondition::InternalServerError)
-            .with_type(ErrorType::Wait)
-            .with_text("a node of the server has failed; send the request again");
-        if let Some(answer) = (Stanza { id: Some(id.into()), ..request }).error(error) {
-            let item = OutboxItem { bytes: answer.write(), token: DeliveryToken::default() };
-            drop(session.write_missed(item, 0));
         }
     }
 }

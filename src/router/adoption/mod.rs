@@ -13,6 +13,7 @@
 
 pub mod absence;
 mod adoptees;
+mod lost_requests;
 mod lost_sessions;
 mod missed;
 mod turns;
@@ -49,7 +50,6 @@ use tokio::sync::{mpsc, oneshot, watch};
 use self::absence::Absences;
 use self::adoptees::Adoptees;
 use self::lost_sessions::SUCCESSORS;
-use self::missed::fail_requests;
 use self::turns::Turns;
 use self::waiting_clients::{PARKED, ParkedByNode};
 use crate::RouterRef;
@@ -389,14 +389,13 @@ impl Adoption {
             let rest = loss.adoptees.lock().rest(node);
             for_each_caught(rest.sessions.values(), |session| self.release(session));
         }
+        self.fail_inherited_requests(node);
     }
 
     /// Ends the adoption of a session that has all that was on its way to the lost node.
     fn release(&self, session: &Arc<BoundSession>) {
         if session.adoption().is_some() {
-            if let Some(mirror) = session.mirror() {
-                fail_requests(session, mirror.copy(|copy| copy.requests.clone()));
-            }
+            self.fail_open_requests(session);
         } else {
             // it has resumed a session of the lost node, and has all of that one's stanzas
             session.apply(StreamEvent::Merge(Instant::now()));

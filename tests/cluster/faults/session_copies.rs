@@ -256,6 +256,34 @@ fn results_come_once_if_a_handover_breaks_off() {
     expect_each_result_once(&mut phone, last);
 }
 
+/// The request waits at the first node of the stream, which does not reach the room's node.
+#[test]
+fn open_request_gets_an_error_if_its_node_is_lost_after_a_resumption() {
+    simulated!(0..2);
+    let (hosts, mut nodes, [home, own, other]) = start(ROMEO, "");
+    let room = room_at(&nodes, other);
+    let mut juliet = juliet(&nodes, other);
+    juliet.send((enter_room(&room, "Juliet") + &open_room(&room)).as_bytes());
+    juliet.read_until("id='open'");
+    let mut phone = device(&nodes, own, "phone");
+    hosts.cut(own, other);
+    let query = "<query xmlns='http://jabber.org/protocol/muc#owner'/>";
+    phone.raw.send(format!("<iq type='get' id='form' to='{room}'>{query}</iq>").as_bytes());
+    sleep(HOP);
+    let answer = phone.resume(&nodes, home);
+    assert!(answer.starts_with("<resumed") && attribute(&answer, " h") == "4", "{answer}");
+    nodes.list[own].kill();
+    phone.read_until("send the request again");
+    assert_eq!(phone.received.matches("id='form'").count(), 1, "{}", phone.received);
+}
+
+/// A room whose home node is the node `at`.
+fn room_at(nodes: &Nodes, at: usize) -> String {
+    let names = [0, 1, 2].map(|at| nodes.list[at].name.parse::<NodeName>().expect("a name"));
+    let mut rooms = (0..99).map(|number| format!("hall{number}@conference.localhost"));
+    rooms.find(|room| *rendezvous_order(room.as_bytes(), &names)[0] == names[at]).expect("a room")
+}
+
 /// At each moment, the copy has some that their sender's node still keeps.
 #[test]
 fn results_come_once_if_their_node_is_killed_before_it_acknowledges_them() {
@@ -300,10 +328,7 @@ fn messages_that_a_lost_node_has_held_back_precede_those_on_their_way_to_it() {
 fn room_messages_for_a_former_session_outlive_its_node() {
     simulated!(0..2);
     let (hosts, mut nodes, [home, own, other]) = start(ROMEO, "handover:slow:4");
-    let names = [0, 1, 2].map(|at| nodes.list[at].name.parse::<NodeName>().expect("a name"));
-    let mut rooms = (0..99).map(|number| format!("hall{number}@conference.localhost"));
-    let is_on_own = |room: &String| *rendezvous_order(room.as_bytes(), &names)[0] == names[own];
-    let room = rooms.find(is_on_own).expect("a room");
+    let room = room_at(&nodes, own);
     let mut juliet = juliet(&nodes, own);
     juliet.send((enter_room(&room, "Juliet") + &open_room(&room)).as_bytes());
     juliet.read_until("id='open'");

@@ -1,0 +1,65 @@
+//! Answers the requests that a lost node had received with errors. Their clients do not send them again,
+//! and would wait for ever.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use jabiru_cluster::node::NodeId;
+use jabiru_net::outbox::OutboxItem;
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_session_manager::session::BoundSession;
+use jabiru_session_manager::session_mirror::OpenRequest;
+use jabiru_util::supervision::spawn;
+use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::stanza::Stanza;
+
+use super::Adoption;
+
+impl Adoption {
+    /// For an adopted session that has all that was on its way to the lost node.
+    pub(super) fn fail_open_requests(&self, session: &BoundSession) {
+        for request in self.open_requests(session) {
+            fail(session, &request);
+        }
+    }
+
+    /// For the sessions whose streams have come from the node `lost` before it was lost.
+    pub(super) fn fail_inherited_requests(self: &Arc<Self>, lost: NodeId) {
+        for session in self.modules.sessions.all_local() {
+            if !self.open_requests(&session).iter().any(|request| request.node == lost) {
+                continue;
+            }
+            let this = Arc::clone(self);
+            spawn(async move {
+                // the rest of a broken handover may have the answers
+                session
+                    .wait_for(|life| life.inheritance().is_none() && life.awaited_merge().is_none())
+                    .await;
+                for request in this.open_requests(&session).iter().filter(|it| it.node == lost) {
+                    fail(&session, request);
+                }
+            });
+        }
+    }
+
+    fn open_requests(&self, session: &BoundSession) -> Vec<OpenRequest> {
+        let Some(mirror) = session.mirror() else { return Vec::new() };
+        mirror.open_requests(mirror.client_tokens.received_count(), self.router.me())
+    }
+}
+
+fn fail(session: &BoundSession, request: &OpenRequest) {
+    let text = str::from_utf8(&request.payload).unwrap_or_default();
+    let Some((id, to)) = text.split_once(' ') else { return };
+    let (from, to) = (Some(session.jid.as_jid().clone()), Jid::parse(to).ok());
+    let request = Stanza::new(Kind::Iq(IqType::Get), from, to, Bytes::new());
+    let error = StanzaError::from(StanzaCondition::InternalServerError)
+        .with_type(ErrorType::Wait)
+        .with_text("a node of the server has failed; send the request again");
+    if let Some(answer) = (Stanza { id: Some(id.into()), ..request }).error(error) {
+        let item = OutboxItem { bytes: answer.write(), token: DeliveryToken::default() };
+        drop(session.write_missed(item, 0));
+    }
+}
