@@ -323,12 +323,15 @@ fn session_that_moves_to_a_simultaneous_login_sees_it_although_its_former_node_e
         });
         phone.raw.send(b"<presence/>");
         laptop.raw.send(b"<presence/>");
-        // the move is over before the second look for missing presence
         thread::sleep(Duration::from_millis(50));
         assert!(laptop.resume(&nodes, 0).starts_with("<resumed"));
+        // the node ends after the handover, and before its second look for missing presence
+        thread::sleep(Duration::from_millis(70));
         nodes.list[1].kill();
         phone.read_until("from='romeo@localhost/laptop'");
         laptop.read_until("from='romeo@localhost/phone'");
+        let has_adopted = nodes.list.iter().any(|node| node.log().contains("adopted sessions"));
+        assert!(!has_adopted, "a merge exchanges all presence again, so the test shows nothing");
         end(&network, delay);
     });
 }
