@@ -73,7 +73,7 @@ const AWAIT_MISSED: Service<NodeId, ()> =
 /// says whether a loss was being settled.
 const AWAIT_ADOPTIONS: Service<(), bool> =
     Service::new(132, "adoptions that are under way", Codec::POSTCARD, Codec::POSTCARD)
-        .deadline(STEP_TIME_MAX.saturating_mul(2))
+        .deadline(STEP_TIME_MAX)
         .repeatable();
 
 /// Upper bound for another node to notice the same loss and to answer: longer than a node stays a
@@ -194,10 +194,9 @@ impl Adoption {
     /// For a node that joins: waits until it has the rows of the sessions that other nodes are
     /// adopting. It has never had those of the lost node, so it would take these sessions for ended.
     pub async fn wait_for_other_nodes(self: Arc<Self>) {
-        let cluster = &self.modules.cluster;
-        let answers = cluster.call_all(AWAIT_ADOPTIONS, &()).await;
-        if answers.iter().any(|(_, was_settling)| *was_settling == Ok(true)) {
-            cluster.barrier().await;
+        let answers = self.ask_all(AWAIT_ADOPTIONS, ()).await;
+        if answers.iter().any(|(_, was_settling)| *was_settling) {
+            self.modules.cluster.barrier().await;
         }
     }
 
@@ -243,14 +242,14 @@ impl Adoption {
         }
     }
 
-    /// Asks all nodes about the lost `node`, and waits for those that are still adopting.
-    async fn ask_all<A>(&self, service: Service<NodeId, A>, node: NodeId) -> Vec<(ClusterNode, A)> {
+    /// Asks all nodes, and waits for those that are still adopting.
+    async fn ask_all<Q, A>(&self, service: Service<Q, A>, request: Q) -> Vec<(ClusterNode, A)> {
         let cluster = &self.modules.cluster;
         let mut open: Vec<_> = cluster.members().iter().map(|member| member.node.clone()).collect();
         let mut answers = Vec::new();
         for _ in 0..STEP_TRIES_MAX {
             for (asked, answer) in
-                cluster.call_each(service, std::mem::take(&mut open), &node).await
+                cluster.call_each(service, std::mem::take(&mut open), &request).await
             {
                 match answer {
                     Ok(answer) => answers.push((asked, answer)),

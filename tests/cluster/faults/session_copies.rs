@@ -546,6 +546,20 @@ fn client_does_not_wait_for_the_adoption_of_other_sessions() {
 }
 
 #[test]
+fn node_that_starts_during_a_slow_adoption_serves_only_after_it() {
+    simulated!();
+    let (_hosts, mut nodes, [home, own, _]) = start(ROMEO, "adoption:slow:36");
+    let _phone = device(&nodes, own, "phone");
+    nodes.list[own].kill();
+    wait_for("it is adopted", || nodes.list[home].log().contains("adopted sessions"));
+    nodes.list[own].spawn();
+    let start_count = || nodes.list[own].log().matches("this node serves clients").count();
+    sleep(Duration::from_secs(34));
+    assert_eq!(start_count(), 1, "it has not waited");
+    wait_for("it serves again", || start_count() == 2);
+}
+
+#[test]
 fn client_does_not_wait_for_other_sessions_if_a_further_node_is_lost() {
     simulated!(0..4);
     let (hosts, mut nodes, [home, own, other]) = start(ROMEO, "adoption:slow:40");
