@@ -161,12 +161,17 @@ impl MucService {
     /// Deletes the archive, the vCard and the further rows of a room that has ended. The rows of a
     /// large room are deleted by and by, and so is all that the store fails to delete.
     pub(super) async fn clear_room_data(&self, name: &BareJid, founder: Founder) {
-        let (own, clearing) = if self.may_have_namesake() {
-            (founder, Clearing::Own(founder))
-        } else {
-            (Founder::ANY, Clearing::All)
-        };
         let cleared = async {
+            let (own, clearing) = if !self.may_have_namesake() {
+                (Founder::ANY, Clearing::All)
+            } else if self.modules.durable.is_in_database() && self.read_row(name).await?.is_none()
+            {
+                // A temporary room shows what its namesake writes to the database meanwhile. A
+                // persistent one has no namesake there, because that would have followed its row.
+                (founder, Clearing::Nothing)
+            } else {
+                (founder, Clearing::Own(founder))
+            };
             self.clear_archive(name, clearing).await?;
             self.clear_vcard(name, own).await?;
             let is_done = self.clear_some_rows(name, own).await?;
@@ -192,6 +197,7 @@ impl MucService {
             .read(name.as_str(), |home| Some((home.local.merged_rooms?, home.state.founder)))??;
         let durable = &self.modules.durable;
         let has_all_rows = durable.has_caught_up() && durable.store_error().is_none();
+        durable.refresh(name.as_str()).await.ok()?;
         let rows = durable.load(name.as_str()).await.ok()?;
         let key = start_key(founder);
         if let Some(start) = time_in(&rows, &key).ok()? {

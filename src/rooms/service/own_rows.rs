@@ -76,11 +76,11 @@ fn contested(rows: &OwnerRows<'_>, founder: Founder) -> Result<Vec<DurableChange
 }
 
 impl MucService {
-    /// Whether no namesake can have rows that this node lacks.
+    /// Whether no namesake can run on an absent node, or have rows that this node lacks.
     pub(super) fn has_rows_of_all_nodes(&self) -> bool {
         let durable = &self.modules.durable;
-        durable.is_in_database()
-            || durable.has_caught_up() && absent_nodes(&self.modules.cluster).is_empty()
+        (durable.is_in_database() || durable.has_caught_up())
+            && absent_nodes(&self.modules.cluster).is_empty()
     }
 
     fn has_notes(&self, rows: &OwnerRows<'_>) -> Result<bool, StoreError> {
@@ -102,10 +102,7 @@ impl MucService {
         changes: Vec<DurableChange>,
     ) -> Result<Vec<DurableChange>, StoreError> {
         let durable = &self.modules.durable;
-        if durable.is_in_database()
-            || self.has_rows_of_all_nodes()
-                && !self.has_notes(&durable.load(name.as_str()).await?)?
-        {
+        if self.has_rows_of_all_nodes() && !self.has_notes(&durable.load(name.as_str()).await?)? {
             return Ok(changes);
         }
         let is_room = |change: &&DurableChange| ROOMS.row_of(change).is_some();
@@ -123,7 +120,8 @@ impl MucService {
     /// Writes the rows of an open room again that a namesake has replaced. Must run in the room's queue.
     pub(super) async fn restore_own_rows(&self, name: &BareJid) -> Result<(), ChangeError> {
         let (durable, key) = (&self.modules.durable, name.as_str());
-        if durable.is_in_database() {
+        // two rooms that share a database would replace each other's rows in turn
+        if durable.is_in_database() && durable.may_lack_changes() {
             return Ok(());
         }
         let rows = durable.load(key).await?;
@@ -197,7 +195,7 @@ impl MucService {
             sleep(REVIEW_INTERVAL).await;
             let Some(service) = this.upgrade() else { return };
             let durable = &service.modules.durable;
-            if durable.is_in_database() || !service.has_met_all_nodes() {
+            if !service.has_met_all_nodes() {
                 continue;
             }
             let found = durable.find_by_label(&OWN_ROWS, &[ALL_NOTES]).await;
@@ -242,7 +240,7 @@ impl MucService {
         rows: &OwnerRows<'_>,
         founder: Founder,
     ) -> Result<Vec<DurableChange>, StoreError> {
-        if self.modules.durable.is_in_database() || !self.has_notes(rows)? {
+        if !self.has_notes(rows)? {
             return Ok(Vec::new());
         }
         let is_needed = !self.has_rows_of_all_nodes();

@@ -324,6 +324,42 @@ fn unblocking_all_covers_the_blocks_of_the_other_side() {
     assert!(list.contains("paris") && !list.contains("tybalt"), "{list}");
 }
 
+#[test]
+fn temporary_room_keeps_its_data_when_the_other_side_creates_and_ends_a_namesake() {
+    let schema = Schema::anywhere();
+    let mut nodes = start(2, &schema.sections, &["romeo", "juliet"]);
+    split_off(&mut nodes, 1);
+    let (to, get) = (format!("to='{ROOM}'"), format!("type='get' to='{ROOM}'"));
+    let set_language = |person: &mut Person, language: &str| {
+        let form = form("muc#roomconfig_lang", language);
+        set_at(person, ROOM, &format!("<query xmlns='{MUC}#owner'>{form}</query>"));
+    };
+    let say = |person: &mut Person, text: &str| {
+        person.say_in_room(text);
+        let sql = format!("SELECT count(*) FROM S.messages WHERE body = '{text}'");
+        wait_for("the database has it", || schema.sql(&sql) == "1");
+    };
+    let vcard = "<vCard xmlns='vcard-temp'/>";
+    let mut romeo = Person::online(&nodes.list[0], "romeo");
+    romeo.enter_room("romeo");
+    set_language(&mut romeo, "it");
+    set_at(&mut romeo, ROOM, "<vCard xmlns='vcard-temp'><FN>card</FN></vCard>");
+    say(&mut romeo, "before");
+
+    let mut juliet = Person::online(&nodes.list[1], "juliet");
+    juliet.enter_room("juliet");
+    assert!(juliet.archive(&to).is_empty());
+    assert!(!juliet.ask(&get, vcard).contains(">card<"));
+    say(&mut romeo, "meanwhile");
+    juliet.send(&format!("<presence to='{ROOM}/juliet' type='unavailable'/>"));
+    assert!(juliet.ask(&get, vcard).contains("<error"), "her room has ended");
+
+    // a write brings the copy up to date
+    set_language(&mut romeo, "la");
+    assert_eq!(romeo.archive(&to), ["before", "meanwhile"]);
+    assert!(romeo.ask(&get, vcard).contains(">card<"));
+}
+
 /// Lets only one of two nodes run. In turn, that is a split which both outlive.
 fn run_only(nodes: &Nodes, at: usize) {
     nodes.list[1 - at].signal("-STOP");
