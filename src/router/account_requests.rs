@@ -517,9 +517,7 @@ impl Router {
                     self.deliver(&stanza, session_refs.into_iter().collect(), context);
                 }
                 Effect::SendPresence { account, viewer } => self.presence.show(&account, &viewer),
-                Effect::HideNewSessions { account, viewer, earlier } => {
-                    self.presence.hide_new_sessions(&account, &viewer, &earlier);
-                }
+                Effect::HideSessions(end) => self.presence.hide_sessions(end),
                 Effect::SendPepEvent { node, access, event } => {
                     self.hooks.publish_pep_event(node, access, &event, &cause.transit)
                 }

@@ -185,6 +185,17 @@ pub struct IqContext<'a> {
     pub extensions: &'a [Box<dyn Extension>],
 }
 
+/// A change that ends the right of an address to see the sessions of an account.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EndOfRight {
+    pub(crate) account: BareJid,
+    pub(crate) viewer: Jid,
+    /// The sessions that were available before. The home node sends their farewells.
+    pub(crate) earlier: Vec<Jid>,
+    /// When the change began, in microseconds of cluster time.
+    pub(crate) micros: u64,
+}
+
 /// An action that the router carries out for an extension.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect {
@@ -205,16 +216,8 @@ pub enum Effect {
         /// The address that gets the presence.
         viewer: Jid,
     },
-    /// Ends the presence that `viewer` may have got from sessions that have become available while it
-    /// was losing its right to see them.
-    HideNewSessions {
-        /// The account of the sessions.
-        account: BareJid,
-        /// The address that may no longer see them.
-        viewer: Jid,
-        /// The sessions that were available before.
-        earlier: Vec<Jid>,
-    },
+    /// Ends the presence that sessions have sent while its viewer was losing the right to see them.
+    HideSessions(EndOfRight),
     /// Sends an event of a PEP node to all clients that have asked for events of this PEP node and
     /// may read it.
     SendPepEvent {

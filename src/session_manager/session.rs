@@ -99,6 +99,8 @@ pub struct SentPresence {
     pub directed_content: BTreeMap<Jid, Bytes>,
     /// The hashes of the subscribers that may have got `last`. Known only to this node.
     pub viewers: BTreeSet<u64>,
+    /// When `last` was last broadcast, or sent to one of them. Known only to this node.
+    pub shown_at: Option<Instant>,
 }
 
 /// A session that a client has bound on this node. It also exists while the client has lost its

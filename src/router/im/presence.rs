@@ -9,7 +9,7 @@ use jabiru_xmpp::kind::{Kind, PresenceType};
 use jabiru_xmpp::namespaces::CLIENT;
 use jabiru_xmpp::stanza::Stanza;
 
-use crate::extension::{Effect, Modules};
+use crate::extension::{Effect, EndOfRight, Modules};
 
 /// A presence stanza of the type `kind` without content.
 pub fn empty_presence(kind: PresenceType, from: Jid, to: Option<Jid>) -> Stanza {
@@ -53,7 +53,8 @@ pub fn end_subscriptions(modules: &Modules, account: &BareJid, contact: &Contact
         .shared_contact(account, &contact.jid)
         .is_some_and(|shared| shared.is_subscriber());
     if state.has_from() && !is_shared {
-        effects.extend(unavailable_presence(modules, account, contact.jid.as_jid()));
+        let to = contact.jid.as_jid();
+        effects.extend(farewells(modules, account, to, Effect::RouteUnlessBlocked));
     }
     if state.has_from() || state.is_pending_in() {
         effects.push(presence(SubscriptionStanza::Unsubscribed));
@@ -61,11 +62,18 @@ pub fn end_subscriptions(modules: &Modules, account: &BareJid, contact: &Contact
     effects
 }
 
-/// Returns effects that send unavailable presence to `to` from each available session of an
-/// account. Call this before the change is stored that ends the right of `to` to see them: it takes
-/// effect before it is confirmed, and `to` must not learn of a session that begins in between.
-pub fn unavailable_presence(modules: &Modules, account: &BareJid, to: &Jid) -> Vec<Effect> {
-    farewells(modules, account, to, Effect::RouteUnlessBlocked)
+/// Returns effects that send unavailable presence from each available session of an account, if a
+/// change ends the subscription of a contact. Call this before the change is stored: it takes effect
+/// before it is confirmed, and the contact must not learn of a session that begins in between.
+pub fn unavailable_presence(
+    modules: &Modules,
+    account: &BareJid,
+    (before, after): (&Contact, &Contact),
+) -> Vec<Effect> {
+    if !before.is_subscriber() || after.is_subscriber() {
+        return Vec::new();
+    }
+    farewells(modules, account, before.jid.as_jid(), Effect::RouteUnlessBlocked)
 }
 
 /// Like [`unavailable_presence`], for an address that the change blocks.
@@ -89,7 +97,9 @@ fn farewells(
     let farewell =
         |from: &Jid| empty_presence(PresenceType::Unavailable, from.clone(), Some(to.clone()));
     let mut effects: Vec<Effect> = earlier.iter().map(farewell).map(route).collect();
-    effects.push(Effect::HideNewSessions { account: account.clone(), viewer: to.clone(), earlier });
+    let micros = modules.durable.cluster_time_micros();
+    let end = EndOfRight { account: account.clone(), viewer: to.clone(), earlier, micros };
+    effects.push(Effect::HideSessions(end));
     effects
 }
 

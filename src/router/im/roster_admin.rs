@@ -52,7 +52,7 @@ pub async fn set_contact(
     };
     let after = Contact { item: Some(item), subscription, ..before.clone() };
     let unfinished = roster::unfinished_push(modules, account, (&before, &after), 0);
-    let farewells = presence::unavailable_presence(modules, account, contact.as_jid());
+    let farewells = presence::unavailable_presence(modules, account, (&before, &after));
     let confirmation =
         modules.contacts.save(account, &before, &after, stated, unfinished.as_ref()).await?;
     let mut effects = Vec::from_iter(unfinished.map(Effect::Finish));

@@ -108,7 +108,7 @@ pub async fn send_request(
         let stanzas = routed.iter().map(stored_request).collect();
         UnfinishedChange::new(&modules.durable, (&account, &contact), kind, stanzas)
     });
-    let farewells = presence::unavailable_presence(modules, &account, contact.as_jid());
+    let farewells = presence::unavailable_presence(modules, &account, (&before, &after));
     match modules
         .contacts
         .save_computed(&account, &before, &after, stated, unfinished.as_ref())
@@ -208,7 +208,7 @@ pub async fn receive_request(
         )
     });
     let stated = ContactParts::NONE;
-    let farewells = presence::unavailable_presence(modules, &account, contact.as_jid());
+    let farewells = presence::unavailable_presence(modules, &account, (&before, &after));
     match modules
         .contacts
         .save_computed(&account, &before, &after, stated, unfinished.as_ref())

@@ -97,6 +97,7 @@ impl Presence {
         self.serve_foreign_senders();
         self.serve_foreign_recipients();
         self.serve_omissions();
+        self.serve_viewers();
     }
 
     /// Runs until the process ends.
@@ -149,6 +150,7 @@ impl Presence {
             let [extra, payload] =
                 [&stanza.extra, &stanza.payload].map(|it| Bytes::copy_from_slice(it));
             sent_presence.last = Some(Stanza { extra, payload, ..stanza.clone() });
+            sent_presence.shown_at = Some(Instant::now());
             if is_first {
                 self.schedule_presence_repair(session);
                 self.note_first_viewers(&mut sent_presence, stanza, &contacts);

@@ -225,10 +225,6 @@ impl Presence {
                 }
             }
         }
-        // behind the answers, which may follow from outdated rows
-        for address in addresses {
-            self.hide_if_probed(address, viewer);
-        }
     }
 
     /// Sends the presence of all sessions of this node to a node that had lost its connection to

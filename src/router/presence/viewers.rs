@@ -1,22 +1,35 @@
 //! Remembers which contacts have got the presence of a session. If a contact loses its right on the other
-//! side of a split, or while they log in, these sessions end their presence for it. The others stay silent,
+//! side of a split, or before their node reads that, these sessions end their presence for it. The others stay silent,
 //! because unavailable presence would tell the contact their names.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use jabiru_accounts::contacts::PresenceContacts;
 use jabiru_cluster::hash::stable_hash;
 use jabiru_cluster::protocol::Protocol;
+use jabiru_cluster::services::{Codec, Service};
 use jabiru_session_manager::session::{BoundSession, CONTINUED, SentPresence};
+use jabiru_util::log_rate_limiter::LogRateLimiter;
 use jabiru_util::supervision::spawn;
+use jabiru_util::warn;
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::PresenceType;
 use jabiru_xmpp::stanza::Stanza;
+use parking_lot::Mutex;
 
 use super::Presence;
 use crate::account_requests::wait_for_received_rows;
+use crate::extension::EndOfRight;
 use crate::im::presence::empty_presence;
 use crate::route_context::RouteContext;
+
+/// Asks a node to end the presence that its sessions have sent by rows from before a change. Only the
+/// node of a session knows that, and can send a farewell that follows it.
+const HIDE: Service<EndOfRight, ()> =
+    Service::new(239, "end of the right to presence", Codec::POSTCARD, Codec::POSTCARD)
+        .since(Protocol::V5)
+        .repeatable();
 
 fn key_of(viewer: &Jid) -> u64 {
     stable_hash(viewer.bare_str().as_bytes())
@@ -43,6 +56,7 @@ impl Presence {
     pub(super) fn note_viewer(&self, sent: &mut SentPresence, account: &BareJid, viewer: &Jid) {
         if viewer.bare_str() != account.as_str() && !self.is_shared_viewer(account, viewer) {
             sent.viewers.insert(key_of(viewer));
+            sent.shown_at = Some(Instant::now());
         }
     }
 
@@ -52,45 +66,76 @@ impl Presence {
         view.is_some_and(|view| view.is_seen_by(&viewer.bare()))
     }
 
-    /// Implements [`Effect::HideNewSessions`](crate::extension::Effect::HideNewSessions). Only the node of
-    /// such a session knows whether `viewer` has got its presence, so it gets a probe.
-    pub(crate) fn hide_new_sessions(&self, account: &BareJid, viewer: &Jid, earlier: &[Jid]) {
-        let entries = self.modules.sessions.of(account.as_str());
+    /// Implements [`Effect::HideSessions`](crate::extension::Effect::HideSessions).
+    pub(crate) fn hide_sessions(&self, end: EndOfRight) {
+        let cluster = Arc::clone(&self.modules.cluster);
+        let members = cluster.members();
+        let entries = self.modules.sessions.of(end.account.as_str());
         for entry in entries.iter().filter(|entry| entry.row.priority.is_some()) {
-            let jid = Jid::parse(&entry.row.jid).ok().filter(|jid| !earlier.contains(jid));
-            let Some(jid) = jid else { continue };
-            let protocol = self.modules.cluster.members().protocol_of(entry.owner);
+            let protocol = members.protocol_of(entry.owner);
             let knows_viewers = entry.row.flags & CONTINUED == 0 && protocol >= Some(Protocol::V5);
-            // if only one session of a contact is blocked, its others may see the name anyway
-            if knows_viewers && viewer.resource().is_none() {
-                self.send_probes(viewer, [(entry.owner, vec![jid])].into());
-            } else {
-                let farewell = empty_presence(PresenceType::Unavailable, jid, Some(viewer.clone()));
+            if !knows_viewers
+                && let Ok(jid) = Jid::parse(&entry.row.jid)
+                && !end.earlier.contains(&jid)
+            {
+                let to = Some(end.viewer.clone());
+                let farewell = empty_presence(PresenceType::Unavailable, jid, to);
                 self.router.route_with(farewell, RouteContext::default());
             }
         }
+        let mut nodes = Vec::new();
+        for node in members.iter().map(|member| &member.node) {
+            if entries.iter().any(|entry| entry.owner == node.id) {
+                nodes.push(node.clone());
+            } else if node.id != members.me() {
+                // a session may begin there before that node reads the change
+                cluster.send_notice(HIDE, node.id, &end);
+            }
+        }
+        if !nodes.is_empty() {
+            // a node that is lost meanwhile hides its sessions when it catches up
+            spawn(async move { drop(cluster.call_each(HIDE, nodes, &end).await) });
+        }
     }
 
-    /// Calls [`Self::hide_from`] if an account probes a single session, as no login does. Two disks
-    /// confirm a change, so the probe can be here before this node reads it.
-    pub(super) fn hide_if_probed(&self, address: &Jid, viewer: &Jid) {
-        if address.resource().is_none() || viewer.resource().is_some() {
-            return;
-        }
-        for session in self.router.resumption.sessions_here(address.bare_str()) {
-            if session.jid.as_jid() != address || session.row().flags & CONTINUED != 0 {
-                continue;
-            }
-            let this = Arc::clone(&self.router.presence);
-            let viewer = viewer.clone();
-            let permit = Arc::clone(&self.waiting_probes).try_acquire_owned();
-            spawn(async move {
-                // above the limit, the rows decide as they are
-                if let Ok(_permit) = permit {
+    pub(super) fn serve_viewers(self: &Arc<Self>) {
+        let warning = Mutex::new(LogRateLimiter::default());
+        self.modules.cluster.serve(HIDE, self, move |this, end, reply| {
+            reply.send(&());
+            if let Ok(permit) = Arc::clone(&this.waiting_probes).try_acquire_owned() {
+                spawn(async move {
+                    // two disks confirm a change, so this node may not read it yet
                     wait_for_received_rows(&this.modules).await;
+                    drop(permit);
+                    this.hide_here(&end);
+                });
+            } else {
+                if let Some(changes) = warning.lock().record_event() {
+                    warn!(changes, "too many changes wait: former contacts may keep presence");
                 }
-                this.hide_from(&session, &[viewer]);
-            });
+                this.hide_here(&end);
+            }
+        });
+    }
+
+    fn hide_here(&self, end: &EndOfRight) {
+        let now = self.modules.durable.cluster_time_micros();
+        let age = Duration::from_micros(now.saturating_sub(end.micros));
+        for session in self.router.resumption.sessions_here(end.account.as_str()) {
+            let has_moved = session.row().flags & CONTINUED != 0;
+            if has_moved || end.earlier.contains(session.jid.as_jid()) {
+                // it has had a farewell, which its later presence may have followed
+                let mut sent = session.sent_presence();
+                if sent.shown_at.is_none_or(|at| at.elapsed() > age) {
+                    continue;
+                }
+                let from = session.jid.clone().into();
+                let to = Some(end.viewer.clone());
+                if has_moved && self.may_send(&empty_presence(PresenceType::Available, from, to)) {
+                    sent.viewers.insert(key_of(&end.viewer));
+                }
+            }
+            self.hide_from(&session, std::slice::from_ref(&end.viewer));
         }
     }
 
@@ -121,5 +166,21 @@ impl Presence {
             }
             self.router.route_with(farewell, RouteContext::default());
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
+    use super::*;
+
+    #[test]
+    fn end_of_a_right_keeps_its_wire_format() {
+        let [session, viewer] = ["a@b/c", "d@e"].map(|jid| Jid::parse(jid).expect("an address"));
+        let end = EndOfRight { account: session.bare(), viewer, earlier: vec![session], micros: 7 };
+        let mut wire_format = WireFormatTest::load("router", "end of the right to presence");
+        wire_format.check_encoding("hide", &HIDE.sample(&end, &()));
+        wire_format.finish();
     }
 }

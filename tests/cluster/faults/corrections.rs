@@ -356,6 +356,36 @@ fn contact_that_loses_its_right_sees_no_session_that_begins_meanwhile() {
 }
 
 #[test]
+fn presence_from_a_node_that_reads_the_end_of_a_right_late_is_ended() {
+    simulated!(0..2);
+    run_alone(async {
+        let site = Site::start();
+        let user = site.account_at_home("user", 0);
+        let mut owner = site.log_in(&user, 0, &[]);
+        let mut phone = site.bind(&user, "phone", 2);
+        let jid = format!("{user}@localhost/phone");
+        phone.raw.send(b"<presence/>");
+        let mut bob = site.log_in("bob", 1, &[]);
+        bob.watch("bob", (&user, &mut owner));
+        wait_for("the phone is shown", || bob.shows_session(&jid));
+        site.nodes.wait_until_all_agree();
+        let late_disk = site.nodes.list[2].folder.join("data");
+        disk::hang_syncs(&late_disk, true);
+        let change = match seed() % 2 {
+            0 => "<presence to='bob@localhost' type='unsubscribed'/>".to_owned(),
+            _ => format!("<iq type='set' id='end'>{BLOCK_BOB}</iq>"),
+        };
+        owner.raw.send(change.as_bytes());
+        wait_for("the phone is hidden", || !bob.shows_session(&jid));
+        phone.raw.send(b"<presence><status>later</status></presence>");
+        owner.wait_for("later");
+        disk::hang_syncs(&late_disk, false);
+        site.nodes.wait_until_all_agree();
+        wait_for("the phone is hidden again", || !bob.shows_session(&jid));
+    });
+}
+
+#[test]
 fn blocked_contact_learns_of_no_session_when_it_is_removed() {
     simulated!();
     run_alone(async {
