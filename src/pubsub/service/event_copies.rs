@@ -202,6 +202,14 @@ async fn send(cluster: &Arc<Cluster>, copy: EventCopy, dedup_id: DedupId) -> Opt
     Some(CopyGuard { cluster: Arc::clone(cluster), backup, dedup_id })
 }
 
+/// The copies of the same account or node count twice, so that it leaves half of the space to others.
+fn has_space(copies: &[KeptCopy], new: &KeptCopy) -> bool {
+    let own = copies.iter().filter(|kept| kept.copy.node == new.copy.node);
+    let counted = copies.iter().chain(own);
+    counted.clone().count() < COPIES_MAX
+        && counted.map(|kept| kept.bytes).sum::<usize>() + new.bytes <= COPIES_BYTES_MAX
+}
+
 pub(super) fn serve(router: &Arc<Router>) {
     let warning = Mutex::new(LogRateLimiter::default());
     router.modules.cluster.serve(COPY, router, move |router, (dedup_id, copy), reply| {
@@ -211,14 +219,13 @@ pub(super) fn serve(router: &Arc<Router>) {
         copies.retain(|kept| {
             (kept.home, kept.dedup_id) != (home, dedup_id) && since < kept.since + KEPT_TIME_MAX
         });
-        let kept_bytes: usize = copies.iter().map(|kept| kept.bytes).sum();
-        let bytes = copy.as_ref().map_or(0, EventCopy::bytes);
-        if copies.len() < COPIES_MAX && kept_bytes + bytes <= COPIES_BYTES_MAX {
-            copies.extend(copy.map(|copy| KeptCopy { home, dedup_id, since, bytes, copy }));
-        } else if copy.is_some()
-            && let Some(events) = warning.lock().record_event()
-        {
-            warn!(%home, events, "no room for copies of pubsub events: they are lost if their home node dies before it has sent them");
+        if let Some(copy) = copy {
+            let new = KeptCopy { home, dedup_id, since, bytes: copy.bytes(), copy };
+            if has_space(&copies, &new) {
+                copies.push(new);
+            } else if let Some(events) = warning.lock().record_event() {
+                warn!(%home, events, "no room for copies of pubsub events: they are lost if their home node dies before it has sent them");
+            }
         }
         drop(copies);
         reply.send(&());
@@ -299,6 +306,23 @@ mod tests {
     use jabiru_util::wire_format::WireFormatTest;
 
     use super::*;
+
+    #[test]
+    fn one_account_leaves_space_for_the_copies_of_others() {
+        let of = |account: &str| KeptCopy {
+            home: NodeId::new(1, 0),
+            dedup_id: 7,
+            since: Instant::now(),
+            bytes: 1 << 20,
+            copy: EventCopy { node: account.into(), event: Bytes::new(), removal: None, pep: None },
+        };
+        let mut copies = Vec::new();
+        while has_space(&copies, &of("a@b")) {
+            copies.push(of("a@b"));
+        }
+        assert_eq!(copies.len(), 32);
+        assert!(has_space(&copies, &of("c@b")));
+    }
 
     #[test]
     fn format_of_copies_of_events_is_stable() {
