@@ -37,6 +37,14 @@ const LEAP_MILLIS_MIN: i64 = 1_000;
 /// replaced.
 const TRANSIT_MILLIS_MAX: i64 = 60_000;
 
+/// How long a node that has lost all others goes on with their time, in milliseconds. Nothing tells it
+/// whether that time is still right. This is an unmeasured default.
+const ALONE_MILLIS_MAX: u64 = 60 * 60 * 1_000;
+
+/// How long it then waits for the clock of a third node, when it has met one again. This is an unmeasured
+/// default, longer than it takes to connect to all nodes.
+const MEETING_MILLIS_MAX: u64 = 5_000;
+
 /// The offset of cluster time from the system clock, even if that was set after `offset` was computed.
 /// `origin` is from [`ClusterClock::origin_millis`].
 pub(super) fn offset_despite_leap(offset: i64, origin: i64, at: ClockReading) -> i64 {
@@ -66,6 +74,16 @@ enum SetBack {
     Peer(NodeId),
 }
 
+/// The cluster time with which this node was left alone. With its own clock, which may be wrong, the
+/// times in the ids of its messages and in its absences would jump.
+#[derive(Debug, Clone, Copy)]
+struct KeptTime {
+    /// How far it is ahead of the local clock.
+    offset_millis: i64,
+    /// By [`ClockReading::steady`].
+    until: u64,
+}
+
 /// Computes cluster time from the local clock and those of the other nodes.
 #[derive(Debug)]
 pub struct ClusterClock {
@@ -79,6 +97,7 @@ pub struct ClusterClock {
     set_back: SetBack,
     /// How far that clock has gone back in all.
     set_back_millis: u64,
+    kept: Option<KeptTime>,
     last_reading: Option<ClockReading>,
 }
 
@@ -93,6 +112,7 @@ impl ClusterClock {
             proven_millis: BTreeMap::new(),
             set_back: SetBack::Nothing,
             set_back_millis: 0,
+            kept: None,
             last_reading: None,
         }
     }
@@ -110,14 +130,25 @@ impl ClusterClock {
                     .chain(self.proven_millis.values_mut())
                     .for_each(|offset| *offset = offset.saturating_sub(leap));
                 self.note_jump(if leap < 0 { SetBack::Local } else { SetBack::Nothing }, leap);
+                if let Some(KeptTime { offset_millis, .. }) = &mut self.kept {
+                    // it follows a jump forward, as after a suspension of the host
+                    let unchanged = offset_millis.saturating_sub(leap);
+                    *offset_millis = unchanged.max((*offset_millis).min(0));
+                }
             }
         }
+        if let Some(kept) = self.kept.as_mut().filter(|_| !self.offsets_millis.is_empty()) {
+            kept.until = kept.until.min(at.steady.saturating_add(MEETING_MILLIS_MAX));
+        }
+        self.kept = self.kept.filter(|kept| {
+            at.steady < kept.until && kept.offset_millis.unsigned_abs() <= ALONE_MILLIS_MAX
+        });
         self.last_reading = Some(at);
     }
 
     /// What [`offset_despite_leap`] needs until the next event. 0 if only the local clock counts.
     pub(super) fn origin_millis(&self, at: ClockReading) -> i64 {
-        match self.offsets_millis.is_empty() {
+        match self.offsets_millis.is_empty() && self.kept.is_none() {
             true => 0,
             false => difference(at.wall, at.steady).saturating_add(self.offset_millis()),
         }
@@ -165,6 +196,11 @@ impl ClusterClock {
 
     /// Forgets the clocks of all nodes for which `is_member` returns `false`.
     pub fn retain_nodes(&mut self, is_member: impl Fn(NodeId) -> bool) {
+        let mut known = self.offsets_millis.keys().copied().peekable();
+        if known.peek().is_some() && !known.any(&is_member) {
+            let until = self.last_reading.map_or(0, |at| at.steady) + ALONE_MILLIS_MAX;
+            self.kept = Some(KeptTime { offset_millis: self.offset_millis(), until });
+        }
         self.offsets_millis.retain(|node, _| is_member(*node));
         self.proven_millis.retain(|node, _| is_member(*node));
     }
@@ -181,6 +217,10 @@ impl ClusterClock {
 
     /// How far the cluster time is ahead of this node's clock.
     pub fn offset_millis(&self) -> i64 {
+        let kept = self.kept.map_or(0, |kept| kept.offset_millis);
+        if self.offsets_millis.is_empty() {
+            return kept;
+        }
         let offsets = self.agreeing_offsets();
         let set_back = match self.set_back {
             SetBack::Nothing => None,
@@ -192,14 +232,16 @@ impl ClusterClock {
         // a clock that was ahead before the jump would take cluster time forward
         let were_alike = later.abs_diff(earlier)
             <= self.set_back_millis.saturating_add(LEAP_MILLIS_MIN.unsigned_abs());
-        if set_back == Some(earlier) && were_alike { later } else { earlier }
+        let was_behind = earlier == 0 && kept.abs_diff(later) < kept.unsigned_abs();
+        if was_behind || set_back == Some(earlier) && were_alike { later } else { earlier }
     }
 
     /// Returns the latest time that any node's clock shows, ignoring clocks that are too far from
     /// cluster time. Used to calculate how long a node was away, which must never be
     /// underestimated.
     pub fn latest(&self, at: ClockReading) -> u64 {
-        at.wall.saturating_add_signed(self.agreeing_offsets().last().copied().unwrap_or(0))
+        let latest = self.agreeing_offsets().last().copied().unwrap_or(0);
+        at.wall.saturating_add_signed(latest.max(self.offset_millis()))
     }
 
     /// Whether `wall`, the time of a node's clock, is close enough to cluster time to exchange rows
@@ -316,6 +358,42 @@ mod tests {
             clock.adjust_to_leap(now);
             clock.record_answer_time(now, node, 1_600_000, 0);
             assert_eq!(clock.now(now), local);
+        }
+    }
+
+    #[test]
+    fn node_that_is_left_alone_goes_on_with_cluster_time() {
+        let nodes = [1, 2].map(|generation| NodeId::new(generation, 0));
+        for wall in [500_000, 1_500_000] {
+            let mut clock = ClusterClock::new(AHEAD_MAX * 12);
+            clock.adjust_to_leap(at(0, wall));
+            for node in nodes {
+                clock.record_peer_time(at(0, wall), node, 1_000_000);
+            }
+            clock.retain_nodes(|_| false);
+            let mut time_at = |steady, wall| {
+                clock.adjust_to_leap(at(steady, wall));
+                clock.now(at(steady, wall))
+            };
+            assert_eq!(time_at(0, wall), 1_000_000);
+            assert_eq!(time_at(0, 400_000), 1_000_000, "it was set back");
+            assert_eq!(time_at(0, 1_100_000), 1_100_000, "it follows a jump forward");
+            assert_eq!(time_at(0, 1_000_000), 1_100_000);
+            assert_eq!(time_at(ALONE_MILLIS_MAX, 4_600_000), 4_600_000);
+        }
+    }
+
+    #[test]
+    fn node_whose_clock_is_behind_waits_for_a_third_one_when_it_is_back() {
+        let (node, mut clock) = (NodeId::new(1, 0), ClusterClock::new(AHEAD_MAX * 12));
+        clock.record_peer_time(at(0, 1_000_000), node, 1_000_000);
+        clock.adjust_to_leap(at(0, 1_000_000));
+        clock.retain_nodes(|_| false);
+        clock.adjust_to_leap(at(0, 500_000));
+        clock.record_peer_time(at(0, 500_000), node, 1_000_000);
+        for (steady, offset) in [(0, 500_000), (MEETING_MILLIS_MAX, 0)] {
+            clock.adjust_to_leap(at(steady, 500_000 + steady));
+            assert_eq!(clock.offset_millis(), offset);
         }
     }
 

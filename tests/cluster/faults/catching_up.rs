@@ -384,14 +384,36 @@ fn times_in_ids_do_not_go_back_with_one_of_two_clocks() {
         // the nodes compare their clocks meanwhile
         sleep(Duration::from_secs(3)).await;
         write_to_all(&mut ann, 2);
-        check_order(&mut clients, 2);
-        for client in &mut clients {
-            client.ask("localhost", "get", "<ping xmlns='urn:xmpp:ping'/>");
-            let tags = client.received.split("<stanza-id ").skip(1);
-            let times = Vec::from_iter(tags.filter_map(|tag| tag.split_once(" id='")?.1.get(..16)));
-            assert!(times.len() == 2 && times.is_sorted(), "{times:?}");
-        }
+        check_two_times(&mut clients);
     });
+}
+
+#[test]
+fn times_in_ids_do_not_go_back_when_a_node_with_a_wrong_clock_is_left_alone() {
+    simulated!();
+    run_alone(async {
+        let site = Site::start();
+        let mut ann = online(&site, "ann", 2, false);
+        let mut clients = RECIPIENTS.map(|user| online(&site, user, 2, false));
+        write_to_all(&mut ann, 1);
+        check_order(&mut clients, 1);
+        site.nodes.list[2].process().shift_clock(-500_000);
+        site.cut_off();
+        wait_for("n2 is alone", || serving_node_count(&site.nodes.list[2]) == Some(1));
+        write_to_all(&mut ann, 2);
+        check_two_times(&mut clients);
+    });
+}
+
+/// Checks that each client gets two messages, with ascending times in their archive ids.
+fn check_two_times(clients: &mut [Client]) {
+    check_order(clients, 2);
+    for client in clients {
+        client.ask("localhost", "get", "<ping xmlns='urn:xmpp:ping'/>");
+        let tags = client.received.split("<stanza-id ").skip(1);
+        let times = Vec::from_iter(tags.filter_map(|tag| tag.split_once(" id='")?.1.get(..16)));
+        assert!(times.len() == 2 && times.is_sorted(), "{times:?}");
+    }
 }
 
 #[test]
