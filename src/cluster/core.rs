@@ -498,7 +498,10 @@ impl ClusterCore {
     }
 
     pub(super) fn emit_members(&mut self, out: &mut Vec<CoreAction>) {
-        let members = self.membership.members().with_silent(self.silent.clone());
+        let members = self
+            .membership
+            .members()
+            .with_losses(self.silent.clone(), self.membership.last_heard.clone());
         if *self.members != members {
             self.members = Arc::new(members);
             out.push(CoreAction::Members(self.members.clone()));
@@ -1039,6 +1042,8 @@ mod tests {
         });
         let alone = alone.expect("the others are given up");
         assert!(others.iter().all(|other| alone.is_silent(other.id)));
+        let heard_at = alone.last_heard(others[0].id).expect("it was a member");
+        assert!(heard_at.millis() < 1_000, "it has never answered");
     }
 
     #[test]

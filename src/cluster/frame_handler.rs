@@ -116,6 +116,8 @@ impl ClusterCore {
         peer.record_state(heartbeat.state, heartbeat.stamp);
         let changed = peer.state != former_state;
         peer.announced_version = Some(heartbeat.version);
+        peer.heard_at =
+            peer.heard_at.max(Moment::from_micros(heartbeat.echo.saturating_mul(1_000)));
         peer.age_limit.record(now, heartbeat.age_millis_max, &self.settings);
         if changed {
             self.update_membership(now, out);

@@ -258,6 +258,11 @@ impl Cluster {
         Arc::clone(&self.members.borrow())
     }
 
+    /// The time since the node `id` was last heard, before its latest loss or new arrival in `members`.
+    pub fn unheard_time(&self, members: &ClusterMembers, id: NodeId) -> Duration {
+        members.last_heard(id).map_or(Duration::ZERO, |at| self.now().since(at))
+    }
+
     /// The members of the cluster, as a channel that reports changes.
     pub fn watch_members(&self) -> watch::Receiver<Arc<ClusterMembers>> {
         self.members.subscribe()

@@ -5,6 +5,7 @@
 use jabiru_util::compact::CompactSort;
 
 use super::home_node::{home_node, rendezvous_order};
+use super::moment::Moment;
 use super::node::{ClusterNode, NodeId, NodeName, NodeState};
 use super::protocol::Protocol;
 use super::zones::Zones;
@@ -35,6 +36,7 @@ pub struct ClusterMembers {
     older: Vec<(NodeId, Protocol)>,
     /// See [`Self::is_silent`].
     silent: Vec<NodeId>,
+    last_heard: Vec<(NodeId, Moment)>,
     zones: Zones,
 }
 
@@ -73,14 +75,25 @@ impl ClusterMembers {
             is_store_writable: true,
             older,
             silent,
+            last_heard: Vec::new(),
             zones: Zones::default(),
         }
     }
 
-    /// Sets the nodes for which [`Self::is_silent`] holds.
+    /// Sets the nodes for which [`Self::is_silent`] holds, and the times of [`Self::last_heard`].
     #[must_use]
-    pub(super) fn with_silent(self, silent: Vec<NodeId>) -> Self {
-        ClusterMembers { silent, ..self }
+    pub(super) fn with_losses(
+        self,
+        silent: Vec<NodeId>,
+        last_heard: Vec<(NodeId, Moment)>,
+    ) -> Self {
+        ClusterMembers { silent, last_heard, ..self }
+    }
+
+    /// When a node was last heard before it was lost, or before its [arrival](ClusterMember::arrival)
+    /// changed.
+    pub(super) fn last_heard(&self, id: NodeId) -> Option<Moment> {
+        self.last_heard.iter().find(|(other, _)| *other == id).map(|(_, at)| *at)
     }
 
     /// Whether a former member was lost without a sign that its process has ended. It may be frozen,

@@ -69,6 +69,8 @@ pub(super) struct Membership {
     /// Counts how often another node has joined or become reachable again since this process
     /// started. It supplies the values of [`ClusterMember::arrival`].
     arrivals: u64,
+    /// For the latest members that were lost or have arrived anew, [`PeerNode::heard_at`] before that.
+    pub(super) last_heard: Vec<(NodeId, Moment)>,
     /// When the state machine in `core` last processed an input. A long time without any input
     /// shows that this process was stalled.
     last_event: Option<Moment>,
@@ -91,6 +93,7 @@ impl Membership {
             settings,
             reported_links: BTreeSet::new(),
             arrivals: 0,
+            last_heard: Vec::new(),
             last_event: None,
             stall_guard_until: Moment::START,
             random_state: seed,
@@ -244,11 +247,14 @@ impl Membership {
         for id in self.peers.keys().copied().collect::<Vec<_>>() {
             let direct = fresh.contains(&id);
             let mut neighbours = fresh.iter().filter(|by| **by != id);
-            let has_witness = neighbours.clone().any(|by| self.reports_link(*by, id));
+            let witness = neighbours.clone().find(|by| self.reports_link(**by, id));
+            let has_witness = witness.is_some();
+            let witnessed_at = witness.and_then(|by| self.peers.get(by)).map(|by| by.heard_at);
             let others =
                 NeighbourEvidence { has_witness, has_neighbours: neighbours.next().is_some() };
             let path = self.choose_path(id, &fresh);
             let Some(peer) = self.peers.get_mut(&id) else { continue };
+            let former_arrival = peer.is_visible().then_some(peer.arrival);
             peer.unlinked_since = match direct || has_witness {
                 true => None,
                 false => peer.unlinked_since.or(Some(now)),
@@ -269,6 +275,7 @@ impl Membership {
                         | PeerVisibility::Forgotten => None,
                     };
                     peer.visibility = PeerVisibility::Visible;
+                    peer.heard_at = now;
                     self.arrivals += 1;
                     peer.arrival = self.arrivals;
                     changes.push(MembershipChange::Show(id, away));
@@ -292,6 +299,14 @@ impl Membership {
                 }
                 peer.path = path;
                 changes.push(MembershipChange::PathChanged(id));
+            }
+            if former_arrival.is_some_and(|former| !peer.is_visible() || former != peer.arrival) {
+                self.last_heard.retain(|(other, _)| *other != id);
+                self.last_heard.insert(0, (id, peer.heard_at));
+                self.last_heard.truncate(self.settings.nodes_max);
+            }
+            if let Some(at) = witnessed_at.filter(|_| !direct) {
+                peer.heard_at = peer.heard_at.max(at);
             }
             if let PeerVisibility::Hidden { since } = peer.visibility
                 && now.since(since) >= self.settings.purge_after

@@ -64,6 +64,9 @@ pub(super) struct PeerNode {
     /// Time since which neither this node nor any neighbour has had a fresh link with the peer.
     /// `None` while there is such a link.
     pub(super) unlinked_since: Option<Moment>,
+    /// When this node sent the latest heartbeat that the peer has answered, or a neighbour that has a link
+    /// with it. Unlike the arrival of a frame, this is right after a standstill too.
+    pub(super) heard_at: Moment,
     /// Why the peer has left the cluster for good, or `None` if it has not. Once this is set,
     /// evidence that the peer is alive is ignored. This applies to one incarnation only: a
     /// restarted node has a new id, and so counts as a different peer.
@@ -196,6 +199,7 @@ impl PeerNode {
             reported_links: BTreeSet::new(),
             path: LinkPath::None,
             unlinked_since: Some(now),
+            heard_at: now,
             departure: None,
         }
     }

@@ -9,13 +9,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::archive::period::Period;
 
-/// How long before the loss of a silent node stanzas may have stopped to reach it: longer than it takes
-/// to notice that.
+/// How long before a silent node was last heard stanzas may have stopped to reach it.
 const SILENCE_MICROS: u64 = 10_000_000;
 
 /// The same for a node whose links were closed. It covers the difference of clocks too. This is an
 /// unmeasured default.
 const SLACK_MICROS: u64 = 1_000_000;
+
+/// A node that was not heard for longer was silent, however its end has shown: closed links are noticed
+/// sooner. This is an unmeasured default.
+const UNNOTICED_MICROS_MAX: u64 = 700_000;
 
 /// The stored end of a lasting absence is at least this far ahead, because a node cannot note its own
 /// death. It moves in growing steps, so a week takes about a hundred writes.
@@ -37,7 +40,7 @@ pub(super) struct Absence {
     pub(super) company: Vec<NodeName>,
     #[serde(skip)]
     pub(super) is_lasting: bool,
-    /// The first part of the period, in which this node stood still and could not notice the loss.
+    /// The first part of the period, in which this node had not noticed the loss yet.
     #[serde(skip)]
     pub(super) unnoticed_micros: u64,
 }
@@ -64,10 +67,16 @@ pub(super) struct Ledger {
 }
 
 impl Absence {
-    /// The period, with the time that it took to notice the loss.
+    /// The period, with the time before it in which stanzas may have been lost.
     pub(super) fn with_margin(&self) -> Period {
         let margin = if self.is_silent { SILENCE_MICROS } else { SLACK_MICROS };
         Period { first: self.period.first.saturating_sub(margin), ..self.period }
+    }
+
+    /// From when the node was last heard, until shortly after its loss was noticed.
+    fn time_of_loss(&self) -> Period {
+        let last = self.period.first.saturating_add(self.unnoticed_micros + SLACK_MICROS);
+        Period { last, ..self.period }
     }
 
     pub(super) fn is_compared(&self) -> bool {
@@ -77,13 +86,13 @@ impl Absence {
 
 impl Ledger {
     /// Notes a change of the members. Returns whether a node has come that may have run apart from this one.
-    /// `unnoticed_micros`: for how long a standstill has kept this node from hearing the others, or 0.
+    /// `unnoticed_micros`: for how long a lost member has not been heard.
     pub(super) fn note_members(
         &mut self,
         former: &ClusterMembers,
         present: &ClusterMembers,
         now: u64,
-        unnoticed_micros: u64,
+        unnoticed_micros: impl Fn(NodeId) -> u64,
     ) -> bool {
         for member in former.others() {
             let id = member.node.id;
@@ -92,12 +101,11 @@ impl Ledger {
             let is_parting = present.announced_state() == NodeState::Leaving;
             if !has_stayed && (!is_parting || present.is_silent(id)) {
                 self.begin(&member.node.name, Some(id), present, now);
-                // it may have been silent since the standstill began, however its end shows now
                 let lasting = |one: &&mut Absence| one.is_lasting && one.process == Some(id);
                 if let Some(absence) = self.absences.iter_mut().find(lasting) {
-                    absence.period.first = now.saturating_sub(unnoticed_micros);
-                    absence.is_silent |= unnoticed_micros > 0;
-                    absence.unnoticed_micros = unnoticed_micros;
+                    absence.unnoticed_micros = unnoticed_micros(id);
+                    absence.period.first = now.saturating_sub(absence.unnoticed_micros);
+                    absence.is_silent |= absence.unnoticed_micros > UNNOTICED_MICROS_MAX;
                 }
             }
         }
@@ -150,15 +158,15 @@ impl Ledger {
         let mut found = Vec::new();
         for absence in self.absences.iter().filter(|one| one.is_lasting && one.is_silent) {
             let Some(member) = present.named(&absence.node) else { continue };
-            let lost = absence.period.first;
+            let lost = absence.time_of_loss();
             let is_joint = self.absences.iter().any(|other| {
                 other.node != absence.node
                     && other.process.is_some()
                     && !other.is_compared()
-                    && other.period.first.abs_diff(lost) <= SLACK_MICROS
+                    && other.time_of_loss().overlaps(lost)
             });
             if is_joint && absence.process != Some(member.node.id) {
-                let last = lost.saturating_add(absence.unnoticed_micros + SLACK_MICROS).min(now);
+                let last = lost.last.min(now);
                 found.push((absence.node.clone(), Period { last, ..absence.with_margin() }));
             }
         }
@@ -394,7 +402,7 @@ mod tests {
         let owes = |(own, other)| {
             let present = ClusterMembers::new(member('a', own), [member('b', other)]);
             let mut ledger = Ledger::default();
-            ledger.note_members(&present.with_others(|_| false), &present, 10 * SECOND, 0);
+            ledger.note_members(&present.with_others(|_| false), &present, 10 * SECOND, |_| 0);
             ledger.debts.iter().any(|debt| debt.is_lasting)
         };
         let (serving, joining) = (NodeState::Serving, NodeState::Joining);
@@ -412,13 +420,28 @@ mod tests {
         let alone = both.with_others(|_| false);
         let last_second = |meanwhile: u64| {
             let mut ledger = Ledger::default();
-            ledger.note_members(&both, &alone, 10 * SECOND, 0);
+            ledger.note_members(&both, &alone, 10 * SECOND, |_| 0);
             ledger.prolong(meanwhile * SECOND);
-            ledger.note_members(&alone, &both, 14 * SECOND, 0);
+            ledger.note_members(&alone, &both, 14 * SECOND, |_| 0);
             ledger.next_period().expect("a debt").last / SECOND
         };
         assert_eq!(last_second(13), 14);
         assert!(last_second(180) > 180);
+    }
+
+    #[test]
+    fn node_that_was_long_unheard_when_its_end_shows_was_silent_since_then() {
+        let member = |letter: char| {
+            let node = ClusterNode { id: NodeId::new(letter.into(), 0), name: name(letter) };
+            ClusterMember { node, state: NodeState::Serving, arrival: 0 }
+        };
+        let both = ClusterMembers::new(member('a'), [member('b')]);
+        let loss = |unnoticed: u64| {
+            let mut ledger = Ledger::default();
+            ledger.note_members(&both, &both.with_others(|_| false), 20 * SECOND, |_| unnoticed);
+            (ledger.absences[0].period.first / SECOND, ledger.absences[0].is_silent)
+        };
+        assert_eq!([SECOND / 5, 3 * SECOND].map(loss), [(19, false), (17, true)]);
     }
 
     #[test]

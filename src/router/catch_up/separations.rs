@@ -6,7 +6,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::{ClusterNode, NodeId};
@@ -41,16 +41,11 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Pause before a member that has not answered is asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// How much later than the end of a standstill a loss that has ended it may be handled. This is an
-/// unmeasured default.
-const EVENT_DELAY_MAX: Duration = Duration::from_secs(1);
-
 /// See the top of this file.
 #[derive(Debug)]
 pub(super) struct Separations {
     router: RouterRef,
     modules: Arc<Modules>,
-    started: Instant,
     ledger: Mutex<Ledger>,
     /// The members that the ledger knows of. Locked before the ledger.
     members: Mutex<Arc<ClusterMembers>>,
@@ -84,7 +79,6 @@ impl Separations {
         Arc::new(Self {
             router: router.clone(),
             modules: Arc::clone(modules),
-            started: Instant::now(),
             ledger: Mutex::new(read_ledger(&modules.data_dir.join(FILE_NAME))),
             // the events of the cluster bring the others
             members: Mutex::new(Arc::new(modules.cluster.members().with_others(|_| false))),
@@ -135,16 +129,12 @@ impl Separations {
         Testimony { node, absences: self.ledger.lock().absences.clone() }
     }
 
-    /// The time since the beginning of a standstill after which the members have only now answered, or 0.
-    fn unnoticed_micros(&self) -> u64 {
-        let periods = self.modules.cluster.standstill.periods_since(self.started);
-        let first = periods.iter().find(|period| period.end.elapsed() <= EVENT_DELAY_MAX);
-        first.and_then(|period| u64::try_from(period.start.elapsed().as_micros()).ok()).unwrap_or(0)
-    }
-
     /// Returns the nodes that have come, if one of them may have run apart from this one.
     pub(super) fn note_members(&self, present: &Arc<ClusterMembers>) -> Vec<NodeId> {
-        let (now, unnoticed) = (self.now(), self.unnoticed_micros());
+        let now = self.now();
+        let unnoticed = |node| {
+            u64::try_from(self.modules.cluster.unheard_time(present, node).as_micros()).unwrap_or(0)
+        };
         let mut known = self.members.lock();
         let former = std::mem::replace(&mut *known, Arc::clone(present));
         self.announced.lock().clear();
