@@ -232,6 +232,15 @@ impl RoomState {
         self.stored.settings.is_persistent || !self.nicks.is_empty()
     }
 
+    /// The founder of this room if it is or becomes `room`. `service::clearing` may have chosen one before.
+    pub(super) fn founder_with(&self, room: &StoredRoom) -> Founder {
+        if self.founder == Founder::ANY {
+            Founder::of(&self.jid, room.owners().next())
+        } else {
+            self.founder
+        }
+    }
+
     /// Whether the room has no occupants, and no history but what it has read from its archive.
     /// Its whole state is then on the disk.
     pub fn is_idle(&self) -> bool {
@@ -381,7 +390,7 @@ impl RoomState {
                 self.locked_since = since;
                 // only its creation locks a room
                 if since.is_some() {
-                    self.founder = Founder::of(&self.jid, self.stored.owners().next());
+                    self.founder = self.founder_with(&self.stored);
                 }
             }
             RoomChange::Subject(message) => {

@@ -165,6 +165,12 @@ impl AwaitedByRoom {
         lost.any(|(lost, _)| lost.node().is_some_and(&is_meant))
     }
 
+    /// The founder of a private room of this name that has lost a session.
+    pub(super) fn private_founder(&self, room: &BareJid) -> Option<u32> {
+        let mut lost = self.rooms.get(room)?.awaited.lost.values();
+        lost.find_map(|(lost, _)| lost.was_private.then_some(lost.founder))
+    }
+
     /// Whether the record of a room has a session of `node`, lost or adopted.
     pub(super) fn knows(&self, room: &BareJid, node: NodeId) -> bool {
         self.rooms.get(room).is_some_and(|record| record.nodes().any(|known| known == node))

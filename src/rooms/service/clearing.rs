@@ -84,6 +84,30 @@ impl MucService {
         !self.has_rows_of_all_nodes() && self.modules.cluster.members().version() >= Protocol::V5
     }
 
+    /// The time of the note of [`end_of`], if there is one.
+    async fn noted_end(&self, name: &BareJid) -> Result<Option<u64>, StoreError> {
+        let key = note_key(Founder::ANY, &end_of(name));
+        let note =
+            self.modules.durable.load(name.as_str()).await?.stored_row(&OWN_ROWS, &key[..])?;
+        Ok(note.filter(|row| row.value.is_some()).map(|row| row.stamp.time))
+    }
+
+    /// The founder of a room that `owner` is about to create. If absent nodes may still run the former room of
+    /// this name, it is not that room's, whose private messages and members the new one would get.
+    pub(super) async fn choose_founder(
+        &self,
+        name: &BareJid,
+        owner: Option<&BareJid>,
+    ) -> Result<Founder, ChangeError> {
+        let founder = Founder::of(name, owner);
+        if !self.may_have_namesake() {
+            return Ok(founder);
+        }
+        let emptied = self.awaited_private_founder(name).map(u64::from);
+        let Some(former) = self.noted_end(name).await?.or(emptied) else { return Ok(founder) };
+        Ok(founder.after(former))
+    }
+
     /// Deletes some rows of a room that has ended, but not those of the namesakes of `founder`. Returns
     /// whether none are left.
     pub(super) async fn clear_some_rows(
@@ -129,14 +153,11 @@ impl MucService {
         };
         let durable = &self.modules.durable;
         let mut times = Vec::new();
-        if clearing == Clearing::Nothing {
-            let end = note_key(Founder::ANY, &end_of(name));
-            if durable.load(name.as_str()).await?.get(&OWN_ROWS, &end[..])?.is_some() {
-                // no message of the new room gets an earlier position
-                let now = durable.cluster_time_millis().saturating_mul(1_000);
-                let first = now.saturating_sub(Sending::PROMPT_MICROS_MAX);
-                times.push(put_time(name, &succession_key(founder), first, founder));
-            }
+        if clearing == Clearing::Nothing && self.noted_end(name).await?.is_some() {
+            // no message of the new room gets an earlier position
+            let now = durable.cluster_time_millis().saturating_mul(1_000);
+            let first = now.saturating_sub(Sending::PROMPT_MICROS_MAX);
+            times.push(put_time(name, &succession_key(founder), first, founder));
         }
         // before the rows, one of which says whose it is
         self.clear_vcard(name, own).await?;
@@ -150,6 +171,7 @@ impl MucService {
         if !times.is_empty() {
             self.store_unnoted_rows(name, times).await?;
         }
+        // the first step of a room reaches its backup node as a snapshot, which has the founder
         self.update_room(name, |state| {
             if !state.exists() {
                 state.founder = own;

@@ -566,7 +566,8 @@ impl MucService {
                     let cost = Cost::new(Need::Optional).with_row(&ROOMS, name.as_str(), (0, 0));
                     Box::pin(self.modules.durable.check_budget(&payer, &cost)).await?;
                 }
-                Box::pin(self.clear_for_creation(name, Founder::of(name, from.as_ref()))).await?;
+                let founder = Box::pin(self.choose_founder(name, from.as_ref())).await?;
+                Box::pin(self.clear_for_creation(name, founder)).await?;
             }
         }
         let archived_message = match retraction::requested_id(&input.stanza) {

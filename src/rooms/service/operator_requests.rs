@@ -291,7 +291,7 @@ impl MucService {
         }
         let mut options = RowChanges::new(room, RowAccess::default());
         let chosen = config.defaults.options().with_form(&form, config.history_max)?;
-        let founder = Founder::of(room, owner.as_ref());
+        let founder = self.choose_founder(room, owner.as_ref()).await?;
         // a namesake has the same defaults
         let chosen_by = if chosen == config.defaults.options() { Founder::ANY } else { founder };
         options.set_options(chosen_by, &RoomOptions::default(), &chosen);

@@ -302,11 +302,7 @@ impl MucService {
             RowContent::Room { room, before, stated } => {
                 // the row of a room that is persistent from the start precedes its first step
                 let founder = self.read_room(name, |state| {
-                    if state.exists() {
-                        state.founder
-                    } else {
-                        Founder::of(name, room.owners().next())
-                    }
+                    if state.exists() { state.founder } else { state.founder_with(room) }
                 });
                 let encode =
                     |room: &StoredRoom| founder.unwrap_or_default().append_to(room.encode());

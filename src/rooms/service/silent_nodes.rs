@@ -370,6 +370,11 @@ impl MucService {
         silent.awaited.awaits(name, |node| silent.contains(node))
     }
 
+    /// See [`AwaitedByRoom::private_founder`].
+    pub(super) fn awaited_private_founder(&self, name: &BareJid) -> Option<u32> {
+        self.silent_nodes.lock().awaited.private_founder(name)
+    }
+
     fn change_awaited(&self, name: &BareJid, change: AwaitedChange) {
         let notice = (name.clone(), change);
         let members = self.modules.cluster.members();

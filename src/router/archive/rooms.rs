@@ -113,7 +113,18 @@ impl Founder {
     /// The founder of a new room. It has 31 bits, as the tag of an archived message has.
     pub fn of(room: &BareJid, owner: Option<&BareJid>) -> Self {
         let names = format!("{room} {}", owner.map_or("", |owner| owner.as_str()));
-        Self(u32::try_from(stable_hash(names.as_bytes()) >> 33).unwrap_or(1).max(1))
+        Self::hashed(names.as_bytes())
+    }
+
+    /// The founder of a room that takes the place of an earlier one, for which `former` stands. It differs
+    /// from that room's even if the first owner is the same.
+    #[must_use]
+    pub fn after(self, former: u64) -> Self {
+        Self::hashed(&[u64::from(self.0), former].map(u64::to_le_bytes).concat())
+    }
+
+    fn hashed(bytes: &[u8]) -> Self {
+        Self(u32::try_from(stable_hash(bytes) >> 33).unwrap_or(1).max(1))
     }
 
     /// Whether the two are known to be of different rooms.

@@ -674,3 +674,34 @@ fn merged_namesakes_show_nothing_of_a_room_before_both() {
         }
     });
 }
+
+#[test]
+fn room_that_its_owner_creates_again_shows_nothing_that_is_said_later_in_the_private_former_one() {
+    simulated!();
+    run_alone(async {
+        let (network, nodes) = whole_cluster();
+        nodes.account("bob", "secret");
+        let rooms = ["a", "b", "c", "d"];
+        let mut clients = Vec::new();
+        for room in rooms {
+            run(&nodes.list[0], &format!("room create {room}# --owner ann@ --members-only true"));
+            run(&nodes.list[0], &format!("room affiliate {room}# member eve@"));
+        }
+        split(&network, &nodes);
+        for room in rooms {
+            run(&nodes.list[1], &format!("room close {room}#\nroom create {room}# --owner ann@"));
+            clients.push(occupant(&nodes.list[1], "bob", room, ""));
+        }
+        clients.extend(rooms.map(|room| occupant(&nodes.list[0], "eve", room, "")));
+        heal(&network, &nodes);
+        // virtual time, in which the rooms and their archives are merged
+        std::thread::sleep(Duration::from_secs(10));
+        for room in rooms {
+            let mut later = login(&nodes.list[0], "ann", &format!("later-{room}"));
+            later.send(entry("later", room, "").as_bytes());
+            let history = later.read_until("<subject");
+            let shown = history + archive(&mut later, room).as_str();
+            assert!(shown.contains("of-bob") && !shown.contains("of-eve"), "{room}: {shown}");
+        }
+    });
+}

@@ -443,6 +443,22 @@ fn cut_off_occupant_of_a_private_room_is_not_put_into_its_namesake() {
     });
 }
 
+/// The new room has no password, and would show what the other side says in the former one.
+#[test]
+fn private_room_that_is_emptied_is_not_the_one_that_its_owner_creates_again() {
+    simulated!();
+    run_alone(async {
+        let stays = stays_after(|_, ann, room| {
+            leave_as_ann(ann, room);
+            let entry = format!("<presence to='{room}/ann'><x xmlns='{MUC}'/></presence>");
+            ann.raw.send(entry.as_bytes());
+            ann.catch_up(room);
+            ann.configure(room, &[]);
+        });
+        assert_eq!(stays, seed() % 2 == 1, "only a temporary room can be created again");
+    });
+}
+
 #[test]
 fn occupants_leave_when_both_silent_nodes_of_their_room_have_restarted() {
     simulated!();
