@@ -26,6 +26,7 @@ use jabiru_util::warn;
 use tokio::runtime::Handle;
 use tokio::time::sleep;
 
+use crate::archive::store::paging::ArchiveEntries;
 use crate::archive::store::record::{ArchiveEntry, LoggedMessage, archive_id, record_id};
 use crate::archive::store::storage::ArchiveStorage;
 use crate::archive::store::storage::message_rows::message_row;
@@ -82,15 +83,20 @@ impl ArchiveStorage {
         room: &str,
         founder: Founder,
     ) -> Result<(), ChangeError> {
-        let ids = self.ids_of_founder(room, founder, RecordId::MAX).await?;
-        let Some((first, last)) = ids.first().zip(ids.last()) else { return Ok(()) };
+        let ends = self.page(room, move |reader| reader.of_room(founder)?.first_and_last()).await?;
+        let Some((first, last)) = ends.map(|(first, last)| (first.id, last.id)) else {
+            return Ok(());
+        };
         // one id alone would be a retraction
-        let end = record_id(*last).next().unwrap_or(RecordId::MAX);
-        self.note_erasure(room, record_id(*first)..=end).await?;
-        for batch in ids.chunks(REMOVED_MAX) {
-            self.remove(room, batch).await?;
+        let end = record_id(last).next().unwrap_or(RecordId::MAX);
+        self.note_erasure(room, record_id(first)..=end).await?;
+        let mut after = None;
+        loop {
+            let ids = self.ids_of_founder(room, founder, (after, end), REMOVED_MAX).await?;
+            let Some(latest) = ids.last() else { return Ok(()) };
+            after = Some(*latest);
+            self.remove(room, &ids).await?;
         }
-        Ok(())
     }
 
     /// The ranges that [`Self::erase_own`] has noted.

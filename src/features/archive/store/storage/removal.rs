@@ -143,24 +143,25 @@ impl ArchiveStorage {
         owner: &str,
         end: RecordId,
     ) -> Result<Vec<ArchiveId>, StoreError> {
-        self.ids_of_founder(owner, Founder::ANY, end).await
+        self.ids_of_founder(owner, Founder::ANY, (None, end), usize::MAX).await
     }
 
-    /// The same for the messages that a founder's room shows.
+    /// The same for the messages behind `after` that a founder's room shows. It stops at about `count_max`.
     pub(super) async fn ids_of_founder(
         self: &Arc<Self>,
         owner: &str,
         founder: Founder,
-        end: RecordId,
+        (after, end): (Option<ArchiveId>, RecordId),
+        count_max: usize,
     ) -> Result<Vec<ArchiveId>, StoreError> {
         self.page(owner, move |reader| {
             let reader = reader.of_room(founder)?;
             let mut ids: Vec<ArchiveId> = Vec::new();
             loop {
-                let entries = reader.after(ids.last().copied(), READ_MAX)?;
+                let entries = reader.after(ids.last().copied().or(after), READ_MAX)?;
                 let count = ids.len();
                 ids.extend(entries.iter().map(|entry| entry.id).filter(|id| record_id(*id) < end));
-                if ids.len() == count {
+                if ids.len() == count || ids.len() >= count_max {
                     return Ok(ids);
                 }
             }
