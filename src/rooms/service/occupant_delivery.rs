@@ -582,9 +582,12 @@ fn update_joined_rooms(session: &BoundSession, stanza: &Stanza, is_own: bool) {
         PresenceType::Unavailable if is_own => {
             session.sent_presence().directed_to.remove(from);
         }
-        // the room has refused the session
+        // an occupant whose status is refused stays in the room
         PresenceType::Error => {
-            session.sent_presence().directed_to.remove(from);
+            let mut sent_presence = session.sent_presence();
+            if sent_presence.entering.contains(from) {
+                sent_presence.directed_to.remove(from);
+            }
         }
         _ => return,
     }

@@ -229,6 +229,24 @@ fn occupant_who_logs_in_again_on_the_other_side_stays_when_the_former_session_en
     });
 }
 
+#[test]
+fn occupant_whose_status_was_refused_leaves_with_its_session() {
+    simulated!();
+    run_alone(async {
+        let site = Site::start();
+        let rooms = &site.rooms[2..];
+        let room = &rooms[0];
+        let mut ann = site.enter("ann", 0, rooms);
+        let mut bob = site.enter_with("<presence/>", "bob", 2, rooms);
+        let status = format!("<status>{}</status>", "x".repeat(5_000));
+        bob.raw.send(format!("<presence to='{room}/bob'>{status}</presence>").as_bytes());
+        bob.wait_for("type='error'");
+        assert_eq!(ann.occupants(room), ["ann", "bob"]);
+        bob.raw.send(b"</stream:stream>");
+        wait_for("bob has left", || ann.occupants(room) == ["ann"]);
+    });
+}
+
 const PERSISTENT: (&str, &str) = ("persistentroom", "1");
 
 /// Cuts off two occupants, of whom one can resume, from both nodes of a room with these settings.
