@@ -291,7 +291,7 @@ impl C2sStream<'_> {
             }
             let mut pause = self.read_pause();
             let standstill = &self.listener.cluster.standstill;
-            let event = tokio::select! {
+            let mut event = tokio::select! {
                 () = &mut takeover => return self.end_by_takeover(),
                 () = &mut shutdown => {
                     let error = self.listener.draining.shutdown_error();
@@ -315,6 +315,7 @@ impl C2sStream<'_> {
                 if let Err(end) = Box::pin(self.confirm_ownership(connection)).await {
                     return end;
                 }
+                event = event.map(|event| event.or(Some(ConnectionEvent::Read)));
             }
             match event {
                 Ok(Some(ConnectionEvent::Read)) => {

@@ -5,17 +5,36 @@ use std::future::poll_fn;
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;
+use std::task::Poll;
 
 use jabiru_cluster::standstill::Standstill;
 use jabiru_net::connection::{ConnectionEvent, StreamConnection};
 use jabiru_net::read_pause::ReadPause;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::BoundSession;
+use jabiru_store::copies::absent_nodes;
 use jabiru_xml::framer::Frame;
 use jabiru_xmpp::namespaces::{CLIENT, STREAM_MANAGEMENT};
 
 use crate::listener::C2sListener;
 use crate::stream::{C2sStream, C2sStreamEnd, wait_for_takeover};
+
+/// How much input is read to find the end of a connection. Beyond it, the client counts as present.
+/// This is an unmeasured default.
+const READ_AHEAD_BYTES_MAX: usize = 256 << 10;
+
+/// Reads what has arrived. Returns whether the connection ends there, without the end of its stream.
+async fn is_abandoned(connection: &mut StreamConnection<DeliveryToken>) -> bool {
+    while connection.buffer.len() < READ_AHEAD_BYTES_MAX {
+        let read = poll_fn(|cx| Poll::Ready(pin!(connection.read()).poll(cx))).await;
+        match read {
+            Poll::Ready(Ok(ConnectionEvent::Read)) => {}
+            Poll::Ready(_) => return !connection.buffer.trim_ascii_end().ends_with(b"stream>"),
+            Poll::Pending => break,
+        }
+    }
+    false
+}
 
 /// Writes the outbox of `session` until the next event of its connection. Messages that have waited
 /// there during a standstill are stamped first.
@@ -47,7 +66,7 @@ impl C2sListener {
 impl C2sStream<'_> {
     /// Waits until it is known whether this session still has its stream. If not, the stanzas that
     /// were read stay unhandled and uncounted. Those of a stream without resumption are always handled,
-    /// because its client does not send them again.
+    /// because its client does not send them again. More of them may be in the buffer afterwards.
     pub(super) async fn confirm_ownership(
         &mut self,
         connection: &mut StreamConnection<DeliveryToken>,
@@ -61,8 +80,13 @@ impl C2sStream<'_> {
             return Ok(());
         };
         let decided = async {
-            listener.wait_after_standstill().await;
-            listener.router.adoption.absences.wait_for_merge(number).await;
+            loop {
+                listener.wait_after_standstill().await;
+                listener.router.adoption.absences.wait_for_merge(number).await;
+                if !listener.cluster.standstill.is_unsettled() {
+                    break;
+                }
+            }
         };
         let end = tokio::select! {
             biased;
@@ -74,7 +98,14 @@ impl C2sStream<'_> {
                 }
                 C2sStreamEnd::Written
             }
-            () = decided => return Ok(()),
+            () = decided => {
+                // No member can tell whether the client has resumed at an absent node. Its messages would
+                // get later times here than those that it has sent there since.
+                if absent_nodes(&listener.cluster).is_empty() || !is_abandoned(connection).await {
+                    return Ok(());
+                }
+                C2sStreamEnd::ConnectionClosed
+            }
         };
         // what the client has acknowledged must not be delivered again
         while let Ok(Some(Frame::Element(raw))) = self.framer.next(&mut connection.buffer) {

@@ -382,6 +382,29 @@ fn thawed_node_ignores_what_a_client_has_written_before_it_resumed_elsewhere() {
 }
 
 #[test]
+fn lone_thawed_node_ignores_what_a_client_has_written_before_it_left() {
+    simulated!(0..2);
+    let nodes = start_with(2, "", ARCHIVES);
+    let mut romeo = romeo(&nodes);
+    let mut juliet = juliet(&nodes, 0);
+    juliet.read_until("from='romeo@localhost/garden'");
+    freeze(&nodes, 0);
+    send_numbered(&mut romeo.raw, "juliet@localhost", 1);
+    resume(&mut romeo, &nodes, 1);
+    (1..=2).for_each(|number| send_numbered(&mut romeo.raw, "juliet@localhost", number));
+    wait_for_ack(&mut romeo.raw, 3);
+    freeze(&nodes, 1);
+    sleep(SETTLING_TIME);
+    thaw(&nodes, 1);
+    let received = juliet.read_until("word 2.");
+    juliet.send(format!("<iq type='get' id='end' to='localhost'>{PING}</iq>").as_bytes());
+    let received = juliet.read_more_until(received, "id='end'");
+    let tags = received.split("<stanza-id ").skip(1);
+    let times = Vec::from_iter(tags.filter_map(|tag| tag.split_once(" id='")?.1.get(..16)));
+    assert!(times.len() >= 2 && times.is_sorted(), "{received}");
+}
+
+#[test]
 fn thawed_node_routes_the_message_of_a_waiting_client_by_current_tables() {
     simulated!(0..3);
     let nodes = start(2, "");
