@@ -154,7 +154,7 @@ impl Deref for RouterRef {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct UnfinishedWork {
     /// Number of accounts with jobs in their queue, plus the number of pairs of addresses with
-    /// waiting stanzas, plus the number of messages that wait to be archived.
+    /// waiting stanzas, plus the numbers of messages that wait to be archived and of corrections of presence.
     pub accounts: usize,
     /// Messages from the offline store that are being delivered to sessions, or that were delivered
     /// and are not yet removed from the store.
@@ -287,6 +287,7 @@ impl Router {
                 + self.order.waiting_count()
                 + self.modules.sessions.events.waiting_count()
                 + self.loading.count()
+                + self.presence.correction_count()
                 + self.offline.postponed_count()
                 + self.archive().waiting_count(),
             offline_deliveries: self.modules.offline.delivering_count(),

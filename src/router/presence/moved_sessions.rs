@@ -32,6 +32,11 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(100);
 const ROUNDS_MAX: usize = 150;
 
 impl Presence {
+    /// Number of corrections that only this node knows to be due. It does not stop before them.
+    pub(crate) fn correction_count(&self) -> usize {
+        WAITING_PROBES_MAX - self.waiting_probes.available_permits()
+    }
+
     /// The rows of all sessions with this full JID.
     pub(super) fn rows_of(&self, jid: &FullJid) -> SessionEntries {
         let table = &self.modules.cluster.tables().sessions;
@@ -91,7 +96,9 @@ impl Presence {
         let this = Arc::clone(&self.router.presence);
         let to = to.clone();
         let (guard, arrived) = oneshot::channel::<()>();
+        let permit = Arc::clone(&self.waiting_probes).try_acquire_owned();
         spawn(async move {
+            let _permit = permit;
             let _ = arrived.await;
             let me = this.router.me();
             let has_moved = sender.is_some_and(|session| session.is_handed_over());
@@ -128,6 +135,7 @@ impl Presence {
         };
         let (this, jid) = (Arc::clone(&self.router.presence), jid.clone());
         spawn(async move {
+            let _permit = permit;
             for _ in 0..ROUNDS_MAX {
                 aligned_sleep(ROUND_INTERVAL).await;
                 this.modules.cluster.barrier().await;
@@ -135,7 +143,6 @@ impl Presence {
                     break;
                 }
             }
-            drop(permit);
             let _choice = this.router.resumption.choices.begin();
             let latest = this.rows_of(&jid).into_iter().max_by_key(|entry| entry.row.bound);
             let Some(latest) = latest else { return };

@@ -6,7 +6,7 @@ use std::time::Duration;
 use jabiru::cluster::home_node::home_node;
 use jabiru::cluster::node::NodeName;
 use jabiru_host::fs;
-use jabiru_simulator::{disk, seed, simulated};
+use jabiru_simulator::{disk, network, seed, simulated};
 
 use super::net::TestNetwork;
 use super::occupants::{Client, Site};
@@ -382,6 +382,28 @@ fn presence_from_a_node_that_reads_the_end_of_a_right_late_is_ended() {
         disk::hang_syncs(&late_disk, false);
         site.nodes.wait_until_all_agree();
         wait_for("the phone is hidden again", || !bob.shows_session(&jid));
+    });
+}
+
+/// The farewell follows a message by the home node of its recipient.
+#[test]
+fn late_farewell_from_a_node_that_stops_does_not_hide_the_next_login() {
+    simulated!(0..3);
+    run_alone(async {
+        let mut site = Site::start();
+        let user = site.account_at_home("user", 1);
+        let mut viewer = site.log_in(&user, 2, &[]);
+        let mut bob = site.log_in("bob", 0, &[]);
+        viewer.watch(&user, ("bob", &mut bob));
+        let [from, to] = [0, 1].map(|at| site.network.host(at).into());
+        network::set_delay(from, to, Duration::from_millis(40 + 20 * (seed() % 3)));
+        let message =
+            format!("<message to='{user}@localhost' type='chat'><body>bye</body></message>");
+        bob.raw.send(format!("{message}</stream:stream>").as_bytes());
+        let _next = site.log_in("bob", 2, &[]);
+        site.nodes.list[0].stop();
+        viewer.wait_for("<body>bye");
+        wait_for("the new session is shown", || viewer.shows("bob"));
     });
 }
 
