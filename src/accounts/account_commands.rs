@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_sasl::credentials::Credentials;
 use jabiru_store::DurableTables;
@@ -67,6 +68,9 @@ pub enum AccountCommand {
         /// deleted.
         before: u64,
     },
+    /// [`Self::Add`] as [`send`] passes it on from protocol 5 on, with the cluster time in milliseconds
+    /// since 1970. If home nodes on both sides of a split carry it out, they create the same account.
+    AddAt(Credentials, u64),
 }
 
 /// The result of an [`AccountCommand`] that was executed.
@@ -140,7 +144,13 @@ pub async fn send(
     account: &BareJid,
     command: &AccountCommand,
 ) -> AccountCommandResult {
-    let request = (account.clone(), command.clone());
+    let command = match command.clone() {
+        AccountCommand::Add(keys) if durable.cluster().members().version() >= Protocol::V5 => {
+            AccountCommand::AddAt(keys, durable.cluster_time_millis())
+        }
+        command => command,
+    };
+    let request = (account.clone(), command);
     let service = COMMAND.deadline(time_max(durable));
     let answer = durable.cluster().call_home(service, account.as_str(), &request).await;
     answer.unwrap_or(Err(AccountCommandError::NoAnswer))
@@ -148,7 +158,10 @@ pub async fn send(
 
 fn encode(request: &(BareJid, AccountCommand)) -> Bytes {
     let mut body = postcard::to_stdvec(request).expect("a command can be encoded");
-    if let AccountCommand::Add(credentials) | AccountCommand::Password(credentials) = &request.1 {
+    if let AccountCommand::Add(credentials)
+    | AccountCommand::AddAt(credentials, _)
+    | AccountCommand::Password(credentials) = &request.1
+    {
         body.extend(credentials.encode_sha512());
     }
     body.into()
@@ -157,7 +170,10 @@ fn encode(request: &(BareJid, AccountCommand)) -> Bytes {
 fn decode(body: Bytes) -> Option<(BareJid, AccountCommand)> {
     let ((account, mut command), rest) =
         postcard::take_from_bytes::<(BareJid, AccountCommand)>(&body).ok()?;
-    if let AccountCommand::Add(credentials) | AccountCommand::Password(credentials) = &mut command {
+    if let AccountCommand::Add(credentials)
+    | AccountCommand::AddAt(credentials, _)
+    | AccountCommand::Password(credentials) = &mut command
+    {
         credentials.decode_sha512(rest);
     }
     Some((account, command))

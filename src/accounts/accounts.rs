@@ -349,7 +349,7 @@ impl AccountStore {
         hashed.await.map_err(|_| HashError::Random)?
     }
 
-    /// Creates an account.
+    /// Creates an account. `asked_millis` is the cluster time of the request, if that is known.
     ///
     /// # Errors
     /// [`ChangeError`]. An account that is still being removed counts as existing.
@@ -357,9 +357,13 @@ impl AccountStore {
         &self,
         account: &BareJid,
         credentials: Credentials,
+        asked_millis: Option<u64>,
     ) -> Result<ChangeConfirmation, ChangeError> {
         let sha512_keys = sha512_keys_change(account, &credentials);
-        let creation = self.creation_change(account, credentials);
+        let mut creation = self.creation_change(account, credentials);
+        if let Some(millis) = asked_millis {
+            creation = creation.created_at(millis.min(self.durable.cluster_time_millis()));
+        }
         let confirmation = self.durable.change([creation]).await?;
         self.store_sha512_keys(account, sha512_keys).await;
         Ok(confirmation)

@@ -101,6 +101,7 @@ fn node_requests_keep_their_wire_format() {
         |item, state| AccountCommand::Contact { jid: jid("juliet@example.org"), item, state };
     for (name, command) in [
         ("add", AccountCommand::Add(credentials())),
+        ("add at", AccountCommand::AddAt(credentials(), 1_790_000_000_000)),
         ("password", AccountCommand::Password(credentials())),
         ("remove", AccountCommand::Remove),
         ("ban", AccountCommand::Ban("spam".into())),

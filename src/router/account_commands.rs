@@ -55,10 +55,14 @@ impl AccountCommands {
         // waits for a database that is away
         self.modules.durable.load(account.as_str()).await?;
         self.modules.durable.refresh(account.as_str()).await?;
-        let exists = matches!(command, AccountCommand::Add(_)) || accounts.exists(account)?;
+        let exists = matches!(command, AccountCommand::Add(_) | AccountCommand::AddAt(..))
+            || accounts.exists(account)?;
         match command {
             AccountCommand::Add(credentials) => {
-                Ok(self.add_account(account, credentials).await?.into())
+                Ok(self.add_account(account, credentials, None).await?.into())
+            }
+            AccountCommand::AddAt(credentials, millis) => {
+                Ok(self.add_account(account, credentials, Some(millis)).await?.into())
             }
             AccountCommand::Password(credentials) => {
                 Ok(accounts.set_credentials(account, credentials).await?.into())
@@ -115,6 +119,7 @@ impl AccountCommands {
         &self,
         account: &BareJid,
         credentials: Credentials,
+        asked_millis: Option<u64>,
     ) -> Result<ChangeConfirmation, AccountCommandError> {
         if !self.modules.serves(account.domain()) {
             return Err(AccountCommandError::DomainNotServed);
@@ -123,7 +128,7 @@ impl AccountCommands {
             return Err(ChangeError::Exists.into());
         }
         self.router.removal.free_name(account).await?;
-        let adding = self.modules.accounts.add(account, credentials);
+        let adding = self.modules.accounts.add(account, credentials, asked_millis);
         let confirmation = self.modules.sessions.events.creation(account, adding).await??;
         info!(%account, "account added");
         self.router.hooks.welcome_account(account);

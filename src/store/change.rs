@@ -8,9 +8,10 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::engine::StoreError;
-use crate::fields::without_field_times;
+use crate::fields::{FieldTimes, without_field_times};
 use crate::layout::{KeySpace, owner_in, row_key, split_key};
 use crate::merge::{encode_edit, with_stated_fields};
+use crate::row::hlc_from_millis;
 use crate::schema::TableRegistry;
 
 /// Maximum total size of the rows in one change, in bytes, not counting their field times. A larger
@@ -168,6 +169,21 @@ impl DurableChange {
     #[must_use]
     pub fn stating(self, stated_fields: Vec<Vec<u8>>) -> Self {
         Self { stated_fields, ..self }
+    }
+
+    /// Dates the creation of a row that is merged by fields, in milliseconds since 1970. Nodes that
+    /// carry out the same request then create the same incarnation. It has no effect if the store has a
+    /// row or a tombstone with this key.
+    #[must_use]
+    pub fn created_at(self, millis: u64) -> Self {
+        let time = hlc_from_millis(millis);
+        let times = FieldTimes {
+            incarnation: time,
+            default_time: time,
+            existed_at: time,
+            ..FieldTimes::default()
+        };
+        Self { value: self.value.map(|value| times.append_to(value.to_vec())), ..self }
     }
 
     /// Makes this change fail with [`ChangeError::Conflict`] if another node changes the row at the

@@ -239,7 +239,8 @@ pub(super) fn updated_value(
 ) -> Option<Bytes> {
     let Some(codec) = codec else { return Some(new.clone()) };
     let (value, times) = split_field_times(new);
-    let is_from_backup = times.as_ref().is_some_and(|times| times.edit_time == 0);
+    // from a backup, or by `DurableChange::created_at`
+    let has_own_times = times.as_ref().is_some_and(|times| times.edit_time == 0);
     let edit = times.filter(|times| times.edit_time > 0);
     let create = |former: u64, ended_at: u64| {
         // the clock may have been ahead when the former incarnation was created
@@ -260,7 +261,7 @@ pub(super) fn updated_value(
         times.append_to(value.to_vec())
     };
     let Some(old) = old.filter(|old| old.value.is_some()) else {
-        if old.is_none() && is_from_backup {
+        if old.is_none() && has_own_times {
             return Some(new.clone());
         }
         let former = old.and_then(|removed| removed_incarnation(removed.change_id)).unwrap_or(0);

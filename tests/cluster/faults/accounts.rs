@@ -1,5 +1,8 @@
 //! The same account is changed on both sides of a network split.
 
+use jabiru::cluster::home_node::home_node;
+use jabiru::cluster::node::NodeName;
+
 use super::net::TestNetwork;
 use super::scenario::{run_admin_command, serving_node_count};
 use crate::support::raw::Raw;
@@ -17,6 +20,11 @@ fn jid(user: &str) -> String {
 
 impl PartitionedNodes {
     fn begin(users: &[&str]) -> PartitionedNodes {
+        Self::begin_with(users, |_| {})
+    }
+
+    /// `meanwhile` runs when the packets of n0 have just begun to be lost.
+    fn begin_with(users: &[&str], meanwhile: impl FnOnce(&Nodes)) -> PartitionedNodes {
         let network = TestNetwork::build(2);
         let mut nodes = Nodes::prepare_at(network.placements(), "");
         nodes.list.iter_mut().for_each(Node::spawn);
@@ -24,6 +32,7 @@ impl PartitionedNodes {
         nodes.wait_until_all_agree();
         users.iter().for_each(|user| nodes.account(user, "first"));
         network.cut(0, 1);
+        meanwhile(&nodes);
         network.cut(1, 0);
         wait_for("each node is alone", || {
             nodes.list.iter().all(|node| serving_node_count(node) == Some(1))
@@ -67,6 +76,28 @@ pub fn password_and_ban() {
         cluster.check_login(user, "first", false);
         cluster.check_login(user, "second", true);
     }
+}
+
+/// The home node creates an account, but its answer is lost. The other node creates it again.
+pub fn created_by_one_command() {
+    let names: [NodeName; 2] = ["n0", "n1"].map(|name| name.parse().expect("a name"));
+    let is_at_n0 = |user: &String| home_node(jid(user).as_bytes(), &names) == names.first();
+    let user = (0..100).map(|number| format!("u{number}")).find(is_at_n0).expect("a name");
+    let account = jid(&user);
+    let cluster = PartitionedNodes::begin_with(&[], |nodes| {
+        run_admin_command(&nodes.list[1], &["user", "add", &account], "first");
+    });
+    wait_for("both nodes have created it", || {
+        cluster.nodes.list.iter().all(|node| node.log().contains("account added"))
+    });
+    cluster.run_admin_command(0, &["user", "password", &account], "second");
+    for (at, contact) in [(0, "juliet"), (1, "tybalt")] {
+        cluster.run_admin_command(at, &["roster", &account, "add", &jid(contact)], "");
+    }
+    cluster.heal();
+    cluster.check_login(&user, "second", true);
+    let roster = cluster.run_admin_command(0, &["roster", &account, "list"], "");
+    assert!(roster.contains("juliet") && roster.contains("tybalt"), "{roster}");
 }
 
 /// On one side the account is removed and created again for another person. On the other side its

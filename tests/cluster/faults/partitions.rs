@@ -55,6 +55,12 @@ fn group_keeps_an_owner_and_the_members_of_both_sides() {
 }
 
 #[test]
+fn account_that_one_command_creates_on_both_sides_keeps_the_changes_of_both() {
+    simulated!();
+    run_alone(async { accounts::created_by_one_command() });
+}
+
+#[test]
 fn account_created_again_on_one_side_starts_empty() {
     simulated!();
     run_alone(async { accounts::removed_and_created_again() });
