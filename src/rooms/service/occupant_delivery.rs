@@ -25,7 +25,8 @@ use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
 use jabiru_session_manager::server_events::ServerEvent;
 use jabiru_session_manager::session::{
-    BoundSession, DIRECTED_MAX, SessionNumber, SessionRef, SessionWriteError, SessionWriteOutcome,
+    BoundSession, CONTINUED, DIRECTED_MAX, SessionNumber, SessionRef, SessionWriteError,
+    SessionWriteOutcome,
 };
 use jabiru_util::supervision::spawn;
 use jabiru_util::{trace, warn};
@@ -356,6 +357,9 @@ impl MucService {
     /// recorded for it. The recorded session is a fallback for a client that is resuming its stream
     /// on another node: this node may learn that the old session has ended before it learns of the
     /// new one. The stanza then goes to the old session's node, which forwards it.
+    ///
+    /// A message also goes to a recorded session that this node still serves, although another node has
+    /// adopted it. That node may be gone before the two are merged, and a merge drops the repetition.
     fn add_recipients<'a>(
         &self,
         recipients: impl Iterator<Item = (&'a Jid, Option<SessionRef>)>,
@@ -370,6 +374,15 @@ impl MucService {
                     false => Default::default(),
                 };
             let entry = entries.iter().find(|entry| *entry.row.jid == *recipient.as_str());
+            if let Some((entry, known)) = entry.zip(known_session)
+                && entry.row.flags & CONTINUED != 0
+                && entry.owner != known.owner
+                && known.owner == self.router.me()
+                && stanza.starts_with(b"<message")
+                && self.modules.sessions.local(known.number).is_some_and(|it| !it.is_handed_over())
+            {
+                nodes.entry(known.owner).or_default().push(known.number);
+            }
             match entry.map(session_ref).or(known_session) {
                 Some(SessionRef { owner, number }) => nodes.entry(owner).or_default().push(number),
                 None => {

@@ -294,6 +294,34 @@ fn check_order_after_waking_alone(site: &Site, bob: &mut Client) {
     assert_eq!(message_numbers(&bob.received), [1, 2]);
 }
 
+/// The room's node wakes to the backup node's acknowledgement, and to the row of the session that it has adopted.
+#[test]
+fn occupant_at_a_thawed_node_gets_a_message_although_a_silent_node_has_adopted_its_session() {
+    simulated!(0..3);
+    run_alone(async {
+        let mut site = Site::start();
+        site.nodes.list[2].kill();
+        site.nodes.wait_until_those_agree(&[0, 1]);
+        let enable = format!("<enable xmlns='{SM}' resume='true'/>");
+        let mut ann = site.enter_with(&enable, "ann", 0, &site.rooms[2..]);
+        let (home, backup) = (&site.nodes.list[0], &site.nodes.list[1]);
+        let adoptions = || backup.log().matches("adopted sessions of a lost node").count();
+        let before = adoptions();
+        backup.signal("-STOP");
+        say_in_that_room(&site, &mut ann, 1);
+        sleep(Duration::from_millis(50)).await;
+        home.signal("-STOP");
+        backup.signal("-CONT");
+        wait_for("the session is adopted", || adoptions() > before);
+        sleep(Duration::from_millis(50)).await;
+        backup.signal("-STOP");
+        home.signal("-CONT");
+        say_in_that_room(&site, &mut ann, 2);
+        ann.wait_for("word 2.");
+        assert_eq!(message_numbers(&ann.received), [1, 2]);
+    });
+}
+
 #[test]
 fn occupant_gets_the_last_message_of_a_room_whose_nodes_fall_silent_before_the_next_one() {
     simulated!(0..2);
