@@ -13,6 +13,8 @@ use jabiru_session_manager::stream_orders::AdoptedSessions;
 #[derive(Debug, Default)]
 pub(super) struct Adoptees {
     pub(super) all: AdoptedSessions,
+    /// Those that may still lack envelopes, by their numbers on this node.
+    pub(super) unserved: HashSet<SessionNumber>,
     /// Those that were released ahead of the rest.
     ahead: HashSet<SessionNumber>,
     /// Each of them with the hash of each envelope that has named it, and that it has got.
@@ -51,10 +53,16 @@ impl Recipients {
 }
 
 impl Adoptees {
+    pub(super) fn add(&mut self, sessions: AdoptedSessions) {
+        self.unserved.extend(sessions.values().map(|session| session.number));
+        self.all.extend(sessions);
+    }
+
     /// Those of the sessions `numbers` that may go ahead.
     pub(super) fn unreleased(&self, numbers: &[SessionNumber]) -> AdoptedSessions {
         let sessions = numbers.iter().filter_map(|number| self.all.get_key_value(number));
         sessions
+            .filter(|(number, _)| !self.ahead.contains(*number))
             .filter(|(_, session)| self.rest.is_none() && session.is_being_adopted())
             .map(|(number, session)| (*number, Arc::clone(session)))
             .collect()

@@ -231,7 +231,11 @@ impl Adoption {
             } else {
                 DeliveryToken::default()
             };
-            match write(session, OutboxItem { bytes: bytes.clone(), token: kept }, dedup_id) {
+            let written =
+                write(session, OutboxItem { bytes: bytes.clone(), token: kept }, dedup_id);
+            // it may have been resumed before this loss was noticed
+            let forward = |item| self.router.resumption.forward_to_successor(session.number, item);
+            match written.or_else(forward) {
                 Ok(()) => is_taken = true,
                 Err(item) => item.token.stored(),
             }

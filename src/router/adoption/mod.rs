@@ -386,13 +386,19 @@ impl Adoption {
             self.ask_all(AWAIT_MISSED, node).await;
             cluster.barrier().await;
             let rest = loss.adoptees.lock().rest(node);
-            for_each_caught(rest.sessions.values(), |session| self.release(session));
+            for_each_caught(rest.sessions.values(), |session| self.release(loss, session));
         }
         self.fail_inherited_requests(node);
     }
 
-    /// Ends the adoption of a session that has all that was on its way to the lost node.
-    fn release(&self, session: &Arc<BoundSession>) {
+    /// Ends the adoption of a session that has all that was on its way to the lost node. If both nodes of a
+    /// handover are lost, one session stands in for both, and the later call ends it.
+    fn release(&self, loss: &Loss, session: &Arc<BoundSession>) {
+        loss.adoptees.lock().unserved.remove(&session.number);
+        let has_more = |other: &Arc<Loss>| other.adoptees.lock().unserved.contains(&session.number);
+        if session.is_being_adopted() && self.losses.lock().values().any(has_more) {
+            return;
+        }
         if session.adoption().is_some() {
             self.fail_open_requests(session);
         } else {
@@ -461,7 +467,7 @@ impl Adoption {
             let (answer, answered) = oneshot::channel();
             self.modules.sessions.orders.send(StreamOrder::Adopt(node, sessions, answer));
             let adopted = answered.await.unwrap_or_default();
-            loss.adoptees.lock().all.extend(adopted);
+            loss.adoptees.lock().add(adopted);
         }
         let numbers = turns.numbers_of(&accounts);
         if !numbers.is_empty() {

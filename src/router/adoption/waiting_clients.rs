@@ -91,7 +91,7 @@ impl Adoption {
         let this = Arc::clone(&self);
         let release = move || {
             let sessions = this.write_ahead((lost, &loss), &numbers, &parked);
-            for_each_caught(sessions.values(), |session| this.release(session));
+            for_each_caught(sessions.values(), |session| this.release(&loss, session));
         };
         spawn_blocking(release).await.ok()
     }

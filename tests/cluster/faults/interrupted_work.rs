@@ -28,18 +28,26 @@ const LOGIN_STANZAS: usize = 3;
 
 /// Starts three nodes. The first of the indexes is that of the home node of `owner`.
 pub(super) fn start(owner: &str, fault: &str) -> (TestNetwork, Nodes, [usize; 3]) {
+    start_with_faults(owner, [fault; 3])
+}
+
+/// Like [`start`], with a fault for each of the indexes.
+fn start_with_faults(owner: &str, faults: [&str; 3]) -> (TestNetwork, Nodes, [usize; 3]) {
     let network = TestNetwork::build(3);
     let mut nodes = Nodes::prepare_at(network.placements(), "");
-    nodes.list.iter_mut().for_each(|node| node.placement.set("JABIRU_FAULT", fault));
-    nodes.list.iter_mut().for_each(Node::start);
-    nodes.wait_until_all_agree();
-    nodes.account("romeo", "r0m30");
-    nodes.account("juliet", "jul13t");
     let names: Vec<NodeName> =
         nodes.list.iter().map(|node| node.name.parse().expect("a name")).collect();
     let home = home_node(owner.as_bytes(), &names);
     let home = names.iter().position(|name| Some(name) == home).expect("a home node");
-    (network, nodes, [0, 1, 2].map(|offset| (home + offset) % 3))
+    let indexes = [0, 1, 2].map(|offset| (home + offset) % 3);
+    for (at, fault) in indexes.into_iter().zip(faults) {
+        nodes.list[at].placement.set("JABIRU_FAULT", fault);
+    }
+    nodes.list.iter_mut().for_each(Node::start);
+    nodes.wait_until_all_agree();
+    nodes.account("romeo", "r0m30");
+    nodes.account("juliet", "jul13t");
+    (network, nodes, indexes)
 }
 
 /// A session of Romeo with carbons, a roster and a copy.
@@ -115,6 +123,30 @@ fn session_has_no_gap_if_its_adopter_is_killed_too() {
         expect(&mut phone, "word 1.");
         expect(&mut phone, "<status>out");
     }
+}
+
+/// The home node has the copies of both sessions, and settles the later loss first.
+#[test]
+fn carbon_copy_outlives_both_nodes_of_a_handover() {
+    simulated!();
+    let faults = ["adoption:slow:1", "handover:slow:100", ""];
+    let (network, mut nodes, [home, former, next]) = start_with_faults(ROMEO, faults);
+    let mut laptop = device(&nodes, home, "laptop");
+    let mut phone = device(&nodes, former, "phone");
+    assert!(phone.resume(&nodes, next).starts_with("<resumed"));
+    sleep(GAP);
+    network.cut(home, next);
+    send_numbered(&mut laptop.raw, "juliet@localhost", 1);
+    sleep(GAP);
+    for (earlier, lost) in [next, former].into_iter().enumerate() {
+        nodes.list[lost].kill();
+        network.heal(lost);
+        let adoptions = || nodes.list[home].log().matches("adopted sessions").count();
+        wait_for("the adoption begins", || adoptions() > earlier);
+    }
+    sleep(GAP);
+    assert!(phone.resume(&nodes, home).starts_with("<resumed"));
+    expect(&mut phone, "word 1.");
 }
 
 #[test]
