@@ -128,13 +128,9 @@ impl ClusterClock {
                 self.offsets_millis
                     .values_mut()
                     .chain(self.proven_millis.values_mut())
+                    .chain(self.kept.as_mut().map(|kept| &mut kept.offset_millis))
                     .for_each(|offset| *offset = offset.saturating_sub(leap));
                 self.note_jump(if leap < 0 { SetBack::Local } else { SetBack::Nothing }, leap);
-                if let Some(KeptTime { offset_millis, .. }) = &mut self.kept {
-                    // it follows a jump forward, as after a suspension of the host
-                    let unchanged = offset_millis.saturating_sub(leap);
-                    *offset_millis = unchanged.max((*offset_millis).min(0));
-                }
             }
         }
         if let Some(kept) = self.kept.as_mut().filter(|_| !self.offsets_millis.is_empty()) {
@@ -377,8 +373,8 @@ mod tests {
             };
             assert_eq!(time_at(0, wall), 1_000_000);
             assert_eq!(time_at(0, 400_000), 1_000_000, "it was set back");
-            assert_eq!(time_at(0, 1_100_000), 1_100_000, "it follows a jump forward");
-            assert_eq!(time_at(0, 1_000_000), 1_100_000);
+            assert_eq!(time_at(0, 1_100_000), 1_000_000, "it was set forward");
+            assert_eq!(time_at(0, 1_000_000), 1_000_000);
             assert_eq!(time_at(ALONE_MILLIS_MAX, 4_600_000), 4_600_000);
         }
     }
