@@ -433,6 +433,34 @@ fn times_in_ids_do_not_go_back_when_a_node_with_a_wrong_clock_is_left_alone() {
     });
 }
 
+/// The second message has its place behind the first one, in the future.
+#[test]
+fn device_gets_a_missed_message_that_follows_one_of_clocks_that_were_ahead() {
+    simulated!();
+    run_alone(async {
+        let site = Site::start();
+        let mut ann = online(&site, "ann", 0, false);
+        let mut bob = online(&site, "bob", 2, false);
+        let mut laptop = Raw::direct(&site.nodes.list[0]);
+        laptop.bind("bob", "secret", "laptop");
+        laptop.send(b"<presence/>");
+        let shift_clocks = |millis: i64| {
+            site.nodes.list.iter().for_each(|node| node.process().shift_clock(millis));
+            // the nodes compare their clocks meanwhile
+            sleep(Duration::from_secs(3))
+        };
+        shift_clocks(200_000).await;
+        send_numbered(&mut ann.raw, "bob@localhost", 1);
+        bob.wait_for("word 1.");
+        shift_clocks(0).await;
+        site.cut_off();
+        send_numbered(&mut ann.raw, "bob@localhost", 2);
+        laptop.read_until("word 2.");
+        site.heal();
+        bob.wait_for("word 2.");
+    });
+}
+
 /// Checks that each client gets two messages, with ascending times in their archive ids.
 fn check_two_times(clients: &mut [Client]) {
     check_order(clients, 2);

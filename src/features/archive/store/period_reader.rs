@@ -1,11 +1,14 @@
 //! Reads the messages of a period for the sessions that may have missed them.
 
+use std::iter::once;
+
 use jabiru_router::archive::chat_retraction::RetractionSearch;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::period::{Period, PeriodMessage, PeriodPage};
 use jabiru_router::archive::rooms::Founder;
 use jabiru_router::archive::stanza_id::with_stanza_id;
 use jabiru_store::engine::StoreError;
+use jabiru_util::compact::CompactSort;
 use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::stanza::Stanza;
 
@@ -14,6 +17,7 @@ use crate::archive::store::paging::ArchiveEntries;
 use crate::archive::store::record::ArchiveEntry;
 use crate::archive::store::retractions::RETRACTIONS;
 use crate::archive::store::storage::ArchiveReader;
+use crate::archive::store::time_spans::spans;
 
 /// Number of messages that are read at once.
 const READ_MAX: usize = 32;
@@ -66,31 +70,48 @@ impl ArchiveStore {
     }
 }
 
+/// Reads the first messages whose positions or times are in `period`. Returns them with what remains of it.
 fn read_entries(
     reader: &ArchiveReader<'_>,
     period: Period,
 ) -> Result<(Vec<ArchiveEntry>, Option<Period>), StoreError> {
-    let mut after = ArchiveId { micros: period.first, dedup_id: 0 }.previous();
+    let end = period.last.saturating_add(1);
+    let first_after = |id| Ok(reader.after(id, 1)?.into_iter().next());
+    let by_time = spans(period.first..end, reader.displaced_runs()?, first_after)?;
+    // displaced messages are behind the period
+    let further = by_time.into_iter().map(|span| span.start.max(end)..span.end);
+    let time_of =
+        |entry: &ArchiveEntry| if entry.id.micros < end { entry.id.micros } else { entry.time() };
     let mut entries = Vec::new();
-    let mut bytes = 0;
-    loop {
-        let batch = reader.after(after, READ_MAX)?;
-        if batch.is_empty() {
-            return Ok((entries, None));
-        }
-        for entry in batch {
-            let micros = entry.id.micros;
-            if micros > period.last {
-                return Ok((entries, None));
+    let mut page_end = end;
+    'spans: for span in once(period.first..end).chain(further.filter(|span| !span.is_empty())) {
+        let mut after = ArchiveId { micros: span.start, dedup_id: 0 }.previous();
+        let mut latest = period.first;
+        let mut bytes = 0;
+        loop {
+            let batch = reader.after(after, READ_MAX)?;
+            if batch.is_empty() {
+                continue 'spans;
             }
-            if bytes >= PAGE_BYTES && after.is_some_and(|after| after.micros < micros) {
-                return Ok((entries, Some(Period { first: micros, ..period })));
-            }
-            after = Some(entry.id);
-            bytes += entry.record.message.len();
-            if !entry.record.is_tombstone() && !reader.keeps_place(entry.id)? {
-                entries.push(entry);
+            for entry in batch {
+                let time = time_of(&entry);
+                if entry.id.micros >= span.end {
+                    continue 'spans;
+                }
+                if bytes >= PAGE_BYTES && latest < time {
+                    page_end = page_end.min(time);
+                    continue 'spans;
+                }
+                after = Some(entry.id);
+                latest = latest.max(time);
+                bytes += entry.record.message.len();
+                if !entry.record.is_tombstone() && !reader.keeps_place(entry.id)? {
+                    entries.push(entry);
+                }
             }
         }
     }
+    entries.retain(|entry| time_of(entry) < page_end);
+    entries.compact_sort_by_key(|entry| (time_of(entry), entry.id));
+    Ok((entries, (page_end < end).then_some(Period { first: page_end, ..period })))
 }
