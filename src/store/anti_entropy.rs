@@ -145,6 +145,7 @@ impl DurableCore {
                 .and_then(|(answer, summary, time)| {
                     if let Some(time) = time {
                         self.meet_deletion_clock(at, comparison.node, time.millis);
+                        self.clock.record_lead(Some(comparison.node), time.millis, answer.wall);
                     }
                     comparison.peer_summary = summary;
                     self.handle_group_checksums(at, checksums, &mut comparison, answer)

@@ -45,6 +45,10 @@ const ALONE_MILLIS_MAX: u64 = 60 * 60 * 1_000;
 /// default, longer than it takes to connect to all nodes.
 const MEETING_MILLIS_MAX: u64 = 5_000;
 
+/// How inexact a [lead](ClusterClock::record_lead) may be, in milliseconds. This is an unmeasured default,
+/// above the time between two ticks plus a round trip.
+const LEAD_ERROR_MILLIS_MAX: u64 = 3_000;
+
 /// The offset of cluster time from the system clock, even if that was set after `offset` was computed.
 /// `origin` is from [`ClusterClock::origin_millis`].
 pub(super) fn offset_despite_leap(offset: i64, origin: i64, at: ClockReading) -> i64 {
@@ -94,6 +98,8 @@ pub struct ClusterClock {
     offsets_millis: BTreeMap<NodeId, i64>,
     /// The offsets that messages have proven at least. They tell a jump from a first measurement.
     proven_millis: BTreeMap<NodeId, i64>,
+    /// See [`Self::record_lead`].
+    leads_millis: BTreeMap<Option<NodeId>, i64>,
     set_back: SetBack,
     /// How far that clock has gone back in all.
     set_back_millis: u64,
@@ -110,6 +116,7 @@ impl ClusterClock {
             deviation_millis_max,
             offsets_millis: BTreeMap::new(),
             proven_millis: BTreeMap::new(),
+            leads_millis: BTreeMap::new(),
             set_back: SetBack::Nothing,
             set_back_millis: 0,
             kept: None,
@@ -172,6 +179,21 @@ impl ClusterClock {
         self.note_bounds(node, least, most);
     }
 
+    /// Records the **lead** of a node, or with `None` of this one: how far the cluster time that it has
+    /// `reached` is ahead of its clock `wall`. From it, a node that starts learns that a clock is behind.
+    pub(super) fn record_lead(&mut self, node: Option<NodeId>, reached: u64, wall: u64) {
+        self.leads_millis.insert(node, difference(reached, wall));
+    }
+
+    /// Whether the node whose clock has the offset `earlier` goes by the time at the offset `later`.
+    fn leads_to(&self, earlier: i64, later: i64) -> bool {
+        self.leads_millis.iter().any(|(node, lead)| {
+            node.map_or(Some(0), |node| self.offsets_millis.get(&node).copied()) == Some(earlier)
+                && *lead > LEAP_MILLIS_MIN
+                && earlier.saturating_add(*lead).abs_diff(later) <= LEAD_ERROR_MILLIS_MAX
+        })
+    }
+
     /// Notes whether the clock of `node` has jumped, given the bounds of its present offset.
     fn note_bounds(&mut self, node: NodeId, least: i64, most: i64) {
         let before = self.proven_millis.get(&node).copied();
@@ -199,6 +221,7 @@ impl ClusterClock {
         }
         self.offsets_millis.retain(|node, _| is_member(*node));
         self.proven_millis.retain(|node, _| is_member(*node));
+        self.leads_millis.retain(|node, _| node.is_none_or(&is_member));
     }
 
     /// Returns cluster time in milliseconds since 1970: the median of the clocks that roughly
@@ -228,7 +251,8 @@ impl ClusterClock {
         // a clock that was ahead before the jump would take cluster time forward
         let were_alike = later.abs_diff(earlier)
             <= self.set_back_millis.saturating_add(LEAP_MILLIS_MIN.unsigned_abs());
-        let was_behind = earlier == 0 && kept.abs_diff(later) < kept.unsigned_abs();
+        let was_behind = earlier == 0 && kept.abs_diff(later) < kept.unsigned_abs()
+            || self.leads_to(earlier, later);
         if was_behind || set_back == Some(earlier) && were_alike { later } else { earlier }
     }
 
@@ -390,6 +414,17 @@ mod tests {
         for (steady, offset) in [(0, 500_000), (MEETING_MILLIS_MAX, 0)] {
             clock.adjust_to_leap(at(steady, 500_000 + steady));
             assert_eq!(clock.offset_millis(), offset);
+        }
+    }
+
+    #[test]
+    fn new_node_does_not_follow_a_clock_that_is_behind_the_time_of_its_own_node() {
+        let (node, mut clock) = (NodeId::new(1, 0), ClusterClock::new(AHEAD_MAX * 12));
+        let now = at(0, 1_000_000);
+        clock.record_peer_time(now, node, 500_000);
+        for (reached, time) in [(499_500, 500_000), (999_500, 1_000_000), (2_000_000, 500_000)] {
+            clock.record_lead(Some(node), reached, 500_000);
+            assert_eq!(clock.now(now), time);
         }
     }
 

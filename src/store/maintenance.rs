@@ -58,6 +58,7 @@ impl DurableCore {
         self.history.record_running(self.clock.now(at), tombstones_kept);
         self.history.deletion_time =
             Some(self.deletion_clock.follow(at.steady, self.clock.now(at)));
+        self.clock.record_lead(None, self.deletion_clock.time, at.wall);
         self.save_history(at, false, out);
         self.start_next_comparison(at, out);
         self.continue_without_disk(at, out);

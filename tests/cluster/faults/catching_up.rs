@@ -461,6 +461,27 @@ fn device_gets_a_missed_message_that_follows_one_of_clocks_that_were_ahead() {
     });
 }
 
+#[test]
+fn times_in_ids_do_not_go_back_when_a_node_starts_beside_one_whose_clock_was_set_back() {
+    simulated!();
+    run_alone(async {
+        let mut site = Site::start();
+        site.nodes.list[1].kill();
+        site.nodes.list[2].kill();
+        wait_for("n0 is alone", || serving_node_count(&site.nodes.list[0]) == Some(1));
+        let mut ann = online(&site, "ann", 0, false);
+        let mut clients = RECIPIENTS.map(|user| online(&site, user, 0, false));
+        write_to_all(&mut ann, 1);
+        check_order(&mut clients, 1);
+        site.nodes.list[0].process().shift_clock(-500_000);
+        site.nodes.list[1].start();
+        // longer than n0 waits for a third clock
+        sleep(Duration::from_secs(8)).await;
+        write_to_all(&mut ann, 2);
+        check_two_times(&mut clients);
+    });
+}
+
 /// Checks that each client gets two messages, with ascending times in their archive ids.
 fn check_two_times(clients: &mut [Client]) {
     check_order(clients, 2);
