@@ -205,6 +205,14 @@ impl Adoption {
         self.wait_for_stage(node, Stage::Forwarded).await;
     }
 
+    /// Waits until this node addresses no more stanzas to the nodes that it has lost so far.
+    pub(crate) async fn wait_until_no_rows_linger(&self) {
+        let losses: Vec<Arc<Loss>> = self.losses.lock().values().cloned().collect();
+        for loss in losses {
+            loss.reach(Stage::Forwarded).await;
+        }
+    }
+
     /// Whether the lost `node` may have served its clients without the copies that are here.
     pub fn may_have_gone_on(&self, node: NodeId) -> bool {
         self.modules.cluster.members().is_silent(node)

@@ -20,6 +20,9 @@ const SLACK_MICROS: u64 = 1_000_000;
 /// sooner. This is an unmeasured default.
 const UNNOTICED_MICROS_MAX: u64 = 700_000;
 
+/// How long after a meeting a session and its adopted copy may both exist: twice the wait for their merge.
+const UNMERGED_MICROS_MAX: u64 = 10_000_000;
+
 /// The stored end of a lasting absence is at least this far ahead, because a node cannot note its own
 /// death. It moves in growing steps, so a week takes about a hundred writes.
 const LEAD_MICROS: u64 = 2_000_000;
@@ -54,7 +57,8 @@ pub(super) struct Debt {
     /// has its records.
     #[serde(skip)]
     pub(super) is_swept: bool,
-    /// Whether the two have just met. They are apart until they know each other's sessions.
+    /// Whether the two have just met. They are apart until they know each other's sessions, and which
+    /// ones have ended with a node that was lost meanwhile.
     #[serde(skip)]
     pub(super) is_lasting: bool,
 }
@@ -100,6 +104,7 @@ impl Ledger {
             // a node that stops closes its links itself
             let is_parting = present.announced_state() == NodeState::Leaving;
             if !has_stayed && (!is_parting || present.is_silent(id)) {
+                self.reopen_periods(now.saturating_sub(unnoticed_micros(id)));
                 self.begin(&member.node.name, Some(id), present, now);
                 let lasting = |one: &&mut Absence| one.is_lasting && one.process == Some(id);
                 if let Some(absence) = self.absences.iter_mut().find(lasting) {
@@ -150,6 +155,14 @@ impl Ledger {
             self.owe(node, *period, now);
         }
         may_owe || !separations.is_empty()
+    }
+
+    /// Lets the periods go on that had just ended, without a round, when a lost node was `last_heard`. Until
+    /// a merge, stanzas go to the sessions that it has adopted, and are lost with them.
+    fn reopen_periods(&mut self, last_heard: u64) {
+        for debt in self.debts.iter_mut().filter(|debt| !debt.is_swept) {
+            debt.is_lasting |= debt.period.last.saturating_add(UNMERGED_MICROS_MAX) >= last_heard;
+        }
     }
 
     /// The last moments of the restarted nodes that had fallen silent together with another one. Two
@@ -427,6 +440,26 @@ mod tests {
         };
         assert_eq!(last_second(13), 14);
         assert!(last_second(180) > 180);
+    }
+
+    #[test]
+    fn period_goes_on_until_the_loss_of_a_node_before_its_round() {
+        let member = |letter: char| {
+            let node = ClusterNode { id: NodeId::new(letter.into(), 0), name: name(letter) };
+            ClusterMember { node, state: NodeState::Serving, arrival: 0 }
+        };
+        let both = ClusterMembers::new(member('a'), [member('b')]);
+        let alone = both.with_others(|_| false);
+        let last_second = |loss: u64| {
+            let mut ledger = Ledger::default();
+            ledger.note_members(&both, &alone, 10 * SECOND, |_| 0);
+            ledger.note_members(&alone, &both, 14 * SECOND, |_| 0);
+            ledger.end_periods(14 * SECOND);
+            ledger.note_members(&both, &alone, loss * SECOND, |_| 0);
+            ledger.end_periods((loss + 1) * SECOND);
+            ledger.next_period().expect("a debt").last / SECOND
+        };
+        assert_eq!([15, 100].map(last_second), [16, 14]);
     }
 
     #[test]

@@ -199,6 +199,7 @@ impl Separations {
                 changed.await;
             } else if ledger.debts.iter().any(|debt| debt.is_lasting) {
                 let members = self.modules.cluster.members();
+                self.router.adoption.wait_until_no_rows_linger().await;
                 self.modules.cluster.barrier().await;
                 if members.iter().eq(self.modules.cluster.members().iter()) {
                     let now = self.now();
