@@ -113,8 +113,7 @@ impl ArchiveStore {
             let id = archive_id(id);
             let tail = self.tails.get(&*owner).map(|tail| Arc::clone(&tail));
             let last_own = tail.map(|tail| tail.lock().note_replicated(id));
-            let now = has_caught_up.then_some(now);
-            if may_be_late(id, now, last_own, || self.storage.is_home(&owner)) {
+            if may_be_late(id, (now, has_caught_up), last_own, || self.storage.is_home(&owner)) {
                 let mut unchecked = self.late_messages.unchecked.lock();
                 let new = UncheckedMessages { first: id, last: id, count: 0 };
                 let messages = unchecked.entry((*owner).into()).or_insert(new);
