@@ -69,12 +69,17 @@ fn a_seed_gives_the_same_run_at_each_level_of_the_log() {
         return nodes.list[0].stop();
     }
     for seed in seeds(1..2) {
-        let verbose = Run::new(seed).env(SHOW_LOG, "debug");
-        let outcomes = finish_all(vec![Run::new(seed), verbose]);
+        let with_log = |filter: &str| Run::new(seed).env(SHOW_LOG, filter);
+        let outcomes = finish_all(vec![
+            Run::new(seed),
+            with_log("debug"),
+            with_log("warn"),
+            with_log("jabiru::c2s=trace,jabiru::store=off"),
+        ]);
         for outcome in &outcomes {
             assert!(outcome.has_passed, "seed {seed}: {}", outcome.output);
+            assert_eq!(outcome.trace, outcomes[0].trace, "seed {seed}");
         }
         assert!(outcomes[1].output.contains(" DEBUG "));
-        assert_eq!(outcomes[0].trace, outcomes[1].trace, "seed {seed}");
     }
 }

@@ -17,7 +17,7 @@ use tracing::{Dispatch, Event, Metadata, Subscriber};
 use tracing_subscriber::util::SubscriberInitExt;
 
 /// A variable of the test with a log filter, such as `info` or `info,jabiru::c2s=debug`. All nodes
-/// then use that filter, and the test prints their lines as they come.
+/// then log that in addition to the level `info`, and the test prints their lines as they come.
 pub const SHOW_LOG: &str = "JABIRU_SHOW_LOG";
 
 /// Starts `jabiru ARGUMENTS` on the host with this name and address.
@@ -49,16 +49,29 @@ pub fn start_as(mut program: Program) -> Child {
         outside(quanta::Instant::now);
     });
     if let Ok(filter) = std::env::var(SHOW_LOG) {
-        program.environment.push(("JABIRU_LOG__LEVEL".into(), filter));
+        program.environment.push(("JABIRU_LOG__LEVEL".into(), at_least_info(&filter)));
         program.is_shown = true;
     }
     program.start(jabiru::cli::run)
 }
 
+/// Makes a filter keep all lines of the default level. A run would differ without them: tests wait
+/// for such lines, and the computation of a line's fields may read the clock.
+fn at_least_info(filter: &str) -> String {
+    let mut directives = vec!["info".to_owned()];
+    for directive in filter.split(',').map(str::trim).filter(|it| !it.is_empty()) {
+        let (target, level) = directive.split_at(directive.rfind('=').map_or(0, |at| at + 1));
+        let is_quiet = level.parse::<LevelFilter>().is_ok_and(|level| level < LevelFilter::INFO);
+        directives.push(if is_quiet { format!("{target}info") } else { directive.to_owned() });
+    }
+    directives.join(",")
+}
+
 /// The global subscriber and recorder: it hands each call to that of the calling process.
 struct OfCurrentProcess;
 
-/// Logging takes no virtual time, so a seed gives the same run at each level of the log.
+/// Logging takes no virtual time, so a seed gives the same run at each level of the log. The fields
+/// of a line are computed before this call: those of `debug!` and `trace!` must not read the clock.
 fn with_log<T>(work: impl FnOnce(&Dispatch) -> T) -> Option<T> {
     timeless(|| global::<Dispatch>().map(work))
 }

@@ -18,6 +18,7 @@ use super::known_failures::KNOWN;
 use super::schedule::{Fault, Schedule};
 use super::verdict::{Invariant, judge};
 use super::{PROMISED, run, run_alone, timeline};
+use crate::support::program::SHOW_LOG;
 
 const SEEDS: Range<u64> = 0..200;
 
@@ -311,7 +312,10 @@ fn assert_same(first: &[(u64, u64)], again: &[(u64, u64)]) {
 #[test]
 fn seed_gives_the_same_trace_twice() {
     run_if_child(Schedule::overlapping);
-    assert_same(&traces(seeds(7..10)), &traces(seeds(7..10)));
+    // also with all lines of the log, many of which only a fault causes
+    let verbose = seeds(7..10).map(|seed| Run::new(seed).env(SHOW_LOG, "jabiru=trace"));
+    let again = finish_all(verbose.collect()).into_iter().map(|it| (it.seed, it.trace));
+    assert_same(&traces(seeds(7..10)), &Vec::from_iter(again));
 }
 
 #[test]
