@@ -108,12 +108,13 @@ impl ArchiveStore {
     }
 
     fn note_received(&self, records: ReceivedRecords) {
-        let (now, has_caught_up) = (self.now_micros(), self.has_caught_up());
+        let changed = self.late_messages.changed_micros.load(Ordering::Relaxed);
+        let state = (self.now_micros(), changed, self.has_caught_up());
         for (owner, id) in records {
             let id = archive_id(id);
             let tail = self.tails.get(&*owner).map(|tail| Arc::clone(&tail));
             let last_own = tail.map(|tail| tail.lock().note_replicated(id));
-            if may_be_late(id, (now, has_caught_up), last_own, || self.storage.is_home(&owner)) {
+            if may_be_late(id, state, last_own, || self.storage.is_home(&owner)) {
                 let mut unchecked = self.late_messages.unchecked.lock();
                 let new = UncheckedMessages { first: id, last: id, count: 0 };
                 let messages = unchecked.entry((*owner).into()).or_insert(new);

@@ -23,21 +23,24 @@ pub(super) const PROMPT_MICROS_MAX: u64 = 1_000_000;
 pub(super) const HANDOVER_MICROS_MAX: u64 = 10_000_000;
 
 /// Whether a message from another node calls for [`check_archive`]. `last_own` is the last position that
-/// this node has assigned in the archive, if it has its end in memory.
+/// this node has assigned in the archive, if it has its end in memory. `changed` is when the members have
+/// last changed.
 ///
-/// While nodes catch up, each checks the recent messages that it gets: the home node of that moment may be
-/// dead, and the next one has these messages already.
+/// While nodes catch up, each checks the recent messages from around that change: the home node of that
+/// moment may be dead, and the next one has these messages already. Catching up can take hours, so later
+/// messages are left out.
 pub(crate) fn may_be_late(
     id: ArchiveId,
-    (now, has_caught_up): (u64, bool),
+    (now, changed, has_caught_up): (u64, u64, bool),
     last_own: Option<u64>,
     is_home: impl FnOnce() -> bool,
 ) -> bool {
     let age = now.saturating_sub(id.micros);
     let is_delayed = !has_caught_up || age > PROMPT_MICROS_MAX;
+    let is_near_change = id.micros.min(now) <= changed.saturating_add(HANDOVER_MICROS_MAX);
     match last_own {
         Some(own) => is_delayed || own.saturating_add(HANDOVER_MICROS_MAX) >= id.micros,
-        None if !has_caught_up && age <= RESENT_MICROS_MAX => true,
+        None if !has_caught_up && is_near_change && age <= RESENT_MICROS_MAX => true,
         None => is_delayed && is_home(),
     }
 }
@@ -155,9 +158,11 @@ mod tests {
     fn node_that_catches_up_checks_recent_messages_although_it_is_not_their_home_node() {
         let id = ArchiveId { micros: 5, dedup_id: 7 };
         let is_checked =
-            |age: u64, has_caught_up| may_be_late(id, (5 + age, has_caught_up), None, || false);
+            |age: u64, has_caught_up| may_be_late(id, (5 + age, 5, has_caught_up), None, || false);
         assert!(is_checked(0, false) && is_checked(RESENT_MICROS_MAX, false));
         assert!(!is_checked(RESENT_MICROS_MAX + 1, false), "a new node fetches whole archives");
         assert!(!is_checked(2 * PROMPT_MICROS_MAX, true));
+        let later = ArchiveId { micros: HANDOVER_MICROS_MAX + 6, dedup_id: 7 };
+        assert!(!may_be_late(later, (later.micros, 5, false), None, || false), "it has one home");
     }
 }
