@@ -143,8 +143,10 @@ impl ClusterClock {
         if let Some(kept) = self.kept.as_mut().filter(|_| !self.offsets_millis.is_empty()) {
             kept.until = kept.until.min(at.steady.saturating_add(MEETING_MILLIS_MAX));
         }
+        // a node must not take its clock for wrong if no other one says so
+        let offset_max = ALONE_MILLIS_MAX.min(self.deviation_millis_max);
         self.kept = self.kept.filter(|kept| {
-            at.steady < kept.until && kept.offset_millis.unsigned_abs() <= ALONE_MILLIS_MAX
+            at.steady < kept.until && kept.offset_millis.unsigned_abs() <= offset_max
         });
         self.last_reading = Some(at);
     }
@@ -401,6 +403,16 @@ mod tests {
             assert_eq!(time_at(0, 1_000_000), 1_000_000);
             assert_eq!(time_at(ALONE_MILLIS_MAX, 4_600_000), 4_600_000);
         }
+    }
+
+    #[test]
+    fn node_that_is_left_alone_never_takes_its_clock_for_wrong() {
+        let mut clock = ClusterClock::new(AHEAD_MAX);
+        clock.adjust_to_leap(at(0, 1_000_000));
+        clock.record_peer_time(at(0, 1_000_000), NodeId::new(1, 0), 1_000_000);
+        clock.retain_nodes(|_| false);
+        clock.adjust_to_leap(at(0, 1_500_000));
+        assert!(clock.is_local_in_sync(at(0, 1_500_000)));
     }
 
     #[test]
