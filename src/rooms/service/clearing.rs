@@ -218,6 +218,10 @@ impl MucService {
             .replicas
             .read(name.as_str(), |home| Some((home.local.merged_rooms?, home.state.founder)))??;
         let durable = &self.modules.durable;
+        // the room must not wait for the database; a later stanza tries again
+        if durable.is_in_database() && durable.database_status()?.away_since.is_some() {
+            return None;
+        }
         let has_all_rows = durable.has_caught_up() && durable.store_error().is_none();
         durable.refresh(name.as_str()).await.ok()?;
         let rows = durable.load(name.as_str()).await.ok()?;
