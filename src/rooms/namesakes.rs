@@ -9,6 +9,7 @@ use jabiru_session_manager::dedup::DedupId;
 use jabiru_store::engine::StoreError;
 use jabiru_store::fields::without_field_times;
 use jabiru_store::owner_rows::OwnerRows;
+use jabiru_xmpp::jid::Jid;
 
 use crate::fields::ROOMS;
 use crate::granted::Granted;
@@ -118,6 +119,45 @@ pub(super) fn must_stay_apart(ours: &RoomState, theirs: &RoomState) -> bool {
     }
     let [one, other] = sides.map(|side| side.merge_base().unwrap_or_else(|| side.stored.clone()));
     !one.has_common_owner(&other)
+}
+
+/// Whether `open` was set up without knowledge of the temporary room `private`, instead of being that room
+/// after its owner has opened it. The founder does not tell, because one user may have created both.
+pub(super) fn is_open_namesake(open: &RoomState, private: &RoomState) -> bool {
+    let has_stayed = |side: &RoomState, is_private: bool| {
+        !side.stored.settings.is_persistent
+            && side.stored.settings.is_private() == is_private
+            && side.merge_base().is_none_or(|base| base.settings.is_private() == is_private)
+    };
+    private.exists()
+        // a locked room has only its initial settings, and no guests
+        && private.locked_since.is_none()
+        && has_stayed(private, true)
+        && has_stayed(open, false)
+        && !open.shares_steps_with(private)
+}
+
+/// Tells the sessions of an [open namesake](is_open_namesake) that they have left, if `private` has a password
+/// and does not know them. Returns their addresses. A members-only room keeps them out by itself.
+pub(super) fn turn_away_strangers(
+    open: &RoomState,
+    private: &RoomState,
+    step: &mut RoomStep,
+) -> Vec<Jid> {
+    let mut strangers = Vec::new();
+    if private.stored.settings.is_members_only || !is_open_namesake(open, private) {
+        return strangers;
+    }
+    for occupant in open.occupants() {
+        let mut jids = occupant.jids();
+        jids.retain(|jid| private.occupant_by_jid(jid).is_none());
+        if !jids.is_empty() && !private.stored.affiliations.contains_key(&occupant.account) {
+            strangers.extend_from_slice(&jids);
+            let left = stanzas::not_in_room(occupant.address.as_jid(), &[110, 332, 333]);
+            step.outputs.push(RoomOutput::Stanza(RoomRecipients::Addresses(jids), left.write()));
+        }
+    }
+    strangers
 }
 
 /// Tells the occupants of `other` that they have left, so that their clients enter again.

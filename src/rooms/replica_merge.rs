@@ -9,6 +9,7 @@ use jabiru_xmpp::jid::Jid;
 use crate::affiliation::{Affiliation, Role};
 use crate::handler::finish_step;
 use crate::merge;
+use crate::namesakes::{is_open_namesake, turn_away_strangers};
 use crate::room_parts::{Occupant, StoredRoom};
 use crate::stanzas::{self, PresenceDetails};
 use crate::state::RoomState;
@@ -193,7 +194,8 @@ fn differences(
 ///
 /// Settings, affiliations and the subject are merged only if their values before the split are
 /// known. If they are not known, for example because each side created the room independently,
-/// `state` keeps its own values. The histories are merged in a step of their own (`history`).
+/// `state` keeps its own values, unless that would open a private room. The histories are merged in a
+/// step of their own (`history`).
 ///
 /// `rows` are the room's row as `state` last knew it, and as it is with the
 /// changes of both sides. For `is_replaced`, see [`follow_moved_sessions`]. The sessions in `left` are no
@@ -208,7 +210,15 @@ pub(super) fn merge_replicas_by_row(
 ) -> RoomStep {
     let was_persistent = state.stored.settings.is_persistent;
     let mut step = RoomStep { dedup_id, ..RoomStep::default() };
+    let mut left = left.clone();
+    left.extend(turn_away_strangers(state, &other, &mut step));
+    left.extend(turn_away_strangers(&other, state, &mut step));
     let base = match (&state.fork, &other.fork) {
+        // the private room's settings stay, because the merged room shows its messages
+        _ if is_open_namesake(&other, state) => None,
+        _ if is_open_namesake(state, &other) => {
+            Some(StoredRoom { settings: state.stored.settings.clone(), ..StoredRoom::default() })
+        }
         // a side that has changed thousands of affiliations no longer knows the common state
         (Some(_), Some(_)) => state.merge_base().or_else(|| other.merge_base()),
         // A node that was only stalled has not lost the others, so it has no fork. Neither has a
@@ -247,10 +257,10 @@ pub(super) fn merge_replicas_by_row(
         _ => None,
     });
     let removed: HashSet<Box<str>> = removed.collect();
-    step.changes.extend(remove_sessions(state, left));
+    step.changes.extend(remove_sessions(state, &left));
     step.changes.extend(follow_moved_sessions(state, &other, is_replaced));
     state.fork = None;
-    admit_sessions(state, &other, left, is_same_room, &mut step);
+    admit_sessions(state, &other, &left, is_same_room, &mut step);
     if let Some(known) = [&ours, &other].into_iter().find(|side| side.knows_occupants()) {
         step.changes.extend(state.confirm_recalled(known));
     }

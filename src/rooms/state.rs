@@ -310,6 +310,11 @@ impl RoomState {
         self.dedup_ids.contains(&dedup_id)
     }
 
+    /// Whether one of the latest steps of this copy is one of `other` too.
+    pub(super) fn shares_steps_with(&self, other: &Self) -> bool {
+        self.dedup_ids.iter().any(|dedup_id| other.has_processed(*dedup_id))
+    }
+
     /// The sessions of all occupants, ordered by nickname.
     pub(super) fn audience(&self) -> Arc<[Listener]> {
         let listeners = self.occupants().flat_map(|occupant| {

@@ -336,6 +336,33 @@ fn unrelated_room_is_not_merged() {
 }
 
 #[test]
+fn private_room_is_not_opened_by_one_that_its_owner_has_created_elsewhere() {
+    for configuration in ["membersonly=1", "passwordprotectedroom=1 roomsecret=x"] {
+        let private = split(configuration, &["ann"]).0.state;
+        let mut open = RoomScenario::new();
+        open.dedup_id = 1_000;
+        open.enter("ann/y");
+        open.configure("ann/y", "");
+        open.enter("eve");
+        for (ours, theirs) in [(&private, &open.state), (&open.state, &private)] {
+            let mut merged = ours.clone();
+            merge_replicas(&mut merged, theirs.clone(), 5_000);
+            assert_eq!(merged.stored.settings, private.stored.settings);
+            let is_in = |name: &str| merged.occupant_by_jid(&jid(name)).is_some();
+            assert_eq!(["ann", "ann/y", "eve"].map(is_in), [true, true, false], "{configuration}");
+        }
+    }
+}
+
+#[test]
+fn room_that_one_side_has_opened_stays_open() {
+    let (mut local, mut remote) = split("membersonly=1", &["ann"]);
+    remote.configure("ann", "membersonly=0");
+    merge_replicas(&mut local.state, remote.state, 5_000);
+    assert!(!local.state.stored.settings.is_members_only);
+}
+
+#[test]
 fn stalled_node_takes_changes_only_from_the_same_room() {
     let (local, mut remote) = split("", &["ann", "bob"]);
     remote.administer("ann", "jid='bob@im' affiliation='outcast'");
