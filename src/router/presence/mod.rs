@@ -542,7 +542,8 @@ impl Presence {
     }
 
     /// Whether a new login at another node than `node` has taken `jid`, and is available. The end of
-    /// the former session can arrive after the presence of the new one, and must not undo it.
+    /// the former session can arrive after the presence of the new one, and must not undo it. A row that
+    /// stays for a handover is no new login.
     fn is_replaced(&self, node: NodeId, jid: &FullJid) -> bool {
         let mut entries = self.modules.sessions.of(jid.as_jid().bare_str());
         entries.retain(|entry| *entry.row.jid == *jid.as_str());
@@ -550,6 +551,7 @@ impl Presence {
             latest.owner != node
                 && latest.row.priority.is_some()
                 && latest.row.flags & CONTINUED == 0
+                && !self.modules.sessions.has_outlived_successor(latest)
         })
     }
 

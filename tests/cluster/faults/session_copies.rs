@@ -491,6 +491,21 @@ fn session_outlives_the_node_to_which_it_is_being_handed_over() {
     });
 }
 
+/// The row of the former session outlives that of its successor.
+#[test]
+fn client_that_leaves_during_its_handover_is_shown_as_offline() {
+    simulated!();
+    let (_hosts, nodes, places @ [_, own, other]) = start(ROMEO, "handover:slow:2");
+    let mut laptops = places.map(|at| device(&nodes, at, &format!("laptop{at}")));
+    let mut phone = device(&nodes, own, "phone");
+    resume(&mut phone, &nodes, other);
+    sleep(GAP);
+    phone.raw.send(b"</stream:stream>");
+    for laptop in &mut laptops {
+        laptop.read_until("type='unavailable'");
+    }
+}
+
 #[test]
 fn slow_handover_keeps_the_session_and_the_order() {
     simulated!();
