@@ -91,8 +91,8 @@ pub fn created_by_one_command() {
         cluster.nodes.list.iter().all(|node| node.log().contains("account added"))
     });
     cluster.run_admin_command(0, &["user", "password", &account], "second");
-    for (at, contact) in [(0, "juliet"), (1, "tybalt")] {
-        cluster.run_admin_command(at, &["roster", &account, "add", &jid(contact)], "");
+    for (at, contact) in [(0, "juliet@other.example"), (1, "tybalt@other.example")] {
+        cluster.run_admin_command(at, &["roster", &account, "add", contact], "");
     }
     cluster.heal();
     cluster.check_login(&user, "second", true);

@@ -425,8 +425,13 @@ fn times_in_ids_do_not_go_back_when_a_node_with_a_wrong_clock_is_left_alone() {
         let mut clients = RECIPIENTS.map(|user| online(&site, user, 2, false));
         write_to_all(&mut ann, 1);
         check_order(&mut clients, 1);
+        // they never agree while a clock is wrong
+        site.nodes.wait_until_all_agree();
         site.nodes.list[2].process().shift_clock(-500_000);
-        site.cut_off();
+        for other in [0, 1] {
+            site.network.cut(2, other);
+            site.network.cut(other, 2);
+        }
         wait_for("n2 is alone", || serving_node_count(&site.nodes.list[2]) == Some(1));
         write_to_all(&mut ann, 2);
         check_two_times(&mut clients);
