@@ -388,6 +388,10 @@ fn lone_thawed_node_ignores_what_a_client_has_written_before_it_left() {
     let mut romeo = romeo(&nodes);
     let mut juliet = juliet(&nodes, 0);
     juliet.read_until("from='romeo@localhost/garden'");
+    // otherwise the thawed node asks for an acknowledgement, and that write fails before it reads
+    romeo.read_until("from='juliet@localhost/balcony'");
+    romeo.acknowledge();
+    sleep(SETTLING_TIME);
     freeze(&nodes, 0);
     send_numbered(&mut romeo.raw, "juliet@localhost", 1);
     resume(&mut romeo, &nodes, 1);

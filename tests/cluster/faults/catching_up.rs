@@ -438,6 +438,13 @@ fn times_in_ids_do_not_go_back_when_a_node_with_a_wrong_clock_is_left_alone() {
     });
 }
 
+/// Sets all clocks. Cluster time follows when the nodes hear of the other clocks, as with a change of a row.
+fn shift_cluster_time(site: &Site, ann: &mut Client, millis: i64) {
+    site.nodes.list.iter().for_each(|node| node.process().shift_clock(millis));
+    let item = format!("<item jid='contact{millis}@localhost'/>");
+    ann.ask("ann@localhost", "set", &format!("<query xmlns='jabber:iq:roster'>{item}</query>"));
+}
+
 /// The second message has its place behind the first one, in the future.
 #[test]
 fn device_gets_a_missed_message_that_follows_one_of_clocks_that_were_ahead() {
@@ -449,20 +456,17 @@ fn device_gets_a_missed_message_that_follows_one_of_clocks_that_were_ahead() {
         let mut laptop = Raw::direct(&site.nodes.list[0]);
         laptop.bind("bob", "secret", "laptop");
         laptop.send(b"<presence/>");
-        let shift_clocks = |millis: i64| {
-            site.nodes.list.iter().for_each(|node| node.process().shift_clock(millis));
-            // the nodes compare their clocks meanwhile
-            sleep(Duration::from_secs(3))
-        };
-        shift_clocks(200_000).await;
+        shift_cluster_time(&site, &mut ann, 200_000);
         send_numbered(&mut ann.raw, "bob@localhost", 1);
         bob.wait_for("word 1.");
-        shift_clocks(0).await;
+        shift_cluster_time(&site, &mut ann, 0);
         site.cut_off();
         send_numbered(&mut ann.raw, "bob@localhost", 2);
         laptop.read_until("word 2.");
         site.heal();
         bob.wait_for("word 2.");
+        let times = times_in_ids(&mut bob);
+        assert!(times.len() == 2 && !times.is_sorted(), "no clocks were ahead: {times:?}");
     });
 }
 
@@ -491,11 +495,16 @@ fn times_in_ids_do_not_go_back_when_a_node_starts_beside_one_whose_clock_was_set
 fn check_two_times(clients: &mut [Client]) {
     check_order(clients, 2);
     for client in clients {
-        client.ask("localhost", "get", "<ping xmlns='urn:xmpp:ping'/>");
-        let tags = client.received.split("<stanza-id ").skip(1);
-        let times = Vec::from_iter(tags.filter_map(|tag| tag.split_once(" id='")?.1.get(..16)));
+        let times = times_in_ids(client);
         assert!(times.len() == 2 && times.is_sorted(), "{times:?}");
     }
+}
+
+/// The times in the archive ids of the messages that a client has got so far.
+fn times_in_ids(client: &mut Client) -> Vec<&str> {
+    client.ask("localhost", "get", "<ping xmlns='urn:xmpp:ping'/>");
+    let tags = client.received.split("<stanza-id ").skip(1);
+    tags.filter_map(|tag| tag.split_once(" id='")?.1.get(..16)).collect()
 }
 
 #[test]

@@ -371,6 +371,11 @@ fn presence_from_a_node_that_reads_the_end_of_a_right_late_is_ended() {
         site.nodes.wait_until_all_agree();
         let late_disk = site.nodes.list[2].folder.join("data");
         disk::hang_syncs(&late_disk, true);
+        // after this change, n0 does not wait for n2, which hears of the next one behind its effects
+        let other = "<query xmlns='jabber:iq:roster'><item jid='cyd@localhost'/></query>";
+        owner.ask(&format!("{user}@localhost"), "set", other);
+        let [from, to] = [0, 2].map(|at| site.network.host(at).into());
+        network::set_delay(from, to, Duration::from_millis(100));
         let change = match seed() % 2 {
             0 => "<presence to='bob@localhost' type='unsubscribed'/>".to_owned(),
             _ => format!("<iq type='set' id='end'>{BLOCK_BOB}</iq>"),
@@ -378,7 +383,7 @@ fn presence_from_a_node_that_reads_the_end_of_a_right_late_is_ended() {
         owner.raw.send(change.as_bytes());
         wait_for("the phone is hidden", || !bob.shows_session(&jid));
         phone.raw.send(b"<presence><status>later</status></presence>");
-        owner.wait_for("later");
+        bob.wait_for("<status>later");
         disk::hang_syncs(&late_disk, false);
         site.nodes.wait_until_all_agree();
         wait_for("the phone is hidden again", || !bob.shows_session(&jid));
@@ -401,6 +406,8 @@ fn late_farewell_from_a_node_that_stops_does_not_hide_the_next_login() {
             format!("<message to='{user}@localhost' type='chat'><body>bye</body></message>");
         bob.raw.send(format!("{message}</stream:stream>").as_bytes());
         let _next = site.log_in("bob", 2, &[]);
+        // the node would wait for this connection for longer than its correction takes
+        drop(bob);
         site.nodes.list[0].stop();
         viewer.wait_for("<body>bye");
         wait_for("the new session is shown", || viewer.shows("bob"));

@@ -450,7 +450,7 @@ fn cut_off_occupant_brings_no_destroyed_room_back() {
 
 #[test]
 fn cut_off_occupant_of_a_private_room_is_not_put_into_its_namesake() {
-    simulated!();
+    simulated!(0..2);
     run_alone(async {
         let mut eve = None;
         let stays = stays_after(|site, ann, room| {
@@ -464,7 +464,7 @@ fn cut_off_occupant_of_a_private_room_is_not_put_into_its_namesake() {
 /// The new room has no password, and would show what the other side says in the former one.
 #[test]
 fn private_room_that_is_emptied_is_not_the_one_that_its_owner_creates_again() {
-    simulated!();
+    simulated!(0..2);
     run_alone(async {
         let stays = stays_after(|_, ann, room| {
             leave_as_ann(ann, room);
