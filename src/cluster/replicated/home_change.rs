@@ -148,6 +148,9 @@ impl<R: Replicated> Replicas<R> {
         let orphan = own.filter(|copy| !copy.is_unconfirmed && !members.contains(copy.home_node));
         let FoundReplicas { replicas, senders, may_exist_elsewhere } =
             self.find_replicas(&feature, key, handed_over, orphan.is_none()).await;
+        if let Some(best) = replicas.first() {
+            feature.await_recipients(&best.snapshot.state).await;
+        }
         feature.take_over(key);
         let mut replicas = replicas.into_iter();
         // a state may have ended just before its home node was lost

@@ -134,6 +134,11 @@ pub trait Replicated: Sized + Send + Sync + 'static {
     /// stood still. It does only what is harmless at any later time, and at any node.
     fn replay_late(&self, _state: &Self::State, _step: &StepOf<Self>) {}
 
+    /// Waits until this node can carry out the effects of `state`, which it is about to take over.
+    fn await_recipients(&self, _state: &Self::State) -> impl Future<Output = ()> + Send {
+        std::future::ready(())
+    }
+
     /// Called when this node becomes the home node of `key`, before [`Self::replay`] or
     /// [`Self::load`].
     fn take_over(&self, _key: &str) {}

@@ -1,7 +1,7 @@
 //! Rooms as replicated state: what a room does when its nodes or those of its occupants change.
 
 use std::cell::Cell;
-use std::collections::{HashSet, VecDeque};
+use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -108,6 +108,16 @@ impl Replicated for MucService {
         if step.archived_message().is_some() {
             let stanzas = StepStanzas::of_latest(state, &RoomStep::default());
             self.deliver_effect(RoomEffect::new(state, step, stanzas), Unfinished::default());
+        }
+    }
+
+    async fn await_recipients(&self, state: &RoomState) {
+        let mut nodes = BTreeSet::new();
+        for session in state.occupants().flat_map(|occupant| &occupant.sessions) {
+            nodes.extend(session.session_ref.map(|known| known.owner));
+        }
+        for node in nodes {
+            Box::pin(self.router.adoption.wait_for_unmet_node(node)).await;
         }
     }
 

@@ -200,6 +200,18 @@ impl Adoption {
         }
     }
 
+    /// If this node has never met `node`, waits until that has answered the members, or this node has the
+    /// rows of the sessions that they have adopted from it. No envelope is parked for such a node.
+    pub async fn wait_for_unmet_node(&self, node: NodeId) {
+        let is_met = self.modules.cluster.members().contains(node)
+            || self.router.node_changes.is_known(node)
+            || self.absences.nodes().contains(&node);
+        if !is_met {
+            self.ask_all(ADOPTED, node).await;
+            self.modules.cluster.barrier().await;
+        }
+    }
+
     /// Waits until `node` has answered, or is lost and this node knows where its sessions are.
     pub async fn wait_until_known(&self, node: NodeId) {
         self.wait_for_stage(node, Stage::Forwarded).await;
