@@ -339,7 +339,12 @@ impl MucService {
         deliveries: &mut OccupantDeliveries,
     ) {
         if let RoomRecipients::Addresses(jids) = recipients {
-            return self.add_recipients(jids.iter().map(|jid| (jid, None)), stanza, deliveries);
+            let is_message = stanza.starts_with(b"<message");
+            let addressees = jids.iter().map(|jid| {
+                let recorded = if is_message { self.disputed_session(step, jid) } else { None };
+                (jid, recorded)
+            });
+            return self.add_recipients(addressees, stanza, deliveries);
         }
         let before = deliveries.elsewhere.len();
         let listeners = step.listeners(recipients).map(|one| (&one.jid, one.session_ref));
@@ -348,6 +353,18 @@ impl MucService {
         // ended, and leave the room separately
         let others = deliveries.elsewhere.split_off(before).into_iter();
         deliveries.elsewhere.extend(others.filter(|(to, _)| !self.modules.serves(to.domain())));
+    }
+
+    /// The session that the room has recorded for the occupant `jid`, if the session table prefers another
+    /// one to that of this node. Only then is it worth a search of all occupants.
+    fn disputed_session(&self, step: &StepStanzas, jid: &Jid) -> Option<SessionRef> {
+        let sessions = &self.modules.sessions;
+        let local = sessions.local_sessions(&jid.bare());
+        let session = local.iter().find(|it| *it.jid.as_jid() == *jid)?;
+        sessions.successor_of(session)?;
+        let all = RoomRecipients::All;
+        let listener = step.listeners(&all).find(|one| one.jid == *jid)?;
+        listener.session_ref
     }
 
     /// Adds a stanza to the envelope of each node on which a recipient has a session. Recipients

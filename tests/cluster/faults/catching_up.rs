@@ -337,6 +337,26 @@ fn occupant_gets_the_last_message_of_a_room_whose_nodes_fall_silent_before_the_n
     });
 }
 
+/// Bob's node wakes to the row of the session that another node has adopted.
+#[test]
+fn recalled_occupant_gets_the_last_message_although_a_silent_node_has_adopted_its_session() {
+    simulated!(0..4);
+    run_alone(async {
+        let site = Site::start();
+        let [mut ann, mut bob] = enter_room_of_two_nodes(&site);
+        bob.raw.send(format!("<enable xmlns='{SM}' resume='true'/>").as_bytes());
+        bob.wait_for("<enabled");
+        site.nodes.wait_until_all_agree();
+        site.nodes.list[2].signal("-STOP");
+        say_in_that_room(&site, &mut ann, 1);
+        ann.wait_for("word 1.");
+        let has_adopted = |at: usize| site.nodes.list[at].log().contains("adopted sessions of");
+        wait_for("the session is adopted", || has_adopted(0) || has_adopted(1));
+        sleep(Duration::from_millis(50)).await;
+        check_order_after_waking_alone(&site, &mut bob);
+    });
+}
+
 /// The backup node wakes first. It still reports a link with Bob's node, and would relay to it.
 #[test]
 fn message_that_a_room_has_finished_without_its_frozen_node_keeps_its_place_there() {
