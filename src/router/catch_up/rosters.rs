@@ -126,12 +126,18 @@ async fn changed_in(
     Ok(LateContacts { account: account.clone(), contacts })
 }
 
+/// Returns whether the sessions of this node get the pushes.
 async fn request_push(router: &Router, late: &LateContacts) -> bool {
+    // the home node pushes to the sessions that it knows, and may just have met this node
+    let home = router.home_node_of(&late.account);
+    if home != router.me() {
+        router.modules.cluster.barrier_with(home).await;
+    }
     let Ok(contacts) = late.read(router).await else { return false };
     let request = (late.clone(), RosterSummary::of(&contacts).version());
     match router.modules.cluster.call_home(PUSH, late.account.as_str(), &request).await {
         Err(CallError::OlderVersion) => push(router, late, &request.1).await,
-        answer => answer == Ok(true),
+        answer => answer == Ok(true) && router.home_node_of(&late.account) == home,
     }
 }
 
