@@ -12,7 +12,7 @@ use jabiru_cluster::ephemeral_rows::SessionRow;
 use jabiru_net::ack_window::AckWindow;
 use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::csi::CsiState;
-use jabiru_session_manager::dedup::DedupId;
+use jabiru_session_manager::dedup::{DedupId, fetched_id};
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
 use jabiru_session_manager::offline_copies::CopyStage;
 use jabiru_session_manager::offline_rules::{OfflineDecision, decide_offline};
@@ -159,6 +159,9 @@ impl OfflineMessages {
             else {
                 continue;
             };
+            if is_copy_of_fetched(&session, bytes, dedup_id) {
+                continue;
+            }
             let token = modules.offline.token_of_stored(&session.jid, dedup_id, 0);
             let tag = session.known_id(dedup_id).unwrap_or(dedup_id);
             match modules.sessions.write_to(&session, bytes.clone(), token, tag) {
@@ -291,6 +294,14 @@ impl OfflineMessages {
             }
         }
     }
+}
+
+/// Whether `stanza` is the carbon copy of a message that the client has fetched from its archive. A round of
+/// catching up leaves that message out, so the copy could follow later ones.
+fn is_copy_of_fetched(session: &BoundSession, stanza: &[u8], dedup_id: DedupId) -> bool {
+    let account = session.jid.as_jid().bare_str().as_bytes();
+    written_attribute(stanza, b" from='") == account
+        && session.dedup_window().contains(fetched_id(account, dedup_id))
 }
 
 fn lacks_copy(item: &OutboxItem<DeliveryToken>) -> bool {
