@@ -214,11 +214,9 @@ pub(super) fn merge_replicas_by_row(
     left.extend(turn_away_strangers(state, &other, &mut step));
     left.extend(turn_away_strangers(&other, state, &mut step));
     let base = match (&state.fork, &other.fork) {
-        // the private room's settings stay, because the merged room shows its messages
+        // the private room's settings and members stay, because the merged room shows its messages
         _ if is_open_namesake(&other, state) => None,
-        _ if is_open_namesake(state, &other) => {
-            Some(StoredRoom { settings: state.stored.settings.clone(), ..StoredRoom::default() })
-        }
+        _ if is_open_namesake(state, &other) => Some(state.stored.clone()),
         // a side that has changed thousands of affiliations no longer knows the common state
         (Some(_), Some(_)) => state.merge_base().or_else(|| other.merge_base()),
         // A node that was only stalled has not lost the others, so it has no fork. Neither has a

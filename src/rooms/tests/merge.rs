@@ -344,6 +344,7 @@ fn private_room_is_not_opened_by_one_that_its_owner_has_created_elsewhere() {
         open.enter("ann/y");
         open.configure("ann/y", "");
         open.enter("eve");
+        open.administer("ann/y", "jid='eve@im' affiliation='member'");
         for (ours, theirs) in [(&private, &open.state), (&open.state, &private)] {
             let mut merged = ours.clone();
             merge_replicas(&mut merged, theirs.clone(), 5_000);
