@@ -416,6 +416,45 @@ fn new_session_catches_up_on_a_room_message_that_the_replaced_one_has_left() {
     });
 }
 
+/// A round leaves such a message out, so its copy could follow later ones. Either device may take it
+/// from the mailbox when the first one has lost its connection.
+#[test]
+fn device_gets_no_carbon_copy_of_a_stored_message_that_it_has_read_in_the_archive() {
+    simulated!();
+    run_alone(async {
+        let site = Site::start();
+        site.cut_off();
+        let mut ann = online(&site, "ann", 0, true);
+        send_numbered(&mut ann.raw, "bob@localhost", 1);
+        confirm(&mut ann, 2);
+        let mut first = online(&site, "bob", 0, true);
+        first.wait_for("word 1.");
+        let mut devices = ["phone", "laptop"].map(|resource| {
+            let mut device =
+                Client { raw: Raw::direct(&site.nodes.list[0]), received: String::new() };
+            device.raw.bind("bob", "secret", resource);
+            device.raw.send(b"<iq type='set' id='c'><enable xmlns='urn:xmpp:carbons:2'/></iq>");
+            device.raw.send(b"<presence/>");
+            device.wait_for("<presence");
+            device.ask("bob@localhost", "set", "<query xmlns='urn:xmpp:mam:2'/>");
+            assert_eq!(message_numbers(&device.received), [1]);
+            device.received.clear();
+            device
+        });
+        drop(first);
+        wait_for("a device takes the message", || {
+            devices.iter_mut().any(|device| {
+                device.received += &device.raw.read_available();
+                device.received.contains("word 1.")
+            })
+        });
+        for device in &mut devices {
+            device.ask("localhost", "get", "<ping xmlns='urn:xmpp:ping'/>");
+            assert!(!device.received.contains("<received "), "{}", device.received);
+        }
+    });
+}
+
 /// Held messages are sorted by these times. Odd seeds set the clock of the other node back.
 #[test]
 fn times_in_ids_do_not_go_back_with_one_of_two_clocks() {
