@@ -337,7 +337,7 @@ fn occupant_gets_the_last_message_of_a_room_whose_nodes_fall_silent_before_the_n
     });
 }
 
-/// Bob's node wakes to the row of the session that another node has adopted.
+/// Bob's node wakes alone, and knows nothing of the adoption.
 #[test]
 fn recalled_occupant_gets_the_last_message_although_a_silent_node_has_adopted_its_session() {
     simulated!(0..4);
