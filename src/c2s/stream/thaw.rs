@@ -13,6 +13,7 @@ use jabiru_net::read_pause::ReadPause;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::BoundSession;
 use jabiru_store::copies::absent_nodes;
+use jabiru_util::info;
 use jabiru_xml::framer::Frame;
 use jabiru_xmpp::namespaces::{CLIENT, STREAM_MANAGEMENT};
 
@@ -103,6 +104,14 @@ impl C2sStream<'_> {
                 // get later times here than those that it has sent there since.
                 if absent_nodes(&listener.cluster).is_empty() || !is_abandoned(connection).await {
                     return Ok(());
+                }
+                let bytes = connection.buffer.len();
+                if bytes > 0 {
+                    info!(
+                        session = ?number,
+                        bytes,
+                        "a client has left during a standstill: its last stanzas count only if it sends them again"
+                    );
                 }
                 C2sStreamEnd::ConnectionClosed
             }
