@@ -41,6 +41,10 @@ use serde::{Deserialize, Serialize};
 use crate::accounts::external_accounts::ExternalAccounts;
 use crate::accounts::sha512_keys::sha512_keys_change;
 
+/// How long the creation of an account waits for this node's clock to reach the time of the request.
+/// This is an unmeasured default.
+const CLOCK_WAIT_MILLIS_MAX: u64 = 1_000;
+
 /// The row of each account, with its field times. The index has the times of removed and recreated
 /// accounts.
 pub const ACCOUNTS: OwnerTable<(), Bytes> = OwnerTable::of_names(1, "accounts")
@@ -362,11 +366,26 @@ impl AccountStore {
         let sha512_keys = sha512_keys_change(account, &credentials);
         let mut creation = self.creation_change(account, credentials);
         if let Some(millis) = asked_millis {
-            creation = creation.created_at(millis.min(self.durable.cluster_time_millis()));
+            creation = creation.created_at(self.creation_millis(account, millis).await?);
         }
         let confirmation = self.durable.change([creation]).await?;
         self.store_sha512_keys(account, sha512_keys).await;
         Ok(confirmation)
+    }
+
+    /// The incarnation that a request creates, which is the same at each node that carries it out. It
+    /// follows the end of a former account, and is not in the future: messages before it are hidden.
+    async fn creation_millis(&self, account: &BareJid, asked: u64) -> Result<u64, StoreError> {
+        let ended = self.removed_name(account)?.map_or(0, |removed| removed.at_millis);
+        let millis = asked.max(ended.saturating_add(1));
+        let ahead = millis.saturating_sub(self.durable.cluster_time_millis());
+        if ahead > CLOCK_WAIT_MILLIS_MAX {
+            return Ok(self.durable.cluster_time_millis());
+        }
+        if ahead > 0 {
+            tokio::time::sleep(Duration::from_millis(ahead)).await;
+        }
+        Ok(millis)
     }
 
     /// Builds the database change that creates an account, without applying it. The caller must

@@ -173,7 +173,7 @@ impl DurableChange {
 
     /// Dates the creation of a row that is merged by fields, in milliseconds since 1970. Nodes that
     /// carry out the same request then create the same incarnation. It has no effect if the store has a
-    /// row or a tombstone with this key.
+    /// row with this key, or a tombstone that is not older.
     #[must_use]
     pub fn created_at(self, millis: u64) -> Self {
         let time = hlc_from_millis(millis);

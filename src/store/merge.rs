@@ -240,7 +240,7 @@ pub(super) fn updated_value(
     let Some(codec) = codec else { return Some(new.clone()) };
     let (value, times) = split_field_times(new);
     // from a backup, or by `DurableChange::created_at`
-    let has_own_times = times.as_ref().is_some_and(|times| times.edit_time == 0);
+    let own_times = times.as_ref().filter(|times| times.edit_time == 0).cloned();
     let edit = times.filter(|times| times.edit_time > 0);
     let create = |former: u64, ended_at: u64| {
         // the clock may have been ahead when the former incarnation was created
@@ -261,11 +261,18 @@ pub(super) fn updated_value(
         times.append_to(value.to_vec())
     };
     let Some(old) = old.filter(|old| old.value.is_some()) else {
-        if old.is_none() && has_own_times {
+        if old.is_none() && own_times.is_some() {
             return Some(new.clone());
         }
         let former = old.and_then(|removed| removed_incarnation(removed.change_id)).unwrap_or(0);
-        return edit.is_none().then(|| create(former, old.map_or(0, |removed| removed.stamp.time)));
+        let ended_at = old.map_or(0, |removed| removed.stamp.time);
+        if let Some(mut times) = own_times
+            && millis_from_hlc(times.incarnation) > millis_from_hlc(former.max(ended_at))
+        {
+            times.add_former_incarnation(former);
+            return Some(times.append_to(value.to_vec()));
+        }
+        return edit.is_none().then(|| create(former, ended_at));
     };
     let new_without_times = || Some(new.slice_ref(value));
     let Some(mut live) = LiveRow::of(codec, old) else { return new_without_times() };
@@ -628,6 +635,20 @@ mod tests {
         one.remove(2);
         edit_fields(&mut two, 9, &[("password", "newer")]);
         assert_eq!(synchronize(&mut one, &mut two), None);
+    }
+
+    #[test]
+    fn dated_creation_keeps_its_time_only_if_that_is_after_the_removal() {
+        for (asked, expected) in [(1, 9), (5, 9), (6, 6)] {
+            let (mut one, _) = split_copies(false);
+            one.remove(5);
+            let time = hlc_from_millis(asked);
+            let times = FieldTimes { incarnation: time, ..FieldTimes::default() };
+            one.put(9, &times.append_to(value(&[("password", "new")]).to_vec()));
+            assert_eq!(millis_from_hlc(one.incarnation()), expected);
+            let row = LiveRow::of(&LETTERS, one.row.as_ref().expect("there")).expect("readable");
+            assert_eq!(row.times.former_tags.len(), 1);
+        }
     }
 
     #[test]

@@ -20,17 +20,17 @@ fn jid(user: &str) -> String {
 
 impl PartitionedNodes {
     fn begin(users: &[&str]) -> PartitionedNodes {
-        Self::begin_with(users, |_| {})
+        Self::begin_with(|nodes| users.iter().for_each(|user| nodes.account(user, "first")), |_| {})
     }
 
     /// `meanwhile` runs when the packets of n0 have just begun to be lost.
-    fn begin_with(users: &[&str], meanwhile: impl FnOnce(&Nodes)) -> PartitionedNodes {
+    fn begin_with(before: impl FnOnce(&Nodes), meanwhile: impl FnOnce(&Nodes)) -> PartitionedNodes {
         let network = TestNetwork::build(2);
         let mut nodes = Nodes::prepare_at(network.placements(), "");
         nodes.list.iter_mut().for_each(Node::spawn);
         nodes.list.iter_mut().for_each(Node::wait_until_serving);
         nodes.wait_until_all_agree();
-        users.iter().for_each(|user| nodes.account(user, "first"));
+        before(&nodes);
         network.cut(0, 1);
         meanwhile(&nodes);
         network.cut(1, 0);
@@ -79,16 +79,23 @@ pub fn password_and_ban() {
 }
 
 /// The home node creates an account, but its answer is lost. The other node creates it again.
-pub fn created_by_one_command() {
+/// `prepare` gets the name of the user.
+pub fn created_by_one_command(prepare: impl FnOnce(&Nodes, &str)) {
     let names: [NodeName; 2] = ["n0", "n1"].map(|name| name.parse().expect("a name"));
     let is_at_n0 = |user: &String| home_node(jid(user).as_bytes(), &names) == names.first();
     let user = (0..100).map(|number| format!("u{number}")).find(is_at_n0).expect("a name");
     let account = jid(&user);
-    let cluster = PartitionedNodes::begin_with(&[], |nodes| {
+    let count_at = |node: &Node| node.log().matches("account added").count();
+    let mut counts: Vec<usize> = Vec::new();
+    let before = |nodes: &Nodes| {
+        prepare(nodes, &user);
+        counts.extend(nodes.list.iter().map(count_at));
+    };
+    let cluster = PartitionedNodes::begin_with(before, |nodes| {
         run_admin_command(&nodes.list[1], &["user", "add", &account], "first");
     });
     wait_for("both nodes have created it", || {
-        cluster.nodes.list.iter().all(|node| node.log().contains("account added"))
+        cluster.nodes.list.iter().zip(&counts).all(|(node, count)| count_at(node) > *count)
     });
     cluster.run_admin_command(0, &["user", "password", &account], "second");
     for (at, contact) in [(0, "juliet@other.example"), (1, "tybalt@other.example")] {

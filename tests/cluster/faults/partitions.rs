@@ -57,7 +57,27 @@ fn group_keeps_an_owner_and_the_members_of_both_sides() {
 #[test]
 fn account_that_one_command_creates_on_both_sides_keeps_the_changes_of_both() {
     simulated!();
-    run_alone(async { accounts::created_by_one_command() });
+    run_alone(async { accounts::created_by_one_command(|_, _| {}) });
+}
+
+#[test]
+fn one_command_creates_one_account_under_the_name_of_a_removed_one() {
+    simulated!();
+    run_alone(async {
+        accounts::created_by_one_command(|nodes, user| {
+            nodes.account(user, "former");
+            nodes.list[0].jabiru(&["user", "remove", &format!("{user}@localhost")], "");
+            nodes.wait_until_all_agree();
+        });
+    });
+}
+
+#[test]
+fn one_command_creates_one_account_if_the_clock_of_its_node_is_a_little_ahead() {
+    simulated!();
+    run_alone(async {
+        accounts::created_by_one_command(|nodes, _| nodes.list[1].process().shift_clock(100));
+    });
 }
 
 #[test]
