@@ -628,6 +628,12 @@ impl Cluster {
         self.state.lock().core.membership.is_heard_by_all(now)
     }
 
+    /// The members that may have sessions, and with which this node has no working link. A new node may never
+    /// meet them, and [`Self::has_pending_members`] does not tell it so.
+    pub fn unreported_members(&self) -> Vec<NodeId> {
+        self.state.lock().core.membership.unreported_members()
+    }
+
     /// Whether any node is about to become a member (see `is_pending_member`).
     pub fn has_pending_members(&self) -> bool {
         self.state.lock().core.has_pending_members()

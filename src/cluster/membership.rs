@@ -429,6 +429,19 @@ impl Membership {
         reported.into_iter().any(|id| self.is_pending_member(*id))
     }
 
+    /// The members that may have sessions, and with which this node reports no link.
+    pub(super) fn unreported_members(&self) -> Vec<NodeId> {
+        let mut members = Vec::new();
+        for (id, peer) in &self.peers {
+            // a node that cannot write to its disk announces `Joining` too, but has had rows
+            let has_joined = peer.state != NodeState::Joining || peer.announced_version > Some(0);
+            if peer.is_visible() && has_joined && !self.reported_links.contains(id) {
+                members.push(*id);
+            }
+        }
+        members
+    }
+
     /// Whether each member has heard this node so recently that it cannot have given it up, which
     /// takes a silence of twice `fresh_max`.
     pub(super) fn is_heard_by_all(&self, now: Moment) -> bool {

@@ -69,8 +69,8 @@ const AWAIT_MISSED: Service<NodeId, ()> =
         .deadline(STEP_TIME_MAX)
         .repeatable();
 
-/// Asks a node to answer when it has adopted its share of the sessions of all lost nodes. The answer
-/// says whether a loss was being settled.
+/// Asks a node to answer when it has adopted its share of the sessions of all lost nodes, also of those
+/// that it is about to give up. The answer says whether a loss was being settled.
 const AWAIT_ADOPTIONS: Service<(), bool> =
     Service::new(132, "adoptions that are under way", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(STEP_TIME_MAX)
@@ -181,6 +181,9 @@ impl Adoption {
             this.router.resumption.successors_at(lost)
         });
         cluster.serve_async(AWAIT_ADOPTIONS, self, |this, ()| async move {
+            for node in this.modules.cluster.unreported_members() {
+                this.modules.cluster.barrier_with(node).await;
+            }
             let losses: Vec<Arc<Loss>> = this.losses.lock().values().cloned().collect();
             for loss in &losses {
                 loss.reach(Stage::Adopted).await;

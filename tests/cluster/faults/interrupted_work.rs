@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use jabiru::cluster::home_node::{home_node, rendezvous_order};
 use jabiru::cluster::node::NodeName;
-use jabiru_simulator::{disk, seed, simulated};
+use jabiru_simulator::{disk, network, seed, simulated};
 
 use super::net::TestNetwork;
 use crate::support::raw::Raw;
@@ -440,6 +440,42 @@ fn event_outlives_a_node_that_has_confirmed_its_item_just_when_it_was_left_alone
     wait_for("the loss is noticed", || nodes.list[other].log().contains("node gone"));
     (0..3).for_each(|at| network.heal(at));
     nodes.list[home].start();
+    expect(&mut phone, "<entry ");
+}
+
+#[test]
+fn event_reaches_a_session_whose_node_has_fallen_silent_just_before_the_home_node_starts() {
+    simulated!();
+    const SERVICE: &str = "pubsub.localhost";
+    let (hosts, mut nodes, [home, one, other]) = start("pubsub.localhost/news", "");
+    nodes.list[home].jabiru(&["pubsub", "add", SERVICE, "news"], "");
+    let owner = ["pubsub", "affiliate", SERVICE, "news", "juliet@localhost", "owner"];
+    nodes.list[home].jabiru(&owner, "");
+    nodes.list[home].stop();
+    nodes.wait_until_those_agree(&[one, other]);
+    let mut phone = device(&nodes, other, "phone");
+    let subscribe = format!("<subscribe node='news' jid='{ROMEO}'/>");
+    phone.raw.send(pubsub_set("follow", SERVICE, &subscribe).as_bytes());
+    expect(&mut phone, "id='follow'");
+    // once they have measured this, nodes give each other up only after 2 s
+    for (from, to) in [(one, other), (other, one)] {
+        network::set_delay(hosts.host(from).into(), hosts.host(to).into(), GAP * 4 / 3);
+    }
+    sleep(Duration::from_secs(4));
+    nodes.list[other].lose_power();
+    sleep(4 * GAP);
+
+    nodes.list[home].spawn();
+    wait_for("it serves again", || {
+        nodes.list[home].log().matches("this node serves clients").count() == 2
+    });
+    assert_eq!(nodes.list[home].sessions(), [format!("{ROMEO}/phone")]);
+    let mut juliet = juliet(&nodes, home);
+    let item = "<publish node='news'><item id='1'><entry xmlns='urn:example'/></item></publish>";
+    juliet.send(pubsub_set("item", SERVICE, item).as_bytes());
+    juliet.read_until("id='item'");
+    let answer = phone.resume(&nodes, one);
+    assert!(answer.starts_with("<resumed"), "{answer}");
     expect(&mut phone, "<entry ");
 }
 
