@@ -23,7 +23,7 @@ use crate::archive::store::imported_ids::MessageFinder;
 use crate::archive::store::overlaps::{PageCursor, QueryOrigin, select_unseen};
 use crate::archive::store::paging::{ArchiveEntries, ArchivePage, ArchivePageError, ArchiveQuery};
 use crate::archive::store::record::ArchiveEntry;
-use crate::archive::store::sequence::has_hole;
+use crate::archive::store::sequence::{HANDOVER_MICROS_MAX, has_hole};
 
 /// Time after which a query gets an error. It is longer than the waits for other nodes and for the
 /// latest messages together, after which a query is still answered.
@@ -142,11 +142,17 @@ fn find_place(
         return Ok(cursor.seen());
     }
     if let Some(entry) = finder.find(id)? {
-        let was_earlier = |own: &ArchiveId| {
-            *own < entry.id && (entry.record.is_resent() || entry.own_id() != Some(*own))
+        let earlier_place = |own: ArchiveId| {
+            if own > entry.id && entry.record.is_resent() {
+                // a clock was wrong, so the id does not tell its first place
+                let micros = entry.id.micros.saturating_sub(HANDOVER_MICROS_MAX);
+                return Some(ArchiveId { micros, dedup_id: 0 });
+            }
+            let has_moved = entry.record.is_resent() || entry.own_id() != Some(own);
+            (own < entry.id && has_moved).then_some(own)
         };
         let first_place =
-            id.parse().ok().filter(was_earlier).filter(|_| named == NamedAs::LowerBound);
+            id.parse().ok().and_then(earlier_place).filter(|_| named == NamedAs::LowerBound);
         let Some(first_place) = first_place else { return Ok(entry.id) };
         // the client may have got it from the former home node, before the messages in between
         (origin.known, origin.is_estimated) = (Some(entry.id), true);

@@ -1,7 +1,7 @@
 //! Messages that a node or a client sends again are archived once, and in their sender's order.
 
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use jabiru::cluster::home_node::home_node;
 use jabiru::cluster::node::NodeName;
@@ -142,6 +142,37 @@ fn query_stamps_an_overtaken_message_with_the_time_in_its_id() {
     assert_eq!(texts(result), ["slow"], "{page}");
     let micros = i64::from_str_radix(&attribute(result, " id")[..16], 16).expect("a time");
     assert_eq!(date::parse(&attribute(result, " stamp")), Some(micros / 1_000 * 1_000), "{page}");
+}
+
+/// The former home node may have delivered it under that id. With that node, the only right clock is lost.
+#[test]
+fn resent_message_keeps_the_time_in_its_id_when_cluster_time_goes_back() {
+    simulated!();
+    let nodes = Nodes::start(3);
+    let [from, to] = [0, 1].map(|node| users_at_home(&nodes, node).remove(0));
+    nodes.account(&from, "secret");
+    nodes.account(&to, "secret");
+    let mut writer = log_in(&nodes.list[0], &from);
+    let mut reader = log_in(&nodes.list[2], &to);
+    for (node, millis) in [(2, -500_000), (0, 500_000)] {
+        nodes.list[node].process().shift_clock(millis);
+        // the nodes compare their clocks meanwhile
+        sleep(Duration::from_secs(3));
+    }
+
+    nodes.list[1].signal("-STOP");
+    let sent = UNIX_EPOCH.elapsed().expect("a time").as_micros();
+    writer.send(chat(&to, "1", "resent").as_bytes());
+    let message = reader.read_until("</message>");
+    let id = attribute(message.rsplit("<stanza-id").next().expect("an id"), " id");
+    let micros = u128::from_str_radix(&id[..16], 16).expect("a time");
+    assert!(micros.abs_diff(sent) < 100_000, "sent at {sent}, but the id has {micros}");
+    let set = format!("<set xmlns='http://jabber.org/protocol/rsm'><before>{id}</before></set>");
+    let request = format!("<query xmlns='urn:xmpp:mam:2'>{set}</query>");
+    reader.send(format!("<iq type='set' id='q'>{request}</iq>").as_bytes());
+    let answer = reader.read_until("</iq>");
+    assert!(answer.contains("<fin ") && texts(&answer).is_empty(), "{answer}");
+    nodes.list[1].signal("-CONT");
 }
 
 #[test]

@@ -144,7 +144,8 @@ fn find_later(
     }
 }
 
-/// Finds the first copy of a message that two home nodes have archived, by the id of the second.
+/// Finds the first copy of a message that two home nodes have archived, by the id of the second, or a
+/// message whose id is from a clock that was ahead.
 fn find_earlier(
     messages: &impl ArchiveEntries,
     id: ArchiveId,

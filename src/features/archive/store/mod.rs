@@ -6,7 +6,7 @@
 //! sends messages to that node. The home node gives each message a position: a time in microseconds
 //! since 1970 that is later than all earlier positions in the archive. A message's id consists of
 //! the time at which it was sent there and its deduplication id. Both stay the same if a node sends
-//! the message again, so every home node gives it the same id. That time is usually also its
+//! the message again, so every home node gives it the same id, whatever its clock shows. That time is usually also its
 //! position; if not, the record has the id (`ArchiveRecord::known_id`). Devices sort by it, so it never
 //! goes back from one message of a sender to the next (`sender_times`). The tail
 //! of an archive (`Tail`) is the in-memory state needed to append to it.
@@ -105,10 +105,6 @@ const MESSAGE_BYTES: usize = 16 << 10;
 /// later requests of the account wait behind the query. This is an unmeasured default, twice as
 /// long as a write may take before the disk counts as failing.
 const STORED_TIME_MAX: Duration = Duration::from_secs(10);
-
-/// How far the time in an id may be behind cluster time, in microseconds. An id that is much further
-/// from its place could not be found.
-const SENT_BEHIND_MICROS_MAX: u64 = RESENT_MICROS_MAX / 2;
 
 /// How far a message's time may move its place ahead of cluster time, in microseconds. Beyond that, a
 /// clock is wrong. This is an unmeasured default.
@@ -289,19 +285,21 @@ impl ArchiveStore {
             return Some(id);
         }
         let now_millis = self.durable.cluster_time_millis();
+        let now = now_millis.saturating_mul(1_000);
         let mut sent = origin.sent_micros;
         if let Some(from) = &message.from {
             sent = tail.senders.in_order(from, sent);
         }
-        let sent = plausible_time(sent, now_millis.saturating_mul(1_000));
+        // a clock that is ahead moves neither a place nor the ids of later messages
+        let plausible = Some(sent)
+            .filter(|sent| (1..=now.saturating_add(SENT_AHEAD_MICROS_MAX)).contains(sent));
         // a former home node may have given later places, and a separation covers no older ones
         let is_placed_now = origin.is_repeated
-            || sent.is_none_or(|sent| (sent + HANDOVER_MICROS_MAX) / 1_000 < now_millis);
+            || plausible.is_none_or(|sent| (sent + HANDOVER_MICROS_MAX) / 1_000 < now_millis);
         let earliest = self.new_position(if is_placed_now { now_millis } else { 0 });
-        let id = tail.assign_id(earliest.max(sent.unwrap_or(0)), origin.dedup_id);
-        // the place is far ahead if it follows a message from a wrong clock
-        let sent = sent.filter(|sent| id.micros - sent <= RESENT_MICROS_MAX);
-        let known_id = ArchiveId { micros: sent.unwrap_or(id.micros), ..id };
+        let id = tail.assign_id(earliest.max(plausible.unwrap_or(0)), origin.dedup_id);
+        let micros = time_in_id(plausible.unwrap_or(origin.sent_micros), id.micros, now);
+        let known_id = ArchiveId { micros, ..id };
         let mut record = ArchiveRecord {
             // assigned when the message is written
             number: 0,
@@ -570,23 +568,35 @@ impl Tail {
     }
 }
 
-/// The time in the id of a message that was sent at the time `sent`. `None` if that is unknown, or from
-/// a clock that is ahead.
-fn plausible_time(sent: u64, now: u64) -> Option<u64> {
-    let is_usable = (1..=now.saturating_add(SENT_AHEAD_MICROS_MAX)).contains(&sent);
-    is_usable.then_some(sent.max(now.saturating_sub(SENT_BEHIND_MICROS_MAX)))
+/// The time in the id of a message with the position `place`. It is `sent` whenever the message can be found
+/// by that, because another home node may have another place and another time. `sent` is 0 if it is unknown.
+fn time_in_id(sent: u64, place: u64, now: u64) -> u64 {
+    // the place is far ahead if it follows a message from a wrong clock
+    let is_usable = (1..=place.saturating_add(RESENT_MICROS_MAX)).contains(&sent)
+        && place <= now.max(sent).saturating_add(RESENT_MICROS_MAX);
+    if is_usable { sent.max(place.saturating_sub(RESENT_MICROS_MAX)) } else { place }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    const MINUTE: u64 = 60_000_000;
+
     #[test]
     fn times_keep_their_order_however_long_messages_have_waited() {
-        let time =
-            |seconds: u64| Some(plausible_time(seconds * 1_000_000, 600_000_000)? / 1_000_000);
-        assert_eq!([1, 299, 301, 589, 601].map(time), [300, 300, 301, 589, 601].map(Some));
-        assert_eq!([0, 602].map(time), [None; 2]);
+        let time = |sent: u64| time_in_id(sent * MINUTE, 100 * MINUTE, 100 * MINUTE) / MINUTE;
+        assert_eq!([1, 89, 91, 100, 110].map(time), [90, 90, 91, 100, 110]);
+        assert_eq!([0, 111].map(time), [100; 2]);
+    }
+
+    #[test]
+    fn home_nodes_whose_clocks_differ_give_a_message_the_same_id() {
+        let time = |(place, now): (u64, u64)| {
+            time_in_id(100 * MINUTE, place * MINUTE, now * MINUTE) / MINUTE
+        };
+        assert_eq!([(90, 90), (100, 90), (110, 90), (110, 110)].map(time), [100; 4]);
+        assert_eq!(time((900, 100)), 900, "it follows a message from the far future");
     }
 
     #[test]

@@ -59,7 +59,7 @@ pub struct LoggedMessage {
 }
 
 /// Maximum time between the id of a message and its place, in microseconds. This is far longer
-/// than one node waits for another to acknowledge a message.
+/// than one node waits for another to acknowledge a message. Nodes of 0.2.0 search no further.
 pub const RESENT_MICROS_MAX: u64 = 600_000_000;
 
 /// How far a position may be ahead of the clock for ordinary reasons, in microseconds. This is an

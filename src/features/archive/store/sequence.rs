@@ -20,7 +20,7 @@ pub(super) const PROMPT_MICROS_MAX: u64 = 1_000_000;
 
 /// How long two nodes may both act as the home node while they are connected, in microseconds.
 /// This is an unmeasured default, longer than it takes to notice that a node is lost.
-pub(super) const HANDOVER_MICROS_MAX: u64 = 10_000_000;
+pub(crate) const HANDOVER_MICROS_MAX: u64 = 10_000_000;
 
 /// Whether a message from another node calls for [`check_archive`]. `last_own` is the last position that
 /// this node has assigned in the archive, if it has its end in memory. `changed` is when the members have
