@@ -151,6 +151,13 @@ impl ClusterClock {
         self.last_reading = Some(at);
     }
 
+    /// If this node is alone, and keeps a time that its clock does not show: how many milliseconds that time
+    /// is ahead.
+    pub(super) fn kept_offset_millis(&self) -> Option<i64> {
+        let kept = self.kept.filter(|_| self.offsets_millis.is_empty())?;
+        Some(kept.offset_millis).filter(|offset| offset.saturating_abs() > LEAP_MILLIS_MIN)
+    }
+
     /// What [`offset_despite_leap`] needs until the next event. 0 if only the local clock counts.
     pub(super) fn origin_millis(&self, at: ClockReading) -> i64 {
         match self.offsets_millis.is_empty() && self.kept.is_none() {

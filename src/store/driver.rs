@@ -42,6 +42,7 @@ impl DurableTables {
     pub async fn keep_in_sync(self: Arc<Self>) {
         let mut members = self.cluster.watch_members();
         let mut is_lagging = false;
+        let mut is_time_kept = false;
         loop {
             let current = Arc::clone(&members.borrow_and_update());
             self.handle_event(DurableEvent::Members(current));
@@ -65,6 +66,7 @@ impl DurableTables {
                 self.core.lock().is_commit_slow = is_commit_slow;
                 self.handle_event(DurableEvent::Tick);
                 is_lagging = self.report_deletion_lag(is_lagging);
+                is_time_kept = self.report_kept_time(is_time_kept);
                 let (has_caught_up, is_clock_in_sync) = {
                     let core = self.core.lock();
                     (core.has_caught_up(), core.clock.is_local_in_sync(self.read_clocks()))
@@ -74,6 +76,20 @@ impl DurableTables {
                 self.fill_wanted_gaps();
             }
         }
+    }
+
+    /// Logs when this node, left alone, begins to keep a time that its clock does not show. Returns whether
+    /// it does.
+    fn report_kept_time(&self, was_kept: bool) -> bool {
+        let offset = self.core.lock().clock.kept_offset_millis();
+        if let Some(milliseconds) = offset.filter(|_| !was_kept) {
+            warn!(
+                milliseconds,
+                "this node is alone, and keeps the cluster's time for up to an hour, although its \
+                 clock differs. If the clock is right, restart the node to use it at once"
+            );
+        }
+        offset.is_some()
     }
 
     /// Registers the handlers of the other nodes' requests.

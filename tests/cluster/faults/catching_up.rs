@@ -494,6 +494,7 @@ fn times_in_ids_do_not_go_back_when_a_node_with_a_wrong_clock_is_left_alone() {
         wait_for("n2 is alone", || serving_node_count(&site.nodes.list[2]) == Some(1));
         write_to_all(&mut ann, 2);
         check_two_times(&mut clients);
+        wait_for("n2 warns", || site.nodes.list[2].log().contains("keeps the cluster's time"));
     });
 }
 
