@@ -219,17 +219,29 @@ fn query_is_refused_while_the_first_message_of_an_archive_is_out_of_reach() {
     assert!(answer.contains("a server that cannot be reached"), "{answer}");
 }
 
+/// The name of an account whose home node is n1 until n2 serves.
+fn user_that_moves_from_n1_to_n2(nodes: &Nodes) -> String {
+    let names: Vec<NodeName> =
+        nodes.list[..2].iter().map(|node| node.name.parse().expect("a name")).collect();
+    let is_first_at_n1 =
+        |user: &String| home_node(format!("{user}@{DOMAIN}").as_bytes(), &names) == names.get(1);
+    users_at_home(nodes, 2).into_iter().find(is_first_at_n1).expect("a name")
+}
+
+fn wait_for_serving(observer: &Node, count: usize) {
+    wait_for("n0 knows that the new node serves", || {
+        let status = observer.status().unwrap_or_default();
+        (0..count).all(|at| status["nodes"][at]["state"] == "serving")
+    });
+}
+
 /// A node that has just started fetches the end of an archive before it writes a message, for up to 2 s.
 #[test]
 fn query_has_a_message_that_the_former_home_node_has_yet_to_write() {
     simulated!();
     let hosts = TestNetwork::build(3);
     let mut nodes = Nodes::prepare_at(hosts.placements(), "");
-    let names: Vec<NodeName> =
-        nodes.list[..2].iter().map(|node| node.name.parse().expect("a name")).collect();
-    let is_first_at_n1 =
-        |user: &String| home_node(format!("{user}@{DOMAIN}").as_bytes(), &names) == names.get(1);
-    let user = users_at_home(&nodes, 2).into_iter().find(is_first_at_n1).expect("a name");
+    let user = user_that_moves_from_n1_to_n2(&nodes);
     let archive = format!("{user}@{DOMAIN}");
     nodes.list[0].start();
     nodes.account(&user, "secret");
@@ -237,12 +249,6 @@ fn query_has_a_message_that_the_former_home_node_has_yet_to_write() {
     phone.send(chat(&user, "1", "before").as_bytes());
     phone.read_until("</message>");
     query(&mut phone, &archive);
-    let wait_for_serving = |observer: &Node, count: usize| {
-        wait_for("n0 knows that the new node serves", || {
-            let status = observer.status().unwrap_or_default();
-            (0..count).all(|at| status["nodes"][at]["state"] == "serving")
-        });
-    };
 
     // n1 opens its log, and cannot store the first message in it
     network::set_delay(hosts.host(0).into(), hosts.host(1).into(), Duration::from_millis(40));
@@ -259,6 +265,38 @@ fn query_has_a_message_that_the_former_home_node_has_yet_to_write() {
     let mut laptop = Raw::direct(&nodes.list[2]);
     laptop.bind(&user, "secret", "laptop");
     assert_eq!(texts(&query(&mut laptop, &archive)), ["before", "delivered"]);
+    disk::hang(&folder, false);
+}
+
+/// A node writes ten batches at a time, and each of these messages is one.
+#[test]
+fn query_has_the_messages_that_wait_behind_the_writes_of_a_former_home_node() {
+    simulated!();
+    let hosts = TestNetwork::build(3);
+    let mut nodes = Nodes::prepare_at(hosts.placements(), "");
+    let user = user_that_moves_from_n1_to_n2(&nodes);
+    let archive = format!("{user}@{DOMAIN}");
+    nodes.list[..2].iter_mut().for_each(Node::start);
+    nodes.wait_until_all_agree();
+    nodes.account(&user, "secret");
+    let mut phone = log_in(&nodes.list[0], &user);
+    let sent = Vec::from_iter((0..14).map(|number| format!("word {number}")));
+    network::set_delay(hosts.host(0).into(), hosts.host(1).into(), Duration::from_millis(20));
+    let folder = nodes.list[1].folder.join("data/archives");
+    for (number, text) in sent.iter().enumerate() {
+        phone.send(chat(&user, &number.to_string(), text).as_bytes());
+        phone.read_until("</message>");
+        if number == 0 {
+            query(&mut phone, &archive);
+            disk::hang(&folder, true);
+        }
+    }
+    nodes.list[2].start();
+    wait_for_serving(&nodes.list[0], 3);
+
+    let mut laptop = Raw::direct(&nodes.list[2]);
+    laptop.bind(&user, "secret", "laptop");
+    assert_eq!(texts(&query(&mut laptop, &archive)), sent);
     disk::hang(&folder, false);
 }
 

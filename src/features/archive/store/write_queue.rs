@@ -35,9 +35,10 @@ pub(crate) struct ArchiveWriteQueue {
     bytes: AtomicUsize,
     /// The number of messages queued since the process started.
     queued_count: AtomicU64,
-    /// The number of those that were passed to the log. `u64::MAX` while the writer has to wait for the
-    /// disks, which may hang for hours.
+    /// The number of those that were passed to the log.
     pub(super) sent_count: watch::Sender<u64>,
+    /// The number of those that other nodes have asked for.
+    pub(super) wanted_count: watch::Sender<u64>,
     /// The number of messages written to disk since the process started.
     stored_count: watch::Sender<u64>,
 }
@@ -99,6 +100,7 @@ impl Default for ArchiveWriteQueue {
             bytes: AtomicUsize::new(0),
             queued_count: AtomicU64::new(0),
             sent_count: watch::Sender::new(0),
+            wanted_count: watch::Sender::new(0),
             stored_count: watch::Sender::new(0),
         }
     }

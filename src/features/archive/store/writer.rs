@@ -15,7 +15,7 @@ use jabiru_util::supervision::spawn;
 use jabiru_util::task::{TaskHandle, TaskSet};
 use jabiru_util::{debug, warn};
 use jabiru_xmpp::jid::BareJid;
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{sleep, timeout};
 
 use crate::archive::metrics;
@@ -24,7 +24,7 @@ use crate::archive::store::storage::message_row;
 use crate::archive::store::write_queue::{ArchiveWrite, to_logged};
 
 /// Maximum number of batches that are being written at the same time. At this limit, new messages
-/// wait and are then written together.
+/// wait and are then written together, unless another node asks for them.
 ///
 /// Each batch is sent to other nodes in requests of its own. A higher limit would mean more and
 /// smaller requests, whose overhead takes bandwidth on a slow network. This is an unmeasured
@@ -53,6 +53,8 @@ struct RunningBatch {
     /// The number of messages in the batch.
     count: usize,
     bytes: usize,
+    /// One of the [`RUNNING_MAX`] places, if one was free.
+    place: Option<OwnedSemaphorePermit>,
 }
 
 /// These messages are delivered already. A client that has logged in since finds them only by a query,
@@ -62,9 +64,12 @@ impl UnsentRecords for ArchiveStore {
         let count = match owner {
             // the log is only a spool then
             _ if self.durable.is_in_database() => 0,
+            // so many at once would overload the links
+            _ if self.write_queue.backlog_bytes().is_some() => 0,
             Some(owner) => self.queued_count(owner),
             None => self.write_queue.queued_count(),
         };
+        self.write_queue.wanted_count.send_modify(|wanted| *wanted = count.max(*wanted));
         let mut sent_count = self.write_queue.sent_count.subscribe();
         Box::pin(async move {
             // fails only when the process ends
@@ -76,17 +81,23 @@ impl UnsentRecords for ArchiveStore {
 impl ArchiveStore {
     /// Writes queued messages; runs until the process ends.
     pub(super) async fn write_messages(self: Arc<Self>) {
-        // minus one, because `end_batches` holds one more batch outside the channel
-        let (begun, running) = mpsc::channel(RUNNING_MAX - 1);
+        // bounded by the write queue, in which the messages count until their batch ends
+        let (begun, running) = mpsc::unbounded_channel();
         tokio::join!(self.begin_batches(begun), self.end_batches(running));
     }
 
-    async fn begin_batches(self: &Arc<Self>, begun: mpsc::Sender<RunningBatch>) {
+    async fn begin_batches(self: &Arc<Self>, begun: mpsc::UnboundedSender<RunningBatch>) {
         let (mut pace, mut is_behind) = (Pace::default(), false);
         let mut sent_count = 0_u64;
-        // fails only if the other task has panicked, which ends the process
-        while let Ok(place) = begun.reserve().await {
-            self.write_queue.sent_count.send_replace(sent_count);
+        let places = Arc::new(Semaphore::new(RUNNING_MAX));
+        let mut wanted_count = self.write_queue.wanted_count.subscribe();
+        loop {
+            let place = tokio::select! {
+                biased;
+                place = Arc::clone(&places).acquire_owned() => place.ok(),
+                // the running batches may wait for a disk that hangs
+                _ = wanted_count.wait_for(move |wanted| *wanted > sent_count) => None,
+            };
             self.write_queue.wait_for_entries().await;
             // many tiny batches would take most of the CPU time, but one batch for each beat would
             // limit the rate
@@ -100,11 +111,10 @@ impl ArchiveStore {
             let mut owners = by_owner(writes);
             self.number_messages(&mut owners).await;
             let logging = spawn(self.append(owners));
-            place.send(RunningBatch { logging, count, bytes });
+            // fails only if the other task has panicked, which ends the process
+            let _ = begun.send(RunningBatch { logging, count, bytes, place });
             sent_count += count as u64;
-            if begun.capacity() == 0 {
-                self.write_queue.sent_count.send_replace(u64::MAX);
-            }
+            self.write_queue.sent_count.send_replace(sent_count);
         }
     }
 
@@ -132,14 +142,15 @@ impl ArchiveStore {
     /// Batches must complete in order, because clients fetch everything after the last message they
     /// have seen. If a later message became readable first, they would never ask for the earlier
     /// one.
-    async fn end_batches(&self, mut running: mpsc::Receiver<RunningBatch>) {
-        while let Some(RunningBatch { logging, count, bytes }) = running.recv().await {
+    async fn end_batches(&self, mut running: mpsc::UnboundedReceiver<RunningBatch>) {
+        while let Some(RunningBatch { logging, count, bytes, place }) = running.recv().await {
             // a panic has been logged
             let refused = logging.await.unwrap_or_default().into_iter();
             let mut rows: TaskSet<()> =
                 refused.map(|write| write_row(Arc::clone(&self.durable), write)).collect();
             while rows.join_next().await.is_some() {}
             self.write_queue.finish(count, bytes);
+            drop(place);
         }
     }
 
