@@ -10,7 +10,6 @@
 //! may have resumed the copy, and is refused here ([`Fork`](crate::stream_life::Fork)). A client that
 //! resumes without that stanza may yet go there, so it is told the count that the copy has.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -20,7 +19,7 @@ use jabiru_cluster::envelope_token::{EnvelopeObserver, EnvelopeToken};
 use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
-use jabiru_cluster::replicated::mirror::{BrokenStream, CopyChange, MirrorCopies};
+use jabiru_cluster::replicated::mirror::{BrokenStream, CopyChange, Held, MirrorCopies};
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_net::outbox::OutboxItem;
 use jabiru_util::beat::{BEAT, Pace};
@@ -57,7 +56,8 @@ pub struct SessionBackups {
     sessions: Arc<SessionRegistry>,
     /// Makes an envelope reach [`Self::receive`].
     header: Bytes,
-    links: RwLock<HashMap<NodeId, Arc<BackupLink>>>,
+    /// At most one for each node, and those that have failed, until their sessions have other links.
+    links: RwLock<Vec<Arc<BackupLink>>>,
     last_epoch: AtomicU64,
     /// Held by the task that looks for sessions without a backup node.
     refilling: Mutex<()>,
@@ -98,7 +98,7 @@ impl SessionBackups {
             copies: MirrorCopies::default(),
         });
         cluster.serve(COPIES_LOST, &backups, |backups, epoch, reply| {
-            let link = backups.links.read().get(&reply.from()).cloned();
+            let link = working_link(&backups.links.read(), reply.from());
             link.iter().filter(|link| link.epoch() == epoch).for_each(|link| link.fail());
         });
         backups
@@ -148,7 +148,7 @@ impl SessionBackups {
             return token.forwarded();
         }
         let held = token.into_held();
-        self.links.read().values().for_each(|link| link.hold(&held));
+        self.links.read().iter().for_each(|link| link.hold(&held));
     }
 
     /// Applies a batch of the node `from` to the copies of its sessions.
@@ -161,7 +161,8 @@ impl SessionBackups {
 
     /// Finds other backup nodes for the sessions whose own is lost, or in the wrong zone.
     pub fn members_changed(self: &Arc<Self>, members: &ClusterMembers) {
-        let links: Vec<_> = self.links.read().values().cloned().collect();
+        let mut links = self.links.read().clone();
+        links.retain(|link| !link.has_failed());
         links.iter().filter(|link| !members.contains(link.to())).for_each(|link| link.fail());
         for node in links.iter().map(|link| link.to()) {
             if members.contains(node) && members.needs_other_zone(&[members.me(), node]) {
@@ -174,7 +175,7 @@ impl SessionBackups {
     /// Makes `node` delete its copies of this node's sessions, and copies them again. To be called
     /// when the two nodes meet after one had lost the other.
     pub fn begin_anew(self: &Arc<Self>, node: NodeId) {
-        let former = self.links.read().get(&node).cloned();
+        let former = working_link(&self.links.read(), node);
         former.iter().for_each(|link| link.fail());
         // no session has the number 0: this only makes the link send its first batch
         self.link_to(node).push(0, CopyChange::End, Bytes::new());
@@ -187,7 +188,7 @@ impl SessionBackups {
 
     /// Whether the backup nodes have all steps so far.
     pub fn is_idle(&self) -> bool {
-        self.links.read().values().all(|link| link.is_idle())
+        self.links.read().iter().all(|link| link.is_idle())
     }
 
     fn link_for(self: &Arc<Self>, session: &BoundSession) -> Option<Arc<BackupLink>> {
@@ -198,15 +199,15 @@ impl SessionBackups {
     }
 
     fn link_to(self: &Arc<Self>, node: NodeId) -> Arc<BackupLink> {
-        if let Some(link) = self.links.read().get(&node).filter(|link| !link.has_failed()) {
-            return Arc::clone(link);
+        if let Some(link) = working_link(&self.links.read(), node) {
+            return link;
         }
         let mut links = self.links.write();
-        if let Some(link) = links.get(&node).filter(|link| !link.has_failed()) {
-            return Arc::clone(link);
+        if let Some(link) = working_link(&links, node) {
+            return link;
         }
         let link = BackupLink::new(node, self.last_epoch.fetch_add(1, Ordering::Relaxed) + 1);
-        links.insert(node, Arc::clone(&link));
+        links.push(Arc::clone(&link));
         spawn(Arc::clone(self).run_link(Arc::clone(&link)));
         link
     }
@@ -226,6 +227,7 @@ impl SessionBackups {
                     link.push(number, CopyChange::End, Bytes::new());
                 }
             }
+            let postponed = link.take_postponed();
             let touched = link.take_touched().into_iter();
             for_each_caught(touched.filter_map(|number| self.sessions.local(number)), |session| {
                 if let Some(mirror) = session.mirror() {
@@ -238,6 +240,9 @@ impl SessionBackups {
                 }
             });
             link.note_caught_up();
+            for held in postponed {
+                link.hold(&held);
+            }
             while let Some((number, batch)) = link.next_batch(&self.header) {
                 let (observer, confirmed) = oneshot::channel();
                 let token = EnvelopeToken::of(BatchObserver(observer));
@@ -251,11 +256,20 @@ impl SessionBackups {
                 });
             }
         }
-        link.fail();
-        self.links.write().retain(|_, other| !Arc::ptr_eq(other, &link));
         // if its node stays a member, the next link begins when that node answers
         self.cluster.barrier_with(link.to()).await;
-        self.refill().await;
+        Arc::clone(&self).refill().await;
+        self.close_link(&link);
+    }
+
+    /// Lets what a failed link holds wait for the new copies of its sessions. If no link is left, it ends.
+    fn close_link(&self, link: &Arc<BackupLink>) {
+        let mut links = self.links.write();
+        links.retain(|other| !Arc::ptr_eq(other, link));
+        let held: Held = Arc::new(link.close());
+        links.iter().for_each(|other| other.postpone(&held));
+        // dropping what is held runs code of the senders
+        drop(links);
     }
 
     /// Must precede a new copy: see the top of this file.
@@ -291,6 +305,10 @@ impl SessionBackups {
             }
         })
     }
+}
+
+fn working_link(links: &[Arc<BackupLink>], node: NodeId) -> Option<Arc<BackupLink>> {
+    links.iter().find(|link| link.to() == node && !link.has_failed()).cloned()
 }
 
 fn begin_copy(session: &BoundSession, link: Option<Arc<BackupLink>>) {

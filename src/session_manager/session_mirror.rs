@@ -263,14 +263,19 @@ impl SessionMirror {
     /// Waits until the backup node has confirmed a further batch, or its link has failed.
     pub(super) async fn wait_for_answer(&self) {
         let (on_answer, answered) = oneshot::channel::<()>();
-        {
+        let link = {
             let mut state = self.state.lock();
             let Some(link) = state.link.clone() else { return };
             let unchanged = SessionStep::Acknowledge(state.copy.acknowledged);
             self.step(&mut state, unchanged, Bytes::new());
             link.hold(&(Arc::new(on_answer) as Held));
+            link
+        };
+        tokio::select! {
+            biased;
+            _ = answered => {}
+            () = link.failed() => {}
         }
-        let _ = answered.await;
     }
 
     /// The node that has got the last steps, whether it still does or not.
@@ -298,7 +303,7 @@ impl SessionMirror {
         self.client_tokens.wait_for_mirror(false);
     }
 
-    /// Ends `token` as forwarded when the backup node has the steps so far.
+    /// Ends `token` as forwarded when the backup node has the steps so far, or the next one a new copy.
     pub fn forward_when_mirrored(&self, token: DeliveryToken) {
         let link = self.state.lock().link.clone();
         match link {

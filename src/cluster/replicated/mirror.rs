@@ -7,7 +7,8 @@
 //! has a step is [held](MirrorLink::hold) until the batch is confirmed. Does no I/O.
 //!
 //! If too many steps wait, a state falls behind: its steps are dropped until it is copied anew. Its
-//! former copy stays valid meanwhile, because all that is held waits for the new one.
+//! former copy stays valid meanwhile, because all that is held waits for the new one. If the link
+//! fails, what is held waits for the copies on other links ([`MirrorLink::close`]).
 
 use std::any::Any;
 use std::collections::{BTreeSet, HashMap, VecDeque};
@@ -77,6 +78,7 @@ pub struct MirrorLink<S: MirroredState> {
     epoch: u64,
     queue: Mutex<LinkQueue<S::Step>>,
     due: Notify,
+    failure: Notify,
 }
 
 #[derive(Debug)]
@@ -90,6 +92,9 @@ struct LinkQueue<T> {
     touched: Vec<u64>,
     /// What waits for the steps up to a count.
     held: VecDeque<(u64, Held)>,
+    /// What waits for steps that are yet to be made, for this link or, after its failure, for others.
+    /// `None` when the link is closed.
+    postponed: Option<Vec<Held>>,
     /// The number of each unconfirmed batch, the count of steps up to its end, and its size.
     unconfirmed: VecDeque<(u64, u64, usize)>,
     batch_count: u64,
@@ -122,12 +127,13 @@ impl<S: MirroredState> MirrorLink<S> {
             sent_count: 0,
             touched: Vec::new(),
             held: VecDeque::new(),
+            postponed: Some(Vec::new()),
             unconfirmed: VecDeque::new(),
             batch_count: 0,
             overflow: None,
             has_failed: false,
         });
-        Arc::new(Self { to, epoch, queue, due: Notify::new() })
+        Arc::new(Self { to, epoch, queue, due: Notify::new(), failure: Notify::new() })
     }
 
     /// The backup node.
@@ -194,15 +200,32 @@ impl<S: MirroredState> MirrorLink<S> {
         std::mem::take(&mut self.queue.lock().touched)
     }
 
-    /// Keeps a clone of `held` until all steps so far are confirmed, or the link has failed.
+    /// Keeps a clone of `held` until all steps so far are confirmed, or the link is closed.
     pub fn hold(&self, held: &Held) {
         let mut queue = self.queue.lock();
-        if let Some(overflow) = &mut queue.overflow {
+        if queue.has_failed {
+            if let Some(postponed) = &mut queue.postponed {
+                postponed.push(Arc::clone(held));
+            }
+        } else if let Some(overflow) = &mut queue.overflow {
             overflow.held.push(Arc::clone(held));
-        } else if !queue.has_failed && !queue.is_idle() {
+        } else if !queue.is_idle() {
             let count = queue.pushed_count;
             queue.held.push_back((count, Arc::clone(held)));
         }
+    }
+
+    /// Like [`Self::hold`], and also waits for the steps of the states that are touched so far.
+    pub fn postpone(&self, held: &Held) {
+        if let Some(postponed) = &mut self.queue.lock().postponed {
+            postponed.push(Arc::clone(held));
+        }
+        self.due.notify_one();
+    }
+
+    /// Takes what was postponed. The caller must make the steps of [`Self::take_touched`], and then hold it.
+    pub fn take_postponed(&self) -> Vec<Held> {
+        self.queue.lock().postponed.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
     /// Whether all steps so far are confirmed.
@@ -281,16 +304,35 @@ impl<S: MirroredState> MirrorLink<S> {
         drop(released);
     }
 
-    /// Ends the stream, because a batch has not arrived. Drops what has waited.
+    /// Ends the stream, because a batch has not arrived. What is held waits for [`Self::close`].
     pub fn fail(&self) {
         let mut queue = self.queue.lock();
         queue.has_failed = true;
         queue.unconfirmed.clear();
-        let released = (std::mem::take(&mut queue.held), std::mem::take(&mut queue.steps));
-        let overflow = queue.overflow.take();
+        let steps = std::mem::take(&mut queue.steps);
+        let held = std::mem::take(&mut queue.held).into_iter().map(|(_, held)| held);
+        let behind = queue.overflow.take().unwrap_or_default().held;
+        if let Some(postponed) = &mut queue.postponed {
+            postponed.extend(held.chain(behind));
+        }
         drop(queue);
-        drop((released, overflow));
+        drop(steps);
         self.due.notify_one();
+        self.failure.notify_waiters();
+    }
+
+    /// Waits until the stream has ended.
+    pub async fn failed(&self) {
+        let failure = self.failure.notified();
+        if !self.has_failed() {
+            failure.await;
+        }
+    }
+
+    /// Returns what a failed link holds. To be called when its states have begun their next copies, or
+    /// can have none. Afterwards, it holds nothing.
+    pub fn close(&self) -> Vec<Held> {
+        self.queue.lock().postponed.take().unwrap_or_default()
     }
 
     /// Whether the stream has ended.
@@ -452,6 +494,18 @@ mod tests {
         assert_eq!(Arc::strong_count(&held), 2);
         link.confirm(link.next_batch(&[]).expect("a batch").0);
         assert!(Arc::strong_count(&held) == 1 && link.is_idle());
+    }
+
+    #[test]
+    fn mirror_that_fails_holds_until_it_is_closed() {
+        let (link, held): (_, Held) = (MirrorLink::new(NODE, 1), Arc::new(()));
+        fill(&link, 1, "one");
+        link.hold(&held);
+        link.fail();
+        link.hold(&held);
+        assert_eq!(link.close().len(), 2);
+        link.hold(&held);
+        assert_eq!(Arc::strong_count(&held), 1);
     }
 
     #[test]

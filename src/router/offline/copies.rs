@@ -74,7 +74,7 @@ impl OfflineMessages {
                 is_done = false;
             } else if is_worth_storing(item) {
                 pending.push(self.create_copy(session, item));
-            } else if has_backup {
+            } else if session.mirror().is_some_and(|mirror| mirror.last_backup_node().is_some()) {
                 release_when_mirrored(session, item);
             } else {
                 item.token.release_sender();

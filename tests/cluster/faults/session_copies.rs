@@ -16,7 +16,7 @@ use crate::support::raw::Raw;
 use crate::support::resumption::{
     ResumableClient, SM, attribute, juliet, message_numbers, send_numbered,
 };
-use crate::support::{Nodes, wait_for};
+use crate::support::{Node, Nodes, wait_for};
 
 /// The time from one node to another. Each seed kills a node that much later.
 const HOP: Duration = Duration::from_millis(10);
@@ -191,6 +191,45 @@ fn session_that_falls_asleep_releases_no_sender_before_its_copy_has_the_message(
     send_headline(&mut juliet, 2);
     phone.read_until("word 2.");
     assert_eq!(message_numbers(&phone.received), [1, 2]);
+}
+
+/// Starts four nodes. The indexes are in the order in which they become backup nodes of Romeo's sessions.
+fn start_four(fault: &str) -> (TestNetwork, Nodes, [usize; 4]) {
+    let hosts = TestNetwork::build(4);
+    let mut nodes = Nodes::prepare_at(hosts.placements(), "");
+    for node in &mut nodes.list {
+        node.placement.set("JABIRU_FAULT", fault);
+    }
+    nodes.list.iter_mut().for_each(Node::start);
+    nodes.wait_until_all_agree();
+    nodes.account("romeo", "r0m30");
+    nodes.account("juliet", "jul13t");
+    let names = [0, 1, 2, 3].map(|at| nodes.list[at].name.parse::<NodeName>().expect("a name"));
+    let order = rendezvous_order(ROMEO.as_bytes(), &names);
+    let index = |place: usize| names.iter().position(|name| name == order[place]).expect("a node");
+    let indexes = [0, 1, 2, 3].map(index);
+    (hosts, nodes, indexes)
+}
+
+/// The next backup node gets no copy in time, so only the sender's node can still have the request.
+#[test]
+fn sender_is_not_released_between_the_loss_of_a_backup_node_and_the_next_copy() {
+    simulated!(0..2);
+    let (hosts, mut nodes, [backup, next, other, own]) = start_four("");
+    let mut laptop = device(&nodes, other, "laptop");
+    let mut phone = device(&nodes, own, "phone");
+    nodes.list[backup].lose_power();
+    let ping = "<ping xmlns='urn:xmpp:ping'/>";
+    laptop.raw.send(format!("<iq type='get' id='kept' to='{ROMEO}/phone'>{ping}</iq>").as_bytes());
+    sleep(2 * GAP);
+    hosts.cut(own, next);
+    phone.raw.read_until("id='backup'");
+    sleep(GAP);
+    nodes.list[own].lose_power();
+    let is_resumed = phone.resume(&nodes, other).starts_with("<resumed");
+    // the request, or the error for it
+    let reader = if is_resumed { &mut phone } else { &mut laptop };
+    reader.read_until("id='kept'");
 }
 
 /// The first node of a stream takes stanzas that only its backup node gets, and falls silent. The client stays,
