@@ -11,6 +11,7 @@
 mod holds;
 mod ledger;
 mod messages;
+mod pushes;
 mod rosters;
 mod separations;
 mod settings;

@@ -19,6 +19,7 @@ use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
+use super::pushes::ask_home_node;
 use crate::Router;
 use crate::archive::period::Period;
 use crate::extension::Effect;
@@ -128,16 +129,11 @@ async fn changed_in(
 
 /// Returns whether the sessions of this node get the pushes.
 async fn request_push(router: &Router, late: &LateContacts) -> bool {
-    // the home node pushes to the sessions that it knows, and may just have met this node
-    let home = router.home_node_of(&late.account);
-    if home != router.me() {
-        router.modules.cluster.barrier_with(home).await;
-    }
     let Ok(contacts) = late.read(router).await else { return false };
     let request = (late.clone(), RosterSummary::of(&contacts).version());
-    match router.modules.cluster.call_home(PUSH, late.account.as_str(), &request).await {
+    match ask_home_node(router, PUSH, &late.account, &request).await {
         Err(CallError::OlderVersion) => push(router, late, &request.1).await,
-        answer => answer == Ok(true) && router.home_node_of(&late.account) == home,
+        answer => answer == Ok(true),
     }
 }
 

@@ -11,6 +11,7 @@ use jabiru_session_manager::session::BoundSession;
 use jabiru_store::engine::StoreError;
 use jabiru_xmpp::jid::{BareJid, Jid};
 
+use super::pushes::ask_home_node;
 use crate::Router;
 use crate::archive::period::Period;
 use crate::extension::Effect;
@@ -83,7 +84,7 @@ pub(super) async fn push_changed(router: &Router, account: &BareJid, period: Per
         return true;
     }
     let request = (account.clone(), period);
-    match router.modules.cluster.call_home(PUSH_SETTINGS, account.as_str(), &request).await {
+    match ask_home_node(router, PUSH_SETTINGS, account, &request).await {
         Err(CallError::OlderVersion) => {
             router.apply_effects(pushes);
             true

@@ -460,6 +460,34 @@ fn farewell_that_waits_behind_a_message_does_not_hide_the_next_login() {
     });
 }
 
+/// The rows come from n1, while the home node is slow to meet the client's node. No round pushes the
+/// contact unless the other side has had a client, which it has with odd seeds.
+#[test]
+fn changes_of_a_split_are_pushed_although_the_home_node_meets_the_session_late() {
+    simulated!(0..4);
+    run_alone(async {
+        let site = Site::start();
+        let user = site.account_at_home("user", 0);
+        let account = format!("{user}@localhost");
+        site.cut_off();
+        let mut client = site.log_in(&user, 2, &[]);
+        client.ask(&account, "get", "<query xmlns='jabber:iq:roster'/>");
+        client.ask(&account, "get", "<blocklist xmlns='urn:xmpp:blocking'/>");
+        site.nodes.list[0].jabiru(&["roster", &account, "add", "juliet@other.example"], "");
+        let mut desk = (seed() % 2 == 1).then(|| site.bind(&user, "desk", 0));
+        if let Some(desk) = &mut desk {
+            desk.ask(&account, "set", BLOCK_BOB);
+        }
+        (0..3).for_each(|at| site.network.heal(at));
+        let [from, to] = [0, 2].map(|at| site.network.host(at).into());
+        network::set_delay(from, to, Duration::from_millis(50 + 50 * (seed() % 4)));
+        client.wait_for("juliet@other.example");
+        if desk.is_some() {
+            client.wait_for("bob@localhost");
+        }
+    });
+}
+
 #[test]
 fn change_at_which_the_disk_of_the_home_node_fails_is_pushed() {
     simulated!(0..2);

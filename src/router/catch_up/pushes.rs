@@ -1,0 +1,23 @@
+//! Asks the home node of an account for late pushes. It sends them to the sessions that it knows, and may
+//! just have met this node.
+
+use jabiru_cluster::services::{CallError, Service};
+use jabiru_xmpp::jid::BareJid;
+
+use crate::Router;
+
+/// Returns whether the sessions of this node get the pushes. If not, the caller must ask again.
+pub(super) async fn ask_home_node<Q>(
+    router: &Router,
+    service: Service<Q, bool>,
+    account: &BareJid,
+    request: &Q,
+) -> Result<bool, CallError> {
+    let cluster = &router.modules.cluster;
+    let home = router.home_node_of(account);
+    if home != router.me() {
+        cluster.barrier_with(home).await;
+    }
+    let is_sent = cluster.call_home(service, account.as_str(), request).await?;
+    Ok(is_sent && router.home_node_of(account) == home)
+}
