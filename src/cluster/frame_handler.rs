@@ -24,6 +24,7 @@ impl ClusterCore {
     pub(super) fn note_received(&mut self, now: Moment, link: LinkId, is_mid_frame: bool) {
         if let Some(link) = self.membership.links.get_mut(link) {
             link.last_received = now;
+            link.last_data = now;
             link.is_mid_frame = is_mid_frame;
         }
     }

@@ -24,6 +24,10 @@ pub(super) struct NodeLink {
     /// Time at which data was last received on the connection. Until data arrives, it is the time
     /// at which the connection was established.
     pub(super) last_received: Moment,
+    /// The same, except that a stall of this process does not advance it.
+    pub(super) last_data: Moment,
+    /// The link is left out of this node's report until the peer has echoed this timestamp.
+    pub(super) awaited_echo: Option<u64>,
     /// Whether the beginning of a frame has arrived, but not its end.
     pub(super) is_mid_frame: bool,
     /// Timestamp of the peer's latest heartbeat. Before the first heartbeat, it is the timestamp of
@@ -133,8 +137,14 @@ impl NodeLinks {
 
     /// Treats all links as if data had just been received. Called after a stall of this process, so
     /// that no link is closed because of the stall.
-    pub(super) fn reset_silence(&mut self, now: Moment) {
+    ///
+    /// A link that would have been closed is not reported until it proves to work. Data is no proof,
+    /// because it may have waited in the socket.
+    pub(super) fn reset_silence(&mut self, now: Moment, settings: &CoreSettings) {
         for link in self.links.values_mut() {
+            if now.since(link.last_data) > link.round_trip.silence_max(settings) {
+                link.awaited_echo = Some(now.millis());
+            }
             link.last_received = now;
             link.late_since = None;
         }
@@ -151,6 +161,7 @@ impl NodeLink {
     ) -> LinkHealth {
         let age = Duration::from_millis(now.millis().saturating_sub(echo));
         self.round_trip.note(now, age);
+        self.awaited_echo = self.awaited_echo.filter(|awaited| echo < *awaited);
         // the echo stands still while one long frame passes a narrow link, and on a new connection
         // that frame would only begin again
         if self.echoed_stamp.replace(echo) == Some(echo) {
@@ -185,6 +196,8 @@ mod tests {
             dialer: peer,
             stage: NodeLinkStage::Open { order: 1 },
             last_received: Moment::START,
+            last_data: Moment::START,
+            awaited_echo: None,
             is_mid_frame: false,
             peer_stamp: 0,
             echoed_stamp: None,

@@ -52,6 +52,8 @@ impl Membership {
                 dialer,
                 stage,
                 last_received: now,
+                last_data: now,
+                awaited_echo: None,
                 is_mid_frame: false,
                 peer_stamp: 0,
                 echoed_stamp: None,
@@ -79,6 +81,8 @@ impl Membership {
         hello: &Hello,
         out: &mut Vec<CoreAction>,
     ) -> Option<NodeId> {
+        // the new link gets the latest report, which a stall may have outdated
+        self.report_links(now, out);
         let link = self.links.get_mut(id)?;
         let peer = link.peer;
         let must_answer = match link.stage {

@@ -125,7 +125,7 @@ impl Membership {
     pub(super) fn handle_stall(&mut self, now: Moment, counts: &mut CoreCounts) {
         counts.stalls += 1;
         self.stall_guard_until = now.after(self.settings.stall_guard);
-        self.links.reset_silence(now);
+        self.links.reset_silence(now, &self.settings);
         for peer in self.peers.values_mut() {
             if let Some(heartbeat) = &mut peer.gossip_heartbeat {
                 heartbeat.grew_at = now;
@@ -237,7 +237,7 @@ impl Membership {
         out: &mut Vec<CoreAction>,
     ) -> Vec<MembershipChange> {
         let fresh = self.fresh_neighbours(now);
-        self.report_links(&fresh, out);
+        self.report_links(now, out);
         let may_declare_dead = now >= self.stall_guard_until;
         // the greatest limit of all nodes: a neighbour that relays an envelope applies its own
         // limit
@@ -452,13 +452,17 @@ impl Membership {
         })
     }
 
-    /// Sends all neighbours the set `fresh`: the nodes with which this node has a fresh link. Does
-    /// nothing if the set is unchanged since the last report.
-    fn report_links(&mut self, fresh: &BTreeSet<NodeId>, out: &mut Vec<CoreAction>) {
-        if self.reported_links == *fresh {
+    /// Sends all neighbours the nodes with which this node has a fresh link, except for links that
+    /// are fresh only because of a stall. Does nothing if the set is unchanged since the last report.
+    pub(super) fn report_links(&mut self, now: Moment, out: &mut Vec<CoreAction>) {
+        let mut fresh = self.fresh_neighbours(now);
+        for (_, link) in self.links.iter_open().filter(|(_, link)| link.awaited_echo.is_some()) {
+            fresh.remove(&link.peer);
+        }
+        if self.reported_links == fresh {
             return;
         }
-        self.reported_links.clone_from(fresh);
+        self.reported_links = fresh;
         let frame = self.links_frame();
         for (link, _) in self.links.iter_open() {
             out.push(CoreAction::SendFrame { link, frame: frame.clone() });
@@ -595,6 +599,28 @@ mod tests {
         lose_link(&mut membership, link);
         open_link(&mut membership, &other, 5);
         assert_eq!(arrival(&membership), third, "the neighbour has relayed frames");
+    }
+
+    #[test]
+    fn silent_link_is_reported_after_stalls_only_when_its_peer_has_answered() {
+        let at = |millis: u64| Moment::from_micros(millis * 1_000);
+        let settings = CoreSettings::default();
+        // a frozen process, and a starved one
+        for stall_millis in [1_000, 200] {
+            let mut membership = Membership::new(node(1, "a"), settings.clone(), 1);
+            let link = open_link(&mut membership, &node(2, "b"), 1);
+            let is_reported_after_echo = |membership: &mut Membership, now, echo| {
+                membership.links.get_mut(link).expect("a link").note_echo(now, echo, &settings);
+                membership.evaluate(now, &mut Vec::new());
+                !membership.reported_links.is_empty()
+            };
+            assert!(is_reported_after_echo(&mut membership, at(2), 1));
+            for millis in (0..=1_000).step_by(stall_millis) {
+                membership.handle_stall(at(millis), &mut CoreCounts::default());
+            }
+            assert!(!is_reported_after_echo(&mut membership, at(1_001), 2), "it was in the socket");
+            assert!(is_reported_after_echo(&mut membership, at(1_100), 1_000));
+        }
     }
 
     #[test]
