@@ -93,13 +93,8 @@ impl Presence {
         let is_farewell = broadcast.kind == Kind::Presence(PresenceType::Unavailable);
         let sessions = self.router.resumption.sessions_here(jid.as_jid().bare_str());
         let sender = sessions.into_iter().find(|session| session.jid == jid);
-        let this = Arc::clone(&self.router.presence);
         let to = to.clone();
-        let (guard, arrived) = oneshot::channel::<()>();
-        let permit = Arc::clone(&self.waiting_probes).try_acquire_owned();
-        spawn(async move {
-            let _permit = permit;
-            let _ = arrived.await;
+        self.after_arrival(move |this| async move {
             let me = this.router.me();
             let has_moved = sender.is_some_and(|session| session.is_handed_over());
             if !is_farewell && !has_moved && !this.is_superseded(me, &jid) {
@@ -118,6 +113,46 @@ impl Presence {
                     this.broadcast(&farewell, vec![to.bare()]);
                 }
             }
+        })
+    }
+
+    /// The home node's part of [`Self::check_on_arrival`], for a stanza that `node` has sent by it: that node
+    /// may be lost before its own check. Presence of the present session is left alone, as it may be directed.
+    pub(crate) fn check_passing_farewell(&self, node: NodeId, stanza: &Stanza) -> Transit {
+        if stanza.kind != Kind::Presence(PresenceType::Unavailable) {
+            return Transit::default();
+        }
+        let jid = stanza.from.as_ref().filter(|from| self.modules.serves(from.domain()));
+        let to = stanza.to.clone().filter(|to| to.resource().is_none());
+        let Some((jid, to)) = jid.and_then(Jid::to_full).zip(to) else { return Transit::default() };
+        self.after_arrival(move |this| async move {
+            this.modules.cluster.barrier().await;
+            if !this.is_superseded(node, &jid) {
+                return;
+            }
+            // the farewell for an ended right comes from any node
+            let shown =
+                empty_presence(PresenceType::Available, jid.clone().into(), Some(to.clone()));
+            if !(this.modules.durable.is_loaded(jid.as_jid().bare_str())
+                && this.is_withdrawn(&shown))
+            {
+                this.probe_after_move(&jid, vec![to]);
+            }
+        })
+    }
+
+    /// Runs `check` when the result is dropped. The node does not stop before it.
+    fn after_arrival<F>(&self, check: impl FnOnce(Arc<Self>) -> F) -> Transit
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let check = check(Arc::clone(&self.router.presence));
+        let (guard, arrived) = oneshot::channel::<()>();
+        let permit = Arc::clone(&self.waiting_probes).try_acquire_owned();
+        spawn(async move {
+            let _permit = permit;
+            let _ = arrived.await;
+            check.await;
         });
         Transit::of(guard)
     }

@@ -390,27 +390,39 @@ fn presence_from_a_node_that_reads_the_end_of_a_right_late_is_ended() {
     });
 }
 
-/// The farewell follows a message by the home node of its recipient.
+/// The farewell follows a message by the home node of its recipient. `end` ends the node that has sent it.
+fn check_late_farewell(end: impl FnOnce(&mut Node, &mut Client)) {
+    let mut site = Site::start();
+    let user = site.account_at_home("user", 1);
+    let mut viewer = site.log_in(&user, 2, &[]);
+    let mut bob = site.log_in("bob", 0, &[]);
+    viewer.watch(&user, ("bob", &mut bob));
+    let [from, to] = [0, 1].map(|at| site.network.host(at).into());
+    network::set_delay(from, to, Duration::from_millis(40 + 20 * (seed() % 3)));
+    let message = format!("<message to='{user}@localhost' type='chat'><body>bye</body></message>");
+    bob.raw.send(format!("{message}</stream:stream>").as_bytes());
+    let _next = site.log_in("bob", 2, &[]);
+    // a node that stops would wait for this connection for longer than its correction takes
+    drop(bob);
+    end(&mut site.nodes.list[0], &mut viewer);
+    viewer.wait_for("<body>bye");
+    wait_for("the new session is shown", || viewer.shows("bob"));
+}
+
 #[test]
 fn late_farewell_from_a_node_that_stops_does_not_hide_the_next_login() {
     simulated!(0..3);
+    run_alone(async { check_late_farewell(|node, _| node.stop()) });
+}
+
+#[test]
+fn late_farewell_from_a_node_that_is_killed_does_not_hide_the_next_login() {
+    simulated!(0..3);
     run_alone(async {
-        let mut site = Site::start();
-        let user = site.account_at_home("user", 1);
-        let mut viewer = site.log_in(&user, 2, &[]);
-        let mut bob = site.log_in("bob", 0, &[]);
-        viewer.watch(&user, ("bob", &mut bob));
-        let [from, to] = [0, 1].map(|at| site.network.host(at).into());
-        network::set_delay(from, to, Duration::from_millis(40 + 20 * (seed() % 3)));
-        let message =
-            format!("<message to='{user}@localhost' type='chat'><body>bye</body></message>");
-        bob.raw.send(format!("{message}</stream:stream>").as_bytes());
-        let _next = site.log_in("bob", 2, &[]);
-        // the node would wait for this connection for longer than its correction takes
-        drop(bob);
-        site.nodes.list[0].stop();
-        viewer.wait_for("<body>bye");
-        wait_for("the new session is shown", || viewer.shows("bob"));
+        check_late_farewell(|node, viewer| {
+            viewer.wait_for("type='unavailable'");
+            node.kill();
+        });
     });
 }
 
