@@ -321,6 +321,15 @@ fn ask_hall(home: &Node, kind: &str, namespace: &str) -> String {
     client.read_until("</iq>")
 }
 
+/// Checks that `client` has got no further answer to its earlier stanzas.
+fn check_no_second_answer(client: &mut Raw) {
+    let query = "<query xmlns='http://jabber.org/protocol/disco#info'/>";
+    client.send(format!("<iq type='get' id='end' to='{HALL}'>{query}</iq>").as_bytes());
+    let received = client.read_until("id='end'");
+    let earlier = &received[..received.rfind("<iq").expect("an answer")];
+    assert!(!earlier.contains("<iq") && !earlier.contains("<error"), "{earlier}");
+}
+
 #[test]
 fn interrupted_configuration_of_a_room_does_not_undo_a_later_one() {
     simulated!(0..2);
@@ -346,6 +355,7 @@ fn interrupted_configuration_of_a_room_does_not_undo_a_later_one() {
     nodes.wait_until_all_agree();
     let answer = ask_hall(home, "get", "http://jabber.org/protocol/disco#info");
     assert!(answer.contains("'fourth'"), "{answer}");
+    check_no_second_answer(&mut romeo);
 }
 
 #[test]
@@ -376,6 +386,7 @@ fn interrupted_creation_of_a_room_spares_its_repetition() {
     nodes.wait_until_all_agree();
     let answer = ask_hall(home, "set", "urn:xmpp:mam:2");
     assert!(answer.contains(if is_closed { "<item-not-found" } else { "kept" }), "{answer}");
+    check_no_second_answer(&mut romeo);
 }
 
 #[test]

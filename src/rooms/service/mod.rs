@@ -37,6 +37,7 @@ mod room_rows;
 mod silent_nodes;
 mod upkeep;
 mod vcard;
+mod withdrawn;
 
 #[cfg(test)]
 mod wire_format;
@@ -477,6 +478,12 @@ impl MucService {
     /// Handles a stanza for a room if this node runs the room or has to take it over. Otherwise
     /// forwards the stanza to the room's home node.
     async fn handle_in_room(&self, name: &BareJid, input: RoomInput, context: RouteContext) {
+        let keeper = withdrawn::keeper_of(&context.token);
+        if input.stanza.kind.is_request()
+            && Box::pin(self.is_withdrawn(&input.stanza, keeper)).await
+        {
+            return context.token.forwarded();
+        }
         let home = self.node_of(name);
         if home != self.router.me() && context.hops < HOPS_MAX {
             return self.send_to_room_node(home, input, context, None);
@@ -524,7 +531,9 @@ impl MucService {
                 Payer::follow_up(payer, self.conclude_step(name, step, context.token, query)).await;
             }
             Err(error) => {
-                if let Kind::Message(_) = input.stanza.kind {
+                if Box::pin(self.is_withdrawn(&input.stanza, keeper)).await {
+                    context.token.forwarded();
+                } else if let Kind::Message(_) = input.stanza.kind {
                     self.router.receipts.refuse(error_by(&input.stanza, error), context, error);
                 } else {
                     self.refuse(&input.stanza, error);

@@ -86,6 +86,8 @@ pub struct Absences {
     given_up_count: AtomicUsize,
     /// Number of all reports so far.
     report_count: AtomicUsize,
+    /// When the latest report of each node has arrived, for [`RECORD_TIME_MAX`].
+    reported_at: Mutex<HashMap<NodeId, Instant>>,
     backlog_warning: Mutex<LogRateLimiter>,
 }
 
@@ -104,6 +106,7 @@ impl Absences {
             unreported_count: watch::Sender::new(0),
             given_up_count: AtomicUsize::new(0),
             report_count: AtomicUsize::new(0),
+            reported_at: Mutex::default(),
             backlog_warning: Mutex::default(),
         })
     }
@@ -265,6 +268,12 @@ impl Absences {
         self.report_count.load(Ordering::SeqCst)
     }
 
+    /// The nodes that have said after `start` that they had given this one up.
+    pub fn given_up_by(&self, start: Instant) -> Vec<NodeId> {
+        let reported_at = self.reported_at.lock();
+        reported_at.iter().filter(|(_, at)| **at > start).map(|(node, _)| *node).collect()
+    }
+
     /// Waits until the members that may have taken this node for lost have said so.
     pub async fn wait_for_reports(&self) {
         let _ = self.unreported_count.subscribe().wait_for(|count| *count == 0).await;
@@ -322,6 +331,11 @@ impl Absences {
 
     fn handle_report(self: Arc<Self>, from: NodeId, report: MissedReport) {
         self.report_count.fetch_add(1, Ordering::SeqCst);
+        {
+            let mut reported_at = self.reported_at.lock();
+            reported_at.retain(|_, at| at.elapsed() < RECORD_TIME_MAX);
+            reported_at.insert(from, Instant::now());
+        }
         self.backups.begin_anew(from);
         // a node that was frozen has lost no other, and does not know that they have given it up too
         self.hold_until_reported(None);

@@ -1,0 +1,61 @@
+//! Recognises stanzas that were **withdrawn** from this node while it stood still: other nodes have
+//! handled or refused them, so an answer from here would be the second one.
+
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::standstill::request_start;
+use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
+use jabiru_util::info;
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::service::MucService;
+
+/// The node that sends the stanza of `token` elsewhere if it gives this one up.
+pub(super) fn keeper_of(token: &DeliveryToken) -> Option<NodeId> {
+    match token.duty() {
+        Some(Duty::Ack(ack_duty, _)) if !ack_duty.is_released() => Some(ack_duty.from()),
+        _ => None,
+    }
+}
+
+impl MucService {
+    /// Whether the stanza of the running job was withdrawn. After a standstill, this waits for the
+    /// members. `keeper` is the result of [`keeper_of`].
+    pub(super) async fn is_withdrawn(&self, stanza: &Stanza, keeper: Option<NodeId>) -> bool {
+        let standstill = &self.modules.cluster.standstill;
+        let periods = standstill.periods_since(request_start());
+        let Some(first) = periods.first() else { return false };
+        let absences = &self.router.adoption.absences;
+        standstill.settled().await;
+        absences.wait_for_reports().await;
+        // the report of an earlier absence can arrive behind a stanza that was sent after it
+        let given_up_by = absences.given_up_by(first.start);
+        let is_withdrawn = match keeper {
+            Some(keeper) => given_up_by.contains(&keeper),
+            None => !given_up_by.is_empty() && self.has_requester_moved(stanza, &given_up_by).await,
+        };
+        if is_withdrawn {
+            info!(?keeper, "a stanza for a room is left to the nodes that have taken it over");
+        }
+        is_withdrawn
+    }
+
+    /// Whether `stanza` is a request to a room from a client that has gone on at one of `given_up_by`.
+    /// It has then repeated the request or has got an error. At another node, it still waits.
+    async fn has_requester_moved(&self, stanza: &Stanza, given_up_by: &[NodeId]) -> bool {
+        let (Some(from), Some(to)) = (&stanza.from, &stanza.to) else { return false };
+        let is_of_client = from.resource().is_some() && self.modules.serves(from.domain());
+        if !stanza.kind.is_request() || !is_of_client || to.resource().is_some() {
+            return false;
+        }
+        let sessions = self.modules.sessions.local_sessions(&from.bare());
+        let session = sessions.into_iter().find(|session| session.jid.as_jid() == from);
+        if let Some(session) = session {
+            self.router.adoption.absences.wait_for_merge(session.number).await;
+            if session.role().has_stream() {
+                return false;
+            }
+        }
+        let entries = self.modules.sessions.of(from.bare_str());
+        entries.iter().any(|it| *it.row.jid == *from.as_str() && given_up_by.contains(&it.owner))
+    }
+}
