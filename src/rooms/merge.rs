@@ -202,14 +202,14 @@ pub fn become_stored_room(state: &mut RoomState, row: &StoredRoom, dedup_id: Ded
     RoomStep { row_action: RoomRowAction::Keep, ..finish_step(state, step, was_persistent) }
 }
 
-/// Removes the occupants who are unknown to `row`, if that is the room of other owners and has a
-/// password which they have not given.
+/// Removes the occupants who are unknown to `row`, if that has a password which they have not given, and
+/// is the room of other owners or takes the place of an open temporary one.
 fn remove_strangers(state: &mut RoomState, row: &StoredRoom, step: &mut RoomStep) {
     let password = &row.settings.password;
-    if password.is_empty()
-        || *password == state.stored.settings.password
-        || state.stored.owners().all(|owner| row.affiliations.contains_key(owner))
-    {
+    let settings = &state.stored.settings;
+    let is_same_room = (settings.is_persistent || settings.is_private())
+        && state.stored.owners().all(|owner| row.affiliations.contains_key(owner));
+    if password.is_empty() || *password == settings.password || is_same_room {
         return;
     }
     let strangers = state.occupants().filter(|one| !row.affiliations.contains_key(&one.account));

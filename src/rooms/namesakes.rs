@@ -1,6 +1,9 @@
 //! Rooms of one name that both sides of a network split have created. Those of the same owners become
 //! one room. Otherwise one stays: a private one, or else the first. The further rows and the private
 //! messages of the other have the same keys in the store, and are hidden by their [`Founder`].
+//!
+//! Two rooms of one user have one founder. So an open room shows private messages only if an owner has
+//! opened it ([`private_start`]).
 
 use bytes::Bytes;
 use jabiru_accounts::vcards::VCARDS;
@@ -19,14 +22,31 @@ use crate::room_parts::StoredRoom;
 use crate::stanzas;
 use crate::state::RoomState;
 use crate::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
-use crate::tables::{DETAILS, Detail, succession_key};
+use crate::tables::{DETAILS, Detail, opened_key, succession_key};
 
 /// The key of an empty row in [`DETAILS`] that has the founder of the vCard, which is plain XML.
 pub(super) const VCARD_MARK: &str = "vcard";
 
+/// The bit that the founder has in the row of a private room. A node of 0.2.0 leaves it when it opens the room.
+const PRIVATE: u32 = 1 << 31;
+
+/// The value of a persistent room in [`ROOMS`].
+pub(super) fn encode_row(room: &StoredRoom, founder: Founder) -> Vec<u8> {
+    let is_marked = founder != Founder::ANY && room.settings.is_private();
+    Founder(if is_marked { founder.0 | PRIVATE } else { founder.0 }).append_to(room.encode())
+}
+
 /// The founder in a row of [`ROOMS`].
 pub fn founder_in(row: &[u8]) -> Founder {
-    Founder::split_off(without_field_times(row)).1
+    let (_, Founder(marked)) = Founder::split_off(without_field_times(row));
+    Founder(marked & !PRIVATE)
+}
+
+/// Whether this founder's room was written to a row of [`ROOMS`] as a private one, and is open there.
+pub(super) fn is_opened_in(row: &[u8], founder: Founder) -> bool {
+    let (room, marked) = Founder::split_off(without_field_times(row));
+    marked == Founder(founder.0 | PRIVATE)
+        && StoredRoom::decode_settings(room).is_some_and(|settings| !settings.is_private())
 }
 
 /// The founder of a persistent room.
@@ -37,13 +57,53 @@ pub fn stored_founder(rows: &OwnerRows<'_>) -> Result<Founder, StoreError> {
     Ok(rows.get(&ROOMS, &())?.map_or(Founder::ANY, |row| founder_in(&row)))
 }
 
+/// [`Founder::reading`] for a persistent room.
+///
+/// # Errors
+/// [`StoreError`].
+pub fn stored_reader(rows: &OwnerRows<'_>) -> Result<Founder, StoreError> {
+    let Some(row) = rows.get(&ROOMS, &())? else { return Ok(Founder::ANY) };
+    let settings = StoredRoom::decode_settings(without_field_times(&row));
+    Ok(founder_in(&row).reading(settings.is_some_and(|settings| settings.is_private())))
+}
+
+/// The key in [`DETAILS`] of the time at which an open room has [displaced](may_displace) a private one.
+pub(super) fn displacement_key(founder: Founder) -> String {
+    format!("displacement {}", founder.0)
+}
+
+/// Whether this founder's room was private, and is open because an owner has made it so.
+pub(super) fn is_opened(rows: &OwnerRows<'_>, founder: Founder) -> Result<bool, StoreError> {
+    Ok(founder == Founder::ANY
+        || rows.get(&DETAILS, opened_key(founder).as_str())?.is_some()
+        || rows.get(&ROOMS, &())?.is_some_and(|row| is_opened_in(&row, founder)))
+}
+
+/// The time from which this founder's room shows private messages, unless it shows all.
+///
+/// # Errors
+/// [`StoreError`].
+pub fn private_start(
+    rows: &OwnerRows<'_>,
+    founder: Founder,
+    is_open: bool,
+) -> Result<Option<u64>, StoreError> {
+    if founder == Founder::ANY {
+        Ok(None)
+    } else if is_open && !is_opened(rows, founder)? {
+        Ok(Some(u64::MAX))
+    } else {
+        time_in(rows, &displacement_key(founder))
+    }
+}
+
 /// The key in [`DETAILS`] of the time behind the messages that a room has found at its creation. They may be of a
 /// namesake, so a merge can lower it.
 pub(super) fn start_key(founder: Founder) -> String {
     format!("start {}", founder.0)
 }
 
-/// The time in the row of [`start_key`] or [`succession_key`].
+/// The time in the row of [`start_key`], [`succession_key`] or [`displacement_key`].
 pub(super) fn time_in(rows: &OwnerRows<'_>, key: &str) -> Result<Option<u64>, StoreError> {
     // a value that cannot be read hides all
     Ok(rows
@@ -73,16 +133,30 @@ pub fn own_vcard(rows: &OwnerRows<'_>, founder: Founder) -> Result<Option<Bytes>
     Ok(mark.is_none_or(|mark| mark.by(founder).is_some()).then_some(vcard))
 }
 
+/// Whether `open` is persistent and open, and `private` a temporary private room of the same founder. Unless
+/// it [is opened](is_opened), the first then takes the place of the second as another user's room would.
+pub(super) fn may_displace((open, founder): (&StoredRoom, Founder), private: &RoomState) -> bool {
+    let settings = &private.stored.settings;
+    founder == private.founder
+        && open.settings.is_persistent
+        && !open.settings.is_private()
+        && !settings.is_persistent
+        && settings.is_private()
+        && private.exists()
+        && private.locked_since.is_none()
+}
+
 /// Gives a running room the founder of its row. If that is a namesake's row and one of the two is
 /// private, returns the step that replaces the room: its history ends, and its occupants leave.
 pub(super) fn follow_founder(
     state: &mut RoomState,
     (row, founder): (&StoredRoom, Founder),
+    is_displaced: bool,
     dedup_id: DedupId,
 ) -> Option<RoomStep> {
     let former = std::mem::replace(&mut state.founder, founder);
     let is_private = row.settings.is_private() || state.stored.settings.is_private();
-    if !former.differs_from(founder) || !is_private {
+    if !(is_displaced || former.differs_from(founder) && is_private) {
         return None;
     }
     let mut changes = Vec::new();
@@ -121,15 +195,15 @@ pub(super) fn must_stay_apart(ours: &RoomState, theirs: &RoomState) -> bool {
     !one.has_common_owner(&other)
 }
 
-/// Whether `open` was set up without knowledge of the temporary room `private`, instead of being that room
+/// Whether the temporary room `open` was set up without knowledge of `private`, instead of being that room
 /// after its owner has opened it. The founder does not tell, because one user may have created both.
 pub(super) fn is_open_namesake(open: &RoomState, private: &RoomState) -> bool {
     let has_stayed = |side: &RoomState, is_private: bool| {
-        !side.stored.settings.is_persistent
-            && side.stored.settings.is_private() == is_private
+        side.stored.settings.is_private() == is_private
             && side.merge_base().is_none_or(|base| base.settings.is_private() == is_private)
     };
     private.exists()
+        && !open.stored.settings.is_persistent
         // a locked room has only its initial settings, and no guests
         && private.locked_since.is_none()
         && has_stayed(private, true)

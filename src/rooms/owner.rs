@@ -77,6 +77,12 @@ impl RoomHandler<'_> {
                 let options = old_options.with_form(form, self.context.config.history_max)?;
                 let mut changes = RowChanges::new(&self.state.jid, self.access);
                 changes.set_options(self.state.founder, old_options, &options);
+                // the initial settings of a room in which nothing was said do not count
+                if settings.is_private() != self.state.stored.settings.is_private()
+                    && (self.state.locked_since.is_none() || !self.state.history.is_empty())
+                {
+                    changes.set_opened(self.state.founder, !settings.is_private())?;
+                }
                 let before = self.context.archive.is_on();
                 let choice = form::archive_choice(form)?.filter(|_| before.is_some());
                 let is_same = settings == self.state.stored.settings

@@ -19,6 +19,7 @@ use crate::options::{OPTION_FIELDS, RoomOptions};
 use crate::room_parts::AffiliationEntry;
 use crate::tables::{
     Counted, DETAILS, Detail, MEMBERS, NICKS, NickHolder, REGISTRATIONS, Registration, WORN_HATS,
+    opened_key,
 };
 
 /// How a room reaches its rows while it handles a stanza. The default is a room without rows.
@@ -195,6 +196,20 @@ impl<'a> RowChanges<'a> {
                 );
             }
         }
+    }
+
+    /// Writes or removes the row of [`opened_key`].
+    pub(super) fn set_opened(
+        &mut self,
+        founder: Founder,
+        is_opened: bool,
+    ) -> Result<(), StoreError> {
+        let key = opened_key(founder);
+        if is_opened || self.access.get(&DETAILS, key.as_str())?.is_some() {
+            let row = is_opened.then(|| Granted(Detail(String::new()), founder));
+            self.write(&DETAILS, key.as_str(), row.as_ref());
+        }
+        Ok(())
     }
 
     /// Writes the options whose fields are among `names`.

@@ -232,6 +232,11 @@ impl RoomState {
         self.stored.settings.is_persistent || !self.nicks.is_empty()
     }
 
+    /// The value with which the room reads its archive.
+    pub(super) fn archive_reader(&self) -> Founder {
+        self.founder.reading(self.stored.settings.is_private())
+    }
+
     /// The founder of this room if it is or becomes `room`. `service::clearing` may have chosen one before.
     pub(super) fn founder_with(&self, room: &StoredRoom) -> Founder {
         if self.founder == Founder::ANY {

@@ -115,6 +115,11 @@ pub(super) fn succession_key(founder: Founder) -> String {
     format!("succession {}", founder.0)
 }
 
+/// The key of an empty row in [`DETAILS`] that says that an owner has opened the room, which was private.
+pub(super) fn opened_key(founder: Founder) -> String {
+    format!("opened {}", founder.0)
+}
+
 /// A kind of row whose number is in [`DETAILS`]. The entry exists from the first such row on. After
 /// a network split or a restore, the number is approximate until `service::recount` corrects it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

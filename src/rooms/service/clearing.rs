@@ -14,7 +14,7 @@ use jabiru_xmpp::jid::BareJid;
 use crate::fields::ROOMS;
 use crate::granted::Granted;
 use crate::history::oldest_micros;
-use crate::namesakes::{archive_start, start_key, time_in};
+use crate::namesakes::{archive_start, displacement_key, is_opened, start_key, time_in};
 use crate::service::MucService;
 use crate::service::further_rows::BATCH_ROWS_MAX;
 use crate::service::own_rows::{note_key, note_of};
@@ -75,7 +75,7 @@ fn end_of(name: &BareJid) -> DurableChange {
     ROOMS.remove(name.as_str(), &())
 }
 
-fn put_time(name: &BareJid, key: &str, micros: u64, founder: Founder) -> DurableChange {
+pub(super) fn put_time(name: &BareJid, key: &str, micros: u64, founder: Founder) -> DurableChange {
     DETAILS.put(name.as_str(), key, &Granted(Detail(micros.to_string()), founder))
 }
 
@@ -209,6 +209,33 @@ impl MucService {
             Ok(false) => self.plan_upkeep(name),
             Err(_) => self.plan_clearing(name),
         }
+    }
+
+    /// See [`is_opened`]. `false` if the rows cannot be read.
+    pub(super) async fn was_opened(&self, name: &BareJid, founder: Founder) -> bool {
+        let rows = self.modules.durable.load(name.as_str()).await;
+        rows.and_then(|rows| is_opened(&rows, founder)).unwrap_or(false)
+    }
+
+    /// Returns whether an open room that may displace a private one does so (`namesakes::may_displace`).
+    /// It then never shows the private messages so far, even if it is made private.
+    pub(super) async fn displace_private(&self, name: &BareJid, founder: Founder) -> bool {
+        if self.was_opened(name, founder).await {
+            return false;
+        }
+        // the rows of a room arrive apart
+        let has_all_rows = self.read_current_row(name).await.is_some();
+        if self.was_opened(name, founder).await {
+            return false;
+        }
+        if has_all_rows {
+            let newest = self.router.archive().log().map_or(0, |log| log.last_micros() + 1);
+            let end = self.modules.durable.cluster_time_micros().max(newest);
+            let change = put_time(name, &displacement_key(founder), end, founder);
+            // a failure is logged, and the messages are still hidden while the room is open
+            let _ = self.store_unnoted_rows(name, vec![change]).await;
+        }
+        true
     }
 
     /// Lowers the start of a room to that of the room with which it has become one.

@@ -20,7 +20,7 @@ use crate::exit::remove_lost_sessions;
 use crate::handler::RoomInput;
 use crate::history::{drop_former_messages, merge_history, note_reunion};
 use crate::missed_messages::missed_messages;
-use crate::namesakes::{must_stay_apart, turn_away};
+use crate::namesakes::{may_displace, must_stay_apart, turn_away};
 use crate::replica_merge::merge_replicas_by_row;
 use crate::service::archive::UnstoredMessages;
 use crate::service::clearing::MergedRooms;
@@ -138,7 +138,9 @@ impl Replicated for MucService {
         });
         self.wait_for_members(&theirs.jid, self.router.me()).await;
         let row = self.read_merged_row(&theirs).await;
-        let stay_apart = self.read_room(&theirs.jid, |ours| must_stay_apart(ours, &theirs));
+        let stay_apart = Box::pin(self.stays_apart_from(&theirs)).await;
+        let is_secret = theirs.stored.settings.is_private()
+            && !self.was_opened(&theirs.jid, theirs.founder).await;
         // without a common state, only the row says who may get the other side's messages
         if row.is_some() && theirs.fork.is_none() && stay_apart != Some(true) {
             self.replicas.update(room, |home| home.local.row.compare_with(&home.state.stored));
@@ -185,7 +187,12 @@ impl Replicated for MucService {
             if differ && step.row_before.is_none() && home.state.stored.settings.is_persistent {
                 home.local.row.compare_with(&home.state.stored);
             }
-            missed_history = missed(&home.state);
+            if is_secret && !home.state.stored.settings.is_private() {
+                // the row may yet make the room private, which then gets the messages from the archive
+                history.clear();
+            } else {
+                missed_history = missed(&home.state);
+            }
             (home.state.jid.clone(), step)
         });
         if let Some((name, mut step)) = merged {
@@ -261,6 +268,19 @@ impl Replicated for MucService {
 }
 
 impl MucService {
+    /// Whether this node's copy of a room must get neither the occupants nor the messages of `theirs`.
+    async fn stays_apart_from(&self, theirs: &RoomState) -> Option<bool> {
+        let is_contested = self.read_room(&theirs.jid, |ours| {
+            !ours.shares_steps_with(theirs)
+                && (may_displace((&ours.stored, ours.founder), theirs)
+                    || may_displace((&theirs.stored, theirs.founder), ours))
+        })?;
+        if is_contested && self.displace_private(&theirs.jid, theirs.founder).await {
+            return Some(true);
+        }
+        self.read_room(&theirs.jid, |ours| must_stay_apart(ours, theirs))
+    }
+
     /// Whether the session `known` of a lost node was resumed or adopted, or may yet be adopted.
     fn goes_on(&self, jid: &Jid, known: SessionRef) -> bool {
         self.modules.sessions.of(jid.bare_str()).iter().any(|entry| {

@@ -83,10 +83,10 @@ impl MucService {
         }
     }
 
-    /// The founder of a room, unless it was unloaded, or a later comparison than `number` has begun.
+    /// The archive reader of a room, unless it was unloaded, or a later comparison than `number` has begun.
     fn founder_for_check(&self, name: &BareJid, number: u64) -> Option<Founder> {
         self.replicas.read(name.as_str(), |home| {
-            (home.local.history_check == number).then_some(home.state.founder)
+            (home.local.history_check == number).then_some(home.state.archive_reader())
         })?
     }
 
@@ -161,7 +161,7 @@ impl MucService {
             let sessions = service.read_room(&room, |state| {
                 let sessions = state.occupants().flat_map(|occupant| &occupant.sessions);
                 let sessions: Vec<_> = sessions.map(|session| session.jid.clone()).collect();
-                (state.founder, sessions, state.home.merged_micros)
+                (state.archive_reader(), sessions, state.home.merged_micros)
             });
             service.finish_changes(&room).await;
             let _ = answer.send(sessions.unwrap_or_default());
@@ -216,8 +216,9 @@ impl MucService {
         (archived, is_whole): (Vec<(u64, Bytes)>, bool),
     ) -> Option<()> {
         let config = self.config_of(name);
+        let is_current = |state: &RoomState| state.archive_reader() == founder;
         let compare = |state: &RoomState| {
-            history_by_archive(state, config, archived.clone()).filter(|_| state.founder == founder)
+            history_by_archive(state, config, archived.clone()).filter(|_| is_current(state))
         };
         let differs = self.read_room(name, |state| compare(state).is_some())?;
         if differs {
@@ -228,15 +229,17 @@ impl MucService {
                 self.follow_archive(name, history).await;
             }
         }
-        let has_read =
-            |state: &mut RoomState| is_whole && std::mem::take(&mut state.home.unread_before) > 0;
+        let is_outdated = self.read_room(name, is_current) == Some(false);
+        let has_read = |state: &mut RoomState| {
+            is_whole && !is_outdated && std::mem::take(&mut state.home.unread_before) > 0
+        };
         if self.update_room(name, has_read) == Some(true) {
             self.replicas.renew_copy(name.as_str()).await;
         }
         if differs {
             self.finish_changes(name).await;
         }
-        Some(())
+        (!is_outdated).then_some(())
     }
 
     /// Sends the occupants what is new in `history`, and then makes that the room's history. If this node is

@@ -68,6 +68,7 @@ static OWN_PRESENCE: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new("c
 #[derive(Debug)]
 pub struct RoomEffect {
     room: BareJid,
+    /// See [`Founder::reading`].
     founder: Founder,
     is_private: bool,
     dedup_id: DedupId,
@@ -102,7 +103,7 @@ impl RoomEffect {
         });
         Self {
             room: state.jid.clone(),
-            founder: state.founder,
+            founder: state.archive_reader(),
             is_private: state.stored.settings.is_private(),
             dedup_id: step.dedup_id,
             stanzas,

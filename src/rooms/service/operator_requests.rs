@@ -33,7 +33,7 @@ use crate::fan_out::STANZAS_MAX;
 use crate::fields::ROOMS;
 use crate::form::{archive_choice, parse_configuration};
 use crate::handler::{Origin, RoomInput};
-use crate::namesakes::stored_founder;
+use crate::namesakes::{encode_row, stored_founder};
 use crate::options::{PUBLIC_LIST, RoomOptions};
 use crate::pages::{PAGE_MAX, PagePlace};
 use crate::requests::{
@@ -304,7 +304,7 @@ impl MucService {
             owner.iter().map(|one| (one.clone(), AffiliationEntry::of(Affiliation::Owner)));
         let stored =
             StoredRoom { settings, affiliations: owners.collect_map(), subject: Bytes::new() };
-        let row = founder.append_to(stored.encode());
+        let row = encode_row(&stored, founder);
         rows.push(ROOMS.put(room.as_str(), &(), &row.into()));
         self.clear_for_creation(room, founder).await?;
         self.modules.durable.change(self.with_notes(room, rows).await?).await?;

@@ -22,7 +22,7 @@ use crate::closed_room::{self, ClosedRoom};
 use crate::fields::ROOMS;
 use crate::history::restore_history;
 use crate::merge::{become_stored_room, close_room, merge_row, where_row_has_base};
-use crate::namesakes::{follow_founder, founder_in, stored_founder};
+use crate::namesakes::{encode_row, follow_founder, founder_in, may_displace, stored_founder};
 use crate::room_parts::StoredRoom;
 use crate::service::MucService;
 use crate::state::RoomState;
@@ -186,7 +186,7 @@ impl MucService {
 
     /// The room's row with the changes of all members, if it arrives in time. A room that has come from
     /// another node is compared with it at the next read.
-    async fn read_current_row(&self, name: &BareJid) -> Option<StoredRoom> {
+    pub(super) async fn read_current_row(&self, name: &BareJid) -> Option<StoredRoom> {
         let durable = &self.modules.durable;
         let read = async {
             self.modules.offline.wait_for_sync().await;
@@ -232,7 +232,8 @@ impl MucService {
                 || matches!(self.router.archive().room_choice(&state.jid), Ok(Some(false)));
             let is_whole =
                 needs_none || self.has_whole_archives() && self.complete_archive(&state.jid).await;
-            let archived = self.read_latest(&state.jid, founder, config.history_max).await;
+            let archived =
+                self.read_latest(&state.jid, state.archive_reader(), config.history_max).await;
             if !is_whole || archived.is_none() {
                 let now = self.modules.durable.cluster_time_millis().saturating_mul(1_000);
                 let newest = self.router.archive().log().map_or(0, |log| log.last_micros() + 1);
@@ -304,8 +305,7 @@ impl MucService {
                 let founder = self.read_room(name, |state| {
                     if state.exists() { state.founder } else { state.founder_with(room) }
                 });
-                let encode =
-                    |room: &StoredRoom| founder.unwrap_or_default().append_to(room.encode());
+                let encode = |room: &StoredRoom| encode_row(room, founder.unwrap_or_default());
                 let known = self.replicas.read(name.as_str(), |home| {
                     before.or(home.local.row.content.as_ref()).map(encode)
                 });
@@ -401,6 +401,19 @@ impl MucService {
             return;
         }
         let decoded = decode_row(&row);
+        let founder = founder_in(&row);
+        let is_contested = decoded.1.as_ref().is_some_and(|room| {
+            self.read_room(name, |state| may_displace((room, founder), state)) == Some(true)
+        });
+        let is_displaced = is_contested && Box::pin(self.displace_private(name, founder)).await;
+        if is_displaced {
+            // no step takes the history from the backup node
+            self.update_room(name, |state| {
+                state.history.clear();
+                state.rebuild_indexes();
+            });
+            self.replicas.renew_copy(name.as_str()).await;
+        }
         let step = self.replicas.update(name.as_str(), |home| {
             let (state, dedup_id) = (&mut home.state, rand::random());
             let is_persistent = state.stored.settings.is_persistent;
@@ -408,7 +421,9 @@ impl MucService {
                 (Some(closed), _) => is_persistent.then(|| close_room(state, &closed, dedup_id)),
                 (None, Some(room)) => {
                     let known = home.local.row.update_from_disk(stamp, &room)?;
-                    if let Some(step) = follow_founder(state, (&room, founder_in(&row)), dedup_id) {
+                    if let Some(step) =
+                        follow_founder(state, (&room, founder), is_displaced, dedup_id)
+                    {
                         return Some(step);
                     }
                     if state.stored == room {

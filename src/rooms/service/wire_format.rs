@@ -19,16 +19,19 @@ use serde::{Deserialize, Serialize};
 use crate::affiliation::{Affiliation, Role};
 use crate::fields::ROOMS;
 use crate::fork::Fork;
+use crate::namesakes::{displacement_key, encode_row, founder_in, is_opened_in, start_key};
 use crate::nickname::FoldedNick;
 use crate::pages::PagePlace;
 use crate::rates::Traffic;
 use crate::requests::RoomRequest;
 use crate::room_parts::{AffiliationEntry, HistoryMessage, Occupant, OccupantSession, StoredRoom};
+use crate::row_access::{RowAccess, RowChanges};
 use crate::service::absent_members::{AbsentMember, WakeRequest};
 use crate::service::admin::OCCUPIED_ROOMS;
 use crate::service::awaited::{
     AWAIT, Awaited, AwaitedChange, COLLECT, INHERIT, Inheritance, Record,
 };
+use crate::service::clearing::put_time;
 use crate::service::disco::{PublicPage, RoomNames};
 use crate::service::occupant_delivery::OccupantStanza;
 use crate::service::occupant_lists::{CORRECT_LISTS, DoubtfulLists};
@@ -43,6 +46,7 @@ use crate::step::{
 };
 use crate::tables::{
     CREATED_ROOMS, DOMAIN_NICKS, Detail, FormerOwner, Hat, NickHolder, Registration, WornHats,
+    succession_key,
 };
 
 const NODE: NodeId = NodeId { generation: 300, random: 2 };
@@ -243,6 +247,48 @@ fn format_of_own_rows_is_stable() {
         wire_format.check_encoding(name, note(value).value().expect("it is written"));
     }
     wire_format.finish();
+}
+
+#[test]
+fn format_of_rows_that_hide_messages_is_stable() {
+    let mut wire_format = WireFormatTest::load("router", "hidden messages of rooms");
+    let room = BareJid::parse("r@d").expect("an address");
+    let founder = Founder(300);
+    let mut changes = RowChanges::new(&room, RowAccess::default());
+    changes.set_opened(founder, true).expect("nothing is read");
+    let opened = changes.finish().expect("nothing is read").remove(0);
+    let time = |key: String| put_time(&room, &key, 7, founder);
+    for (name, row) in [
+        ("opened", opened),
+        ("displacement", time(displacement_key(founder))),
+        ("start", time(start_key(founder))),
+        ("succession", time(succession_key(founder))),
+    ] {
+        wire_format.check_encoding(&format!("the key of {name}"), row.stored_key());
+        wire_format.check_encoding(name, row.value().expect("it is written"));
+    }
+    let mut stored = stored_room();
+    for (name, is_members_only) in [("behind an open room", false), ("behind a private one", true)]
+    {
+        stored.settings.is_members_only = is_members_only;
+        wire_format.check_encoding(name, &encode_row(&stored, founder)[stored.encode().len()..]);
+    }
+    wire_format.finish();
+}
+
+#[test]
+fn room_that_a_released_version_opens_counts_as_opened() {
+    let founder = Founder(300);
+    let mut private = stored_room();
+    private.settings.is_members_only = true;
+    let row = encode_row(&private, founder);
+    // that version keeps the field with the bytes that it does not know
+    let mut opened = stored_room().encode();
+    opened.extend_from_slice(&row[private.encode().len()..]);
+    let rows = [row, opened, encode_row(&stored_room(), founder)];
+    assert_eq!(rows.each_ref().map(|row| founder_in(row)), [founder; 3]);
+    assert_eq!(rows.each_ref().map(|row| is_opened_in(row, founder)), [false, true, false]);
+    assert!(!is_opened_in(&rows[1], Founder(301)));
 }
 
 /// Applies all kinds of changes to a room.

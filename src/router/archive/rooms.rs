@@ -110,6 +110,9 @@ impl Founder {
     /// The last byte of a value with a founder. It is neither UTF-8 nor the end of a number in postcard.
     const END: u8 = 0xff;
 
+    /// The bit of [`Self::reading`].
+    const OPEN: u32 = 1 << 31;
+
     /// The founder of a new room. It has 31 bits, as the tag of an archived message has.
     pub fn of(room: &BareJid, owner: Option<&BareJid>) -> Self {
         let names = format!("{room} {}", owner.map_or("", |owner| owner.as_str()));
@@ -125,6 +128,18 @@ impl Founder {
 
     fn hashed(bytes: &[u8]) -> Self {
         Self(u32::try_from(stable_hash(bytes) >> 33).unwrap_or(1).max(1))
+    }
+
+    /// The value with which a room reads its archive. It also says whether the room is open, and is
+    /// never stored.
+    #[must_use]
+    pub fn reading(self, is_private: bool) -> Self {
+        if is_private || self == Self::ANY { self } else { Self(self.0 | Self::OPEN) }
+    }
+
+    /// The reverse of [`Self::reading`]: the founder, and whether its room is open.
+    pub fn of_reader(self) -> (Self, bool) {
+        (Self(self.0 & !Self::OPEN), self.0 & Self::OPEN != 0)
     }
 
     /// Whether the two are known to be of different rooms.

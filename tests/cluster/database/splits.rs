@@ -360,6 +360,26 @@ fn temporary_room_keeps_its_data_when_the_other_side_creates_and_ends_a_namesake
     assert!(romeo.ask(&get, vcard).contains(">card<"));
 }
 
+#[test]
+fn open_room_shows_nothing_that_is_said_in_a_private_one_of_the_same_owner() {
+    let schema = Schema::anywhere();
+    let mut nodes = start(2, &schema.sections, &["romeo"]);
+    split_off(&mut nodes, 1);
+    let to = format!("to='{ROOM}'");
+    let [mut private, mut open] = [(0, "1"), (1, "0")].map(|(at, is_members_only)| {
+        let mut romeo = Person::online(&nodes.list[at], "romeo");
+        romeo.enter_room("romeo");
+        let form = form("muc#roomconfig_membersonly", is_members_only);
+        set_at(&mut romeo, ROOM, &format!("<query xmlns='{MUC}#owner'>{form}</query>"));
+        romeo
+    });
+    private.say_in_room("secret");
+    let sql = "SELECT count(*) FROM S.messages WHERE body = 'secret'";
+    wait_for("the database has it", || schema.sql(sql) == "1");
+    assert_eq!(private.archive(&to), ["secret"]);
+    assert!(open.archive(&to).is_empty());
+}
+
 /// Lets only one of two nodes run. In turn, that is a split which both outlive.
 fn run_only(nodes: &Nodes, at: usize) {
     nodes.list[1 - at].signal("-STOP");

@@ -524,6 +524,93 @@ fn archive(client: &mut Raw, room: &str) -> String {
     ask(client, "set", &format!("{room}@conference.localhost"), "<query xmlns='urn:xmpp:mam:2'/>")
 }
 
+fn configure(client: &mut Raw, room: &str, setting: &str, value: &str) {
+    let form = form(&format!("muc#roomconfig_{setting}"), value);
+    let query = format!("<query xmlns='{MUC}#owner'>{form}</query>");
+    let answer = ask(client, "set", &format!("{room}@conference.localhost"), &query);
+    assert!(!answer.contains("<error"), "{answer}");
+}
+
+#[test]
+fn open_persistent_room_shows_nothing_of_a_private_one_of_the_same_owner() {
+    simulated!();
+    run_alone(async {
+        let (network, nodes) = split_cluster();
+        let mut rooms = Vec::new();
+        // several, so that either side has the home node of some
+        for number in 0..4 {
+            let room = format!("room{number}");
+            let ann = found(&nodes.list[0], "ann", &room, false);
+            run(&nodes.list[1], &format!("room create {room}# --owner ann@"));
+            let eve = occupant(&nodes.list[1], "eve", &room, "");
+            rooms.push((room, ann, eve));
+        }
+        heal(&network, &nodes);
+        // virtual time, in which the rooms and their archives are merged
+        std::thread::sleep(Duration::from_secs(10));
+        for (room, _ann, mut eve) in rooms {
+            eve.send(entry("eve", &room, "").as_bytes());
+            let shown = archive(&mut eve, &room);
+            assert!(shown.contains("of-eve") && !shown.contains("of-ann"), "{room}: {shown}");
+            run(&nodes.list[1], &format!("room affiliate {room}# member eve@"));
+            run(&nodes.list[1], &format!("room set {room}# --members-only true"));
+            let shown = archive(&mut eve, &room);
+            assert!(shown.contains("of-eve") && !shown.contains("of-ann"), "{room}: {shown}");
+        }
+    });
+}
+
+#[test]
+fn room_that_one_side_opens_and_makes_persistent_keeps_its_private_messages() {
+    simulated!();
+    run_alone(async {
+        let (network, nodes) = whole_cluster();
+        let rooms = ["a", "b", "c", "d"];
+        let _anns = rooms.map(|room| found(&nodes.list[0], "ann", room, false));
+        let mut others = rooms.map(|room| {
+            let mut other = login(&nodes.list[1], "ann", &format!("other-{room}"));
+            other.send(entry("other", room, "").as_bytes());
+            other.read_until("<subject");
+            other
+        });
+        split(&network, &nodes);
+        for (other, room) in others.iter_mut().zip(rooms) {
+            configure(other, room, "membersonly", "0");
+            configure(other, room, "persistentroom", "1");
+        }
+        heal(&network, &nodes);
+        // virtual time, in which the rooms and their archives are merged
+        std::thread::sleep(Duration::from_secs(10));
+        let mut eve = login(&nodes.list[0], "eve", "later");
+        for room in rooms {
+            let shown = archive(&mut eve, room);
+            assert!(shown.contains("of-ann"), "{room}: {shown}");
+        }
+    });
+}
+
+#[test]
+fn guest_of_an_open_room_does_not_get_behind_the_password_of_its_owners_persistent_one() {
+    simulated!();
+    run_alone(async {
+        let (network, nodes) = split_cluster();
+        let mut rooms = Vec::new();
+        for room in ["a", "b", "c", "d"] {
+            run(&nodes.list[0], &format!("room create {room}# --owner ann@ --password word"));
+            let ann = occupant(&nodes.list[0], "ann", room, "word");
+            let mut other = login(&nodes.list[1], "ann", &format!("other-{room}"));
+            other.send(entry("other", room, "").as_bytes());
+            configure(&mut other, room, "roomname", "Open");
+            rooms.push((room, [ann, other], occupant(&nodes.list[1], "eve", room, "")));
+        }
+        heal(&network, &nodes);
+        for (room, _anns, mut eve) in rooms {
+            let shown = eve.read_until("type='unavailable'") + archive(&mut eve, room).as_str();
+            assert!(!shown.contains("of-ann"), "{room}: {shown}");
+        }
+    });
+}
+
 #[test]
 fn closing_a_namesake_deletes_only_its_own_messages() {
     simulated!();

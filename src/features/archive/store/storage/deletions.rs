@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use jabiru_accounts::accounts::ACCOUNTS;
-use jabiru_rooms::namesakes::archive_start;
+use jabiru_rooms::namesakes::{archive_start, private_start};
 use jabiru_router::archive::config::Config;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::preferences::BACKUP;
@@ -80,6 +80,8 @@ pub(super) struct ArchiveView {
     pub(super) account: Option<AccountIncarnation>,
     /// Of the room for which the messages are read.
     pub(super) founder: Founder,
+    /// That room does not show earlier private messages.
+    pub(super) private_start: RecordId,
     /// If the owner is a removed account, the first id after its removal.
     pub(super) removed_at: Option<RecordId>,
     /// The id in the owner's mark, or [`RecordId::MIN`] if it has none.
@@ -98,13 +100,13 @@ fn mark_value(is_room_closed: bool) -> Bytes {
 
 impl ArchiveView {
     /// The view of a founder's room: without the private messages of namesakes, and all before its start.
-    pub(super) fn of_room(
-        self,
-        rows: &OwnerRows<'_>,
-        founder: Founder,
-    ) -> Result<Self, StoreError> {
+    /// `reader` is from [`Founder::reading`].
+    pub(super) fn of_room(self, rows: &OwnerRows<'_>, reader: Founder) -> Result<Self, StoreError> {
+        let (founder, is_open) = reader.of_reader();
+        let private_start =
+            private_start(rows, founder, is_open)?.map_or(RecordId::MIN, RecordId::first_at);
         let start = archive_start(rows, founder)?.map_or(RecordId::MIN, RecordId::first_at);
-        Ok(Self { founder, mark: self.mark.max(start), ..self })
+        Ok(Self { founder, private_start, mark: self.mark.max(start), ..self })
     }
 
     /// No record before this id is visible.
@@ -126,6 +128,7 @@ impl ArchiveView {
         let is_visible = id >= self.first_id()
             && (id >= self.mark || message.restored_below == Some(self.mark))
             && !self.founder.differs_from(Founder(message.incarnation))
+            && (id >= self.private_start || Founder(message.incarnation) == Founder::ANY)
             && message.belongs_to(self.account, id);
         is_visible.then(|| ArchiveEntry { id: archive_id(id), record: message.record })
     }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use jabiru_rooms::namesakes::stored_founder;
+use jabiru_rooms::namesakes::stored_reader;
 use jabiru_router::archive::OldMessageCounts;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_store::backup::{BackupRow, FurtherBackupRows};
@@ -103,7 +103,7 @@ impl ArchiveStorage {
     /// Exported messages name no founder, so those of a room's namesakes are left out.
     fn exported_view(&self, owner: &str) -> Result<ArchiveView, StoreError> {
         let rows = self.durable.loaded(owner)?;
-        self.deletions.view(owner)?.of_room(&rows, stored_founder(&rows)?)
+        self.deletions.view(owner)?.of_room(&rows, stored_reader(&rows)?)
     }
 
     fn to_backup_rows(&self, records: &[OwnedRecord]) -> Result<Vec<BackupRow>, StoreError> {

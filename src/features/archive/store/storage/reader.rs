@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use jabiru_rooms::namesakes::stored_founder;
+use jabiru_rooms::namesakes::stored_reader;
 use jabiru_router::archive::ArchivePosition;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::rooms::Founder;
@@ -37,9 +37,9 @@ pub(crate) struct ArchiveReader<'a> {
 }
 
 impl ArchiveStorage {
-    /// The founder of `owner`, if that is a persistent room.
+    /// [`Founder::reading`] for `owner`, if that is a persistent room.
     pub(crate) async fn founder(&self, owner: &str) -> Result<Founder, StoreError> {
-        stored_founder(&self.durable.load(owner).await?)
+        stored_reader(&self.durable.load(owner).await?)
     }
 
     /// Returns a reader, whose methods may block.
