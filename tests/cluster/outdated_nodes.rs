@@ -360,7 +360,8 @@ fn interrupted_configuration_of_a_room_does_not_undo_a_later_one() {
 
 #[test]
 fn interrupted_creation_of_a_room_spares_its_repetition() {
-    simulated!(0..2);
+    simulated!(0..4);
+    let is_temporary = seed() % 4 >= 2;
     let mut nodes = Nodes::prepare_at(Placement::separate(3), "");
     nodes.list.iter_mut().for_each(Node::start);
     nodes.wait_until_all_agree();
@@ -369,12 +370,18 @@ fn interrupted_creation_of_a_room_spares_its_repetition() {
     let mut romeo = with_acks(log_in(other, "romeo"));
     network::set_delay(slow.placement.host, home.placement.host, Duration::from_millis(100));
     enter_hall(&mut romeo);
-    configure_hall(&mut romeo, "roomname", "first");
+    if is_temporary {
+        let query =
+            format!("<query xmlns='{MUC}#owner'><x xmlns='jabber:x:data' type='submit'/></query>");
+        romeo.send(format!("<iq type='set' id='first' to='{HALL}'>{query}</iq>").as_bytes());
+    } else {
+        configure_hall(&mut romeo, "roomname", "first");
+    }
     // virtual time, in which the home node asks the others whether they have the room
     std::thread::sleep(Duration::from_millis(50));
     freeze(home, other);
     romeo.read_until("id='first'");
-    let is_closed = seed() % 2 == 1;
+    let is_closed = seed() % 4 == 1;
     if is_closed {
         other.jabiru(&["room", "close", HALL], "");
     } else {

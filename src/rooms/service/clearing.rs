@@ -2,8 +2,12 @@
 //!
 //! While nodes are absent, a namesake may run there (`namesakes`). A room then deletes only what is its own,
 //! and hides the rest from itself. That is deleted when all nodes have met and none has the room.
+//!
+//! That no node has the room is known only until this node stands still. Nothing is deleted after that
+//! before the others were asked again.
 
 use jabiru_cluster::protocol::Protocol;
+use jabiru_cluster::standstill::request_start;
 use jabiru_router::archive::rooms::{Clearing, Founder, Sending};
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
@@ -141,11 +145,46 @@ impl MucService {
     }
 
     /// Deletes or hides all that an earlier room of this name has left, before `founder` creates one.
+    /// After a standstill, this node may instead run the room that others have created meanwhile.
     pub(super) async fn clear_for_creation(
         &self,
         name: &BareJid,
         founder: Founder,
     ) -> Result<(), ChangeError> {
+        let standstill = &self.modules.cluster.standstill;
+        let mut checked = request_start();
+        loop {
+            if standstill.take_new(&mut checked) {
+                standstill.settled().await;
+                Box::pin(self.open_again(name)).await?;
+                if self.room_exists_here(name) {
+                    return Ok(());
+                }
+            } else {
+                let mut work = Box::pin(self.clear_leftovers(name, founder));
+                if let Some(result) = standstill.interrupting(work.as_mut()).await {
+                    return result;
+                }
+            }
+        }
+    }
+
+    /// Asks the members again for a room that this node has not found.
+    async fn open_again(&self, name: &BareJid) -> Result<(), ChangeError> {
+        self.wait_for_members(name, self.router.me()).await;
+        let creator = self.read_room(name, |state| state.home.creator.clone()).flatten();
+        self.replicas.unload(name.as_str()).await;
+        if self.open_room(name).await.is_err() || self.may_room_exist_elsewhere(name) {
+            let text = "a node that may have this room does not answer; try again in a minute";
+            return Err(ChangeError::Store(text.into()));
+        }
+        if !self.room_exists_here(name) {
+            self.update_room(name, |state| state.home.creator = creator);
+        }
+        Ok(())
+    }
+
+    async fn clear_leftovers(&self, name: &BareJid, founder: Founder) -> Result<(), ChangeError> {
         let (own, clearing) = if self.may_have_namesake() {
             (founder, Clearing::Nothing)
         } else {
@@ -183,7 +222,7 @@ impl MucService {
     /// Deletes the archive, the vCard and the further rows of a room that has ended. The rows of a
     /// large room are deleted by and by, and so is all that the store fails to delete.
     pub(super) async fn clear_room_data(&self, name: &BareJid, founder: Founder) {
-        let cleared = async {
+        let mut cleared = Box::pin(async {
             let (own, clearing) = if !self.may_have_namesake() {
                 (Founder::ANY, Clearing::All)
             } else if self.modules.durable.is_in_database() && self.read_row(name).await?.is_none()
@@ -203,11 +242,15 @@ impl MucService {
                 self.store_unnoted_rows(name, vec![note]).await?;
             }
             Ok::<bool, ChangeError>(is_done)
-        };
-        match cleared.await {
-            Ok(true) => {}
-            Ok(false) => self.plan_upkeep(name),
-            Err(_) => self.plan_clearing(name),
+        });
+        let standstill = &self.modules.cluster.standstill;
+        if standstill.take_new(&mut request_start()) {
+            return self.plan_clearing(name, founder);
+        }
+        match standstill.interrupting(cleared.as_mut()).await {
+            Some(Ok(true)) => {}
+            Some(Ok(false)) => self.plan_upkeep(name),
+            Some(Err(_)) | None => self.plan_clearing(name, founder),
         }
     }
 

@@ -636,7 +636,7 @@ impl MucService {
         // or when it expires.
         if has_ended && self.awaits_store(name) {
             // the change that waits may make the room persistent
-            self.plan_clearing(name);
+            self.plan_clearing(name, founder);
         } else if has_ended && !self.awaits_silent_node(name) {
             Box::pin(self.clear_room_data(name, founder)).await;
         }

@@ -307,6 +307,9 @@ impl MucService {
         let row = encode_row(&stored, founder);
         rows.push(ROOMS.put(room.as_str(), &(), &row.into()));
         self.clear_for_creation(room, founder).await?;
+        if self.room_exists_here(room) {
+            return Err(RoomError::Exists);
+        }
         self.modules.durable.change(self.with_notes(room, rows).await?).await?;
         self.update_index(room, owner.into_iter().collect(), Vec::new()).await;
         info!(%room, "room created by an operator");

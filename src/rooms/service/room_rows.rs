@@ -447,7 +447,7 @@ impl MucService {
             if step.is_replicated() || step.has_room_ended {
                 if step.closed.is_some() {
                     // a write that was reported as failed may have closed the room
-                    self.plan_clearing(name);
+                    self.plan_clearing(name, self.running_founder(name));
                 }
                 self.carry_out_step(name, step).await;
             } else {
