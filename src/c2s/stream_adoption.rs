@@ -32,7 +32,8 @@ use crate::suspended_stream::SuspendedC2sStream;
 /// Asks a node to take this stream from the calling one, and to keep it for its client.
 const KEEP: Service<(BareJid, Box<str>), bool> =
     Service::new(127, "keeping of a stream", Codec::POSTCARD, Codec::POSTCARD)
-        .deadline(ANSWER_TIME_MAX.saturating_mul(2).saturating_add(SETTLE_TIME_MAX));
+        .deadline(ANSWER_TIME_MAX.saturating_mul(2).saturating_add(SETTLE_TIME_MAX))
+        .remembered();
 
 /// How long before its adoption a session may have stopped getting stanzas: the time in which a
 /// silent host is noticed, with a margin.

@@ -22,7 +22,7 @@ use crate::stream_search::{ANSWER_TIME_MAX, Purpose, StreamTaking};
 const CONTEST: Service<Challenge, Verdict> =
     Service::new(128, "two sessions of one stream", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(ANSWER_TIME_MAX.saturating_add(SETTLE_TIME_MAX))
-        .remembered(ANSWER_TIME_MAX.saturating_add(SETTLE_TIME_MAX));
+        .remembered();
 
 /// Pause before the rows are compared again, if nothing was decided. This is an unmeasured default.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);

@@ -9,7 +9,7 @@ use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service, appended};
 use jabiru_net::outbox::OutboxItem;
-use jabiru_router::resumption::{HANDOVER_TIME_MAX, SETTLE_TIME_MAX};
+use jabiru_router::resumption::SETTLE_TIME_MAX;
 use jabiru_session_manager::archive_order;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
 use jabiru_session_manager::session::{
@@ -38,12 +38,13 @@ const FIND: Service<StreamSearch, StreamAnswer> =
         .deadline(ANSWER_TIME_MAX.saturating_add(SETTLE_TIME_MAX))
         .repeatable();
 
-/// Asks the node that has a stream to hand it over. Of several such requests, one succeeds. A lost
-/// answer is repeated only while that node still waits for the successor.
+/// Asks the node that has a stream to hand it over. Of several such requests, one succeeds. Without
+/// the answer, the caller discards a successor that may have the stream. So the deadline is longer than
+/// a node stays a member without any link.
 const TAKE: Service<StreamTaking, bool> =
     Service::new(126, "taking of a stream", Codec::POSTCARD, Codec::POSTCARD)
-        .deadline(ANSWER_TIME_MAX)
-        .remembered(HANDOVER_TIME_MAX.checked_div(2).expect("not zero"));
+        .deadline(ANSWER_TIME_MAX.saturating_add(SETTLE_TIME_MAX))
+        .remembered();
 
 /// Time limit for another node to answer a request about a stream. That node may first have to
 /// close the client's old connection. This is an unmeasured default.

@@ -22,7 +22,7 @@ use jabiru_cluster::ephemeral_rows::SessionRow;
 use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::Protocol;
-use jabiru_cluster::services::{Codec, Service};
+use jabiru_cluster::services::{CallError, Codec, Service};
 use jabiru_net::ack_tracker::OutboxToken;
 use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::csi::CsiState;
@@ -147,7 +147,7 @@ impl Drop for Announcement {
 /// How long the predecessor's node waits for the row of the successor before it asks for it, and how
 /// long a former session is remembered after the handover, for a stanza that a thread was just sending.
 /// This is an unmeasured default.
-pub const HANDOVER_TIME_MAX: Duration = Duration::from_secs(5);
+const HANDOVER_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// How long a successor holds back new stanzas before it asks whether the handover still goes on.
 const HOLD_TIME_MAX: Duration = HANDOVER_TIME_MAX.saturating_mul(2);
@@ -702,8 +702,14 @@ impl Resumption {
             if !self.wait_for_step(to.owner, HANDOVER_TIME_MAX, session.ended()).await
                 && cluster.members().contains(to.owner)
             {
-                // answered when the successor is published, or given up
-                let _ = cluster.call(AWAIT_ANNOUNCEMENT, to.owner, &to.number).await;
+                // Answered when the successor is published, or given up. While there is no path, its
+                // node may still wait for the answer that lets it publish the successor.
+                while cluster.call(AWAIT_ANNOUNCEMENT, to.owner, &to.number).await
+                    == Err(CallError::Unreachable)
+                    && cluster.members().contains(to.owner)
+                {
+                    cluster.barrier_with(to.owner).await;
+                }
                 cluster.barrier_with(to.owner).await;
             }
         };

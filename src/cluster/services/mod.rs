@@ -54,7 +54,7 @@ pub(crate) enum RequestKind {
     /// See [`Service::repeatable`].
     Repeatable,
     /// See [`Service::remembered`].
-    Remembered(Duration),
+    Remembered,
     /// See [`Service::long_answer`].
     LongAnswer,
 }
@@ -83,12 +83,12 @@ impl<Q, A> Service<Q, A> {
         self
     }
 
-    /// Like [`Self::repeatable`], for a request that would get another answer the second time. For
-    /// `time` after its arrival, the other node repeats its first answer instead of calling the
+    /// Like [`Self::repeatable`], for a request that would get another answer the second time. As
+    /// long as the caller may wait, the other node repeats its first answer instead of calling the
     /// handler. For small requests and answers.
     #[must_use]
-    pub const fn remembered(mut self, time: Duration) -> Self {
-        self.terms.kind = RequestKind::Remembered(time);
+    pub const fn remembered(mut self) -> Self {
+        self.terms.kind = RequestKind::Remembered;
         self
     }
 

@@ -227,8 +227,7 @@ async fn requests_for_one_key_run_one_at_a_time() {
 async fn lost_answer_of_a_remembered_service_is_repeated_without_its_handler() {
     let [a, b, _relay] = start([Protocol::V5; 3]).await;
     let count = Service::<(), usize>::new(202, "count", Codec::POSTCARD, Codec::POSTCARD);
-    let (count, calls) =
-        (count.deadline(TIME_MAX).remembered(TIME_MAX), Arc::<AtomicUsize>::default());
+    let (count, calls) = (count.deadline(TIME_MAX).remembered(), Arc::<AtomicUsize>::default());
     let own = Arc::clone(&b.cluster);
     b.cluster.serve(count, &calls, move |calls, (), reply| {
         let caller = reply.from();

@@ -456,12 +456,15 @@ impl Caller {
     /// Returns `None` if the request is for a remembered service and has arrived before. The caller
     /// then gets the answer of that time.
     pub(crate) fn unless_repeated(self, terms: ServiceTerms) -> Option<Self> {
-        let RequestKind::Remembered(time) = terms.kind else { return Some(self) };
-        if self.number == NOTICE_NUMBER || self.node == self.cluster.me().id {
+        if terms.kind != RequestKind::Remembered
+            || self.number == NOTICE_NUMBER
+            || self.node == self.cluster.me().id
+        {
             return Some(self);
         }
         let now = Instant::now();
-        match self.cluster.services.remembered.arrive((self.node, self.number), now, now + time) {
+        let end = now + terms.deadline;
+        match self.cluster.services.remembered.arrive((self.node, self.number), now, end) {
             Arrival::First => return Some(Self { is_remembered: true, ..self }),
             Arrival::Running => {}
             Arrival::Answered((channel, body)) => self.send_encoded(channel, body),
