@@ -256,8 +256,8 @@ pub enum CoreAction {
         /// The payload.
         body: Bytes,
     },
-    /// The path to a node has changed or was lost. A path is either a direct connection or a route
-    /// through a third node. Requests and answers that were in transit between the two nodes
+    /// The path to or from a node has changed or was lost. A path is either a direct connection or a
+    /// route through a third node. Requests and answers that were in transit between the two nodes
     /// ([`CoreEvent::SendUnacked`]) may have been lost.
     PathChanged {
         /// The node that this node now reaches by a new path, or no longer reaches.

@@ -70,6 +70,7 @@ impl ClusterCore {
                 self.handle_payload(now, ReceivedPayload { from: peer, fresh, payload }, out);
             }
             MeshFrame::Relay { echo, from, to, payload } if to == self.me => {
+                self.note_relay(from, peer, out);
                 let fresh = self.membership.age_limit.accepts(now, echo, 2);
                 self.handle_payload(now, ReceivedPayload { from, fresh, payload }, out);
             }
@@ -127,6 +128,17 @@ impl ClusterCore {
         let pull = self.replicator.on_version(now, from, heartbeat.version);
         self.send_pulls(pull.map(|pull| (from, pull)), out);
         self.follow_heartbeat(now, from, out);
+    }
+
+    /// Notes that the neighbour `by` has relayed a frame of `from`. That node may have given up its
+    /// former path later than this one, and has then sent answers on it. It sends a digest on each new path.
+    fn note_relay(&mut self, from: NodeId, by: NodeId, out: &mut Vec<CoreAction>) {
+        if let Some(peer) = self.membership.peers.get_mut(&from)
+            && matches!(peer.path, LinkPath::Relay { .. })
+            && peer.relayed_by.replace(by) != Some(by)
+        {
+            out.push(CoreAction::PathChanged { to: from });
+        }
     }
 
     fn relay(

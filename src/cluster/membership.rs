@@ -298,6 +298,7 @@ impl Membership {
                     peer.arrival = self.arrivals;
                 }
                 peer.path = path;
+                peer.relayed_by = None;
                 changes.push(MembershipChange::PathChanged(id));
             }
             if former_arrival.is_some_and(|former| !peer.is_visible() || former != peer.arrival) {

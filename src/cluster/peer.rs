@@ -61,6 +61,8 @@ pub(super) struct PeerNode {
     pub(super) reported_links: BTreeSet<NodeId>,
     /// Current path to the node.
     pub(super) path: LinkPath,
+    /// The neighbour that has last relayed a frame of the peer, since `path` was chosen.
+    pub(super) relayed_by: Option<NodeId>,
     /// Time since which neither this node nor any neighbour has had a fresh link with the peer.
     /// `None` while there is such a link.
     pub(super) unlinked_since: Option<Moment>,
@@ -198,6 +200,7 @@ impl PeerNode {
             dial: DialState { since: None, next: first_dial, pause: Duration::ZERO, failures: 0 },
             reported_links: BTreeSet::new(),
             path: LinkPath::None,
+            relayed_by: None,
             unlinked_since: Some(now),
             heard_at: now,
             departure: None,

@@ -237,6 +237,35 @@ fn resumption_keeps_all_stanzas_in_order_while_a_node_stalls() {
 }
 
 #[test]
+fn resumption_outlasts_a_link_that_loses_its_answers() {
+    simulated!();
+    run_alone(async {
+        let network = TestNetwork::build(NODES);
+        let nodes = start(&network);
+        let log_in = |number: usize| {
+            let client = ResumableClient::online(&nodes, 0, &format!("phone{number}"));
+            let mut next = Raw::direct(&nodes.list[1]);
+            next.authenticate("romeo", "r0m30");
+            (client, next)
+        };
+        let mut clients = Vec::from_iter((0..8).map(log_in));
+        // requests are on their way for so long that the cut meets each step of a resumption
+        let delay = Duration::from_millis(200);
+        jabiru_simulator::network::set_delay(network.host(1).into(), network.host(0).into(), delay);
+        for (ResumableClient { handled, id, .. }, next) in &mut clients {
+            next.send(format!("<resume xmlns='{SM}' h='{handled}' previd='{id}'/>").as_bytes());
+            thread::sleep(delay / 2);
+        }
+        network.cut(0, 1);
+        for (_, next) in &mut clients {
+            let answer = next.read_until("/>");
+            assert!(answer.starts_with("<resumed"), "{answer}");
+        }
+        (0..NODES).for_each(|at| network.heal(at));
+    });
+}
+
+#[test]
 fn end_of_a_replaced_session_does_not_undo_the_presence_of_the_new_one() {
     simulated!();
     run_alone(async {
