@@ -19,8 +19,8 @@ use super::moment::Moment;
 /// heartbeat interval in addition to the network delay.
 const QUICK_ANSWER: Duration = Duration::from_millis(150);
 
-/// Number of round trips of the slowest link by which the age limit is raised. The limit is not
-/// raised if all links are fast.
+/// Number of round trips of the slowest link by which the age limit is raised. Fast links do
+/// not count.
 ///
 /// The factor leaves time to retransmit lost packets, even if a third node relays the envelope. A
 /// relayed envelope travels two hops, and gets only half of the limit for each.
@@ -88,12 +88,24 @@ pub(super) struct EnvelopeAgeLimit {
     /// node. If that stamp is older than `since`, the envelope is checked against the previous
     /// limit.
     since: u64,
+    /// The stamp until which the limit is at least doubled; see [`Self::note_relayed`].
+    doubled_until: u64,
 }
 
 impl EnvelopeAgeLimit {
     pub(super) fn new(settings: &CoreSettings) -> EnvelopeAgeLimit {
         let limit = millis(settings.fresh_max);
-        EnvelopeAgeLimit { announced: limit, announced_before: limit, since: 0 }
+        EnvelopeAgeLimit { announced: limit, announced_before: limit, since: 0, doubled_until: 0 }
+    }
+
+    /// Notes a hop of a relayed envelope. Its age is a round trip plus up to one heartbeat interval,
+    /// which can exceed half of the limit on a link that does not count as slow. The limit is then doubled
+    /// for a while. Doubling it always would delay the loss of each silent node.
+    pub(super) fn note_relayed(&mut self, now: Moment, echo: u64, settings: &CoreSettings) {
+        let least = millis(settings.fresh_max);
+        if (least / 2 + 1..=least).contains(&now.millis().saturating_sub(echo)) {
+            self.doubled_until = now.after(settings.envelope_age_max).millis();
+        }
     }
 
     /// Returns the age limit, in milliseconds, to announce in the heartbeat with this `stamp`. The
@@ -107,6 +119,8 @@ impl EnvelopeAgeLimit {
     ) -> u64 {
         let slowest = trips.map(RoundTrip::time).filter(|time| *time > QUICK_ANSWER).max();
         let limit = settings.fresh_max + slowest.unwrap_or_default() * AGE_LIMIT_FACTOR;
+        let limit =
+            if stamp < self.doubled_until { limit.max(settings.fresh_max * 2) } else { limit };
         let limit = millis(limit.min(settings.envelope_age_max));
         let is_settled =
             stamp.saturating_sub(self.since) > self.announced_before.max(self.announced);
@@ -221,6 +235,19 @@ mod tests {
         assert_eq!(limit.announce(4_000, [trip(10)].iter(), &settings), 2_700);
         assert_eq!(limit.announce(4_701, [trip(10)].iter(), &settings), 300);
         assert!(limit.accepts(at(7_000), 4_700, 1) && !limit.accepts(at(5_002), 4_701, 1));
+    }
+
+    #[test]
+    fn limit_is_doubled_while_relayed_envelopes_need_that() {
+        let settings = CoreSettings::default();
+        let mut limit = EnvelopeAgeLimit::new(&settings);
+        limit.note_relayed(at(1_000), 850, &settings);
+        limit.note_relayed(at(1_000), 100, &settings);
+        assert_eq!(limit.announce(1_000, [trip(90)].iter(), &settings), 300);
+        limit.note_relayed(at(1_080), 900, &settings);
+        assert_eq!(limit.announce(1_100, [trip(90)].iter(), &settings), 600);
+        assert!(limit.accepts(at(1_280), 1_100, 2));
+        assert_eq!(limit.announce(4_100, [trip(90)].iter(), &settings), 300);
     }
 
     #[test]

@@ -259,11 +259,17 @@ impl Membership {
                 true => None,
                 false => peer.unlinked_since.or(Some(now)),
             };
+            // without a link, the peer cannot announce that it has doubled its limit for the second hop
+            let age_max = if peer.was_relayed {
+                envelope_age_max.max(envelope_age_max / 2 + self.settings.fresh_max)
+            } else {
+                envelope_age_max
+            };
             let decision = peer.decide_visibility(
                 now,
                 direct,
                 others,
-                (may_declare_dead, envelope_age_max),
+                (may_declare_dead, age_max),
                 &self.settings,
             );
             match decision {
@@ -296,6 +302,9 @@ impl Membership {
                 ) {
                     self.arrivals += 1;
                     peer.arrival = self.arrivals;
+                }
+                if path != LinkPath::None {
+                    peer.was_relayed = matches!(path, LinkPath::Relay { .. });
                 }
                 peer.path = path;
                 peer.relayed_by = None;
@@ -622,6 +631,25 @@ mod tests {
             assert!(!is_reported_after_echo(&mut membership, at(1_001), 2), "it was in the socket");
             assert!(is_reported_after_echo(&mut membership, at(1_100), 1_000));
         }
+    }
+
+    #[test]
+    fn relayed_node_stays_while_its_doubled_limit_can_accept_an_envelope() {
+        let at = |millis: u64| Moment::from_micros(millis * 1_000);
+        let (other, neighbour) = (node(2, "b"), node(3, "c"));
+        let mut membership = Membership::new(node(1, "a"), CoreSettings::default(), 1);
+        let direct = open_link(&mut membership, &other, 1);
+        let relay = open_link(&mut membership, &neighbour, 2);
+        let reporter = membership.peers.get_mut(&neighbour.id).expect("a neighbour");
+        reporter.reported_links.insert(other.id);
+        for link in [direct, relay] {
+            membership.link_lost(Moment::START, link);
+            membership.evaluate(Moment::START, &mut Vec::new());
+        }
+        membership.evaluate(at(449), &mut Vec::new());
+        assert!(membership.is_visible(other.id) && !membership.is_visible(neighbour.id));
+        membership.evaluate(at(450), &mut Vec::new());
+        assert!(!membership.is_visible(other.id));
     }
 
     #[test]

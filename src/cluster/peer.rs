@@ -61,6 +61,8 @@ pub(super) struct PeerNode {
     pub(super) reported_links: BTreeSet<NodeId>,
     /// Current path to the node.
     pub(super) path: LinkPath,
+    /// Whether `path` leads through a neighbour, or the former one did and there is none.
+    pub(super) was_relayed: bool,
     /// The neighbour that has last relayed a frame of the peer, since `path` was chosen.
     pub(super) relayed_by: Option<NodeId>,
     /// Time since which neither this node nor any neighbour has had a fresh link with the peer.
@@ -200,6 +202,7 @@ impl PeerNode {
             dial: DialState { since: None, next: first_dial, pause: Duration::ZERO, failures: 0 },
             reported_links: BTreeSet::new(),
             path: LinkPath::None,
+            was_relayed: false,
             relayed_by: None,
             unlinked_since: Some(now),
             heard_at: now,

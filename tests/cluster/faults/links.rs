@@ -68,6 +68,23 @@ fn one_way_link_uses_a_third_node() {
 }
 
 #[test]
+fn third_node_relays_with_40_ms_between_nodes() {
+    simulated!(0..2);
+    run_alone(async {
+        let mut scenario = Scenario::begin(3).await;
+        let delay = Delay::begin(&scenario.network, 3, Duration::from_millis(40), Duration::ZERO);
+        scenario.network.cut(0, 1);
+        scenario.chat_for(seconds(7)).await;
+        for node in &scenario.nodes.list {
+            assert!(!node.log().contains("deliveries to a node are stalled"));
+        }
+        scenario.heal();
+        delay.end();
+        scenario.end().await;
+    });
+}
+
+#[test]
 fn node_receives_nothing() {
     simulated!();
     run_alone(async {
