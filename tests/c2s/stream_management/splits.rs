@@ -4,7 +4,7 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use jabiru_simulator::simulated;
+use jabiru_simulator::{seed, simulated};
 
 use super::backups::{
     check_nobody_noticed, enter, meet, resume, say, store_for_two_devices, two_devices,
@@ -383,7 +383,7 @@ fn thawed_node_ignores_what_a_client_has_written_before_it_resumed_elsewhere() {
 
 #[test]
 fn lone_thawed_node_ignores_what_a_client_has_written_before_it_left() {
-    simulated!(0..2);
+    simulated!(0..4);
     let nodes = start_with(2, "", ARCHIVES);
     let mut romeo = romeo(&nodes);
     let mut juliet = juliet(&nodes, 0);
@@ -394,6 +394,9 @@ fn lone_thawed_node_ignores_what_a_client_has_written_before_it_left() {
     sleep(SETTLING_TIME);
     freeze(&nodes, 0);
     send_numbered(&mut romeo.raw, "juliet@localhost", 1);
+    // a phone that changes its network does not close the connection
+    let _former =
+        (seed() % 2 == 1).then(|| std::mem::replace(&mut romeo.raw, Raw::plain(&nodes.list[1])));
     resume(&mut romeo, &nodes, 1);
     (1..=2).for_each(|number| send_numbered(&mut romeo.raw, "juliet@localhost", number));
     wait_for_ack(&mut romeo.raw, 3);
@@ -406,6 +409,21 @@ fn lone_thawed_node_ignores_what_a_client_has_written_before_it_left() {
     let tags = received.split("<stanza-id ").skip(1);
     let times = Vec::from_iter(tags.filter_map(|tag| tag.split_once(" id='")?.1.get(..16)));
     assert!(times.len() >= 2 && times.is_sorted(), "{received}");
+}
+
+#[test]
+fn lone_thawed_node_handles_what_a_waiting_client_has_written() {
+    simulated!();
+    let nodes = start(2, "");
+    let mut romeo = romeo(&nodes);
+    let mut juliet = juliet(&nodes, 0);
+    juliet.read_until("from='romeo@localhost/garden'");
+    freeze(&nodes, 0);
+    send_numbered(&mut romeo.raw, "juliet@localhost", 1);
+    freeze(&nodes, 1);
+    sleep(SETTLING_TIME);
+    romeo.acknowledge();
+    juliet.read_until("word 1.");
 }
 
 #[test]

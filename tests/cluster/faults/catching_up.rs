@@ -290,8 +290,18 @@ fn check_order_after_waking_alone(site: &Site, bob: &mut Client) {
     }
     site.nodes.list[2].signal("-CONT");
     say_in_that_room(site, bob, 2);
-    bob.wait_for("word 2.");
+    wait_after_thaw(bob, "word 2.");
     assert_eq!(message_numbers(&bob.received), [1, 2]);
+}
+
+/// Waits for `text`, and shows a node that asks that the client is still there. It acknowledges nothing.
+fn wait_after_thaw(client: &mut Client, text: &str) {
+    while !client.received.contains(text) {
+        let part = client.raw.read_more_until_any(String::new(), &[text, "<r "]);
+        assert!(!part.is_empty(), "closed after {}", client.received);
+        client.received += &part;
+        client.raw.send(b" ");
+    }
 }
 
 /// The room's node wakes to the backup node's acknowledgement, and to the row of the session that it has adopted.
@@ -317,7 +327,7 @@ fn occupant_at_a_thawed_node_gets_a_message_although_a_silent_node_has_adopted_i
         backup.signal("-STOP");
         home.signal("-CONT");
         say_in_that_room(&site, &mut ann, 2);
-        ann.wait_for("word 2.");
+        wait_after_thaw(&mut ann, "word 2.");
         assert_eq!(message_numbers(&ann.received), [1, 2]);
     });
 }
