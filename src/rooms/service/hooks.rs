@@ -30,6 +30,20 @@ impl MucService {
     fn is_addressee_of(&self, stanza: &Stanza) -> bool {
         stanza.to.as_ref().is_some_and(|to| self.serves(to.domain()))
     }
+
+    /// Loads the rows of the room that a `message` of its home node is about, and those of its domain.
+    /// This node may have to take the room over while the database is away.
+    fn load_rows_of_copy(&self, message: &[u8]) {
+        let Ok(room) = postcard::from_bytes::<&str>(message) else { return };
+        let domain = room.split_once('@').map_or(room, |(_, domain)| domain);
+        for owner in [room, domain] {
+            if !self.modules.durable.is_loaded(owner) && self.replicas.contains(room) {
+                let (modules, owner) = (Arc::clone(&self.modules), owner.to_owned());
+                // after an error, the next message tries again
+                spawn(async move { drop(modules.durable.load_or_fail(&owner).await) });
+            }
+        }
+    }
 }
 
 impl DomainService for MucService {
@@ -109,7 +123,10 @@ impl DomainService for MucService {
                     self.route_as_sent(stanza, None, sending, context)
                 });
             }
-            EnvelopeCommand::RoomReplica => self.replicas.receive(from, &content),
+            EnvelopeCommand::RoomReplica => {
+                self.replicas.receive(from, &content);
+                self.load_rows_of_copy(&content);
+            }
             _ => {
                 self.receive_occupant_envelope(&content, context.dedup_id, None);
                 return self.router.adoption.backups.forward_when_mirrored(context.token);

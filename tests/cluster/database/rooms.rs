@@ -1,5 +1,8 @@
 //! Changes of a room while the database does not take them.
 
+use jabiru::cluster::home_node::home_node;
+use jabiru::cluster::node::NodeName;
+
 use super::*;
 use crate::support::{run, wait_for};
 
@@ -121,6 +124,26 @@ fn others_talk_on_while_a_change_of_their_room_waits_for_the_database() {
     let mut tybalt = Person::online(&nodes.list[0], "tybalt");
     tybalt.send(&format!("<presence to='{ROOM}/tybalt' id='in'><x xmlns='{MUC}'/></presence>"));
     assert!(tybalt.hear_error("in").contains("<forbidden"));
+}
+
+#[test]
+fn backup_node_takes_a_room_over_while_the_database_is_away() {
+    let mut server = Postgres::start();
+    let schema = Schema::at(&server.url());
+    let mut nodes = start(2, &schema.sections, &["romeo"]);
+    let names: Vec<NodeName> =
+        nodes.list.iter().map(|node| node.name.parse().expect("a name")).collect();
+    let home = usize::from(home_node(ROOM.as_bytes(), &names) == names.get(1));
+    let mut romeo = Person::online(&nodes.list[1 - home], "romeo");
+    romeo.create_room();
+    romeo.say_in_room("before");
+    romeo.hear("<body>before");
+
+    server.stop();
+    nodes.list[home].kill();
+    romeo.say_in_room("after");
+    romeo.hear("<body>after");
+    assert!(!romeo.received.contains("<error"), "{}", romeo.received);
 }
 
 #[test]
