@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use jabiru_cluster::standstill::request_start;
 use jabiru_router::archive::DISKS_BEHIND;
 use jabiru_router::archive::content::is_archivable_in_room;
 use jabiru_router::archive::id::ArchiveId;
@@ -279,7 +280,8 @@ impl MucService {
         name: &BareJid,
         clearing: Clearing,
     ) -> Result<Option<u64>, ChangeError> {
-        let begun = Instant::now();
+        // otherwise each request in the room's queue would wait for the whole time again
+        let begun = request_start();
         loop {
             // after a standstill, the messages may be those of a room that other nodes have created
             let work = self.router.archive().clear_room(name, clearing);

@@ -14,6 +14,7 @@ use jabiru_store::engine::StoreError;
 use jabiru_store::owner_rows::OwnerRows;
 use jabiru_store::table::{OwnerTable, RowKey, RowValue};
 use jabiru_xmpp::jid::BareJid;
+use tokio::time::timeout;
 
 use crate::fields::ROOMS;
 use crate::granted::Granted;
@@ -22,6 +23,7 @@ use crate::namesakes::{archive_start, displacement_key, is_opened, start_key, ti
 use crate::service::MucService;
 use crate::service::further_rows::BATCH_ROWS_MAX;
 use crate::service::own_rows::{note_key, note_of};
+use crate::service::room_rows::MERGED_ROW_TIME_MAX;
 use crate::state::RoomState;
 use crate::tables::{
     CREATOR, DETAILS, Detail, FORMER_OWNERS, HATS, INDEXED, LAST_USE, MEMBERS, NICKS, OWN_ROWS,
@@ -293,7 +295,8 @@ impl MucService {
             return None;
         }
         let has_all_rows = durable.has_caught_up() && durable.store_error().is_none();
-        durable.refresh(name.as_str()).await.ok()?;
+        // the outage may not be known yet
+        timeout(MERGED_ROW_TIME_MAX, durable.refresh(name.as_str())).await.ok()?.ok()?;
         let rows = durable.load(name.as_str()).await.ok()?;
         let key = start_key(founder);
         if let Some(start) = time_in(&rows, &key).ok()? {

@@ -32,7 +32,7 @@ use crate::step::{RoomRowAction, RoomStep};
 const READ_ROWS: usize = 32;
 
 /// How long a merge of two copies of a room waits for its row. Unmeasured default.
-const MERGED_ROW_TIME_MAX: Duration = Duration::from_secs(2);
+pub(super) const MERGED_ROW_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// What is written to a room's row.
 #[derive(Debug, Clone, Copy)]
