@@ -587,13 +587,18 @@ impl Resumption {
 
     /// Waits until a session without a connection may be handed over. It would pass on the stanzas of
     /// its own predecessor in order, but not the messages that it is still fetching or catching up on.
-    /// Returns `false` if these still wait for its predecessor after [`SETTLE_TIME_MAX`].
+    /// Returns `false` if new messages would still pass these after [`SETTLE_TIME_MAX`].
     pub async fn wait_until_resumable(&self, session: &BoundSession) -> bool {
         let complete = async {
             self.router.catch_up.wait_for_session(session.number).await;
             self.router.offline.wait_for_fetches(session).await;
         };
-        timeout(SETTLE_TIME_MAX, complete).await.is_ok() || !session.awaits_predecessor()
+        if timeout(SETTLE_TIME_MAX, complete).await.is_ok() {
+            return true;
+        }
+        // a successor waits for the round too, and nothing waits for a mailbox that cannot be read
+        !session.awaits_predecessor()
+            && (session.awaited_round().is_some() || self.router.offline.is_fetch_failing(session))
     }
 
     /// Like [`Self::wait_for_handover`], for at most [`SETTLE_TIME_MAX`].

@@ -184,6 +184,7 @@ impl OfflineMessages {
             this.router.resumption.wait_for_handover(number).await;
             this.router.catch_up.wait_for_session(number).await;
             this.fetch_pages(&account, number, home, hold).await;
+            this.failing_fetches.lock().remove(&number);
             this.leave_to_successor(number);
         };
         if self.router.account_queues.push(&queue_of(session), job).is_err() {
@@ -197,6 +198,11 @@ impl OfflineMessages {
         if self.router.account_queues.push(&queue_of(session), async { drop(turn) }).is_ok() {
             let _ = reached.await;
         }
+    }
+
+    /// Whether the running fetch of `session` has given up keeping new messages behind stored ones.
+    pub(crate) fn is_fetch_failing(&self, session: &BoundSession) -> bool {
+        self.failing_fetches.lock().contains(&session.number)
     }
 
     async fn fetch_pages(
@@ -221,6 +227,7 @@ impl OfflineMessages {
                 }
                 // new messages must not wait for a mailbox that cannot be read
                 hold = None;
+                self.failing_fetches.lock().insert(number);
                 if tries == TRIES_MAX {
                     return warn!(%account, "stored messages not delivered: no answer from the home node");
                 }

@@ -10,11 +10,13 @@ mod postponed;
 mod queues;
 mod storage;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use dashmap::DashMap;
 use jabiru_session_manager::offline_copies::STORE_COPIES;
 use jabiru_session_manager::offline_delivery::{DELIVERED, HAND_OUT, WITHDRAW};
+use jabiru_session_manager::session::SessionNumber;
 use parking_lot::Mutex;
 
 use self::postponed::{PostponedMessages, UnstoredMessages};
@@ -31,6 +33,8 @@ pub struct OfflineMessages {
     /// Messages that wait to be written to the offline store, by account.
     unstored_messages: DashMap<Box<str>, UnstoredMessages>,
     postponed: Mutex<PostponedMessages>,
+    /// The sessions whose running fetch has had no answer, and so holds back no new messages.
+    failing_fetches: Mutex<BTreeSet<SessionNumber>>,
 }
 
 impl OfflineMessages {
@@ -40,6 +44,7 @@ impl OfflineMessages {
             modules: Arc::clone(modules),
             unstored_messages: DashMap::default(),
             postponed: Mutex::default(),
+            failing_fetches: Mutex::default(),
         })
     }
 
