@@ -147,6 +147,35 @@ fn backup_node_takes_a_room_over_while_the_database_is_away() {
 }
 
 #[test]
+fn merged_room_answers_while_the_database_is_away() {
+    let mut server = Postgres::start();
+    let schema = Schema::at(&server.url());
+    let sections = format!("{}wait_time_max = \"2m\"\n", schema.sections);
+    let nodes = start(2, &sections, &["romeo", "juliet"]);
+    let mut people =
+        [(0, "romeo"), (1, "juliet")].map(|(at, user)| Person::online(&nodes.list[at], user));
+    people[0].create_room();
+    people[1].enter_room("juliet");
+    let get = format!("type='get' to='{ROOM}'");
+    let list = format!("<query xmlns='{MUC}#admin'><item role='participant'/></query>");
+    // in turn, each node runs the room alone
+    for (at, person) in people.iter_mut().enumerate() {
+        nodes.list[1 - at].signal("-STOP");
+        nodes.list[at].signal("-CONT");
+        nodes.wait_until_those_agree(&[at]);
+        person.ask(&get, &list);
+    }
+
+    server.stop();
+    wait_for("the outage is noticed", || nodes.list[1].metric("jabiru_database_away") > 0.0);
+    nodes.list[0].signal("-CONT");
+    let is_merged = |node: &Node| node.log().contains("merging a room");
+    wait_for("the room is merged", || nodes.list.iter().any(is_merged));
+    let answer = people[0].ask(&get, &list);
+    assert!(!answer.contains("<error"), "{answer}");
+}
+
+#[test]
 fn open_room_and_restored_database_agree() {
     let server = Postgres::start();
     let schema = Schema::at(&server.url());
