@@ -28,7 +28,7 @@ use jabiru_xmpp::error::{StanzaCondition, StanzaError, StreamError};
 use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
 use parking_lot::Mutex;
 use rand::Rng;
-use smallvec::SmallVec;
+use smallvec::{SmallVec, smallvec};
 
 use crate::config::{Config, ConflictPolicy};
 use crate::conflict;
@@ -369,6 +369,32 @@ impl SessionRegistry {
             is_first
         });
         entries
+    }
+
+    /// The sessions that get a stanza for the full JID `jid`, if it is not planned again when their node is lost.
+    ///
+    /// That is the latest one, unless it continues a stream that this node still serves: its node may be gone
+    /// before the two are merged. Both then get a message, whose repetition the merge drops. Another stanza goes
+    /// to the one that the client has used last, which is never an adoption that it has not resumed.
+    pub fn recipients(&self, jid: &Jid, is_message: bool) -> SessionEntries {
+        let mut entries = self.cluster.tables().sessions.find_reachable(jid.bare_str());
+        entries.retain(|entry| *entry.row.jid == *jid.as_str());
+        if entries.len() < 2 {
+            return entries;
+        }
+        conflict::sort_latest_first(&mut entries);
+        let latest = entries.remove(0);
+        let is_continued = latest.owner != self.me() && latest.row.flags & CONTINUED != 0;
+        let unmerged = entries.into_iter().find(|entry| {
+            is_continued
+                && entry.owner == self.me()
+                && self.local(entry.number).is_some_and(|session| !session.is_handed_over())
+        });
+        match unmerged {
+            Some(own) if is_message => smallvec![own, latest],
+            Some(own) if latest.row.bound.abs_diff(own.row.bound) < STAMP_STEP => smallvec![own],
+            _ => smallvec![latest],
+        }
     }
 
     /// The row of the session that has taken over the full JID of `session`, on any node.

@@ -20,13 +20,11 @@ use jabiru_router::adoption::AdoptedSessions;
 use jabiru_router::archive::rooms::{ArchivedRoomMessage, Founder, SenderVisibility};
 use jabiru_router::envelope::{EnvelopeCommand, EnvelopeHeader};
 use jabiru_router::extension::HookVerdict;
-use jabiru_router::session_ref;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
 use jabiru_session_manager::server_events::ServerEvent;
 use jabiru_session_manager::session::{
-    BoundSession, CONTINUED, DIRECTED_MAX, SessionNumber, SessionRef, SessionWriteError,
-    SessionWriteOutcome,
+    BoundSession, DIRECTED_MAX, SessionNumber, SessionRef, SessionWriteError, SessionWriteOutcome,
 };
 use jabiru_util::supervision::spawn;
 use jabiru_util::{trace, warn};
@@ -340,12 +338,7 @@ impl MucService {
         deliveries: &mut OccupantDeliveries,
     ) {
         if let RoomRecipients::Addresses(jids) = recipients {
-            let is_message = stanza.starts_with(b"<message");
-            let addressees = jids.iter().map(|jid| {
-                let recorded = if is_message { self.disputed_session(step, jid) } else { None };
-                (jid, recorded)
-            });
-            return self.add_recipients(addressees, stanza, deliveries);
+            return self.add_recipients(jids.iter().map(|jid| (jid, None)), stanza, deliveries);
         }
         let before = deliveries.elsewhere.len();
         let listeners = step.listeners(recipients).map(|one| (&one.jid, one.session_ref));
@@ -356,18 +349,6 @@ impl MucService {
         deliveries.elsewhere.extend(others.filter(|(to, _)| !self.modules.serves(to.domain())));
     }
 
-    /// The session that the room has recorded for the occupant `jid`, if the session table prefers another
-    /// one to that of this node. Only then is it worth a search of all occupants.
-    fn disputed_session(&self, step: &StepStanzas, jid: &Jid) -> Option<SessionRef> {
-        let sessions = &self.modules.sessions;
-        let local = sessions.local_sessions(&jid.bare());
-        let session = local.iter().find(|it| *it.jid.as_jid() == *jid)?;
-        sessions.successor_of(session)?;
-        let all = RoomRecipients::All;
-        let listener = step.listeners(&all).find(|one| one.jid == *jid)?;
-        listener.session_ref
-    }
-
     /// Adds a stanza to the envelope of each node on which a recipient has a session. Recipients
     /// without a session in this cluster are added to `deliveries.elsewhere`.
     ///
@@ -375,9 +356,6 @@ impl MucService {
     /// recorded for it. The recorded session is a fallback for a client that is resuming its stream
     /// on another node: this node may learn that the old session has ended before it learns of the
     /// new one. The stanza then goes to the old session's node, which forwards it.
-    ///
-    /// A message also goes to a recorded session that this node still serves, although another node has
-    /// adopted it. That node may be gone before the two are merged, and a merge drops the repetition.
     fn add_recipients<'a>(
         &self,
         recipients: impl Iterator<Item = (&'a Jid, Option<SessionRef>)>,
@@ -385,28 +363,24 @@ impl MucService {
         deliveries: &mut OccupantDeliveries,
     ) {
         let mut nodes: BTreeMap<NodeId, Vec<SessionNumber>> = BTreeMap::new();
+        let is_message = stanza.starts_with(b"<message");
         for (recipient, known_session) in recipients {
             let entries =
                 match recipient.resource().is_some() && self.modules.serves(recipient.domain()) {
-                    true => self.modules.sessions.of(recipient.bare_str()),
+                    true => self.modules.sessions.recipients(recipient, is_message),
                     false => Default::default(),
                 };
-            let entry = entries.iter().find(|entry| *entry.row.jid == *recipient.as_str());
-            if let Some((entry, known)) = entry.zip(known_session)
-                && entry.row.flags & CONTINUED != 0
-                && entry.owner != known.owner
-                && known.owner == self.router.me()
-                && stanza.starts_with(b"<message")
-                && self.modules.sessions.local(known.number).is_some_and(|it| !it.is_handed_over())
-            {
-                nodes.entry(known.owner).or_default().push(known.number);
+            for entry in &entries {
+                nodes.entry(entry.owner).or_default().push(entry.number);
             }
-            match entry.map(session_ref).or(known_session) {
-                Some(SessionRef { owner, number }) => nodes.entry(owner).or_default().push(number),
-                None => {
-                    deliveries.bytes += RECIPIENT_BYTES;
-                    deliveries.elsewhere.push((recipient.clone(), stanza.clone()));
-                }
+            if !entries.is_empty() {
+                continue;
+            }
+            if let Some(SessionRef { owner, number }) = known_session {
+                nodes.entry(owner).or_default().push(number);
+            } else {
+                deliveries.bytes += RECIPIENT_BYTES;
+                deliveries.elsewhere.push((recipient.clone(), stanza.clone()));
             }
         }
         for (node, recipients) in nodes {

@@ -304,31 +304,56 @@ fn wait_after_thaw(client: &mut Client, text: &str) {
     }
 }
 
-/// The room's node wakes to the backup node's acknowledgement, and to the row of the session that it has adopted.
+/// Ann is at the room's node, which freezes while its answer to what she does waits for the backup node. It
+/// wakes to that node's acknowledgement and, in about one timing of four, to the row of the adoption.
+async fn wake_to_an_adoption(act: impl FnOnce(&Site, &mut Client)) -> (Site, Client) {
+    let mut site = Site::start();
+    site.nodes.list[2].kill();
+    site.nodes.wait_until_those_agree(&[0, 1]);
+    let enable = format!("<enable xmlns='{SM}' resume='true'/>");
+    let mut ann = site.enter_with(&enable, "ann", 0, &site.rooms[2..]);
+    let (home, backup) = (&site.nodes.list[0], &site.nodes.list[1]);
+    let adoptions = || backup.log().matches("adopted sessions of a lost node").count();
+    let before = adoptions();
+    backup.signal("-STOP");
+    act(&site, &mut ann);
+    sleep(Duration::from_millis(50)).await;
+    home.signal("-STOP");
+    backup.signal("-CONT");
+    wait_for("the session is adopted", || adoptions() > before);
+    sleep(Duration::from_millis(50)).await;
+    backup.signal("-STOP");
+    home.signal("-CONT");
+    (site, ann)
+}
+
 #[test]
 fn occupant_at_a_thawed_node_gets_a_message_although_a_silent_node_has_adopted_its_session() {
     simulated!(0..3);
     run_alone(async {
-        let mut site = Site::start();
-        site.nodes.list[2].kill();
-        site.nodes.wait_until_those_agree(&[0, 1]);
-        let enable = format!("<enable xmlns='{SM}' resume='true'/>");
-        let mut ann = site.enter_with(&enable, "ann", 0, &site.rooms[2..]);
-        let (home, backup) = (&site.nodes.list[0], &site.nodes.list[1]);
-        let adoptions = || backup.log().matches("adopted sessions of a lost node").count();
-        let before = adoptions();
-        backup.signal("-STOP");
-        say_in_that_room(&site, &mut ann, 1);
-        sleep(Duration::from_millis(50)).await;
-        home.signal("-STOP");
-        backup.signal("-CONT");
-        wait_for("the session is adopted", || adoptions() > before);
-        sleep(Duration::from_millis(50)).await;
-        backup.signal("-STOP");
-        home.signal("-CONT");
+        let (site, mut ann) = wake_to_an_adoption(|site, ann| say_in_that_room(site, ann, 1)).await;
         say_in_that_room(&site, &mut ann, 2);
         wait_after_thaw(&mut ann, "word 2.");
         assert_eq!(message_numbers(&ann.received), [1, 2]);
+    });
+}
+
+#[test]
+fn occupant_at_a_thawed_node_gets_presence_and_answers_although_its_session_was_adopted() {
+    simulated!(0..8);
+    run_alone(async {
+        let (_site, mut ann) = wake_to_an_adoption(|site, ann| {
+            let room = &site.rooms[2];
+            let status = format!("<presence to='{room}/ann'><status>out</status></presence>");
+            let query = "<query xmlns='http://jabber.org/protocol/disco#info'/>";
+            let request = format!("<iq type='get' id='info' to='{room}'>{query}</iq>");
+            ann.raw.send((status + &request).as_bytes());
+        })
+        .await;
+        for text in [">out</status>", "id='info'"] {
+            wait_after_thaw(&mut ann, text);
+            assert_eq!(ann.received.matches(text).count(), 1, "{}", ann.received);
+        }
     });
 }
 
@@ -347,12 +372,12 @@ fn occupant_gets_the_last_message_of_a_room_whose_nodes_fall_silent_before_the_n
     });
 }
 
-/// Bob's node wakes alone, and knows nothing of the adoption.
+/// Bob's node wakes alone. If the row of the adoption has still reached it, that lingers during the recall.
 #[test]
 fn recalled_occupant_gets_the_last_message_although_a_silent_node_has_adopted_its_session() {
-    simulated!(0..4);
+    simulated!(0..8);
     run_alone(async {
-        let site = Site::start();
+        let site = Site::start_with_fault("adoption:slow:2");
         let [mut ann, mut bob] = enter_room_of_two_nodes(&site);
         bob.raw.send(format!("<enable xmlns='{SM}' resume='true'/>").as_bytes());
         bob.wait_for("<enabled");

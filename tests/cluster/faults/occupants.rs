@@ -85,8 +85,14 @@ impl Client {
 
 impl Site {
     pub(super) fn start() -> Self {
+        Self::start_with_fault("")
+    }
+
+    /// The last node gets this value of `JABIRU_FAULT`.
+    pub(super) fn start_with_fault(fault: &str) -> Self {
         let network = TestNetwork::build(3);
         let mut nodes = Nodes::prepare_at(network.placements(), "");
+        nodes.list[2].placement.set("JABIRU_FAULT", fault);
         nodes.list.iter_mut().for_each(Node::spawn);
         nodes.list.iter_mut().for_each(Node::wait_until_serving);
         nodes.wait_until_all_agree();
