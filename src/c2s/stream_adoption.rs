@@ -207,7 +207,7 @@ impl C2sListener {
     ) -> Option<Arc<BoundSession>> {
         let facts = &description.facts;
         if self.resumption_table.contains(&facts.id) {
-            return self.merge_copy(&description, &copy);
+            return self.merge_copy(&description, &copy, bound);
         }
         let queued = u32::try_from(copy.ready.len()).ok()?;
         let silence =
@@ -228,7 +228,13 @@ impl C2sListener {
             drop(session.write_missed(OutboxItem { bytes, token: DeliveryToken::default() }, 0));
         }
         resumption.wait_for_adoption(&session);
-        if !held.is_empty() {
+        // the row of a predecessor stays until its handover has ended
+        let jid = session.jid.as_jid();
+        let rows = self.cluster.tables().sessions.find_reachable(jid.bare_str());
+        let has_predecessor = rows
+            .iter()
+            .any(|it| *it.row.jid == *jid.as_str() && it.owner != lost && it.row.bound < bound);
+        if has_predecessor || !held.is_empty() {
             hold_behind_gap(&session);
         }
         for (bytes, dedup_id) in held {
@@ -245,14 +251,18 @@ impl C2sListener {
     }
 
     /// Gives the stanzas of a copy to the session of this node that continues the same stream: its
-    /// client has resumed it here, or it was adopted at an earlier loss of the same node.
+    /// client has resumed it here, or it was adopted at an earlier loss. `bound` is the bind stamp of the copy's row.
     fn merge_copy(
         &self,
         description: &SessionDescription,
         copy: &SessionCopy,
+        bound: u64,
     ) -> Option<Arc<BoundSession>> {
         let session =
             self.session_of_stream(&description.state.jid.bare(), &description.facts.id)?;
+        if session.is_being_adopted() {
+            hold_behind_gap(&session);
+        }
         // a room's message has the id of its envelope, which is seen also if the message came late
         let queued = BTreeSet::from_iter(copy.stanzas().map(|(_, dedup_id)| dedup_id));
         let gone = copy.seen.iter().filter(|dedup_id| !queued.contains(dedup_id));
@@ -273,7 +283,7 @@ impl C2sListener {
                 DeliveryToken::default(),
             );
             if let Err(item) =
-                session.write_missed(OutboxItem { bytes: bytes.clone(), token }, *dedup_id)
+                session.write_for_lost(OutboxItem { bytes: bytes.clone(), token }, *dedup_id, bound)
             {
                 self.router.reroute_unwritten(vec![item]);
             }

@@ -6,7 +6,6 @@
 //! other nodes. An envelope is a message between nodes, with a command and usually a stanza. If an
 //! envelope cannot be sent, or the receiving node is lost, the envelope is returned to its sender.
 
-use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
 
@@ -19,7 +18,8 @@ use jabiru_cluster::node::NodeId;
 use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::DeliveryToken;
-use jabiru_session_manager::session::{BoundSession, SessionNumber};
+use jabiru_session_manager::session::BoundSession;
+use jabiru_session_manager::stream_orders::AdoptedSessions;
 use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
 use jabiru_xmpp::stanza::Stanza;
 
@@ -29,6 +29,21 @@ use crate::archive::rooms::Founder;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader, StanzaEnvelopeToken};
 use crate::extension::Separation;
 use crate::route_context::RouteContext;
+
+/// The recipients of an envelope that was meant for a lost node.
+#[derive(Clone, Copy)]
+pub struct Adopted<'a> {
+    /// The sessions of that node that this one has adopted, by their numbers there.
+    pub sessions: &'a AdoptedSessions,
+    /// Queues a stanza at its place for one of them, or for its successor.
+    pub write: &'a dyn Fn(&BoundSession, Bytes, DedupId),
+}
+
+impl fmt::Debug for Adopted<'_> {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("Adopted").finish_non_exhaustive()
+    }
+}
 
 /// A module that routes the stanzas for some domains. The router calls the services in the order
 /// in which they were attached. No hook may wait: slow work belongs in a task.
@@ -93,15 +108,8 @@ pub trait DomainService: fmt::Debug + Send + Sync {
         let _ = (session, token);
     }
 
-    /// Handles the content of an envelope of this service that was meant for a lost node. `adopted`
-    /// are the sessions of that node that this one has adopted, by their numbers there. They are
-    /// written to with [`BoundSession::write_missed`].
-    fn receive_for_adopted(
-        &self,
-        content: &Bytes,
-        dedup_id: DedupId,
-        adopted: &HashMap<SessionNumber, Arc<BoundSession>>,
-    ) {
+    /// Handles the content of an envelope of this service that was meant for a lost node.
+    fn receive_for_adopted(&self, content: &Bytes, dedup_id: DedupId, adopted: Adopted<'_>) {
         let _ = (content, dedup_id, adopted);
     }
 

@@ -18,12 +18,13 @@ use crate::written_stanza::written_attribute;
 const AGE_MICROS_MAX: u64 = 1 << 42;
 
 /// Where a round has found a message that a session has missed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Source {
     /// In another queue, whose order holds for messages of all kinds.
     Queue,
-    /// In the later part of such a queue, which may arrive before the earlier one.
-    BehindGap,
+    /// In the later part of such a queue, which may arrive before the earlier one. Such parts are in the
+    /// order of the bind stamps of the sessions for which they were meant.
+    BehindGap(u64),
     Archive,
 }
 
@@ -58,16 +59,17 @@ pub(super) fn restore_missed(
 ) -> Option<Vec<usize>> {
     let sources: HashMap<DedupId, Source> = missed.iter().copied().collect();
     let source_of = |item: &OutboxItem<DeliveryToken>| sources.get(&item.token.dedup_id()).copied();
-    let (later, mut queue): (Vec<_>, Vec<_>) =
-        items.iter().enumerate().partition(|(_, item)| source_of(item) == Some(Source::BehindGap));
-    queue.extend(later);
+    let mut queue = Vec::from_iter(items.iter().enumerate());
+    queue.compact_sort_by_key(|(_, item)| {
+        source_of(item).filter(|it| matches!(it, Source::BehindGap(_)))
+    });
     let mut keys: Vec<(u64, usize, usize)> = Vec::with_capacity(items.len());
     // a stamp is from the end of the way, so it can be later than the id of the next message
     let mut next_in_queue = u64::MAX - 1;
     for (place, (index, item)) in queue.into_iter().enumerate().rev() {
         let time = || time_of(&item.bytes).unwrap_or(u64::MAX - 1);
         let key = match source_of(item) {
-            Some(Source::Queue | Source::BehindGap) => {
+            Some(Source::Queue | Source::BehindGap(_)) => {
                 next_in_queue = next_in_queue.min(time());
                 next_in_queue
             }
@@ -144,14 +146,15 @@ mod tests {
 
     #[test]
     fn stanzas_behind_a_gap_are_between_those_of_the_gap_and_new_ones() {
-        let (later, earlier) = (Some(Source::BehindGap), Some(Source::Queue));
+        let [earlier, later, last] =
+            [Source::Queue, Source::BehindGap(1), Source::BehindGap(2)].map(Some);
         let (mut items, mut missed) = (Vec::new(), Vec::new());
-        for (source, dedup_id) in [None, later, earlier, later, earlier].into_iter().zip(1..) {
+        for (source, dedup_id) in [None, last, earlier, later, earlier].into_iter().zip(1..) {
             let token = DeliveryToken::default().with_dedup_id(dedup_id);
             items.push(OutboxItem { bytes: "<message/>".into(), token });
             missed.extend(source.map(|source| (dedup_id, source)));
         }
-        assert_eq!(restore_missed(&mut items, &missed), Some(vec![2, 4, 1, 3, 0]));
+        assert_eq!(restore_missed(&mut items, &missed), Some(vec![2, 4, 3, 1, 0]));
     }
 
     #[test]

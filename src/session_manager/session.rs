@@ -944,10 +944,29 @@ impl BoundSession {
         item: OutboxItem<DeliveryToken>,
         dedup_id: DedupId,
     ) -> Result<(), OutboxItem<DeliveryToken>> {
+        self.write_for_lost(item, dedup_id, self.adopted_stamp())
+    }
+
+    /// Like [`Self::write_missed`], for a stanza that was meant for the lost session with the bind stamp
+    /// `stamp`. If both nodes of a handover are lost, one adopted session stands in for two.
+    ///
+    /// # Errors
+    /// Returns the stanza if the session has ended or is ending.
+    pub fn write_for_lost(
+        &self,
+        item: OutboxItem<DeliveryToken>,
+        dedup_id: DedupId,
+        stamp: u64,
+    ) -> Result<(), OutboxItem<DeliveryToken>> {
         // what was on its way to the lost node follows what that node had held back
         let is_later = self.is_behind_gap() && self.is_being_adopted();
-        let source = if is_later { Source::BehindGap } else { Source::Queue };
+        let source = if is_later { Source::BehindGap(stamp) } else { Source::Queue };
         self.queue_missed(item, dedup_id, Some(source))
+    }
+
+    /// The bind stamp of the session from whose copy this one was made. An adoption raises it by one.
+    fn adopted_stamp(&self) -> u64 {
+        self.row.lock().bound.saturating_sub(1)
     }
 
     /// Like [`Self::write_missed`], for a stanza of a predecessor. For an adopted session, that is the
@@ -961,7 +980,7 @@ impl BoundSession {
         dedup_id: DedupId,
     ) -> Result<(), OutboxItem<DeliveryToken>> {
         let is_later = self.is_behind_gap() && !self.is_being_adopted();
-        let source = if is_later { Source::BehindGap } else { Source::Queue };
+        let source = if is_later { Source::BehindGap(u64::MAX) } else { Source::Queue };
         self.queue_missed(item, dedup_id, (!self.lacks_marker()).then_some(source))
     }
 
@@ -1010,12 +1029,14 @@ impl BoundSession {
         // an answer of a component has the id of its request
         let dedup_id = if item.bytes.starts_with(b"<message") { dedup_id } else { 0 };
         if self.dedup_window().contains(dedup_id) {
-            if source == Some(Source::Queue) {
+            if let Some(source @ (Source::Queue | Source::BehindGap(_))) = source {
                 // the end of the earlier part may have come behind the news of the gap
                 let mut missed = self.missed.lock();
-                let known = missed.iter_mut().find(|one| **one == (dedup_id, Source::BehindGap));
+                let known = missed
+                    .iter_mut()
+                    .find(|(id, known)| *id == dedup_id && matches!(known, Source::BehindGap(_)));
                 if let Some((_, known_source)) = known {
-                    *known_source = Source::Queue;
+                    *known_source = source.min(*known_source);
                 }
             }
             // a stored copy stays until the client has the first one
@@ -1027,10 +1048,10 @@ impl BoundSession {
             && (dedup_id != 0 || archive_order::place_of(&item.bytes).is_some())
             && !is_archive_result(&item.bytes);
         let rule = match source {
-            Some(Source::BehindGap) if self.awaited_round().is_some() => {
+            Some(source @ Source::BehindGap(_)) if self.awaited_round().is_some() => {
                 match self.hold_rule(&item.bytes) {
                     rule @ HoldRule::Always(_) => {
-                        self.note_missed(&mut item, dedup_id, Source::BehindGap);
+                        self.note_missed(&mut item, dedup_id, source);
                         rule
                     }
                     HoldRule::Never | HoldRule::BehindFlow(_) => HoldRule::Never,
@@ -1070,7 +1091,7 @@ impl BoundSession {
     /// Queues a stanza that waits during any hold, such as one that the predecessor had held back.
     pub fn hold_again(&self, mut item: OutboxItem<DeliveryToken>, dedup_id: DedupId) {
         if self.is_behind_gap() && self.is_being_adopted() {
-            self.note_missed(&mut item, dedup_id, Source::BehindGap);
+            self.note_missed(&mut item, dedup_id, Source::BehindGap(self.adopted_stamp()));
         }
         let pushed = self.outbox.push_tagged(item, dedup_id, |_| HoldRule::Always(0));
         if let Err(OutboxError::Full(item)) = pushed {

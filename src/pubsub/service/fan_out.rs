@@ -234,7 +234,7 @@ async fn deliver(
             if let Some(session) = session.or_else(|| router.resumption.former_session(*number)) {
                 let to =
                     if *is_full { session.jid.as_jid().clone() } else { session.jid.bare().into() };
-                notifications::write(router, events, (&session, &to), false);
+                notifications::write(router, events, (&session, &to), None);
             }
         }
         for to in &addresses {

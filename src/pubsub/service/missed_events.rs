@@ -295,7 +295,7 @@ fn write(
         let space =
             (session.outbox_bytes_max() / 2).saturating_sub(session.outbox().counted_bytes());
         let fitting = [(xml::event_for(&event.stanza, 1, space), dedup_id)];
-        notifications::write(router, &fitting, (session, to), false);
+        notifications::write(router, &fitting, (session, to), None);
     }
 }
 

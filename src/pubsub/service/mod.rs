@@ -33,9 +33,8 @@ use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_router::Router;
-use jabiru_router::adoption::AdoptedSessions;
 use jabiru_router::archive::ArchiveFuture;
-use jabiru_router::domain_service::{DomainService, ReturnedEnvelope};
+use jabiru_router::domain_service::{Adopted, DomainService, ReturnedEnvelope};
 use jabiru_router::envelope::EnvelopeCommand;
 use jabiru_router::extension::{Modules, RouterHandle, Separation};
 use jabiru_router::route_context::RouteContext;
@@ -232,7 +231,7 @@ impl DomainService for Pubsub {
         })
     }
 
-    fn receive_for_adopted(&self, content: &Bytes, _: DedupId, adopted: &AdoptedSessions) {
+    fn receive_for_adopted(&self, content: &Bytes, _: DedupId, adopted: Adopted<'_>) {
         if let Some(router) = self.router() {
             notifications::receive(&router, content, Some(adopted));
         }

@@ -9,10 +9,8 @@ use bytes::Bytes;
 use jabiru_cluster::core_events::ReturnReason;
 use jabiru_cluster::ephemeral_rows::SessionRow;
 use jabiru_cluster::node::NodeId;
-use jabiru_net::outbox::OutboxItem;
 use jabiru_router::Router;
-use jabiru_router::adoption::AdoptedSessions;
-use jabiru_router::domain_service::ReturnedEnvelope;
+use jabiru_router::domain_service::{Adopted, ReturnedEnvelope};
 use jabiru_router::envelope::{EnvelopeCommand, EnvelopeHeader, address_batches};
 use jabiru_router::extension::HookVerdict;
 use jabiru_router::route_context::RouteContext;
@@ -105,7 +103,7 @@ fn by_node(router: &Router, subscribers: &[Jid]) -> BTreeMap<NodeId, Vec<Jid>> {
 }
 
 /// Handles an envelope. With `adopted`, it was meant for a lost node, whose sessions these are now.
-pub(super) fn receive(router: &Router, content: &Bytes, adopted: Option<&AdoptedSessions>) {
+pub(super) fn receive(router: &Router, content: &Bytes, adopted: Option<Adopted<'_>>) {
     match postcard::from_bytes(content) {
         Ok(content) => deliver(router, content, adopted),
         Err(error) => warn!(%error, "cannot decode the events of a pubsub node"),
@@ -125,23 +123,23 @@ pub(super) fn handle_returned(router: &Router, returned: ReturnedEnvelope) {
     token.complete();
 }
 
-fn deliver(router: &Router, content: Notifications, adopted: Option<&AdoptedSessions>) {
+fn deliver(router: &Router, content: Notifications, adopted: Option<Adopted<'_>>) {
     let parse = |(event, dedup_id)| Some((Stanza::parse_bytes(event).ok()?, dedup_id));
     let events: Vec<(Stanza, DedupId)> = content.events.into_iter().filter_map(parse).collect();
     note_delivery(router, &events);
     if content.is_first && adopted.is_none() {
         EVENTS_RECEIVED.add(events.len());
     }
-    let adopted =
-        adopted.map(|all| BTreeSet::from_iter(all.values().map(|session| session.number)));
+    let numbers =
+        adopted.map(|all| BTreeSet::from_iter(all.sessions.values().map(|session| session.number)));
     let mut count = 0;
     for to in &content.subscribers {
         let is_meant = |session: &Arc<BoundSession>| {
             reaches(to, &session.row())
-                && adopted.as_ref().is_none_or(|adopted| adopted.contains(&session.number))
+                && numbers.as_ref().is_none_or(|numbers| numbers.contains(&session.number))
         };
         for session in router.resumption.sessions_here(to.bare_str()).into_iter().filter(is_meant) {
-            write(router, &events, (&session, to), adopted.is_some());
+            write(router, &events, (&session, to), adopted);
             count += events.len();
         }
     }
@@ -164,13 +162,13 @@ pub(super) fn are_welcome(router: &Router, events: &[(Stanza, DedupId)], to: &Ji
     actor.is_none_or(|by| blocks::check(&router.modules, &filter, by, to).is_ok())
 }
 
-/// Queues all events without a pause, so that they go out in one write. If they `are_missed`, they come
-/// before the stanzas that an adopted session holds back.
+/// Queues all events without a pause, so that they go out in one write. With `adopted`, they come
+/// before the stanzas that the session holds back.
 pub(super) fn write(
     router: &Router,
     events: &[(Stanza, DedupId)],
     (session, to): (&BoundSession, &Jid),
-    are_missed: bool,
+    adopted: Option<Adopted<'_>>,
 ) {
     if !are_welcome(router, events, session.jid.as_jid()) {
         return;
@@ -180,9 +178,8 @@ pub(super) fn write(
         if router.local_router.filter_arriving(&event) != HookVerdict::Pass {
             continue;
         }
-        if are_missed {
-            let item = OutboxItem { bytes: event.write(), token: DeliveryToken::default() };
-            drop(session.write_missed(item, *dedup_id));
+        if let Some(adopted) = adopted {
+            (adopted.write)(session, event.write(), *dedup_id);
         } else {
             let session = SessionRef { owner: router.me(), number: session.number };
             let context = RouteContext { dedup_id: *dedup_id, ..RouteContext::default() };

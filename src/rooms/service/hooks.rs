@@ -7,10 +7,9 @@ use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
 use jabiru_net::outbox::OutboxItem;
 use jabiru_router::UnfinishedWork;
-use jabiru_router::adoption::AdoptedSessions;
 use jabiru_router::archive::ArchiveFuture;
 use jabiru_router::archive::rooms::{Founder, Sending};
-use jabiru_router::domain_service::{DomainService, ReturnedEnvelope};
+use jabiru_router::domain_service::{Adopted, DomainService, ReturnedEnvelope};
 use jabiru_router::envelope::EnvelopeCommand;
 use jabiru_router::extension::Separation;
 use jabiru_router::route_context::RouteContext;
@@ -165,7 +164,7 @@ impl DomainService for MucService {
         self.probe_rooms(session, token, |_| true);
     }
 
-    fn receive_for_adopted(&self, content: &Bytes, dedup_id: DedupId, adopted: &AdoptedSessions) {
+    fn receive_for_adopted(&self, content: &Bytes, dedup_id: DedupId, adopted: Adopted<'_>) {
         self.receive_occupant_envelope(content, dedup_id, Some(adopted));
     }
 

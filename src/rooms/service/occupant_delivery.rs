@@ -16,8 +16,8 @@ use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::replicated::Unfinished;
 use jabiru_net::outbox::OutboxItem;
-use jabiru_router::adoption::AdoptedSessions;
 use jabiru_router::archive::rooms::{ArchivedRoomMessage, Founder, SenderVisibility};
+use jabiru_router::domain_service::Adopted;
 use jabiru_router::envelope::{EnvelopeCommand, EnvelopeHeader};
 use jabiru_router::extension::HookVerdict;
 use jabiru_session_manager::dedup::DedupId;
@@ -449,7 +449,7 @@ impl MucService {
         &self,
         body: &Bytes,
         dedup_id: DedupId,
-        adopted: Option<&AdoptedSessions>,
+        adopted: Option<Adopted<'_>>,
     ) {
         match postcard::from_bytes::<Vec<OccupantStanza>>(body) {
             Ok(stanzas) => self.write_to_occupants(&stanzas, dedup_id, adopted),
@@ -464,7 +464,7 @@ impl MucService {
         &self,
         stanzas: &[OccupantStanza],
         dedup_id: DedupId,
-        adopted: Option<&AdoptedSessions>,
+        adopted: Option<Adopted<'_>>,
     ) {
         // with each session, the number of messages that it has got from this envelope
         let mut sessions: HashMap<SessionNumber, Option<(Arc<BoundSession>, u64)>> =
@@ -493,7 +493,7 @@ impl MucService {
             for number in recipients {
                 let session = sessions.entry(*number).or_insert_with(|| {
                     let session = match adopted {
-                        Some(adopted) => adopted.get(number).cloned(),
+                        Some(adopted) => adopted.sessions.get(number).cloned(),
                         None => (self.modules.sessions.local(*number))
                             .or_else(|| self.router.resumption.former_session(*number)),
                     };
@@ -517,10 +517,7 @@ impl MucService {
                     *count += 1;
                 }
                 match adopted {
-                    Some(_) => {
-                        let item = OutboxItem { bytes, token: DeliveryToken::default() };
-                        drop(session.write_missed(item, own_id));
-                    }
+                    Some(adopted) => (adopted.write)(session, bytes, own_id),
                     None => self.write_to_occupant(session, bytes, own_id),
                 }
             }

@@ -1,7 +1,7 @@
 //! The sessions that this node has adopted from a lost one, and which of them still need the
 //! envelopes that were parked. Does no I/O.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use jabiru_cluster::hash::stable_hash;
@@ -15,6 +15,8 @@ pub(super) struct Adoptees {
     pub(super) all: AdoptedSessions,
     /// Those that may still lack envelopes, by their numbers on this node.
     pub(super) unserved: HashSet<SessionNumber>,
+    /// See [`Recipients::stamps`].
+    stamps: HashMap<SessionNumber, u64>,
     /// Those that were released ahead of the rest.
     ahead: HashSet<SessionNumber>,
     /// Each of them with the hash of each envelope that has named it, and that it has got.
@@ -27,6 +29,9 @@ pub(super) struct Adoptees {
 #[derive(Debug)]
 pub(super) struct Recipients {
     pub(super) sessions: AdoptedSessions,
+    /// For those that have come from another node, by their numbers on this one: the bind stamp of the
+    /// lost node's session of the same stream.
+    pub(super) stamps: HashMap<SessionNumber, u64>,
     choice: Choice,
 }
 
@@ -53,7 +58,20 @@ impl Recipients {
 }
 
 impl Adoptees {
-    pub(super) fn add(&mut self, sessions: AdoptedSessions) {
+    /// `stamps` has the bind stamps of the sessions of the node `lost`.
+    pub(super) fn add(
+        &mut self,
+        lost: NodeId,
+        sessions: AdoptedSessions,
+        stamps: &[(SessionNumber, u64)],
+    ) {
+        for (number, stamp) in stamps {
+            if let Some(session) = sessions.get(number)
+                && session.adoption().is_some_and(|from| from.node != lost)
+            {
+                self.stamps.entry(session.number).or_insert(*stamp);
+            }
+        }
         self.unserved.extend(sessions.values().map(|session| session.number));
         self.all.extend(sessions);
     }
@@ -73,7 +91,7 @@ impl Adoptees {
         let sessions = self.unreleased(numbers);
         self.ahead.extend(sessions.keys());
         let choice = Choice::Only(sessions.values().map(|session| session.number).collect());
-        Arc::new(Recipients { sessions, choice })
+        Arc::new(Recipients { sessions, stamps: self.stamps.clone(), choice })
     }
 
     pub(super) fn note_written(&mut self, number: SessionNumber, envelope: &[u8]) {
@@ -90,7 +108,7 @@ impl Adoptees {
             let mut sessions = self.all.clone();
             let ahead = self.ahead.iter().filter_map(|number| sessions.remove(number));
             let choice = Choice::AllBut(lost, ahead.map(|session| session.number).collect());
-            Arc::new(Recipients { sessions, choice })
+            Arc::new(Recipients { sessions, stamps: self.stamps.clone(), choice })
         }))
     }
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use jabiru_cluster::node::NodeId;
 use jabiru_net::outbox::OutboxItem;
+use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
 use jabiru_session_manager::session::{BoundSession, SessionNumber, SessionRef};
 use jabiru_util::compact::CompactCollect;
@@ -19,7 +20,7 @@ use parking_lot::Mutex;
 use super::adoptees::{Adoptees, Recipients};
 use super::{AdoptedSessions, Adoption, Loss, Stage};
 use crate::Router;
-use crate::domain_service::{ReturnedEnvelope, retry_context};
+use crate::domain_service::{Adopted, ReturnedEnvelope, retry_context};
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader, StanzaEnvelopeToken};
 use crate::extension::{AccountJob, Effect, Modules, RequestAnswer, RouterHandle};
 
@@ -111,7 +112,7 @@ impl Adoption {
                 Vec::from_iter(numbers.iter().filter_map(|one| adoptees.all.get(one).cloned()));
             drop(adoptees);
             let item = OutboxItem { bytes: content, token };
-            return self.write_named(sessions.iter(), item, &header, is_taken);
+            return self.write_named(&rest, sessions.iter(), item, &header, is_taken);
         }
         drop(adoptees);
         let sender = match token.duty() {
@@ -152,7 +153,7 @@ impl Adoption {
             Some(named) => {
                 let sessions = named.iter().filter_map(|number| recipients.sessions.get(number));
                 let item = OutboxItem { bytes, token: DeliveryToken::default() };
-                self.write_named(sessions, item, &header, false);
+                self.write_named(&recipients, sessions, item, &header, false);
             }
             None => self.write_unnamed(&recipients, sender, &header, bytes),
         });
@@ -174,7 +175,7 @@ impl Adoption {
                     &stanza,
                     accounts,
                     |session, bytes| {
-                        write_if_among(recipients, session, bytes);
+                        self.write_if_among(recipients, session, bytes);
                     },
                 );
             }),
@@ -194,8 +195,12 @@ impl Adoption {
                 })
             }
             command => {
+                let write = |session: &BoundSession, bytes: Bytes, dedup_id: DedupId| {
+                    self.write_or_forward(recipients, session, bytes, dedup_id);
+                };
+                let adopted = Adopted { sessions: &recipients.sessions, write: &write };
                 for service in router.services().filter(|service| service.has_command(command)) {
-                    service.receive_for_adopted(&content, header.dedup_id, &recipients.sessions);
+                    service.receive_for_adopted(&content, header.dedup_id, adopted);
                 }
             }
         }
@@ -204,6 +209,7 @@ impl Adoption {
     /// `is_taken` says whether another session has the stanza.
     fn write_named<'a>(
         &self,
+        recipients: &Recipients,
         sessions: impl Iterator<Item = &'a Arc<BoundSession>>,
         OutboxItem { bytes, token }: OutboxItem<DeliveryToken>,
         header: &EnvelopeHeader,
@@ -215,10 +221,6 @@ impl Adoption {
         }
         let dedup_id = header.dedup_id;
         let token = token.with_dedup_id(dedup_id);
-        let write = match header.command {
-            EnvelopeCommand::FromPredecessor(_) => BoundSession::write_inherited,
-            _ => BoundSession::write_missed,
-        };
         for session in sessions {
             let session_ref = SessionRef { owner: self.router.me(), number: session.number };
             if session.has_iq_from_copy(&bytes) || self.router.is_kept_from(session_ref, &bytes) {
@@ -231,8 +233,11 @@ impl Adoption {
             } else {
                 DeliveryToken::default()
             };
-            let written =
-                write(session, OutboxItem { bytes: bytes.clone(), token: kept }, dedup_id);
+            let item = OutboxItem { bytes: bytes.clone(), token: kept };
+            let written = match header.command {
+                EnvelopeCommand::FromPredecessor(_) => session.write_inherited(item, dedup_id),
+                _ => write_in_place(recipients, session, item, dedup_id),
+            };
             // it may have been resumed before this loss was noticed
             let forward = |item| self.router.resumption.forward_to_successor(session.number, item);
             match written.or_else(forward) {
@@ -245,11 +250,42 @@ impl Adoption {
             false => self.router.reroute_unwritten(vec![OutboxItem { bytes, token }]),
         }
     }
+
+    fn write_if_among(&self, recipients: &Recipients, session: &BoundSession, bytes: Bytes) {
+        if recipients.contains(session) {
+            self.write_or_forward(recipients, session, bytes, 0);
+        }
+    }
+
+    /// Writes a stanza of an envelope for many sessions. One that has ended without a successor needs none.
+    fn write_or_forward(
+        &self,
+        recipients: &Recipients,
+        session: &BoundSession,
+        bytes: Bytes,
+        dedup_id: DedupId,
+    ) {
+        let item = OutboxItem { bytes, token: DeliveryToken::default() };
+        if let Err(OutboxItem { bytes, token }) =
+            write_in_place(recipients, session, item, dedup_id)
+        {
+            let item = OutboxItem { bytes, token: token.with_dedup_id(dedup_id) };
+            if let Err(item) = self.router.resumption.forward_to_successor(session.number, item) {
+                item.token.returned();
+            }
+        }
+    }
 }
 
-fn write_if_among(recipients: &Recipients, session: &BoundSession, bytes: Bytes) {
-    if recipients.contains(session) {
-        drop(session.write_missed(OutboxItem { bytes, token: DeliveryToken::default() }, 0));
+fn write_in_place(
+    recipients: &Recipients,
+    session: &BoundSession,
+    item: OutboxItem<DeliveryToken>,
+    dedup_id: DedupId,
+) -> Result<(), OutboxItem<DeliveryToken>> {
+    match recipients.stamps.get(&session.number) {
+        Some(stamp) => session.write_for_lost(item, dedup_id, *stamp),
+        None => session.write_missed(item, dedup_id),
     }
 }
 
@@ -272,7 +308,7 @@ impl RouterHandle for ForAdopted {
     }
 
     fn write_to_session(&self, session: &BoundSession, bytes: Bytes) {
-        write_if_among(&self.1, session, bytes);
+        self.0.adoption.write_if_among(&self.1, session, bytes);
     }
 
     fn broadcast_presence(&self, presence: &Stanza, accounts: Vec<BareJid>) {

@@ -222,9 +222,13 @@ impl Adoption {
 
     /// Waits until this node addresses no more stanzas to the nodes that it has lost so far.
     pub(crate) async fn wait_until_no_rows_linger(&self) {
+        self.wait_for_losses(Stage::Forwarded).await;
+    }
+
+    async fn wait_for_losses(&self, stage: Stage) {
         let losses: Vec<Arc<Loss>> = self.losses.lock().values().cloned().collect();
         for loss in losses {
-            loss.reach(Stage::Forwarded).await;
+            loss.reach(stage).await;
         }
     }
 
@@ -408,6 +412,8 @@ impl Adoption {
         if !loss.adoptees.lock().all.is_empty() {
             self.ask_all(AWAIT_MISSED, node).await;
             cluster.barrier().await;
+            // a node that has not answered may have had the other session of a handover
+            self.wait_for_losses(Stage::Adopted).await;
             let rest = loss.adoptees.lock().rest(node);
             for_each_caught(rest.sessions.values(), |session| self.release(loss, session));
         }
@@ -487,10 +493,12 @@ impl Adoption {
         let (accounts, _waiting): (Vec<_>, Vec<_>) = wishes.into_iter().unzip();
         let sessions = turns.take(&accounts);
         if !sessions.is_empty() {
+            let stamps =
+                Vec::from_iter(sessions.iter().map(|(entry, _)| (entry.number, entry.row.bound)));
             let (answer, answered) = oneshot::channel();
             self.modules.sessions.orders.send(StreamOrder::Adopt(node, sessions, answer));
             let adopted = answered.await.unwrap_or_default();
-            loss.adoptees.lock().add(adopted);
+            loss.adoptees.lock().add(node, adopted, &stamps);
         }
         let numbers = turns.numbers_of(&accounts);
         if !numbers.is_empty() {

@@ -88,6 +88,16 @@ impl Adoption {
         if cluster.members().contains(lost) {
             return None;
         }
+        // another lost node may have had the other session of a handover
+        if self.losses.lock().len() > 1 {
+            let sessions = loss.adoptees.lock().unreleased(&numbers);
+            let turns = Vec::from_iter(
+                sessions.values().map(|it| self.adopt_first(it.jid.as_jid().bare_str())),
+            );
+            for turn in turns {
+                turn.await;
+            }
+        }
         let this = Arc::clone(&self);
         let release = move || {
             let sessions = this.write_ahead((lost, &loss), &numbers, &parked);

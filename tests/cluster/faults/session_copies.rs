@@ -194,12 +194,9 @@ fn session_that_falls_asleep_releases_no_sender_before_its_copy_has_the_message(
 }
 
 /// Starts four nodes. The indexes are in the order in which they become backup nodes of Romeo's sessions.
-fn start_four(fault: &str) -> (TestNetwork, Nodes, [usize; 4]) {
+fn start_four() -> (TestNetwork, Nodes, [usize; 4]) {
     let hosts = TestNetwork::build(4);
     let mut nodes = Nodes::prepare_at(hosts.placements(), "");
-    for node in &mut nodes.list {
-        node.placement.set("JABIRU_FAULT", fault);
-    }
     nodes.list.iter_mut().for_each(Node::start);
     nodes.wait_until_all_agree();
     nodes.account("romeo", "r0m30");
@@ -215,7 +212,7 @@ fn start_four(fault: &str) -> (TestNetwork, Nodes, [usize; 4]) {
 #[test]
 fn sender_is_not_released_between_the_loss_of_a_backup_node_and_the_next_copy() {
     simulated!(0..2);
-    let (hosts, mut nodes, [backup, next, other, own]) = start_four("");
+    let (hosts, mut nodes, [backup, next, other, own]) = start_four();
     let mut laptop = device(&nodes, other, "laptop");
     let mut phone = device(&nodes, own, "phone");
     nodes.list[backup].lose_power();
@@ -230,6 +227,48 @@ fn sender_is_not_released_between_the_loss_of_a_backup_node_and_the_next_copy() 
     // the request, or the error for it
     let reader = if is_resumed { &mut phone } else { &mut laptop };
     reader.read_until("id='kept'");
+}
+
+/// Some messages are only in the copy of the first session, later ones only in that of the second, and
+/// the last ones are on their way. The seed decides which node is lost first.
+#[test]
+fn messages_that_no_archive_has_keep_their_order_if_both_nodes_of_a_handover_are_lost() {
+    simulated!(0..4);
+    let (hosts, mut nodes, [backup, first, second, other]) = start_four();
+    let mut juliet = juliet(&nodes, other);
+    let mut phone = device(&nodes, first, "phone");
+    for from in 0..4 {
+        for to in (0..4).filter(|to| *to != from) {
+            network::set_delay(hosts.host(from).into(), hosts.host(to).into(), HOP);
+        }
+    }
+    ask_to_resume(&nodes, second, &mut phone);
+    let begin = Instant::now();
+    let mut last = 0;
+    let mut send_next = || {
+        last += 1;
+        send_headline(&mut juliet, last);
+        sleep(HOP / 2);
+    };
+    while !nodes.list[second].log().contains("session resumed") {
+        assert!(begin.elapsed() < Duration::from_secs(1), "the stream is not resumed");
+        send_next();
+    }
+    hosts.cut(first, second);
+    (0..8).for_each(|_| send_next());
+    for at in if seed() % 2 == 1 { [first, second] } else { [second, first] } {
+        sleep(GAP);
+        nodes.list[at].lose_power();
+        send_next();
+    }
+    if seed() >= 2 {
+        // the client asks for no session ahead of the others
+        sleep(10 * GAP);
+    }
+    resume(&mut phone, &nodes, backup);
+    send_next();
+    phone.read_until(&format!("word {last}."));
+    assert_eq!(message_numbers(&phone.received), Vec::from_iter(1..=last));
 }
 
 /// The first node of a stream takes stanzas that only its backup node gets, and falls silent. The client stays,
