@@ -116,6 +116,41 @@ impl Router {
         }
     }
 
+    /// Delivers a stanza and its carbon `copies`.
+    ///
+    /// A sender at this node is acknowledged as soon as another node has its message, and then does not send it
+    /// again. That node serves only its own sessions, so the acknowledgement waits until each session has the
+    /// message on a node other than this one.
+    pub(super) fn deliver_with_copies(
+        &self,
+        stanza: &Stanza,
+        session_refs: SessionRefs,
+        copies: Vec<Effect>,
+        mut context: RouteContext,
+    ) {
+        let me = self.me();
+        let dedup_id =
+            if context.dedup_id == 0 { context.token.dedup_id() } else { context.dedup_id };
+        let mut token =
+            if copies.is_empty() { DeliveryToken::default() } else { context.token.share() };
+        let mut until_mirrored = DeliveryToken::default();
+        if (session_refs.len() > 1 || !copies.is_empty())
+            && matches!(stanza.kind, Kind::Message(_))
+            && session_refs.iter().any(|session_ref| session_ref.owner != me)
+            && context.token.is_awaited()
+        {
+            let delay = Transit::delaying_ack(&context.token);
+            token = token.with_transit(delay.clone());
+            if session_refs.iter().any(|session_ref| session_ref.owner == me) {
+                until_mirrored = until_mirrored.with_transit(delay.clone());
+            }
+            context.transit = Transit::of((std::mem::take(&mut context.transit), delay));
+        }
+        self.deliver(stanza, session_refs, context);
+        self.deliver_copies(copies, dedup_id, token);
+        self.adoption.backups.forward_when_mirrored(until_mirrored);
+    }
+
     /// Delivers carbon copies of a message (XEP-0280) to their sessions.
     ///
     /// `dedup_id` is the deduplication id of the original message, or 0 if it has none. The copies

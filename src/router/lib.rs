@@ -451,12 +451,7 @@ impl Router {
                 if is_for_sleepers {
                     return self.offline.queue_and_store(stanza, session_refs, copies, context);
                 }
-                let dedup_id =
-                    if context.dedup_id == 0 { context.token.dedup_id() } else { context.dedup_id };
-                let token =
-                    if copies.is_empty() { Default::default() } else { context.token.share() };
-                self.deliver(&stanza, session_refs, context);
-                self.deliver_copies(copies, dedup_id, token);
+                self.deliver_with_copies(&stanza, session_refs, copies, context);
             }
             DeliveryPlan::HomeNode => self.send_to_home_node(stanza, context),
             DeliveryPlan::Account => self.answer_for_account(stanza, &to.bare(), context),

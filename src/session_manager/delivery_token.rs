@@ -134,8 +134,8 @@ impl Transit {
         Self(Some(token.share().into_held()))
     }
 
-    /// Like [`Self::delaying`], and also keeps the sender from getting an early acknowledgement.
-    /// Must be called before the message is routed.
+    /// Like [`Self::delaying`], and also keeps the sender from getting an early acknowledgement,
+    /// unless the token has allowed that already.
     pub fn delaying_ack(token: &DeliveryToken) -> Self {
         struct Share(DeliveryToken);
         impl Drop for Share {
@@ -144,7 +144,9 @@ impl Transit {
                 std::mem::take(&mut self.0).forwarded();
             }
         }
-        token.expect_archive();
+        if token.0.as_ref().is_some_and(|shared| !shared.await_further_event()) {
+            return Self::delaying(token);
+        }
         Self::of(Share(token.share()))
     }
 
@@ -451,13 +453,7 @@ impl DeliveryToken {
     /// waiting for that already, or is not waiting any more.
     pub fn expect_disk(&self) {
         let Some(token) = &self.0 else { return };
-        let one_more = |count: u8| (count > 0).then(|| count + 1);
-        if !token.awaits_disk.load(Ordering::SeqCst)
-            && token
-                .awaited_events
-                .fetch_update(Ordering::SeqCst, Ordering::SeqCst, one_more)
-                .is_ok()
-        {
+        if !token.awaits_disk.load(Ordering::SeqCst) && token.await_further_event() {
             token.awaits_disk.store(true, Ordering::SeqCst);
         }
     }
@@ -556,6 +552,12 @@ impl Drop for DeliveryToken {
 }
 
 impl SharedToken {
+    /// Makes the early acknowledgement wait for one more event. Returns `false` if all have happened.
+    fn await_further_event(&self) -> bool {
+        let one_more = |count: u8| (count > 0).then(|| count + 1);
+        self.awaited_events.fetch_update(Ordering::SeqCst, Ordering::SeqCst, one_more).is_ok()
+    }
+
     fn note_archived(&self) {
         if self.awaits_disk.swap(false, Ordering::SeqCst) {
             self.note_awaited_event();

@@ -6,7 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use jabiru::cluster::home_node::home_node;
 use jabiru::cluster::node::NodeName;
 use jabiru::xmpp::date;
-use jabiru_simulator::{disk, network, simulated};
+use jabiru_simulator::{disk, network, seed, simulated};
 
 use super::net::TestNetwork;
 use super::run_alone;
@@ -298,6 +298,48 @@ fn query_has_the_messages_that_wait_behind_the_writes_of_a_former_home_node() {
     laptop.bind(&user, "secret", "laptop");
     assert_eq!(texts(&query(&mut laptop, &archive)), sent);
     disk::hang(&folder, false);
+}
+
+/// The message enters at its recipient's home node, so only its client could send it again. With odd seeds, the
+/// second device gets a carbon copy.
+#[test]
+fn acknowledged_message_reaches_a_second_device_behind_a_link_that_has_failed() {
+    simulated!(0..2);
+    run_alone(async {
+        let network = TestNetwork::build(3);
+        let mut nodes = Nodes::prepare_at(network.placements(), "");
+        nodes.list.iter_mut().for_each(Node::start);
+        nodes.wait_until_all_agree();
+        let users = users_at_home(&nodes, 0);
+        let (from, to) = (&users[0], &users[1]);
+        nodes.account(from, "secret");
+        nodes.account(to, "secret");
+        let [_first, mut second] = [(1, "r"), (2, "laptop")].map(|(at, resource)| {
+            let mut raw = Raw::direct(&nodes.list[at]);
+            raw.bind(to, "secret", resource);
+            raw.send(b"<iq type='set' id='c'><enable xmlns='urn:xmpp:carbons:2'/></iq><presence/>");
+            raw.read_until("<presence");
+            raw
+        });
+        let mut writer = log_in(&nodes.list[0], from);
+        writer.send(b"<enable xmlns='urn:xmpp:sm:3'/>");
+        writer.read_until("<enabled");
+        nodes.wait_until_all_agree();
+
+        network.cut(0, 2);
+        network.cut(2, 0);
+        let message = chat(to, "1", "for both");
+        let message = if seed() % 2 == 1 { message } else { message.replace("/r'", "'") };
+        writer.send(message.as_bytes());
+        let mut answers = String::new();
+        wait_for("the message is acknowledged", || {
+            writer.send(b"<r xmlns='urn:xmpp:sm:3'/>");
+            answers += &writer.read_available();
+            answers.contains("h='1'")
+        });
+        nodes.list[0].kill();
+        assert_eq!(texts(&second.read_until("for both</body>")), ["for both"]);
+    });
 }
 
 #[test]
