@@ -369,9 +369,7 @@ impl Router {
             return false;
         }
         let Some(session) = self.modules.sessions.local(session_ref.number) else { return false };
-        let sent = session.sent_presence();
-        let is_inside =
-            sent.directed_to.iter().any(|to| to.bare_str() == room && !sent.entering.contains(to));
+        let is_inside = session.sent_presence().is_in_room(room);
         if !is_inside {
             debug!(session = session.number, "dropped a message of a room that it is not in");
         }

@@ -103,6 +103,13 @@ pub struct SentPresence {
     pub shown_at: Option<Instant>,
 }
 
+impl SentPresence {
+    /// Whether the session has entered a room of this server, and the room has confirmed that.
+    pub fn is_in_room(&self, room: &str) -> bool {
+        self.directed_to.iter().any(|to| to.bare_str() == room && !self.entering.contains(to))
+    }
+}
+
 /// A session that a client has bound on this node. It also exists while the client has lost its
 /// connection and may still resume the session.
 #[derive(Debug)]

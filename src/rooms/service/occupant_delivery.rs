@@ -20,11 +20,13 @@ use jabiru_router::archive::rooms::{ArchivedRoomMessage, Founder, SenderVisibili
 use jabiru_router::domain_service::Adopted;
 use jabiru_router::envelope::{EnvelopeCommand, EnvelopeHeader};
 use jabiru_router::extension::HookVerdict;
+use jabiru_router::session_ref;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
 use jabiru_session_manager::server_events::ServerEvent;
 use jabiru_session_manager::session::{
-    BoundSession, DIRECTED_MAX, SessionNumber, SessionRef, SessionWriteError, SessionWriteOutcome,
+    BoundSession, CONTINUED, DIRECTED_MAX, SessionNumber, SessionRef, SessionWriteError,
+    SessionWriteOutcome,
 };
 use jabiru_util::supervision::spawn;
 use jabiru_util::{trace, warn};
@@ -125,6 +127,10 @@ impl RoomEffect {
 pub(super) struct OccupantStanza {
     pub(super) recipients: Vec<SessionNumber>,
     pub(super) stanza: Bytes,
+    /// Whether the room lists other sessions under the recipients' addresses. A recipient may then be a new login,
+    /// and gets the stanza only if it has entered. The indexes of these follow the list of an envelope's stanzas.
+    #[serde(skip)]
+    pub(super) is_for_unlisted: bool,
 }
 
 /// The delivery token of an envelope with stanzas from a room.
@@ -179,6 +185,28 @@ impl OccupantStanza {
     /// Upper bound of the encoded size.
     fn bytes(&self) -> usize {
         self.stanza.len() + (self.recipients.len() + 1) * RECIPIENT_BYTES
+    }
+
+    /// The content of an envelope.
+    pub(super) fn encode_all(stanzas: &[Self]) -> Vec<u8> {
+        let marked = stanzas.iter().enumerate().filter(|(_, one)| one.is_for_unlisted);
+        let marked: Vec<usize> = marked.map(|(index, _)| index).collect();
+        let encoded = if marked.is_empty() {
+            postcard::to_stdvec(stanzas)
+        } else {
+            postcard::to_stdvec(&(stanzas, marked))
+        };
+        encoded.expect("it has only fields that postcard knows")
+    }
+
+    pub(super) fn decode_all(body: &[u8]) -> postcard::Result<Vec<Self>> {
+        let (mut stanzas, rest) = postcard::take_from_bytes::<Vec<Self>>(body)?;
+        for index in postcard::from_bytes::<Vec<usize>>(rest).unwrap_or_default() {
+            if let Some(one) = stanzas.get_mut(index) {
+                one.is_for_unlisted = true;
+            }
+        }
+        Ok(stanzas)
     }
 }
 
@@ -362,7 +390,7 @@ impl MucService {
         stanza: &Bytes,
         deliveries: &mut OccupantDeliveries,
     ) {
-        let mut nodes: BTreeMap<NodeId, Vec<SessionNumber>> = BTreeMap::new();
+        let mut nodes: BTreeMap<(NodeId, bool), Vec<SessionNumber>> = BTreeMap::new();
         let is_message = stanza.starts_with(b"<message");
         for (recipient, known_session) in recipients {
             let entries =
@@ -371,23 +399,29 @@ impl MucService {
                     false => Default::default(),
                 };
             for entry in &entries {
-                nodes.entry(entry.owner).or_default().push(entry.number);
+                // a successor's record of its rooms can be behind what its client has seen
+                let is_unlisted = entry.row.flags & CONTINUED == 0
+                    && known_session.is_some_and(|known| known != session_ref(entry));
+                nodes.entry((entry.owner, is_unlisted)).or_default().push(entry.number);
             }
             if !entries.is_empty() {
                 continue;
             }
             if let Some(SessionRef { owner, number }) = known_session {
-                nodes.entry(owner).or_default().push(number);
+                nodes.entry((owner, false)).or_default().push(number);
             } else {
                 deliveries.bytes += RECIPIENT_BYTES;
                 deliveries.elsewhere.push((recipient.clone(), stanza.clone()));
             }
         }
-        for (node, recipients) in nodes {
+        for ((node, is_for_unlisted), recipients) in nodes {
             let envelopes = deliveries.by_node.entry(node).or_default();
             for recipients in recipients.chunks(RECIPIENTS_MAX) {
-                let occupant_stanza =
-                    OccupantStanza { recipients: recipients.to_vec(), stanza: stanza.clone() };
+                let occupant_stanza = OccupantStanza {
+                    recipients: recipients.to_vec(),
+                    stanza: stanza.clone(),
+                    is_for_unlisted,
+                };
                 deliveries.bytes += occupant_stanza.bytes();
                 envelopes.push(occupant_stanza);
             }
@@ -405,7 +439,7 @@ impl MucService {
             self.write_to_occupants(stanzas, dedup_id, None);
             return self.router.adoption.backups.forward_when_mirrored(token.token);
         }
-        let body = postcard::to_stdvec(stanzas).expect("it has only fields that postcard knows");
+        let body = OccupantStanza::encode_all(stanzas);
         let header = EnvelopeHeader { command: EnvelopeCommand::Occupants, hops: 1, dedup_id };
         let envelope_token = EnvelopeToken::of(token);
         self.modules.cluster.deliver_with_token(node, header.pack(&body.into()), envelope_token);
@@ -451,7 +485,7 @@ impl MucService {
         dedup_id: DedupId,
         adopted: Option<Adopted<'_>>,
     ) {
-        match postcard::from_bytes::<Vec<OccupantStanza>>(body) {
+        match OccupantStanza::decode_all(body) {
             Ok(stanzas) => self.write_to_occupants(&stanzas, dedup_id, adopted),
             Err(error) => warn!(%error, "cannot decode stanzas from a room"),
         }
@@ -471,11 +505,18 @@ impl MucService {
             HashMap::with_capacity(
                 stanzas.iter().map(|one| one.recipients.len()).max().unwrap_or(0),
             );
+        let find = |number: &SessionNumber| match adopted {
+            Some(adopted) => adopted.sessions.get(number).cloned(),
+            None => (self.modules.sessions.local(*number))
+                .or_else(|| self.router.resumption.former_session(*number)),
+        };
         // what precedes a client's own presence is the list for its entry, and no change
         let first_change = self.modules.sessions.may_have_to_catch_up().then(|| {
             stanzas.iter().rposition(|one| OWN_PRESENCE.find(&one.stanza).is_some()).unwrap_or(0)
         });
-        for (index, OccupantStanza { recipients, stanza }) in stanzas.iter().enumerate() {
+        for (index, OccupantStanza { recipients, stanza, is_for_unlisted }) in
+            stanzas.iter().enumerate()
+        {
             let Some(mut stanza) = parse_own(stanza) else {
                 warn!("cannot parse a stanza from a room");
                 continue;
@@ -491,13 +532,16 @@ impl MucService {
                 self.router.presence.note_change(from);
             }
             for number in recipients {
+                // before the session notes the id, by which it would not catch up on the message
+                if *is_for_unlisted
+                    && let (Some(session), Some(from)) = (find(number), &stanza.from)
+                    && !session.sent_presence().is_in_room(from.bare_str())
+                {
+                    trace!("stanza from a room dropped: it is for an earlier session");
+                    continue;
+                }
                 let session = sessions.entry(*number).or_insert_with(|| {
-                    let session = match adopted {
-                        Some(adopted) => adopted.sessions.get(number).cloned(),
-                        None => (self.modules.sessions.local(*number))
-                            .or_else(|| self.router.resumption.former_session(*number)),
-                    };
-                    session
+                    find(number)
                         .filter(|session| !session.dedup_window().contains(dedup_id))
                         .zip(Some(0))
                 });

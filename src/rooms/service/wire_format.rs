@@ -187,11 +187,16 @@ fn wire_format_of_room_messages_is_stable() {
     }
     let handed_over = Some(HandedOver { snapshot, copy_of: Some(NODE) });
     wire_format.check_encoding("given", &postcard::to_stdvec(&handed_over).expect("plain"));
-    check_postcard(
-        &mut wire_format,
-        "pieces",
-        &vec![OccupantStanza { recipients: vec![300, 7], stanza: MESSAGE }],
-    );
+    for (name, is_for_unlisted) in [("pieces", false), ("pieces for unlisted sessions", true)] {
+        let stanzas =
+            vec![OccupantStanza { recipients: vec![300, 7], stanza: MESSAGE, is_for_unlisted }];
+        wire_format.check_codec(
+            name,
+            &stanzas,
+            |stanzas| OccupantStanza::encode_all(stanzas),
+            |bytes| OccupantStanza::decode_all(bytes).ok(),
+        );
+    }
     let request = PartRequest { key: room().as_str().into(), id: 300, offset: 7 };
     check_postcard(&mut wire_format, "part that is wanted", &request);
     wire_format.check_encoding("topic: part", &[REPLICA_PART.topic()]);

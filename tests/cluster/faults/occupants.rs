@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use jabiru_simulator::{disk, seed, simulated};
+use jabiru_simulator::{disk, network, seed, simulated};
 
 use super::net::TestNetwork;
 use super::rooms::room_with_home_nodes;
@@ -232,6 +232,29 @@ fn occupant_who_logs_in_again_on_the_other_side_stays_when_the_former_session_en
             }
             assert!(!client.received.contains("not in the room"), "{}", client.received);
         }
+    });
+}
+
+/// The exit of the replaced session is still on its way to the room.
+#[test]
+fn new_login_gets_nothing_of_a_room_before_it_enters() {
+    simulated!(0..2);
+    run_alone(async {
+        let site = Site::start();
+        let (rooms, room) = (&site.rooms[2..], &site.rooms[2]);
+        let mut ann = site.enter("ann", 0, rooms);
+        let _former = site.enter_with("", "bob", 2, rooms);
+        site.nodes.wait_until_all_agree();
+        let hosts = [0, 2].map(|at| site.network.host(at).into());
+        network::set_delay(hosts[1], hosts[0], Duration::from_millis(250));
+        let mut bob = site.enter_with("", "bob", usize::from(seed() % 2 == 1), &[]);
+        bob.catch_up(room);
+        ann.raw
+            .send(format!("<presence to='{room}/ann'><status>out</status></presence>").as_bytes());
+        ann.say(room, "too early");
+        ann.wait_for("too early");
+        bob.catch_up(room);
+        assert!(!bob.received.contains(&format!("{room}/ann")), "{}", bob.received);
     });
 }
 
