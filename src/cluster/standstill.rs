@@ -42,8 +42,6 @@ pub struct Standstill {
     started: Instant,
     /// When the cluster thread is late by [`LATE_MIN`], in milliseconds since `started`.
     overdue_at: AtomicU64,
-    /// [`LATE_MIN`] after the end of the latest standstill, in the same unit.
-    thawing_until: AtomicU64,
     /// Number of standstills after which the members have not answered yet.
     unanswered_count: AtomicUsize,
     /// When the latest standstills began, and when the members had answered.
@@ -56,7 +54,6 @@ impl Standstill {
         Self {
             started: Instant::now(),
             overdue_at: AtomicU64::new(u64::MAX),
-            thawing_until: AtomicU64::new(0),
             unanswered_count: AtomicUsize::new(0),
             periods: Mutex::default(),
             changed: Notify::new(),
@@ -66,12 +63,6 @@ impl Standstill {
     /// Whether this node has stood still, and has not caught up with the members since.
     pub fn is_unsettled(&self) -> bool {
         self.overdue_since().is_some() || self.unanswered_count.load(Ordering::SeqCst) > 0
-    }
-
-    /// Whether a standstill has only just ended, so that what a task reads may have waited in its socket.
-    pub fn is_thawing(&self) -> bool {
-        self.overdue_since().is_some()
-            || self.millis(Instant::now()) < self.thawing_until.load(Ordering::SeqCst)
     }
 
     /// Waits until [`Self::is_unsettled`] is false.
@@ -126,7 +117,6 @@ impl Standstill {
                 periods.pop_front();
             }
             periods.push_back((begin, None));
-            self.thawing_until.store(self.millis(Instant::now() + LATE_MIN), Ordering::SeqCst);
             self.unanswered_count.fetch_add(1, Ordering::SeqCst);
         }
         self.overdue_at.store(self.millis(next + LATE_MIN), Ordering::SeqCst);

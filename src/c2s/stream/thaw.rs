@@ -6,10 +6,8 @@ use std::io;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
-use std::time::Duration;
 
 use jabiru_cluster::standstill::Standstill;
-use jabiru_net::ack;
 use jabiru_net::connection::{ConnectionEvent, StreamConnection};
 use jabiru_net::read_pause::ReadPause;
 use jabiru_session_manager::delivery_token::DeliveryToken;
@@ -18,7 +16,6 @@ use jabiru_store::copies::absent_nodes;
 use jabiru_util::info;
 use jabiru_xml::framer::Frame;
 use jabiru_xmpp::namespaces::{CLIENT, STREAM_MANAGEMENT};
-use tokio::time::timeout;
 
 use crate::listener::C2sListener;
 use crate::stream::{C2sStream, C2sStreamEnd, wait_for_takeover};
@@ -27,46 +24,17 @@ use crate::stream::{C2sStream, C2sStreamEnd, wait_for_takeover};
 /// This is an unmeasured default.
 const READ_AHEAD_BYTES_MAX: usize = 256 << 10;
 
-/// How long a client has to show that it is present. Then its connection is closed, and it can resume.
-/// This is an unmeasured default.
-const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
-
-fn has_stanza(input: &[u8]) -> bool {
-    let has = |start: &str| input.windows(start.len()).any(|part| part == start.as_bytes());
-    has("<message") || has("<presence") || has("<iq")
-}
-
-/// Reads what has arrived. Returns whether the client has left there, without the end of its stream.
-/// It may have done so without closing the connection, so it is asked if its stanzas `may_be_old`.
-async fn is_abandoned(
-    session: &BoundSession,
-    connection: &mut StreamConnection<DeliveryToken>,
-    may_be_old: bool,
-) -> bool {
-    let has_end = |input: &[u8]| input.trim_ascii_end().ends_with(b"stream>");
-    loop {
-        if connection.buffer.len() >= READ_AHEAD_BYTES_MAX {
-            return false;
-        }
+/// Reads what has arrived. Returns whether the connection ends there, without the end of its stream.
+async fn is_abandoned(connection: &mut StreamConnection<DeliveryToken>) -> bool {
+    while connection.buffer.len() < READ_AHEAD_BYTES_MAX {
         let read = poll_fn(|cx| Poll::Ready(pin!(connection.read()).poll(cx))).await;
         match read {
             Poll::Ready(Ok(ConnectionEvent::Read)) => {}
-            Poll::Ready(_) => return !has_end(&connection.buffer),
+            Poll::Ready(_) => return !connection.buffer.trim_ascii_end().ends_with(b"stream>"),
             Poll::Pending => break,
         }
     }
-    // a BOSH client may pause between its requests
-    if !may_be_old || connection.is_in_process() || !has_stanza(&connection.buffer) {
-        return false;
-    }
-    // a full outbox ends the connection
-    let _ = session.outbox().push(ack::request(), DeliveryToken::default());
-    let answer = async {
-        connection.flush(session.outbox()).await?;
-        connection.read().await
-    };
-    let answer = timeout(ANSWER_TIME_MAX, answer).await;
-    !matches!(answer, Ok(Ok(ConnectionEvent::Read))) && !has_end(&connection.buffer)
+    false
 }
 
 /// Writes the outbox of `session` until the next event of its connection. Messages that have waited
@@ -112,22 +80,12 @@ impl C2sStream<'_> {
             listener.wait_after_standstill().await;
             return Ok(());
         };
-        let session: &BoundSession = &self.session;
         let decided = async {
-            let mut may_be_old = false;
             loop {
-                may_be_old |= listener.cluster.standstill.is_thawing();
                 listener.wait_after_standstill().await;
                 listener.router.adoption.absences.wait_for_merge(number).await;
-                if listener.cluster.standstill.is_unsettled() {
-                    continue;
-                }
-                // No member can tell whether the client has resumed at an absent node. Its messages would
-                // get later times here than those that it has sent there since.
-                let has_left = !absent_nodes(&listener.cluster).is_empty()
-                    && is_abandoned(session, connection, may_be_old).await;
-                if has_left || !listener.cluster.standstill.is_unsettled() {
-                    break has_left;
+                if !listener.cluster.standstill.is_unsettled() {
+                    break;
                 }
             }
         };
@@ -141,8 +99,10 @@ impl C2sStream<'_> {
                 }
                 C2sStreamEnd::Written
             }
-            has_left = decided => {
-                if !has_left {
+            () = decided => {
+                // No member can tell whether the client has resumed at an absent node. Its messages would
+                // get later times here than those that it has sent there since.
+                if absent_nodes(&listener.cluster).is_empty() || !is_abandoned(connection).await {
                     return Ok(());
                 }
                 let bytes = connection.buffer.len();

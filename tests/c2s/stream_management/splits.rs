@@ -4,7 +4,7 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use jabiru_simulator::{seed, simulated};
+use jabiru_simulator::simulated;
 
 use super::backups::{
     check_nobody_noticed, enter, meet, resume, say, store_for_two_devices, two_devices,
@@ -383,7 +383,7 @@ fn thawed_node_ignores_what_a_client_has_written_before_it_resumed_elsewhere() {
 
 #[test]
 fn lone_thawed_node_ignores_what_a_client_has_written_before_it_left() {
-    simulated!(0..4);
+    simulated!(0..2);
     let nodes = start_with(2, "", ARCHIVES);
     let mut romeo = romeo(&nodes);
     let mut juliet = juliet(&nodes, 0);
@@ -394,9 +394,6 @@ fn lone_thawed_node_ignores_what_a_client_has_written_before_it_left() {
     sleep(SETTLING_TIME);
     freeze(&nodes, 0);
     send_numbered(&mut romeo.raw, "juliet@localhost", 1);
-    // a phone that changes its network does not close the connection
-    let _former =
-        (seed() % 2 == 1).then(|| std::mem::replace(&mut romeo.raw, Raw::plain(&nodes.list[1])));
     resume(&mut romeo, &nodes, 1);
     (1..=2).for_each(|number| send_numbered(&mut romeo.raw, "juliet@localhost", number));
     wait_for_ack(&mut romeo.raw, 3);
@@ -411,8 +408,9 @@ fn lone_thawed_node_ignores_what_a_client_has_written_before_it_left() {
     assert!(times.len() >= 2 && times.is_sorted(), "{received}");
 }
 
+/// A phone may suspend the app just after it has written.
 #[test]
-fn lone_thawed_node_handles_what_a_waiting_client_has_written() {
+fn lone_thawed_node_handles_what_a_silent_client_has_written() {
     simulated!();
     let nodes = start(2, "");
     let mut romeo = romeo(&nodes);
@@ -421,8 +419,6 @@ fn lone_thawed_node_handles_what_a_waiting_client_has_written() {
     freeze(&nodes, 0);
     send_numbered(&mut romeo.raw, "juliet@localhost", 1);
     freeze(&nodes, 1);
-    sleep(SETTLING_TIME);
-    romeo.acknowledge();
     juliet.read_until("word 1.");
 }
 

@@ -290,18 +290,8 @@ fn check_order_after_waking_alone(site: &Site, bob: &mut Client) {
     }
     site.nodes.list[2].signal("-CONT");
     say_in_that_room(site, bob, 2);
-    wait_after_thaw(bob, "word 2.");
+    bob.wait_for("word 2.");
     assert_eq!(message_numbers(&bob.received), [1, 2]);
-}
-
-/// Waits for `text`, and shows a node that asks that the client is still there. It acknowledges nothing.
-fn wait_after_thaw(client: &mut Client, text: &str) {
-    while !client.received.contains(text) {
-        let part = client.raw.read_more_until_any(String::new(), &[text, "<r "]);
-        assert!(!part.is_empty(), "closed after {}", client.received);
-        client.received += &part;
-        client.raw.send(b" ");
-    }
 }
 
 /// Ann is at the room's node, which freezes while its answer to what she does waits for the backup node. It
@@ -333,7 +323,7 @@ fn occupant_at_a_thawed_node_gets_a_message_although_a_silent_node_has_adopted_i
     run_alone(async {
         let (site, mut ann) = wake_to_an_adoption(|site, ann| say_in_that_room(site, ann, 1)).await;
         say_in_that_room(&site, &mut ann, 2);
-        wait_after_thaw(&mut ann, "word 2.");
+        ann.wait_for("word 2.");
         assert_eq!(message_numbers(&ann.received), [1, 2]);
     });
 }
@@ -351,7 +341,7 @@ fn occupant_at_a_thawed_node_gets_presence_and_answers_although_its_session_was_
         })
         .await;
         for text in [">out</status>", "id='info'"] {
-            wait_after_thaw(&mut ann, text);
+            ann.wait_for(text);
             assert_eq!(ann.received.matches(text).count(), 1, "{}", ann.received);
         }
     });
