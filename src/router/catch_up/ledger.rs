@@ -46,6 +46,9 @@ pub(super) struct Absence {
     /// The first part of the period, in which this node had not noticed the loss yet.
     #[serde(skip)]
     pub(super) unnoticed_micros: u64,
+    /// Whether the process was lost without having handed over its work.
+    #[serde(skip)]
+    pub(super) is_abrupt: bool,
 }
 
 /// A period in which this node and `node` were apart.
@@ -111,6 +114,7 @@ impl Ledger {
                     absence.unnoticed_micros = unnoticed_micros(id);
                     absence.period.first = now.saturating_sub(absence.unnoticed_micros);
                     absence.is_silent |= absence.unnoticed_micros > UNNOTICED_MICROS_MAX;
+                    absence.is_abrupt = absence.is_silent || member.state != NodeState::Leaving;
                 }
             }
         }
@@ -165,11 +169,11 @@ impl Ledger {
         }
     }
 
-    /// The last moments of the restarted nodes that had fallen silent together with another one. Two
-    /// nodes confirm messages without this one, and may have died before they noticed its absence.
+    /// The last moments of the restarted nodes that were lost together with another one. Two nodes confirm
+    /// a message before this one has it, and no third node would send it again.
     fn joint_losses(&self, present: &ClusterMembers, now: u64) -> Vec<(NodeName, Period)> {
         let mut found = Vec::new();
-        for absence in self.absences.iter().filter(|one| one.is_lasting && one.is_silent) {
+        for absence in self.absences.iter().filter(|one| one.is_lasting && one.is_abrupt) {
             let Some(member) = present.named(&absence.node) else { continue };
             let lost = absence.time_of_loss();
             let is_joint = self.absences.iter().any(|other| {
@@ -207,6 +211,7 @@ impl Ledger {
             company: company.map(|member| member.node.name.clone()).collect(),
             is_lasting: true,
             unnoticed_micros: 0,
+            is_abrupt: false,
         });
         self.absences.drain(..self.absences.len().saturating_sub(ENTRIES_MAX));
     }
@@ -360,6 +365,7 @@ mod tests {
             company: company.chars().map(name).collect(),
             is_lasting: false,
             unnoticed_micros: 0,
+            is_abrupt: false,
         };
         let a = Testimony { node: name('a'), absences: of_a.iter().map(absence).collect() };
         let b = Testimony { node: name('b'), absences: of_b.iter().map(absence).collect() };
@@ -421,6 +427,27 @@ mod tests {
         let (serving, joining) = (NodeState::Serving, NodeState::Joining);
         let meetings = [(serving, serving), (serving, joining), (joining, serving)];
         assert_eq!(meetings.map(owes), [true, false, false]);
+    }
+
+    #[test]
+    fn restart_needs_a_round_only_if_two_nodes_were_killed_together() {
+        let member = |letter: char, random, state| {
+            let node = ClusterNode { id: NodeId::new(letter.into(), random), name: name(letter) };
+            ClusterMember { node, state, arrival: 0 }
+        };
+        let me = || member('a', 0, NodeState::Serving);
+        let owes = |(lost, state): (&str, NodeState)| {
+            let all = ClusterMembers::new(me(), lost.chars().map(|one| member(one, 0, state)));
+            let alone = all.with_others(|_| false);
+            let restarted = ClusterMembers::new(me(), [member('b', 1, NodeState::Joining)]);
+            let mut ledger = Ledger::default();
+            ledger.note_members(&all, &alone, 10 * SECOND, |_| 0);
+            ledger.note_members(&alone, &restarted, 20 * SECOND, |_| 0);
+            ledger.next_period().is_some()
+        };
+        let losses =
+            [("bc", NodeState::Serving), ("b", NodeState::Serving), ("bc", NodeState::Leaving)];
+        assert_eq!(losses.map(owes), [true, false, false]);
     }
 
     #[test]

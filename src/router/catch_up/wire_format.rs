@@ -28,6 +28,7 @@ fn catching_up_keeps_its_wire_format() {
         company: vec![node.clone()],
         is_lasting: true,
         unnoticed_micros: 0,
+        is_abrupt: false,
     }];
     let testimony = Testimony { node: node.clone(), absences: absences.clone() };
     test.check_encoding("absences", &COMPARE.sample(&testimony, &testimony));
