@@ -1,5 +1,5 @@
 //! The sessions that hold back new messages since nodes have met. A round releases each one that it has
-//! served. The others are released when no node needs a round, or when a round is stuck.
+//! served. The others are released when no node needs a round, the database is away, or a round is stuck.
 
 use std::collections::BTreeMap;
 use std::pin::pin;

@@ -30,7 +30,7 @@ use jabiru_cluster::services::{CallError, Codec, Service};
 use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
 use jabiru_session_manager::session::{BoundSession, SessionNumber};
 use jabiru_util::backoff::Backoff;
-use jabiru_util::{debug, info};
+use jabiru_util::{debug, info, warn};
 use jabiru_xmpp::stanza::Stanza;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, oneshot, watch};
@@ -224,11 +224,22 @@ impl CatchUp {
                 tokio::select! {
                     biased;
                     () = self.wait_until_no_period_is_open() => {}
+                    () = self.wait_until_database_is_away() => {}
                     () = self.serve_rest() => {}
                 }
             };
             self.holds.end_next(&self.modules.cluster.standstill, needless).await;
         }
+    }
+
+    /// No round can read the archives then, and those who are online must chat on.
+    async fn wait_until_database_is_away(&self) {
+        // what is on its way can still be put in order
+        self.modules.cluster.barrier().await;
+        self.modules.durable.wait_for_proof_of_outage().await;
+        warn!(
+            "the database is away after nodes were separated: new messages go ahead of missed ones"
+        );
     }
 
     /// Serves the sessions that a pass has left out, or that have come since. The next pass begins only

@@ -66,6 +66,8 @@ pub(super) struct Client {
     pub(super) runtime: Handle,
     /// Also wakes its receivers after a restart or a restore that has caused no outage.
     outage: watch::Sender<Option<Outage>>,
+    /// When the latest search began that has not ended an outage.
+    pub(super) failed_search: watch::Sender<Option<Instant>>,
     /// Makes the next probe begin.
     pub(super) suspicion: Notify,
     /// Told when a statement ends whose caller has had an error.
@@ -100,6 +102,7 @@ impl Client {
             runtime: handle,
             late_ends,
             outage: watch::Sender::new(None),
+            failed_search: watch::Sender::new(None),
             suspicion: Notify::new(),
             refusals: Refusals::default(),
             wait_time_max: config.wait_time_max.get(),

@@ -284,8 +284,11 @@ impl Client {
                 }
             }
             let mut pauses = SEARCH_PAUSES;
-            while let Err(error) = self.recover().await {
+            loop {
+                let begun = Instant::now();
+                let Err(error) = self.recover().await else { break };
                 self.note_outage(&error);
+                self.failed_search.send_replace(Some(begun));
                 sleep(Jitter::Shorten.apply(pauses.next_pause(), rand::random())).await;
             }
             self.end_outage();

@@ -70,6 +70,16 @@ impl DurableTables {
         true
     }
 
+    /// Waits until a search for the database fails that has begun after this call. A known outage would
+    /// say less: it may have been a cut of this node that has just ended. With the embedded store, it never returns.
+    pub async fn wait_for_proof_of_outage(&self) {
+        let Some(database) = self.used_database() else { return std::future::pending().await };
+        let now = Instant::now();
+        let mut failed = database.client.failed_search.subscribe();
+        // cannot fail: the client has the sender
+        let _ = failed.wait_for(|begun| *begun >= Some(now)).await;
+    }
+
     /// Begins to move the data into the database, unless that has begun. The nodes go on by
     /// themselves, also after a restart.
     ///

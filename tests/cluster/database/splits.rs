@@ -523,3 +523,32 @@ fn connected_device_gets_the_messages_and_contacts_of_a_node_that_has_died_alone
     romeo.hear("nurse@other.example");
     assert_eq!(bodies(&romeo.received), ["missed"]);
 }
+
+#[test]
+fn chat_goes_on_when_nodes_meet_while_the_database_is_away() {
+    let mut server = Postgres::start();
+    let schema = Schema::at(&server.url());
+    let nodes = start(2, &schema.sections, &["romeo", "juliet"]);
+    let mut romeo = Person::online(&nodes.list[0], "romeo");
+    run_only(&nodes, 1);
+    let mut tablet = Raw::direct(&nodes.list[1]);
+    tablet.bind("romeo", "secret", "tablet");
+    tablet.send(b"<presence/>");
+    tablet.read_until("<presence");
+    let mut juliet = Person::online(&nodes.list[1], "juliet");
+    juliet.say("romeo", "missed");
+    tablet.read_until("<body>missed");
+    wait_for("the database has it", || schema.sql("SELECT count(*) FROM S.records") == "2");
+
+    server.stop();
+    nodes.list[0].signal("-CONT");
+    nodes.wait_until_all_agree();
+    juliet.say("romeo", "meanwhile");
+    romeo.hear("<body>meanwhile");
+    let log = nodes.list[0].log();
+    assert!(!log.contains("sessions cannot catch up"), "the hold has run out: {log}");
+
+    server.run();
+    romeo.hear("<body>missed</body>");
+    assert_eq!(bodies(&romeo.received), ["meanwhile", "missed"]);
+}
