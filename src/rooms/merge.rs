@@ -203,11 +203,12 @@ pub fn become_stored_room(state: &mut RoomState, row: &StoredRoom, dedup_id: Ded
 }
 
 /// Removes the occupants who are unknown to `row`, if that has a password which they have not given, and
-/// is the room of other owners or takes the place of an open temporary one.
+/// is the room of other owners or takes the place of an open one. The row does not tell whether an owner has
+/// given that room a password, or has created another with it.
 fn remove_strangers(state: &mut RoomState, row: &StoredRoom, step: &mut RoomStep) {
     let password = &row.settings.password;
     let settings = &state.stored.settings;
-    let is_same_room = (settings.is_persistent || settings.is_private())
+    let is_same_room = settings.is_private()
         && state.stored.owners().all(|owner| row.affiliations.contains_key(owner));
     if password.is_empty() || *password == settings.password || is_same_room {
         return;

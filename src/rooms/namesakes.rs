@@ -211,21 +211,29 @@ pub(super) fn is_open_namesake(open: &RoomState, private: &RoomState) -> bool {
         && !open.shares_steps_with(private)
 }
 
-/// Tells the sessions of an [open namesake](is_open_namesake) that they have left, if `private` has a password
-/// and does not know them. Returns their addresses. A members-only room keeps them out by itself.
+/// Whether the occupants of `open` may have entered another room than `other`. If `open` is persistent, the
+/// settings do not tell that from a room whose other copy has got a password.
+pub(super) fn may_have_strangers(open: &RoomState, other: &RoomState) -> bool {
+    let settings = &open.stored.settings;
+    is_open_namesake(open, other)
+        || settings.is_persistent && !settings.is_private() && !open.shares_steps_with(other)
+}
+
+/// Tells the [strangers](may_have_strangers) in `open` that they have left, if the `merged` room has a password,
+/// and neither it nor `private` knows them. Returns their addresses. A members-only room keeps them out by itself.
 pub(super) fn turn_away_strangers(
-    open: &RoomState,
-    private: &RoomState,
+    (open, private): (&RoomState, &RoomState),
+    merged: &StoredRoom,
     step: &mut RoomStep,
 ) -> Vec<Jid> {
     let mut strangers = Vec::new();
-    if private.stored.settings.is_members_only || !is_open_namesake(open, private) {
+    if merged.settings.is_members_only || merged.settings.password.is_empty() {
         return strangers;
     }
     for occupant in open.occupants() {
         let mut jids = occupant.jids();
         jids.retain(|jid| private.occupant_by_jid(jid).is_none());
-        if !jids.is_empty() && !private.stored.affiliations.contains_key(&occupant.account) {
+        if !jids.is_empty() && !merged.affiliations.contains_key(&occupant.account) {
             strangers.extend_from_slice(&jids);
             let left = stanzas::not_in_room(occupant.address.as_jid(), &[110, 332, 333]);
             step.outputs.push(RoomOutput::Stanza(RoomRecipients::Addresses(jids), left.write()));

@@ -9,7 +9,7 @@ use jabiru_xmpp::jid::Jid;
 use crate::affiliation::{Affiliation, Role};
 use crate::handler::finish_step;
 use crate::merge;
-use crate::namesakes::{is_open_namesake, turn_away_strangers};
+use crate::namesakes::{is_open_namesake, may_have_strangers, turn_away_strangers};
 use crate::room_parts::{Occupant, StoredRoom};
 use crate::stanzas::{self, PresenceDetails};
 use crate::state::RoomState;
@@ -210,9 +210,8 @@ pub(super) fn merge_replicas_by_row(
 ) -> RoomStep {
     let was_persistent = state.stored.settings.is_persistent;
     let mut step = RoomStep { dedup_id, ..RoomStep::default() };
-    let mut left = left.clone();
-    left.extend(turn_away_strangers(state, &other, &mut step));
-    left.extend(turn_away_strangers(&other, state, &mut step));
+    let has_strangers_here = may_have_strangers(state, &other);
+    let has_strangers_there = may_have_strangers(&other, state);
     let base = match (&state.fork, &other.fork) {
         // the private room's settings and members stay, because the merged room shows its messages
         _ if is_open_namesake(&other, state) => None,
@@ -250,6 +249,13 @@ pub(super) fn merge_replicas_by_row(
         }
     }
     let ours = state.clone();
+    let mut left = left.clone();
+    if has_strangers_here {
+        left.extend(turn_away_strangers((&ours, &other), &ours.stored, &mut step));
+    }
+    if has_strangers_there {
+        left.extend(turn_away_strangers((&other, &ours), &ours.stored, &mut step));
+    }
     let removed = step.changes.iter().filter_map(|change| match change {
         RoomChange::Left(nick) => Some(nick.clone()),
         _ => None,

@@ -595,12 +595,15 @@ fn guest_of_an_open_room_does_not_get_behind_the_password_of_its_owners_persiste
     run_alone(async {
         let (network, nodes) = split_cluster();
         let mut rooms = Vec::new();
-        for room in ["a", "b", "c", "d"] {
+        // the open room is temporary or persistent; several, so that either side has some home nodes
+        let cases = ["a", "b", "c", "d"].map(|room| (room, "0"));
+        for (room, persistent) in cases.into_iter().chain(["e", "f", "g", "h"].map(|it| (it, "1")))
+        {
             run(&nodes.list[0], &format!("room create {room}# --owner ann@ --password word"));
             let ann = occupant(&nodes.list[0], "ann", room, "word");
             let mut other = login(&nodes.list[1], "ann", &format!("other-{room}"));
             other.send(entry("other", room, "").as_bytes());
-            configure(&mut other, room, "roomname", "Open");
+            configure(&mut other, room, "persistentroom", persistent);
             rooms.push((room, [ann, other], occupant(&nodes.list[1], "eve", room, "")));
         }
         heal(&network, &nodes);
