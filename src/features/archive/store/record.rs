@@ -285,7 +285,7 @@ mod tests {
     use jabiru_util::wire_format::WireFormatTest;
 
     use super::*;
-    use crate::archive::store::storage::MESSAGE_ROWS;
+    use crate::archive::store::storage::{MESSAGE_ROWS, tagged_message_row};
 
     #[test]
     fn logged_message_belongs_to_one_account_of_its_name() {
@@ -375,6 +375,10 @@ mod tests {
         let (with, message) = ("juliet@example.org/balcony".into(), "<message/>".into());
         let record = ArchiveRecord::new(300, 1_790_000_000_000, with, message);
         wire_format.check_codec("a message", &record, ArchiveRecord::encode, ArchiveRecord::decode);
+        let tagged = |record: &ArchiveRecord| {
+            tagged_message_row("r@c", id, record, 300).value().expect("it is written").to_vec()
+        };
+        wire_format.check_codec("a message with a tag", &record, tagged, ArchiveRecord::decode);
         for (default, word) in ArchivePolicy::ALL {
             let (always, never) = (vec!["a@b".into()], vec!["c@d".into(), "e".into()]);
             let preferences = ArchivePreferences { default, always, never };

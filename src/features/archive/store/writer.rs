@@ -20,7 +20,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::archive::metrics;
 use crate::archive::store::ArchiveStore;
-use crate::archive::store::storage::message_row;
+use crate::archive::store::storage::tagged_message_row;
 use crate::archive::store::write_queue::{ArchiveWrite, to_logged};
 
 /// Maximum number of batches that are being written at the same time. At this limit, new messages
@@ -255,7 +255,7 @@ fn by_owner(writes: Vec<ArchiveWrite>) -> WritesByOwner {
 
 /// Writes a message that no log has accepted as a row, which is moved into the log later.
 async fn write_row(durable: Arc<DurableTables>, write: ArchiveWrite) {
-    let row = message_row(write.owner.as_str(), write.id, &write.record);
+    let row = tagged_message_row(write.owner.as_str(), write.id, &write.record, write.incarnation);
     while let Err(error) = durable.change([row.clone()]).await {
         // the store has logged its failure, and a batch may have thousands of messages
         debug!(%error, "cannot write to an archive, trying again");

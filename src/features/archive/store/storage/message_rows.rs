@@ -18,6 +18,7 @@ use dashmap::DashMap;
 use jabiru_cluster::hash::stable_hash;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::preferences::BACKUP;
+use jabiru_router::archive::rooms::Founder;
 use jabiru_store::budget::Need;
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
@@ -51,6 +52,9 @@ const UNMOVED: &str = "unmoved";
 
 const FIRST_KEY: &[u8] = &1_u64.to_be_bytes();
 const END_KEY: &[u8] = &[u8::MAX];
+
+/// Stands between a message without [`ArchiveRecord::imported_id`] and its tag. It is no valid text.
+const NO_IMPORTED_ID: [u8; 2] = [1, 0xff];
 
 /// Number of rows that are moved together. The keys of the longest owner fit into one change.
 const BATCH_ROWS: usize = 200;
@@ -101,16 +105,32 @@ pub(crate) fn message_row(owner: &str, id: ArchiveId, record: &ArchiveRecord) ->
     MESSAGE_ROWS.put(owner, &id, &record.encode().into())
 }
 
+/// The same with a tag ([`LoggedMessage::incarnation`]) behind the message, where 0.2.0 ignores it.
+pub(crate) fn tagged_message_row(
+    owner: &str,
+    id: ArchiveId,
+    record: &ArchiveRecord,
+    tag: u32,
+) -> DurableChange {
+    let mut value = record.encode();
+    if tag != 0 && record.imported_id.is_none() {
+        value.extend(NO_IMPORTED_ID);
+    }
+    MESSAGE_ROWS.put(owner, &id, &Founder(tag).append_to(value).into())
+}
+
 fn decode_row((id, value): (ArchiveId, Bytes)) -> Option<ArchiveEntry> {
     Some(ArchiveEntry { id, record: ArchiveRecord::decode(&value)? })
 }
 
 /// Returns the record that holds the message of a row, and the removal of the record that it
-/// replaces, if any. `taken` are the log's records with the message's time.
+/// replaces, if any. `taken` are the log's records with the message's time. A message of a room keeps the
+/// `founder` of its row, or of the record that it replaces.
 fn place_message(
     view: &ArchiveView,
     taken: &[LogRecord],
     row: ArchiveEntry,
+    mut founder: Founder,
 ) -> (LogRecord, Option<LogRecord>) {
     let (public_id, mut replaced) = (row.public_id(), None);
     for record in taken {
@@ -121,8 +141,11 @@ fn place_message(
             return (record.clone(), replaced);
         }
         replaced = Some(LogRecord { id: record.id, value: None });
+        let original = record.value.as_deref().and_then(LoggedMessage::decode);
+        founder = original.map_or(founder, |original| Founder(original.incarnation));
     }
-    let mut message = LoggedMessage::keeping_place(view.incarnation_tag(), row.record);
+    let tag = if view.account.is_some() { view.incarnation_tag() } else { founder.0 };
+    let mut message = LoggedMessage::keeping_place(tag, row.record);
     let (mut id, is_hidden) = (record_id(row.id), record_id(row.id) < view.mark);
     // This node may have discarded a hidden record that others still have, so each mark has its
     // own series of ids. It leads away from the mark.
@@ -196,8 +219,10 @@ impl ArchiveStorage {
             if taken.first().is_none_or(|record| record.id.micros() != id.micros) {
                 taken = self.records_at(owner, id.micros)?;
             }
-            let placed = ArchiveRecord::decode(&value)
-                .map(|record| place_message(&restored_view, &taken, ArchiveEntry { id, record }));
+            let (_, founder) = Founder::split_off(&value);
+            let placed = ArchiveRecord::decode(&value).map(|record| {
+                place_message(&restored_view, &taken, ArchiveEntry { id, record }, founder)
+            });
             let owned = |record| OwnedRecord { owner: Arc::clone(&name), record };
             let Some((record, removal)) = placed.filter(|(new, _)| owned(new.clone()).is_valid())
             else {
@@ -375,7 +400,8 @@ mod tests {
         let mut sizes = Vec::new();
         for _ in 0..2 {
             let record = ArchiveRecord::new(1, 2, "a@b".into(), stanza(content));
-            let (record, removal) = place_message(view, log, ArchiveEntry { id: ID, record });
+            let (record, removal) =
+                place_message(view, log, ArchiveEntry { id: ID, record }, Founder::ANY);
             for new in removal.into_iter().chain([record]) {
                 match log.iter_mut().find(|known| known.id == new.id) {
                     Some(known) if new.value.is_none() => *known = new,
@@ -402,6 +428,20 @@ mod tests {
         assert_eq!(log[0].id, record_id(ID));
         assert_eq!(move_row(&view, &mut log, RETRACTED), [stanza(RETRACTED)]);
         assert_eq!(move_row(&view, &mut log, TEXT), [stanza(RETRACTED)], "a restored row");
+    }
+
+    #[test]
+    fn private_message_stays_hidden_from_namesakes_as_a_row_and_when_it_is_retracted() {
+        let view = ArchiveView::default();
+        let namesake = ArchiveView { founder: Founder(7), ..view };
+        let record = ArchiveRecord::new(1, 2, "a@b".into(), stanza(TEXT));
+        let row = tagged_message_row("r@c", ID, &record, 300);
+        let (_, founder) = Founder::split_off(row.value().expect("it is written"));
+        let mut log = vec![place_message(&view, &[], ArchiveEntry { id: ID, record }, founder).0];
+        for content in [TEXT, RETRACTED] {
+            assert_eq!(move_row(&view, &mut log, content), [stanza(content)]);
+            assert!(log.iter().all(|record| namesake.entry(record).is_none()), "{content}");
+        }
     }
 
     #[test]

@@ -43,7 +43,7 @@ use self::deletions::DeletionMarks;
 pub(crate) use self::deletions::{MARKS, RESTORED_MARKS};
 pub(crate) use self::erasure::ERASURES;
 use self::message_rows::RowMover;
-pub(crate) use self::message_rows::{MESSAGE_ROWS, message_row};
+pub(crate) use self::message_rows::{MESSAGE_ROWS, message_row, tagged_message_row};
 pub(crate) use self::reader::ArchiveReader;
 use crate::archive::store::record::{ArchiveEntry, LoggedMessage, record_id};
 
