@@ -268,11 +268,22 @@ impl C2sListener {
         let gone = copy.seen.iter().filter(|dedup_id| !queued.contains(dedup_id));
         gone.for_each(|dedup_id| session.note_seen(*dedup_id));
         // any other session may have had them long ago
-        let has_gap = (session.awaits_predecessor() || session.awaits_merge())
-            && session.adoption().is_none()
-            && self.cluster.members().version() >= Protocol::V5;
+        let is_in_handover = if session.adoption().is_some() {
+            description.facts.adoption().is_none()
+                && (session.is_being_adopted() || bound >= session.row().bound)
+        } else {
+            session.awaits_predecessor() || session.awaits_merge()
+        };
+        let has_gap = is_in_handover && self.cluster.members().version() >= Protocol::V5;
+        let content_ids = |own: &SessionCopy| {
+            BTreeSet::from_iter(own.stanzas().filter_map(|(stanza, _)| content_id(stanza)))
+        };
+        let own_ids = session.mirror().map(|mirror| mirror.copy(content_ids)).unwrap_or_default();
         let is_lacking = |stanza: &Bytes| {
-            has_gap && content_id(stanza).is_some_and(|id| !session.dedup_window().contains(id))
+            has_gap
+                && content_id(stanza).is_some_and(|id| {
+                    !own_ids.contains(&id) && !session.dedup_window().contains(id)
+                })
         };
         for (bytes, dedup_id) in copy.stanzas().filter(|(bytes, id)| *id != 0 || is_lacking(bytes))
         {

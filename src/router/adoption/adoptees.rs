@@ -68,12 +68,18 @@ impl Adoptees {
         for (number, stamp) in stamps {
             if let Some(session) = sessions.get(number)
                 && session.adoption().is_some_and(|from| from.node != lost)
+                && session.row().bound != stamp.saturating_add(1)
             {
                 self.stamps.entry(session.number).or_insert(*stamp);
             }
         }
         self.unserved.extend(sessions.values().map(|session| session.number));
         self.all.extend(sessions);
+    }
+
+    /// Whether `session` was adopted from another node, and has got the copy of this one's session too.
+    pub(super) fn has_merged(&self, session: &BoundSession) -> bool {
+        self.stamps.contains_key(&session.number)
     }
 
     /// Those of the sessions `numbers` that may go ahead.

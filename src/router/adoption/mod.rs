@@ -423,6 +423,11 @@ impl Adoption {
     /// Ends the adoption of a session that has all that was on its way to the lost node. If both nodes of a
     /// handover are lost, one session stands in for both, and the later call ends it.
     fn release(&self, loss: &Loss, session: &Arc<BoundSession>) {
+        let has_merged = loss.adoptees.lock().has_merged(session);
+        if has_merged {
+            // it has not got the presence in that copy
+            self.router.presence.exchange_again(session);
+        }
         loss.adoptees.lock().unserved.remove(&session.number);
         let has_more = |other: &Arc<Loss>| other.adoptees.lock().unserved.contains(&session.number);
         if session.is_being_adopted() && self.losses.lock().values().any(has_more) {

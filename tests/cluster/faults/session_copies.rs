@@ -229,25 +229,25 @@ fn sender_is_not_released_between_the_loss_of_a_backup_node_and_the_next_copy() 
     reader.read_until("id='kept'");
 }
 
-/// Some messages are only in the copy of the first session, later ones only in that of the second, and
-/// the last ones are on their way. The seed decides which node is lost first.
-#[test]
-fn messages_that_no_archive_has_keep_their_order_if_both_nodes_of_a_handover_are_lost() {
-    simulated!(0..4);
-    let (hosts, mut nodes, [backup, first, second, other]) = start_four();
-    let mut juliet = juliet(&nodes, other);
-    let mut phone = device(&nodes, first, "phone");
+/// Moves the phone from the first node to the second, and cuts the link between them. Some stanzas are then only
+/// in the copy of the first session, and later ones only in that of the second. Returns their number.
+fn stall_handover(
+    (hosts, nodes): (&TestNetwork, &Nodes),
+    [first, second]: [usize; 2],
+    phone: &mut ResumableClient,
+    mut send: impl FnMut(usize),
+) -> usize {
     for from in 0..4 {
         for to in (0..4).filter(|to| *to != from) {
             network::set_delay(hosts.host(from).into(), hosts.host(to).into(), HOP);
         }
     }
-    ask_to_resume(&nodes, second, &mut phone);
+    ask_to_resume(nodes, second, phone);
     let begin = Instant::now();
     let mut last = 0;
     let mut send_next = || {
         last += 1;
-        send_headline(&mut juliet, last);
+        send(last);
         sleep(HOP / 2);
     };
     while !nodes.list[second].log().contains("session resumed") {
@@ -256,19 +256,55 @@ fn messages_that_no_archive_has_keep_their_order_if_both_nodes_of_a_handover_are
     }
     hosts.cut(first, second);
     (0..8).for_each(|_| send_next());
+    last
+}
+
+/// Both nodes of a stalled handover lose power, in an order that the seed decides. The phone resumes at `other`.
+/// Returns the number of the last stanza.
+fn lose_both_nodes(
+    (hosts, nodes): (&TestNetwork, &mut Nodes),
+    [first, second, other]: [usize; 3],
+    phone: &mut ResumableClient,
+    send: fn(&mut Raw, usize),
+) -> usize {
+    let mut juliet = juliet(nodes, other);
+    let mut last =
+        stall_handover((hosts, &*nodes), [first, second], phone, |next| send(&mut juliet, next));
     for at in if seed() % 2 == 1 { [first, second] } else { [second, first] } {
         sleep(GAP);
         nodes.list[at].lose_power();
-        send_next();
+        last += 1;
+        send(&mut juliet, last);
     }
     if seed() >= 2 {
         // the client asks for no session ahead of the others
         sleep(10 * GAP);
     }
-    resume(&mut phone, &nodes, backup);
-    send_next();
+    resume(phone, nodes, other);
+    send(&mut juliet, last + 1);
+    sleep(GAP);
+    last + 1
+}
+
+#[test]
+fn messages_that_no_archive_has_keep_their_order_if_both_nodes_of_a_handover_are_lost() {
+    simulated!(0..4);
+    let (hosts, mut nodes, [_, first, second, other]) = start_four();
+    let mut phone = device(&nodes, first, "phone");
+    let last =
+        lose_both_nodes((&hosts, &mut nodes), [first, second, other], &mut phone, send_headline);
     phone.read_until(&format!("word {last}."));
     assert_eq!(message_numbers(&phone.received), Vec::from_iter(1..=last));
+}
+
+#[test]
+fn results_come_once_if_both_nodes_of_a_handover_are_lost() {
+    simulated!(0..2);
+    let (hosts, mut nodes, [_, first, second, other]) = start_four();
+    let mut phone = device(&nodes, first, "phone");
+    let last =
+        lose_both_nodes((&hosts, &mut nodes), [first, second, other], &mut phone, send_result);
+    expect_each_result_once(&mut phone, last);
 }
 
 /// The first node of a stream takes stanzas that only its backup node gets, and falls silent. The client stays,
