@@ -675,7 +675,7 @@ impl Resumption {
         if has_moved {
             self.remove_former_row(session, to).await;
         }
-        session.end_mirror();
+        self.modules.sessions.end_handover(session);
         self.unfinished.send_modify(|all| _ = all.remove(&session.number));
         if has_moved {
             sleep(HANDOVER_TIME_MAX).await;

@@ -214,6 +214,7 @@ impl SessionBackups {
 
     async fn run_link(self: Arc<Self>, link: Arc<BackupLink>) {
         let mut pace = Pace::default();
+        let session_of = |number: SessionNumber| self.sessions.local_or_handing_over(number);
         while !link.has_failed() {
             link.due().await;
             match pace.pause() {
@@ -222,14 +223,14 @@ impl SessionBackups {
                 pause => sleep(pause).await,
             }
             while let Some(number) = link.next_behind() {
-                let mirror = self.sessions.local(number).and_then(|one| one.mirror().cloned());
+                let mirror = session_of(number).and_then(|one| one.mirror().cloned());
                 if !mirror.is_some_and(|mirror| mirror.copy_anew(&link)) {
                     link.push(number, CopyChange::End, Bytes::new());
                 }
             }
             let postponed = link.take_postponed();
             let touched = link.take_touched().into_iter();
-            for_each_caught(touched.filter_map(|number| self.sessions.local(number)), |session| {
+            for_each_caught(touched.filter_map(session_of), |session| {
                 if let Some(mirror) = session.mirror() {
                     mirror.catch_up(|| {
                         Some((
@@ -291,7 +292,7 @@ impl SessionBackups {
     fn refill(self: Arc<Self>) -> std::pin::Pin<Box<dyn Future<Output = ()> + Send>> {
         Box::pin(async move {
             let _turn = self.refilling.lock().await;
-            for session in self.sessions.all_local() {
+            for session in self.sessions.all_local_or_handing_over() {
                 consume_budget().await;
                 if session.mirror().is_none_or(|mirror| mirror.has_backup()) {
                     continue;

@@ -4,7 +4,7 @@
 //! `delivery` decides which sessions get a message. `conflict` decides which of two sessions with
 //! the same full JID stays.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -113,6 +113,8 @@ pub struct SessionRegistry {
     /// Where all layers report what happens to accounts, their sessions and their messages.
     pub events: ServerEvents,
     local: DashMap<SessionNumber, Arc<BoundSession>, DefaultHashBuilder>,
+    /// Released sessions that still pass stanzas to another node, and so need their copies.
+    handing_over: Mutex<BTreeMap<SessionNumber, Arc<BoundSession>>>,
     next: AtomicU64,
     config: Config,
     /// Work on resumable streams, which the listener for clients carries out.
@@ -145,6 +147,7 @@ impl SessionRegistry {
             accounts,
             events: ServerEvents::default(),
             local: DashMap::default(),
+            handing_over: Mutex::default(),
             next: AtomicU64::new(1),
             config,
             orders: StreamOrders::default(),
@@ -304,13 +307,15 @@ impl SessionRegistry {
     /// the client) open. The caller must close the outbox later, and route any stanzas that are
     /// left in it again.
     pub fn release(&self, session: &BoundSession) {
-        if self.local.remove(&session.number).is_some() {
+        if let Some((number, released)) = self.local.remove(&session.number) {
             self.congestion.release_client(session.number);
             if !session.is_handed_over() {
                 session.keep_copy(&self.ended_copies);
             }
-            if !session.keeps_row() {
-                self.cluster.remove_row(session.number);
+            if session.keeps_row() {
+                self.handing_over.lock().insert(number, released);
+            } else {
+                self.cluster.remove_row(number);
             }
             // otherwise the end of the handover does this
             if !session.is_handed_over() {
@@ -319,6 +324,24 @@ impl SessionRegistry {
             }
             info!(jid = %session.jid, session = session.number, "session released");
         }
+    }
+
+    /// Deletes the copy of a released session whose handover has ended.
+    pub fn end_handover(&self, session: &BoundSession) {
+        session.end_mirror();
+        self.handing_over.lock().remove(&session.number);
+    }
+
+    /// Like [`Self::local`], and also finds a released session whose handover has not ended.
+    pub(super) fn local_or_handing_over(&self, number: SessionNumber) -> Option<Arc<BoundSession>> {
+        self.local(number).or_else(|| self.handing_over.lock().get(&number).cloned())
+    }
+
+    /// All sessions that [`Self::local_or_handing_over`] finds.
+    pub(super) fn all_local_or_handing_over(&self) -> Vec<Arc<BoundSession>> {
+        let mut sessions = self.all_local();
+        sessions.extend(self.handing_over.lock().values().cloned());
+        sessions
     }
 
     /// Sets the session's priority in the session table. `None` means that the session is not

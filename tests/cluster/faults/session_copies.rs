@@ -259,6 +259,22 @@ fn stall_handover(
     last
 }
 
+#[test]
+fn handover_outlives_its_backup_node_and_then_its_first_node() {
+    simulated!(0..2);
+    let (hosts, mut nodes, [backup, next, first, second]) = start_four();
+    let mut juliet = juliet(&nodes, next);
+    let mut phone = device(&nodes, first, "phone");
+    let send = |number: usize| send_headline(&mut juliet, number);
+    let last = stall_handover((&hosts, &nodes), [first, second], &mut phone, send);
+    sleep(5 * HOP);
+    nodes.list[backup].kill();
+    sleep(2 * GAP);
+    nodes.list[first].lose_power();
+    phone.read_until(&format!("word {last}."));
+    assert_eq!(message_numbers(&phone.received), Vec::from_iter(1..=last));
+}
+
 /// Both nodes of a stalled handover lose power, in an order that the seed decides. The phone resumes at `other`.
 /// Returns the number of the last stanza.
 fn lose_both_nodes(
