@@ -228,13 +228,7 @@ impl C2sListener {
             drop(session.write_missed(OutboxItem { bytes, token: DeliveryToken::default() }, 0));
         }
         resumption.wait_for_adoption(&session);
-        // the row of a predecessor stays until its handover has ended
-        let jid = session.jid.as_jid();
-        let rows = self.cluster.tables().sessions.find_reachable(jid.bare_str());
-        let has_predecessor = rows
-            .iter()
-            .any(|it| *it.row.jid == *jid.as_str() && it.owner != lost && it.row.bound < bound);
-        if has_predecessor || !held.is_empty() {
+        if !held.is_empty() || self.router.adoption.node_of_predecessor(&session).is_some() {
             hold_behind_gap(&session);
         }
         for (bytes, dedup_id) in held {

@@ -972,7 +972,7 @@ impl BoundSession {
     }
 
     /// The bind stamp of the session from whose copy this one was made. An adoption raises it by one.
-    fn adopted_stamp(&self) -> u64 {
+    pub fn adopted_stamp(&self) -> u64 {
         self.row.lock().bound.saturating_sub(1)
     }
 

@@ -369,6 +369,12 @@ impl Absences {
         self.await_merges(node, sessions, time, Self::end);
     }
 
+    /// Makes an adopted session hold back new stanzas until its merge with an earlier one of `node`. Without a
+    /// merge it goes on, because that one may belong to another stream.
+    pub(super) fn hold_until_merged(self: &Arc<Self>, node: NodeId, session: &Arc<BoundSession>) {
+        self.await_merges(node, vec![Arc::clone(session)], session.age(), |_, _| false);
+    }
+
     /// `forgo` handles a session that is not merged in time, and returns whether it has ended it.
     fn await_merges(
         self: &Arc<Self>,

@@ -68,7 +68,7 @@ impl Adoptees {
         for (number, stamp) in stamps {
             if let Some(session) = sessions.get(number)
                 && session.adoption().is_some_and(|from| from.node != lost)
-                && session.row().bound != stamp.saturating_add(1)
+                && session.adopted_stamp() != *stamp
             {
                 self.stamps.entry(session.number).or_insert(*stamp);
             }

@@ -222,13 +222,9 @@ impl Adoption {
 
     /// Waits until this node addresses no more stanzas to the nodes that it has lost so far.
     pub(crate) async fn wait_until_no_rows_linger(&self) {
-        self.wait_for_losses(Stage::Forwarded).await;
-    }
-
-    async fn wait_for_losses(&self, stage: Stage) {
         let losses: Vec<Arc<Loss>> = self.losses.lock().values().cloned().collect();
         for loss in losses {
-            loss.reach(stage).await;
+            loss.reach(Stage::Forwarded).await;
         }
     }
 
@@ -413,11 +409,22 @@ impl Adoption {
             self.ask_all(AWAIT_MISSED, node).await;
             cluster.barrier().await;
             // a node that has not answered may have had the other session of a handover
-            self.wait_for_losses(Stage::Adopted).await;
+            self.wait_until_no_rows_linger().await;
             let rest = loss.adoptees.lock().rest(node);
             for_each_caught(rest.sessions.values(), |session| self.release(loss, session));
         }
         self.fail_inherited_requests(node);
+    }
+
+    /// For an adopted session, the node of a session before the lost one that still has a row. That row stays
+    /// until the handover has ended, or gives way to the row of its own adoption.
+    pub fn node_of_predecessor(&self, session: &BoundSession) -> Option<NodeId> {
+        let lost = session.adoption()?.node;
+        let (jid, stamp) = (session.jid.as_jid(), session.adopted_stamp());
+        let rows = self.modules.cluster.tables().sessions.find_reachable(jid.bare_str());
+        rows.into_iter()
+            .find(|it| *it.row.jid == *jid.as_str() && it.owner != lost && it.row.bound < stamp)
+            .map(|it| it.owner)
     }
 
     /// Ends the adoption of a session that has all that was on its way to the lost node. If both nodes of a
@@ -435,6 +442,12 @@ impl Adoption {
         }
         if session.adoption().is_some() {
             self.fail_open_requests(session);
+            // another node has adopted its predecessor, whose stanzas come first
+            if let Some(node) = self.node_of_predecessor(session)
+                && node != self.router.me()
+            {
+                self.absences.hold_until_merged(node, session);
+            }
         } else {
             // it has resumed a session of the lost node, and has all of that one's stanzas
             session.apply(StreamEvent::Merge(Instant::now()));

@@ -88,6 +88,11 @@ impl Adoption {
         if cluster.members().contains(lost) {
             return None;
         }
+        // where a predecessor goes on is known only when its row no longer lingers
+        let sessions = loss.adoptees.lock().unreleased(&numbers);
+        numbers.retain(|number| {
+            sessions.get(number).is_some_and(|it| self.node_of_predecessor(it).is_none())
+        });
         // another lost node may have had the other session of a handover
         if self.losses.lock().len() > 1 {
             let sessions = loss.adoptees.lock().unreleased(&numbers);

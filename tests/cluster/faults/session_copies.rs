@@ -313,6 +313,21 @@ fn messages_that_no_archive_has_keep_their_order_if_both_nodes_of_a_handover_are
     assert_eq!(message_numbers(&phone.received), Vec::from_iter(1..=last));
 }
 
+/// The first session keeps the backup node that it has got while the preferred one was away.
+#[test]
+fn messages_keep_their_order_if_two_nodes_adopt_the_sessions_of_a_handover() {
+    simulated!(0..4);
+    let (hosts, mut nodes, [backup, next, first, second]) = start_four();
+    nodes.list[backup].stop();
+    let mut phone = device(&nodes, first, "phone");
+    nodes.list[backup].start();
+    nodes.wait_until_all_agree();
+    let last =
+        lose_both_nodes((&hosts, &mut nodes), [first, second, next], &mut phone, send_headline);
+    phone.read_until(&format!("word {last}."));
+    assert_eq!(message_numbers(&phone.received), Vec::from_iter(1..=last));
+}
+
 #[test]
 fn results_come_once_if_both_nodes_of_a_handover_are_lost() {
     simulated!(0..2);
