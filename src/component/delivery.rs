@@ -55,9 +55,9 @@ type ComponentQueue = VecDeque<(Instant, Stanza, RouteContext)>;
 /// Another node may forward a request to a component on this node. Normally this node acknowledges
 /// the request only when the component's answer has been delivered and acknowledged.
 ///
-/// A large backlog could then cause a deadlock. Once 1,024 received envelopes are unfinished, a
-/// node cannot acknowledge any later envelope (`cluster/inbound`), not even an answer. If two nodes
-/// are in that state, each waits forever for the other to acknowledge answers.
+/// A large backlog would then delay all acknowledgements, also those of answers: each lists the
+/// unfinished envelopes, and a pause follows for each thousand (`PAUSE_PER_THOUSAND` in
+/// `cluster/inbound`).
 ///
 /// Above the limit, this node therefore acknowledges a request as soon as the component answers.
 const PENDING_ACKS_MAX: usize = 512;
