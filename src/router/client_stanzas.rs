@@ -134,7 +134,7 @@ impl Router {
         }
         let archive = self.archive_routing();
         if !archive.is_some_and(|archive| archive.archive_for_sender(self, &stanza, &context)) {
-            self.copy_to_senders_sessions(&stanza, context.token.dedup_id(), &context.token);
+            self.copy_to_senders_sessions(&stanza, context.token.dedup_id(), &context);
         }
         self.route_with(stanza, RouteContext { is_first: true, ..context });
     }

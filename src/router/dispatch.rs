@@ -101,26 +101,46 @@ impl Router {
                 let command = EnvelopeCommand::Sessions(session_refs.clone());
                 let header =
                     EnvelopeHeader { command, hops: context.hops + 1, dedup_id: context.dedup_id };
-                let envelope_token = StanzaEnvelopeToken::with_time(
+                let envelope_token = StanzaEnvelopeToken::with_receipt(
                     context.token.share(),
                     context.time,
                     context.transit.clone(),
+                    context.receipt.clone(),
                 );
                 self.modules.cluster.deliver_with_token(owner, header.pack(&bytes), envelope_token);
             }
         }
         if has_local_session {
+            let receipt = context.receipt.clone();
             self.write_to_local_sessions(&session_refs, bytes, context);
+            self.hold_until_mirrored(&session_refs, &receipt);
         } else {
             context.token.forwarded();
         }
     }
 
+    /// Keeps `receipt` until the backup nodes have what was written to those of the sessions that are
+    /// on this node.
+    pub(crate) fn hold_until_mirrored(&self, session_refs: &[SessionRef], receipt: &Transit) {
+        if receipt.is_empty() {
+            return;
+        }
+        let me = self.me();
+        for session_ref in session_refs.iter().filter(|session_ref| session_ref.owner == me) {
+            let session = self.modules.sessions.local(session_ref.number);
+            let session = session.or_else(|| self.resumption.former_session(session_ref.number));
+            if let Some(session) = session
+                && let Some(mirror) = session.mirror()
+            {
+                mirror.hold(receipt);
+            }
+        }
+    }
+
     /// Delivers a stanza and its carbon `copies`.
     ///
-    /// A sender at this node is acknowledged as soon as another node has its message, and then does not send it
-    /// again. That node serves only its own sessions, so the acknowledgement waits until each session has the
-    /// message on a node other than this one.
+    /// The token of a sender at this node would acknowledge a message as soon as one other node has it. That
+    /// node serves only its own sessions, so a message for several gets a [`RouteContext::receipt`].
     pub(super) fn deliver_with_copies(
         &self,
         stanza: &Stanza,
@@ -131,24 +151,19 @@ impl Router {
         let me = self.me();
         let dedup_id =
             if context.dedup_id == 0 { context.token.dedup_id() } else { context.dedup_id };
-        let mut token =
+        let token =
             if copies.is_empty() { DeliveryToken::default() } else { context.token.share() };
-        let mut until_mirrored = DeliveryToken::default();
         if (session_refs.len() > 1 || !copies.is_empty())
             && matches!(stanza.kind, Kind::Message(_))
             && session_refs.iter().any(|session_ref| session_ref.owner != me)
             && context.token.is_awaited()
         {
             let delay = Transit::delaying_ack(&context.token);
-            token = token.with_transit(delay.clone());
-            if session_refs.iter().any(|session_ref| session_ref.owner == me) {
-                until_mirrored = until_mirrored.with_transit(delay.clone());
-            }
-            context.transit = Transit::of((std::mem::take(&mut context.transit), delay));
+            context.receipt = Transit::of((std::mem::take(&mut context.receipt), delay));
         }
+        let receipt = context.receipt.clone();
         self.deliver(stanza, session_refs, context);
-        self.deliver_copies(copies, dedup_id, token);
-        self.adoption.backups.forward_when_mirrored(until_mirrored);
+        self.deliver_copies(copies, dedup_id, token, &receipt);
     }
 
     /// Delivers carbon copies of a message (XEP-0280) to their sessions.
@@ -156,23 +171,24 @@ impl Router {
     /// `dedup_id` is the deduplication id of the original message, or 0 if it has none. The copies
     /// get an id that is derived from it. So if the original is sent again, no session gets its
     /// copy twice. `token` is a share of the original's, and ends when the backup nodes of this node's
-    /// sessions, and the nodes of the other sessions, have the copies.
+    /// sessions, and the nodes of the other sessions, have the copies. So does `receipt`.
     pub(super) fn deliver_copies(
         &self,
         copies: Vec<Effect>,
         dedup_id: DedupId,
         token: DeliveryToken,
+        receipt: &Transit,
     ) {
         if copies.is_empty() {
             return token.forwarded();
         }
-        let transit = Transit::delaying(&token);
+        let receipt = Transit::of((Transit::delaying(&token), receipt.clone()));
         for copy in copies {
             match copy {
                 Effect::Write(session_refs, copy) if dedup_id != 0 => {
                     let context = RouteContext {
                         dedup_id: !dedup_id,
-                        transit: transit.clone(),
+                        receipt: receipt.clone(),
                         ..RouteContext::default()
                     };
                     self.deliver(&copy, session_refs.into_iter().collect(), context);
@@ -185,17 +201,17 @@ impl Router {
 
     /// Sends carbon copies of a message to the other sessions of its sender, an account of this
     /// server. `dedup_id` is the id by which duplicates of the message are recognised, or 0 if it
-    /// has none.
+    /// has none. `context` is that of the message.
     pub fn copy_to_senders_sessions(
         &self,
         message: &Stanza,
         dedup_id: DedupId,
-        token: &DeliveryToken,
+        context: &RouteContext,
     ) {
         let _choice = self.resumption.choices.begin();
         self.modules.missed_notes.note_sent(message);
         let copies = self.local_router.copies_for_sessions(message, CopySide::Sent);
-        self.deliver_copies(copies, dedup_id, token.share());
+        self.deliver_copies(copies, dedup_id, context.token.share(), &context.receipt);
     }
 
     /// Writes a stanza to the sessions in `session_refs` that are on this node. These sessions

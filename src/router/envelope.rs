@@ -12,7 +12,7 @@ use jabiru_accounts::access_model::AccessModel;
 use jabiru_cluster::envelope_token::{EnvelopeObserver, EnvelopeToken};
 use jabiru_cluster::node::NodeId;
 use jabiru_session_manager::dedup::DedupId;
-use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
+use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
 use jabiru_session_manager::session::{SessionNumber, SessionRef};
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::stanza::Stanza;
@@ -248,9 +248,13 @@ pub(super) struct StanzaEnvelopeToken {
     pub(super) time: u64,
     /// Ends when the receiving node has the envelope.
     transit: Mutex<Transit>,
-    /// Set if the message goes to the offline store. Its sender is then not told that it is safe
+    /// Holds back the acknowledgement to the sender. Ends when the receiving node has the envelope,
+    /// or has processed it if both may fail together and no third one keeps the message. A returned
+    /// envelope keeps it.
+    pub(super) receipt: Mutex<Transit>,
+    /// Whether the message goes to the offline store. Its sender is then not told that it is safe
     /// just because two nodes have it in memory.
-    receipt: Option<Transit>,
+    is_for_store: bool,
 }
 
 impl EnvelopeObserver for StanzaEnvelopeToken {
@@ -260,11 +264,16 @@ impl EnvelopeObserver for StanzaEnvelopeToken {
 
     fn on_copied_within_zone(&self) {
         drop(std::mem::take(&mut *self.transit.lock()));
+        // the node that has sent the message keeps it, and waits by itself if it is in this zone too
+        if !self.is_for_store && matches!(self.token.of_sender().duty(), Some(Duty::Ack(..))) {
+            drop(std::mem::take(&mut *self.receipt.lock()));
+        }
     }
 
     fn on_copied(&self) {
-        if self.receipt.is_none() {
+        if !self.is_for_store {
             self.token.note_replicated();
+            drop(std::mem::take(&mut *self.receipt.lock()));
         }
         self.on_copied_within_zone();
     }
@@ -287,18 +296,33 @@ impl StanzaEnvelopeToken {
 
     /// Like [`Self::envelope_token`], for a message that the receiving node is to store.
     pub(super) fn for_store(token: DeliveryToken, receipt: Transit) -> EnvelopeToken {
-        EnvelopeToken::of(Self { token, receipt: Some(receipt), ..Self::default() })
+        let receipt = Mutex::new(receipt);
+        EnvelopeToken::of(Self { token, receipt, is_for_store: true, ..Self::default() })
     }
 
     /// Like [`Self::envelope_token`], for a message that was sent at `time`, in microseconds since
     /// 1970. `transit` is kept until the receiving node has the envelope.
     pub(super) fn with_time(token: DeliveryToken, time: u64, transit: Transit) -> EnvelopeToken {
-        match token.duty() {
-            None if time == 0 && transit.is_empty() => EnvelopeToken::default(),
-            _ => {
-                EnvelopeToken::of(Self { token, time, transit: Mutex::new(transit), receipt: None })
-            }
+        Self::with_receipt(token, time, transit, Transit::default())
+    }
+
+    /// Like [`Self::with_time`], for a message to sessions, whose sender waits for `receipt`.
+    pub(super) fn with_receipt(
+        token: DeliveryToken,
+        time: u64,
+        transit: Transit,
+        receipt: Transit,
+    ) -> EnvelopeToken {
+        if token.duty().is_none() && time == 0 && transit.is_empty() && receipt.is_empty() {
+            return EnvelopeToken::default();
         }
+        EnvelopeToken::of(Self {
+            token,
+            time,
+            transit: Mutex::new(transit),
+            receipt: Mutex::new(receipt),
+            is_for_store: false,
+        })
     }
 }
 

@@ -41,8 +41,9 @@ pub struct RouteContext {
     /// Kept until the nodes of the recipient's sessions have the stanza. Later stanzas between the
     /// same addresses may be waiting for that.
     pub transit: Transit,
-    /// Holds back the acknowledgement of a message that has entered the cluster at another node.
-    /// Kept until the message is in the offline store, if it goes there.
+    /// Holds back the acknowledgement to a message's sender, who does not send it again after that.
+    /// Kept until each session has the message on a node other than this one, and until it is in the
+    /// offline store, if it goes there.
     pub receipt: Transit,
     /// Whether the message is in the queues of sleeping sessions, and only has to reach the mailbox.
     pub is_queued: bool,

@@ -154,6 +154,11 @@ impl Transit {
     pub fn is_empty(&self) -> bool {
         self.0.is_none()
     }
+
+    /// What keeps this value from ending, unless it stands for nothing.
+    pub(crate) fn held(&self) -> Option<&Arc<dyn Any + Send + Sync>> {
+        self.0.as_ref()
+    }
 }
 
 /// The state that all holders of a token share. It is dropped with the last holder, and then

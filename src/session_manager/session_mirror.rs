@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use crate::client_tokens::{ClientTokens, CountMirror};
 use crate::dedup::DedupId;
 use crate::delay_stamp::{is_late, stamped, stampers};
-use crate::delivery_token::{DeliveryToken, TokenWatch};
+use crate::delivery_token::{DeliveryToken, TokenWatch, Transit};
 use crate::session_copy::{QueuePart, SessionCopy, SessionStep};
 use crate::session_ref::SessionNumber;
 use crate::stream_life::CopyPhase;
@@ -309,6 +309,14 @@ impl SessionMirror {
         match link {
             Some(link) if token.duty().is_some() => link.hold(&token.into_held()),
             _ => token.forwarded(),
+        }
+    }
+
+    /// Keeps `transit` until the backup node has all changes so far.
+    pub fn hold(&self, transit: &Transit) {
+        let link = self.state.lock().link.clone();
+        if let (Some(link), Some(held)) = (link, transit.held()) {
+            link.hold(held);
         }
     }
 

@@ -178,6 +178,25 @@ fn one_node_of_a_zone_loses_power() {
     assert_eq!(lose_zone(&mut nodes, "x----", 'x', &mut users), [0; 5]);
 }
 
+/// The recipients have no backup nodes, and are overdue after 0.4 s. Some have their home at the second node.
+#[test]
+fn sender_does_not_wait_for_a_client_in_another_zone() {
+    simulated!();
+    let nodes = start(prepare("abb"));
+    nodes.account("sender", "secret");
+    let mut sender = with_acks(log_in(&nodes.list[0], "sender"));
+    for count in 1..=12 {
+        let name = format!("u{count}");
+        nodes.account(&name, "secret");
+        let _recipient = with_acks(log_in(&nodes.list[2], &name));
+        nodes.wait_until_all_agree();
+        let begin = Instant::now();
+        say(&mut sender, &format!("{name}@localhost/r"), "at once");
+        while acknowledged(&mut sender) != count.to_string() {}
+        assert!(begin.elapsed() < Duration::from_millis(350), "{name}: {:?}", begin.elapsed());
+    }
+}
+
 #[test]
 fn zones_that_are_set_on_a_running_cluster_move_its_copies() {
     simulated!();

@@ -705,11 +705,7 @@ impl ArchiveRouter {
                     context.token.delivered();
                 }
                 _ => {
-                    router.copy_to_senders_sessions(
-                        &add_to_archive(stanza),
-                        dedup_id,
-                        &context.token,
-                    );
+                    router.copy_to_senders_sessions(&add_to_archive(stanza), dedup_id, &context);
                     context.token.delivered();
                 }
             }

@@ -5,10 +5,11 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_cluster::envelope_token::EnvelopeToken;
 use jabiru_cluster::node::NodeId;
 use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::dedup::DedupId;
-use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
+use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
 use jabiru_session_manager::session::{BoundSession, SessionNumber, SessionRef};
 use jabiru_util::compact::CompactCollect;
 use jabiru_util::supervision::for_each_caught;
@@ -49,6 +50,15 @@ fn named_sessions(command: &EnvelopeCommand, node: NodeId) -> Option<Vec<Session
     }
 }
 
+/// A clone of the token of a room's envelope. Such a token ends when its last clone is completed.
+struct RoomReceipt(EnvelopeToken);
+
+impl Drop for RoomReceipt {
+    fn drop(&mut self) {
+        std::mem::take(&mut self.0).complete();
+    }
+}
+
 impl Adoption {
     /// Sends an envelope to the nodes that have adopted its sessions. Returns it if other sessions
     /// may need it too.
@@ -61,13 +71,13 @@ impl Adoption {
             return Some(returned);
         };
         let Some(numbers) = named_sessions(&returned.header.command, returned.by) else {
+            let receipt = match returned.header.command {
+                EnvelopeCommand::Occupants => Transit::of(RoomReceipt(returned.token.clone())),
+                _ => Transit::default(),
+            };
             for adopter in &adopters.all {
-                self.send_missed(
-                    *adopter,
-                    &returned.envelope,
-                    returned.by,
-                    DeliveryToken::default(),
-                );
+                let token = DeliveryToken::default();
+                self.send_missed(*adopter, &returned.envelope, returned.by, token, receipt.clone());
             }
             return Some(returned);
         };
@@ -80,18 +90,32 @@ impl Adoption {
         self.modules.missed_notes.note_sessions(returned.by, others);
         let (context, _) = retry_context(&returned.header, returned.token, returned.reason);
         for adopter in nodes {
-            self.send_missed(adopter, &returned.envelope, returned.by, context.token.share());
+            let token = context.token.share();
+            let receipt = context.receipt.clone();
+            self.send_missed(adopter, &returned.envelope, returned.by, token, receipt);
         }
         context.token.forwarded();
         None
     }
 
-    fn send_missed(&self, to: NodeId, envelope: &Bytes, lost: NodeId, token: DeliveryToken) {
+    /// `receipt` is kept until a node other than this one has the envelope's stanzas.
+    fn send_missed(
+        &self,
+        to: NodeId,
+        envelope: &Bytes,
+        lost: NodeId,
+        token: DeliveryToken,
+        receipt: Transit,
+    ) {
         if to == self.router.me() {
-            return self.receive_missed(lost, envelope, token);
+            self.receive_missed(lost, envelope, token);
+            if !receipt.is_empty() {
+                self.backups.forward_when_mirrored(DeliveryToken::default().with_transit(receipt));
+            }
+            return;
         }
         let envelope = EnvelopeHeader::new(EnvelopeCommand::ForAdopted(lost), 1).pack(envelope);
-        let token = StanzaEnvelopeToken::envelope_token(token);
+        let token = StanzaEnvelopeToken::with_receipt(token, 0, Transit::default(), receipt);
         self.modules.cluster.deliver_with_token(to, envelope, token);
     }
 

@@ -101,7 +101,7 @@ impl Router {
                 self.route_with(message, RouteContext { is_first: true, ..context });
             }
             (None, ArchiveParty::Sender) => {
-                self.copy_to_senders_sessions(&message, context.dedup_id, &context.token);
+                self.copy_to_senders_sessions(&message, context.dedup_id, &context);
                 context.token.delivered();
             }
             (None, ArchiveParty::RoomReader) => context.token.delivered(),

@@ -169,8 +169,8 @@ impl Ledger {
         }
     }
 
-    /// The last moments of the restarted nodes that were lost together with another one. Two nodes confirm
-    /// a message before this one has it, and no third node would send it again.
+    /// The last moments of the restarted nodes that were lost together with another one. A message of an archive
+    /// may have been on its way to a session or its copy, and no third node would send it again.
     fn joint_losses(&self, present: &ClusterMembers, now: u64) -> Vec<(NodeName, Period)> {
         let mut found = Vec::new();
         for absence in self.absences.iter().filter(|one| one.is_lasting && one.is_abrupt) {

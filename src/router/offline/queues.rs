@@ -127,6 +127,7 @@ impl OfflineMessages {
             let token = DeliveryToken::default().with_transit(Transit::delaying(&context.token));
             if owner == self.router.me() {
                 self.write_stored(&to, &bytes, dedup_id, token);
+                self.router.hold_until_mirrored(&to, &context.receipt);
                 continue;
             }
             let command = if self.are_queues_complete() {
@@ -135,8 +136,12 @@ impl OfflineMessages {
                 EnvelopeCommand::Sessions(to.clone())
             };
             let envelope = EnvelopeHeader { command, hops: 1, dedup_id }.pack(&bytes);
-            let token =
-                StanzaEnvelopeToken::with_time(token, context.time, context.transit.clone());
+            let token = StanzaEnvelopeToken::with_receipt(
+                token,
+                context.time,
+                context.transit.clone(),
+                context.receipt.clone(),
+            );
             self.modules.cluster.deliver_with_token(owner, envelope, token);
         }
     }

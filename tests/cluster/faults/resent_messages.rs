@@ -300,34 +300,53 @@ fn query_has_the_messages_that_wait_behind_the_writes_of_a_former_home_node() {
     disk::hang(&folder, false);
 }
 
-/// The message enters at its recipient's home node, so only its client could send it again. With odd seeds, the
-/// second device gets a carbon copy.
+/// The message enters at its recipient's home node, so only its client could send it again.
 #[test]
 fn acknowledged_message_reaches_a_second_device_behind_a_link_that_has_failed() {
     simulated!(0..2);
+    check_message_reaches_second_device(0, false);
+}
+
+#[test]
+fn acknowledged_message_reaches_a_device_if_its_first_node_and_the_home_node_are_lost() {
+    simulated!(0..2);
+    check_message_reaches_second_device(1, false);
+}
+
+#[test]
+fn acknowledged_message_reaches_its_senders_device_if_its_first_node_and_the_home_node_are_lost() {
+    simulated!(0..1);
+    check_message_reaches_second_device(1, true);
+}
+
+/// A message enters at the first node. That node and the node `home` of an account with two devices are killed when
+/// it is acknowledged. With odd seeds, or if the account `is_sender`, the second device gets a carbon copy.
+fn check_message_reaches_second_device(home: usize, is_sender: bool) {
     run_alone(async {
         let network = TestNetwork::build(3);
         let mut nodes = Nodes::prepare_at(network.placements(), "");
         nodes.list.iter_mut().for_each(Node::start);
         nodes.wait_until_all_agree();
-        let users = users_at_home(&nodes, 0);
-        let (from, to) = (&users[0], &users[1]);
+        let contact = users_at_home(&nodes, 0).remove(0);
+        let owner = users_at_home(&nodes, home).remove(1);
+        let (from, to) = if is_sender { (&owner, &contact) } else { (&contact, &owner) };
         nodes.account(from, "secret");
         nodes.account(to, "secret");
         let [_first, mut second] = [(1, "r"), (2, "laptop")].map(|(at, resource)| {
             let mut raw = Raw::direct(&nodes.list[at]);
-            raw.bind(to, "secret", resource);
+            raw.bind(&owner, "secret", resource);
             raw.send(b"<iq type='set' id='c'><enable xmlns='urn:xmpp:carbons:2'/></iq><presence/>");
             raw.read_until("<presence");
             raw
         });
-        let mut writer = log_in(&nodes.list[0], from);
+        let mut writer = Raw::direct(&nodes.list[0]);
+        writer.bind(from, "secret", "phone");
         writer.send(b"<enable xmlns='urn:xmpp:sm:3'/>");
         writer.read_until("<enabled");
         nodes.wait_until_all_agree();
 
-        network.cut(0, 2);
-        network.cut(2, 0);
+        network.cut(home, 2);
+        network.cut(2, home);
         let message = chat(to, "1", "for both");
         let message = if seed() % 2 == 1 { message } else { message.replace("/r'", "'") };
         writer.send(message.as_bytes());
@@ -337,7 +356,9 @@ fn acknowledged_message_reaches_a_second_device_behind_a_link_that_has_failed() 
             answers += &writer.read_available();
             answers.contains("h='1'")
         });
-        nodes.list[0].kill();
+        for node in &mut nodes.list[..=home] {
+            node.kill();
+        }
         assert_eq!(texts(&second.read_until("for both</body>")), ["for both"]);
     });
 }
