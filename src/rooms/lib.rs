@@ -20,6 +20,7 @@ pub mod options;
 pub mod settings;
 pub mod voice;
 
+mod creation;
 mod limits;
 pub mod room_parts;
 mod sizes;

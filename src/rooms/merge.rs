@@ -163,16 +163,18 @@ fn choose_settings(
 
 /// Merges into `state` the changes that the other side of a network split has made to the room's
 /// row. `known` is the row before those changes, and `row` is the row as it is on disk now.
+/// `is_same_creation`: the row has the founder and the `Creation` of `state`.
 pub fn merge_row(
     state: &mut RoomState,
     known: &StoredRoom,
     row: &StoredRoom,
+    is_same_creation: bool,
     dedup_id: DedupId,
 ) -> RoomStep {
     let was_persistent = state.stored.settings.is_persistent;
     let mut step = RoomStep { dedup_id, ..RoomStep::default() };
     if row.settings.password != known.settings.password {
-        remove_strangers(state, row, &mut step);
+        remove_strangers(state, row, is_same_creation, &mut step);
     }
     let changes = merge_changes(known, &state.stored, row);
     apply_merged_changes(state, changes, &mut step);
@@ -183,11 +185,16 @@ pub fn merge_row(
 /// Turns a temporary room into the persistent room that is stored in `row`.
 ///
 /// This is needed if an import or another node has stored a persistent room at the address of a
-/// running temporary room.
-pub fn become_stored_room(state: &mut RoomState, row: &StoredRoom, dedup_id: DedupId) -> RoomStep {
+/// running temporary room. For `is_same_creation`, see [`merge_row`].
+pub fn become_stored_room(
+    state: &mut RoomState,
+    row: &StoredRoom,
+    is_same_creation: bool,
+    dedup_id: DedupId,
+) -> RoomStep {
     let was_persistent = state.stored.settings.is_persistent;
     let mut step = RoomStep { dedup_id, ..RoomStep::default() };
-    remove_strangers(state, row, &mut step);
+    remove_strangers(state, row, is_same_creation, &mut step);
     let mut changes = vec![RoomChange::Settings(row.settings.clone()), RoomChange::Locked(None)];
     if row.subject != state.stored.subject {
         changes.push(RoomChange::Subject(row.subject.clone()));
@@ -203,12 +210,16 @@ pub fn become_stored_room(state: &mut RoomState, row: &StoredRoom, dedup_id: Ded
 }
 
 /// Removes the occupants who are unknown to `row`, if that has a password which they have not given, and
-/// is the room of other owners or takes the place of an open one. The row does not tell whether an owner has
-/// given that room a password, or has created another with it.
-fn remove_strangers(state: &mut RoomState, row: &StoredRoom, step: &mut RoomStep) {
+/// is the room of other owners or takes the place of an open one that was created apart.
+fn remove_strangers(
+    state: &mut RoomState,
+    row: &StoredRoom,
+    is_same_creation: bool,
+    step: &mut RoomStep,
+) {
     let password = &row.settings.password;
     let settings = &state.stored.settings;
-    let is_same_room = settings.is_private()
+    let is_same_room = (is_same_creation || settings.is_private())
         && state.stored.owners().all(|owner| row.affiliations.contains_key(owner));
     if password.is_empty() || *password == settings.password || is_same_room {
         return;

@@ -2,8 +2,8 @@
 //! one room. Otherwise one stays: a private one, or else the first. The further rows and the private
 //! messages of the other have the same keys in the store, and are hidden by their [`Founder`].
 //!
-//! Two rooms of one user have one founder. So an open room shows private messages only if an owner has
-//! opened it ([`private_start`]).
+//! Two rooms of one user have one founder, and differ in their `Creation`. Messages have only the founder, so an
+//! open room shows private ones only if an owner has opened it ([`private_start`]).
 
 use bytes::Bytes;
 use jabiru_accounts::vcards::VCARDS;
@@ -14,6 +14,7 @@ use jabiru_store::fields::without_field_times;
 use jabiru_store::owner_rows::OwnerRows;
 use jabiru_xmpp::jid::Jid;
 
+use crate::creation::Creation;
 use crate::fields::ROOMS;
 use crate::granted::Granted;
 use crate::handler::finish_step;
@@ -31,9 +32,20 @@ pub(super) const VCARD_MARK: &str = "vcard";
 const PRIVATE: u32 = 1 << 31;
 
 /// The value of a persistent room in [`ROOMS`].
-pub(super) fn encode_row(room: &StoredRoom, founder: Founder) -> Vec<u8> {
+pub(super) fn encode_row(room: &StoredRoom, founder: Founder, creation: Creation) -> Vec<u8> {
     let is_marked = founder != Founder::ANY && room.settings.is_private();
-    Founder(if is_marked { founder.0 | PRIVATE } else { founder.0 }).append_to(room.encode())
+    let marked = Founder(if is_marked { founder.0 | PRIVATE } else { founder.0 });
+    creation.append_to(room.encode(), marked)
+}
+
+/// The creation that has given a row of [`ROOMS`] its privacy. It is one field with the founder, which changes when
+/// a room becomes private. So a private row without [`PRIVATE`] may have that field from an open namesake.
+pub(super) fn creation_in(row: &[u8]) -> Creation {
+    let (room, creation, marked) = Creation::split_off(without_field_times(row));
+    let is_mixed = marked != Founder::ANY
+        && marked.0 & PRIVATE == 0
+        && StoredRoom::decode_settings(room).is_some_and(|settings| settings.is_private());
+    if is_mixed { Creation::MIXED } else { creation }
 }
 
 /// The founder in a row of [`ROOMS`].
@@ -133,11 +145,15 @@ pub fn own_vcard(rows: &OwnerRows<'_>, founder: Founder) -> Result<Option<Bytes>
     Ok(mark.is_none_or(|mark| mark.by(founder).is_some()).then_some(vcard))
 }
 
-/// Whether `open` is persistent and open, and `private` a temporary private room of the same founder. Unless
+/// Whether `open` is persistent and open, and `private` another, temporary private room of its founder. Unless
 /// it [is opened](is_opened), the first then takes the place of the second as another user's room would.
-pub(super) fn may_displace((open, founder): (&StoredRoom, Founder), private: &RoomState) -> bool {
+pub(super) fn may_displace(
+    (open, founder, creation): (&StoredRoom, Founder, Creation),
+    private: &RoomState,
+) -> bool {
     let settings = &private.stored.settings;
     founder == private.founder
+        && creation != private.home.creation
         && open.settings.is_persistent
         && !open.settings.is_private()
         && !settings.is_persistent
@@ -171,7 +187,7 @@ pub(super) fn follow_founder(
     state.history.clear();
     state.rebuild_indexes();
     state.fork = None;
-    let mut step = become_stored_room(state, row, dedup_id);
+    let mut step = become_stored_room(state, row, false, dedup_id);
     changes.append(&mut step.changes);
     Some(RoomStep { changes, outputs, ..step })
 }
@@ -211,12 +227,14 @@ pub(super) fn is_open_namesake(open: &RoomState, private: &RoomState) -> bool {
         && !open.shares_steps_with(private)
 }
 
-/// Whether the occupants of `open` may have entered another room than `other`. If `open` is persistent, the
-/// settings do not tell that from a room whose other copy has got a password.
+/// Whether the occupants of `open` may have entered another room than `other`.
 pub(super) fn may_have_strangers(open: &RoomState, other: &RoomState) -> bool {
     let settings = &open.stored.settings;
     is_open_namesake(open, other)
-        || settings.is_persistent && !settings.is_private() && !open.shares_steps_with(other)
+        || settings.is_persistent
+            && !settings.is_private()
+            && open.home.creation != other.home.creation
+            && !open.shares_steps_with(other)
 }
 
 /// Tells the [strangers](may_have_strangers) in `open` that they have left, if the `merged` room has a password,

@@ -2,11 +2,11 @@
 //! another person by now keeps only its ban, and an account that is brought back gets its
 //! affiliations again.
 
-use jabiru_router::archive::rooms::Founder;
 use jabiru_store::schema::AccountEntries;
 
 use crate::affiliation::Affiliation;
 use crate::closed_room::persistent_room;
+use crate::creation::Creation;
 
 /// The affiliations of a room.
 pub(super) const AFFILIATIONS: AccountEntries =
@@ -18,7 +18,8 @@ fn room_without(row: &[u8], is_left_out: &dyn Fn(&str) -> bool) -> Option<Vec<u8
     room.affiliations.retain(|account, entry| {
         entry.affiliation == Affiliation::Outcast || !is_left_out(account.as_str())
     });
-    (room.affiliations.len() < count).then(|| Founder::split_off(row).1.append_to(room.encode()))
+    let (_, creation, founder) = Creation::split_off(row);
+    (room.affiliations.len() < count).then(|| creation.append_to(room.encode(), founder))
 }
 
 fn room_with(current: &[u8], backup: &[u8], is_back: &dyn Fn(&str) -> bool) -> Option<Vec<u8>> {
@@ -32,12 +33,13 @@ fn room_with(current: &[u8], backup: &[u8], is_back: &dyn Fn(&str) -> bool) -> O
             room.affiliations.insert(account, entry);
         }
     }
-    (room.affiliations.len() > count)
-        .then(|| Founder::split_off(current).1.append_to(room.encode()))
+    let (_, creation, founder) = Creation::split_off(current);
+    (room.affiliations.len() > count).then(|| creation.append_to(room.encode(), founder))
 }
 
 #[cfg(test)]
 mod tests {
+    use jabiru_router::archive::rooms::Founder;
     use jabiru_xmpp::jid::BareJid;
 
     use super::*;
@@ -47,10 +49,10 @@ mod tests {
     fn restored_room_keeps_its_founder() {
         let mut room = StoredRoom::default();
         room.settings.is_persistent = true;
-        let without = Founder(300).append_to(room.encode());
+        let without = Creation(7).append_to(room.encode(), Founder(300));
         let ann = BareJid::parse("ann@im").expect("an address");
         room.affiliations.insert(ann, AffiliationEntry::of(Affiliation::Member));
-        let with = Founder(300).append_to(room.encode());
+        let with = Creation(7).append_to(room.encode(), Founder(300));
         assert_eq!(room_without(&with, &|_| true).as_ref(), Some(&without));
         assert_eq!(room_with(&without, &with, &|_| true).as_ref(), Some(&with));
     }

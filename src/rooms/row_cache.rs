@@ -8,6 +8,7 @@ use jabiru_store::engine::StoreError;
 use jabiru_util::compact::CompactCollect;
 use jabiru_xmpp::jid::BareJid;
 
+use crate::creation::Creation;
 use crate::granted::Granted;
 use crate::options::RoomOptions;
 use crate::rates::Rates;
@@ -60,6 +61,8 @@ pub(super) struct HomeState {
     pub(super) unread_before: u64,
     /// When the room has last merged a copy or taken lost sessions back, in the same unit. They get it too.
     pub(super) merged_micros: u64,
+    /// Other nodes get it with the state. No merge changes it.
+    pub(super) creation: Creation,
 }
 
 impl PartialEq for HomeState {

@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::affiliation::{Affiliation, Role};
 use crate::closed_room::ClosedRoom;
+use crate::creation::Creation;
 use crate::fork::{Fork, PreviousValues};
 use crate::limits::{ROOM_BYTES_MAX, ROW_BYTES_MAX};
 use crate::room_parts::{AffiliationEntry, HistoryMessage, Occupant, StoredRoom};
@@ -511,11 +512,12 @@ impl ReplicatedState for RoomState {
             None if rest.is_empty() => Vec::new(),
             None => NO_FORK.to_vec(),
         };
-        self.founder.append_to([fork, rest].concat())
+        self.home.creation.append_to([fork, rest].concat(), self.founder)
     }
 
     fn restore(&mut self, fork: &[u8]) {
-        let (fork, founder) = Founder::split_off(fork);
+        let (fork, creation, founder) = Creation::split_off(fork);
+        self.home.creation = creation;
         self.founder = founder;
         self.fork = Fork::decode(fork);
         let fork_bytes = self.fork.as_ref().map_or(NO_FORK.len(), |fork| fork.encode().len());

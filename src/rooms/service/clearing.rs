@@ -16,6 +16,7 @@ use jabiru_store::table::{OwnerTable, RowKey, RowValue};
 use jabiru_xmpp::jid::BareJid;
 use tokio::time::timeout;
 
+use crate::creation::Creation;
 use crate::fields::ROOMS;
 use crate::granted::Granted;
 use crate::history::oldest_micros;
@@ -112,6 +113,11 @@ impl MucService {
         let emptied = self.awaited_private_founder(name).map(u64::from);
         let Some(former) = self.noted_end(name).await?.or(emptied) else { return Ok(founder) };
         Ok(founder.after(former))
+    }
+
+    /// For a room that is about to be created.
+    pub(super) fn new_creation(&self) -> Creation {
+        if self.has_rows_of_all_nodes() { Creation::default() } else { Creation::random() }
     }
 
     /// Deletes some rows of a room that has ended, but not those of the namesakes of `founder`. Returns
@@ -212,10 +218,12 @@ impl MucService {
         if !times.is_empty() {
             self.store_unnoted_rows(name, times).await?;
         }
+        let creation = self.new_creation();
         // the first step of a room reaches its backup node as a snapshot, which has the founder
         self.update_room(name, |state| {
             if !state.exists() {
                 state.founder = own;
+                state.home.creation = creation;
             }
         });
         Ok(self.refresh_rows(name).await?)
@@ -268,18 +276,11 @@ impl MucService {
         if self.was_opened(name, founder).await {
             return false;
         }
-        // the rows of a room arrive apart
-        let has_all_rows = self.read_current_row(name).await.is_some();
-        if self.was_opened(name, founder).await {
-            return false;
-        }
-        if has_all_rows {
-            let newest = self.router.archive().log().map_or(0, |log| log.last_micros() + 1);
-            let end = self.modules.durable.cluster_time_micros().max(newest);
-            let change = put_time(name, &displacement_key(founder), end, founder);
-            // a failure is logged, and the messages are still hidden while the room is open
-            let _ = self.store_unnoted_rows(name, vec![change]).await;
-        }
+        let newest = self.router.archive().log().map_or(0, |log| log.last_micros() + 1);
+        let end = self.modules.durable.cluster_time_micros().max(newest);
+        let change = put_time(name, &displacement_key(founder), end, founder);
+        // a failure is logged, and the messages are still hidden while the room is open
+        let _ = self.store_unnoted_rows(name, vec![change]).await;
         true
     }
 

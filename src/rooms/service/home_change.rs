@@ -272,8 +272,8 @@ impl MucService {
     async fn stays_apart_from(&self, theirs: &RoomState) -> Option<bool> {
         let is_contested = self.read_room(&theirs.jid, |ours| {
             !ours.shares_steps_with(theirs)
-                && (may_displace((&ours.stored, ours.founder), theirs)
-                    || may_displace((&theirs.stored, theirs.founder), ours))
+                && (may_displace((&ours.stored, ours.founder, ours.home.creation), theirs)
+                    || may_displace((&theirs.stored, theirs.founder, theirs.home.creation), ours))
         })?;
         if is_contested && self.displace_private(&theirs.jid, theirs.founder).await {
             return Some(true);

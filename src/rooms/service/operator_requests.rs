@@ -304,7 +304,7 @@ impl MucService {
             owner.iter().map(|one| (one.clone(), AffiliationEntry::of(Affiliation::Owner)));
         let stored =
             StoredRoom { settings, affiliations: owners.collect_map(), subject: Bytes::new() };
-        let row = encode_row(&stored, founder);
+        let row = encode_row(&stored, founder, self.new_creation());
         rows.push(ROOMS.put(room.as_str(), &(), &row.into()));
         self.clear_for_creation(room, founder).await?;
         if self.room_exists_here(room) {

@@ -22,7 +22,9 @@ use crate::closed_room::{self, ClosedRoom};
 use crate::fields::ROOMS;
 use crate::history::restore_history;
 use crate::merge::{become_stored_room, close_room, merge_row, where_row_has_base};
-use crate::namesakes::{encode_row, follow_founder, founder_in, may_displace, stored_founder};
+use crate::namesakes::{
+    creation_in, encode_row, follow_founder, founder_in, may_displace, stored_founder,
+};
 use crate::room_parts::StoredRoom;
 use crate::service::MucService;
 use crate::state::RoomState;
@@ -222,10 +224,12 @@ impl MucService {
             LoadFailed
         })?;
         let founder = row.as_ref().map_or(Founder::ANY, |(_, row)| founder_in(row));
+        let creation = row.as_ref().map(|(_, row)| creation_in(row)).unwrap_or_default();
         let (closed, stored) = row.map(|(_, row)| decode_row(&row)).unwrap_or_default();
         let mut state = RoomState::new(name, stored.unwrap_or_default());
         state.closed = closed;
         state.founder = founder;
+        state.home.creation = creation;
         if state.stored.settings.is_persistent {
             let config = self.config_of(&state.jid);
             let needs_none = config.history_max == 0
@@ -305,7 +309,10 @@ impl MucService {
                 let founder = self.read_room(name, |state| {
                     if state.exists() { state.founder } else { state.founder_with(room) }
                 });
-                let encode = |room: &StoredRoom| encode_row(room, founder.unwrap_or_default());
+                let creation = self.read_room(name, |state| state.home.creation);
+                let encode = |room: &StoredRoom| {
+                    encode_row(room, founder.unwrap_or_default(), creation.unwrap_or_default())
+                };
                 let known = self.replicas.read(name.as_str(), |home| {
                     before.or(home.local.row.content.as_ref()).map(encode)
                 });
@@ -402,8 +409,10 @@ impl MucService {
         }
         let decoded = decode_row(&row);
         let founder = founder_in(&row);
+        let creation = creation_in(&row);
         let is_contested = decoded.1.as_ref().is_some_and(|room| {
-            self.read_room(name, |state| may_displace((room, founder), state)) == Some(true)
+            self.read_room(name, |state| may_displace((room, founder, creation), state))
+                == Some(true)
         });
         let is_displaced = is_contested && Box::pin(self.displace_private(name, founder)).await;
         if is_displaced {
@@ -421,6 +430,10 @@ impl MucService {
                 (Some(closed), _) => is_persistent.then(|| close_room(state, &closed, dedup_id)),
                 (None, Some(room)) => {
                     let known = home.local.row.update_from_disk(stamp, &room)?;
+                    if !state.exists() {
+                        state.home.creation = creation;
+                    }
+                    let is_same = state.founder == founder && state.home.creation == creation;
                     if let Some(step) =
                         follow_founder(state, (&room, founder), is_displaced, dedup_id)
                     {
@@ -430,7 +443,7 @@ impl MucService {
                         state.home.affiliations_mark = Some(stamp.time);
                     }
                     if !is_persistent || is_rewound && state.stored != room {
-                        return Some(become_stored_room(state, &room, dedup_id));
+                        return Some(become_stored_room(state, &room, is_same, dedup_id));
                     }
                     let base = state.merge_base().map(|base| {
                         where_row_has_base((&room, &base), known.as_ref().unwrap_or(&base), &base)
@@ -438,7 +451,7 @@ impl MucService {
                     // the former home node may have passed the room on without noticing a restore
                     let known = known.or_else(|| is_in_database.then(|| state.stored.clone()));
                     let known = base.or(known).filter(|known| *known != room)?;
-                    Some(merge_row(state, &known, &room, dedup_id))
+                    Some(merge_row(state, &known, &room, is_same, dedup_id))
                 }
                 (None, None) => None,
             }

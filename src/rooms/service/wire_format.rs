@@ -17,9 +17,12 @@ use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
 use serde::{Deserialize, Serialize};
 
 use crate::affiliation::{Affiliation, Role};
+use crate::creation::Creation;
 use crate::fields::ROOMS;
 use crate::fork::Fork;
-use crate::namesakes::{displacement_key, encode_row, founder_in, is_opened_in, start_key};
+use crate::namesakes::{
+    creation_in, displacement_key, encode_row, founder_in, is_opened_in, start_key,
+};
 use crate::nickname::FoldedNick;
 use crate::pages::PagePlace;
 use crate::rates::Traffic;
@@ -225,6 +228,22 @@ fn founder_follows_the_fork_where_released_versions_ignore_it() {
 }
 
 #[test]
+fn creation_precedes_the_founder_behind_the_fork() {
+    let mut state = RoomState::new(room(), stored_room());
+    state.founder = Founder(1);
+    state.home.creation = Creation(7);
+    for _ in 0..2 {
+        let sent = state.encode_fork();
+        assert!(sent.ends_with(&[7, 0, 0, 0, 0xff, 1, 0, 0, 0, 0xff]));
+        assert_eq!(Fork::decode(&sent), state.fork);
+        let mut copy = RoomState::new(room(), stored_room());
+        copy.restore(&sent);
+        assert_eq!((copy.founder, copy.home.creation), (Founder(1), Creation(7)));
+        state.begin_fork("n1");
+    }
+}
+
+#[test]
 fn times_of_load_and_merge_follow_the_counts_where_released_versions_ignore_them() {
     let mut state = RoomState::new(room(), stored_room());
     (state.home.unread_before, state.home.merged_micros) = (300, 7);
@@ -276,8 +295,11 @@ fn format_of_rows_that_hide_messages_is_stable() {
     for (name, is_members_only) in [("behind an open room", false), ("behind a private one", true)]
     {
         stored.settings.is_members_only = is_members_only;
-        wire_format.check_encoding(name, &encode_row(&stored, founder)[stored.encode().len()..]);
+        let row = encode_row(&stored, founder, Creation(0));
+        wire_format.check_encoding(name, &row[stored.encode().len()..]);
     }
+    let row = encode_row(&stored, founder, Creation(7));
+    wire_format.check_encoding("with a creation", &row[stored.encode().len()..]);
     wire_format.finish();
 }
 
@@ -286,14 +308,29 @@ fn room_that_a_released_version_opens_counts_as_opened() {
     let founder = Founder(300);
     let mut private = stored_room();
     private.settings.is_members_only = true;
-    let row = encode_row(&private, founder);
+    let row = encode_row(&private, founder, Creation(7));
     // that version keeps the field with the bytes that it does not know
     let mut opened = stored_room().encode();
     opened.extend_from_slice(&row[private.encode().len()..]);
-    let rows = [row, opened, encode_row(&stored_room(), founder)];
+    let rows = [row, opened, encode_row(&stored_room(), founder, Creation(7))];
     assert_eq!(rows.each_ref().map(|row| founder_in(row)), [founder; 3]);
     assert_eq!(rows.each_ref().map(|row| is_opened_in(row, founder)), [false, true, false]);
     assert!(!is_opened_in(&rows[1], Founder(301)));
+}
+
+#[test]
+fn private_row_with_the_creation_of_an_open_one_is_of_neither() {
+    let mut open = stored_room();
+    open.settings.is_members_only = false;
+    open.settings.password = Box::default();
+    let mut private = open.clone();
+    private.settings.password = "word".into();
+    let open_row = encode_row(&open, Founder(300), Creation(7));
+    let private_row = encode_row(&private, Founder(300), Creation(8));
+    let mut merged = private.encode();
+    merged.extend_from_slice(&open_row[open.encode().len()..]);
+    let creations = [open_row, private_row, merged, private.encode()].map(|row| creation_in(&row));
+    assert_eq!(creations, [Creation(7), Creation(8), Creation::MIXED, Creation(0)]);
 }
 
 /// Applies all kinds of changes to a room.

@@ -398,15 +398,15 @@ fn merged_row_applies_to_occupants() {
     other.administer("ann", "jid='bob@im' affiliation='outcast'");
     row.affiliations = other.state.stored.affiliations.clone();
     scenario.configure("ann", "roomname=Hall");
-    let step = merge_row(&mut scenario.state, &known, &row, 5_000);
+    let step = merge_row(&mut scenario.state, &known, &row, true, 5_000);
     check(scenario.deliver(&step), &["bob: -bob 110 301", "ann: -bob 301"]);
     assert_eq!(&*scenario.state.stored.settings.name, "Hall");
-    let step = merge_row(&mut scenario.state, &known, &known, 5_001);
+    let step = merge_row(&mut scenario.state, &known, &known, true, 5_001);
     assert!(!step.is_replicated(), "nothing was changed there");
     assert_eq!(step.row_action, RoomRowAction::Write, "but here");
     let stored = scenario.state.stored.clone();
     assert_eq!(
-        merge_row(&mut scenario.state, &known, &stored, 5_002).row_action,
+        merge_row(&mut scenario.state, &known, &stored, true, 5_002).row_action,
         RoomRowAction::Keep
     );
 }
@@ -417,7 +417,7 @@ fn temporary_room_becomes_the_stored_room() {
     scenario.enter("bob");
     let mut row = owned();
     row.settings.is_persistent = true;
-    let step = become_stored_room(&mut scenario.state, &row, 5_000);
+    let step = become_stored_room(&mut scenario.state, &row, false, 5_000);
     assert_eq!(step.row_action, RoomRowAction::Keep);
     check(
         scenario.deliver(&step),

@@ -615,6 +615,39 @@ fn guest_of_an_open_room_does_not_get_behind_the_password_of_its_owners_persiste
 }
 
 #[test]
+fn guest_stays_in_a_room_that_gets_a_password_in_a_split() {
+    simulated!();
+    run_alone(async {
+        let (network, nodes) = split_cluster();
+        // several, so that either side has some home nodes; the first are created beside an absent node
+        let rooms = ["a", "b", "c", "d", "e", "f", "g", "h"];
+        for room in &rooms[..4] {
+            run(&nodes.list[0], &format!("room create {room}# --owner ann@"));
+        }
+        heal(&network, &nodes);
+        for room in &rooms[4..] {
+            run(&nodes.list[0], &format!("room create {room}# --owner ann@"));
+        }
+        let anns = rooms.map(|room| occupant(&nodes.list[0], "ann", room, ""));
+        let eves = rooms.map(|room| occupant(&nodes.list[1], "eve", room, ""));
+        split(&network, &nodes);
+        for room in rooms {
+            run(&nodes.list[0], &format!("room set {room}# --password word"));
+        }
+        (0..2).for_each(|at| network.heal(at));
+        nodes.wait_until_all_agree();
+        // virtual time, in which the rooms and their rows are merged
+        std::thread::sleep(Duration::from_secs(10));
+        for ((room, mut ann), mut eve) in rooms.into_iter().zip(anns).zip(eves) {
+            let body = format!("<body>still in {room}</body>");
+            let to = format!("{room}@conference.localhost");
+            eve.send(format!("<message type='groupchat' to='{to}'>{body}</message>").as_bytes());
+            ann.read_until(&body);
+        }
+    });
+}
+
+#[test]
 fn closing_a_namesake_deletes_only_its_own_messages() {
     simulated!();
     run_alone(async {
