@@ -343,7 +343,7 @@ impl Router {
             if flag_change.flag == INTERESTED {
                 self.modules.contacts.shared().note_roster_request(session.number);
             }
-            self.catch_up.note_request(session, &stanza);
+            self.catch_up.note_request(session, &stanza, flag_change.flag);
             self.modules.sessions.set_flag(session, flag_change.flag, flag_change.is_on);
         }
         let mut context = RouteContext {

@@ -128,7 +128,7 @@ impl Recipient {
     }
 }
 
-fn reads_archive(session: &BoundSession) -> bool {
+pub(super) fn reads_archive(session: &BoundSession) -> bool {
     session.row().flags & READS_ARCHIVE != 0
 }
 

@@ -28,7 +28,7 @@ use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{CallError, Codec, Service};
 use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
-use jabiru_session_manager::session::{BoundSession, SessionNumber};
+use jabiru_session_manager::session::{BoundSession, READS_ARCHIVE, SessionNumber};
 use jabiru_util::backoff::Backoff;
 use jabiru_util::{debug, info, warn};
 use jabiru_xmpp::stanza::Stanza;
@@ -179,8 +179,16 @@ impl CatchUp {
         self.separations.note_work();
     }
 
-    /// Notes what a request to its own account shows of the messages that a client has.
-    pub(crate) fn note_request(&self, session: &BoundSession, request: &Stanza) {
+    /// Notes what a request to its own account shows of the messages that a client has. To be called
+    /// before the request changes `flag` of the session.
+    pub(crate) fn note_request(&self, session: &BoundSession, request: &Stanza, flag: u8) {
+        // from its first query on, a round owes it the messages from before its login
+        if flag == READS_ARCHIVE
+            && !messages::reads_archive(session)
+            && let Some(session) = self.modules.sessions.local(session.number)
+        {
+            self.holds.include(&session);
+        }
         if self.modules.sessions.may_have_to_catch_up()
             && let Some(known) = messages::id_before_query(session, request)
         {

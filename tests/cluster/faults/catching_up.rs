@@ -205,24 +205,32 @@ fn device_gets_the_first_messages_of_a_home_node_that_has_started_alone() {
     });
 }
 
+/// The last node can then neither read its files nor set them aside.
+fn break_archives(site: &Site, is_broken: bool) {
+    let archives = site.nodes.list[2].folder.join("data/archives");
+    disk::fail_reads(&archives, is_broken);
+    disk::hang(&archives, is_broken);
+}
+
+/// Begins a round that cannot read the first message. Returns its sender and its recipients.
+fn meet_without_archives(site: &Site) -> (Client, [Client; 5]) {
+    let mut ann = online(site, "ann", 2, true);
+    let clients = RECIPIENTS.map(|user| online(site, user, 0, false));
+    site.cut_off();
+    write_to_all(&mut ann, 1);
+    confirm(&mut ann, 1 + RECIPIENTS.len());
+    break_archives(site, true);
+    end_cut(site);
+    wait_for("the nodes have met", || site.nodes.list[0].log().matches("node joined").count() > 2);
+    (ann, clients)
+}
+
 #[test]
 fn new_messages_wait_for_an_archive_that_cannot_be_read_but_not_without_end() {
     simulated!();
     run_alone(async {
         let site = Site::start();
-        let mut ann = online(&site, "ann", 2, true);
-        let mut clients = RECIPIENTS.map(|user| online(&site, user, 0, false));
-        site.cut_off();
-        write_to_all(&mut ann, 1);
-        confirm(&mut ann, 1 + RECIPIENTS.len());
-        // the node cannot set its files aside either
-        let archives = site.nodes.list[2].folder.join("data/archives");
-        disk::fail_reads(&archives, true);
-        disk::hang(&archives, true);
-        end_cut(&site);
-        wait_for("the nodes have met", || {
-            site.nodes.list[0].log().matches("node joined").count() > 2
-        });
+        let (_ann, mut clients) = meet_without_archives(&site);
         let met = Instant::now();
         let headline = "<message to='bob@localhost/pc' type='headline'><body>news</body></message>";
         clients[1].raw.send(headline.as_bytes());
@@ -230,9 +238,34 @@ fn new_messages_wait_for_an_archive_that_cannot_be_read_but_not_without_end() {
         let wait = met.elapsed();
         assert!((25..35).contains(&wait.as_secs()), "{wait:?}");
         assert!(site.nodes.list[0].log().contains("sessions cannot catch up"));
-        disk::fail_reads(&archives, false);
-        disk::hang(&archives, false);
+        break_archives(&site, false);
         check_order(&mut clients, 1);
+    });
+}
+
+/// The round owes the messages from before its login only to a client that reads its archive.
+#[test]
+fn new_login_waits_for_a_round_from_its_first_query() {
+    simulated!();
+    run_alone(async {
+        let site = Site::start();
+        let (_ann, mut clients) = meet_without_archives(&site);
+        // a session that is there when the round begins waits in any case
+        sleep(Duration::from_secs(1)).await;
+        let mut phone = Client { raw: Raw::direct(&site.nodes.list[0]), received: String::new() };
+        phone.raw.bind("bob", "secret", "phone");
+        let ping = |client: &mut Client| {
+            client.ask("localhost", "get", "<ping xmlns='urn:xmpp:ping'/>");
+        };
+        phone.raw.send(b"<iq type='get' id='m'><metadata xmlns='urn:xmpp:mam:2'/></iq>");
+        ping(&mut phone);
+        let news = "<message to='bob@localhost/phone' type='headline'><body>news</body></message>";
+        clients[1].raw.send(news.as_bytes());
+        ping(&mut clients[1]);
+        ping(&mut phone);
+        assert!(!phone.received.contains(">news<"), "{}", phone.received);
+        break_archives(&site, false);
+        phone.wait_for(">news<");
     });
 }
 
