@@ -8,7 +8,7 @@ use jabiru_router::archive::rooms::Founder;
 pub(super) struct Creation(pub(super) u32);
 
 impl Creation {
-    /// Of a row whose fields may be from two creations.
+    /// Of a row whose fields may be from two creations, and of a room that has got the password of another.
     pub(super) const MIXED: Self = Self(u32::MAX);
 
     pub(super) fn random() -> Self {

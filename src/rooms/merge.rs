@@ -14,6 +14,7 @@ use jabiru_xmpp::jid::{BareJid, Jid};
 
 use crate::affiliation::{Affiliation, Role};
 use crate::closed_room::ClosedRoom;
+use crate::creation::Creation;
 use crate::handler::finish_step;
 use crate::room_parts::{AffiliationEntry, Occupant, StoredRoom};
 use crate::settings::RoomSettings;
@@ -223,6 +224,10 @@ fn remove_strangers(
         && state.stored.owners().all(|owner| row.affiliations.contains_key(owner));
     if password.is_empty() || *password == settings.password || is_same_room {
         return;
+    }
+    if state.exists() {
+        // the guests that it has lost to silent nodes are strangers too
+        state.home.creation = Creation::MIXED;
     }
     let strangers = state.occupants().filter(|one| !row.affiliations.contains_key(&one.account));
     for occupant in Vec::from_iter(strangers.cloned()) {

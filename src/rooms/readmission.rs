@@ -78,6 +78,7 @@ impl RoomState {
             occupant,
             step,
             founder: self.founder.0,
+            creation: self.home.creation.0,
             was_private: self.stored.settings.is_private(),
         })
     }
@@ -117,6 +118,13 @@ pub(super) fn readmit(
 ) -> Option<RoomStep> {
     let is_namesake = state.founder.differs_from(Founder(lost.founder));
     if is_namesake && (lost.was_private || state.stored.settings.is_private()) {
+        return None;
+    }
+    // a guest of the same owner's open namesake has never given the password
+    let is_stranger = lost.creation != state.home.creation.0
+        && !lost.was_private
+        && !state.stored.affiliations.contains_key(&lost.occupant.account);
+    if is_stranger && !state.stored.settings.password.is_empty() {
         return None;
     }
     let mut returning = lost.occupant;

@@ -7,6 +7,7 @@ use jabiru_session_manager::session::SessionRef;
 use jabiru_xmpp::jid::Jid;
 
 use crate::affiliation::{Affiliation, Role};
+use crate::creation::Creation;
 use crate::handler::finish_step;
 use crate::merge;
 use crate::namesakes::{is_open_namesake, may_have_strangers, turn_away_strangers};
@@ -252,6 +253,10 @@ pub(super) fn merge_replicas_by_row(
     let mut left = left.clone();
     if has_strangers_here {
         left.extend(turn_away_strangers((&ours, &other), &ours.stored, &mut step));
+        if !ours.stored.settings.password.is_empty() {
+            // the guests that it has lost to silent nodes are strangers too
+            state.home.creation = Creation::MIXED;
+        }
     }
     if has_strangers_there {
         left.extend(turn_away_strangers((&other, &ours), &ours.stored, &mut step));

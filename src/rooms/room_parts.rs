@@ -84,6 +84,8 @@ pub(super) struct LostSession {
     pub(super) step: u64,
     /// The founder of the room that it was in.
     pub(super) founder: u32,
+    /// The `Creation` of that room.
+    pub(super) creation: u32,
     /// Whether that room was members-only or had a password.
     pub(super) was_private: bool,
 }

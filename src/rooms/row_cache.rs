@@ -61,7 +61,7 @@ pub(super) struct HomeState {
     pub(super) unread_before: u64,
     /// When the room has last merged a copy or taken lost sessions back, in the same unit. They get it too.
     pub(super) merged_micros: u64,
-    /// Other nodes get it with the state. No merge changes it.
+    /// Other nodes get it with the state. A merge changes it only to [`Creation::MIXED`].
     pub(super) creation: Creation,
 }
 

@@ -15,6 +15,7 @@ use jabiru_util::warn;
 use jabiru_xmpp::jid::{BareJid, Jid};
 use serde::{Deserialize, Serialize};
 
+use crate::creation::Creation;
 use crate::room_parts::{HistoryMessage, LostSession, StoredRoom};
 use crate::sizes::{ENTRY_BYTES, history_message_bytes, occupant_bytes, row_bytes};
 use crate::state::RoomState;
@@ -45,6 +46,7 @@ const KEPT_TIME: Duration = Duration::from_secs(5 * 60);
 pub(super) struct EmptiedRoom {
     stored: StoredRoom,
     founder: u32,
+    creation: u32,
     locked_since: Option<u64>,
     history: VecDeque<HistoryMessage>,
 }
@@ -54,6 +56,7 @@ impl EmptiedRoom {
         Self {
             stored: state.stored.clone(),
             founder: state.founder.0,
+            creation: state.home.creation.0,
             locked_since: state.locked_since,
             history: state.history.clone(),
         }
@@ -62,6 +65,7 @@ impl EmptiedRoom {
     pub(super) fn restore(self, state: &mut RoomState) {
         state.stored = self.stored;
         state.founder = Founder(self.founder);
+        state.home.creation = Creation(self.creation);
         state.locked_since = self.locked_since;
         state.history = self.history;
         state.rebuild_indexes();
@@ -299,8 +303,14 @@ mod tests {
                 sessions: vec![session.clone()],
             };
             let entry_role = occupant.role;
-            let lost =
-                LostSession { occupant, entry_role, step: 1, founder: 0, was_private: false };
+            let lost = LostSession {
+                occupant,
+                entry_role,
+                step: 1,
+                founder: 0,
+                creation: 0,
+                was_private: false,
+            };
             records.apply(room.clone(), AwaitedChange::Lost(vec![lost]));
             let mut state = RoomState::new(room.clone(), StoredRoom::default());
             state.history.push_back(HistoryMessage { step: 1, at: 0, message: message.clone() });

@@ -19,6 +19,7 @@ use jabiru_util::{debug, warn};
 use jabiru_xmpp::jid::BareJid;
 
 use crate::closed_room::{self, ClosedRoom};
+use crate::creation::Creation;
 use crate::fields::ROOMS;
 use crate::history::restore_history;
 use crate::merge::{become_stored_room, close_room, merge_row, where_row_has_base};
@@ -423,6 +424,8 @@ impl MucService {
             });
             self.replicas.renew_copy(name.as_str()).await;
         }
+        let is_mixed = |state: &RoomState| state.home.creation == Creation::MIXED;
+        let was_mixed = self.read_room(name, is_mixed);
         let step = self.replicas.update(name.as_str(), |home| {
             let (state, dedup_id) = (&mut home.state, rand::random());
             let is_persistent = state.stored.settings.is_persistent;
@@ -466,6 +469,10 @@ impl MucService {
             } else {
                 self.store_room_row(name, &step).await;
             }
+        }
+        if was_mixed == Some(false) && self.read_room(name, is_mixed) == Some(true) {
+            // no step has the creation
+            self.replicas.renew_copy(name.as_str()).await;
         }
         // another founder has other members; a failure is logged, and the next stanza reads again
         let _ = self.refresh_rows(name).await;

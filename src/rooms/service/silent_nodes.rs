@@ -283,6 +283,7 @@ impl MucService {
             entry_role: Role::None,
             step: 0,
             founder: Founder::ANY.0,
+            creation: 0,
             was_private: false,
         };
         self.take_back(name, lost).await;

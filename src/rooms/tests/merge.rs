@@ -4,11 +4,13 @@ use jabiru_cluster::replicated::ReplicatedState;
 use jabiru_xmpp::jid::BareJid;
 use proptest::prelude::*;
 
-use super::{RoomScenario, check, jid};
+use super::{RoomScenario, check, jid, session_ref};
 use crate::affiliation::{Affiliation, Role};
+use crate::creation::Creation;
 use crate::fork::Fork;
 use crate::limits::MERGED_ROW_BYTES_MAX;
 use crate::merge::{become_stored_room, merge_changes, merge_row};
+use crate::readmission::readmit;
 use crate::replica_merge::merge_replicas;
 use crate::room_parts::{AffiliationEntry, StoredRoom};
 use crate::state::RoomState;
@@ -409,6 +411,29 @@ fn merged_row_applies_to_occupants() {
         merge_row(&mut scenario.state, &known, &stored, true, 5_002).row_action,
         RoomRowAction::Keep
     );
+}
+
+#[test]
+fn lost_guest_gets_behind_a_merged_password_only_in_the_same_room() {
+    for (is_same, is_row) in [(true, true), (false, true), (true, false), (false, false)] {
+        let mut state = RoomScenario::with_occupants("persistentroom=1", &["ann", "bob"]).state;
+        let lost = state.lost_sessions(|known| known == session_ref("bob")).remove(0);
+        state.apply(&RoomChange::Left("bob".into()));
+        let known = state.stored.clone();
+        let mut other = RoomState::new(state.jid.clone(), known.clone());
+        other.home.creation = Creation(u32::from(!is_same));
+        other.begin_fork("n1");
+        let mut settings = known.settings.clone();
+        settings.password = "word".into();
+        other.apply(&RoomChange::Settings(settings));
+        if is_row {
+            merge_row(&mut state, &known, &other.stored, is_same, 5_000);
+        } else {
+            merge_replicas(&mut state, other, 5_000);
+        }
+        assert_eq!(&*state.stored.settings.password, "word");
+        assert_eq!(readmit(&mut state, lost, 5_001).is_some(), is_same, "{is_row}");
+    }
 }
 
 #[test]

@@ -14,6 +14,7 @@ use crate::support::{Node, Nodes, wait_for};
 
 const MUC: &str = "http://jabber.org/protocol/muc";
 const RESUMABLE: &str = "<enable xmlns='urn:xmpp:sm:3' resume='true'/>";
+const PASSWORD: [(&str, &str); 2] = [("passwordprotectedroom", "1"), ("roomsecret", "word")];
 
 /// With these accounts, each node is the backup node of some session.
 const USERS: [&str; 6] = ["ann", "bob", "cyd", "dan", "eve", "fay"];
@@ -376,13 +377,21 @@ fn message_that_both_halves_of_a_room_handle_has_one_id() {
 /// Cuts bob off from a room with a password, which is persistent for odd seeds. Returns whether he is in
 /// it after ann's side has done `meanwhile`.
 fn stays_after(meanwhile: impl FnOnce(&mut Site, &mut Client, &str)) -> bool {
+    stays_in(&PASSWORD, meanwhile)
+}
+
+/// Like [`stays_after`], for a room with these `settings`. If bob stays, it must have a password by then.
+fn stays_in(
+    settings: &[(&str, &str)],
+    meanwhile: impl FnOnce(&mut Site, &mut Client, &str),
+) -> bool {
     let mut site = Site::start();
     let rooms = [site.rooms[2].clone()];
     let room = &rooms[0];
     let mut ann = site.enter_with("<presence/>", "ann", 1, &rooms);
     let mut bob = site.enter_with("<presence/>", "bob", 2, &rooms);
     let persistence = ("persistentroom", if seed() % 2 == 1 { "1" } else { "0" });
-    ann.configure(room, &[persistence, ("passwordprotectedroom", "1"), ("roomsecret", "word")]);
+    ann.configure(room, &[&[persistence][..], settings].concat());
     site.cut_off();
     wait_for("bob is removed", || ann.occupants(room) == ["ann"]);
     meanwhile(&mut site, &mut ann, room);
@@ -485,6 +494,21 @@ fn cut_off_occupant_of_a_private_room_is_not_put_into_its_namesake() {
         let stays = stays_after(|site, ann, room| {
             leave_as_ann(ann, room);
             eve = Some(site.enter("eve", 1, &[room.to_owned()]));
+        });
+        assert_eq!(stays, seed() % 2 == 1, "only a temporary room can be created again");
+    });
+}
+
+#[test]
+fn cut_off_guest_does_not_get_behind_the_password_of_a_room_that_its_owner_creates_again() {
+    simulated!(0..2);
+    run_alone(async {
+        let stays = stays_in(&[], |_, ann, room| {
+            leave_as_ann(ann, room);
+            let entry = format!("<presence to='{room}/ann'><x xmlns='{MUC}'/></presence>");
+            ann.raw.send(entry.as_bytes());
+            ann.catch_up(room);
+            ann.configure(room, &PASSWORD);
         });
         assert_eq!(stays, seed() % 2 == 1, "only a temporary room can be created again");
     });
