@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::Protocol;
-use jabiru_cluster::services::{Codec, Service};
+use jabiru_cluster::services::{Codec, Service, appended};
 use jabiru_router::im::presence::empty_presence;
 use jabiru_router::route_context::RouteContext;
 use jabiru_router::session_ref;
 use jabiru_session_manager::delivery_token::DeliveryToken;
-use jabiru_session_manager::session::{CONTINUED, SessionRef};
+use jabiru_session_manager::session::{CONTINUED, SessionNumber, SessionRef};
 use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::supervision::spawn;
 use jabiru_xmpp::jid::{BareJid, Jid};
@@ -36,12 +36,22 @@ pub(super) const ROLL_CALL: Service<Vec<ListedSession>, ()> =
 
 /// Asks a node which of its sessions with these addresses take themselves for occupants of a room, and
 /// whether the room has confirmed each entry.
-pub(super) const ATTENDANCE: Service<(BareJid, Vec<Jid>), Vec<Attendee>> =
+pub(super) const ATTENDANCE: Service<(BareJid, Vec<Jid>), Attendees> =
     Service::new(54, "attendance of a room", Codec::POSTCARD, Codec::POSTCARD)
         .repeatable()
         .since(Protocol::V5);
 
 type Attendee = (ListedSession, bool);
+
+/// One node's answer to [`ATTENDANCE`].
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Attendees {
+    pub(super) present: Vec<Attendee>,
+    /// The sessions that it has adopted, with the nodes of their originals. The caller may have met
+    /// such a node again before the answering one has.
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "appended")]
+    pub(super) adopted: Option<BTreeMap<SessionNumber, NodeId>>,
+}
 
 /// The interval of the rounds. The rooms of a node share their barriers. Unmeasured default.
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
@@ -79,6 +89,18 @@ pub(super) struct Attendance {
 }
 
 impl Attendance {
+    /// Adds one node's answer, without the adopted sessions whose originals' nodes have `answered` too.
+    fn add(&mut self, answer: Attendees, answered: &[NodeId]) {
+        let adopted = answer.adopted.unwrap_or_default();
+        for (listed, is_confirmed) in answer.present {
+            let origin = adopted.get(&listed.session_ref.number);
+            let is_overruled = origin.is_some_and(|node| answered.contains(node));
+            if !is_overruled && self.entered(&listed.jid).is_none() {
+                self.present.insert(listed.jid.clone(), (listed, is_confirmed));
+            }
+        }
+    }
+
     /// The session with this address, if a copy of the room has let it enter.
     pub(super) fn entered(&self, jid: &Jid) -> Option<&ListedSession> {
         self.present.get(jid).filter(|(_, is_confirmed)| *is_confirmed).map(|(listed, _)| listed)
@@ -137,39 +159,43 @@ impl MucService {
         let mut attendance = Attendance::default();
         let cluster = &self.modules.cluster;
         let answers = cluster.call_all(ATTENDANCE, &(name.clone(), jids)).await;
-        if answers.iter().all(|(_, answer)| answer.is_ok()) && !cluster.has_pending_members() {
-            attendance.nodes = answers.iter().map(|(node, _)| node.id).collect();
+        let answered: Vec<NodeId> =
+            answers.iter().filter(|(_, answer)| answer.is_ok()).map(|(node, _)| node.id).collect();
+        let is_complete = answered.len() == answers.len() && !cluster.has_pending_members();
+        for (_, answer) in answers {
+            attendance.add(answer.unwrap_or_default(), &answered);
         }
-        for attendee in answers.into_iter().flat_map(|(_, answer)| answer.unwrap_or_default()) {
-            if attendance.entered(&attendee.0.jid).is_none() {
-                attendance.present.insert(attendee.0.jid.clone(), attendee);
-            }
+        if is_complete {
+            attendance.nodes = answered;
         }
         attendance
     }
 
     /// Handles [`ATTENDANCE`].
-    pub(super) fn answer_attendance(&self, (room, jids): (BareJid, Vec<Jid>)) -> Vec<Attendee> {
+    pub(super) fn answer_attendance(&self, (room, jids): (BareJid, Vec<Jid>)) -> Attendees {
         let members = self.modules.cluster.members();
-        let mut present = Vec::new();
+        let mut answer = Attendees::default();
         for jid in jids {
             let sessions = self.router.resumption.sessions_here(jid.bare_str());
             let Some(session) = sessions.iter().find(|it| *it.jid.as_jid() == jid) else {
                 continue;
             };
-            // the original knows better
-            if session.adoption().is_some_and(|from| members.contains(from.node)) {
-                continue;
+            if let Some(from) = session.adoption() {
+                // the original knows better
+                if members.contains(from.node) {
+                    continue;
+                }
+                answer.adopted.get_or_insert_default().insert(session.number, from.node);
             }
             let session_ref = SessionRef { owner: members.me(), number: session.number };
             let sent = session.sent_presence();
             for address in sent.directed_to.iter().filter(|to| to.bare_str() == room.as_str()) {
                 let listed =
                     ListedSession { jid: jid.clone(), address: address.clone(), session_ref };
-                present.push((listed, !sent.entering.contains(address)));
+                answer.present.push((listed, !sent.entering.contains(address)));
             }
         }
-        present
+        answer
     }
 
     /// Those of the `disputed` sessions that have left this node's copy of a room or `theirs`.
@@ -333,5 +359,26 @@ impl MucService {
                 _ => {}
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn adopted_session_counts_only_without_an_answer_of_its_original() {
+        let [origin, owner] = [NodeId::new(1, 1), NodeId::new(2, 2)];
+        let [jid, address] = ["a@b/c", "r@d/n"].map(|jid| Jid::parse(jid).expect("an address"));
+        let is_present = |answered: &[NodeId]| {
+            let session_ref = SessionRef { owner, number: 7 };
+            let listed = ListedSession { jid: jid.clone(), address: address.clone(), session_ref };
+            let adopted = Some(BTreeMap::from([(7, origin)]));
+            let mut attendance = Attendance::default();
+            attendance.add(Attendees { present: vec![(listed, true)], adopted }, answered);
+            attendance.entered(&jid).is_some()
+        };
+        assert!(is_present(&[owner]));
+        assert!(!is_present(&[origin, owner]));
     }
 }

@@ -2,6 +2,7 @@
 //! disk. The expected bytes are in `tests/wire/router`.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 
 use bytes::Bytes;
@@ -40,7 +41,7 @@ use crate::service::occupant_delivery::OccupantStanza;
 use crate::service::occupant_lists::{CORRECT_LISTS, DoubtfulLists};
 use crate::service::own_rows::note_of;
 use crate::service::registered_nicks::{NickRegistration, REGISTER_NICK};
-use crate::service::roll_call::{ATTENDANCE, ListedSession, ROLL_CALL};
+use crate::service::roll_call::{ATTENDANCE, Attendees, ListedSession, ROLL_CALL};
 use crate::service::{REPLICA, REPLICA_PART};
 use crate::settings::{RoomSettings, Whois};
 use crate::state::RoomState;
@@ -387,8 +388,12 @@ fn formats_of_groups_are_stable() {
         DoubtfulLists { room: listed[0].address.bare(), viewers, changed, is_complete: true };
     wire_format.check_encoding("lists", &CORRECT_LISTS.sample(&lists, &Some(Vec::new())));
     let present: Vec<_> = listed.into_iter().map(|one| (one, true)).collect();
-    wire_format
-        .check_encoding("attendance", &ATTENDANCE.sample(&(lists.room, lists.viewers), &present));
+    let asked = (lists.room, lists.viewers);
+    let mut attendees = Attendees { present, adopted: None };
+    wire_format.check_encoding("attendance", &ATTENDANCE.sample(&asked, &attendees));
+    attendees.adopted = Some(BTreeMap::from([(7, NODE)]));
+    wire_format.check_encoding("adopted attendees", &ATTENDANCE.sample(&asked, &attendees));
+    let present = attendees.present;
     let name = BareJid::parse("r@d").expect("an address");
     let adopted = AwaitedChange::Adopted(present[0].0.jid.clone(), session_ref, 9);
     wire_format.check_encoding("awaited", &AWAIT.sample(&(name.clone(), adopted), &()));
