@@ -154,6 +154,10 @@ impl<Rows> EntriesInRanges<'_, Rows> {
 }
 
 impl<Rows: ArchiveEntries> ArchiveEntries for EntriesInRanges<'_, Rows> {
+    fn rewinds(&self) -> BTreeSet<u64> {
+        self.rows.rewinds()
+    }
+
     fn displaced_runs(&self) -> Result<BTreeSet<u64>, StoreError> {
         self.rows.displaced_runs()
     }
@@ -208,15 +212,30 @@ pub(crate) fn select_unseen(
     // a query for a closed period does not catch up
     let start = query.start.filter(|_| query.end.is_none());
     let start = start.and_then(|micros| ArchiveId { micros, dedup_id: 0 }.previous());
-    let beginnings = [paged, query.after, start].into_iter().flatten();
+    let mut beginnings = [paged, query.after, start].into_iter().flatten();
     let is_affected = |seen| overlaps.iter().any(|overlap| overlap.affects(seen));
-    let is_plain = !origin.is_estimated && !beginnings.clone().any(is_affected);
+    let is_plain = !origin.is_estimated && !beginnings.any(is_affected);
     let mut page = if is_plain || !query.ids.is_empty() {
         select_page(rows, query)?
     } else {
         let first_id = ArchiveId { micros: 0, dedup_id: 0 };
         let mut entries = EntriesInRanges { rows, ranges: vec![first_id..=LAST_ID] };
-        beginnings.for_each(|seen| entries.restrict(&unseen(overlaps, seen)));
+        for seen in [query.after, start].into_iter().flatten() {
+            entries.restrict(&unseen(overlaps, seen));
+        }
+        let rest = ArchiveQuery {
+            start: query.start.filter(|_| start.is_none()),
+            after: None,
+            page: if paged.is_some() { RsmPosition::First } else { query.page },
+            ..query.clone()
+        };
+        let mut total = None;
+        if let Some(seen) = paged {
+            // the count includes the earlier pages (XEP-0059 §2.2), so it is that of an empty page
+            let empty = ArchiveQuery { page: RsmPosition::After(LAST_ID), ..rest.clone() };
+            total = read_page(&entries, &empty)?.count;
+            entries.restrict(&unseen(overlaps, seen));
+        }
         // if the overlaps have changed since the previous page, they are returned from the start
         let cursor = origin.cursor.filter(|cursor| Some(cursor.seen) == paged);
         if let Some(cursor) = cursor.filter(|cursor| cursor.digest == digest(overlaps)) {
@@ -226,13 +245,11 @@ pub(crate) fn select_unseen(
             let earlier = known.previous().map(|previous| first_id..=previous);
             entries.restrict(&earlier.into_iter().chain(unseen(&[], known)).collect::<Vec<_>>());
         }
-        let rest = ArchiveQuery {
-            start: query.start.filter(|_| start.is_none()),
-            after: None,
-            page: if paged.is_some() { RsmPosition::First } else { query.page },
-            ..query.clone()
-        };
-        read_page(&entries, &rest)?
+        let mut page = read_page(&entries, &rest)?;
+        if paged.is_some() {
+            page.count = total.map(|total| total.max(page.entries.len() as u64));
+        }
+        page
     };
     let is_forward = matches!(query.page, RsmPosition::First | RsmPosition::After(_));
     if let Some(last) = page.entries.last().filter(|_| is_forward) {

@@ -129,6 +129,16 @@ fn message_that_comes_into_a_known_overlap_reaches_a_client_with_a_cursor() {
 }
 
 #[test]
+fn page_within_an_overlap_counts_the_earlier_pages_too() {
+    let id = |micros| ArchiveId { micros, dedup_id: micros };
+    let side = Side((1..=5).map(|number| (id(number), number)).collect());
+    let overlaps = [Overlap { first: id(3), last: id(4), until: id(9) }];
+    let query = ArchiveQuery { page: RsmPosition::After(id(4)), max: 9, ..ArchiveQuery::default() };
+    let page = select_unseen(&side, &query, QueryOrigin::default(), &overlaps).expect("a page");
+    assert_eq!((page.entries.len(), page.count), (2, Some(5)));
+}
+
+#[test]
 fn page_across_a_missing_number_has_a_hole() {
     let has_hole_after = |numbers: &[u64], after: u64| {
         let ids = (1..).map(|micros| ArchiveId { micros, dedup_id: 0 });
