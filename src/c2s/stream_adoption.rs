@@ -257,6 +257,13 @@ impl C2sListener {
         if session.is_being_adopted() {
             hold_behind_gap(&session);
         }
+        // it has contested the session of this copy, and now stands in for that one
+        if session.adoption().is_some()
+            && bound >= session.row().bound
+            && session.mirror().is_some_and(|mirror| mirror.copy(|own| counts_agree(own, copy)))
+        {
+            session.apply(StreamEvent::EndContest);
+        }
         // a room's message has the id of its envelope, which is seen also if the message came late
         let queued = BTreeSet::from_iter(copy.stanzas().map(|(_, dedup_id)| dedup_id));
         let gone = copy.seen.iter().filter(|dedup_id| !queued.contains(dedup_id));
@@ -321,5 +328,35 @@ impl C2sListener {
         }
         // the client may have been faster
         session.is_handed_over()
+    }
+}
+
+/// Whether the counts of a client that has used the session `later` mean the same in its predecessor.
+fn counts_agree(earlier: &SessionCopy, later: &SessionCopy) -> bool {
+    let skipped = later.acknowledged.wrapping_sub(earlier.acknowledged) as usize;
+    let mut pairs = earlier.ready.iter().skip(skipped).zip(&later.ready);
+    // a message may have got a stamp in the handover
+    earlier.handled == later.handled
+        && pairs.all(|(one, other)| one.1 == other.1 && (one.1 != 0 || one.0 == other.0))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn copy(handled: u32, acknowledged: u32, ready: &[(&'static str, u64)]) -> SessionCopy {
+        let mut copy = SessionCopy::of_successor(handled, acknowledged, &[]);
+        copy.ready = ready.iter().map(|(stanza, id)| (Bytes::from(*stanza), *id)).collect();
+        copy
+    }
+
+    #[test]
+    fn counts_agree_only_for_the_same_stanzas_in_the_same_places() {
+        let earlier = copy(4, 3, &[("message", 7), ("iq", 0), ("presence", 0)]);
+        assert!(counts_agree(&earlier, &copy(4, 3, &[("stamped message", 7), ("iq", 0)])));
+        assert!(counts_agree(&earlier, &copy(4, 4, &[("iq", 0)])));
+        assert!(!counts_agree(&earlier, &copy(4, 4, &[("presence", 0)])));
+        assert!(!counts_agree(&earlier, &copy(4, 3, &[("message", 8)])));
+        assert!(!counts_agree(&earlier, &copy(5, 3, &[])));
     }
 }

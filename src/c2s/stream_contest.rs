@@ -9,7 +9,7 @@ use jabiru_cluster::services::{Codec, Service, appended};
 use jabiru_router::resumption::SETTLE_TIME_MAX;
 use jabiru_session_manager::session::{BoundSession, SessionNumber, SessionRef};
 use jabiru_session_manager::sessions::STAMP_STEP;
-use jabiru_session_manager::stream_life::{StreamEvent, StreamFacts, StreamRank};
+use jabiru_session_manager::stream_life::{Role, StreamEvent, StreamFacts, StreamRank};
 use jabiru_util::debug;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
@@ -147,8 +147,11 @@ impl C2sListener {
             _ => {}
         }
         sleep(RETRY_PAUSE).await;
+        // the rival's node is lost too, and `merge_copy` has ended the contest
+        let stands_in = verdict.is_err() && session.role() == Role::Offered;
         // the client has resumed the stream elsewhere, and has ended it before the merge
         if session.adoption().is_some()
+            && !stands_in
             && !matches!(verdict, Ok(Verdict::ChallengerStays(_)))
             && is_current()
             && self.sessions.successor_of(session).is_none()
