@@ -5,7 +5,6 @@
 //! under the name `SERVICE/NODE`, so that the nodes of a service spread over the cluster.
 
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use bytes::Bytes;
 use jabiru_router::archive::period::Period;
@@ -18,7 +17,6 @@ use jabiru_store::row::millis_from_hlc;
 use jabiru_store::schema::{AccountTest, IndexTerms, IndexedRow, Place, TableSchema};
 use jabiru_store::table::{OwnerTable, PostcardValue, RowValue};
 use jabiru_util::compact::CompactSort;
-use jabiru_util::unix_time::micros;
 use jabiru_xmpp::jid::{BareJid, Jid};
 use serde::{Deserialize, Serialize};
 
@@ -376,7 +374,8 @@ impl<'a> NodeStore<'a> {
 
     /// The time of the oldest item of a node that has not expired.
     pub(super) fn live_since(&self, node: &str) -> Result<u64, StoreError> {
-        Ok(self.node(node)?.map_or(0, |options| options.live_since(micros(SystemTime::now()))))
+        let options = self.node(node)?;
+        Ok(options.map_or(0, |options| options.live_since(self.durable.cluster_time_micros())))
     }
 
     /// The items of a node that have not expired, with their ids, the latest first.

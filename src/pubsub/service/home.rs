@@ -13,7 +13,7 @@ use jabiru_router::extension::Modules;
 use jabiru_router::request_identity;
 use jabiru_router::route_context::RouteContext;
 use jabiru_store::budget::Payer;
-use jabiru_util::unix_time::micros;
+use jabiru_util::unix_time::{micros, system_time};
 use jabiru_util::{debug, warn};
 use jabiru_xml::element::Element;
 use jabiru_xml::pieces::pieces;
@@ -356,7 +356,8 @@ async fn carry_out(
         actor,
         is_privileged,
         is_repeated: call.purpose == Purpose::UserAgain,
-        now: SystemTime::now(),
+        // a round finds items by their times, and its period is in cluster time
+        now: system_time(Duration::from_micros(modules.durable.cluster_time_micros())),
     };
     let outcome = match (&call.purpose, Job::read(stanza, call.seed)) {
         (Purpose::LastItem, _) => last_item(&cx, from)?,

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use jabiru_cluster::hash::stable_hash;
 use jabiru_cluster::members::ClusterMembers;
@@ -20,7 +20,6 @@ use jabiru_session_manager::session::{BoundSession, CONTINUED};
 use jabiru_store::engine::StoreError;
 use jabiru_util::backoff::Backoff;
 use jabiru_util::supervision::spawn;
-use jabiru_util::unix_time::micros;
 use jabiru_util::warn;
 use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::stanza::Stanza;
@@ -114,7 +113,7 @@ pub(super) fn after_losses(
     before: &Arc<ClusterMembers>,
     now: &ClusterMembers,
 ) {
-    let last = micros(SystemTime::now());
+    let last = router.modules.durable.cluster_time_micros();
     let period = Period { first: last.saturating_sub(UNSENT_MICROS), last };
     let gone =
         before.others().filter(|it| !now.contains(it.node.id) && it.state != NodeState::Leaving);
