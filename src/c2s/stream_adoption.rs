@@ -332,11 +332,13 @@ impl C2sListener {
 }
 
 /// Whether the counts of a client that has used the session `later` mean the same in its predecessor.
+/// The count that `later` has from the client must be one that the predecessor could accept.
 fn counts_agree(earlier: &SessionCopy, later: &SessionCopy) -> bool {
     let skipped = later.acknowledged.wrapping_sub(earlier.acknowledged) as usize;
     let mut pairs = earlier.ready.iter().skip(skipped).zip(&later.ready);
     // a message may have got a stamp in the handover
     earlier.handled == later.handled
+        && skipped <= earlier.ready.len()
         && pairs.all(|(one, other)| one.1 == other.1 && (one.1 != 0 || one.0 == other.0))
 }
 
@@ -358,5 +360,13 @@ mod tests {
         assert!(!counts_agree(&earlier, &copy(4, 4, &[("presence", 0)])));
         assert!(!counts_agree(&earlier, &copy(4, 3, &[("message", 8)])));
         assert!(!counts_agree(&earlier, &copy(5, 3, &[])));
+    }
+
+    #[test]
+    fn counts_agree_only_within_the_queue_of_the_predecessor() {
+        let earlier = copy(4, 3, &[("iq", 0)]);
+        let agrees = |acknowledged| counts_agree(&earlier, &copy(4, acknowledged, &[]));
+        assert_eq!([2, 3, 4, 5].map(agrees), [false, true, true, false]);
+        assert!(counts_agree(&copy(4, u32::MAX, &[("iq", 0)]), &copy(4, 0, &[])));
     }
 }
