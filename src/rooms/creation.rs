@@ -11,6 +11,11 @@ impl Creation {
     /// Of a row whose fields may be from two creations, and of a room that has got the password of another.
     pub(super) const MIXED: Self = Self(u32::MAX);
 
+    /// Whether both are known to be one room. Any two rooms may be [`Self::MIXED`].
+    pub(super) fn is_same_as(self, other: Self) -> bool {
+        self == other && self != Self::MIXED
+    }
+
     pub(super) fn random() -> Self {
         Self((rand::random::<u32>() >> 1).max(1))
     }

@@ -233,7 +233,7 @@ pub(super) fn may_have_strangers(open: &RoomState, other: &RoomState) -> bool {
     is_open_namesake(open, other)
         || settings.is_persistent
             && !settings.is_private()
-            && open.home.creation != other.home.creation
+            && !open.home.creation.is_same_as(other.home.creation)
             && !open.shares_steps_with(other)
 }
 

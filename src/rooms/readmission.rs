@@ -11,6 +11,7 @@ use jabiru_session_manager::session::SessionRef;
 use jabiru_xmpp::jid::Jid;
 
 use crate::affiliation::Role;
+use crate::creation::Creation;
 use crate::handler::finish_step;
 use crate::merge::entry_role;
 use crate::room_parts::{LostSession, Occupant, OccupantSession};
@@ -121,7 +122,7 @@ pub(super) fn readmit(
         return None;
     }
     // a guest of the same owner's open namesake has never given the password
-    let is_stranger = lost.creation != state.home.creation.0
+    let is_stranger = !state.home.creation.is_same_as(Creation(lost.creation))
         && !lost.was_private
         && !state.stored.affiliations.contains_key(&lost.occupant.account);
     if is_stranger && !state.stored.settings.password.is_empty() {

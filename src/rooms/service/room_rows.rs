@@ -436,7 +436,8 @@ impl MucService {
                     if !state.exists() {
                         state.home.creation = creation;
                     }
-                    let is_same = state.founder == founder && state.home.creation == creation;
+                    let is_same =
+                        state.founder == founder && creation.is_same_as(state.home.creation);
                     if let Some(step) =
                         follow_founder(state, (&room, founder), is_displaced, dedup_id)
                     {

@@ -437,6 +437,30 @@ fn lost_guest_gets_behind_a_merged_password_only_in_the_same_room() {
 }
 
 #[test]
+fn lost_guest_of_a_mixed_room_gets_behind_a_password_only_if_it_had_one() {
+    for (is_private, is_row) in [(true, true), (false, true), (true, false), (false, false)] {
+        let mut state = RoomScenario::with_occupants("persistentroom=1", &["ann", "bob"]).state;
+        state.home.creation = Creation::MIXED;
+        let mut lost = state.lost_sessions(|known| known == session_ref("bob")).remove(0);
+        lost.was_private = is_private;
+        state.apply(&RoomChange::Left("bob".into()));
+        let known = state.stored.clone();
+        let mut other = RoomState::new(state.jid.clone(), known.clone());
+        other.home.creation = Creation(1);
+        other.begin_fork("n1");
+        let mut settings = known.settings.clone();
+        settings.password = "word".into();
+        other.apply(&RoomChange::Settings(settings));
+        if is_row {
+            merge_row(&mut state, &known, &other.stored, false, 5_000);
+        } else {
+            merge_replicas(&mut state, other, 5_000);
+        }
+        assert_eq!(readmit(&mut state, lost, 5_001).is_some(), is_private, "{is_row}");
+    }
+}
+
+#[test]
 fn temporary_room_becomes_the_stored_room() {
     let mut scenario = RoomScenario::new();
     scenario.enter("bob");
