@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use jabiru_pubsub::pep::bookmarks;
-use jabiru_pubsub::pep::late_events::ItemChange;
+use jabiru_pubsub::pep::late_events::{ItemChange, in_cluster_time};
 use jabiru_pubsub::pep::store::PepStore;
 use jabiru_router::extension::{Answer, Extension, ExtensionInfo, IqContext, IqReply, IqResult};
 use jabiru_store::change::DurableChange;
@@ -92,6 +92,7 @@ impl PrivateXmlStorage {
         if elements.is_empty() {
             return Err(StanzaCondition::NotAcceptable.into());
         }
+        let cx = &in_cluster_time(cx);
         let stored = cx.modules.durable.load(account.as_str()).await?.all(&PRIVATE_XML)?;
         let mut sizes: BTreeMap<String, usize> =
             stored.into_iter().map(|(name, element)| (name, element.len())).collect_map();

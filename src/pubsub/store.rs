@@ -5,6 +5,7 @@
 //! under the name `SERVICE/NODE`, so that the nodes of a service spread over the cluster.
 
 use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use jabiru_router::archive::period::Period;
@@ -17,6 +18,7 @@ use jabiru_store::row::millis_from_hlc;
 use jabiru_store::schema::{AccountTest, IndexTerms, IndexedRow, Place, TableSchema};
 use jabiru_store::table::{OwnerTable, PostcardValue, RowValue};
 use jabiru_util::compact::CompactSort;
+use jabiru_util::unix_time::system_time;
 use jabiru_xmpp::jid::{BareJid, Jid};
 use serde::{Deserialize, Serialize};
 
@@ -722,6 +724,11 @@ fn names_subscriber(key: &[u8], _: &[u8], is_account: AccountTest<'_>) -> bool {
 fn names_affiliate(key: &[u8], value: &[u8], is_account: AccountTest<'_>) -> bool {
     postcard::from_bytes(value).ok() != Some(Affiliation::Outcast)
         && names_subscriber(key, value, is_account)
+}
+
+/// The clock of items, and of every time that is compared with that of an item.
+pub fn cluster_time(durable: &DurableTables) -> SystemTime {
+    system_time(Duration::from_micros(durable.cluster_time_micros()))
 }
 
 #[cfg(test)]

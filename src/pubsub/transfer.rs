@@ -2,14 +2,13 @@
 //! node is in a `<pubsub-node/>`, in the form that XEP-0227 §4.10 has for the nodes of accounts.
 
 use std::collections::BTreeMap;
-use std::time::SystemTime;
 
 use jabiru_accounts::access_model::AccessModel;
 use jabiru_feature_base::operator::import::{DomainImport, Importer, fields};
 use jabiru_feature_base::operator::import_elements::PIE_JABIRU;
 use jabiru_store::change::DurableChange;
 use jabiru_store::engine::StoreError;
-use jabiru_util::unix_time::{micros, now_millis};
+use jabiru_util::unix_time::now_millis;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::namespaces::{DATA, PUBSUB, PUBSUB_OWNER};
@@ -90,8 +89,8 @@ pub fn imported_publisher(item: &Element) -> Option<Publisher> {
     Some(Publisher { jid, verified_millis: now_millis() })
 }
 
-pub(super) fn importer(_: &DomainImport<'_>) -> Result<Importer, StoreError> {
-    let mut time = micros(SystemTime::now());
+pub(super) fn importer(import: &DomainImport<'_>) -> Result<Importer, StoreError> {
+    let mut time = import.modules.durable.cluster_time_micros();
     Ok(Box::new(move |import, element| {
         let service = element.attribute("service").unwrap_or_default();
         let mut changes = Vec::new();

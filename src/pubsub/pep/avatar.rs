@@ -26,7 +26,7 @@ use jabiru_xmpp::stanza::Stanza;
 use sha1::{Digest, Sha1};
 
 use crate::options::NodeOptions;
-use crate::pep::late_events::ItemChange;
+use crate::pep::late_events::{ItemChange, in_cluster_time};
 use crate::pep::may_read;
 use crate::pep::store::PepStore;
 use crate::store::Item;
@@ -307,6 +307,7 @@ pub async fn publish_from_vcard(
     account: &BareJid,
     vcard: &Raw,
 ) -> Result<Vec<Effect>, StanzaError> {
+    let cx = &in_cluster_time(cx);
     let store = PepStore::of(&cx.modules.durable, account);
     let before = published_avatar(&store)?;
     let parts = children(vcard).unwrap_or_default();

@@ -18,7 +18,7 @@ use jabiru_xmpp::stanza::Stanza;
 use crate::errors::{precondition_error, pubsub_error};
 use crate::node::{NodeContext, NodeLimits, NodeRules, Outcome};
 use crate::options::{InvalidOptions, NodeOptions};
-use crate::pep::late_events::ItemChange;
+use crate::pep::late_events::{ItemChange, in_cluster_time};
 use crate::pep::store::PepStore;
 use crate::pep::{Pep, avatar, bookmarks, displayed_sync, notifier};
 use crate::request::PubsubRequest;
@@ -119,6 +119,7 @@ impl Pep {
         request: PubsubRequest,
     ) -> IqResult {
         use PubsubRequest as R;
+        let cx = &in_cluster_time(cx);
         let store = PepStore::of(&cx.modules.durable, account);
         let removes_items =
             matches!(request, R::Retract { .. } | R::Delete { .. } | R::Purge { .. });

@@ -10,10 +10,16 @@ use jabiru_xmpp::stanza::Stanza;
 use crate::options::NodeOptions;
 use crate::pep::store::PepStore;
 use crate::request::PubsubRequest;
+use crate::store::cluster_time;
 use crate::xml::{self, NodeEvent};
 
 /// Builds an event that follows those of a change.
 type Sequel = fn(&PepStore<'_>) -> Result<Effect, StoreError>;
+
+/// The context for a request that may store items: its time is [`cluster_time`].
+pub fn in_cluster_time<'a>(cx: &IqContext<'a>) -> IqContext<'a> {
+    IqContext { now: cluster_time(&cx.modules.durable), ..*cx }
+}
 
 /// What a request is about to do to the items of a node.
 #[derive(Debug, Default)]
@@ -45,7 +51,8 @@ impl ItemChange {
         change
     }
 
-    /// Sees to the events if the change is made in spite of `error`, which is returned.
+    /// Sees to the events if the change is made in spite of `error`, which is returned. `cx` is the
+    /// one from [`in_cluster_time`] that has dated the items.
     pub fn failed(
         self,
         cx: &IqContext<'_>,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
@@ -13,7 +13,6 @@ use jabiru_router::extension::Modules;
 use jabiru_router::request_identity;
 use jabiru_router::route_context::RouteContext;
 use jabiru_store::budget::Payer;
-use jabiru_util::unix_time::{micros, system_time};
 use jabiru_util::{debug, warn};
 use jabiru_xml::element::Element;
 use jabiru_xml::pieces::pieces;
@@ -40,7 +39,7 @@ use crate::service::ledger::{self, Link};
 use crate::service::missed_events::event_id;
 use crate::service::open_calls::{OpenCall, is_awaited};
 use crate::service::{Pubsub, fan_out, orphans};
-use crate::store::RowOwner;
+use crate::store::{RowOwner, cluster_time};
 
 /// Carries out a request at the home node of its node. Only an operator gets the answer this way.
 const REQUEST: Service<NodeCall, Option<Bytes>> =
@@ -66,7 +65,7 @@ struct NodeCall {
     node: String,
     stanza: Bytes,
     purpose: Purpose,
-    /// A random number and the time in microseconds since 1970, by which a call that is repeated
+    /// A random number and cluster time in microseconds, by which a call that is repeated
     /// after the loss of a home node has no second effect.
     seed: u128,
     time: u64,
@@ -170,7 +169,7 @@ pub(super) async fn call(
     seed: u128,
     followers: &[Arc<QueuedStanza>],
 ) -> Result<Option<Bytes>, StanzaError> {
-    let (time, _open) = (micros(SystemTime::now()), OpenCall::begin(modules, seed));
+    let (time, _open) = (modules.durable.cluster_time_micros(), OpenCall::begin(modules, seed));
     let followers = followers.iter().map(|next| (next.stanza.write(), next.seed)).collect();
     let (name, stanza) = (node.name().to_owned(), stanza.write());
     let mut call = NodeCall { node: name, stanza, purpose, seed, time, followers };
@@ -357,7 +356,7 @@ async fn carry_out(
         is_privileged,
         is_repeated: call.purpose == Purpose::UserAgain,
         // a round finds items by their times, and its period is in cluster time
-        now: system_time(Duration::from_micros(modules.durable.cluster_time_micros())),
+        now: cluster_time(&modules.durable),
     };
     let outcome = match (&call.purpose, Job::read(stanza, call.seed)) {
         (Purpose::LastItem, _) => last_item(&cx, from)?,

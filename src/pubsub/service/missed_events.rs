@@ -20,6 +20,7 @@ use jabiru_session_manager::session::{BoundSession, CONTINUED};
 use jabiru_store::engine::StoreError;
 use jabiru_util::backoff::Backoff;
 use jabiru_util::supervision::spawn;
+use jabiru_util::unix_time::now_millis;
 use jabiru_util::warn;
 use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::stanza::Stanza;
@@ -217,7 +218,9 @@ async fn deliver(
             let Some(sessions) = by_account.get(to.bare_str()) else { continue };
             let subscribed = store.subscribed_millis(owner.node(), &to.bare())?;
             for session in sessions.iter().filter(|it| notifications::reaches(to, &it.row())) {
-                let since = subscribed.max(session.login_millis());
+                let age = now_millis().saturating_sub(session.login_millis());
+                let login = modules.durable.cluster_time_millis().saturating_sub(age);
+                let since = subscribed.max(login);
                 let due = &events[events.partition_point(|event| event.time / 1_000 <= since)..];
                 write(router, (due, &noted), (session, to), cause);
             }

@@ -43,7 +43,9 @@ pub(super) fn serve(router: &Arc<Router>) {
     });
 }
 
-/// Whether `caller` waits for the request that it made at `time`, in microseconds since 1970.
+/// Whether `caller` waits for the request that it made at `time`, in microseconds of cluster time.
+/// The system clock judges its age, because cluster time stands still with a suspended machine. A wrong
+/// clock costs a question.
 pub(super) async fn is_awaited(router: &Router, caller: NodeId, seed: u128, time: u64) -> bool {
     caller == router.me()
         || micros(SystemTime::now()).abs_diff(time) <= FRESH_MICROS_MAX
