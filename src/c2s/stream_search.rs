@@ -455,6 +455,9 @@ impl C2sListener {
             );
             Successor::Remote
         };
+        if *purpose != Purpose::Merge {
+            self.router.adoption.hand_requests_over(&session);
+        }
         session.apply(StreamEvent::HandOver(successor));
         let (acknowledged, mut items) = (window.acknowledged(), window.take_all());
         let suspension = session.suspension();

@@ -39,8 +39,8 @@ impl MucService {
         is_withdrawn
     }
 
-    /// Whether `stanza` is a request to a room from a client that has gone on at one of `given_up_by`.
-    /// It has then repeated the request or has got an error. At another node, it still waits.
+    /// Whether `stanza` is a request to a room from a client that has gone on at one of `given_up_by` during
+    /// the absence. It has then repeated the request or has got an error. Otherwise it still waits.
     async fn has_requester_moved(&self, stanza: &Stanza, given_up_by: &[NodeId]) -> bool {
         let (Some(from), Some(to)) = (&stanza.from, &stanza.to) else { return false };
         let is_of_client = from.resource().is_some() && self.modules.serves(from.domain());
@@ -54,6 +54,9 @@ impl MucService {
             if session.role().has_stream() {
                 return false;
             }
+        }
+        if self.router.adoption.absences.is_client_waiting(from) {
+            return false;
         }
         let entries = self.modules.sessions.of(from.bare_str());
         entries.iter().any(|it| *it.row.jid == *from.as_str() && given_up_by.contains(&it.owner))

@@ -26,6 +26,7 @@ use jabiru_util::supervision::{for_each_caught, spawn};
 use jabiru_util::task::TaskSet;
 use jabiru_util::{info, warn};
 use jabiru_xmpp::error::{StreamCondition, StreamError};
+use jabiru_xmpp::jid::Jid;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{OnceCell, watch};
 use tokio::time::sleep;
@@ -56,6 +57,10 @@ const BACKLOG_BYTES_MAX: usize = 4 << 20;
 /// Maximum number of absent nodes that are remembered: the maximum size of a cluster. The one with
 /// the lowest id is forgotten first.
 const ABSENCES_MAX: usize = 256;
+
+/// Maximum size of [`Absences::waiting_clients`]. A room may leave the request of a further client without an
+/// answer, if it has waited there since before a freeze. This is an unmeasured default.
+const WAITING_CLIENTS_MAX: usize = 1_024;
 
 /// How long a session waits for its merge. A merge takes a few round trips. This is an
 /// unmeasured default, below the time for which a client waits for `<resumed/>`.
@@ -88,6 +93,8 @@ pub struct Absences {
     report_count: AtomicUsize,
     /// When the latest report of each node has arrived, for [`RECORD_TIME_MAX`].
     reported_at: Mutex<HashMap<NodeId, Instant>>,
+    /// The clients whose streams have left this node with open requests since the latest report.
+    waiting_clients: Mutex<BTreeSet<Jid>>,
     backlog_warning: Mutex<LogRateLimiter>,
 }
 
@@ -107,6 +114,7 @@ impl Absences {
             given_up_count: AtomicUsize::new(0),
             report_count: AtomicUsize::new(0),
             reported_at: Mutex::default(),
+            waiting_clients: Mutex::default(),
             backlog_warning: Mutex::default(),
         })
     }
@@ -274,6 +282,18 @@ impl Absences {
         reported_at.iter().filter(|(_, at)| **at > start).map(|(node, _)| *node).collect()
     }
 
+    pub(super) fn note_waiting_client(&self, jid: &Jid) {
+        let mut clients = self.waiting_clients.lock();
+        if clients.len() < WAITING_CLIENTS_MAX {
+            clients.insert(jid.clone());
+        }
+    }
+
+    /// Whether the client `jid` has left this node only after its return, and so still waits for its answers.
+    pub fn is_client_waiting(&self, jid: &Jid) -> bool {
+        self.waiting_clients.lock().contains(jid)
+    }
+
     /// Waits until the members that may have taken this node for lost have said so.
     pub async fn wait_for_reports(&self) {
         let _ = self.unreported_count.subscribe().wait_for(|count| *count == 0).await;
@@ -336,6 +356,7 @@ impl Absences {
             reported_at.retain(|_, at| at.elapsed() < RECORD_TIME_MAX);
             reported_at.insert(from, Instant::now());
         }
+        self.waiting_clients.lock().clear();
         self.backups.begin_anew(from);
         // a node that was frozen has lost no other, and does not know that they have given it up too
         self.hold_until_reported(None);

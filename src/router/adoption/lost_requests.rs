@@ -18,10 +18,16 @@ use jabiru_xmpp::stanza::Stanza;
 use super::Adoption;
 
 impl Adoption {
-    /// For an adopted session that has all that was on its way to the lost node.
-    pub(super) fn fail_open_requests(&self, session: &BoundSession) {
+    /// To be called before a successor takes the stream of `session`, except in a merge. An adopted session
+    /// fails no request earlier: its original may come back, keep the client, and answer.
+    pub fn hand_requests_over(&self, session: &BoundSession) {
+        let is_adopted = session.adoption().is_some();
         for request in self.open_requests(session) {
-            fail(session, &request);
+            if is_adopted || !self.modules.cluster.members().contains(request.node) {
+                fail(session, &request);
+            } else {
+                self.absences.note_waiting_client(session.jid.as_jid());
+            }
         }
     }
 

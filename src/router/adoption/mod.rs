@@ -441,7 +441,6 @@ impl Adoption {
             return;
         }
         if session.adoption().is_some() {
-            self.fail_open_requests(session);
             // another node has adopted its predecessor, whose stanzas come first
             if let Some(node) = self.node_of_predecessor(session)
                 && node != self.router.me()

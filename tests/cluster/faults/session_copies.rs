@@ -422,6 +422,51 @@ fn open_request_gets_an_error_if_its_node_is_lost_after_a_resumption() {
     assert_eq!(phone.received.matches("id='form'").count(), 1, "{}", phone.received);
 }
 
+/// The request waits at the node of the stream, which does not reach the room's node.
+#[test]
+fn open_request_gets_no_error_if_its_client_stays_at_a_frozen_node() {
+    simulated!(0..2);
+    let (hosts, nodes, [home, own, other]) = start(ROMEO, "");
+    let room = room_at(&nodes, other);
+    let mut juliet = juliet(&nodes, other);
+    juliet.send((enter_room(&room, "Juliet") + &open_room(&room)).as_bytes());
+    juliet.read_until("id='open'");
+    let mut phone = device(&nodes, own, "phone");
+    let query = "<query xmlns='http://jabber.org/protocol/disco#info'/>";
+    let request = |id: &str| format!("<iq type='get' id='{id}' to='{room}'>{query}</iq>");
+    hosts.cut(own, other);
+    phone.raw.send(request("first").as_bytes());
+    sleep(GAP);
+    nodes.list[own].signal("-STOP");
+    wait_for("the adoption begins", || nodes.list[home].log().contains("adopted sessions"));
+    sleep(10 * GAP);
+    hosts.heal(other);
+    nodes.list[own].signal("-CONT");
+    nodes.wait_until_all_agree();
+    phone.read_until("id='first'");
+    phone.raw.send(request("last").as_bytes());
+    phone.read_until("id='last'");
+    assert!(!phone.received.contains("send the request again"), "{}", phone.received);
+    assert_eq!(phone.received.matches("id='first'").count(), 1, "{}", phone.received);
+}
+
+/// The same, but the node is killed.
+#[test]
+fn open_request_gets_an_error_when_its_adopted_session_is_resumed() {
+    simulated!(0..2);
+    let (hosts, mut nodes, [home, own, other]) = start(ROMEO, "");
+    let room = room_at(&nodes, other);
+    let mut phone = device(&nodes, own, "phone");
+    hosts.cut(own, other);
+    let query = "<query xmlns='http://jabber.org/protocol/disco#info'/>";
+    phone.raw.send(format!("<iq type='get' id='first' to='{room}'>{query}</iq>").as_bytes());
+    sleep(GAP);
+    nodes.list[own].kill();
+    resume(&mut phone, &nodes, if seed() % 2 == 1 { other } else { home });
+    phone.read_until("send the request again");
+    assert_eq!(phone.received.matches("id='first'").count(), 1, "{}", phone.received);
+}
+
 /// A room whose home node is the node `at`.
 fn room_at(nodes: &Nodes, at: usize) -> String {
     let names = [0, 1, 2].map(|at| nodes.list[at].name.parse::<NodeName>().expect("a name"));
