@@ -9,13 +9,14 @@
 
 use bytes::Bytes;
 use jabiru_cluster::node::NodeId;
+use jabiru_cluster::protocol::Protocol;
 use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::congestion::is_from_own_account;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
 use jabiru_session_manager::offline_rules::is_query_result;
 use jabiru_session_manager::session::{
-    BoundSession, SessionRef, SessionWriteError, SessionWriteOutcome,
+    BoundSession, RESUMABLE, SessionRef, SessionWriteError, SessionWriteOutcome,
 };
 use jabiru_session_manager::written_stanza::written_attribute;
 use jabiru_store::engine::StoreError;
@@ -28,7 +29,9 @@ use jabiru_xmpp::stanza::Stanza;
 use smallvec::SmallVec;
 
 use crate::Router;
-use crate::envelope::{EnvelopeCommand, EnvelopeHeader, SessionRefs, StanzaEnvelopeToken};
+use crate::envelope::{
+    EnvelopeCommand, EnvelopeHeader, SafeWhen, SessionRefs, StanzaEnvelopeToken,
+};
 use crate::extension::{CopySide, Effect};
 use crate::route_context::RouteContext;
 
@@ -101,11 +104,20 @@ impl Router {
                 let command = EnvelopeCommand::Sessions(session_refs.clone());
                 let header =
                     EnvelopeHeader { command, hops: context.hops + 1, dedup_id: context.dedup_id };
+                let is_awaited =
+                    is_message && (!context.receipt.is_empty() || context.token.is_awaited());
+                let safe_when = match &stanza.to {
+                    Some(to) if is_awaited => {
+                        self.safe_when(to.bare_str(), owner, &session_refs, &bytes)
+                    }
+                    _ => SafeWhen::Received,
+                };
                 let envelope_token = StanzaEnvelopeToken::with_receipt(
                     context.token.share(),
                     context.time,
                     context.transit.clone(),
                     context.receipt.clone(),
+                    safe_when,
                 );
                 self.modules.cluster.deliver_with_token(owner, header.pack(&bytes), envelope_token);
             }
@@ -116,6 +128,32 @@ impl Router {
             self.hold_until_mirrored(&session_refs, &receipt);
         } else {
             context.token.forwarded();
+        }
+    }
+
+    /// From when `message` is safe, which goes to those of the sessions of `account` that are on `node`.
+    /// The sender waits for a session's copy if that node then releases it ([`Self::queue_for_client`]),
+    /// which a node of 0.2.0 never does.
+    fn safe_when(
+        &self,
+        account: &str,
+        node: NodeId,
+        session_refs: &[SessionRef],
+        message: &[u8],
+    ) -> SafeWhen {
+        let entries = self.modules.cluster.tables().sessions.find_reachable(account);
+        let has_copy = entries.iter().any(|entry| {
+            entry.owner == node
+                && entry.row.flags & RESUMABLE != 0
+                && session_refs.contains(&SessionRef { owner: node, number: entry.number })
+        });
+        if has_copy
+            && self.modules.cluster.members().version() >= Protocol::V5
+            && (!self.archive().is_on() || self.is_safe_in_queue(account, message))
+        {
+            SafeWhen::Processed
+        } else {
+            SafeWhen::Received
         }
     }
 
@@ -313,9 +351,10 @@ impl Router {
                 && bytes.starts_with(b"<message")
                 && matches!(token.of_sender().duty(), Some(Duty::Ack(..)))
         };
+        let account = session.jid.as_jid().bare_str();
         let Some(mirror) = session
             .mirror()
-            .filter(|_| has_sender && (self.is_safe_in_queue(session, &bytes) || is_kept_here()))
+            .filter(|_| has_sender && (self.is_safe_in_queue(account, &bytes) || is_kept_here()))
         else {
             return sessions.write_to(session, bytes, token, dedup_id);
         };
@@ -336,11 +375,11 @@ impl Router {
         Ok(outcome)
     }
 
-    /// Whether a stanza is a message for which the memory of two nodes is enough. A text that no
-    /// archive has would be lost with them, so it goes to the mailbox if it is not acknowledged.
+    /// Whether a stanza for `account` is a message for which the memory of two nodes is enough. A text
+    /// that no archive has would be lost with them, so it goes to the mailbox if it is not acknowledged.
     /// Without archives, all but receipts (XEP-0184) and markers (XEP-0333) count as texts.
-    pub(crate) fn is_safe_in_queue(&self, session: &BoundSession, stanza: &[u8]) -> bool {
-        let account = session.jid.as_jid().bare_str().as_bytes();
+    pub(crate) fn is_safe_in_queue(&self, account: &str, stanza: &[u8]) -> bool {
+        let account = account.as_bytes();
         let tags = || memchr::memrchr_iter(b'<', stanza).map(|at| &stanza[at..]);
         let is_own_id = |tag: &[u8]| {
             tag.starts_with(b"<stanza-id ") && written_attribute(tag, b" by='") == account

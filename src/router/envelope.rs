@@ -235,6 +235,17 @@ pub struct EnvelopeHeader {
 /// addresses, or of many sessions, are larger.
 const SMALL_HEADER_BYTES: usize = 128;
 
+/// From when the message in an envelope is safe, so that its sender may be acknowledged.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum SafeWhen {
+    /// The receiving node has it in memory. It may wait for a client before it acknowledges the envelope.
+    #[default]
+    Received,
+    /// The receiving node has acknowledged the envelope, because the offline store or the copies of the
+    /// sessions have the message.
+    Processed,
+}
+
 /// Data that the sending node keeps with an envelope until the receiving node acknowledges it:
 /// mainly the delivery token of the stanza in the envelope.
 #[derive(Debug, Default)]
@@ -248,13 +259,10 @@ pub(super) struct StanzaEnvelopeToken {
     pub(super) time: u64,
     /// Ends when the receiving node has the envelope.
     transit: Mutex<Transit>,
-    /// Holds back the acknowledgement to the sender. Ends when the receiving node has the envelope,
-    /// or has processed it if both may fail together and no third one keeps the message. A returned
-    /// envelope keeps it.
+    /// Holds back the acknowledgement to the sender until the message is safe. Receipt is not enough
+    /// if both nodes may fail together and no third one keeps the message. A returned envelope keeps it.
     pub(super) receipt: Mutex<Transit>,
-    /// Whether the message goes to the offline store. Its sender is then not told that it is safe
-    /// just because two nodes have it in memory.
-    is_for_store: bool,
+    safe_when: SafeWhen,
 }
 
 impl EnvelopeObserver for StanzaEnvelopeToken {
@@ -265,13 +273,15 @@ impl EnvelopeObserver for StanzaEnvelopeToken {
     fn on_copied_within_zone(&self) {
         drop(std::mem::take(&mut *self.transit.lock()));
         // the node that has sent the message keeps it, and waits by itself if it is in this zone too
-        if !self.is_for_store && matches!(self.token.of_sender().duty(), Some(Duty::Ack(..))) {
+        if self.safe_when == SafeWhen::Received
+            && matches!(self.token.of_sender().duty(), Some(Duty::Ack(..)))
+        {
             drop(std::mem::take(&mut *self.receipt.lock()));
         }
     }
 
     fn on_copied(&self) {
-        if !self.is_for_store {
+        if self.safe_when == SafeWhen::Received {
             self.token.note_replicated();
             drop(std::mem::take(&mut *self.receipt.lock()));
         }
@@ -296,22 +306,22 @@ impl StanzaEnvelopeToken {
 
     /// Like [`Self::envelope_token`], for a message that the receiving node is to store.
     pub(super) fn for_store(token: DeliveryToken, receipt: Transit) -> EnvelopeToken {
-        let receipt = Mutex::new(receipt);
-        EnvelopeToken::of(Self { token, receipt, is_for_store: true, ..Self::default() })
+        Self::with_receipt(token, 0, Transit::default(), receipt, SafeWhen::Processed)
     }
 
     /// Like [`Self::envelope_token`], for a message that was sent at `time`, in microseconds since
     /// 1970. `transit` is kept until the receiving node has the envelope.
     pub(super) fn with_time(token: DeliveryToken, time: u64, transit: Transit) -> EnvelopeToken {
-        Self::with_receipt(token, time, transit, Transit::default())
+        Self::with_receipt(token, time, transit, Transit::default(), SafeWhen::Received)
     }
 
-    /// Like [`Self::with_time`], for a message to sessions, whose sender waits for `receipt`.
+    /// Like [`Self::with_time`], for a message whose sender waits for `receipt`.
     pub(super) fn with_receipt(
         token: DeliveryToken,
         time: u64,
         transit: Transit,
         receipt: Transit,
+        safe_when: SafeWhen,
     ) -> EnvelopeToken {
         if token.duty().is_none() && time == 0 && transit.is_empty() && receipt.is_empty() {
             return EnvelopeToken::default();
@@ -321,7 +331,7 @@ impl StanzaEnvelopeToken {
             time,
             transit: Mutex::new(transit),
             receipt: Mutex::new(receipt),
-            is_for_store: false,
+            safe_when,
         })
     }
 }

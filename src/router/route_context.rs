@@ -42,8 +42,8 @@ pub struct RouteContext {
     /// same addresses may be waiting for that.
     pub transit: Transit,
     /// Holds back the acknowledgement to a message's sender, who does not send it again after that.
-    /// Kept until each session has the message on a node other than this one, and until it is in the
-    /// offline store, if it goes there.
+    /// Kept until the copy of each session has the message, or else the session's node, and until it is in
+    /// the offline store, if it goes there.
     pub receipt: Transit,
     /// Whether the message is in the queues of sleeping sessions, and only has to reach the mailbox.
     pub is_queued: bool,

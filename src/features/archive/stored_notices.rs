@@ -1,8 +1,8 @@
 //! Tells the node where a message has entered the cluster that the message is on the disks of its
-//! archive, at the nodes of its sessions, and in the offline store if it goes there. That node then
-//! acknowledges the message to its client.
+//! archive, at the nodes of its sessions and in their copies, and in the offline store if it goes
+//! there. That node then acknowledges the message to its client.
 //!
-//! The acknowledgement of the envelope says the same, but it also waits for the recipient's client.
+//! The acknowledgement of the envelope says the same, but it can also wait for the recipient's client.
 //! It is the fallback if a notice is lost.
 
 use std::sync::Arc;

@@ -22,7 +22,7 @@ use super::adoptees::{Adoptees, Recipients};
 use super::{AdoptedSessions, Adoption, Loss, Stage};
 use crate::Router;
 use crate::domain_service::{Adopted, ReturnedEnvelope, retry_context};
-use crate::envelope::{EnvelopeCommand, EnvelopeHeader, StanzaEnvelopeToken};
+use crate::envelope::{EnvelopeCommand, EnvelopeHeader, SafeWhen, StanzaEnvelopeToken};
 use crate::extension::{AccountJob, Effect, Modules, RequestAnswer, RouterHandle};
 
 /// Whether an envelope with this command has stanzas for sessions of the receiving node.
@@ -115,7 +115,14 @@ impl Adoption {
             return;
         }
         let envelope = EnvelopeHeader::new(EnvelopeCommand::ForAdopted(lost), 1).pack(envelope);
-        let token = StanzaEnvelopeToken::with_receipt(token, 0, Transit::default(), receipt);
+        // an adopted session gets its copy only after these envelopes
+        let token = StanzaEnvelopeToken::with_receipt(
+            token,
+            0,
+            Transit::default(),
+            receipt,
+            SafeWhen::Received,
+        );
         self.modules.cluster.deliver_with_token(to, envelope, token);
     }
 

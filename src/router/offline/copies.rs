@@ -95,7 +95,7 @@ impl OfflineMessages {
         let Some(Duty::Mirrored(duty)) = item.token.of_sender().duty() else { return None };
         let is_text = !self.router.archive().is_on()
             && !item.token.needs_ack()
-            && !self.router.is_safe_in_queue(session, &item.bytes)
+            && !self.router.is_safe_in_queue(session.jid.as_jid().bare_str(), &item.bytes)
             && is_worth_storing(item);
         is_text.then_some(duty)
     }

@@ -29,7 +29,9 @@ use jabiru_xmpp::stanza::Stanza;
 use super::OfflineMessages;
 use super::copies::{PendingOfflineCopies, is_worth_storing, release_when_mirrored};
 use crate::dispatch::{dedup_id, owner_nodes};
-use crate::envelope::{EnvelopeCommand, EnvelopeHeader, SessionRefs, StanzaEnvelopeToken};
+use crate::envelope::{
+    EnvelopeCommand, EnvelopeHeader, SafeWhen, SessionRefs, StanzaEnvelopeToken,
+};
 use crate::extension::{CopySide, Effect};
 use crate::older_nodes::report::FOR_ALL;
 use crate::older_nodes::sleepers;
@@ -130,10 +132,10 @@ impl OfflineMessages {
                 self.router.hold_until_mirrored(&to, &context.receipt);
                 continue;
             }
-            let command = if self.are_queues_complete() {
-                EnvelopeCommand::Stored(to.clone())
+            let (command, safe_when) = if self.are_queues_complete() {
+                (EnvelopeCommand::Stored(to.clone()), SafeWhen::Processed)
             } else {
-                EnvelopeCommand::Sessions(to.clone())
+                (EnvelopeCommand::Sessions(to.clone()), SafeWhen::Received)
             };
             let envelope = EnvelopeHeader { command, hops: 1, dedup_id }.pack(&bytes);
             let token = StanzaEnvelopeToken::with_receipt(
@@ -141,6 +143,7 @@ impl OfflineMessages {
                 context.time,
                 context.transit.clone(),
                 context.receipt.clone(),
+                safe_when,
             );
             self.modules.cluster.deliver_with_token(owner, envelope, token);
         }

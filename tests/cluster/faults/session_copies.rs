@@ -229,6 +229,37 @@ fn sender_is_not_released_between_the_loss_of_a_backup_node_and_the_next_copy() 
     reader.read_until("id='kept'");
 }
 
+/// The session is older than its account's home node, so its copy is on a node that the message does not pass.
+/// With odd seeds, the message does not pass the home node either.
+#[test]
+fn acknowledged_message_is_in_the_copy_if_all_nodes_that_it_has_passed_are_lost() {
+    simulated!(0..2);
+    let (hosts, mut nodes, [home, backup, other, own]) = start_four();
+    nodes.list[home].stop();
+    nodes.wait_until_all_agree();
+    let mut phone = device(&nodes, own, "phone");
+    nodes.list[home].start();
+    nodes.wait_until_all_agree();
+    let mut juliet = with_acks(juliet(&nodes, other));
+    send_numbered(&mut juliet, ROMEO, 1);
+    phone.read_until("word 1.");
+    wait_for("the first message is acknowledged", || acknowledged(&mut juliet) == "1");
+    sleep(GAP);
+
+    hosts.cut(own, backup);
+    let kind = if seed() % 2 == 1 { "headline" } else { "chat" };
+    let content = "<note xmlns='urn:example:note'/>";
+    let message =
+        format!("<message to='{ROMEO}/phone' type='{kind}' id='kept'>{content}</message>");
+    juliet.send(message.as_bytes());
+    wait_for("the message is acknowledged", || acknowledged(&mut juliet) == "2");
+    for at in [own, home, other] {
+        nodes.list[at].lose_power();
+    }
+    resume(&mut phone, &nodes, backup);
+    phone.read_until("id='kept'");
+}
+
 /// Moves the phone from the first node to the second, and cuts the link between them. Some stanzas are then only
 /// in the copy of the first session, and later ones only in that of the second. Returns their number.
 fn stall_handover(
