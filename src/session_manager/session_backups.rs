@@ -57,6 +57,11 @@ pub struct SessionBackups {
     /// Makes an envelope reach [`Self::receive`].
     header: Bytes,
     /// At most one for each node, and those that have failed, until their sessions have other links.
+    ///
+    /// What a link holds or has postponed has no limit of its own, because dropping it would confirm a
+    /// stanza that no copy has. Its senders bound it. Another node's envelopes stay in that node's limited
+    /// queue. A failed link is closed after a barrier with its node, of at most 30 s, and one
+    /// [`Self::refill`]; streams of this node are throttled while that node answers no barrier.
     links: RwLock<Vec<Arc<BackupLink>>>,
     last_epoch: AtomicU64,
     /// Held by the task that looks for sessions without a backup node.

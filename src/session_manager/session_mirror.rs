@@ -326,6 +326,10 @@ impl SessionMirror {
         let state = self.state.lock();
         let Some(link) = state.link.clone().filter(|_| state.phase.is_complete()) else { return };
         drop(state);
+        // a failed link reports nothing, and would keep an entry for each message, whether or not its sender waits
+        if link.has_failed() {
+            return;
+        }
         let mirrored: Held = Arc::new(MirroredMessage(message, Arc::downgrade(&link)));
         link.hold(&mirrored);
     }
