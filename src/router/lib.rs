@@ -7,6 +7,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "unit tests use the real host"))]
 
+mod absence_report;
 mod account_commands;
 pub mod account_end;
 mod account_lookup;

@@ -32,11 +32,12 @@ use tokio::sync::{OnceCell, watch};
 use tokio::time::sleep;
 
 use crate::RouterRef;
+use crate::absence_report::{Consequence, MissedReport};
 use crate::domain_service::ReturnedEnvelope;
 use crate::envelope::EnvelopeCommand;
 use crate::extension::Modules;
 use crate::older_nodes::notes::is_outdated;
-use crate::older_nodes::report::{Consequence, MissedReport};
+use crate::older_nodes::report::judge;
 
 /// Tells a node that is back what its sessions have missed.
 const MISSED: Service<MissedReport, ()> =
@@ -363,14 +364,12 @@ impl Absences {
         self.router.catch_up.hold_messages();
         let (mut unmerged, mut going_on, mut ended_count) = (Vec::new(), Vec::new(), 0);
         for_each_caught(self.modules.sessions.all_local(), |session| {
-            match self.consequence(&session, &report) {
-                Consequence::GoesOn => going_on.push(session),
-                Consequence::Fetches => {
-                    self.router.offline.fetch(&session, None);
-                    going_on.push(session);
-                }
-                Consequence::NeedsMerge => unmerged.push(session),
-                Consequence::Ends => ended_count += usize::from(self.end(&session)),
+            let was_adopted = report.adopted.contains(&session.number);
+            let fork = was_adopted.then(|| Consequence::of_fork(&session));
+            match judge(&self.router, &report, &session).or(fork) {
+                None => going_on.push(session),
+                Some(Consequence::NeedsMerge) => unmerged.push(session),
+                Some(Consequence::Ends) => ended_count += usize::from(self.end(&session)),
             }
         });
         log_ended(from, ended_count);
@@ -488,17 +487,6 @@ impl Absences {
             self.router.presence.exchange_again(&session);
         }
         false
-    }
-
-    fn consequence(&self, session: &BoundSession, report: &MissedReport) -> Consequence {
-        let entries = self.modules.sessions.of(session.jid.as_jid().bare_str());
-        let rows = entries.iter().map(|entry| &entry.row);
-        match (report.consequence((session.number, &session.row()), rows), session.adoption()) {
-            // what a stand-in has missed does not matter to the session that gets its queue
-            (Consequence::Ends, Some(from)) if from.is_silent => Consequence::NeedsMerge,
-            (Consequence::NeedsMerge, _) if session.mirror().is_none() => Consequence::Ends,
-            (consequence, _) => consequence,
-        }
     }
 
     /// Ends a session without writing what is queued, which would move its client past the gap. Returns

@@ -22,8 +22,9 @@ use jabiru_xmpp::kind::{IqType, Kind, PresenceType};
 use jabiru_xmpp::stanza::Stanza;
 use parking_lot::RwLock;
 
-use super::report::{FOR_ALL, Missed, MissedReport, STORED};
+use super::report::{FOR_ALL, STORED};
 use crate::Router;
+use crate::absence_report::{Missed, MissedReport};
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader, address_batches};
 
 /// Maximum size of the envelopes that are kept for an absent node. Beyond it, its sessions count as
