@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use jabiru_cluster::node::NodeId;
-use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service, appended};
 use jabiru_net::outbox::OutboxItem;
+use jabiru_router::older_nodes;
 use jabiru_router::resumption::SETTLE_TIME_MAX;
 use jabiru_session_manager::archive_order;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
@@ -488,7 +488,7 @@ impl C2sListener {
                 let is_back =
                     adoption.is_some_and(|from| self.cluster.members().contains(from.node));
                 let count = adoption.map_or(0, |adoption| adoption.known_count as usize);
-                let has_content_ids = self.cluster.members().version() >= Protocol::V5;
+                let has_content_ids = !older_nodes::are_among(&self.cluster.members());
                 let is_known = |item: &mut OutboxItem<DeliveryToken>| {
                     let id = content_id(&item.bytes).filter(|_| has_content_ids);
                     if let Some(id) = id {

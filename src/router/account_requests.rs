@@ -10,7 +10,6 @@ use bytes::Bytes;
 use jabiru_accounts::guests::is_guest;
 use jabiru_cluster::events::{ClusterEvent, ClusterJob};
 use jabiru_cluster::node::NodeId;
-use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::standstill::as_request;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
@@ -26,7 +25,6 @@ use jabiru_xmpp::namespaces::{BLOCKING, CARBONS, PUBSUB, PUBSUB_OWNER, ROSTER};
 use jabiru_xmpp::stanza::Stanza;
 use tokio::sync::oneshot;
 
-use crate::Router;
 use crate::dispatch::HOPS_MAX;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader, StanzaEnvelopeToken};
 use crate::extension::{Effect, HookVerdict, IqAddressee, IqResult, Modules};
@@ -35,6 +33,7 @@ use crate::im::{roster, roster_admin};
 use crate::interrupted_changes::track;
 use crate::request_identity::{self, RequestIdentity};
 use crate::route_context::RouteContext;
+use crate::{Router, older_nodes};
 use jabiru_util::account_queues::AccountQueueFull;
 
 /// Whether `stanza` is a request of a client of this server whose session this node does not know.
@@ -216,8 +215,8 @@ impl Router {
         };
         let home = self.home_node_of(&account);
         if home != self.me() && context.hops < HOPS_MAX {
-            let protocol = self.modules.cluster.members().protocol_of(home);
-            let command = match context.is_repeated && protocol >= Some(Protocol::V5) {
+            let is_newer = older_nodes::is_newer(&self.modules.cluster.members(), home);
+            let command = match context.is_repeated && is_newer {
                 true => EnvelopeCommand::SenderHomeNodeRepeated,
                 false => EnvelopeCommand::SenderHomeNode,
             };

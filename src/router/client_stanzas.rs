@@ -6,7 +6,6 @@
 
 use std::sync::Arc;
 
-use jabiru_cluster::protocol::Protocol;
 use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::recovery::{
@@ -23,7 +22,7 @@ use jabiru_xmpp::stanza::Stanza;
 use crate::archive::repetition::may_be_resent;
 use crate::extension::{Effect, HookVerdict};
 use crate::route_context::RouteContext;
-use crate::{Router, embedded_requests, request_identity};
+use crate::{Router, embedded_requests, older_nodes, request_identity};
 
 impl Router {
     /// Handles a stanza from a session of this node. The caller has verified the stanza's `from`.
@@ -44,7 +43,7 @@ impl Router {
             // a home node of 0.2.0 would not find it, and would let the next one overtake it
             context.may_be_new = !context.is_repeated
                 && may_be_resent(session, &stanza)
-                && self.modules.cluster.members().version() >= Protocol::V5;
+                && !older_nodes::are_among(&self.modules.cluster.members());
             context.is_repeated |= context.may_be_new;
             return self.send_message(stanza, context, Some(session));
         }

@@ -11,8 +11,8 @@ use dashmap::DashMap;
 use jabiru_cluster::ephemeral_rows::SessionRow;
 use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::hash::stable_hash;
-use jabiru_cluster::protocol::Protocol;
 use jabiru_router::extension::{Effect, Modules, RouterHandle, WaitingPlace};
+use jabiru_router::older_nodes;
 use jabiru_session_manager::session::DISCONNECTED;
 use jabiru_session_manager::sessions::SessionEntries;
 use jabiru_util::debug;
@@ -174,7 +174,7 @@ impl PushNotifier {
         let entries = modules.sessions.of(account.as_str());
         // a session that has the messages in its queue wakes its client itself
         let are_queued = matches!(place, WaitingPlace::OfflineStore)
-            && modules.cluster.members().version() >= Protocol::V5;
+            && !older_nodes::are_among(&modules.cluster.members());
         let has_them = |client: &str| {
             are_queued
                 && sessions_of_client(client, &entries).any(|entry| entry.row.priority >= Some(0))

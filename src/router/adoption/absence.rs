@@ -16,7 +16,6 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::{NodeId, NodeName};
-use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{CallError, Codec, Service};
 use jabiru_session_manager::session::{BoundSession, GapHold, SessionNumber};
 use jabiru_session_manager::session_backups::SessionBackups;
@@ -31,13 +30,13 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{OnceCell, watch};
 use tokio::time::sleep;
 
-use crate::RouterRef;
 use crate::absence_report::{Consequence, MissedReport};
 use crate::domain_service::ReturnedEnvelope;
 use crate::envelope::EnvelopeCommand;
 use crate::extension::Modules;
 use crate::older_nodes::notes::is_outdated;
 use crate::older_nodes::report::judge;
+use crate::{RouterRef, older_nodes};
 
 /// Tells a node that is back what its sessions have missed.
 const MISSED: Service<MissedReport, ()> =
@@ -128,7 +127,7 @@ impl Absences {
     }
 
     fn has_older_nodes(&self) -> bool {
-        self.members.read().version() < Protocol::V5
+        older_nodes::are_among(&self.members.read())
     }
 
     /// Must be called before [`Self::members_changed`] for the same change.

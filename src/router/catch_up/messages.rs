@@ -24,7 +24,7 @@ use crate::archive::period::{Period, PeriodMessage, PeriodPage};
 use crate::archive::rooms::Sending;
 use crate::extension::{CopySide, Effect, HookVerdict};
 use crate::offline::with_delay;
-use crate::{Router, session_ref};
+use crate::{Router, older_nodes, session_ref};
 
 /// Asks the home node of an account or a room for a page. The answer is `None` if it cannot be read.
 pub(super) const READ: Service<(BareJid, Period), Option<ReadPage>> =
@@ -314,7 +314,7 @@ fn for_device(
     if message.from.as_ref().is_some_and(|from| from.resource().is_some() && is_room(router, from))
     {
         // a room of 0.2.0 delivers private messages under other ids than the archive has
-        let has_same_id = router.modules.cluster.members().version() >= Protocol::V5;
+        let has_same_id = !older_nodes::are_among(&router.modules.cluster.members());
         return (has_same_id && to == *session.jid.as_jid()).then_some((message, missed.dedup_id));
     }
     let entries = router.modules.sessions.of(to.bare_str());

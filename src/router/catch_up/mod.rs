@@ -40,9 +40,9 @@ use self::holds::Holds;
 use self::ledger::latest_period;
 use self::separations::Separations;
 use self::sweep::Sweep;
-use crate::RouterRef;
 use crate::archive::period::Period;
 use crate::extension::Modules;
+use crate::{RouterRef, older_nodes};
 
 /// Asks for a round among these members. The answer, as that of a step, says whether the work is done.
 const LEAD: Service<(Period, Vec<NodeId>), bool> =
@@ -203,7 +203,7 @@ impl CatchUp {
 
     /// Keeps new messages behind those that the next round brings.
     pub(crate) fn hold_messages(&self) {
-        if self.modules.cluster.members().version() >= Protocol::V5 {
+        if !older_nodes::are_among(&self.modules.cluster.members()) {
             self.holds.begin(&self.modules.sessions.all_local());
         }
     }
@@ -299,7 +299,7 @@ impl CatchUp {
             let period = self.separations.next_period().await;
             let arrivals = self.arrivals();
             let ids = self.member_ids();
-            let can_lead = |id: &NodeId| cluster.members().protocol_of(*id) >= Some(Protocol::V5);
+            let can_lead = |id: &NodeId| older_nodes::is_newer(&cluster.members(), *id);
             let leader = ids.iter().copied().find(can_lead).unwrap_or(self.router.me());
             let answer = cluster.call(LEAD, leader, &(period, ids)).await;
             if answer == Ok(true) && arrivals == self.arrivals() {

@@ -34,14 +34,13 @@ use crate::envelope::{
 };
 use crate::extension::{CopySide, Effect};
 use crate::older_nodes::report::FOR_ALL;
-use crate::older_nodes::sleepers;
 use crate::route_context::RouteContext;
-use crate::{Router, session_ref};
+use crate::{Router, older_nodes, session_ref};
 
 impl OfflineMessages {
     /// Whether all nodes queue the messages for sleeping sessions.
     pub fn are_queues_complete(&self) -> bool {
-        !sleepers::are_passed_over(&self.modules.cluster.members())
+        !older_nodes::are_among(&self.modules.cluster.members())
     }
 
     /// Sends a message to the `chosen` sleeping sessions, its carbon `copies` to the others, and the

@@ -5,14 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jabiru_cluster::ephemeral_rows::SessionRow;
-use jabiru_cluster::members::ClusterMembers;
-use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_session_manager::offline_rules::{OfflineDecision, decide_offline};
 use jabiru_session_manager::session::{BoundSession, DISCONNECTED};
 use jabiru_util::supervision::spawn;
 use jabiru_xmpp::stanza::Stanza;
 
+use super::are_among;
 use crate::Router;
 
 /// Asks a home node to answer when it has the messages that other nodes have sent it for storage.
@@ -20,11 +19,6 @@ const AWAIT_MESSAGES: Service<(), ()> =
     Service::new(122, "messages on their way to a home node", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(Duration::from_secs(5))
         .repeatable();
-
-/// Whether the queues of sleeping sessions lack the messages of the mailbox.
-pub(crate) fn are_passed_over(members: &ClusterMembers) -> bool {
-    members.version() < Protocol::V5
-}
 
 /// Answers other nodes, and completes the queues whenever the last older node has left.
 pub(crate) fn serve(router: &Arc<Router>) {
@@ -35,8 +29,8 @@ pub(crate) fn serve(router: &Arc<Router>) {
     let mut members = cluster.watch_members();
     let router = Arc::clone(router);
     spawn(async move {
-        while members.wait_for(|members| are_passed_over(members)).await.is_ok() {
-            if members.wait_for(|members| !are_passed_over(members)).await.is_err() {
+        while members.wait_for(|members| are_among(members)).await.is_ok() {
+            if members.wait_for(|members| !are_among(members)).await.is_err() {
                 return;
             }
             let mut sessions = router.modules.sessions.all_local();
@@ -52,7 +46,7 @@ pub(crate) fn serve(router: &Arc<Router>) {
 /// Waits until the home node has the messages that were sent to it in place of a former session.
 pub(crate) async fn wait_for_home_node(router: &Router, former: &BoundSession) {
     let cluster = &router.modules.cluster;
-    if former.is_asleep() && are_passed_over(&cluster.members()) {
+    if former.is_asleep() && are_among(&cluster.members()) {
         let _ = cluster.call(AWAIT_MESSAGES, router.home_node_of(&former.jid.bare()), &()).await;
     }
 }
@@ -62,7 +56,7 @@ pub(crate) async fn wait_for_home_node(router: &Router, former: &BoundSession) {
 /// straight to the successor and would overtake this one, but they wait for stored ones.
 pub(crate) fn must_pass_store(router: &Router, stanza: &Stanza) -> bool {
     let cluster = &router.modules.cluster;
-    let to = stanza.to.as_ref().filter(|_| are_passed_over(&cluster.members()));
+    let to = stanza.to.as_ref().filter(|_| are_among(&cluster.members()));
     let Some(to) = to else { return false };
     let entries = cluster.tables().sessions.find(to.bare_str());
     let is_replaced = |former: &SessionRow| {

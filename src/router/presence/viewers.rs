@@ -22,6 +22,7 @@ use super::Presence;
 use crate::account_requests::wait_for_received_rows;
 use crate::extension::EndOfRight;
 use crate::im::presence::empty_presence;
+use crate::older_nodes::is_newer;
 use crate::route_context::RouteContext;
 
 /// Asks a node to end the presence that its sessions have sent by rows from before a change. Only the
@@ -72,8 +73,7 @@ impl Presence {
         let members = cluster.members();
         let entries = self.modules.sessions.of(end.account.as_str());
         for entry in entries.iter().filter(|entry| entry.row.priority.is_some()) {
-            let protocol = members.protocol_of(entry.owner);
-            let knows_viewers = entry.row.flags & CONTINUED == 0 && protocol >= Some(Protocol::V5);
+            let knows_viewers = entry.row.flags & CONTINUED == 0 && is_newer(&members, entry.owner);
             if !knows_viewers
                 && let Ok(jid) = Jid::parse(&entry.row.jid)
                 && !end.earlier.contains(&jid)
