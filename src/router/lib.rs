@@ -417,14 +417,7 @@ impl Router {
             }
         }
         let is_message = matches!(stanza.kind, Kind::Message(_));
-        let candidates: SmallVec<[DeliveryCandidate<'_>; 4]> = entries
-            .iter()
-            .map(|entry| DeliveryCandidate {
-                resource: entry.row.jid.split_once('/').map_or("", |(_, resource)| resource),
-                priority: entry.row.priority,
-                is_disconnected: entry.row.flags & DISCONNECTED != 0,
-            })
-            .collect();
+        let candidates: SmallVec<[_; 4]> = entries.iter().map(delivery_candidate).collect();
         let mut plan = delivery::plan(stanza.kind, to.resource(), &candidates);
         let is_for_sleepers = is_message
             && matches!(&plan, DeliveryPlan::Sessions(chosen) if needs_mailbox(&stanza, chosen, &entries));
@@ -528,4 +521,12 @@ impl Router {
 /// The session that a row of the session table describes.
 pub fn session_ref(entry: &TableEntry<SessionRow>) -> SessionRef {
     SessionRef { owner: entry.owner, number: entry.number }
+}
+
+fn delivery_candidate(entry: &TableEntry<SessionRow>) -> DeliveryCandidate<'_> {
+    DeliveryCandidate {
+        resource: entry.row.jid.split_once('/').map_or("", |(_, resource)| resource),
+        priority: entry.row.priority,
+        is_disconnected: entry.row.flags & DISCONNECTED != 0,
+    }
 }

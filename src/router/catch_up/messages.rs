@@ -8,7 +8,7 @@ use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{CallError, Codec, Service};
 use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::dedup::{DedupId, fetched_id};
-use jabiru_session_manager::delivery::{self, DeliveryCandidate, DeliveryPlan};
+use jabiru_session_manager::delivery::{self, DeliveryPlan};
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::{BoundSession, DISCONNECTED, READS_ARCHIVE, SessionRef};
 use jabiru_util::unix_time::now_millis;
@@ -24,7 +24,7 @@ use crate::archive::period::{Period, PeriodMessage, PeriodPage};
 use crate::archive::rooms::Sending;
 use crate::extension::{CopySide, Effect, HookVerdict};
 use crate::offline::with_delay;
-use crate::{Router, older_nodes, session_ref};
+use crate::{Router, delivery_candidate, older_nodes, session_ref};
 
 /// Asks the home node of an account or a room for a page. The answer is `None` if it cannot be read.
 pub(super) const READ: Service<(BareJid, Period), Option<ReadPage>> =
@@ -318,12 +318,8 @@ fn for_device(
         return (has_same_id && to == *session.jid.as_jid()).then_some((message, missed.dedup_id));
     }
     let entries = router.modules.sessions.of(to.bare_str());
-    let candidates = entries.iter().map(|entry| DeliveryCandidate {
-        resource: entry.row.jid.split_once('/').map_or("", |(_, resource)| resource),
-        priority: entry.row.priority,
-        is_disconnected: entry.row.flags & DISCONNECTED != 0,
-    });
-    let is_chosen = match delivery::plan(message.kind, None, &candidates.collect::<Vec<_>>()) {
+    let candidates: Vec<_> = entries.iter().map(delivery_candidate).collect();
+    let is_chosen = match delivery::plan(message.kind, None, &candidates) {
         _ if to.resource().is_some() => to == *session.jid.as_jid(),
         DeliveryPlan::Sessions(indexes) => {
             indexes.iter().any(|index| entries.get(*index).map(session_ref) == Some(own))
