@@ -178,9 +178,10 @@ impl C2sListener {
     async fn take_for_client(
         &self,
         claim: &StreamClaim,
-        FoundStream { from, description, handled, may_repeat, requests, .. }: FoundStream,
+        found: FoundStream,
         (address, outbox): (SocketAddr, &Arc<Outbox<DeliveryToken>>),
     ) -> Option<ResumedSession> {
+        let FoundStream { from, description, handled, may_repeat, requests, numbering, .. } = found;
         let _arriving = self.whereabouts.begin_arrival(&claim.id)?;
         if self.must_merge_first(&claim.account, &claim.id, from) {
             return None;
@@ -194,6 +195,7 @@ impl C2sListener {
         let facts = description.facts.resumed();
         let client = self.counted_client(&session, None);
         let client_tokens = ClientTokens::with_seed(handled, facts.seed, outbox, client);
+        client_tokens.inherit_numbering(numbering.unwrap_or_default());
         let question = may_repeat.then(|| client_tokens.expect_repetitions());
         let copy = SessionCopy::of_successor(handled, claim.h, &description.state.dedup_ids);
         let mirror = SessionMirror::new(session.number, copy, Arc::clone(&client_tokens));

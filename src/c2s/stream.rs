@@ -398,6 +398,7 @@ impl C2sStream<'_> {
         let mut stanza = match Stanza::read(&raw, CLIENT) {
             Ok(stanza) => stanza,
             Err(ReadError::Bad(fault)) => {
+                self.note_next_stanza(None);
                 if let Some(state) = &self.stream_management {
                     state.client_tokens.count_other();
                 }
@@ -419,6 +420,7 @@ impl C2sStream<'_> {
         if stanza.from.as_ref().is_some_and(|from| !self.is_me(from)) {
             return Err(StreamCondition::InvalidFrom.into());
         }
+        self.note_next_stanza(Some(&stanza));
         let token = self.count_stanza(raw.bytes, &stanza);
         // RFC 6120 §8.1.2.1: the full address, except for subscriptions
         stanza.from = Some(match stanza.kind.is_subscription() {

@@ -64,6 +64,7 @@ impl C2sListener {
         self.sessions.restore_interests(&session, description);
         let (facts, client) = (description.facts.clone(), self.counted_client(&session, None));
         let tokens = ClientTokens::with_seed(copy.handled, facts.seed, &outbox, client);
+        tokens.inherit_numbering(description.numbering.clone());
         let window = copy.window(|stanza, dedup_id| {
             self.router.offline.token_of_uncertain(
                 &session,
@@ -126,6 +127,7 @@ impl C2sListener {
             written: (acknowledged, ready),
             absent,
             requests,
+            numbering,
         } = *found;
         if !self.router.adoption.absences.are_absent(&absent).await {
             return false;
@@ -136,6 +138,7 @@ impl C2sListener {
             return false;
         }
         description.facts.may_repeat = may_repeat;
+        description.numbering = numbering.unwrap_or_default();
         let mut copy =
             SessionCopy::of_successor(handled, acknowledged, &description.state.dedup_ids);
         copy.ready = ready.into();

@@ -19,6 +19,7 @@ use jabiru_session_manager::session_backups::{MARKER_ID, ping};
 use jabiru_session_manager::session_copy::{CopiedStanza, SessionStep};
 use jabiru_session_manager::session_description::SessionDescription;
 use jabiru_session_manager::session_mirror::OpenRequest;
+use jabiru_session_manager::stanza_numbering::StanzaNumbering;
 use jabiru_session_manager::stream_life::whereabouts::StreamExit;
 use jabiru_session_manager::stream_life::{Epoch, StreamEvent, Successor};
 use jabiru_util::backoff::Backoff;
@@ -120,6 +121,9 @@ pub(super) struct FoundStream {
     /// Those among the handled stanzas. Nodes of 0.2.0 do not send them.
     #[serde(deserialize_with = "appended")]
     pub(super) requests: Option<Vec<OpenRequest>>,
+    /// For the stanzas behind the handled ones. Nodes of 0.2.0 do not send it.
+    #[serde(deserialize_with = "appended")]
+    pub(super) numbering: Option<StanzaNumbering>,
 }
 
 /// Why a stream is taken.
@@ -388,6 +392,8 @@ impl C2sListener {
             description.facts.fork.zip(search.h).is_some_and(|(fork, h)| !fork.is_over(h));
         let common = tokens.count_at_fork().filter(|_| may_change_sides);
         let handled = common.unwrap_or_else(|| tokens.safe_count());
+        let numbering =
+            if common.is_some() { tokens.numbering_at_fork() } else { tokens.numbering() };
         let (acknowledged, ready) = mirror.copy(|copy| (copy.acknowledged, copy.ready.clone()));
         let Some(count) =
             suspension.received_count(acknowledged, search.h.unwrap_or(suspension.sent))
@@ -417,6 +423,7 @@ impl C2sListener {
             written: (acknowledged, written),
             absent: absences.unreported_nodes(number)?,
             requests: Some(mirror.open_requests(handled, from.owner)),
+            numbering: Some(numbering),
         };
         (!session.is_handed_over()).then(|| StreamAnswer::Found(Box::new(found)))
     }

@@ -32,7 +32,7 @@ use jabiru_cluster::hash::stable_hash;
 use jabiru_net::ack;
 use jabiru_net::outbox::Outbox;
 use jabiru_util::metrics;
-use jabiru_xmpp::jid::{FullJid, Jid};
+use jabiru_xmpp::jid::FullJid;
 use jabiru_xmpp::stanza::Stanza;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{RwLock, oneshot};
@@ -41,6 +41,9 @@ use crate::dedup::DedupId;
 use crate::delay_stamp::unstamped;
 use crate::delivery_token::{DeliveryToken, Duty, Transit};
 use crate::recovery::{AbandonedMessage, RecoveryItem, RecoverySender};
+use crate::stanza_numbering::{
+    Fingerprint, StanzaNumbering, UnconfirmedStanzas, name_hash, recipient_hash,
+};
 
 /// How many stanzas of a resumed client count as possibly sent before, if it does not answer the request
 /// of [`ClientTokens::expect_repetitions`]. This is an unmeasured default.
@@ -114,6 +117,12 @@ struct StanzaCounts {
     mirrored: Option<u64>,
     /// See [`ClientTokens::count_at_fork`].
     at_fork: Option<(u32, Instant)>,
+    /// The stanzas behind that count which had been received by then.
+    before_fork: Vec<Fingerprint>,
+    unconfirmed: UnconfirmedStanzas,
+    numbering: StanzaNumbering,
+    /// See [`StanzaNumbering::align`].
+    expected: Vec<Fingerprint>,
     resending: Option<Resending>,
     /// The first message that was refused for the moment, after [`ClientTokens::close`].
     first_refused: Option<u64>,
@@ -137,6 +146,8 @@ struct Resending {
 pub struct ClientToken {
     client_tokens: Arc<ClientTokens>,
     number: u64,
+    /// That of the stream's numbering when the message came.
+    offset: u32,
     message: Bytes,
     /// When the server received the message, or `None` if the client does not use stream
     /// management. The field has two uses:
@@ -199,6 +210,9 @@ impl ClientTokens {
     pub fn wait_for_mirror(&self, has_backup: bool) {
         let mut count = self.lock();
         count.mirrored = has_backup.then_some(count.mirrored.unwrap_or(count.acknowledged));
+        if !has_backup {
+            count.unconfirmed = UnconfirmedStanzas::default();
+        }
         self.acknowledge_if_requested(count);
     }
 
@@ -206,6 +220,7 @@ impl ClientTokens {
     pub fn note_mirrored(&self, number: u64) {
         let mut count = self.lock();
         count.mirrored = count.mirrored.map(|mirrored| mirrored.max(number));
+        count.unconfirmed.confirm(number);
         self.acknowledge_if_requested(count);
     }
 
@@ -260,13 +275,49 @@ impl ClientTokens {
     /// Notes that a silent node may continue the stream with the count that it has.
     pub fn note_fork(&self) {
         let mut count = self.lock();
-        count.at_fork = Some((to_wire_count(count.acknowledgeable()), Instant::now()));
+        let common = count.acknowledgeable();
+        count.at_fork = Some((to_wire_count(common), Instant::now()));
+        count.before_fork = count.unconfirmed.after(common);
     }
 
     /// The highest count that such a node is known to have. No higher one was told before the fork.
     pub fn count_at_fork(&self) -> Option<u32> {
         let (count, since) = self.lock().at_fork?;
         (since.elapsed() < FORK_COUNT_TIME).then_some(count)
+    }
+
+    /// The numbering for a successor or a copy.
+    pub fn numbering(&self) -> StanzaNumbering {
+        self.lock().numbering.clone()
+    }
+
+    /// The numbering for a successor that tells its client [`Self::count_at_fork`].
+    pub fn numbering_at_fork(&self) -> StanzaNumbering {
+        let count = self.lock();
+        let mut numbering = count.numbering.clone();
+        // one of the two lists is empty, because the first stanza ends the inherited one
+        numbering.uncertain.extend_from_slice(&count.before_fork);
+        numbering
+    }
+
+    /// Continues the numbering of the predecessor. To be called before the session gets its copy.
+    pub fn inherit_numbering(&self, numbering: StanzaNumbering) {
+        self.lock().numbering = numbering;
+    }
+
+    /// Notes the stanza that is counted next. It is `None` if it is malformed. Returns whether
+    /// [`Self::numbering`] has changed.
+    pub fn note_stanza(&self, stanza: Option<&Stanza>) -> bool {
+        let mut count = self.lock();
+        let StanzaCounts { received, mirrored, unconfirmed, numbering, expected, .. } = &mut *count;
+        if mirrored.is_none() && numbering.uncertain.is_empty() && expected.is_empty() {
+            return false;
+        }
+        let fingerprint = stanza.map(Fingerprint::of).unwrap_or_default();
+        if mirrored.is_some() {
+            unconfirmed.push(*received + 1, fingerprint);
+        }
+        numbering.align(expected, fingerprint)
     }
 
     /// To be called before errors cease to reach the client: see [`Self::last_count`].
@@ -329,8 +380,8 @@ impl ClientTokens {
 
     /// The deduplication id of `request`, which is the stanza that was counted last.
     pub fn id_of_request(&self, request: &Stanza) -> DedupId {
-        let name = stable_hash(request.id.as_deref().unwrap_or_default().as_bytes());
-        self.dedup_id(self.lock().received, name ^ recipient_hash(request))
+        let count = self.lock();
+        self.dedup_id(count.received + u64::from(count.numbering.offset), name_hash(request))
     }
 
     /// SplitMix64, which distributes the bits evenly, so hash tables can use the id as its own hash.
@@ -358,18 +409,19 @@ impl ClientTokens {
     /// Creates the delivery token for a message from a client without stream management. The server
     /// sends that client no acknowledgements.
     pub fn unacknowledged_message(self: &Arc<Self>, message: Bytes) -> ClientToken {
-        let (number, is_repeated) = {
+        let (number, offset, is_repeated) = {
             let mut count = self.lock();
             // repetitions take a slower way, so the first new message waits for a pause
             let (received, is_idle) = (count.received, count.safe == count.received);
             count.resending.take_if(|resending| is_idle && resending.last <= received);
             count.received += 1;
-            (count.received, count.resending.is_some())
+            (count.received, count.numbering.offset, count.resending.is_some())
         };
         let client_tokens = Arc::clone(self);
         ClientToken {
             client_tokens,
             number,
+            offset,
             message,
             since: None,
             tries: 0,
@@ -506,10 +558,6 @@ impl StanzaCounts {
     }
 }
 
-fn recipient_hash(stanza: &Stanza) -> u64 {
-    stable_hash(stanza.to.as_ref().map_or("", Jid::as_str).as_bytes()).rotate_left(32)
-}
-
 impl ClientToken {
     /// Makes the deduplication id depend on the message, `stanza`, if the stream can be resumed: a
     /// client that does not send a message again gives its number to another one. Clients add a
@@ -576,7 +624,7 @@ impl ClientToken {
     /// The message's deduplication id, by which a session recognises a message that arrives twice.
     /// The id stays the same if the router routes the message again after a failure.
     pub fn dedup_id(&self) -> DedupId {
-        self.client_tokens.dedup_id(self.number, self.hash)
+        self.client_tokens.dedup_id(self.number + u64::from(self.offset), self.hash)
     }
 }
 
@@ -586,7 +634,7 @@ impl Drop for ClientToken {
             return;
         }
         let (client_tokens, message) = (Arc::clone(&self.client_tokens), self.message.clone());
-        let (number, tries) = (self.number, self.tries.saturating_add(1));
+        let (number, offset, tries) = (self.number, self.offset, self.tries.saturating_add(1));
         let (since, hash, is_repeated) = (self.since, self.hash, self.is_repeated);
         self.client_tokens.client.recovery.send("said", move || {
             let (from, lang) =
@@ -594,6 +642,7 @@ impl Drop for ClientToken {
             let client_token = ClientToken {
                 client_tokens,
                 number,
+                offset,
                 message: message.clone(),
                 since,
                 tries,

@@ -31,6 +31,14 @@ pub(crate) const GROUP_SIZE: usize = 64;
 /// id, because no other node can send it again.
 pub type DedupId = u64;
 
+/// Number of hexadecimal digits in a UUID.
+const UUID_DIGITS: usize = 32;
+
+/// Whether a client's `id` is long enough to name one stanza. Simple clients use ids such as `1` again.
+pub fn is_uuid(id: &str) -> bool {
+    id.bytes().filter(u8::is_ascii_hexdigit).count() >= UUID_DIGITS
+}
+
 /// The id by which a session remembers that its client has fetched a message from the archive of `owner`.
 /// It differs from the message's own id, because a query does not replace a delivery.
 pub fn fetched_id(owner: &[u8], dedup_id: DedupId) -> DedupId {

@@ -38,6 +38,7 @@ pub mod session_handover;
 pub mod session_mirror;
 mod session_ref;
 pub mod sessions;
+pub mod stanza_numbering;
 pub mod stream_life;
 pub mod stream_orders;
 pub mod submission;

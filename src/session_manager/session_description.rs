@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::session::{BoundSession, DISCONNECTED};
 use crate::session_copy::SessionCopy;
 use crate::session_handover::SessionHandover;
+use crate::stanza_numbering::StanzaNumbering;
 use crate::stream_life::StreamFacts;
 
 /// Maximum size of a description that is sent to a backup node, which keeps a batch below the size
@@ -33,6 +34,9 @@ pub struct SessionDescription {
     pub is_asleep: bool,
     /// The hash of the client's capabilities, and the PEP nodes that they name.
     pub interests: (Box<str>, Vec<Box<str>>),
+    /// Sent at the end of the message that has the description, where nodes of 0.2.0 ignore it.
+    #[serde(skip)]
+    pub numbering: StanzaNumbering,
 }
 
 impl SessionDescription {
@@ -41,6 +45,7 @@ impl SessionDescription {
         let mut facts = session.facts(StreamFacts::clone)?;
         facts.add_age(Duration::ZERO);
         let (row, interests) = (session.row(), session.pep_interests().clone());
+        let numbering = session.mirror().map(|mirror| mirror.client_tokens.numbering());
         Some(Self {
             state: SessionHandover::without_ids(session),
             facts,
@@ -49,18 +54,23 @@ impl SessionDescription {
             bound: row.bound,
             is_asleep: row.flags & DISCONNECTED != 0,
             interests: (interests.caps_hash, interests.nodes.iter().cloned().collect()),
+            numbering: numbering.unwrap_or_default(),
         })
     }
 
     /// Encodes the description for a backup node. `None` if it is too large.
     pub fn encode(&self) -> Option<Bytes> {
-        let bytes = postcard::to_stdvec(self).ok()?;
+        let mut bytes = postcard::to_stdvec(self).ok()?;
+        if self.numbering != StanzaNumbering::default() {
+            bytes.extend(postcard::to_stdvec(&self.numbering).ok()?);
+        }
         (bytes.len() <= DESCRIPTION_BYTES_MAX).then(|| bytes.into())
     }
 
     /// The description in a copy, with the ids of all stanzas that the copy knows.
     pub fn in_copy(copy: &SessionCopy) -> Option<Self> {
-        let mut description: Self = postcard::from_bytes(&copy.description).ok()?;
+        let (mut description, rest) = postcard::take_from_bytes::<Self>(&copy.description).ok()?;
+        description.numbering = postcard::from_bytes(rest).unwrap_or_default();
         description.facts.add_age(copy.described_at?.elapsed());
         let queued = copy.stanzas().map(|(_, dedup_id)| dedup_id);
         let ids = copy.seen.iter().chain(queued).copied();

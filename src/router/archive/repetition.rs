@@ -7,6 +7,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use bytes::Bytes;
+use jabiru_session_manager::dedup::is_uuid;
 use jabiru_session_manager::session::BoundSession;
 use jabiru_xml::head::Raw;
 use jabiru_xml::pieces::pieces;
@@ -17,9 +18,6 @@ use memchr::memmem::Finder;
 /// How long after its login a client may send messages again. It may first read its archive and enter its
 /// rooms. This is an unmeasured default.
 const LOGIN_AGE_MAX: Duration = Duration::from_secs(60);
-
-/// Number of hexadecimal digits in a UUID.
-const UUID_DIGITS: usize = 32;
 
 static DELAY_NAMESPACE: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(DELAY));
 
@@ -35,12 +33,11 @@ pub struct NamedMessage {
 impl NamedMessage {
     /// Returns `None` if the message has no UUID.
     pub fn of(message: &Stanza) -> Option<Self> {
-        let is_uuid = |id: &String| id.bytes().filter(u8::is_ascii_hexdigit).count() >= UUID_DIGITS;
         let children = pieces(&message.payload).ok()?;
         let origin = children.iter().find(|child| child.is("origin-id", STANZA_ID, CLIENT));
         let origin_id = origin.and_then(|origin| origin.attribute("id")).map(String::from);
-        let name =
-            origin_id.into_iter().chain(message.id.as_deref().map(String::from)).find(is_uuid)?;
+        let mut ids = origin_id.into_iter().chain(message.id.as_deref().map(String::from));
+        let name = ids.find(|id| is_uuid(id))?;
         let is_content = |child: &Raw| !child.is("delay", DELAY, CLIENT);
         let content = children.into_iter().filter(is_content).map(|child| child.bytes).collect();
         Some(Self { name, content })

@@ -917,13 +917,10 @@ fn count_does_not_go_back_if_a_stream_has_moved_before_its_copy_was_missed() {
 
 /// Resumes on a connection that brings the server a stanza, and the client none. Returns the server's count.
 fn resume_unheard(client: &mut ResumableClient, nodes: &Nodes, at: usize) -> String {
-    let handled = client.handled;
-    let answer = client.resume(nodes, at);
-    assert!(answer.starts_with("<resumed"), "{answer}");
-    client.handled = handled;
+    let told = resume_briefly(client, nodes, at);
     client.raw.send(FILLER);
     sleep(GAP);
-    attribute(&answer, " h")
+    told
 }
 
 #[test]
@@ -950,6 +947,73 @@ fn count_does_not_go_back_if_a_client_returns_from_the_adopting_side() {
     resume_unheard(&mut phone, &nodes, third);
     let told = resume_unheard(&mut phone, &nodes, third);
     assert_eq!(resume_unheard(&mut phone, &nodes, own), told);
+}
+
+/// Resumes, and counts none of the stanzas that follow the answer. Returns the server's count.
+fn resume_briefly(client: &mut ResumableClient, nodes: &Nodes, at: usize) -> String {
+    let handled = client.handled;
+    let answer = client.resume(nodes, at);
+    assert!(answer.starts_with("<resumed"), "{answer}");
+    client.handled = handled;
+    attribute(&answer, " h")
+}
+
+#[test]
+fn message_comes_once_if_its_sender_is_told_a_lower_count_at_the_second_side() {
+    simulated!(0..2);
+    const JULIET: &str = "juliet@localhost/balcony";
+    let (hosts, nodes, [own, backup, third]) = start_in_backup_order();
+    let mut juliet = juliet(&nodes, own);
+    let mut phone = device(&nodes, own, "phone");
+    phone.raw.send(b"<iq type='get' id='last' to='localhost'><ping xmlns='urn:xmpp:ping'/></iq>");
+    phone.read_until("id='last'");
+    phone.acknowledge();
+    sleep(GAP);
+    // the copy counts a further stanza, and its confirmation is lost
+    hosts.cut(backup, own);
+    hosts.cut(backup, third);
+    phone.raw.send(FILLER);
+    sleep(GAP);
+    cut_off(&hosts, backup, &[own, third]);
+    send_numbered(&mut phone.raw, JULIET, 1);
+    let received = juliet.read_until("word 1.");
+    sleep(10 * GAP);
+    assert_eq!(resume_briefly(&mut phone, &nodes, backup), "5");
+    // a successor that gets no stanza passes on what the first session has received
+    if seed() % 2 == 1 {
+        assert_eq!(resume_briefly(&mut phone, &nodes, third), "4");
+        sleep(GAP);
+    }
+    assert_eq!(resume_briefly(&mut phone, &nodes, own), "4");
+    send_numbered(&mut phone.raw, JULIET, 1);
+    send_numbered(&mut phone.raw, JULIET, 2);
+    assert_eq!(message_numbers(&juliet.read_more_until(received, "word 2.")), [1, 2]);
+}
+
+#[test]
+fn each_message_comes_once_if_its_sender_has_one_id_and_sends_only_messages_again() {
+    simulated!();
+    const JULIET: &str = "juliet@localhost/balcony";
+    let message = |number: usize| {
+        format!("<message to='{JULIET}' type='chat' id='1'><body>word {number}.</body></message>")
+    };
+    let (hosts, nodes, [own, backup, third]) = start_in_backup_order();
+    let mut juliet = juliet(&nodes, own);
+    let mut phone = device(&nodes, own, "phone");
+    phone.raw.send(b"<iq type='get' id='last' to='localhost'><ping xmlns='urn:xmpp:ping'/></iq>");
+    phone.read_until("id='last'");
+    phone.acknowledge();
+    sleep(GAP);
+    cut_off(&hosts, backup, &[own, third]);
+    for number in 1..=2 {
+        phone.raw.send(&[FILLER, message(number).as_bytes()].concat());
+    }
+    let received = juliet.read_until("word 2.");
+    sleep(10 * GAP);
+    assert_eq!(resume_briefly(&mut phone, &nodes, own), "4");
+    (1..=4).for_each(|number| phone.raw.send(message(number).as_bytes()));
+    send_numbered(&mut phone.raw, JULIET, 5);
+    assert_eq!(message_numbers(&juliet.read_more_until(received, "word 5.")), [1, 2, 3, 4, 5]);
 }
 
 /// Kills the phone's node while its backup node stands still for `time`. The first message is
