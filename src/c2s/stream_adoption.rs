@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use jabiru_cluster::node::{NodeId, NodeState};
-use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_host::thread::spawn_blocking;
 use jabiru_net::outbox::{Outbox, OutboxItem};
+use jabiru_router::older_nodes;
 use jabiru_router::resumption::{SETTLE_TIME_MAX, hold_behind_gap};
 use jabiru_session_manager::client_tokens::ClientTokens;
 use jabiru_session_manager::delivery_token::DeliveryToken;
@@ -278,7 +278,7 @@ impl C2sListener {
         } else {
             session.awaits_predecessor() || session.awaits_merge()
         };
-        let has_gap = is_in_handover && self.cluster.members().version() >= Protocol::V5;
+        let has_gap = is_in_handover && !older_nodes::are_among(&self.cluster.members());
         let content_ids = |own: &SessionCopy| {
             BTreeSet::from_iter(own.stanzas().filter_map(|(stanza, _)| content_id(stanza)))
         };

@@ -9,7 +9,6 @@
 
 use bytes::Bytes;
 use jabiru_cluster::node::NodeId;
-use jabiru_cluster::protocol::Protocol;
 use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::congestion::is_from_own_account;
 use jabiru_session_manager::dedup::DedupId;
@@ -28,12 +27,12 @@ use jabiru_xmpp::kind::{IqType, Kind};
 use jabiru_xmpp::stanza::Stanza;
 use smallvec::SmallVec;
 
-use crate::Router;
 use crate::envelope::{
     EnvelopeCommand, EnvelopeHeader, SafeWhen, SessionRefs, StanzaEnvelopeToken,
 };
 use crate::extension::{CopySide, Effect};
 use crate::route_context::RouteContext;
+use crate::{Router, older_nodes};
 
 /// Maximum number of times that a stanza is sent from node to node. A second hop is needed if the
 /// recipient's session has ended in the meantime, or if the account's home node has changed.
@@ -148,7 +147,7 @@ impl Router {
                 && session_refs.contains(&SessionRef { owner: node, number: entry.number })
         });
         if has_copy
-            && self.modules.cluster.members().version() >= Protocol::V5
+            && !older_nodes::are_among(&self.modules.cluster.members())
             && (!self.archive().is_on() || self.is_safe_in_queue(account, message))
         {
             SafeWhen::Processed
