@@ -260,6 +260,55 @@ fn acknowledged_message_is_in_the_copy_if_all_nodes_that_it_has_passed_are_lost(
     phone.read_until("id='kept'");
 }
 
+/// Each stored message fills a page, and each page takes a round trip of a slow link. The client asks for its
+/// stream long before the last one.
+#[test]
+fn new_message_does_not_pass_stored_ones_if_the_client_moves_during_a_long_fetch() {
+    simulated!();
+    const STORED: usize = 18;
+    let hosts = TestNetwork::build(2);
+    let mut nodes = Nodes::prepare_at(hosts.placements(), "");
+    for node in &mut nodes.list {
+        node.configure("[c2s]\n", "[c2s]\noutbox_bytes_max = \"16MiB\"\n");
+        node.start();
+    }
+    nodes.wait_until_all_agree();
+    nodes.account("romeo", "r0m30");
+    nodes.account("juliet", "jul13t");
+    let names = [0, 1].map(|at| nodes.list[at].name.parse::<NodeName>().expect("a name"));
+    let home = usize::from(rendezvous_order(ROMEO.as_bytes(), &names)[0] != &names[0]);
+    let own = 1 - home;
+    let mut juliet = with_acks(juliet(&nodes, own));
+    let padding = "x".repeat(130 << 10);
+    for number in 1..=STORED {
+        let body = format!("<body>word {number}.{padding}</body>");
+        juliet.send(format!("<message to='{ROMEO}' type='chat'>{body}</message>").as_bytes());
+    }
+    wait_for("the messages are stored", || acknowledged(&mut juliet) == STORED.to_string());
+    let mut raw = Raw::direct(&nodes.list[own]);
+    raw.bind("romeo", "r0m30", "phone");
+    raw.send(format!("<enable xmlns='{SM}' resume='true'/>").as_bytes());
+    let id = attribute(&raw.read_until("/>"), " id");
+    let mut phone = ResumableClient { raw, id, handled: 0, received: String::new() };
+    // in steps, so that the link does not count as silent
+    for step in 1..=16 {
+        for (from, to) in [(home, own), (own, home)] {
+            network::set_delay(hosts.host(from).into(), hosts.host(to).into(), 5 * HOP * step);
+        }
+        sleep(4 * GAP);
+    }
+
+    phone.raw.send(b"<presence/>");
+    sleep(HOP);
+    send_numbered(&mut juliet, &format!("{ROMEO}/phone"), STORED + 1);
+    // it may have to log in again instead
+    if phone.resume(&nodes, home).starts_with("<resumed") {
+        phone.read_until(&format!("word {STORED}."));
+        phone.read_until(&format!("word {}.", STORED + 1));
+        assert_eq!(message_numbers(&phone.received), Vec::from_iter(1..=STORED + 1));
+    }
+}
+
 /// Moves the phone from the first node to the second, and cuts the link between them. Some stanzas are then only
 /// in the copy of the first session, and later ones only in that of the second. Returns their number.
 fn stall_handover(
