@@ -1,12 +1,17 @@
 //! A split in which users on both sides change the items, members and subscribers of
-//! publish-subscribe nodes, and the hats of a room.
+//! publish-subscribe nodes, and the hats of a room. Also the times of items at a node with a wrong clock.
+
+use std::thread::sleep;
+use std::time::Duration;
 
 use jabiru_simulator::simulated;
 
+use super::interrupted_work::start;
 use super::net::TestNetwork;
 use super::run_alone;
 use super::scenario::serving_node_count;
 use crate::support::raw::Raw;
+use crate::support::resumption::juliet;
 use crate::support::{Node, Nodes, wait_for};
 
 const PUBSUB: &str = "http://jabber.org/protocol/pubsub";
@@ -146,4 +151,25 @@ fn items_members_and_hats_of_both_sides_are_merged() {
         eve.wait_for("<body>end</body>");
         assert!(!eve.1.contains("<item id='of-"), "banned on the other side: {}", eve.1);
     });
+}
+
+#[test]
+fn pep_item_does_not_expire_early_if_the_clock_of_its_home_node_is_behind() {
+    simulated!();
+    const ACCOUNT: &str = "juliet@localhost";
+    let (_network, nodes, [home, ..]) = start(ACCOUNT, "");
+    let mut juliet = User(juliet(&nodes, home), String::new());
+    nodes.list[home].process().shift_clock(-120_000);
+    // the nodes compare their clocks meanwhile
+    sleep(Duration::from_secs(3));
+    let request = |content: &str| format!("<pubsub xmlns='{PUBSUB}'>{content}</pubsub>");
+    let publication = format!(
+        "<publish node='news'><item id='1'><entry xmlns='urn:example'/></item></publish>\
+         <publish-options><x xmlns='jabber:x:data' type='submit'><field var='FORM_TYPE'>\
+         <value>{PUBSUB}#publish-options</value></field><field var='pubsub#item_expire'>\
+         <value>60</value></field></x></publish-options>"
+    );
+    juliet.ask("set", ACCOUNT, &request(&publication));
+    let items = juliet.ask("get", ACCOUNT, &request("<items node='news'/>"));
+    assert!(items.contains("<entry "), "{items}");
 }
