@@ -23,6 +23,10 @@ const RECENT_TIME: Duration = Duration::from_secs(10);
 /// the repeated steps of 16 rooms at their busiest.
 const RECENT_IDS_MAX: usize = 8_192;
 
+/// How many ids of stanzas that have left the queue a copy remembers at least, because their senders may
+/// not know of the delivery yet. This is an unmeasured default.
+pub(crate) const SEEN_MIN: usize = 256;
+
 /// Old ids are dropped in groups of this size, so that the clock is rarely read.
 pub(crate) const GROUP_SIZE: usize = 64;
 
@@ -162,6 +166,12 @@ impl DedupWindow {
         dedup_id != 0 && self.lookup.find(dedup_id, |id| *id == dedup_id).is_some()
     }
 
+    /// Whether the id of a message of this age may have been dropped for later ones, here or in a copy
+    /// that the session comes from.
+    pub fn may_have_forgotten(&self, age: Duration) -> bool {
+        self.in_order.len() >= if age > RECENT_TIME { SEEN_MIN } else { RECENT_IDS_MAX }
+    }
+
     /// All ids, in the order in which their messages arrived.
     pub fn dedup_ids(&self) -> Vec<DedupId> {
         self.in_order.iter().copied().collect()
@@ -182,6 +192,22 @@ mod tests {
         );
         window.remove_all(std::iter::once(7));
         assert!(window.insert(7) && window.contains(8));
+    }
+
+    #[test]
+    fn dedup_window_tells_whether_it_may_have_forgotten_an_id() {
+        let mut window = DedupWindow::default();
+        for (count, expected) in [
+            (1, [false, false]),
+            (DEDUP_IDS_MIN, [false, true]),
+            (2 * RECENT_IDS_MAX, [true, true]),
+        ] {
+            for dedup_id in 1..=count as u64 {
+                window.insert(dedup_id);
+            }
+            let ages = [RECENT_TIME, 2 * RECENT_TIME];
+            assert_eq!(ages.map(|age| window.may_have_forgotten(age)), expected, "{count}");
+        }
     }
 
     #[test]

@@ -11,11 +11,7 @@ use jabiru_net::ack_window::AckWindow;
 use jabiru_net::outbox::OutboxItem;
 use serde::{Deserialize, Serialize};
 
-use crate::dedup::{DedupId, GROUP_SIZE};
-
-/// How many ids of stanzas that have left the queue a copy remembers at least, because their senders may
-/// not know of the delivery yet. This is an unmeasured default.
-const SEEN_MIN: usize = 256;
+use crate::dedup::{DedupId, GROUP_SIZE, SEEN_MIN};
 
 /// Where a stanza waits for the client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

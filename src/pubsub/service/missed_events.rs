@@ -274,7 +274,17 @@ fn write(
 ) {
     let is_known = |event: &PastEvent| session.dedup_window().contains(event.dedup_id);
     let first = match cause {
-        Cause::Loss(..) => events.iter().rposition(is_known).unwrap_or(0),
+        // A known event says nothing of the earlier ones: it may have come from the next home node, or
+        // straight to a successor. But the session forgets ids in their order.
+        Cause::Loss(..) => {
+            let now = router.modules.durable.cluster_time_micros();
+            let may_be_forgotten = |event: &PastEvent| {
+                let age = Duration::from_micros(now.saturating_sub(event.time));
+                session.dedup_window().may_have_forgotten(age)
+            };
+            let first_known = events.iter().position(is_known).unwrap_or(0);
+            events[..first_known].partition_point(may_be_forgotten)
+        }
         Cause::Separation { .. } => 0,
     };
     for event in events.iter().skip(first) {

@@ -443,6 +443,46 @@ fn event_outlives_a_node_that_has_confirmed_its_item_just_when_it_was_left_alone
     expect(&mut phone, "<entry ");
 }
 
+/// The first event is lost on its way to the former session, and the second goes to the successor.
+#[test]
+fn event_outlives_its_home_node_although_a_moved_session_has_a_later_one() {
+    simulated!();
+    const SERVICE: &str = "pubsub.localhost";
+    // the account's home node has the copy of the session, so the move needs no cut link
+    let (network, mut nodes, [next, lost, former]) = start(ROMEO, "");
+    let names = [0, 1, 2].map(|at| nodes.list[at].name.parse::<NodeName>().expect("a name"));
+    let is_at_lost = |node: &String| {
+        home_node(format!("{SERVICE}/{node}").as_bytes(), &names) == Some(&names[lost])
+    };
+    let node = (0..99).map(|number| format!("news{number}")).find(is_at_lost).expect("a node");
+    nodes.list[lost].jabiru(&["pubsub", "add", SERVICE, &node], "");
+    for owner in ["juliet@localhost", ROMEO] {
+        nodes.list[lost].jabiru(&["pubsub", "affiliate", SERVICE, &node, owner, "owner"], "");
+    }
+    let publication = |id: &str| {
+        let item = format!("<item id='{id}'><entry xmlns='urn:example'>{id} item</entry></item>");
+        pubsub_set(id, SERVICE, &format!("<publish node='{node}'>{item}</publish>"))
+    };
+    let mut juliet = juliet(&nodes, lost);
+    let mut phone = device(&nodes, former, "phone");
+    let subscribe = format!("<subscribe node='{node}' jid='{ROMEO}'/>");
+    phone.raw.send(pubsub_set("follow", SERVICE, &subscribe).as_bytes());
+    expect(&mut phone, "id='follow'");
+    sleep(GAP);
+
+    network.cut(lost, former);
+    juliet.send(publication("first").as_bytes());
+    juliet.read_until("id='first'");
+    assert!(phone.resume(&nodes, next).starts_with("<resumed"));
+    phone.raw.send(publication("second").as_bytes());
+    sleep(GAP);
+    let has_event = |at: usize| nodes.list[at].metric("jabiru_pubsub_events_total") >= 1.0;
+    assert!(has_event(next) && !has_event(former), "only the second event has arrived");
+    nodes.list[lost].kill();
+    expect(&mut phone, "second item");
+    expect(&mut phone, "first item");
+}
+
 #[test]
 fn event_reaches_a_session_whose_node_has_fallen_silent_just_before_the_home_node_starts() {
     simulated!();
