@@ -86,6 +86,19 @@ impl Recipient {
             && !known.contains(fetched_id(owner.as_str().as_bytes(), message.dedup_id))
     }
 
+    /// Counts the messages that were left out because a query has brought them as delivered. The mailbox or
+    /// the queue of another session could otherwise bring them behind later ones.
+    fn note_fetched(&self, owner: &BareJid, page: &PeriodPage) {
+        let session = &self.session;
+        for dedup_id in page.messages.iter().map(|message| message.dedup_id) {
+            let fetched = fetched_id(owner.as_str().as_bytes(), dedup_id);
+            if session.known_id(dedup_id).is_none() && session.dedup_window().contains(fetched) {
+                session.note_seen(dedup_id);
+                session.note_seen(!dedup_id);
+            }
+        }
+    }
+
     /// Lets a query that is under way bring the messages from before the login.
     async fn wait_for_queries(&self, account: &BareJid, page: &PeriodPage) {
         if page.messages.iter().any(|one| one.micros < self.login && self.lacks(account, one)) {
@@ -261,6 +274,9 @@ pub(super) async fn deliver(
                     recipient.write(router, &message, dedup_id, missed.micros < ahead_until);
                 }
             }
+        }
+        for recipient in recipients {
+            recipient.note_fetched(owner, &page);
         }
         rest = page.rest;
     }

@@ -513,6 +513,42 @@ fn device_gets_no_carbon_copy_of_a_stored_message_that_it_has_read_in_the_archiv
     });
 }
 
+/// The first device keeps the stored message from the phone until a later one has arrived.
+#[test]
+fn fetched_message_that_a_round_has_left_out_does_not_follow_later_ones() {
+    simulated!();
+    run_alone(async {
+        let site = Site::start();
+        let _cyd = online(&site, "cyd", 2, false);
+        site.cut_off();
+        let mut ann = online(&site, "ann", 0, true);
+        send_numbered(&mut ann.raw, "bob@localhost", 1);
+        confirm(&mut ann, 2);
+        let mut first = online(&site, "bob", 0, true);
+        first.wait_for("word 1.");
+        let mut phone = Client { raw: Raw::direct(&site.nodes.list[0]), received: String::new() };
+        phone.raw.bind("bob", "secret", "phone");
+        phone.raw.send(b"<presence/>");
+        phone.wait_for("<presence");
+        phone.ask("bob@localhost", "set", "<query xmlns='urn:xmpp:mam:2'/>");
+        assert_eq!(message_numbers(&phone.received), [1]);
+        phone.received.clear();
+        site.heal();
+        wait_for("the round has ended", || {
+            site.nodes.list.iter().any(|node| node.log().contains("sessions have caught up"))
+        });
+        send_numbered(&mut ann.raw, "bob@localhost", 2);
+        phone.wait_for("word 2.");
+        first.raw.send(b"</stream:stream>");
+        phone.wait_for("type='unavailable'");
+        send_numbered(&mut ann.raw, "bob@localhost", 3);
+        confirm(&mut ann, 4);
+        phone.wait_for("word 3.");
+        phone.ask("localhost", "get", "<ping xmlns='urn:xmpp:ping'/>");
+        assert_eq!(message_numbers(&phone.received), [2, 3]);
+    });
+}
+
 /// Held messages are sorted by these times. Odd seeds set the clock of the other node back.
 #[test]
 fn times_in_ids_do_not_go_back_with_one_of_two_clocks() {
