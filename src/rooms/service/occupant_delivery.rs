@@ -199,12 +199,14 @@ impl OccupantStanza {
         encoded.expect("it has only fields that postcard knows")
     }
 
+    /// Fails for unreadable marks too: without its mark, a stanza may reach a session that has not entered.
     pub(super) fn decode_all(body: &[u8]) -> postcard::Result<Vec<Self>> {
         let (mut stanzas, rest) = postcard::take_from_bytes::<Vec<Self>>(body)?;
-        for index in postcard::from_bytes::<Vec<usize>>(rest).unwrap_or_default() {
-            if let Some(one) = stanzas.get_mut(index) {
-                one.is_for_unlisted = true;
-            }
+        let marked: Vec<usize> =
+            if rest.is_empty() { Vec::new() } else { postcard::from_bytes(rest)? };
+        for index in marked {
+            let one = stanzas.get_mut(index).ok_or(postcard::Error::DeserializeBadEncoding)?;
+            one.is_for_unlisted = true;
         }
         Ok(stanzas)
     }

@@ -214,6 +214,16 @@ fn wire_format_of_room_messages_is_stable() {
 }
 
 #[test]
+fn envelope_with_unreadable_marks_is_refused() {
+    let one = OccupantStanza { recipients: vec![7], stanza: MESSAGE, is_for_unlisted: false };
+    let body = OccupantStanza::encode_all(&[one]);
+    let is_read = |marks: &[u8]| OccupantStanza::decode_all(&[&body[..], marks].concat()).is_ok();
+    assert!(is_read(&[]) && is_read(&[1, 0]));
+    assert!(!is_read(&[2, 0]), "the list is cut off");
+    assert!(!is_read(&[1, 1]), "there is no such stanza");
+}
+
+#[test]
 fn founder_follows_the_fork_where_released_versions_ignore_it() {
     let mut state = RoomState::new(room(), stored_room());
     state.founder = Founder(0x0403_0201);
