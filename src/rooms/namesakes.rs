@@ -2,12 +2,14 @@
 //! one room. Otherwise one stays: a private one, or else the first. The further rows and the private
 //! messages of the other have the same keys in the store, and are hidden by their [`Founder`].
 //!
-//! Two rooms of one user have one founder, and differ in their `Creation`. Messages have only the founder, so an
-//! open room shows private ones only if an owner has opened it ([`private_start`]).
+//! Two rooms of one user have one founder, and differ in their `Creation`. A room shows the private messages of
+//! a temporary one only if it is that room or has merged with it ([`shown_tags`]). Persistent rooms are merged by
+//! their rows, which may arrive after the messages. So an open room shows private ones only if an owner has
+//! opened it ([`private_start`]).
 
 use bytes::Bytes;
 use jabiru_accounts::vcards::VCARDS;
-use jabiru_router::archive::rooms::Founder;
+use jabiru_router::archive::rooms::{Founder, RoomReader};
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_store::engine::StoreError;
 use jabiru_store::fields::without_field_times;
@@ -23,7 +25,7 @@ use crate::room_parts::StoredRoom;
 use crate::stanzas;
 use crate::state::RoomState;
 use crate::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
-use crate::tables::{DETAILS, Detail, opened_key, succession_key};
+use crate::tables::{DETAILS, Detail, TAG_PREFIX, opened_key, succession_key};
 
 /// The key of an empty row in [`DETAILS`] that has the founder of the vCard, which is plain XML.
 pub(super) const VCARD_MARK: &str = "vcard";
@@ -69,14 +71,36 @@ pub fn stored_founder(rows: &OwnerRows<'_>) -> Result<Founder, StoreError> {
     Ok(rows.get(&ROOMS, &())?.map_or(Founder::ANY, |row| founder_in(&row)))
 }
 
-/// [`Founder::reading`] for a persistent room.
+/// How a persistent room reads its archive.
 ///
 /// # Errors
 /// [`StoreError`].
-pub fn stored_reader(rows: &OwnerRows<'_>) -> Result<Founder, StoreError> {
-    let Some(row) = rows.get(&ROOMS, &())? else { return Ok(Founder::ANY) };
+pub fn stored_reader(rows: &OwnerRows<'_>) -> Result<RoomReader, StoreError> {
+    let Some(row) = rows.get(&ROOMS, &())? else { return Ok(RoomReader::ANY) };
     let settings = StoredRoom::decode_settings(without_field_times(&row));
-    Ok(founder_in(&row).reading(settings.is_some_and(|settings| settings.is_private())))
+    let founder = founder_in(&row);
+    let is_open = settings.is_none_or(|settings| !settings.is_private());
+    Ok(RoomReader { founder, tag: founder, is_open })
+}
+
+/// The tags of a room's private messages, unless it shows those of all rooms of its name.
+///
+/// # Errors
+/// [`StoreError`].
+pub fn shown_tags(
+    rows: &OwnerRows<'_>,
+    reader: RoomReader,
+) -> Result<Option<Vec<Founder>>, StoreError> {
+    if reader.founder == Founder::ANY {
+        return Ok(None);
+    }
+    let kept = rows.starting_with(&DETAILS, TAG_PREFIX.as_bytes())?;
+    let mut tags = vec![reader.founder, reader.tag];
+    for (key, _) in Granted::all_by(kept, reader.founder) {
+        let number = key.strip_prefix(TAG_PREFIX).and_then(|it| it.parse::<u32>().ok());
+        tags.extend(number.map(Founder));
+    }
+    Ok(Some(tags))
 }
 
 /// The key in [`DETAILS`] of the time at which an open room has [displaced](may_displace) a private one.

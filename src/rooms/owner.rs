@@ -83,6 +83,9 @@ impl RoomHandler<'_> {
                 {
                     changes.set_opened(self.state.founder, !settings.is_private())?;
                 }
+                if settings.is_persistent {
+                    changes.keep_tag(self.state.founder, self.state.message_tag());
+                }
                 let before = self.context.archive.is_on();
                 let choice = form::archive_choice(form)?.filter(|_| before.is_some());
                 let is_same = settings == self.state.stored.settings

@@ -19,7 +19,7 @@ use crate::options::{OPTION_FIELDS, RoomOptions};
 use crate::room_parts::AffiliationEntry;
 use crate::tables::{
     Counted, DETAILS, Detail, MEMBERS, NICKS, NickHolder, REGISTRATIONS, Registration, WORN_HATS,
-    opened_key,
+    opened_key, tag_key,
 };
 
 /// How a room reaches its rows while it handles a stanza. The default is a room without rows.
@@ -210,6 +210,14 @@ impl<'a> RowChanges<'a> {
             self.write(&DETAILS, key.as_str(), row.as_ref());
         }
         Ok(())
+    }
+
+    /// Writes the row of [`tag_key`]. A room shows the messages with its founder as their tag without one.
+    pub(super) fn keep_tag(&mut self, founder: Founder, tag: Founder) {
+        if tag != founder {
+            let row = Granted(Detail(String::new()), founder);
+            self.write(&DETAILS, tag_key(tag).as_str(), Some(&row));
+        }
     }
 
     /// Writes the options whose fields are among `names`.

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Arc, OnceLock};
 
 use jabiru_cluster::replicated::ReplicatedState;
-use jabiru_router::archive::rooms::Founder;
+use jabiru_router::archive::rooms::{Founder, RoomReader};
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::session::SessionRef;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
@@ -234,8 +234,20 @@ impl RoomState {
     }
 
     /// The value with which the room reads its archive.
-    pub(super) fn archive_reader(&self) -> Founder {
-        self.founder.reading(self.stored.settings.is_private())
+    pub(super) fn archive_reader(&self) -> RoomReader {
+        let is_open = !self.stored.settings.is_private();
+        RoomReader { founder: self.founder, tag: self.message_tag(), is_open }
+    }
+
+    /// The tag of the room's private messages. A temporary room may be lost before it meets a namesake, so it
+    /// has one of its own. In a locked room, only the owner speaks.
+    pub(super) fn message_tag(&self) -> Founder {
+        let is_temporary = !self.stored.settings.is_persistent && self.locked_since.is_none();
+        if is_temporary && self.founder != Founder::ANY {
+            self.founder.after(self.home.creation.0.into())
+        } else {
+            self.founder
+        }
     }
 
     /// The founder of this room if it is or becomes `room`. `service::clearing` may have chosen one before.

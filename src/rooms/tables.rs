@@ -120,6 +120,14 @@ pub(super) fn opened_key(founder: Founder) -> String {
     format!("opened {}", founder.0)
 }
 
+/// How the keys of [`tag_key`] begin.
+pub(super) const TAG_PREFIX: &str = "tag ";
+
+/// The key of an empty row in [`DETAILS`] that says that the private messages with this tag are the room's.
+pub(super) fn tag_key(tag: Founder) -> String {
+    format!("{TAG_PREFIX}{}", tag.0)
+}
+
 /// A kind of row whose number is in [`DETAILS`]. The entry exists from the first such row on. After
 /// a network split or a restore, the number is approximate until `service::recount` corrects it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -25,7 +25,7 @@ use jabiru_xmpp::stanza::Stanza;
 
 use crate::UnfinishedWork;
 use crate::archive::ArchiveFuture;
-use crate::archive::rooms::Founder;
+use crate::archive::rooms::RoomReader;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader, StanzaEnvelopeToken};
 use crate::extension::Separation;
 use crate::route_context::RouteContext;
@@ -144,13 +144,13 @@ pub trait DomainService: fmt::Debug + Send + Sync {
         false
     }
 
-    /// The founder of a room whose home node this is, and the sessions in it, after its copies are
+    /// The archive reader of a room whose home node this is, and the sessions in it, after its copies are
     /// merged. `None` if they are not known yet.
     /// The number is the time up to which the room's messages may have missed some of them, in microseconds.
     fn archive_readers<'a>(
         &'a self,
         room: &'a BareJid,
-    ) -> ArchiveFuture<'a, Option<(Founder, Vec<Jid>, u64)>> {
+    ) -> ArchiveFuture<'a, Option<(RoomReader, Vec<Jid>, u64)>> {
         let _ = room;
         Box::pin(std::future::ready(None))
     }

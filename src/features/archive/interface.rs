@@ -11,7 +11,7 @@ use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::period::{Period, PeriodPage};
 use jabiru_router::archive::preferences::{ArchivePreferences, PREFERENCES};
 use jabiru_router::archive::rooms::{
-    ArchivedRoomMessage, Clearing, Founder, RoomArchiveState, SenderVisibility, Sending,
+    ArchivedRoomMessage, Clearing, Founder, RoomArchiveState, RoomReader, SenderVisibility, Sending,
 };
 use jabiru_router::archive::{
     AccountArchive, ArchiveExport, ArchiveFuture, ArchivePosition, MessageArchive, MessageOrigin,
@@ -95,7 +95,7 @@ impl MessageArchive for ArchiveStore {
     fn read_period<'a>(
         &'a self,
         owner: &'a BareJid,
-        room: Option<Founder>,
+        room: Option<RoomReader>,
         period: Period,
     ) -> ArchiveFuture<'a, Result<PeriodPage, StoreError>> {
         Box::pin(self.read_period(owner, room, period))
@@ -148,10 +148,10 @@ impl MessageArchive for ArchiveStore {
     fn latest_room_messages<'a>(
         &'a self,
         room: &'a BareJid,
-        founder: Founder,
+        room_reader: RoomReader,
         count: usize,
     ) -> ArchiveFuture<'a, Result<Vec<(u64, Bytes)>, StoreError>> {
-        Box::pin(self.latest_room_messages(room, founder, count))
+        Box::pin(self.latest_room_messages(room, room_reader, count))
     }
 
     fn replace_room_message<'a>(
@@ -187,11 +187,11 @@ impl MessageArchive for ArchiveStore {
     fn answer_room_request<'a>(
         self: Arc<Self>,
         room: &'a BareJid,
-        founder: Founder,
+        room_reader: RoomReader,
         request: &'a Stanza,
         visibility: SenderVisibility,
     ) -> ArchiveFuture<'a, Result<Vec<Stanza>, StanzaError>> {
-        Box::pin(room_requests::answer(self, room, founder, request, visibility))
+        Box::pin(room_requests::answer(self, room, room_reader, request, visibility))
     }
 
     fn query<'a>(

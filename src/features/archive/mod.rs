@@ -23,7 +23,7 @@ use jabiru_feature_base::domain_keys;
 use jabiru_router::archive::MessageArchive;
 use jabiru_router::archive::chat_retraction::{Retraction, TOMBSTONES};
 use jabiru_router::archive::config::Config;
-use jabiru_router::archive::rooms::Founder;
+use jabiru_router::archive::rooms::RoomReader;
 use jabiru_router::archive::routing::ArchiveRouting;
 use jabiru_router::extension::{
     AccountEndListener, Answer, Effect, Extension, ExtensionInfo, IqContext, IqReply, IqResult,
@@ -174,7 +174,9 @@ impl Extension for MessageArchiveManagement {
                     Ok(store.preferences(&account).await?.to_element().to_bytes(CLIENT).into())
                 }
                 (Kind::Iq(IqType::Get), child) => {
-                    Ok(reader::form_or_metadata(store, &account, Founder::ANY, child).await?.into())
+                    Ok(reader::form_or_metadata(store, &account, RoomReader::ANY, child)
+                        .await?
+                        .into())
                 }
                 (Kind::Iq(IqType::Set), "prefs") => {
                     if !cx.modules.settings::<Config>(account.domain()).preference_changes {
@@ -259,7 +261,7 @@ async fn answer_query(
     };
     find_session()?;
     let (MamQuery { id, is_flipped, .. }, page) =
-        reader::read_page(store, account, Founder::ANY, element, Ok).await?;
+        reader::read_page(store, account, RoomReader::ANY, element, Ok).await?;
     let results = reader::results(&page, (account, from), id.as_deref(), is_flipped);
     // the client may have resumed during the read, and must not get `<fin/>` without the results
     let session_ref = find_session()?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use jabiru_host::thread::spawn_blocking;
 use jabiru_router::archive::id::ArchiveId;
-use jabiru_router::archive::rooms::Founder;
+use jabiru_router::archive::rooms::RoomReader;
 use jabiru_router::archive::{QueriedMessage, QueriedPage};
 use jabiru_util::{debug, warn};
 use jabiru_xml::element::Element;
@@ -53,7 +53,7 @@ async fn in_time<T>(
 pub async fn form_or_metadata(
     store: &Arc<ArchiveStore>,
     owner: &BareJid,
-    founder: Founder,
+    room_reader: RoomReader,
     child: &str,
 ) -> Result<Bytes, StanzaError> {
     match child {
@@ -63,7 +63,9 @@ pub async fn form_or_metadata(
                 store.wait_until_complete(owner).await?;
                 Ok(store
                     .storage
-                    .page(owner.as_str(), move |reader| reader.of_room(founder)?.first_and_last())
+                    .page(owner.as_str(), move |reader| {
+                        reader.of_room(room_reader)?.first_and_last()
+                    })
                     .await?)
             };
             Ok(mam_xml::metadata(in_time(owner, read).await?).to_bytes(CLIENT))
@@ -86,17 +88,17 @@ pub async fn form_or_metadata(
 pub async fn read_page(
     store: &Arc<ArchiveStore>,
     owner: &BareJid,
-    founder: Founder,
+    room_reader: RoomReader,
     element: Element,
     restrict: impl FnOnce(ArchiveQuery) -> Result<ArchiveQuery, StanzaError> + Send + 'static,
 ) -> Result<(MamQuery, ArchivePage), StanzaError> {
-    in_time(owner, read_complete_page(store, owner, founder, element, restrict)).await
+    in_time(owner, read_complete_page(store, owner, room_reader, element, restrict)).await
 }
 
 async fn read_complete_page(
     store: &Arc<ArchiveStore>,
     owner: &BareJid,
-    founder: Founder,
+    room_reader: RoomReader,
     element: Element,
     restrict: impl FnOnce(ArchiveQuery) -> Result<ArchiveQuery, StanzaError> + Send + 'static,
 ) -> Result<(MamQuery, ArchivePage), StanzaError> {
@@ -105,7 +107,7 @@ async fn read_complete_page(
     let (store, owner) = (Arc::clone(store), owner.clone());
     let read = spawn_blocking(move || {
         let mut finder = store.finder(&owner)?;
-        finder.messages = finder.messages.of_room(founder)?;
+        finder.messages = finder.messages.of_room(room_reader)?;
         let mut origin = QueryOrigin::default();
         let find = &mut |id: &str, named| find_place(&store, &mut finder, (id, named), &mut origin);
         let request = mam_request::parse_query(&element, find)?;
@@ -179,8 +181,8 @@ pub async fn query(
     owner: &BareJid,
     element: Element,
 ) -> Result<QueriedPage, StanzaError> {
-    let founder = store.storage.founder(owner.as_str()).await?;
-    let (_, page) = read_page(store, owner, founder, element, Ok).await?;
+    let room_reader = store.storage.room_reader(owner.as_str()).await?;
+    let (_, page) = read_page(store, owner, room_reader, element, Ok).await?;
     let message = |entry: &ArchiveEntry| QueriedMessage {
         id: entry.public_id(),
         archived_millis: entry.stamp_millis(),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use jabiru_router::archive::rooms::{Founder, SenderVisibility};
+use jabiru_router::archive::rooms::{RoomReader, SenderVisibility};
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::BareJid;
@@ -20,7 +20,7 @@ use crate::archive::{mam_xml, reader};
 pub(super) async fn answer(
     store: Arc<ArchiveStore>,
     room: &BareJid,
-    founder: Founder,
+    room_reader: RoomReader,
     request: &Stanza,
     visibility: SenderVisibility,
 ) -> Result<Vec<Stanza>, StanzaError> {
@@ -29,14 +29,14 @@ pub(super) async fn answer(
         request.from.as_ref().zip(request.child.as_ref()).ok_or_else(bad_request)?;
     let (mut stanzas, payload): (Vec<Stanza>, Bytes) = match (request.kind, &*child.name) {
         (Kind::Iq(IqType::Get), child) => {
-            (Vec::new(), reader::form_or_metadata(&store, room, founder, child).await?)
+            (Vec::new(), reader::form_or_metadata(&store, room, room_reader, child).await?)
         }
         (Kind::Iq(IqType::Set), "query") => {
             let element = Element::parse(&request.payload, CLIENT).map_err(|_| bad_request())?;
             let name = room.clone();
             let restrict = move |query| visible_query(query, &name, visibility);
             let (MamQuery { id, is_flipped, .. }, mut page) =
-                reader::read_page(&store, room, founder, element, restrict).await?;
+                reader::read_page(&store, room, room_reader, element, restrict).await?;
             if visibility == SenderVisibility::Addresses {
                 let records = page.entries.iter_mut().map(|entry| &mut entry.record);
                 // messages of the room itself have no author

@@ -127,10 +127,10 @@ impl MucService {
         });
         if let Some(step) = step.flatten() {
             let has_ended = step.has_room_ended && step.is_replicated();
-            let founder = self.running_founder(&room);
+            let reader = self.running_reader(&room);
             self.carry_out_step(&room, step).await;
             if has_ended {
-                self.clear_room_data(&room, founder).await;
+                self.clear_room_data(&room, reader).await;
             }
             self.modules.durable.flush().await;
         }

@@ -184,9 +184,9 @@ impl MucService {
         }
         let step = self.update_room(room, |state| close_room(state, &closed, rand::random()));
         let step = RoomStep { is_row_stored: true, ..step.ok_or(RoomError::Missing)? };
-        let founder = self.running_founder(room);
+        let reader = self.running_reader(room);
         self.carry_out_step(room, step).await;
-        self.clear_room_data(room, founder).await;
+        self.clear_room_data(room, reader).await;
         info!(%room, "room closed by an operator");
         Ok(())
     }

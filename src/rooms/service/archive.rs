@@ -12,7 +12,7 @@ use jabiru_cluster::standstill::request_start;
 use jabiru_router::archive::DISKS_BEHIND;
 use jabiru_router::archive::content::is_archivable_in_room;
 use jabiru_router::archive::id::ArchiveId;
-use jabiru_router::archive::rooms::{Clearing, Founder, RoomArchiveState, SenderVisibility};
+use jabiru_router::archive::rooms::{Clearing, RoomArchiveState, RoomReader, SenderVisibility};
 use jabiru_session_manager::server_events::{EventKind, EventQueueFull};
 use jabiru_store::change::ChangeError;
 use jabiru_util::supervision::spawn;
@@ -261,7 +261,7 @@ impl MucService {
     ) -> Result<(), ChangeError> {
         let archive = self.router.archive();
         for (_, message) in
-            archive.latest_room_messages(name, Founder::ANY, CORRECTIONS_AMONG).await?
+            archive.latest_room_messages(name, RoomReader::ANY, CORRECTIONS_AMONG).await?
         {
             let correction = retraction::tombstone_of_correction(&message, name, tombstone);
             if let Some((id, tombstone)) = correction {
@@ -412,7 +412,7 @@ impl MucService {
     pub(super) fn answer_archive_request(
         &self,
         name: BareJid,
-        founder: Founder,
+        room_reader: RoomReader,
         request: Stanza,
         visibility: SenderVisibility,
     ) {
@@ -429,7 +429,7 @@ impl MucService {
                 service.router.wait_for_lost_node_changes().await;
             }
             let archive = Arc::clone(service.router.archive());
-            match archive.answer_room_request(&name, founder, &request, visibility).await {
+            match archive.answer_room_request(&name, room_reader, &request, visibility).await {
                 Ok(stanzas) => service.answer_occupant(&request, stanzas),
                 Err(error) => service.refuse(&request, error),
             }

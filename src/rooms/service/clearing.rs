@@ -8,7 +8,7 @@
 
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::standstill::request_start;
-use jabiru_router::archive::rooms::{Clearing, Founder, Sending};
+use jabiru_router::archive::rooms::{Clearing, Founder, RoomReader, Sending};
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
 use jabiru_store::owner_rows::OwnerRows;
@@ -231,7 +231,8 @@ impl MucService {
 
     /// Deletes the archive, the vCard and the further rows of a room that has ended. The rows of a
     /// large room are deleted by and by, and so is all that the store fails to delete.
-    pub(super) async fn clear_room_data(&self, name: &BareJid, founder: Founder) {
+    pub(super) async fn clear_room_data(&self, name: &BareJid, reader: RoomReader) {
+        let founder = reader.founder;
         let mut cleared = Box::pin(async {
             let (own, clearing) = if !self.may_have_namesake() {
                 (Founder::ANY, Clearing::All)
@@ -241,7 +242,7 @@ impl MucService {
                 // persistent one has no namesake there, because that would have followed its row.
                 (founder, Clearing::Nothing)
             } else {
-                (founder, Clearing::Own(founder))
+                (founder, Clearing::Own(reader))
             };
             self.clear_archive(name, clearing).await?;
             self.clear_vcard(name, own).await?;
@@ -255,12 +256,12 @@ impl MucService {
         });
         let standstill = &self.modules.cluster.standstill;
         if standstill.take_new(&mut request_start()) {
-            return self.plan_clearing(name, founder);
+            return self.plan_clearing(name, reader);
         }
         match standstill.interrupting(cleared.as_mut()).await {
             Some(Ok(true)) => {}
             Some(Ok(false)) => self.plan_upkeep(name),
-            Some(Err(_)) | None => self.plan_clearing(name, founder),
+            Some(Err(_)) | None => self.plan_clearing(name, reader),
         }
     }
 

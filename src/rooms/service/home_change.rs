@@ -26,6 +26,7 @@ use crate::service::archive::UnstoredMessages;
 use crate::service::clearing::MergedRooms;
 use crate::service::occupant_delivery::RoomEffect;
 use crate::service::own_rows::KnownNotes;
+use crate::service::private_messages::PrivateMessages;
 use crate::service::roll_call::disputed_sessions;
 use crate::service::room_rows::KnownRoomRow;
 use crate::service::{MucService, is_unused};
@@ -45,6 +46,7 @@ const AWAITED_NODE_PAUSE: Duration = Duration::from_secs(1);
 pub struct RoomAtHome {
     pub(super) row: KnownRoomRow,
     pub(super) notes: KnownNotes,
+    pub(super) private_messages: PrivateMessages,
     pub(super) unstored: UnstoredMessages,
     /// The occupants that have left lately, the first one first. A silent node may have missed that.
     pub(super) recent_exits: VecDeque<(Instant, Jid)>,
@@ -172,6 +174,7 @@ impl Replicated for MucService {
             let missed =
                 missed_messages(&home.state, &theirs, self.config_of(&theirs.jid), &catches_up);
             let differ = theirs.stored != home.state.stored;
+            let [our_reader, their_reader] = [&home.state, &theirs].map(RoomState::archive_reader);
             let rows = home.local.row.content.as_ref().zip(row.as_ref());
             let is_replaced = |jid: &Jid, ours, theirs| self.is_replaced(jid, ours, theirs);
             let step = merge_replicas_by_row(
@@ -187,16 +190,19 @@ impl Replicated for MucService {
             if differ && step.row_before.is_none() && home.state.stored.settings.is_persistent {
                 home.local.row.compare_with(&home.state.stored);
             }
+            home.local.private_messages.follow(our_reader, &home.state);
             if is_secret && !home.state.stored.settings.is_private() {
                 // the row may yet make the room private, which then gets the messages from the archive
                 history.clear();
             } else {
+                home.local.private_messages.follow(their_reader, &home.state);
                 missed_history = missed(&home.state);
             }
             (home.state.jid.clone(), step)
         });
         if let Some((name, mut step)) = merged {
             step.outputs.extend(leavers.iter().filter_map(|one| self.repeat_exit(one)));
+            self.keep_private_messages(&name).await;
             self.carry_out_step(&name, step).await;
             self.send_from_history(&name, missed_history).await;
             self.call_roll(&name, disputed);

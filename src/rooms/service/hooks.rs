@@ -8,7 +8,7 @@ use jabiru_cluster::node::NodeId;
 use jabiru_net::outbox::OutboxItem;
 use jabiru_router::UnfinishedWork;
 use jabiru_router::archive::ArchiveFuture;
-use jabiru_router::archive::rooms::{Founder, Sending};
+use jabiru_router::archive::rooms::{RoomReader, Sending};
 use jabiru_router::domain_service::{Adopted, DomainService, ReturnedEnvelope};
 use jabiru_router::envelope::EnvelopeCommand;
 use jabiru_router::extension::Separation;
@@ -53,7 +53,7 @@ impl DomainService for MucService {
     fn archive_readers<'a>(
         &'a self,
         room: &'a BareJid,
-    ) -> ArchiveFuture<'a, Option<(Founder, Vec<Jid>, u64)>> {
+    ) -> ArchiveFuture<'a, Option<(RoomReader, Vec<Jid>, u64)>> {
         Box::pin(self.united_sessions(room))
     }
 

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use jabiru_cluster::members::{ClusterMember, ClusterMembers};
 use jabiru_cluster::node::NodeState;
 use jabiru_cluster::protocol::Protocol;
-use jabiru_router::archive::rooms::{Founder, RoomArchiveState};
+use jabiru_router::archive::rooms::{RoomArchiveState, RoomReader};
 use jabiru_session_manager::session::READS_ARCHIVE;
 use jabiru_util::backoff::Backoff;
 use jabiru_util::supervision::spawn;
@@ -84,7 +84,7 @@ impl MucService {
     }
 
     /// The archive reader of a room, unless it was unloaded, or a later comparison than `number` has begun.
-    fn founder_for_check(&self, name: &BareJid, number: u64) -> Option<Founder> {
+    fn reader_for_check(&self, name: &BareJid, number: u64) -> Option<RoomReader> {
         self.replicas.read(name.as_str(), |home| {
             (home.local.history_check == number).then_some(home.state.archive_reader())
         })?
@@ -111,43 +111,46 @@ impl MucService {
             let is_whole = self.has_whole_archives();
             if is_whole || !is_compared {
                 let reading = self.history_checks.reading.acquire().await;
-                let founder = self.founder_for_check(&name, number)?;
+                let room_reader = self.reader_for_check(&name, number)?;
                 // the earlier half has the places of messages that must leave the history
                 let count = self.config_of(&name).history_max.saturating_mul(2);
                 let is_unread = self.read_room(&name, |state| state.home.unread_before > 0)?;
                 let has_all = !(is_whole || is_unread) || self.complete_archive(&name).await;
-                let archived = self.read_latest(&name, founder, count).await;
+                let archived = self.read_latest(&name, room_reader, count).await;
                 drop(reading);
                 let read = archived.map(|archived| (archived, has_all));
                 is_compared =
-                    self.compare_in_queue(&name, founder, read).await.is_some() && has_all;
+                    self.compare_in_queue(&name, room_reader, read).await.is_some() && has_all;
             }
             if is_compared && is_whole {
                 return Some(());
             }
             sleep(backoff.next_pause()).await;
-            self.founder_for_check(&name, number)?;
+            self.reader_for_check(&name, number)?;
         }
     }
 
     async fn compare_in_queue(
         &self,
         name: &BareJid,
-        founder: Founder,
+        room_reader: RoomReader,
         read: Option<(Vec<(u64, Bytes)>, bool)>,
     ) -> Option<()> {
         let (service, read) = self.this.upgrade().zip(read)?;
         let room = name.clone();
         let (answer, answered) = oneshot::channel();
         let job = async move {
-            let _ = answer.send(service.add_late_messages(&room, founder, read).await);
+            let _ = answer.send(service.add_late_messages(&room, room_reader, read).await);
         };
         self.router.account_queues.push(name.as_str(), job).ok()?;
         answered.await.ok()?
     }
 
     /// Implements `DomainService::archive_readers`.
-    pub(super) async fn united_sessions(&self, name: &BareJid) -> Option<(Founder, Vec<Jid>, u64)> {
+    pub(super) async fn united_sessions(
+        &self,
+        name: &BareJid,
+    ) -> Option<(RoomReader, Vec<Jid>, u64)> {
         let service = self.this.upgrade()?;
         let room = name.clone();
         let (answer, answered) = oneshot::channel();
@@ -200,10 +203,10 @@ impl MucService {
     pub(super) async fn read_latest(
         &self,
         name: &BareJid,
-        founder: Founder,
+        room_reader: RoomReader,
         count: usize,
     ) -> Option<Vec<(u64, Bytes)>> {
-        let latest = self.router.archive().latest_room_messages(name, founder, count).await;
+        let latest = self.router.archive().latest_room_messages(name, room_reader, count).await;
         latest.inspect_err(|error| warn!(%error, room = %name, "cannot read a room's history")).ok()
     }
 
@@ -212,11 +215,11 @@ impl MucService {
     async fn add_late_messages(
         &self,
         name: &BareJid,
-        founder: Founder,
+        room_reader: RoomReader,
         (archived, is_whole): (Vec<(u64, Bytes)>, bool),
     ) -> Option<()> {
         let config = self.config_of(name);
-        let is_current = |state: &RoomState| state.archive_reader() == founder;
+        let is_current = |state: &RoomState| state.archive_reader() == room_reader;
         let compare = |state: &RoomState| {
             history_by_archive(state, config, archived.clone()).filter(|_| is_current(state))
         };

@@ -27,6 +27,7 @@ mod operator_requests;
 mod own_rows;
 mod passing;
 mod planned_writes;
+mod private_messages;
 mod recount;
 mod registered_nicks;
 mod remote_rooms;
@@ -62,7 +63,7 @@ use jabiru_cluster::services::{Codec, Service};
 use jabiru_cluster::standstill::as_request;
 use jabiru_feature_base::listings::Listings;
 use jabiru_router::Router;
-use jabiru_router::archive::rooms::{Founder, RoomArchiveState, SenderVisibility, Sending};
+use jabiru_router::archive::rooms::{RoomArchiveState, RoomReader, SenderVisibility, Sending};
 use jabiru_router::envelope::{EnvelopeCommand, EnvelopeHeader};
 use jabiru_router::extension::Modules;
 use jabiru_router::route_context::RouteContext;
@@ -629,16 +630,16 @@ impl MucService {
         archive_query: Option<(Stanza, SenderVisibility)>,
     ) -> bool {
         let has_ended = step.has_room_ended && step.is_replicated();
-        let founder = if has_ended { self.running_founder(name) } else { Founder::ANY };
+        let reader = if has_ended { self.running_reader(name) } else { RoomReader::ANY };
         let is_stored = self.commit_step(name, step, token, archive_query).await;
         // A room that is empty only because nodes were lost may still exist on the other side of a
         // network split. The archive on that side is deleted when another room gets the same name,
         // or when it expires.
         if has_ended && self.awaits_store(name) {
             // the change that waits may make the room persistent
-            self.plan_clearing(name, founder);
+            self.plan_clearing(name, reader);
         } else if has_ended && !self.awaits_silent_node(name) {
-            Box::pin(self.clear_room_data(name, founder)).await;
+            Box::pin(self.clear_room_data(name, reader)).await;
         }
         is_stored
     }
@@ -677,6 +678,7 @@ impl MucService {
                 }
             }
             self.apply_stored_row(name).await;
+            self.keep_private_messages(name).await;
             self.follow_merged_archive(name).await;
             let repair = |state: &mut RoomState| match state.home.rows.write_count {
                 Some(_) if round > 0 => Ok(None),
@@ -830,9 +832,10 @@ impl MucService {
         self.replicas.read(name.as_str(), |home| home.may_exist_elsewhere) == Some(true)
     }
 
-    /// The founder of a room that this node runs.
-    fn running_founder(&self, name: &BareJid) -> Founder {
-        self.read_room(name, |state| state.founder).unwrap_or_default()
+    /// Reads all messages of a room that this node runs, also those that it hides while it is open.
+    fn running_reader(&self, name: &BareJid) -> RoomReader {
+        let reader = self.read_room(name, RoomState::archive_reader).unwrap_or_default();
+        RoomReader { is_open: false, ..reader }
     }
 
     fn room_exists_here(&self, name: &BareJid) -> bool {

@@ -16,7 +16,7 @@ use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::replicated::Unfinished;
 use jabiru_net::outbox::OutboxItem;
-use jabiru_router::archive::rooms::{ArchivedRoomMessage, Founder, SenderVisibility};
+use jabiru_router::archive::rooms::{ArchivedRoomMessage, Founder, RoomReader, SenderVisibility};
 use jabiru_router::domain_service::Adopted;
 use jabiru_router::envelope::{EnvelopeCommand, EnvelopeHeader};
 use jabiru_router::extension::HookVerdict;
@@ -68,9 +68,7 @@ static OWN_PRESENCE: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new("c
 #[derive(Debug)]
 pub struct RoomEffect {
     room: BareJid,
-    /// See [`Founder::reading`].
-    founder: Founder,
-    is_private: bool,
+    reader: RoomReader,
     dedup_id: DedupId,
     pub(super) stanzas: StepStanzas,
     archived_message: Option<ArchivedRoomMessage>,
@@ -103,8 +101,7 @@ impl RoomEffect {
         });
         Self {
             room: state.jid.clone(),
-            founder: state.archive_reader(),
-            is_private: state.stored.settings.is_private(),
+            reader: state.archive_reader(),
             dedup_id: step.dedup_id,
             stanzas,
             is_token_kept: !step.is_replicated() || archived_message.is_some(),
@@ -251,9 +248,9 @@ impl MucService {
         if let Some(message) = &effect.archived_message {
             let token = delivery_token.share().with_transit(Transit::of(effect.on_done));
             // open rooms are merged with their messages
-            let founder = if effect.is_private { effect.founder } else { Founder::ANY };
+            let tag = if effect.reader.is_open { Founder::ANY } else { effect.reader.tag };
             let identity = (dedup_id, effect.is_repeated);
-            self.router.archive().archive_room_message(&room, founder, identity, message, token);
+            self.router.archive().archive_room_message(&room, tag, identity, message, token);
         } else if let Some(on_done) = effect.on_done {
             delivery_token = delivery_token.with_transit(Transit::of(on_done));
         }
@@ -306,7 +303,7 @@ impl MucService {
         token.delivered();
         delivery_token.forwarded();
         if let Some((query, visibility)) = effect.archive_query {
-            self.answer_archive_request(room, effect.founder, query, visibility);
+            self.answer_archive_request(room, effect.reader, query, visibility);
         }
     }
 

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use jabiru_cluster::standstill::as_request;
 use jabiru_feature_base::operator::check_text;
 use jabiru_router::archive::id::ArchiveId;
-use jabiru_router::archive::rooms::{Founder, SenderVisibility};
+use jabiru_router::archive::rooms::{Founder, RoomReader, SenderVisibility};
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_store::change::ChangeError;
@@ -442,8 +442,9 @@ impl MucService {
         let request = request_to(room, IqType::Get, &Element::new("metadata", MAM));
         let archive = Arc::clone(self.router.archive());
         let founder = self.founder_of(room).await?;
+        let reader = RoomReader { founder, ..self.running_reader(room) };
         let answer = match archive
-            .answer_room_request(room, founder, &request, SenderVisibility::Nicknames)
+            .answer_room_request(room, reader, &request, SenderVisibility::Nicknames)
             .await
         {
             Ok(mut stanzas) => stanzas.pop(),

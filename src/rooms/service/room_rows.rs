@@ -426,6 +426,7 @@ impl MucService {
         }
         let is_mixed = |state: &RoomState| state.home.creation == Creation::MIXED;
         let was_mixed = self.read_room(name, is_mixed);
+        let former = self.read_room(name, |state| state.exists().then(|| state.archive_reader()));
         let step = self.replicas.update(name.as_str(), |home| {
             let (state, dedup_id) = (&mut home.state, rand::random());
             let is_persistent = state.stored.settings.is_persistent;
@@ -461,10 +462,18 @@ impl MucService {
             }
         });
         if let Some(step) = step.flatten() {
+            if let Some(former) =
+                former.flatten().filter(|_| !is_displaced && step.closed.is_none())
+            {
+                self.replicas.update(name.as_str(), |home| {
+                    home.local.private_messages.follow(former, &home.state);
+                });
+                self.keep_private_messages(name).await;
+            }
             if step.is_replicated() || step.has_room_ended {
                 if step.closed.is_some() {
                     // a write that was reported as failed may have closed the room
-                    self.plan_clearing(name, self.running_founder(name));
+                    self.plan_clearing(name, self.running_reader(name));
                 }
                 self.carry_out_step(name, step).await;
             } else {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jabiru_cluster::standstill::as_request;
-use jabiru_router::archive::rooms::Founder;
+use jabiru_router::archive::rooms::{Founder, RoomReader};
 use jabiru_store::fields::without_field_times;
 use jabiru_util::supervision::spawn;
 use jabiru_xmpp::jid::BareJid;
@@ -32,8 +32,8 @@ const RETRY_PAUSE: Duration = Duration::from_secs(5);
 pub(super) enum Leftovers {
     /// Not the archive: the room may have ended only on this side of a network split.
     Rows,
-    /// Also the archive and the vCard. A namesake of the room with this [`Founder`] keeps its own.
-    All(u32),
+    /// Also the archive and the vCard. A namesake of this room keeps its own.
+    All(RoomReader),
     /// The same, but only if all nodes have met.
     AfterAbsence,
 }
@@ -53,8 +53,8 @@ impl MucService {
     }
 
     /// Deletes the data of a room that has ended, later and unless it exists again by then.
-    pub(super) fn plan_clearing(&self, name: &BareJid, founder: Founder) {
-        self.queue_upkeep(name, RETRY_PAUSE, Leftovers::All(founder.0));
+    pub(super) fn plan_clearing(&self, name: &BareJid, reader: RoomReader) {
+        self.queue_upkeep(name, RETRY_PAUSE, Leftovers::All(reader));
     }
 
     /// Drops the notes of a room (`own_rows`), and all its data if it has ended on all nodes.
@@ -105,10 +105,10 @@ impl MucService {
         } else if !self.may_room_exist_elsewhere(name)
             && (!is_review || self.has_ended_for_all(name).await)
         {
-            if let Leftovers::All(founder) = leftovers {
-                self.clear_room_data(name, Founder(founder)).await;
+            if let Leftovers::All(reader) = leftovers {
+                self.clear_room_data(name, reader).await;
             } else if is_review {
-                self.clear_room_data(name, Founder::ANY).await;
+                self.clear_room_data(name, RoomReader::ANY).await;
             } else if let Ok(false) = self.clear_some_rows(name, Founder::ANY).await {
                 self.plan_upkeep(name);
             }

@@ -292,9 +292,13 @@ fn format_of_rows_that_hide_messages_is_stable() {
     let mut changes = RowChanges::new(&room, RowAccess::default());
     changes.set_opened(founder, true).expect("nothing is read");
     let opened = changes.finish().expect("nothing is read").remove(0);
+    let mut changes = RowChanges::new(&room, RowAccess::default());
+    changes.keep_tag(founder, Founder(7));
+    let tag = changes.finish().expect("nothing is read").remove(0);
     let time = |key: String| put_time(&room, &key, 7, founder);
     for (name, row) in [
         ("opened", opened),
+        ("tag", tag),
         ("displacement", time(displacement_key(founder))),
         ("start", time(start_key(founder))),
         ("succession", time(succession_key(founder))),

@@ -38,7 +38,7 @@ use serde::{Deserialize, Serialize};
 use crate::archive::id::ArchiveId;
 use crate::archive::period::{Period, PeriodPage};
 use crate::archive::rooms::{
-    ArchivedRoomMessage, Clearing, Founder, RoomArchiveState, SenderVisibility, Sending,
+    ArchivedRoomMessage, Clearing, Founder, RoomArchiveState, RoomReader, SenderVisibility, Sending,
 };
 
 /// Error text used when the server has no archives.
@@ -171,11 +171,11 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         Box::pin(ready(HashMap::new()))
     }
 
-    /// Reads the first messages of `period` from the archive of an account or, with its founder, of a room.
+    /// Reads the first messages of `period` from the archive of an account or, with `room`, of a room.
     fn read_period<'a>(
         &'a self,
         owner: &'a BareJid,
-        room: Option<Founder>,
+        room: Option<RoomReader>,
         period: Period,
     ) -> ArchiveFuture<'a, Result<PeriodPage, StoreError>> {
         let _ = (owner, room, period);
@@ -278,10 +278,10 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
     fn latest_room_messages<'a>(
         &'a self,
         room: &'a BareJid,
-        founder: Founder,
+        room_reader: RoomReader,
         count: usize,
     ) -> ArchiveFuture<'a, Result<Vec<(u64, Bytes)>, StoreError>> {
-        let _ = (room, founder, count);
+        let _ = (room, room_reader, count);
         Box::pin(ready(Ok(Vec::new())))
     }
 
@@ -338,11 +338,11 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
     fn answer_room_request<'a>(
         self: Arc<Self>,
         room: &'a BareJid,
-        founder: Founder,
+        room_reader: RoomReader,
         request: &'a Stanza,
         visibility: SenderVisibility,
     ) -> ArchiveFuture<'a, Result<Vec<Stanza>, StanzaError>> {
-        let _ = (room, founder, request, visibility);
+        let _ = (room, room_reader, request, visibility);
         Box::pin(ready(Err(StanzaCondition::ServiceUnavailable.into())))
     }
 

@@ -92,15 +92,31 @@ pub enum SenderVisibility {
 pub enum Clearing {
     /// All, also earlier ones that only absent nodes have.
     All,
-    /// Those that this founder's room shows now. A namesake on absent nodes keeps its own.
-    Own(Founder),
+    /// Those that this room shows now. A namesake on absent nodes keeps its own.
+    Own(RoomReader),
     /// None: they may be of a room that goes on at absent nodes.
     Nothing,
 }
 
+/// The room for which an archive is read. It decides which private messages are shown.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub struct RoomReader {
+    /// The founder of the room.
+    pub founder: Founder,
+    /// The tag that the room gives its private messages.
+    pub tag: Founder,
+    /// Whether the room is neither members-only nor has a password.
+    pub is_open: bool,
+}
+
+impl RoomReader {
+    /// Is shown all messages.
+    pub const ANY: Self = Self { founder: Founder::ANY, tag: Founder::ANY, is_open: false };
+}
+
 /// Stands for the first owner of a room. It tells the members and the private messages of a room
 /// from those of a namesake, which another user has created on the other side of a network split.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct Founder(pub u32);
 
 impl Founder {
@@ -109,9 +125,6 @@ impl Founder {
 
     /// The last byte of a value with a founder. It is neither UTF-8 nor the end of a number in postcard.
     const END: u8 = 0xff;
-
-    /// The bit of [`Self::reading`].
-    const OPEN: u32 = 1 << 31;
 
     /// The founder of a new room. It has 31 bits, as the tag of an archived message has.
     pub fn of(room: &BareJid, owner: Option<&BareJid>) -> Self {
@@ -128,18 +141,6 @@ impl Founder {
 
     fn hashed(bytes: &[u8]) -> Self {
         Self(u32::try_from(stable_hash(bytes) >> 33).unwrap_or(1).max(1))
-    }
-
-    /// The value with which a room reads its archive. It also says whether the room is open, and is
-    /// never stored.
-    #[must_use]
-    pub fn reading(self, is_private: bool) -> Self {
-        if is_private || self == Self::ANY { self } else { Self(self.0 | Self::OPEN) }
-    }
-
-    /// The reverse of [`Self::reading`]: the founder, and whether its room is open.
-    pub fn of_reader(self) -> (Self, bool) {
-        (Self(self.0 & !Self::OPEN), self.0 & Self::OPEN != 0)
     }
 
     /// Whether the two are known to be of different rooms.

@@ -179,18 +179,18 @@ pub(super) fn serve(router: &Arc<Router>) {
 
 async fn read(router: &Router, owner: &BareJid, mut period: Period) -> Option<ReadPage> {
     let service = router.services().find(|service| service.has_rooms_at(owner.domain()));
-    let (founder, mut occupants) = match service {
+    let (room_reader, mut occupants) = match service {
         Some(service) => {
-            let (founder, occupants, merged_micros) = service.archive_readers(owner).await?;
+            let (room_reader, occupants, merged_micros) = service.archive_readers(owner).await?;
             // a room goes on without the occupants of the other side for a while after the nodes have met
             if merged_micros > period.last {
                 period.last = merged_micros.saturating_add(Sending::WAIT_MICROS_MAX);
             }
-            (Some(founder), occupants)
+            (Some(room_reader), occupants)
         }
         None => (None, Vec::new()),
     };
-    let page = router.archive().read_period(owner, founder, period).await;
+    let page = router.archive().read_period(owner, room_reader, period).await;
     let page =
         page.inspect_err(|error| debug!(%owner, %error, "cannot read missed messages")).ok()?;
     if page.messages.is_empty() {

@@ -561,6 +561,60 @@ fn open_persistent_room_shows_nothing_of_a_private_one_of_the_same_owner() {
 }
 
 #[test]
+fn room_that_is_made_private_shows_nothing_of_a_lost_namesake_of_the_same_owner() {
+    simulated!();
+    run_alone(async {
+        let (network, mut nodes) = split_cluster();
+        let _ann = found(&nodes.list[0], "ann", "hall", false);
+        run(&nodes.list[1], "room create hall# --owner ann@\nroom affiliate hall# member eve@");
+        let mut eve = occupant(&nodes.list[1], "eve", "hall", "");
+        // virtual time, in which the messages reach the disks
+        std::thread::sleep(Duration::from_secs(10));
+        nodes.list[0].kill();
+        nodes.list[0].start();
+        heal(&network, &nodes);
+        // and in which the archives are merged
+        std::thread::sleep(Duration::from_secs(10));
+        run(&nodes.list[1], "room set hall# --members-only true");
+        let shown = archive(&mut eve, "hall");
+        assert!(shown.contains("of-eve") && !shown.contains("of-ann"), "{shown}");
+    });
+}
+
+#[test]
+fn private_rooms_of_one_owner_keep_the_messages_of_both_when_they_are_merged_and_stored() {
+    simulated!();
+    run_alone(async {
+        let (network, nodes) = split_cluster();
+        let rooms = ["a", "b", "c", "d"];
+        let mut clients = Vec::new();
+        for (number, room) in rooms.into_iter().enumerate() {
+            clients.push(found(&nodes.list[0], "ann", room, false));
+            let mut other = login(&nodes.list[1], "ann", &format!("other-{room}"));
+            other.send(entry("other", room, "").as_bytes());
+            configure(&mut other, room, "membersonly", "1");
+            let to = format!("to='{room}@conference.localhost'");
+            let message = format!("<message type='groupchat' {to}><body>other</body></message>");
+            other.send(message.as_bytes());
+            other.read_until("<body>other");
+            configure(&mut other, room, "persistentroom", &(number % 2).to_string());
+            clients.push(other);
+        }
+        heal(&network, &nodes);
+        let mut ann = login(&nodes.list[0], "ann", "later");
+        for room in rooms {
+            wait_for(&format!("{room} has both messages"), || {
+                let shown = archive(&mut ann, room);
+                shown.contains("of-ann") && shown.contains("<body>other")
+            });
+            configure(&mut ann, room, "persistentroom", "1");
+            let shown = archive(&mut ann, room);
+            assert!(shown.contains("of-ann") && shown.contains("<body>other"), "{room}: {shown}");
+        }
+    });
+}
+
+#[test]
 fn room_that_one_side_opens_and_makes_persistent_keeps_its_private_messages() {
     simulated!();
     run_alone(async {

@@ -5,7 +5,7 @@ use std::iter::once;
 use jabiru_router::archive::chat_retraction::RetractionSearch;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::period::{Period, PeriodMessage, PeriodPage};
-use jabiru_router::archive::rooms::Founder;
+use jabiru_router::archive::rooms::RoomReader;
 use jabiru_router::archive::stanza_id::with_stanza_id;
 use jabiru_store::engine::StoreError;
 use jabiru_util::compact::CompactSort;
@@ -30,7 +30,7 @@ impl ArchiveStore {
     pub(in crate::archive) async fn read_period(
         &self,
         owner: &BareJid,
-        room: Option<Founder>,
+        room: Option<RoomReader>,
         period: Period,
     ) -> Result<PeriodPage, StoreError> {
         if !self.is_on_for(owner) {
@@ -43,7 +43,7 @@ impl ArchiveStore {
             return Ok(PeriodPage::default());
         }
         let read = move |reader: &ArchiveReader<'_>| {
-            read_entries(&reader.of_room(room.unwrap_or(Founder::ANY))?, period)
+            read_entries(&reader.of_room(room.unwrap_or(RoomReader::ANY))?, period)
         };
         let (entries, rest) = self.storage.page(owner.as_str(), read).await?;
         let mut search = RetractionSearch::new(owner);

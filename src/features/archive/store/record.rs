@@ -46,7 +46,7 @@ pub struct LoggedMessage {
     /// A number that identifies the account's incarnation (`AccountIncarnation::tag`). It is 0 for
     /// a chat room, and for an account of an older server version, which recorded no incarnations.
     ///
-    /// A message of a private room has the room's `Founder` here.
+    /// A message of a private room has the room's tag here (`RoomReader::tag`).
     pub incarnation: u32,
     /// Whether the message keeps its place in the archive, because it was imported or restored.
     /// Its number says nothing about the order in which messages arrived (`late_messages`).

@@ -13,7 +13,7 @@ use jabiru_router::archive::config::ArchivePolicy;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::preferences::PREFERENCES;
 use jabiru_router::archive::rooms::{
-    ArchivedRoomMessage, Clearing, Founder, RoomArchiveState, Sending,
+    ArchivedRoomMessage, Clearing, Founder, RoomArchiveState, RoomReader, Sending,
 };
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::DeliveryToken;
@@ -158,7 +158,7 @@ impl ArchiveStore {
     pub async fn latest_room_messages(
         &self,
         room: &BareJid,
-        founder: Founder,
+        room_reader: RoomReader,
         count: usize,
     ) -> Result<Vec<(u64, Bytes)>, StoreError> {
         if !self.is_on_for(room) || count == 0 || !self.is_room_archived(room) {
@@ -166,7 +166,7 @@ impl ArchiveStore {
         }
         self.wait_until_complete(room).await?;
         let read = move |reader: &ArchiveReader<'_>| {
-            let reader = reader.of_room(founder)?;
+            let reader = reader.of_room(room_reader)?;
             let mut latest: Vec<ArchiveEntry> = Vec::new();
             while latest.len() < count {
                 let before = latest.last().map(|oldest| oldest.id);
@@ -238,9 +238,9 @@ impl ArchiveStore {
         self.wait_until_stored(owner).await;
         let mut last = None;
         match clearing {
-            Clearing::Own(founder) if self.storage.log().is_some() => {
+            Clearing::Own(room_reader) if self.storage.log().is_some() => {
                 self.storage.complete(owner).await?;
-                self.storage.erase_own(owner, founder).await?;
+                self.storage.erase_own(owner, room_reader).await?;
             }
             Clearing::Nothing if self.storage.log().is_some() => {
                 self.storage.complete(owner).await?;

@@ -14,11 +14,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use jabiru_accounts::accounts::ACCOUNTS;
-use jabiru_rooms::namesakes::{archive_start, private_start};
+use jabiru_rooms::namesakes::{archive_start, private_start, shown_tags};
 use jabiru_router::archive::config::Config;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::preferences::BACKUP;
-use jabiru_router::archive::rooms::Founder;
+use jabiru_router::archive::rooms::{Founder, RoomReader};
 use jabiru_router::extension::Modules;
 use jabiru_session_manager::per_domain::PerDomain;
 use jabiru_store::DurableTables;
@@ -74,12 +74,12 @@ pub(super) struct DeletionMarks {
 }
 
 /// What decides which records of one owner are visible.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct ArchiveView {
     /// `None` for a room, for a removed account, and for an account without an incarnation.
     pub(super) account: Option<AccountIncarnation>,
-    /// Of the room for which the messages are read.
-    pub(super) founder: Founder,
+    /// The tags of the private messages of the room for which the archive is read. `None` stands for all.
+    pub(super) tags: Option<Vec<Founder>>,
     /// That room does not show earlier private messages.
     pub(super) private_start: RecordId,
     /// If the owner is a removed account, the first id after its removal.
@@ -99,14 +99,18 @@ fn mark_value(is_room_closed: bool) -> Bytes {
 }
 
 impl ArchiveView {
-    /// The view of a founder's room: without the private messages of namesakes, and all before its start.
-    /// `reader` is from [`Founder::reading`].
-    pub(super) fn of_room(self, rows: &OwnerRows<'_>, reader: Founder) -> Result<Self, StoreError> {
-        let (founder, is_open) = reader.of_reader();
+    /// The view of a room: without the private messages of namesakes, and all before its start.
+    pub(super) fn of_room(
+        &self,
+        rows: &OwnerRows<'_>,
+        reader: RoomReader,
+    ) -> Result<Self, StoreError> {
+        let RoomReader { founder, is_open, .. } = reader;
+        let tags = shown_tags(rows, reader)?;
         let private_start =
             private_start(rows, founder, is_open)?.map_or(RecordId::MIN, RecordId::first_at);
         let start = archive_start(rows, founder)?.map_or(RecordId::MIN, RecordId::first_at);
-        Ok(Self { founder, private_start, mark: self.mark.max(start), ..self })
+        Ok(Self { tags, private_start, mark: self.mark.max(start), ..*self })
     }
 
     /// No record before this id is visible.
@@ -125,10 +129,11 @@ impl ArchiveView {
     /// The message in a record, unless it was deleted or belongs to a former account or another room.
     pub(super) fn entry(&self, record: &LogRecord) -> Option<ArchiveEntry> {
         let (id, message) = (record.id, LoggedMessage::decode(record.value.as_ref()?)?);
+        let tag = Founder(message.incarnation);
+        let is_own = self.tags.as_ref().is_none_or(|tags| tags.contains(&tag));
         let is_visible = id >= self.first_id()
             && (id >= self.mark || message.restored_below == Some(self.mark))
-            && !self.founder.differs_from(Founder(message.incarnation))
-            && (id >= self.private_start || Founder(message.incarnation) == Founder::ANY)
+            && (tag == Founder::ANY || is_own && id >= self.private_start)
             && message.belongs_to(self.account, id);
         is_visible.then(|| ArchiveEntry { id: archive_id(id), record: message.record })
     }

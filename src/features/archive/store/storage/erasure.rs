@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jabiru_router::archive::id::ArchiveId;
-use jabiru_router::archive::rooms::Founder;
+use jabiru_router::archive::rooms::RoomReader;
 use jabiru_store::budget::Need;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
@@ -76,14 +76,15 @@ impl ArchiveStorage {
         }
     }
 
-    /// Removes the messages that a founder's room shows, and makes all nodes erase them. Unlike a mark,
+    /// Removes the messages that a room shows, and makes all nodes erase them. Unlike a mark,
     /// this leaves those of a namesake.
     pub(crate) async fn erase_own(
         self: &Arc<Self>,
         room: &str,
-        founder: Founder,
+        room_reader: RoomReader,
     ) -> Result<(), ChangeError> {
-        let ends = self.page(room, move |reader| reader.of_room(founder)?.first_and_last()).await?;
+        let ends =
+            self.page(room, move |reader| reader.of_room(room_reader)?.first_and_last()).await?;
         let Some((first, last)) = ends.map(|(first, last)| (first.id, last.id)) else {
             return Ok(());
         };
@@ -92,7 +93,7 @@ impl ArchiveStorage {
         self.note_erasure(room, record_id(first)..=end).await?;
         let mut after = None;
         loop {
-            let ids = self.ids_of_founder(room, founder, (after, end), REMOVED_MAX).await?;
+            let ids = self.ids_of_room(room, room_reader, (after, end), REMOVED_MAX).await?;
             let Some(latest) = ids.last() else { return Ok(()) };
             after = Some(*latest);
             self.remove(room, &ids).await?;

@@ -214,7 +214,7 @@ impl ArchiveStorage {
         let is_only_node = members.count() == 1 && NodeRegistry::are_all_members(&self.durable)?;
         let mut batch = RowBatch { is_only_node, next, ..RowBatch::default() };
         let (name, mut taken) = (Arc::<str>::from(owner), Vec::<LogRecord>::new());
-        let restored_view = ArchiveView { has_restored: true, ..view };
+        let restored_view = ArchiveView { has_restored: true, ..view.clone() };
         for (id, value) in rows {
             if taken.first().is_none_or(|record| record.id.micros() != id.micros) {
                 taken = self.records_at(owner, id.micros)?;
@@ -433,7 +433,7 @@ mod tests {
     #[test]
     fn private_message_stays_hidden_from_namesakes_as_a_row_and_when_it_is_retracted() {
         let view = ArchiveView::default();
-        let namesake = ArchiveView { founder: Founder(7), ..view };
+        let namesake = ArchiveView { tags: Some(vec![Founder(7)]), ..ArchiveView::default() };
         let record = ArchiveRecord::new(1, 2, "a@b".into(), stanza(TEXT));
         let row = tagged_message_row("r@c", ID, &record, 300);
         let (_, founder) = Founder::split_off(row.value().expect("it is written"));

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use jabiru_rooms::namesakes::stored_reader;
 use jabiru_router::archive::ArchivePosition;
 use jabiru_router::archive::id::ArchiveId;
-use jabiru_router::archive::rooms::Founder;
+use jabiru_router::archive::rooms::RoomReader;
 use jabiru_store::DurableTables;
 use jabiru_store::database::Records;
 use jabiru_store::engine::StoreError;
@@ -37,8 +37,8 @@ pub(crate) struct ArchiveReader<'a> {
 }
 
 impl ArchiveStorage {
-    /// [`Founder::reading`] for `owner`, if that is a persistent room.
-    pub(crate) async fn founder(&self, owner: &str) -> Result<Founder, StoreError> {
+    /// How `owner` reads its archive, if that is a persistent room.
+    pub(crate) async fn room_reader(&self, owner: &str) -> Result<RoomReader, StoreError> {
         stored_reader(&self.durable.load(owner).await?)
     }
 
@@ -77,9 +77,9 @@ impl ArchiveStorage {
 
 impl ArchiveReader<'_> {
     /// A reader that skips the private messages of a room's namesakes, and all from before its start.
-    pub(crate) fn of_room(&self, founder: Founder) -> Result<Self, StoreError> {
-        let view = self.view.of_room(&self.durable.loaded(self.owner)?, founder)?;
-        Ok(Self { view, first_id: self.first_id.max(view.first_id()), ..*self })
+    pub(crate) fn of_room(&self, room_reader: RoomReader) -> Result<Self, StoreError> {
+        let view = self.view.of_room(&self.durable.loaded(self.owner)?, room_reader)?;
+        Ok(Self { first_id: self.first_id.max(view.first_id()), view, ..*self })
     }
 
     /// The size of the messages from `first` on, without reading them. It may be too large.

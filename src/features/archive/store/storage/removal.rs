@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use jabiru_accounts::accounts::ACCOUNTS;
 use jabiru_router::archive::id::ArchiveId;
-use jabiru_router::archive::rooms::Founder;
+use jabiru_router::archive::rooms::RoomReader;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_store::index::REMOVED;
@@ -143,19 +143,19 @@ impl ArchiveStorage {
         owner: &str,
         end: RecordId,
     ) -> Result<Vec<ArchiveId>, StoreError> {
-        self.ids_of_founder(owner, Founder::ANY, (None, end), usize::MAX).await
+        self.ids_of_room(owner, RoomReader::ANY, (None, end), usize::MAX).await
     }
 
-    /// The same for the messages behind `after` that a founder's room shows. It stops at about `count_max`.
-    pub(super) async fn ids_of_founder(
+    /// The same for the messages behind `after` that a room shows. It stops at about `count_max`.
+    pub(super) async fn ids_of_room(
         self: &Arc<Self>,
         owner: &str,
-        founder: Founder,
+        room_reader: RoomReader,
         (after, end): (Option<ArchiveId>, RecordId),
         count_max: usize,
     ) -> Result<Vec<ArchiveId>, StoreError> {
         self.page(owner, move |reader| {
-            let reader = reader.of_room(founder)?;
+            let reader = reader.of_room(room_reader)?;
             let mut ids: Vec<ArchiveId> = Vec::new();
             loop {
                 let entries = reader.after(ids.last().copied().or(after), READ_MAX)?;
