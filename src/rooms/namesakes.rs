@@ -43,11 +43,21 @@ pub(super) fn encode_row(room: &StoredRoom, founder: Founder, creation: Creation
 /// The creation that has given a row of [`ROOMS`] its privacy. It is one field with the founder, which changes when
 /// a room becomes private. So a private row without [`PRIVATE`] may have that field from an open namesake.
 pub(super) fn creation_in(row: &[u8]) -> Creation {
-    let (room, creation, marked) = Creation::split_off(without_field_times(row));
-    let is_mixed = marked != Founder::ANY
+    if lacks_mark(row) { Creation::MIXED } else { Creation::split_off(without_field_times(row)).1 }
+}
+
+/// Whether a row of [`ROOMS`] is private without [`PRIVATE`]: after a merge, or if a node of 0.2.0 has made it so.
+pub(super) fn lacks_mark(row: &[u8]) -> bool {
+    let (room, marked) = Founder::split_off(without_field_times(row));
+    marked != Founder::ANY
         && marked.0 & PRIVATE == 0
-        && StoredRoom::decode_settings(room).is_some_and(|settings| settings.is_private());
-    if is_mixed { Creation::MIXED } else { creation }
+        && StoredRoom::decode_settings(room).is_some_and(|settings| settings.is_private())
+}
+
+/// A row that [lacks the mark](lacks_mark), with it. If a node of 0.2.0 opens the room, it then counts as opened.
+pub(super) fn with_mark(row: &[u8]) -> Vec<u8> {
+    let (room, _, Founder(founder)) = Creation::split_off(without_field_times(row));
+    Creation::MIXED.append_to(room.to_vec(), Founder(founder | PRIVATE))
 }
 
 /// The founder in a row of [`ROOMS`].

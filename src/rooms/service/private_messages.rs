@@ -6,6 +6,8 @@ use jabiru_util::warn;
 use jabiru_xmpp::jid::BareJid;
 use tokio::time::timeout;
 
+use crate::fields::ROOMS;
+use crate::namesakes::{lacks_mark, with_mark};
 use crate::row_access::{RowAccess, RowChanges};
 use crate::service::MucService;
 use crate::service::room_rows::MERGED_ROW_TIME_MAX;
@@ -16,6 +18,8 @@ use crate::state::RoomState;
 pub(super) struct PrivateMessages {
     /// Each with its founder. A merge adds at most three.
     tags: Vec<(Founder, Founder)>,
+    /// See [`lacks_mark`].
+    pub(super) lacks_mark: bool,
 }
 
 impl PrivateMessages {
@@ -54,11 +58,14 @@ impl MucService {
     }
 
     async fn store_private(&self, name: &BareJid, due: PrivateMessages) -> Result<(), ChangeError> {
-        let changes = {
+        let mut changes = {
             let mut changes = RowChanges::new(name, RowAccess::default());
             due.tags.iter().for_each(|(founder, tag)| changes.keep_tag(*founder, *tag));
             changes.finish()?
         };
+        if let Some((_, row)) = self.read_row(name).await?.filter(|(_, row)| lacks_mark(row)) {
+            changes.push(ROOMS.put(name.as_str(), &(), &with_mark(&row).into()).based_on(row));
+        }
         self.store_unnoted_rows(name, changes).await
     }
 }

@@ -24,7 +24,7 @@ use crate::fields::ROOMS;
 use crate::history::restore_history;
 use crate::merge::{become_stored_room, close_room, merge_row, where_row_has_base};
 use crate::namesakes::{
-    creation_in, encode_row, follow_founder, founder_in, may_displace, stored_founder,
+    creation_in, encode_row, follow_founder, founder_in, lacks_mark, may_displace, stored_founder,
 };
 use crate::room_parts::StoredRoom;
 use crate::service::MucService;
@@ -397,6 +397,10 @@ impl MucService {
             Ok(None) => return self.store_again_if_lost(name).await,
             Err(error) => return warn!(%error, room = %name, "cannot read a room's row"),
         };
+        if lacks_mark(&row) {
+            self.replicas
+                .update(name.as_str(), |home| home.local.private_messages.lacks_mark = true);
+        }
         // a database that was restored is right, unlike a disk with an older row
         let is_in_database = self.modules.durable.is_in_database();
         let is_rewound = is_in_database

@@ -22,7 +22,8 @@ use crate::creation::Creation;
 use crate::fields::ROOMS;
 use crate::fork::Fork;
 use crate::namesakes::{
-    creation_in, displacement_key, encode_row, founder_in, is_opened_in, start_key,
+    creation_in, displacement_key, encode_row, founder_in, is_opened_in, lacks_mark, start_key,
+    with_mark,
 };
 use crate::nickname::FoldedNick;
 use crate::pages::PagePlace;
@@ -331,6 +332,23 @@ fn room_that_a_released_version_opens_counts_as_opened() {
     assert_eq!(rows.each_ref().map(|row| founder_in(row)), [founder; 3]);
     assert_eq!(rows.each_ref().map(|row| is_opened_in(row, founder)), [false, true, false]);
     assert!(!is_opened_in(&rows[1], Founder(301)));
+}
+
+#[test]
+fn room_that_a_released_version_closes_and_opens_counts_as_opened() {
+    let founder = Founder(300);
+    let open = stored_room();
+    let mut private = stored_room();
+    private.settings.is_members_only = true;
+    let rewrite = |row: &[u8], before: &StoredRoom, after: &StoredRoom| {
+        [&after.encode()[..], &row[before.encode().len()..]].concat()
+    };
+    let closed = rewrite(&encode_row(&open, founder, Creation(7)), &open, &private);
+    assert!(lacks_mark(&closed));
+    let marked = with_mark(&closed);
+    assert!(!lacks_mark(&marked));
+    assert_eq!((founder_in(&marked), creation_in(&marked)), (founder, creation_in(&closed)));
+    assert!(is_opened_in(&rewrite(&marked, &private, &open), founder));
 }
 
 #[test]
