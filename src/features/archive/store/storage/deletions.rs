@@ -137,6 +137,21 @@ impl ArchiveView {
             && message.belongs_to(self.account, id);
         is_visible.then(|| ArchiveEntry { id: archive_id(id), record: message.record })
     }
+
+    /// The messages for a backup, each with the tag for its row. Those before [`Self::private_start`] may be
+    /// the room's own, so they are included. They keep their tags, and so stay hidden after a restore.
+    pub(super) fn backup_entries<'a>(
+        &self,
+        records: impl Iterator<Item = &'a LogRecord>,
+    ) -> Vec<(ArchiveEntry, u32)> {
+        let whole = Self { private_start: RecordId::MIN, ..self.clone() };
+        let with_tag = |record: &LogRecord| {
+            let value = record.value.as_deref().filter(|_| record.id < self.private_start);
+            let tag = value.and_then(LoggedMessage::decode).map_or(0, |it| it.incarnation);
+            Some((whole.entry(record)?, tag))
+        };
+        records.filter_map(with_tag).collect()
+    }
 }
 
 impl DeletionMarks {

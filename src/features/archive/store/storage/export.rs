@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use crate::archive::store::record::{ArchiveEntry, record_id};
 use crate::archive::store::storage::ArchiveStorage;
 use crate::archive::store::storage::deletions::ArchiveView;
-use crate::archive::store::storage::message_rows::{MESSAGE_ROWS, OWNERS_PAGE, message_row};
+use crate::archive::store::storage::message_rows::{MESSAGE_ROWS, OWNERS_PAGE, tagged_message_row};
 
 /// Maximum number of pages of messages that wait to be written to a backup. While the queue is
 /// full, no further pages are requested.
@@ -113,9 +113,10 @@ impl ArchiveStorage {
             let view = self.exported_view(owner)?;
             // with an earlier time, a row would count as one of a former account of this name
             let created = view.account.map_or(0, |account| account.created_millis() + 1);
-            for entry in of_owner.iter().filter_map(|owned| view.entry(&owned.record)) {
+            for (entry, tag) in view.backup_entries(of_owner.iter().map(|owned| &owned.record)) {
                 let time = entry.record.archived_millis.max(created);
-                rows.push(BackupRow::of(&message_row(owner, entry.id, &entry.record), time));
+                let row = tagged_message_row(owner, entry.id, &entry.record, tag);
+                rows.push(BackupRow::of(&row, time));
             }
         }
         Ok(rows)

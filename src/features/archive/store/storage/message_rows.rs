@@ -431,6 +431,19 @@ mod tests {
     }
 
     #[test]
+    fn backup_has_the_private_message_that_an_open_room_hides() {
+        let record = ArchiveRecord::new(1, 2, "a@b".into(), stanza(TEXT));
+        let log = [LoggedMessage::keeping_place(300, record).at(record_id(ID))];
+        let tags = |private_start| {
+            let tags = Some(vec![Founder(300)]);
+            let view = ArchiveView { tags, private_start, ..ArchiveView::default() };
+            Vec::from_iter(view.backup_entries(log.iter()).into_iter().map(|(_, tag)| tag))
+        };
+        assert_eq!(tags(RecordId::MAX), [300]);
+        assert_eq!(tags(RecordId::MIN), [0]);
+    }
+
+    #[test]
     fn private_message_stays_hidden_from_namesakes_as_a_row_and_when_it_is_retracted() {
         let view = ArchiveView::default();
         let namesake = ArchiveView { tags: Some(vec![Founder(7)]), ..ArchiveView::default() };
