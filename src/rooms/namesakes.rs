@@ -113,6 +113,25 @@ pub fn shown_tags(
     Ok(Some(tags))
 }
 
+/// Notes that the `former` room has become `room`.
+pub(super) fn follow_tag(room: &mut RoomState, former: RoomReader) {
+    let tag = room.message_tag();
+    if former.founder == room.founder && former.tag != tag {
+        // the new one too, because other copies may keep the former creation
+        note_tags(room, &[(former.founder.0, former.tag.0), (former.founder.0, tag.0)]);
+    }
+}
+
+/// Adds those of `tags` to the room's unstored ones that are of its founder and need a row.
+pub(super) fn note_tags(room: &mut RoomState, tags: &[(u32, u32)]) {
+    for &(founder, tag) in tags {
+        let unstored = &mut room.home.unstored_tags;
+        if founder == room.founder.0 && tag != founder && !unstored.contains(&(founder, tag)) {
+            unstored.push((founder, tag));
+        }
+    }
+}
+
 /// The key in [`DETAILS`] of the time at which an open room has [displaced](may_displace) a private one.
 pub(super) fn displacement_key(founder: Founder) -> String {
     format!("displacement {}", founder.0)

@@ -63,6 +63,9 @@ pub(super) struct HomeState {
     pub(super) merged_micros: u64,
     /// Other nodes get it with the state. A merge changes it only to [`Creation::MIXED`].
     pub(super) creation: Creation,
+    /// Tags of the room's private messages that have no row yet, each behind its founder. A merge adds at
+    /// most three. Other nodes get them with the state.
+    pub(super) unstored_tags: Vec<(u32, u32)>,
 }
 
 impl PartialEq for HomeState {

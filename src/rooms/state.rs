@@ -516,8 +516,12 @@ impl ReplicatedState for RoomState {
     fn encode_fork(&self) -> Vec<u8> {
         let mut rest = self.home.rates.encode();
         let times = (self.home.unread_before, self.home.merged_micros);
-        if times != (0, 0) {
+        let tags = &self.home.unstored_tags;
+        if times != (0, 0) || !tags.is_empty() {
             rest = postcard::to_extend(&(END_OF_RATES, times), rest).expect("they are numbers");
+        }
+        if !tags.is_empty() {
+            rest = postcard::to_extend(tags, rest).expect("they are numbers");
         }
         let fork = match &self.fork {
             Some(fork) => fork.encode(),
@@ -534,8 +538,10 @@ impl ReplicatedState for RoomState {
         self.fork = Fork::decode(fork);
         let fork_bytes = self.fork.as_ref().map_or(NO_FORK.len(), |fork| fork.encode().len());
         let rest = self.home.rates.merge(fork.get(fork_bytes..).unwrap_or_default());
-        let times = rest.strip_prefix(&[END_OF_RATES]).and_then(|it| postcard::from_bytes(it).ok());
-        (self.home.unread_before, self.home.merged_micros) = times.unwrap_or_default();
+        let rest = rest.strip_prefix(&[END_OF_RATES]).unwrap_or_default();
+        let (times, tags) = postcard::take_from_bytes::<(u64, u64)>(rest).unwrap_or_default();
+        (self.home.unread_before, self.home.merged_micros) = times;
+        self.home.unstored_tags = postcard::from_bytes(tags).unwrap_or_default();
         self.rebuild_indexes();
     }
 

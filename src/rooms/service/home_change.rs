@@ -20,7 +20,7 @@ use crate::exit::remove_lost_sessions;
 use crate::handler::RoomInput;
 use crate::history::{drop_former_messages, merge_history, note_reunion};
 use crate::missed_messages::missed_messages;
-use crate::namesakes::{may_displace, must_stay_apart, turn_away};
+use crate::namesakes::{follow_tag, may_displace, must_stay_apart, note_tags, turn_away};
 use crate::replica_merge::merge_replicas_by_row;
 use crate::service::archive::UnstoredMessages;
 use crate::service::clearing::MergedRooms;
@@ -152,6 +152,7 @@ impl Replicated for MucService {
         let start = self.read_room(&theirs.jid, |ours| ours.home.rows.succession_micros());
         drop_former_messages(&mut theirs, start.flatten());
         let mut history = theirs.history.clone();
+        let their_tags = theirs.home.unstored_tags.clone();
         let catches_up = self.catches_up(&theirs.jid);
         let disputed = self.read_room(&theirs.jid, |ours| disputed_sessions(ours, &theirs));
         let disputed = disputed.unwrap_or_default();
@@ -190,12 +191,13 @@ impl Replicated for MucService {
             if differ && step.row_before.is_none() && home.state.stored.settings.is_persistent {
                 home.local.row.compare_with(&home.state.stored);
             }
-            home.local.private_messages.follow(our_reader, &home.state);
+            follow_tag(&mut home.state, our_reader);
             if is_secret && !home.state.stored.settings.is_private() {
                 // the row may yet make the room private, which then gets the messages from the archive
                 history.clear();
             } else {
-                home.local.private_messages.follow(their_reader, &home.state);
+                follow_tag(&mut home.state, their_reader);
+                note_tags(&mut home.state, &their_tags);
                 missed_history = missed(&home.state);
             }
             (home.state.jid.clone(), step)
@@ -204,6 +206,7 @@ impl Replicated for MucService {
             step.outputs.extend(leavers.iter().filter_map(|one| self.repeat_exit(one)));
             self.keep_private_messages(&name).await;
             self.carry_out_step(&name, step).await;
+            self.copy_unstored_tags(&name).await;
             self.send_from_history(&name, missed_history).await;
             self.call_roll(&name, disputed);
             let step = self.replicas.update(room, |home| {
@@ -226,6 +229,7 @@ impl Replicated for MucService {
     async fn check(&self, room: &str) {
         let Ok(name) = BareJid::parse(room) else { return };
         self.apply_stored_row(&name).await;
+        self.keep_private_messages(&name).await;
         let lost = self.replicas.update(room, |home| {
             let (cluster, has_awaited) = (&self.modules.cluster, Cell::new(false));
             let members = cluster.members();

@@ -1,9 +1,11 @@
 //! Stores what a room needs in order to go on showing its own private messages (`namesakes`).
 
-use jabiru_router::archive::rooms::{Founder, RoomReader};
+use jabiru_router::archive::rooms::Founder;
 use jabiru_store::change::ChangeError;
-use jabiru_util::warn;
+use jabiru_util::debug;
+use jabiru_util::supervision::spawn;
 use jabiru_xmpp::jid::BareJid;
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use crate::fields::ROOMS;
@@ -11,59 +13,77 @@ use crate::namesakes::{lacks_mark, with_mark};
 use crate::row_access::{RowAccess, RowChanges};
 use crate::service::MucService;
 use crate::service::room_rows::MERGED_ROW_TIME_MAX;
-use crate::state::RoomState;
 
-/// What the home node has yet to store.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+/// What the home node knows beside the room's unstored tags.
+#[derive(Debug, Default)]
 pub(super) struct PrivateMessages {
-    /// Each with its founder. A merge adds at most three.
-    tags: Vec<(Founder, Founder)>,
     /// See [`lacks_mark`].
     pub(super) lacks_mark: bool,
-}
-
-impl PrivateMessages {
-    /// Notes that the `former` room has become `room`.
-    pub(super) fn follow(&mut self, former: RoomReader, room: &RoomState) {
-        let tag = room.message_tag();
-        if former.founder == room.founder && former.tag != tag {
-            // the new one too, because other copies may keep the former creation
-            for kept in [former.tag, tag].map(|tag| (room.founder, tag)) {
-                if kept.1 != room.founder && !self.tags.contains(&kept) {
-                    self.tags.push(kept);
-                }
-            }
-        }
-    }
+    is_storing: bool,
 }
 
 impl MucService {
-    /// Stores a room's [`PrivateMessages`]. After a failure, the next stanza tries again. Must run in the
-    /// room's queue.
+    /// Stores a room's unstored tags and its mark, but waits only briefly. After a failure, the next stanza
+    /// tries again, also at another home node. Must run in the room's queue.
     pub(super) async fn keep_private_messages(&self, name: &BareJid) -> Option<()> {
-        let key = name.as_str();
-        let due = self.replicas.read(key, |home| home.local.private_messages.clone());
-        let due = due.filter(|due| *due != PrivateMessages::default())?;
+        let is_due = self.replicas.read(name.as_str(), |home| {
+            let known = &home.local.private_messages;
+            !known.is_storing && (known.lacks_mark || !home.state.home.unstored_tags.is_empty())
+        })?;
         let durable = &self.modules.durable;
         // the room must not wait for the database
-        if durable.is_in_database() && durable.database_status()?.away_since.is_some() {
+        if !is_due || durable.is_in_database() && durable.database_status()?.away_since.is_some() {
             return None;
         }
-        let stored = timeout(MERGED_ROW_TIME_MAX, Box::pin(self.store_private(name, due))).await;
-        if let Err(error) = stored.ok()? {
-            warn!(%error, room = %name, "cannot store which private messages a room shows");
-            return None;
-        }
-        self.replicas.update(key, |home| home.local.private_messages = PrivateMessages::default())
+        let service = self.this.upgrade()?;
+        let room = name.clone();
+        let (tags, needs_mark) = self.replicas.update(name.as_str(), |home| {
+            home.local.private_messages.is_storing = true;
+            let needs_mark = std::mem::take(&mut home.local.private_messages.lacks_mark);
+            (home.state.home.unstored_tags.clone(), needs_mark)
+        })?;
+        let (done, is_done) = oneshot::channel::<()>();
+        spawn(async move {
+            let stored = service.store_private(&room, &tags, needs_mark).await;
+            if let Err(error) = &stored {
+                debug!(%error, %room, "cannot store which private messages a room shows");
+            }
+            service.replicas.update(room.as_str(), |home| {
+                home.local.private_messages.is_storing = false;
+                if stored.is_ok() {
+                    home.state.home.unstored_tags.retain(|tag| !tags.contains(tag));
+                } else {
+                    home.local.private_messages.lacks_mark |= needs_mark;
+                }
+            });
+            drop(done);
+        });
+        timeout(MERGED_ROW_TIME_MAX, is_done).await.ok().map(drop)
     }
 
-    async fn store_private(&self, name: &BareJid, due: PrivateMessages) -> Result<(), ChangeError> {
+    /// Gives the backup node a room's unstored tags, which no step has. Must run in the room's queue,
+    /// after its latest step was committed.
+    pub(super) async fn copy_unstored_tags(&self, name: &BareJid) {
+        if self.read_room(name, |state| state.home.unstored_tags.is_empty()) == Some(false) {
+            self.replicas.renew_copy(name.as_str()).await;
+        }
+    }
+
+    async fn store_private(
+        &self,
+        name: &BareJid,
+        tags: &[(u32, u32)],
+        needs_mark: bool,
+    ) -> Result<(), ChangeError> {
         let mut changes = {
             let mut changes = RowChanges::new(name, RowAccess::default());
-            due.tags.iter().for_each(|(founder, tag)| changes.keep_tag(*founder, *tag));
+            for &(founder, tag) in tags {
+                changes.keep_tag(Founder(founder), Founder(tag));
+            }
             changes.finish()?
         };
-        if let Some((_, row)) = self.read_row(name).await?.filter(|(_, row)| lacks_mark(row)) {
+        let row = if needs_mark { self.read_row(name).await? } else { None };
+        if let Some((_, row)) = row.filter(|(_, row)| lacks_mark(row)) {
             changes.push(ROOMS.put(name.as_str(), &(), &with_mark(&row).into()).based_on(row));
         }
         self.store_unnoted_rows(name, changes).await

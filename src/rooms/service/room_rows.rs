@@ -24,7 +24,8 @@ use crate::fields::ROOMS;
 use crate::history::restore_history;
 use crate::merge::{become_stored_room, close_room, merge_row, where_row_has_base};
 use crate::namesakes::{
-    creation_in, encode_row, follow_founder, founder_in, lacks_mark, may_displace, stored_founder,
+    creation_in, encode_row, follow_founder, follow_tag, founder_in, lacks_mark, may_displace,
+    stored_founder,
 };
 use crate::room_parts::StoredRoom;
 use crate::service::MucService;
@@ -469,9 +470,7 @@ impl MucService {
             if let Some(former) =
                 former.flatten().filter(|_| !is_displaced && step.closed.is_none())
             {
-                self.replicas.update(name.as_str(), |home| {
-                    home.local.private_messages.follow(former, &home.state);
-                });
+                self.update_room(name, |state| follow_tag(state, former));
                 self.keep_private_messages(name).await;
             }
             if step.is_replicated() || step.has_room_ended {
@@ -483,6 +482,7 @@ impl MucService {
             } else {
                 self.store_room_row(name, &step).await;
             }
+            self.copy_unstored_tags(name).await;
         }
         if was_mixed == Some(false) && self.read_room(name, is_mixed) == Some(true) {
             // no step has the creation

@@ -274,6 +274,21 @@ fn times_of_load_and_merge_follow_the_counts_where_released_versions_ignore_them
 }
 
 #[test]
+fn unstored_tags_follow_the_times_to_another_node() {
+    let mut state = RoomState::new(room(), stored_room());
+    state.home.unstored_tags = vec![(300, 7)];
+    for _ in 0..2 {
+        let sent = state.encode_fork();
+        assert!(sent.ends_with(&[0, 0, 0, 1, 0xac, 2, 7]));
+        assert_eq!(Fork::decode(&sent), state.fork);
+        let mut copy = RoomState::new(room(), stored_room());
+        copy.restore(&sent);
+        assert_eq!(copy.home.unstored_tags, state.home.unstored_tags);
+        state.begin_fork("n1");
+    }
+}
+
+#[test]
 fn format_of_own_rows_is_stable() {
     let mut wire_format = WireFormatTest::load("router", "own rows of rooms");
     let room = BareJid::parse("r@d").expect("an address");
