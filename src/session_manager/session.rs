@@ -50,6 +50,10 @@ use crate::stream_life::{
 pub use crate::write_outcome::{SessionWriteError, SessionWriteOutcome};
 use crate::written_stanza::written_attribute;
 
+/// How far a round of catching up may look back from the moment at which a loss is noticed: the margin of 10 s
+/// before a silent node was last heard, and the time until it is given up. This is an unmeasured default.
+const LOOK_BACK_MILLIS_MAX: u64 = 30_000;
+
 /// Flag of a session row: the client has requested the roster and gets roster pushes (RFC 6121
 /// §2.2).
 pub const INTERESTED: u8 = 1;
@@ -700,7 +704,9 @@ impl BoundSession {
             return Ok(SessionWriteOutcome::Duplicate);
         }
         let may_catch_up = self.dedup_window().extra_count() > 0;
-        if may_catch_up && let Some(fetched) = fetched_id_in(&bytes) {
+        if let Some((fetched, millis)) = fetched_id_in(&bytes)
+            && (may_catch_up || self.may_be_in_next_period(millis))
+        {
             self.note_seen(fetched);
         }
         // a clock that is ahead makes no message late, but around a fault cluster time may lag
@@ -723,6 +729,12 @@ impl BoundSession {
         let result = self.queue(&mut csi_buffer, OutboxItem { bytes, token }, dedup_id);
         self.forward_when_mirrored(sender);
         result
+    }
+
+    /// Whether the round after a loss that this node has yet to notice may read a message of this time.
+    fn may_be_in_next_period(&self, millis: u64) -> bool {
+        let Some(durable) = &self.durable else { return false };
+        durable.cluster_time_millis().saturating_sub(millis) < LOOK_BACK_MILLIS_MAX
     }
 
     fn queue(
@@ -1265,12 +1277,14 @@ fn is_page_end(stanza: &[u8]) -> bool {
         && content.is_some_and(|content| content.starts_with(b"<fin xmlns='urn:xmpp:mam:2'"))
 }
 
-/// The [`fetched_id`] of an archive result. An archive id ends with the deduplication id.
-fn fetched_id_in(message: &[u8]) -> Option<DedupId> {
+/// The [`fetched_id`] of an archive result, and its time in milliseconds. Both are in its archive id.
+fn fetched_id_in(message: &[u8]) -> Option<(DedupId, u64)> {
     let content = message.get(memchr::memchr(b'>', message)? + 1..)?;
     let id = written_attribute(content.strip_prefix(ARCHIVE_RESULT_START)?, b" id='");
-    let dedup_id = u64::from_str_radix(str::from_utf8(id.get(16..)?).ok()?, 16).ok()?;
-    Some(fetched_id(written_attribute(message, b" from='"), dedup_id))
+    let number = |digits: &[u8]| u64::from_str_radix(str::from_utf8(digits).ok()?, 16).ok();
+    let (micros, dedup_id) = id.split_at_checked(16)?;
+    let fetched = fetched_id(written_attribute(message, b" from='"), number(dedup_id)?);
+    Some((fetched, number(micros)? / 1_000))
 }
 
 fn slow_client_error() -> StreamError {

@@ -513,6 +513,39 @@ fn device_gets_no_carbon_copy_of_a_stored_message_that_it_has_read_in_the_archiv
     });
 }
 
+/// The period of a round begins some seconds before the split.
+#[test]
+fn round_leaves_out_a_message_that_was_fetched_just_before_the_split() {
+    simulated!();
+    run_alone(async {
+        let site = Site::start();
+        let _cyd = online(&site, "cyd", 2, false);
+        let mut ann = online(&site, "ann", 0, true);
+        let mut first = online(&site, "bob", 0, false);
+        // a round for the start of the nodes is over then
+        sleep(Duration::from_secs(5)).await;
+        send_numbered(&mut ann.raw, "bob@localhost", 1);
+        first.wait_for("word 1.");
+        confirm(&mut ann, 2);
+        let mut phone = Client { raw: Raw::direct(&site.nodes.list[0]), received: String::new() };
+        phone.raw.bind("bob", "secret", "phone");
+        phone.raw.send(b"<presence/>");
+        phone.wait_for("<presence");
+        phone.ask("bob@localhost", "set", "<query xmlns='urn:xmpp:mam:2'/>");
+        let rounds = || {
+            let nodes = site.nodes.list.iter();
+            nodes.map(|node| node.log().matches("sessions have caught up").count()).sum::<usize>()
+        };
+        let before = rounds();
+        site.cut_off();
+        site.heal();
+        wait_for("the round has ended", || rounds() > before);
+        send_numbered(&mut ann.raw, "bob@localhost", 2);
+        phone.wait_for("word 2.");
+        assert_eq!(message_numbers(&phone.received), [1, 2]);
+    });
+}
+
 /// The first device keeps the stored message from the phone until a later one has arrived.
 #[test]
 fn fetched_message_that_a_round_has_left_out_does_not_follow_later_ones() {
