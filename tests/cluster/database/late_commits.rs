@@ -1,4 +1,7 @@
-//! The database commits a change after its request has got an error.
+//! The database commits a change after its request has got an error, or after its home node has changed.
+
+use jabiru::cluster::home_node::home_node;
+use jabiru::cluster::node::NodeName;
 
 use super::*;
 use crate::support::wait_for;
@@ -83,4 +86,35 @@ fn late_changes_of_block_lists_and_pep_items_are_announced() {
     for (person, (_, _, announcement)) in people.iter_mut().zip(&cases) {
         person.hear(announcement);
     }
+}
+
+/// The insert of the stopping node waits for a second, and its message then goes to the spool.
+#[test]
+fn query_has_a_message_that_the_former_home_node_has_yet_to_insert() {
+    let server = Postgres::start();
+    let schema = Schema::at(&server.url());
+    let nodes = start(2, &schema.sections, &["romeo", "juliet"]);
+    let names: Vec<NodeName> =
+        nodes.list.iter().map(|node| node.name.parse().expect("a name")).collect();
+    let home = usize::from(home_node(b"romeo@localhost", &names) == names.get(1));
+    let next = &nodes.list[1 - home];
+    let [mut romeo, mut juliet] = ["romeo", "juliet"].map(|user| Person::online(next, user));
+    // holds up the first insert into this archive, and no other
+    schema.sql(
+        "CREATE SEQUENCE S.inserts; \
+         CREATE FUNCTION S.hold() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN \
+         PERFORM pg_advisory_xact_lock_shared(1) WHERE nextval('S.inserts') = 1; \
+         RETURN NEW; END $$; \
+         CREATE TRIGGER hold BEFORE INSERT ON S.records FOR EACH ROW \
+         WHEN (NEW.owner = substring(sha256('romeo@localhost') FOR 16)) EXECUTE FUNCTION S.hold()",
+    );
+    let _lock = server.begin("SELECT pg_advisory_xact_lock(1)");
+    juliet.say("romeo", "delivered");
+    romeo.hear("<body>delivered");
+    nodes.list[home].signal("-TERM");
+    wait_for("the other node is the home node", || {
+        let status = next.status().expect("it runs");
+        (0..2).any(|at| status["nodes"][at]["state"] != "serving")
+    });
+    assert_eq!(romeo.archive(""), ["delivered"]);
 }

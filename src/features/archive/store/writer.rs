@@ -62,13 +62,15 @@ struct RunningBatch {
 impl UnsentRecords for ArchiveStore {
     fn wait_until_sent(&self, owner: Option<&str>) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         let count = match owner {
-            // the log is only a spool then
-            _ if self.durable.is_in_database() => 0,
             // so many at once would overload the links
             _ if self.write_queue.backlog_bytes().is_some() => 0,
             Some(owner) => self.queued_count(owner),
             None => self.write_queue.queued_count(),
         };
+        if self.durable.is_in_database() {
+            // other nodes can read them only after the commit, or from the spool
+            return Box::pin(self.write_queue.wait_until_stored(count));
+        }
         self.write_queue.wanted_count.send_modify(|wanted| *wanted = count.max(*wanted));
         let mut sent_count = self.write_queue.sent_count.subscribe();
         Box::pin(async move {
