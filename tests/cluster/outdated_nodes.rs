@@ -495,6 +495,18 @@ fn removal_of_what_only_an_absent_node_has_holds_or_is_not_confirmed() {
 }
 
 #[test]
+fn node_with_an_empty_disk_confirms_no_removal_before_it_has_joined() {
+    simulated!();
+    let mut nodes = Nodes::prepare(2, "");
+    nodes.list[0].start();
+    nodes.list[0].jabiru(&["user", "add", ROMEO], "secret");
+    nodes.list[0].kill();
+    nodes.list[1].start();
+    let (code, printed) = ctl(&nodes.list[1], "unregister romeo localhost");
+    assert!(code == 1 && printed.contains("has not joined"), "{printed}");
+}
+
+#[test]
 fn commands_that_find_nothing_succeed_during_a_rolling_upgrade() {
     simulated!();
     let mut nodes = Nodes::prepare(3, "");

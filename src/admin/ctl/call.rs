@@ -3,10 +3,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use jabiru_cluster::node::NodeState;
 use jabiru_features::operator::ActionError;
 use jabiru_features::operator::scope::Scope;
 use jabiru_router::extension::Modules;
 use jabiru_store::change::{ChangeError, DurableChange, Precondition};
+use jabiru_store::copies::absent_nodes;
+use jabiru_store::readiness::wait_until_joined;
 use jabiru_store::schema::TableSchema;
 use jabiru_util::units::Span;
 use parking_lot::Mutex;
@@ -165,9 +168,24 @@ impl Call {
     {
         let durable = &self.modules().durable;
         let had_all = durable.has_all_changes();
+        // with an empty disk, this node does not even know which nodes are away
+        let cluster = &self.modules().cluster;
+        let is_new = !durable.is_in_database()
+            && cluster.members().iter().all(|member| member.state == NodeState::Joining)
+            && absent_nodes(cluster).is_empty();
         let done = change().await?;
-        if done.is_some() || had_all && durable.has_all_changes() {
+        if done.is_some() || !is_new && had_all && durable.has_all_changes() {
             return Ok(done);
+        }
+        if is_new {
+            tokio::select! {
+                biased;
+                () = wait_until_joined(cluster) => {}
+                () = cluster.readiness.wait_for_obstacle() => {
+                    let text = "it was not found, but this node has not joined its cluster yet";
+                    return Err(ActionError::Unable(text.into()).into());
+                }
+            }
         }
         let unasked = durable.ask_all_nodes(object.owner, object.tables).await;
         let done = change().await?;
