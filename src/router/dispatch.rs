@@ -131,8 +131,8 @@ impl Router {
     }
 
     /// From when `message` is safe, which goes to those of the sessions of `account` that are on `node`.
-    /// The sender waits for a session's copy if that node then releases it ([`Self::queue_for_client`]),
-    /// which a node of 0.2.0 never does.
+    /// The sender waits for their copies if that node then releases it ([`Self::queue_for_client`]). A
+    /// node of 0.2.0 never does, and one session without a copy lets the envelope wait for its client.
     fn safe_when(
         &self,
         account: &str,
@@ -141,16 +141,18 @@ impl Router {
         message: &[u8],
     ) -> SafeWhen {
         let entries = self.modules.cluster.tables().sessions.find_reachable(account);
-        let has_copy = entries.iter().any(|entry| {
-            entry.owner == node
-                && entry.row.flags & RESUMABLE != 0
-                && session_refs.contains(&SessionRef { owner: node, number: entry.number })
-        });
-        if has_copy
+        let has_copy = |session: &SessionRef| {
+            entries.iter().any(|entry| {
+                entry.owner == node
+                    && entry.number == session.number
+                    && entry.row.flags & RESUMABLE != 0
+            })
+        };
+        if session_refs.iter().filter(|session| session.owner == node).all(has_copy)
             && !older_nodes::are_among(&self.modules.cluster.members())
             && (!self.archive().is_on() || self.is_safe_in_queue(account, message))
         {
-            SafeWhen::Processed
+            SafeWhen::Mirrored
         } else {
             SafeWhen::Received
         }

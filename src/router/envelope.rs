@@ -241,8 +241,10 @@ pub(super) enum SafeWhen {
     /// The receiving node has it in memory. It may wait for a client before it acknowledges the envelope.
     #[default]
     Received,
-    /// The receiving node has acknowledged the envelope, because the offline store or the copies of the
-    /// sessions have the message.
+    /// The receiving node has acknowledged the envelope, because the copies of its sessions have the
+    /// message. The sender then waits for no client that gets it by another way.
+    Mirrored,
+    /// The message goes to the offline store, and the receiving node has acknowledged the envelope.
     Processed,
 }
 
@@ -289,7 +291,10 @@ impl EnvelopeObserver for StanzaEnvelopeToken {
     }
 
     fn on_processed(self: Arc<Self>) {
-        if let Some(Self { token, .. }) = Arc::into_inner(self) {
+        if let Some(Self { token, safe_when, .. }) = Arc::into_inner(self) {
+            if safe_when == SafeWhen::Mirrored {
+                token.note_replicated();
+            }
             // a copy of the message in the offline store stays there: the session on the other node
             // fetches the copy, and removes it when the client has the message
             token.stored();

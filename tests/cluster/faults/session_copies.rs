@@ -309,6 +309,26 @@ fn new_message_does_not_pass_stored_ones_if_the_client_moves_during_a_long_fetch
     }
 }
 
+/// The desk cannot be resumed, and acknowledges nothing. It is at the phone's node, or at the sender's.
+#[test]
+fn sender_waits_for_no_silent_client_beside_a_session_with_a_copy() {
+    simulated!(0..2);
+    let (_hosts, nodes, [home, own, _]) = start(ROMEO, "");
+    let _phone = device(&nodes, own, "phone");
+    let mut desk = Raw::direct(&nodes.list[if seed() % 2 == 1 { home } else { own }]);
+    desk.bind("romeo", "r0m30", "desk");
+    desk.send(b"<presence/>");
+    let mut juliet = with_acks(juliet(&nodes, home));
+    sleep(8 * GAP);
+    let _desk = with_acks(desk);
+
+    let begin = Instant::now();
+    send_numbered(&mut juliet, ROMEO, 1);
+    wait_for("the message is acknowledged", || acknowledged(&mut juliet) == "1");
+    // later, the mailbox would have released the sender
+    assert!(begin.elapsed() < Duration::from_millis(400), "{:?}", begin.elapsed());
+}
+
 /// Moves the phone from the first node to the second, and cuts the link between them. Some stanzas are then only
 /// in the copy of the first session, and later ones only in that of the second. Returns their number.
 fn stall_handover(
