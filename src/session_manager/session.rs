@@ -980,7 +980,7 @@ impl BoundSession {
         // what was on its way to the lost node follows what that node had held back
         let is_later = self.is_behind_gap() && self.is_being_adopted();
         let source = if is_later { Source::BehindGap(stamp) } else { Source::Queue };
-        self.queue_missed(item, dedup_id, Some(source))
+        self.queue_missed(item, dedup_id, Some(source), false)
     }
 
     /// The bind stamp of the session from whose copy this one was made. An adoption raises it by one.
@@ -989,7 +989,8 @@ impl BoundSession {
     }
 
     /// Like [`Self::write_missed`], for a stanza of a predecessor. For an adopted session, that is the
-    /// predecessor of the lost one.
+    /// predecessor of the lost one. A repetition of it that is held back, as from the new home node of
+    /// a room, may be behind later messages, and takes this place instead.
     ///
     /// # Errors
     /// Returns the stanza if the session has ended or is ending.
@@ -1000,7 +1001,7 @@ impl BoundSession {
     ) -> Result<(), OutboxItem<DeliveryToken>> {
         let is_later = self.is_behind_gap() && !self.is_being_adopted();
         let source = if is_later { Source::BehindGap(u64::MAX) } else { Source::Queue };
-        self.queue_missed(item, dedup_id, (!self.lacks_marker()).then_some(source))
+        self.queue_missed(item, dedup_id, (!self.lacks_marker()).then_some(source), true)
     }
 
     /// Like [`Self::write_missed`], for a message that was read from an archive.
@@ -1012,7 +1013,7 @@ impl BoundSession {
         item: OutboxItem<DeliveryToken>,
         dedup_id: DedupId,
     ) -> Result<(), OutboxItem<DeliveryToken>> {
-        self.queue_missed(item, dedup_id, Some(Source::Archive))
+        self.queue_missed(item, dedup_id, Some(Source::Archive), false)
     }
 
     /// Like [`Self::write_missed`], but the message does not wait for the end of a round.
@@ -1024,7 +1025,7 @@ impl BoundSession {
         item: OutboxItem<DeliveryToken>,
         dedup_id: DedupId,
     ) -> Result<(), OutboxItem<DeliveryToken>> {
-        self.queue_missed(item, dedup_id, None)
+        self.queue_missed(item, dedup_id, None, false)
     }
 
     /// The time of the oldest message that is held back and is in the archive of `owner`.
@@ -1043,6 +1044,7 @@ impl BoundSession {
         mut item: OutboxItem<DeliveryToken>,
         dedup_id: DedupId,
         source: Option<Source>,
+        is_inherited: bool,
     ) -> Result<(), OutboxItem<DeliveryToken>> {
         let _no_writes = self.csi_buffer.lock();
         // an answer of a component has the id of its request
@@ -1058,9 +1060,11 @@ impl BoundSession {
                     *known_source = source.min(*known_source);
                 }
             }
+            let repetition = if is_inherited { self.take_held(dedup_id) } else { None };
             // a stored copy stays until the client has the first one
             item.token.stored();
-            return Ok(());
+            let Some(repetition) = repetition else { return Ok(()) };
+            item = repetition;
         }
         stamp_if_late(&mut item.bytes, dedup_id, self.jid.domain());
         let must_wait = self.awaited_round().is_some()
@@ -1096,6 +1100,30 @@ impl BoundSession {
         }
         self.remember(dedup_id);
         Ok(())
+    }
+
+    /// Removes a message from those that are held back, unless it waits for a round or behind an older
+    /// one of its archive.
+    fn take_held(&self, dedup_id: DedupId) -> Option<OutboxItem<DeliveryToken>> {
+        let mirror = self.mirror().filter(|_| self.awaited_round().is_none())?;
+        let (copied, _) =
+            mirror.copy(|copy| copy.held.iter().find(|(_, id)| *id == dedup_id).cloned())?;
+        let place = archive_order::place_of(&copied);
+        let is_older = |item: &OutboxItem<DeliveryToken>| {
+            let places = archive_order::place_of(&item.bytes).zip(place);
+            places.is_some_and(|(other, own)| other.0 == own.0 && other.1 < own.1)
+        };
+        let mut taken = None;
+        self.outbox.reorder_held(|items| {
+            mirror.add_dedup_ids(items.iter_mut());
+            if let Some(index) = items.iter().position(|item| item.token.dedup_id() == dedup_id)
+                && !items.iter().take(index).any(is_older)
+            {
+                mirror.note_removed(QueuePart::Held, &copied);
+                taken = Some(items.remove(index));
+            }
+        });
+        taken
     }
 
     /// Lets [`Self::end_round_hold`] recognise `item`.
@@ -1294,6 +1322,8 @@ fn slow_client_error() -> StreamError {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::client_tokens::CountedClient;
+    use crate::recovery::recovery_channel;
 
     fn session() -> BoundSession {
         let jid = FullJid::parse("juliet@im/balcony").expect("an address");
@@ -1320,6 +1350,39 @@ mod tests {
             session.take_split().map(|items| Vec::from_iter(items.into_iter().map(|it| it.bytes)));
         assert_eq!(ready, [message(4), event(), message(3)]);
         assert_eq!(held, [event(), message(1)]);
+    }
+
+    #[test]
+    fn repeated_message_that_is_held_back_takes_its_place_in_the_queue_of_the_predecessor() {
+        let session = Arc::new(session());
+        let jid = session.jid.clone();
+        let client = CountedClient { jid, lang: None, recovery: recovery_channel().0 };
+        let tokens = ClientTokens::new(0, &session.outbox, client);
+        let mirror =
+            session.mirror.get_or_init(|| SessionMirror::new(1, SessionCopy::default(), tokens));
+        session.outbox.set_tap(Arc::<SessionMirror>::clone(mirror), None);
+        let _hold = GapHold::new(Arc::clone(&session));
+        let now = jabiru_util::unix_time::micros(SystemTime::now());
+        let message = |id: DedupId| {
+            let time = now + id;
+            Bytes::from(format!("<message><stanza-id by='room@muc' id='{time:016x}'/></message>"))
+        };
+        for id in [4, 2, 5] {
+            session.write(message(id), DeliveryToken::default(), id).expect("space");
+        }
+        for id in [1, 2, 3, 5] {
+            let item = OutboxItem { bytes: message(id), token: DeliveryToken::default() };
+            session.write_inherited(item, id).expect("an open outbox");
+        }
+        let copied = mirror.copy(|copy| {
+            [&copy.ready, &copy.held].map(|part| Vec::from_iter(part.iter().map(|(_, id)| *id)))
+        });
+        assert_eq!(copied, [vec![1, 2, 3], vec![4, 5]]);
+        let queued = session.take_split().map(|mut items| {
+            mirror.add_dedup_ids(items.iter_mut());
+            Vec::from_iter(items.iter().map(|item| item.token.dedup_id()))
+        });
+        assert_eq!(queued, copied);
     }
 
     #[test]
