@@ -175,6 +175,24 @@ fn resent_message_keeps_the_time_in_its_id_when_cluster_time_goes_back() {
     nodes.list[1].signal("-CONT");
 }
 
+/// A message is delivered before it is stored, so a kill can leave a client with an id that no archive has.
+#[test]
+fn client_catches_up_after_a_lost_id_if_the_clock_was_behind_when_its_node_started() {
+    simulated!();
+    // a second before the start, by the clock as it is corrected below
+    let before_start = UNIX_EPOCH.elapsed().expect("a time") + Duration::from_secs(199);
+    let lost_id = format!("{:016x}{:016x}", before_start.as_micros(), 7);
+    let nodes = Nodes::start(1);
+    nodes.account("ann", "secret");
+    nodes.list[0].process().shift_clock(200_000);
+    let mut reader = log_in(&nodes.list[0], "ann");
+    let set = format!("<set xmlns='http://jabber.org/protocol/rsm'><after>{lost_id}</after></set>");
+    let request = format!("<query xmlns='urn:xmpp:mam:2'>{set}</query>");
+    reader.send(format!("<iq type='set' id='q'>{request}</iq>").as_bytes());
+    let answer = reader.read_until("</iq>");
+    assert!(answer.contains("<fin "), "{answer}");
+}
+
 #[test]
 fn message_that_may_be_resent_is_delivered_while_all_disks_hang() {
     simulated!();

@@ -15,7 +15,7 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Poll, ready};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
@@ -68,6 +68,8 @@ pub(super) struct LateMessages {
     has_work: Notify,
     /// When the members last changed, in microseconds since 1970.
     changed_micros: AtomicU64,
+    /// The same moment by the clock that cannot be set.
+    changed_at: Mutex<Option<Instant>>,
     /// When the first of the nodes that are absent was lost; 0 if that is unknown.
     lost_micros: AtomicU64,
     pub(super) separations: Mutex<Separations>,
@@ -307,6 +309,7 @@ impl ArchiveStore {
             former = present;
             if now != before {
                 late.changed_micros.store(self.now_micros() + 999, Ordering::Relaxed);
+                *late.changed_at.lock() = Some(Instant::now());
             }
             if now.len() >= count_before_loss {
                 count_before_loss = now.len();
@@ -321,6 +324,16 @@ impl ArchiveStore {
         }
     }
 
+    /// When the members last changed, by the cluster time of that moment or by the present one, whichever
+    /// is later. Either may be behind.
+    fn latest_change_micros(&self) -> u64 {
+        let late = &self.late_messages;
+        let changed_at = *late.changed_at.lock();
+        let age = changed_at.and_then(|at| u64::try_from(at.elapsed().as_micros()).ok());
+        let recomputed = age.map_or(0, |age| self.now_micros().saturating_sub(age));
+        late.changed_micros.load(Ordering::Relaxed).max(recomputed)
+    }
+
     /// Returns the place from which a client catches up if its last message has the id `id`, and
     /// is not in the archive. Returns `None` unless a lost node may have given that id.
     ///
@@ -333,7 +346,7 @@ impl ArchiveStore {
         let late = &self.late_messages;
         let are_all_members = NodeRegistry::are_all_members(&self.durable)?;
         let latest = match are_all_members {
-            true => late.changed_micros.load(Ordering::Relaxed),
+            true => self.latest_change_micros(),
             false => self.now_micros().saturating_add(CLOCK_AHEAD_MICROS_MAX),
         };
         // the client has not seen what was archived here while it was on the other side of a split
