@@ -84,6 +84,7 @@ impl C2sStream<'_> {
             loop {
                 listener.wait_after_standstill().await;
                 listener.router.adoption.absences.wait_for_merge(number).await;
+                listener.router.adoption.absences.wait_for_rivals(number).await;
                 if !listener.cluster.standstill.is_unsettled() {
                     break;
                 }
@@ -103,6 +104,8 @@ impl C2sStream<'_> {
                 // No member can tell whether the client has resumed at an absent node. Its messages would
                 // get later times here than those that it has sent there since.
                 if absent_nodes(&listener.cluster).is_empty() || !is_abandoned(connection).await {
+                    // nothing was written during the wait
+                    self.session.stamp_waiting();
                     return Ok(());
                 }
                 let bytes = connection.buffer.len();

@@ -28,7 +28,7 @@ use jabiru_xmpp::error::{StreamCondition, StreamError};
 use jabiru_xmpp::jid::Jid;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{OnceCell, watch};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::absence_report::{Consequence, MissedReport};
 use crate::domain_service::ReturnedEnvelope;
@@ -44,7 +44,7 @@ const MISSED: Service<MissedReport, ()> =
         .deadline(Duration::from_secs(10))
         .repeatable();
 
-/// Pause before a report is sent again to a member that cannot be reached yet.
+/// Pause before a report is sent again to a member that cannot be reached yet, or rows are looked at again.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// How long a node keeps events and notes for an absent one. This is an unmeasured default.
@@ -306,6 +306,32 @@ impl Absences {
         let Some(session) = session else { return false };
         session.wait_for(|life| life.awaited_merge().is_none()).await;
         true
+    }
+
+    /// Waits until no other member has a session with the address of the session `number`, for at most
+    /// `MERGE_TIME_MAX`. A stream can have more than two sessions, so one merge may not decide who has it.
+    pub async fn wait_for_rivals(&self, number: SessionNumber) {
+        let Some(session) = self.modules.sessions.local(number) else { return };
+        let has_rival = || {
+            let members = self.modules.cluster.members();
+            let rows = self.modules.cluster.tables().sessions.find(session.jid.as_jid().bare_str());
+            rows.iter().any(|entry| {
+                *entry.row.jid == *session.jid.as_str()
+                    && entry.owner != members.me()
+                    && members.contains(entry.owner)
+            })
+        };
+        let alone = async {
+            loop {
+                // the rows of a node that has just come back may be on their way
+                self.wait_for_reports().await;
+                if !has_rival() {
+                    break;
+                }
+                sleep(RETRY_PAUSE).await;
+            }
+        };
+        let _ = timeout(MERGE_TIME_MAX, alone).await;
     }
 
     /// The silent nodes, which may report on the session `number` when they are back. `None` if the
