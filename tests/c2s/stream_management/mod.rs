@@ -153,8 +153,8 @@ fn expired_session_loses_and_duplicates_nothing() {
     assert_eq!(message_numbers(&romeo.received), [1, 2]);
 }
 
-/// The room's messages that the client has not acknowledged return to the room as errors. The other
-/// occupants must not be told that it was removed because of them (status 333).
+/// The other occupants must not be told that the client was removed (status 333) because of the room's
+/// messages that it has not acknowledged.
 #[test]
 fn expired_session_leaves_its_room_without_an_error() {
     simulated!();

@@ -259,6 +259,46 @@ fn new_login_gets_nothing_of_a_room_before_it_enters() {
     });
 }
 
+/// What the former session leaves of the room's messages is routed again, and finds no session.
+#[test]
+fn new_login_stays_in_a_room_although_its_former_session_has_left_a_message() {
+    simulated!(0..2);
+    run_alone(async {
+        let site = Site::start();
+        let (rooms, room) = (&site.rooms[2..], &site.rooms[2]);
+        let mut ann = site.enter_with("", "ann", 2, rooms);
+        let mut former = site.enter_with("<enable xmlns='urn:xmpp:sm:3'/>", "bob", 2, rooms);
+        ann.say(room, "unacknowledged");
+        former.wait_for("unacknowledged</body>");
+        site.nodes.wait_until_all_agree();
+        let hosts = [0, 2].map(|at| site.network.host(at).into());
+        network::set_delay(hosts[1], hosts[0], Duration::from_millis(250));
+        former.raw.send(b"</stream:stream>");
+        former.raw.read_until_closed();
+        let mut bob = site.enter_with("", "bob", 0, rooms);
+        ann.say(room, "later");
+        let ends = ["later</body>", "code='333'"];
+        let received = bob.raw.read_more_until_any(bob.received, &ends);
+        assert!(received.contains(ends[0]) && !received.contains(ends[1]), "{received}");
+    });
+}
+
+/// No end of a session would remove it.
+#[test]
+fn occupant_who_enters_without_a_session_is_removed() {
+    simulated!();
+    run_alone(async {
+        let site = Site::start();
+        let (rooms, room) = (&site.rooms[2..], &site.rooms[2]);
+        let mut ann = site.enter("ann", 0, rooms);
+        let addresses = format!("from='bob@localhost/gone' to='{room}/bob'");
+        let entry = format!("<presence {addresses}><x xmlns='{MUC}'/></presence>");
+        site.nodes.list[0].jabiru(&["send", "--stanza", "-"], &entry);
+        ann.wait_for("code='333'");
+        assert_eq!(ann.occupants(room), ["ann"]);
+    });
+}
+
 #[test]
 fn occupant_whose_status_was_refused_leaves_with_its_session() {
     simulated!();
