@@ -13,7 +13,7 @@ use bytes::Bytes;
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::Protocol;
-use jabiru_cluster::services::{Codec, Reply, Service};
+use jabiru_cluster::services::{CallError, Codec, Reply, Service};
 use jabiru_host::thread::spawn_blocking;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
@@ -166,18 +166,21 @@ impl OfflineDelivery {
 impl OfflineStore {
     /// Requests one page of stored messages for a session. The page has only messages whose keys
     /// are greater than `after`. The request goes to the node `home` or, if that is `None`, to the
-    /// account's current home node. Returns `None` if the node does not answer.
+    /// account's current home node.
+    ///
+    /// # Errors
+    /// [`CallError`], if the node does not answer.
     pub async fn request_page(
         &self,
         account: &BareJid,
         home: Option<NodeId>,
         session_ref: SessionRef,
         after: Vec<u8>,
-    ) -> Option<OfflinePage> {
+    ) -> Result<OfflinePage, CallError> {
         let request = OfflinePageRequest { account: account.as_str().into(), session_ref, after };
         match home {
-            Some(home) => self.cluster.call(HAND_OUT, home, &request).await.ok(),
-            None => self.cluster.call_home(HAND_OUT, account.as_str(), &request).await.ok(),
+            Some(home) => self.cluster.call(HAND_OUT, home, &request).await,
+            None => self.cluster.call_home(HAND_OUT, account.as_str(), &request).await,
         }
     }
 

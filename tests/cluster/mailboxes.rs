@@ -5,8 +5,10 @@ use std::path::PathBuf;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use jabiru::cluster::home_node::home_node;
+use jabiru::cluster::node::NodeName;
 use jabiru_host::fs;
-use jabiru_simulator::{network, simulated};
+use jabiru_simulator::{disk, network, simulated};
 
 use crate::drain::run_command;
 use crate::erasure::files_with;
@@ -108,6 +110,36 @@ fn mailbox_works_without_archives_and_leaves_no_text() {
     wait_for("no file has the text", || {
         nodes.list.iter().all(|node| files_with(&node.folder, "word 1.").is_empty())
     });
+}
+
+/// The request for the mailbox waits behind a message that the home node cannot store.
+#[test]
+fn stored_message_precedes_a_new_one_if_the_disk_of_its_home_node_hangs_at_the_login() {
+    simulated!();
+    let nodes = start_prepared(Nodes::prepare(3, ""), 3);
+    let names: Vec<NodeName> =
+        nodes.list.iter().map(|node| node.name.parse().expect("a name")).collect();
+    let home = home_node(b"romeo@localhost", &names);
+    let home = names.iter().position(|name| Some(name) == home).expect("a home node");
+    let other = (home + 1) % 3;
+    let mut juliet = juliet(&nodes, other);
+    send_numbered(&mut juliet, "romeo@localhost", 1);
+    wait_for_count(&nodes.list[home], 1);
+    wait_for_disks(&nodes, 3);
+    let mut romeo = Raw::direct(&nodes.list[other]);
+    romeo.bind("romeo", "r0m30", "garden");
+    nodes.wait_until_all_agree();
+
+    disk::hang(&nodes.list[home].folder, true);
+    send_numbered(&mut juliet, "romeo@localhost", 2);
+    send_numbered(&mut juliet, "romeo@localhost/garden", 3);
+    romeo.read_until("word 3.");
+    romeo.send(b"<presence/>");
+    let received = romeo.read_until("<presence");
+    send_numbered(&mut juliet, "romeo@localhost/garden", 4);
+    let received = romeo.read_more_until(received, "word 4.");
+    assert_eq!(message_numbers(&received).first(), Some(&1), "{received}");
+    disk::hang(&nodes.list[home].folder, false);
 }
 
 #[test]

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use jabiru_cluster::ephemeral_rows::{EphemeralRow, RowChange, SessionRow};
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::Protocol;
-use jabiru_cluster::services::{Codec, Reply, Service};
+use jabiru_cluster::services::{CallError, Codec, Reply, Service};
 use jabiru_host::thread::spawn_blocking;
 use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
@@ -47,6 +47,10 @@ pub(super) const FETCH: Service<SessionNumber, ()> =
 /// with the pauses between them, the attempts take longer than the cluster needs to detect a lost
 /// node.
 const TRIES_MAX: u32 = 10;
+
+/// Number of attempts for which new messages wait if the home node stays silent. The last one begins
+/// after 7 s or more, and a node whose disk hangs is no home node after about 6 s.
+const HELD_TRIES_MAX: u32 = 3;
 
 /// Pause before a home node that has not answered is asked again.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -218,16 +222,22 @@ impl OfflineMessages {
         let mut hold = Some(hold);
         while self.current_session(number).is_some_and(|session| accepts_messages(&session.row())) {
             let home = home.filter(|_| tries == 0);
-            let Some(page) =
-                self.modules.offline.request_page(account, home, session_ref, after.clone()).await
-            else {
+            let answer =
+                self.modules.offline.request_page(account, home, session_ref, after.clone()).await;
+            let has_timed_out = matches!(answer, Err(CallError::TimedOut));
+            let Ok(page) = answer else {
                 tries += 1;
                 if home.is_some() {
                     continue;
                 }
-                // new messages must not wait for a mailbox that cannot be read
-                hold = None;
-                self.failing_fetches.lock().insert(number);
+                // new messages wait for the next home node, but not for a mailbox that cannot be read
+                let may_change_home = has_timed_out
+                    && !self.modules.durable.is_in_database()
+                    && self.modules.cluster.members().others().next().is_some();
+                if !may_change_home || tries >= HELD_TRIES_MAX {
+                    hold = None;
+                    self.failing_fetches.lock().insert(number);
+                }
                 if tries == TRIES_MAX {
                     return warn!(%account, "stored messages not delivered: no answer from the home node");
                 }
