@@ -54,11 +54,12 @@ impl Presence {
             .is_some_and(|latest| latest.owner != node && latest.row.priority.is_some())
     }
 
-    /// Whether another session may have later presence of the same client: its successor, or the session
-    /// from whose copy it was adopted.
+    /// Whether another session may have later presence of the same client: its successor, a new login, or
+    /// the session from whose copy it was adopted.
     pub(super) fn may_be_outdated(&self, session: &BoundSession) -> bool {
         let is_back = |node| self.modules.cluster.members().contains(node);
         session.is_handed_over()
+            || self.modules.sessions.successor_of(session).is_some()
             || session.adoption().is_some_and(|from| is_back(from.node))
                 && self.rows_of(&session.jid).len() > 1
     }

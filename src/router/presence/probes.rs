@@ -250,7 +250,7 @@ impl Presence {
         self.announce_recipients((&session.jid, &directed), true, Some(to));
         // members of the account's shared groups get it from `resend_presence_to_groups`
         let accounts = self.contacts(&account).watchers(&account, |_| false);
-        if self.may_be_outdated(session) || self.modules.sessions.successor_of(session).is_some() {
+        if self.may_be_outdated(session) {
             // a merge sends the presence again by itself
             if session.is_handed_over() {
                 self.show_after_move(&session.jid, accounts);
