@@ -546,7 +546,7 @@ fn round_leaves_out_a_message_that_was_fetched_just_before_the_split() {
     });
 }
 
-/// The first device keeps the stored message from the phone until a later one has arrived.
+/// The queue of the first device has the message, and gives it up when a later one has arrived.
 #[test]
 fn fetched_message_that_a_round_has_left_out_does_not_follow_later_ones() {
     simulated!();
@@ -555,9 +555,9 @@ fn fetched_message_that_a_round_has_left_out_does_not_follow_later_ones() {
         let _cyd = online(&site, "cyd", 2, false);
         site.cut_off();
         let mut ann = online(&site, "ann", 0, true);
-        send_numbered(&mut ann.raw, "bob@localhost", 1);
-        confirm(&mut ann, 2);
         let mut first = online(&site, "bob", 0, true);
+        send_numbered(&mut ann.raw, "bob@localhost/pc", 1);
+        confirm(&mut ann, 2);
         first.wait_for("word 1.");
         let mut phone = Client { raw: Raw::direct(&site.nodes.list[0]), received: String::new() };
         phone.raw.bind("bob", "secret", "phone");
@@ -572,7 +572,8 @@ fn fetched_message_that_a_round_has_left_out_does_not_follow_later_ones() {
         });
         send_numbered(&mut ann.raw, "bob@localhost", 2);
         phone.wait_for("word 2.");
-        first.raw.send(b"</stream:stream>");
+        let mut replacement = Raw::direct(&site.nodes.list[0]);
+        replacement.bind("bob", "secret", "pc");
         phone.wait_for("type='unavailable'");
         send_numbered(&mut ann.raw, "bob@localhost", 3);
         confirm(&mut ann, 4);
