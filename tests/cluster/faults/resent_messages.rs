@@ -300,13 +300,14 @@ fn query_has_the_messages_that_wait_behind_the_writes_of_a_former_home_node() {
     let mut phone = log_in(&nodes.list[0], &user);
     let sent = Vec::from_iter((0..14).map(|number| format!("word {number}")));
     network::set_delay(hosts.host(0).into(), hosts.host(1).into(), Duration::from_millis(20));
-    let folder = nodes.list[1].folder.join("data/archives");
+    // with only one disk that hangs, the new node would complete the batches
+    let folders = [0, 1].map(|at| nodes.list[at].folder.join("data/archives"));
     for (number, text) in sent.iter().enumerate() {
         phone.send(chat(&user, &number.to_string(), text).as_bytes());
         phone.read_until("</message>");
         if number == 0 {
             query(&mut phone, &archive);
-            disk::hang(&folder, true);
+            folders.iter().for_each(|folder| disk::hang(folder, true));
         }
     }
     nodes.list[2].start();
@@ -315,7 +316,7 @@ fn query_has_the_messages_that_wait_behind_the_writes_of_a_former_home_node() {
     let mut laptop = Raw::direct(&nodes.list[2]);
     laptop.bind(&user, "secret", "laptop");
     assert_eq!(texts(&query(&mut laptop, &archive)), sent);
-    disk::hang(&folder, false);
+    folders.iter().for_each(|folder| disk::hang(folder, false));
 }
 
 /// The message enters at its recipient's home node, so only its client could send it again.
