@@ -1,11 +1,12 @@
-//! Lets a stanza wait until the rows of its account are loaded from the database. Stanzas that wait
-//! for one account keep their order, and delay no others. With the embedded store, none waits.
+//! Lets a stanza wait until this node has the rows of its account: those in the database, and after its
+//! start those of the sessions. Stanzas that wait for one account keep their order, and delay no others.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::{self, ThreadId};
 
 use dashmap::DashMap;
+use jabiru_cluster::node::NodeState;
 use jabiru_util::debug;
 use jabiru_util::supervision::{for_each_caught, spawn};
 use jabiru_xmpp::error::StanzaCondition;
@@ -42,7 +43,10 @@ pub(crate) struct OwnerLoading {
     modules: Arc<Modules>,
     /// Each entry has a task.
     accounts: DashMap<Box<str>, AccountWait>,
+    /// The size of `accounts`, which each stanza looks at.
+    account_count: AtomicUsize,
     bytes: AtomicUsize,
+    has_joined: AtomicBool,
 }
 
 impl OwnerLoading {
@@ -51,7 +55,9 @@ impl OwnerLoading {
             router: router.clone(),
             modules: Arc::clone(modules),
             accounts: DashMap::new(),
+            account_count: AtomicUsize::new(0),
             bytes: AtomicUsize::new(0),
+            has_joined: AtomicBool::new(false),
         })
     }
 
@@ -64,15 +70,36 @@ impl OwnerLoading {
         self.accounts.contains_key(account)
     }
 
+    /// Whether this node is joining, and lacks session rows of a member. It is a home node nevertheless if
+    /// all others leave or cannot write to their disks.
+    fn lacks_sessions(&self) -> bool {
+        if self.has_joined.load(Ordering::Relaxed) {
+            return false;
+        }
+        let cluster = &self.modules.cluster;
+        let members = cluster.members();
+        if members.get(members.me()).is_some_and(|me| me.state != NodeState::Joining) {
+            self.has_joined.store(true, Ordering::Relaxed);
+            return false;
+        }
+        cluster.peers().iter().any(|peer| {
+            peer.is_visible && peer.announced_version.is_none_or(|version| peer.version < version)
+        })
+    }
+
     /// The account at `address`, if a stanza has to wait for its rows or behind others that do.
     pub(crate) fn awaited(&self, address: Option<&Jid>) -> Option<Box<str>> {
         let durable = &self.modules.durable;
-        let address = address.filter(|_| durable.is_in_database())?;
+        let lacks_sessions = self.lacks_sessions();
+        let may_wait = lacks_sessions
+            || durable.is_in_database()
+            || self.account_count.load(Ordering::SeqCst) > 0;
+        let address = address.filter(|_| may_wait)?;
         let account = address.bare_str();
         let must_wait = match self.accounts.get(account).map(|wait| wait.running) {
             Some(running) => running != Some(thread::current().id()),
             None => {
-                !durable.is_loaded(account)
+                (lacks_sessions || !durable.is_loaded(account))
                     && address.local().is_some()
                     && self.modules.serves(address.domain())
             }
@@ -92,7 +119,7 @@ impl OwnerLoading {
         let account_bytes = self.accounts.get(&account).map_or(0, |wait| wait.bytes);
         if account_bytes > ACCOUNT_BYTES_MAX || self.bytes.load(Ordering::Relaxed) > NODE_BYTES_MAX
         {
-            debug!(%account, "stanza refused: too many wait for the database");
+            debug!(%account, "stanza refused: too many wait for the rows of its account");
             let error = StanzaCondition::ResourceConstraint.into();
             return self.router.return_to_sender(&stanza, context, error);
         }
@@ -101,6 +128,7 @@ impl OwnerLoading {
         let mut is_first = false;
         let mut wait = self.accounts.entry(account.clone()).or_insert_with(|| {
             is_first = true;
+            self.account_count.fetch_add(1, Ordering::SeqCst);
             AccountWait::default()
         });
         wait.bytes += bytes;
@@ -112,6 +140,9 @@ impl OwnerLoading {
     }
 
     async fn load_and_continue(self: Arc<Self>, account: Box<str>) {
+        if self.lacks_sessions() {
+            self.modules.cluster.barrier().await;
+        }
         loop {
             if let Err(error) = self.modules.durable.load(&account).await {
                 debug!(%account, %error, "cannot load an account: its stanzas are refused");
@@ -127,6 +158,7 @@ impl OwnerLoading {
                 wait.steps.get_mut().is_empty()
             };
             if self.accounts.remove_if_mut(&account, is_done).is_some() {
+                self.account_count.fetch_sub(1, Ordering::SeqCst);
                 return;
             }
             // a sender that never pauses must not keep the thread
