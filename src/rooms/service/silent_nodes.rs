@@ -94,6 +94,11 @@ impl SilentNodes {
     fn may_have(&self, room: &str) -> bool {
         self.nodes.iter().any(|node| node.may_have(room))
     }
+
+    /// Whether one fell silent before this node has started, so that its rooms are unknown here.
+    fn has_inherited_one(&self) -> bool {
+        self.nodes.iter().any(|node| node.members.is_none())
+    }
 }
 
 /// Whether `stanza` is a probe with [`GIVEN_UP_ID`].
@@ -244,6 +249,14 @@ impl MucService {
         now.version() >= Protocol::V5 && (is_new || self.silent_nodes.lock().may_have(room))
     }
 
+    /// Whether the room is a stand-in that this node has got from one which knows the silent nodes.
+    fn is_inherited_stand_in(&self, name: &BareJid) -> bool {
+        let has_inherited_one = self.silent_nodes.lock().has_inherited_one();
+        has_inherited_one
+            && self.modules.cluster.members().version() >= Protocol::V5
+            && self.read_room(name, RoomState::has_recalled) == Some(true)
+    }
+
     /// Recalls the sender of `input`, if the room is a stand-in and the sender's client takes itself for an
     /// occupant. Returns `true` if that client has to wait instead. Must run in the room's queue.
     pub(super) async fn recall_or_wait(&self, name: &BareJid, input: &RoomInput) -> bool {
@@ -252,9 +265,9 @@ impl MucService {
             return false;
         }
         let from = input.stanza.from.as_ref().filter(|from| self.modules.serves(from.domain()));
-        let Some(from) = from.filter(|_| self.has_silent_nodes(name.as_str())) else {
-            return false;
-        };
+        let from = from
+            .filter(|_| self.has_silent_nodes(name.as_str()) || self.is_inherited_stand_in(name));
+        let Some(from) = from else { return false };
         let is_unknown = self.replicas.read(name.as_str(), |home| {
             (home.local.is_stand_in || home.state.has_recalled())
                 && home.state.closed.is_none()

@@ -10,6 +10,7 @@ use jabiru_simulator::{disk, network, seed, simulated};
 
 use super::net::TestNetwork;
 use super::occupants::{Client, Site};
+use super::rooms::room_with_home_nodes;
 use super::run_alone;
 use super::scenario::serving_node_count;
 use crate::support::component::Component;
@@ -760,5 +761,46 @@ fn session_sees_its_contacts_although_its_probes_have_died_with_its_node() {
         }
         let mut phone = Client { raw: phone.raw, received: earlier + &phone.received };
         phone.wait_for("from='bob@localhost/pc'");
+    });
+}
+
+/// n2 is left without a copy of the room, and cannot take Bob back before the room moves to n0. That node
+/// has never met the silent n1.
+#[test]
+fn occupant_stays_in_a_room_without_its_silent_node_that_moves_to_a_restarted_one() {
+    simulated!(0..2);
+    run_alone(async {
+        let mut site = Site::start_with_gateway();
+        let rooms = [room_with_home_nodes([0, 1], &site.nodes, "hall")];
+        let room = &rooms[0];
+        let say = |client: &mut Client, text: &str| {
+            let message =
+                format!("<message to='{room}' type='groupchat'><body>{text}</body></message>");
+            client.raw.send(message.as_bytes());
+        };
+        let mut ann = site.log_in("ann", 2, &rooms);
+        let field = "<field var='muc#roomconfig_persistentroom'><value>1</value></field>";
+        let form = format!("<x xmlns='jabber:x:data' type='submit'>{field}</x>");
+        let query = format!("<query xmlns='http://jabber.org/protocol/muc#owner'>{form}</query>");
+        ann.ask(room, "set", &query);
+        let mut bob = site.log_in("bob", 2, &rooms);
+        site.nodes.wait_until_all_agree();
+
+        site.fail_reads(2, Some("bob@localhost"));
+        for other in [0, 2] {
+            site.network.cut(1, other);
+            site.network.cut(other, 1);
+        }
+        site.nodes.list[0].kill();
+        wait_for("n2 is alone", || serving_node_count(&site.nodes.list[2]) == Some(1));
+        say(&mut ann, "alone");
+        ann.wait_for(">alone<");
+
+        site.nodes.list[0].start();
+        wait_for("n0 has the room", || site.nodes.list[0].metric("jabiru_muc_rooms") > 0.0);
+        site.fail_reads(2, None);
+        say(&mut bob, "still here");
+        ann.wait_for(">still here<");
+        assert!(bob.occupants(room).contains(&"bob"), "{}", bob.received);
     });
 }
