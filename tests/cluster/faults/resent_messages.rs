@@ -149,15 +149,16 @@ fn query_stamps_an_overtaken_message_with_the_time_in_its_id() {
 fn resent_message_keeps_the_time_in_its_id_when_cluster_time_goes_back() {
     simulated!();
     let nodes = Nodes::start(3);
-    let [from, to] = [0, 1].map(|node| users_at_home(&nodes, node).remove(0));
-    nodes.account(&from, "secret");
+    // a copy in the archive of another account would keep later places from going back
+    let to = users_at_home(&nodes, 1).remove(0);
     nodes.account(&to, "secret");
-    let mut writer = log_in(&nodes.list[0], &from);
+    let mut writer = Raw::direct(&nodes.list[0]);
+    writer.bind(&to, "secret", "phone");
     let mut reader = log_in(&nodes.list[2], &to);
     for (node, millis) in [(2, -500_000), (0, 500_000)] {
         nodes.list[node].process().shift_clock(millis);
-        // the nodes compare their clocks meanwhile
-        sleep(Duration::from_secs(3));
+        // the other nodes get its time with a row that it changes
+        nodes.account(&users_at_home(&nodes, node)[0], "secret");
     }
 
     nodes.list[1].signal("-STOP");
@@ -165,13 +166,13 @@ fn resent_message_keeps_the_time_in_its_id_when_cluster_time_goes_back() {
     writer.send(chat(&to, "1", "resent").as_bytes());
     let message = reader.read_until("</message>");
     let id = attribute(message.rsplit("<stanza-id").next().expect("an id"), " id");
-    let micros = u128::from_str_radix(&id[..16], 16).expect("a time");
-    assert!(micros.abs_diff(sent) < 100_000, "sent at {sent}, but the id has {micros}");
     let set = format!("<set xmlns='http://jabber.org/protocol/rsm'><before>{id}</before></set>");
     let request = format!("<query xmlns='urn:xmpp:mam:2'>{set}</query>");
     reader.send(format!("<iq type='set' id='q'>{request}</iq>").as_bytes());
     let answer = reader.read_until("</iq>");
     assert!(answer.contains("<fin ") && texts(&answer).is_empty(), "{answer}");
+    let micros = u128::from_str_radix(&id[..16], 16).expect("a time");
+    assert!(micros.abs_diff(sent) < 100_000, "sent at {sent}, but the id has {micros}");
     nodes.list[1].signal("-CONT");
 }
 
@@ -351,32 +352,57 @@ fn check_message_reaches_second_device(home: usize, is_sender: bool) {
         let (from, to) = if is_sender { (&owner, &contact) } else { (&contact, &owner) };
         nodes.account(from, "secret");
         nodes.account(to, "secret");
-        let [_first, mut second] = [(1, "r"), (2, "laptop")].map(|(at, resource)| {
+        let [mut first, mut second] = [(1, "r"), (2, "laptop")].map(|(at, resource)| {
             let mut raw = Raw::direct(&nodes.list[at]);
             raw.bind(&owner, "secret", resource);
             raw.send(b"<iq type='set' id='c'><enable xmlns='urn:xmpp:carbons:2'/></iq><presence/>");
             raw.read_until("<presence");
             raw
         });
+        // its node then confirms that it has the envelope before the message counts as delivered
+        let enabled = (home == 0).then(|| {
+            first.send(b"<enable xmlns='urn:xmpp:sm:3'/>");
+            first.read_until("<enabled")
+        });
         let mut writer = Raw::direct(&nodes.list[0]);
         writer.bind(from, "secret", "phone");
         writer.send(b"<enable xmlns='urn:xmpp:sm:3'/>");
         writer.read_until("<enabled");
+        // the sender of a message that no other node gets would wait for the carbon copies anyway
+        let _recipient = is_sender.then(|| {
+            let mut raw = log_in(&nodes.list[1], &contact);
+            raw.send(b"<presence/>");
+            raw.read_until("<presence");
+            raw
+        });
         nodes.wait_until_all_agree();
+        let mut write = |count: usize, text: &str| {
+            let message = chat(to, &count.to_string(), text);
+            let message = if seed() % 2 == 1 { message } else { message.replace("/r'", "'") };
+            writer.send(message.as_bytes());
+            let mut answers = String::new();
+            wait_for("the message is acknowledged", || {
+                writer.send(b"<r xmlns='urn:xmpp:sm:3'/>");
+                answers += &writer.read_available();
+                answers.contains(&format!("h='{count}'"))
+            });
+        };
+        // a node that has just started asks all others before it writes an archive's first message
+        write(1, "before");
+        second.read_until("before</body>");
 
         network.cut(home, 2);
         network.cut(2, home);
-        let message = chat(to, "1", "for both");
-        let message = if seed() % 2 == 1 { message } else { message.replace("/r'", "'") };
-        writer.send(message.as_bytes());
-        let mut answers = String::new();
-        wait_for("the message is acknowledged", || {
-            writer.send(b"<r xmlns='urn:xmpp:sm:3'/>");
-            answers += &writer.read_available();
-            answers.contains("h='1'")
-        });
+        write(2, "for both");
         for node in &mut nodes.list[..=home] {
             node.kill();
+        }
+        if let Some(enabled) = enabled {
+            // the second device would get what the first one leaves unacknowledged
+            let received = first.read_more_until(enabled, "for both</body>");
+            let (_, counted) = received.split_once("<enabled").expect("it was awaited");
+            let count = counted.matches("<message ").count() + counted.matches("<presence").count();
+            first.send(format!("<a xmlns='urn:xmpp:sm:3' h='{count}'/>").as_bytes());
         }
         assert_eq!(texts(&second.read_until("for both</body>")), ["for both"]);
     });
