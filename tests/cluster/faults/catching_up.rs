@@ -556,7 +556,7 @@ fn fetched_message_that_a_round_has_left_out_does_not_follow_later_ones() {
         site.cut_off();
         let mut ann = online(&site, "ann", 0, true);
         let mut first = online(&site, "bob", 0, true);
-        send_numbered(&mut ann.raw, "bob@localhost/pc", 1);
+        send_numbered(&mut ann.raw, "bob@localhost", 1);
         confirm(&mut ann, 2);
         first.wait_for("word 1.");
         let mut phone = Client { raw: Raw::direct(&site.nodes.list[0]), received: String::new() };
@@ -572,11 +572,12 @@ fn fetched_message_that_a_round_has_left_out_does_not_follow_later_ones() {
         });
         send_numbered(&mut ann.raw, "bob@localhost", 2);
         phone.wait_for("word 2.");
-        let mut replacement = Raw::direct(&site.nodes.list[0]);
-        replacement.bind("bob", "secret", "pc");
-        phone.wait_for("type='unavailable'");
-        send_numbered(&mut ann.raw, "bob@localhost", 3);
-        confirm(&mut ann, 4);
+        // this one reaches the phone only as the end of that queue
+        send_numbered(&mut ann.raw, "bob@localhost/pc", 3);
+        first.wait_for("word 3.");
+        first.raw.send(b"</stream:stream>");
+        first.raw.read_until("</stream:stream>");
+        drop(first);
         phone.wait_for("word 3.");
         phone.ask("localhost", "get", "<ping xmlns='urn:xmpp:ping'/>");
         assert_eq!(message_numbers(&phone.received), [2, 3]);
