@@ -56,6 +56,7 @@
 //! | what happens | what follows |
 //! |---|---|
 //! | the home node is killed | the next node by hash becomes it. It first fetches what the others have of an archive, once, before it reads the archive or adds to it (`ReplicationEvent::Complete`). Records that were not confirmed come again from the node where they entered the cluster |
+//! | another keeper is lost | the next node by hash gets the new records, and those of the last seconds that the lost node has not stored |
 //! | a node is back after a minute or a day | it asks for the archives that have changed since its last comparison with each node, and fetches only the missing ranges |
 //! | a node does not come back | after 15 minutes, or when an operator removes it, the others divide its archives among them, and copy them at a limited rate |
 //! | a node leaves for good | the others divide its archives among them while it is still there |

@@ -27,6 +27,14 @@ pub const DISKS_MIN: usize = 2;
 /// disks have the records, they are sent to an additional node.
 const STORE_TIME_MAX: Duration = Duration::from_millis(2_500);
 
+/// How long confirmed records stay in memory for a keeper that has not stored them, in
+/// milliseconds. It is longer than it takes to notice that a node is lost or that its disk hangs.
+const AWAITED_MILLIS_MAX: u64 = 10_000;
+
+/// Maximum size of those records, in bytes. Further ones get their third copy by a comparison.
+/// This is an unmeasured default.
+const AWAITED_BYTES_MAX: usize = 32 << 20;
+
 /// Time limit for a request that another node must answer by reading from its disk. This is an
 /// unmeasured default.
 const READ_TIME_MAX: Duration = Duration::from_secs(10);
@@ -66,6 +74,8 @@ pub struct ReplicationCore {
     writes: BTreeMap<u64, PendingWrite>,
     reads: BTreeMap<u64, PendingRead>,
     appends: BTreeMap<u64, PendingAppend>,
+    /// Former `appends`, under the same keys.
+    confirmed: BTreeMap<u64, ConfirmedAppend>,
     fetches: BTreeMap<u64, FetchJob>,
     /// The size of the records that comparisons have fetched since the last
     /// [`ReplicationEvent::Tick`], in bytes.
@@ -127,6 +137,17 @@ struct RecordGroup {
     unanswered: BTreeSet<NodeId>,
     /// The nodes whose disks have the records.
     holders: Vec<NodeId>,
+}
+
+/// Records that are confirmed, and that some of their keepers have yet to store.
+#[derive(Debug)]
+struct ConfirmedAppend {
+    records: Vec<OwnedRecord>,
+    groups: Vec<RecordGroup>,
+    /// The nodes that were sent records, and have not reported that they have stored them.
+    awaited: BTreeSet<NodeId>,
+    bytes: usize,
+    expires_at: u64,
 }
 
 /// Fetches records from one node, in as many requests as are needed.
@@ -204,6 +225,7 @@ impl ReplicationCore {
             writes: BTreeMap::new(),
             reads: BTreeMap::new(),
             appends: BTreeMap::new(),
+            confirmed: BTreeMap::new(),
             fetches: BTreeMap::new(),
             copied_bytes: 0,
             paused_fetch: None,
@@ -221,6 +243,7 @@ impl ReplicationCore {
         match event {
             ReplicationEvent::Tick => {
                 self.copied_bytes = 0;
+                self.confirmed.retain(|_, confirmed| now < confirmed.expires_at);
                 if std::mem::take(&mut self.comparison.has_single_copies) {
                     let others: Vec<_> = self.members.others().map(|other| other.node.id).collect();
                     for node in others {
@@ -240,6 +263,10 @@ impl ReplicationCore {
                     self.send_request(pending, node, LogRequest::Compare, STORE_TIME_MAX, out);
                 }
                 self.continue_comparison(now, out);
+                let confirmed: Vec<u64> = self.confirmed.keys().copied().collect();
+                for append in confirmed {
+                    self.replace_lost_keepers(append, out);
+                }
                 // a home node whose disk hangs loses its role, and does not wait for the disk
                 let appends: Vec<u64> = self.appends.keys().copied().collect();
                 appends.into_iter().for_each(|append| self.update_homes(append, out));
@@ -469,6 +496,12 @@ impl ReplicationCore {
         is_stored: bool,
         out: &mut Vec<ReplicationAction>,
     ) {
+        if is_stored && let Some(confirmed) = self.confirmed.get_mut(&append) {
+            confirmed.awaited.remove(&node);
+            if confirmed.awaited.is_empty() {
+                self.confirmed.remove(&append);
+            }
+        }
         let Some(pending) = self.appends.get_mut(&append) else { return };
         for group in &mut pending.groups {
             if group.unanswered.remove(&node) && is_stored {
@@ -545,8 +578,65 @@ impl ReplicationCore {
         let Some(pending) = self.appends.get(&append) else { return };
         let Some(result) = pending.result(&self.members) else { return };
         self.comparison.has_single_copies |= result == Ok(1) && self.members.count() > 1;
-        if let Some(PendingAppend { number, .. }) = self.appends.remove(&append) {
-            out.push(ReplicationAction::FinishAppend { number, result });
+        let Some(pending) = self.appends.remove(&append) else { return };
+        let is_confirmed = result.is_ok();
+        out.push(ReplicationAction::FinishAppend { number: pending.number, result });
+        if is_confirmed {
+            self.await_keepers(append, pending);
+            self.replace_lost_keepers(append, out);
+        }
+    }
+
+    /// Keeps confirmed records if a keeper has yet to store them, and another node could replace it.
+    fn await_keepers(&mut self, append: u64, pending: PendingAppend) {
+        let PendingAppend { records, groups, .. } = pending;
+        let mut awaited: BTreeSet<NodeId> = BTreeSet::new();
+        for group in &groups {
+            if self.members.others().any(|other| !group.asked.contains(&other.node.id)) {
+                let asked = group.asked.iter().copied();
+                awaited.extend(asked.filter(|node| !group.holders.contains(node)));
+            }
+        }
+        if awaited.is_empty() {
+            return;
+        }
+        let bytes: usize = records.iter().map(OwnedRecord::encoded_bytes).sum();
+        let kept_bytes: usize = self.confirmed.values().map(|confirmed| confirmed.bytes).sum();
+        if kept_bytes + bytes <= AWAITED_BYTES_MAX {
+            let expires_at = self.now + AWAITED_MILLIS_MAX;
+            let confirmed = ConfirmedAppend { records, groups, awaited, bytes, expires_at };
+            self.confirmed.insert(append, confirmed);
+        }
+    }
+
+    /// If an awaited node is lost or cannot store, sends confirmed records to the nodes that get the
+    /// later records of their owners. Comparisons would make the third copy only after minutes.
+    fn replace_lost_keepers(&mut self, append: u64, out: &mut Vec<ReplicationAction>) {
+        let Some(mut confirmed) = self.confirmed.remove(&append) else { return };
+        let count = confirmed.awaited.len();
+        confirmed.awaited.retain(|node| self.members.get(*node).is_some_and(is_settled));
+        if confirmed.awaited.len() < count {
+            let settled = self.nodes(is_settled);
+            let mut further: BTreeMap<NodeId, Vec<&OwnedRecord>> = BTreeMap::new();
+            for group in &confirmed.groups {
+                for record in group.records.iter().filter_map(|at| confirmed.records.get(*at)) {
+                    let keepers = settled.keepers(&record.owner).into_iter();
+                    let keepers = keepers.filter_map(|name| self.members.named(name));
+                    for node in keepers.map(|member| member.node.id) {
+                        if node != self.members.me() && !group.asked.contains(&node) {
+                            further.entry(node).or_default().push(record);
+                        }
+                    }
+                }
+            }
+            for (node, records) in further {
+                confirmed.awaited.insert(node);
+                let request = PendingRequest::Store { append, node };
+                self.send_request(request, node, LogRequest::store(records), STORE_TIME_MAX, out);
+            }
+        }
+        if !confirmed.awaited.is_empty() {
+            self.confirmed.insert(append, confirmed);
         }
     }
 
@@ -833,6 +923,52 @@ mod tests {
         };
         assert!(!answer(2), "two disks have it, but not that of the home node");
         assert!(answer(3));
+    }
+
+    #[test]
+    fn confirmed_record_goes_to_the_next_node_if_a_keeper_is_lost_without_it() {
+        let members = |lost: Option<NodeId>| {
+            let others = (2..=5).map(member).filter(|other| Some(other.node.id) != lost);
+            Arc::new(ClusterMembers::new(member(1), others))
+        };
+        let all = members(None);
+        let mut owners = (0..200).map(|number| format!("u{number}@im"));
+        let owner = owners.find(|owner| all.home_node(owner.as_bytes()) == all.me());
+        let owner: Arc<str> = owner.expect("a part of them").as_str().into();
+        let stores = |out: &mut Vec<ReplicationAction>| -> Vec<(NodeId, u64)> {
+            let store = |action: ReplicationAction| match action {
+                ReplicationAction::SendRequest {
+                    request, to, body: LogRequest::Store(_), ..
+                } => Some((to, request)),
+                _ => None,
+            };
+            out.drain(..).filter_map(store).collect()
+        };
+        for (answer, copies) in [(None, 1), (Some(STORED), 0)] {
+            let mut core = ReplicationCore::new(member(1).node.name, Arc::clone(&all), None);
+            let record = LogRecord { id: RecordId::new(1, 1), value: None };
+            let records = vec![OwnedRecord { owner: Arc::clone(&owner), record }];
+            let mut out = Vec::new();
+            core.handle(0, ReplicationEvent::Append { number: 7, records }, &mut out);
+            let ReplicationAction::Write { write, .. } = out.remove(0) else { panic!("{out:?}") };
+            let asked = stores(&mut out);
+            let [(second, stored), (third, request)] = asked[..] else { panic!("{asked:?}") };
+            core.handle(0, ReplicationEvent::Written { write, result: Ok(()) }, &mut out);
+            let stored = ReplicationEvent::Answer { request: stored, answer: Some(STORED) };
+            core.handle(0, stored, &mut out);
+            assert!(matches!(out.pop(), Some(ReplicationAction::FinishAppend { .. })));
+            core.handle(0, ReplicationEvent::Answer { request, answer }, &mut out);
+            assert!(out.is_empty(), "a member fetches what it lacks");
+            core.handle(0, ReplicationEvent::Members(members(Some(third))), &mut out);
+            let further = stores(&mut out);
+            assert_eq!(further.len(), copies);
+            for (node, request) in further {
+                assert_ne!(node, second);
+                let answer = Some(STORED);
+                core.handle(0, ReplicationEvent::Answer { request, answer }, &mut out);
+            }
+            assert!(core.confirmed.is_empty());
+        }
     }
 
     /// Carries out actions. All writes of this node succeed, and requests to store records are
