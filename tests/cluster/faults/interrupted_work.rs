@@ -468,6 +468,12 @@ fn event_outlives_its_home_node_although_a_moved_session_has_a_later_one() {
     let subscribe = format!("<subscribe node='{node}' jid='{ROMEO}'/>");
     phone.raw.send(pubsub_set("follow", SERVICE, &subscribe).as_bytes());
     expect(&mut phone, "id='follow'");
+    // A change waits for all nodes, except for one that has recently been late. Without that, the first
+    // event would leave only when the cut link has been replaced.
+    disk::hang_syncs(&nodes.list[former].folder, true);
+    juliet.send(publication("early").as_bytes());
+    expect(&mut phone, "early item");
+    disk::hang_syncs(&nodes.list[former].folder, false);
     sleep(GAP);
 
     network.cut(lost, former);
@@ -476,8 +482,8 @@ fn event_outlives_its_home_node_although_a_moved_session_has_a_later_one() {
     assert!(phone.resume(&nodes, next).starts_with("<resumed"));
     phone.raw.send(publication("second").as_bytes());
     sleep(GAP);
-    let has_event = |at: usize| nodes.list[at].metric("jabiru_pubsub_events_total") >= 1.0;
-    assert!(has_event(next) && !has_event(former), "only the second event has arrived");
+    let events = [former, next].map(|at| nodes.list[at].metric("jabiru_pubsub_events_total"));
+    assert_eq!(events, [1.0; 2], "only the early event and the second one have arrived");
     nodes.list[lost].kill();
     expect(&mut phone, "second item");
     expect(&mut phone, "first item");
