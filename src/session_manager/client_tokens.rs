@@ -41,9 +41,7 @@ use crate::dedup::DedupId;
 use crate::delay_stamp::unstamped;
 use crate::delivery_token::{DeliveryToken, Duty, Transit};
 use crate::recovery::{AbandonedMessage, RecoveryItem, RecoverySender};
-use crate::stanza_numbering::{
-    Fingerprint, StanzaNumbering, UnconfirmedStanzas, name_hash, recipient_hash,
-};
+use crate::stanza_numbering::{Fingerprint, StanzaNumbering, UnconfirmedStanzas, recipient_hash};
 
 /// How many stanzas of a resumed client count as possibly sent before, if it does not answer the request
 /// of [`ClientTokens::expect_repetitions`]. This is an unmeasured default.
@@ -300,7 +298,7 @@ impl ClientTokens {
         numbering
     }
 
-    /// Continues the numbering of the predecessor. To be called before the session gets its copy.
+    /// Sets the numbering, such as that of the predecessor. To be called before the session gets its copy.
     pub fn inherit_numbering(&self, numbering: StanzaNumbering) {
         self.lock().numbering = numbering;
     }
@@ -381,7 +379,8 @@ impl ClientTokens {
     /// The deduplication id of `request`, which is the stanza that was counted last.
     pub fn id_of_request(&self, request: &Stanza) -> DedupId {
         let count = self.lock();
-        self.dedup_id(count.received + u64::from(count.numbering.offset), name_hash(request))
+        let number = count.received + u64::from(count.numbering.offset);
+        self.dedup_id(number, count.numbering.hash_of(request))
     }
 
     /// SplitMix64, which distributes the bits evenly, so hash tables can use the id as its own hash.
@@ -561,17 +560,15 @@ impl StanzaCounts {
 impl ClientToken {
     /// Makes the deduplication id depend on the message, `stanza`, if the stream can be resumed: a
     /// client that does not send a message again gives its number to another one. Clients add a
-    /// `<delay/>` to what they send again, so a message without an id counts without that.
+    /// `<delay/>` to what they send again, so a message counts without that.
     pub fn recognised_by(mut self, stanza: &Stanza) -> Self {
         if self.client_tokens.mirror.get().is_some() {
-            let name = match &stanza.id {
-                Some(id) => stable_hash(id.as_bytes()),
-                None => {
-                    let original = unstamped(&self.message, &stanza.payload);
-                    stable_hash(original.as_deref().unwrap_or(&self.message))
-                }
+            self.hash = if stanza.id.is_some() {
+                self.client_tokens.lock().numbering.hash_of(stanza)
+            } else {
+                let original = unstamped(&self.message, &stanza.payload);
+                stable_hash(original.as_deref().unwrap_or(&self.message)) ^ recipient_hash(stanza)
             };
-            self.hash = name ^ recipient_hash(stanza);
         }
         self
     }

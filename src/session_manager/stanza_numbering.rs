@@ -5,8 +5,8 @@
 //! client the last confirmed one. If the client has first resumed at the backup node, it has dropped further
 //! stanzas, and counts the others from the lower number. Other clients send only their messages again.
 //!
-//! A stanza gets the number of an earlier one only if it is the same. Simple clients use ids again, so
-//! a new message with such a number would be dropped as a repetition.
+//! A new stanza can still get the number of an earlier one, as after an adoption, and simple clients use
+//! ids again. So the deduplication id also depends on the content (`StanzaNumbering::hash_of`).
 
 use std::collections::VecDeque;
 
@@ -27,7 +27,7 @@ pub(super) fn recipient_hash(stanza: &Stanza) -> u64 {
 }
 
 /// A hash of the recipient and the `id`.
-pub(super) fn name_hash(stanza: &Stanza) -> u64 {
+fn name_hash(stanza: &Stanza) -> u64 {
     stable_hash(stanza.id.as_deref().unwrap_or_default().as_bytes()) ^ recipient_hash(stanza)
 }
 
@@ -85,9 +85,21 @@ pub struct StanzaNumbering {
     pub(super) offset: u32,
     /// Until the client's next stanza: those behind the count, which a silent node may have acknowledged.
     pub(super) uncertain: Vec<Fingerprint>,
+    /// Not set for a stream that may reach a node of 0.2.0, which must derive the same ids.
+    counts_content: bool,
 }
 
 impl StanzaNumbering {
+    /// The numbering of a new stream, which begins beside a node of 0.2.0 or not.
+    pub fn new(has_older_nodes: bool) -> Self {
+        Self { counts_content: !has_older_nodes, ..Self::default() }
+    }
+
+    /// What tells a stanza with an `id` from others that have had its number.
+    pub(super) fn hash_of(&self, stanza: &Stanza) -> u64 {
+        if self.counts_content { Fingerprint::of(stanza).0 } else { name_hash(stanza) }
+    }
+
     /// Skips the numbers of the stanzas that the client has left out before `next`. `expected` keeps the
     /// uncertain ones that may still follow. Returns whether the numbering has changed.
     pub(super) fn align(&mut self, expected: &mut Vec<Fingerprint>, next: Fingerprint) -> bool {
@@ -121,7 +133,7 @@ mod tests {
         // the uncertain stanzas have the numbers 11 to 13
         let numbers = |sent: &[(&str, &str)]| {
             let uncertain = vec![message("1", "<x/>"), message("1", "<y/>"), message(UUID, "<x/>")];
-            let mut numbering = StanzaNumbering { offset: 10, uncertain };
+            let mut numbering = StanzaNumbering { offset: 10, uncertain, counts_content: true };
             let (mut expected, mut numbers) = (Vec::new(), Vec::new());
             for (count, (id, content)) in (1_u32..).zip(sent) {
                 numbering.align(&mut expected, message(id, content));
@@ -138,6 +150,16 @@ mod tests {
     }
 
     #[test]
+    fn content_does_not_count_in_a_stream_of_older_nodes() {
+        let xml = Bytes::from_static(b"<message to='juliet@im' id='1'><x/></message>");
+        let stanza = Stanza::parse_bytes(xml).expect("a stanza");
+        let released = stable_hash(b"1") ^ stable_hash(b"juliet@im").rotate_left(32);
+        assert_eq!(StanzaNumbering::default().hash_of(&stanza), released);
+        assert_eq!(StanzaNumbering::new(true).hash_of(&stanza), released);
+        assert_ne!(StanzaNumbering::new(false).hash_of(&stanza), released);
+    }
+
+    #[test]
     fn unconfirmed_stanzas_are_given_only_without_a_gap() {
         let mut stanzas = UnconfirmedStanzas::default();
         for number in 1..=UNCONFIRMED_MAX as u64 + 1 {
@@ -151,7 +173,8 @@ mod tests {
     #[test]
     fn numbering_keeps_its_wire_format() {
         let uncertain = vec![Fingerprint(300)];
-        let bytes = postcard::to_stdvec(&StanzaNumbering { offset: 2, uncertain }).expect("plain");
+        let numbering = StanzaNumbering { offset: 2, uncertain, counts_content: true };
+        let bytes = postcard::to_stdvec(&numbering).expect("plain");
         let mut wire_format = WireFormatTest::load("session_manager", "numbering of stanzas");
         wire_format.check_encoding("an offset and a stanza", &bytes);
         wire_format.finish();

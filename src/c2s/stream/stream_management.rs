@@ -16,11 +16,13 @@ use jabiru_net::ack_tracker::{AckRole, AckSettings};
 use jabiru_net::answer_timer::AnswerTimer;
 use jabiru_net::connection::StreamConnection;
 use jabiru_net::connections::resumption_table::ResumptionEntry;
+use jabiru_router::older_nodes;
 use jabiru_session_manager::client_tokens::{ClientToken, ClientTokens, CountedClient};
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
 use jabiru_session_manager::session::{BoundSession, RESUMABLE, may_wake};
 use jabiru_session_manager::session_copy::{SessionCopy, SessionStep};
 use jabiru_session_manager::session_mirror::SessionMirror;
+use jabiru_session_manager::stanza_numbering::StanzaNumbering;
 use jabiru_session_manager::stream_life::StreamFacts;
 use jabiru_xml::head::Raw;
 use jabiru_xmpp::error::{StreamCondition, StreamError};
@@ -289,6 +291,8 @@ impl C2sListener {
         };
         let enabled = ack::enabled(Some((entry.id(), facts.granted(longest).as_secs())));
         let client_tokens = ClientTokens::with_seed(0, facts.seed, outbox, client);
+        let has_older_nodes = older_nodes::are_among(&self.cluster.members());
+        client_tokens.inherit_numbering(StanzaNumbering::new(has_older_nodes));
         let mirror =
             SessionMirror::new(session.number, SessionCopy::default(), Arc::clone(&client_tokens));
         session.begin_stream(facts, mirror, (!request.is_inline).then(|| enabled.clone()));

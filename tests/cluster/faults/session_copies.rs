@@ -1085,6 +1085,32 @@ fn each_message_comes_once_if_its_sender_has_one_id_and_sends_only_messages_agai
     assert_eq!(message_numbers(&juliet.read_more_until(received, "word 5.")), [1, 2, 3, 4, 5]);
 }
 
+#[test]
+fn new_message_comes_if_it_has_the_id_and_the_number_of_one_from_after_a_fork() {
+    simulated!();
+    const JULIET: &str = "juliet@localhost/balcony";
+    let message = |number: usize| {
+        format!("<message to='{JULIET}' type='chat' id='1'><body>word {number}.</body></message>")
+    };
+    let (hosts, nodes, [own, backup, third]) = start_in_backup_order();
+    let mut juliet = juliet(&nodes, own);
+    let mut phone = device(&nodes, own, "phone");
+    phone.raw.send(b"<iq type='get' id='last' to='localhost'><ping xmlns='urn:xmpp:ping'/></iq>");
+    phone.read_until("id='last'");
+    phone.acknowledge();
+    sleep(GAP);
+    cut_off(&hosts, backup, &[own, third]);
+    sleep(10 * GAP);
+    phone.raw.send(message(1).as_bytes());
+    let received = juliet.read_until("word 1.");
+    sleep(GAP);
+    // it is told the count at the fork, and sends nothing again
+    resume_briefly(&mut phone, &nodes, own);
+    phone.raw.send(message(2).as_bytes());
+    send_numbered(&mut phone.raw, JULIET, 3);
+    assert_eq!(message_numbers(&juliet.read_more_until(received, "word 3.")), [1, 2, 3]);
+}
+
 /// Kills the phone's node while its backup node stands still for `time`. The first message is
 /// acknowledged to its sender, and unread.
 fn kill_during_a_standstill(time: Duration) -> (TestNetwork, Nodes, usize, ResumableClient) {
