@@ -954,7 +954,8 @@ impl BoundSession {
 
     /// Queues a stanza that the client's previous session did not deliver. The stanza is placed
     /// ahead of any messages that `hold_messages` is holding back. It is accepted even if the
-    /// outbox is full. A message that the session has had is dropped.
+    /// outbox is full. A message that the session has had is dropped. If that one is held back, as a
+    /// repetition from the new home node of a room, it takes this place instead.
     ///
     /// # Errors
     /// Returns the stanza if the session has ended or is ending.
@@ -980,7 +981,7 @@ impl BoundSession {
         // what was on its way to the lost node follows what that node had held back
         let is_later = self.is_behind_gap() && self.is_being_adopted();
         let source = if is_later { Source::BehindGap(stamp) } else { Source::Queue };
-        self.queue_missed(item, dedup_id, Some(source), false)
+        self.queue_missed(item, dedup_id, Some(source))
     }
 
     /// The bind stamp of the session from whose copy this one was made. An adoption raises it by one.
@@ -989,8 +990,7 @@ impl BoundSession {
     }
 
     /// Like [`Self::write_missed`], for a stanza of a predecessor. For an adopted session, that is the
-    /// predecessor of the lost one. A repetition of it that is held back, as from the new home node of
-    /// a room, may be behind later messages, and takes this place instead.
+    /// predecessor of the lost one.
     ///
     /// # Errors
     /// Returns the stanza if the session has ended or is ending.
@@ -1001,7 +1001,7 @@ impl BoundSession {
     ) -> Result<(), OutboxItem<DeliveryToken>> {
         let is_later = self.is_behind_gap() && !self.is_being_adopted();
         let source = if is_later { Source::BehindGap(u64::MAX) } else { Source::Queue };
-        self.queue_missed(item, dedup_id, (!self.lacks_marker()).then_some(source), true)
+        self.queue_missed(item, dedup_id, (!self.lacks_marker()).then_some(source))
     }
 
     /// Like [`Self::write_missed`], for a message that was read from an archive.
@@ -1013,7 +1013,7 @@ impl BoundSession {
         item: OutboxItem<DeliveryToken>,
         dedup_id: DedupId,
     ) -> Result<(), OutboxItem<DeliveryToken>> {
-        self.queue_missed(item, dedup_id, Some(Source::Archive), false)
+        self.queue_missed(item, dedup_id, Some(Source::Archive))
     }
 
     /// Like [`Self::write_missed`], but the message does not wait for the end of a round.
@@ -1025,7 +1025,7 @@ impl BoundSession {
         item: OutboxItem<DeliveryToken>,
         dedup_id: DedupId,
     ) -> Result<(), OutboxItem<DeliveryToken>> {
-        self.queue_missed(item, dedup_id, None, false)
+        self.queue_missed(item, dedup_id, None)
     }
 
     /// The time of the oldest message that is held back and is in the archive of `owner`.
@@ -1044,7 +1044,6 @@ impl BoundSession {
         mut item: OutboxItem<DeliveryToken>,
         dedup_id: DedupId,
         source: Option<Source>,
-        is_inherited: bool,
     ) -> Result<(), OutboxItem<DeliveryToken>> {
         let _no_writes = self.csi_buffer.lock();
         // an answer of a component has the id of its request
@@ -1060,11 +1059,10 @@ impl BoundSession {
                     *known_source = source.min(*known_source);
                 }
             }
-            let repetition = if is_inherited { self.take_held(dedup_id) } else { None };
+            self.release_repetition(dedup_id);
             // a stored copy stays until the client has the first one
             item.token.stored();
-            let Some(repetition) = repetition else { return Ok(()) };
-            item = repetition;
+            return Ok(());
         }
         stamp_if_late(&mut item.bytes, dedup_id, self.jid.domain());
         let must_wait = self.awaited_round().is_some()
@@ -1102,28 +1100,33 @@ impl BoundSession {
         Ok(())
     }
 
-    /// Removes a message from those that are held back, unless it waits for a round or behind an older
-    /// one of its archive.
-    fn take_held(&self, dedup_id: DedupId) -> Option<OutboxItem<DeliveryToken>> {
-        let mirror = self.mirror().filter(|_| self.awaited_round().is_none())?;
-        let (copied, _) =
-            mirror.copy(|copy| copy.held.iter().find(|(_, id)| *id == dedup_id).cloned())?;
+    /// Releases a message that is held back, unless it waits for a round or behind an older one of its
+    /// archive.
+    fn release_repetition(&self, dedup_id: DedupId) {
+        let Some(mirror) = self.mirror().filter(|_| self.awaited_round().is_none()) else { return };
+        let find = |copy: &SessionCopy| copy.held.iter().find(|(_, id)| *id == dedup_id).cloned();
+        let Some((copied, _)) = mirror.copy(find) else { return };
         let place = archive_order::place_of(&copied);
         let is_older = |item: &OutboxItem<DeliveryToken>| {
             let places = archive_order::place_of(&item.bytes).zip(place);
             places.is_some_and(|(other, own)| other.0 == own.0 && other.1 < own.1)
         };
-        let mut taken = None;
+        // the hold must not end while the copy has another order
+        self.outbox.hold_back();
+        let is_due = Cell::new(false);
         self.outbox.reorder_held(|items| {
             mirror.add_dedup_ids(items.iter_mut());
             if let Some(index) = items.iter().position(|item| item.token.dedup_id() == dedup_id)
                 && !items.iter().take(index).any(is_older)
             {
-                mirror.note_removed(QueuePart::Held, &copied);
-                taken = Some(items.remove(index));
+                let mut item = items.remove(index);
+                stamp_if_late(&mut item.bytes, dedup_id, self.jid.domain());
+                items.insert(0, item);
+                is_due.set(true);
             }
         });
-        taken
+        self.outbox.release_while(|_| is_due.take());
+        self.outbox.release();
     }
 
     /// Lets [`Self::end_round_hold`] recognise `item`.
@@ -1321,9 +1324,13 @@ fn slow_client_error() -> StreamError {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_cluster::node::NodeId;
+    use jabiru_cluster::replicated::mirror::{CopyChange, MirrorCopies};
+
     use super::*;
     use crate::client_tokens::CountedClient;
     use crate::recovery::recovery_channel;
+    use crate::session_mirror::BackupLink;
 
     fn session() -> BoundSession {
         let jid = FullJid::parse("juliet@im/balcony").expect("an address");
@@ -1352,37 +1359,64 @@ mod tests {
         assert_eq!(held, [event(), message(1)]);
     }
 
-    #[test]
-    fn repeated_message_that_is_held_back_takes_its_place_in_the_queue_of_the_predecessor() {
+    fn mirrored_session() -> (Arc<BoundSession>, Arc<SessionMirror>) {
         let session = Arc::new(session());
         let jid = session.jid.clone();
         let client = CountedClient { jid, lang: None, recovery: recovery_channel().0 };
         let tokens = ClientTokens::new(0, &session.outbox, client);
-        let mirror =
-            session.mirror.get_or_init(|| SessionMirror::new(1, SessionCopy::default(), tokens));
-        session.outbox.set_tap(Arc::<SessionMirror>::clone(mirror), None);
+        let mirror = SessionMirror::new(1, SessionCopy::default(), tokens);
+        session.mirror.get_or_init(|| Arc::clone(&mirror));
+        session.outbox.set_tap(Arc::<SessionMirror>::clone(&mirror), None);
+        (session, mirror)
+    }
+
+    #[test]
+    fn repeated_message_that_is_held_back_takes_the_place_of_the_missed_one() {
+        for write in [BoundSession::write_inherited, BoundSession::write_missed] {
+            let (session, mirror) = mirrored_session();
+            let _hold = GapHold::new(Arc::clone(&session));
+            let now = jabiru_util::unix_time::micros(SystemTime::now());
+            let message = |id: DedupId| {
+                let id = format!("<stanza-id by='room@muc' id='{:016x}'/>", now + id);
+                Bytes::from(format!("<message>{id}</message>"))
+            };
+            for id in [4, 2, 5] {
+                session.write(message(id), DeliveryToken::default(), id).expect("space");
+            }
+            for id in [1, 2, 3, 5] {
+                let item = OutboxItem { bytes: message(id), token: DeliveryToken::default() };
+                write(&session, item, id).expect("an open outbox");
+            }
+            let copied = mirror.copy(|copy| {
+                [&copy.ready, &copy.held].map(|part| Vec::from_iter(part.iter().map(|(_, id)| *id)))
+            });
+            assert_eq!(copied, [vec![1, 2, 3], vec![4, 5]]);
+            let queued = session.take_split().map(|mut items| {
+                mirror.add_dedup_ids(items.iter_mut());
+                Vec::from_iter(items.iter().map(|item| item.token.dedup_id()))
+            });
+            assert_eq!(queued, copied);
+        }
+    }
+
+    #[test]
+    fn copy_has_a_repeated_message_if_a_batch_ends_while_it_is_released() {
+        let (session, mirror) = mirrored_session();
+        let (node, copies) = (NodeId::new(1, 1), MirrorCopies::<SessionCopy>::default());
+        let link = BackupLink::new(node, 1);
+        let send_batch = || copies.receive(node, &link.next_batch(&[]).expect("steps").1);
+        mirror.fill(Some(Arc::clone(&link)));
+        link.push(1, CopyChange::Complete, Bytes::new());
         let _hold = GapHold::new(Arc::clone(&session));
-        let now = jabiru_util::unix_time::micros(SystemTime::now());
-        let message = |id: DedupId| {
-            let time = now + id;
-            Bytes::from(format!("<message><stanza-id by='room@muc' id='{time:016x}'/></message>"))
-        };
-        for id in [4, 2, 5] {
-            session.write(message(id), DeliveryToken::default(), id).expect("space");
-        }
-        for id in [1, 2, 3, 5] {
-            let item = OutboxItem { bytes: message(id), token: DeliveryToken::default() };
-            session.write_inherited(item, id).expect("an open outbox");
-        }
-        let copied = mirror.copy(|copy| {
-            [&copy.ready, &copy.held].map(|part| Vec::from_iter(part.iter().map(|(_, id)| *id)))
-        });
-        assert_eq!(copied, [vec![1, 2, 3], vec![4, 5]]);
-        let queued = session.take_split().map(|mut items| {
-            mirror.add_dedup_ids(items.iter_mut());
-            Vec::from_iter(items.iter().map(|item| item.token.dedup_id()))
-        });
-        assert_eq!(queued, copied);
+        session.write("<message/>".into(), DeliveryToken::default(), 7).expect("space");
+        send_batch().expect("the first batch");
+        // leaves room for one step in the next batch
+        mirror.record(SessionStep::Describe, vec![0_u8; (256 << 10) - 65].into());
+        let item = OutboxItem { bytes: "<message/>".into(), token: DeliveryToken::default() };
+        session.write_inherited(item, 7).expect("an open outbox");
+        send_batch().expect("the second batch");
+        assert!(link.next_batch(&[]).is_some());
+        assert!(copies.take(node)[&1].stanzas().any(|(_, dedup_id)| *dedup_id == 7));
     }
 
     #[test]
