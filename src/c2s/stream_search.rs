@@ -374,7 +374,9 @@ impl C2sListener {
         let is_resumable = self.router.resumption.wait_until_resumable(session).await;
         // the client may have gone on in a later session, and only their contest tells
         let is_undecided = || !is_resumable || self.sessions.successor_of(session).is_some();
-        if session.is_being_adopted() || (search.h.is_some() && is_undecided()) {
+        // a drain too would pass on the messages that are held back ahead of the stored ones
+        let is_fetching = !is_resumable && !session.awaits_predecessor();
+        if session.is_being_adopted() || is_fetching || (search.h.is_some() && is_undecided()) {
             return Some(StreamAnswer::Pending);
         }
         let settled = async {

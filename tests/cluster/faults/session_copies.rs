@@ -10,6 +10,7 @@ use jabiru_simulator::{network, seed, simulated};
 
 use super::interrupted_work::{GAP, ROMEO, cut_off, device, start};
 use super::net::TestNetwork;
+use crate::drain::run_command;
 use crate::failed_writes::{acknowledged, with_acks};
 use crate::support::crowds::{enter_room, open_room, room_message};
 use crate::support::raw::Raw;
@@ -260,11 +261,23 @@ fn acknowledged_message_is_in_the_copy_if_all_nodes_that_it_has_passed_are_lost(
     phone.read_until("id='kept'");
 }
 
-/// Each stored message fills a page, and each page takes a round trip of a slow link. The client asks for its
-/// stream long before the last one.
 #[test]
 fn new_message_does_not_pass_stored_ones_if_the_client_moves_during_a_long_fetch() {
     simulated!();
+    check_move_during_a_long_fetch(|_| {});
+}
+
+#[test]
+fn new_message_does_not_pass_stored_ones_if_the_node_drains_during_a_long_fetch() {
+    simulated!();
+    check_move_during_a_long_fetch(|node| {
+        run_command(node, &["drain", "--deadline", "0s"]);
+    });
+}
+
+/// Each stored message fills a page, and each page takes a round trip of a slow link. Long before the last
+/// one, `prepare` gets the client's node, and then the client asks for its stream.
+fn check_move_during_a_long_fetch(prepare: fn(&Node)) {
     const STORED: usize = 18;
     let hosts = TestNetwork::build(2);
     let mut nodes = Nodes::prepare_at(hosts.placements(), "");
@@ -301,6 +314,7 @@ fn new_message_does_not_pass_stored_ones_if_the_client_moves_during_a_long_fetch
     phone.raw.send(b"<presence/>");
     sleep(HOP);
     send_numbered(&mut juliet, &format!("{ROMEO}/phone"), STORED + 1);
+    prepare(&nodes.list[own]);
     // it may have to log in again instead
     if phone.resume(&nodes, home).starts_with("<resumed") {
         phone.read_until(&format!("word {STORED}."));
