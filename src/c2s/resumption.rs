@@ -14,7 +14,7 @@ use jabiru_net::ack;
 use jabiru_net::ack_tracker::OutboxToken;
 use jabiru_net::connection::{ConnectionEvent, StreamConnection};
 use jabiru_net::outbox::Outbox;
-use jabiru_router::older_nodes::adoption::wait_for_older_adopter;
+use jabiru_router::older_nodes::wait_for_older_adopter;
 use jabiru_session_manager::client_tokens::ClientTokens;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::{BoundSession, SessionRef};

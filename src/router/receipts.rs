@@ -8,7 +8,7 @@ use bytes::Bytes;
 use dashmap::DashMap;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::Protocol;
-use jabiru_cluster::services::{CallError, Codec, Service};
+use jabiru_cluster::services::{Codec, Service};
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
 use jabiru_session_manager::submission::Submission;
 use jabiru_util::backoff::Backoff;
@@ -19,9 +19,9 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-use crate::RouterRef;
 use crate::extension::Modules;
 use crate::route_context::RouteContext;
+use crate::{RouterRef, older_nodes};
 
 /// The answer says whether the node waits for [`Receipt::Ended`].
 const RECEIPT: Service<Receipt, bool> =
@@ -164,7 +164,7 @@ impl Receipts {
         let mut acknowledgement = Some(token.into_held());
         spawn(async move {
             match cluster.call(RECEIPT, node, &Receipt::Kept { envelope, ticket }).await {
-                Ok(false) | Err(CallError::OlderVersion) => return,
+                Ok(false) | Err(older_nodes::NO_SERVICE) => return,
                 Ok(true) => drop(acknowledgement.take()),
                 Err(_) => {}
             }

@@ -7,6 +7,7 @@ use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
+use jabiru_router::older_nodes;
 use jabiru_xmpp::jid::BareJid;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -52,7 +53,7 @@ pub(super) fn backup_node(
     node: NodeId,
 ) -> Option<NodeId> {
     let backup = members.backup_node(account.as_str().as_bytes(), node);
-    backup.filter(|backup| members.protocol_of(*backup) >= Some(Protocol::V5))
+    backup.filter(|backup| older_nodes::is_newer(members, *backup))
 }
 
 impl CountCopies {

@@ -9,8 +9,8 @@ use std::time::Instant;
 use futures::future::join_all;
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
-use jabiru_cluster::protocol::Protocol;
 use jabiru_router::extension::{Modules, RouterHandle};
+use jabiru_router::older_nodes;
 use jabiru_util::beat::Pace;
 use jabiru_util::supervision::spawn_critical;
 use jabiru_xmpp::jid::BareJid;
@@ -137,8 +137,7 @@ impl PushNotifier {
                     owners.max_by_key(|owner| *owner == members.me())?
                 }
             };
-            (node != members.me() && members.protocol_of(node) >= Some(Protocol::V5))
-                .then_some(node)
+            (node != members.me() && older_nodes::is_newer(members, node)).then_some(node)
         };
         self.rate_limiters.remove_if_mut(account, |_, limiters| {
             limiters.retain(|key, limiter| {

@@ -231,9 +231,9 @@ pub(super) async fn deliver(
     while let Some(period) = rest {
         let request = (owner.clone(), period);
         let answer = match read_at_home(router, &request).await {
-            Err(CallError::OlderVersion) if is_account => read(router, owner, period).await,
+            Err(older_nodes::NO_SERVICE) if is_account => read(router, owner, period).await,
             // such a room sends its history
-            Err(CallError::OlderVersion) => return true,
+            Err(older_nodes::NO_SERVICE) => return true,
             answer => answer.ok().flatten(),
         };
         let Some(ReadPage { page, occupants, is_partial }) = answer else { return false };

@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::Protocol;
-use jabiru_cluster::services::{CallError, Codec, Service};
+use jabiru_cluster::services::{Codec, Service};
 use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
 use jabiru_session_manager::session::{BoundSession, READS_ARCHIVE, SessionNumber};
 use jabiru_util::backoff::Backoff;
@@ -40,9 +40,10 @@ use self::holds::Holds;
 use self::ledger::latest_period;
 use self::separations::Separations;
 use self::sweep::Sweep;
+use crate::RouterRef;
 use crate::archive::period::Period;
 use crate::extension::Modules;
-use crate::{RouterRef, older_nodes};
+use crate::older_nodes::{self, or_assume};
 
 /// Asks for a round among these members. The answer, as that of a step, says whether the work is done.
 const LEAD: Service<(Period, Vec<NodeId>), bool> =
@@ -273,10 +274,7 @@ impl CatchUp {
         loop {
             if self.separations.open_period().await.is_none() {
                 let answers = cluster.call_all(OPEN, &()).await;
-                if answers
-                    .iter()
-                    .all(|(_, open)| matches!(open, Ok(None) | Err(CallError::OlderVersion)))
-                {
+                if answers.into_iter().all(|(_, open)| or_assume(open, None) == Ok(None)) {
                     return;
                 }
             }
@@ -362,7 +360,7 @@ impl CatchUp {
 
     async fn ask_all(&self, service: Service<Round, bool>, round: &Round) -> bool {
         let mut answers = self.modules.cluster.call_all(service, round).await;
-        answers.retain(|(_, answer)| !matches!(answer, Ok(true) | Err(CallError::OlderVersion)));
+        answers.retain(|(_, answer)| or_assume(*answer, true) != Ok(true));
         debug!(topic = service.topic(), period = ?round.period, unfinished = ?answers, "step of catching up");
         answers.is_empty()
     }

@@ -10,7 +10,7 @@ use jabiru_accounts::contact::Contact;
 use jabiru_accounts::contacts::{ROSTER, SUBSCRIPTIONS};
 use jabiru_accounts::roster_summary::RosterSummary;
 use jabiru_cluster::protocol::Protocol;
-use jabiru_cluster::services::{CallError, Codec, Service};
+use jabiru_cluster::services::{Codec, Service};
 use jabiru_session_manager::session::INTERESTED;
 use jabiru_store::engine::StoreError;
 use jabiru_util::backoff::Backoff;
@@ -20,10 +20,10 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use super::pushes::ask_home_node;
-use crate::Router;
 use crate::archive::period::Period;
 use crate::extension::Effect;
 use crate::im::roster::{interested_sessions, push_query, push_stanza};
+use crate::{Router, older_nodes};
 
 /// Asks the home node of an account to push contacts. The text is the version of a roster that has just
 /// them. The answer is `false` if they differ there.
@@ -132,7 +132,7 @@ async fn request_push(router: &Router, late: &LateContacts) -> bool {
     let Ok(contacts) = late.read(router).await else { return false };
     let request = (late.clone(), RosterSummary::of(&contacts).version());
     match ask_home_node(router, PUSH, &late.account, &request).await {
-        Err(CallError::OlderVersion) => push(router, late, &request.1).await,
+        Err(older_nodes::NO_SERVICE) => push(router, late, &request.1).await,
         answer => answer == Ok(true),
     }
 }

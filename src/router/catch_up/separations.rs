@@ -11,7 +11,7 @@ use std::time::Duration;
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::{ClusterNode, NodeId};
 use jabiru_cluster::protocol::Protocol;
-use jabiru_cluster::services::{CallError, Codec, Service};
+use jabiru_cluster::services::{Codec, Service};
 use jabiru_host::fs;
 use jabiru_host::thread::spawn_blocking;
 use jabiru_store::copies::absent_nodes;
@@ -26,6 +26,7 @@ use super::ledger::{Absence, Ledger, Testimony};
 use crate::RouterRef;
 use crate::archive::period::Period;
 use crate::extension::Modules;
+use crate::older_nodes::or_assume;
 
 pub(super) const COMPARE: Service<Testimony, Testimony> =
     Service::new(143, "absences of nodes", Codec::POSTCARD, Codec::POSTCARD)
@@ -293,16 +294,12 @@ impl Separations {
     /// Turns the absences of a node that is back into debts, or forgets them.
     async fn compare_with(self: Arc<Self>, node: ClusterNode) {
         let ours = self.testimony();
-        let periods = match self.modules.cluster.call(COMPARE, node.id, &ours).await {
-            Ok(theirs) => Some(ours.periods_apart(&theirs, self.now())),
-            // it cannot say whether it has run meanwhile
-            Err(CallError::OlderVersion) => {
-                let silent = ours.of(&node.name).filter(|absence| absence.is_silent);
-                Some(silent.map(Absence::with_margin).collect())
-            }
-            Err(_) => None,
-        };
-        if let Some(periods) = periods {
+        let answer = self.modules.cluster.call(COMPARE, node.id, &ours).await;
+        let apart = answer.map(|theirs| ours.periods_apart(&theirs, self.now()));
+        // a node of 0.2.0 cannot say whether it has run meanwhile
+        let silent =
+            ours.of(&node.name).filter(|it| it.is_silent).map(Absence::with_margin).collect();
+        if let Ok(periods) = or_assume(apart, silent) {
             let now = self.now();
             self.change(|ledger| {
                 for period in periods {

@@ -6,15 +6,15 @@ use std::sync::Arc;
 
 use jabiru_accounts::contacts::SUBSCRIPTIONS;
 use jabiru_cluster::protocol::Protocol;
-use jabiru_cluster::services::{CallError, Codec, Service};
+use jabiru_cluster::services::{Codec, Service};
 use jabiru_session_manager::session::BoundSession;
 use jabiru_store::engine::StoreError;
 use jabiru_xmpp::jid::{BareJid, Jid};
 
 use super::pushes::ask_home_node;
-use crate::Router;
 use crate::archive::period::Period;
 use crate::extension::Effect;
+use crate::{Router, older_nodes};
 
 /// The answer says whether the pushes are sent.
 pub(super) const PUSH_SETTINGS: Service<(BareJid, Period), bool> =
@@ -85,7 +85,7 @@ pub(super) async fn push_changed(router: &Router, account: &BareJid, period: Per
     }
     let request = (account.clone(), period);
     match ask_home_node(router, PUSH_SETTINGS, account, &request).await {
-        Err(CallError::OlderVersion) => {
+        Err(older_nodes::NO_SERVICE) => {
             router.apply_effects(pushes);
             true
         }

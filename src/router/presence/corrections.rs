@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::Protocol;
-use jabiru_cluster::services::{CallError, Codec, Service};
+use jabiru_cluster::services::{Codec, Service};
 use jabiru_host::thread::spawn_blocking;
 use jabiru_session_manager::session::{BoundSession, CONTINUED, SentPresence};
 use jabiru_util::supervision::for_each_caught;
@@ -23,6 +23,7 @@ use super::recent::{Notes, were_clients_together};
 use crate::archive::period::Period;
 use crate::extension::{HookVerdict, Separation};
 use crate::im::presence::empty_presence;
+use crate::older_nodes::or_assume;
 
 /// Asks a node for its notes of so much past time.
 const NOTES: Service<Duration, Notes> =
@@ -156,10 +157,7 @@ impl Presence {
     ) -> Option<Arc<Separation>> {
         let mut answers = Vec::new();
         for (node, answer) in self.modules.cluster.call_all(NOTES, &self.time_since(period)).await {
-            let notes = match answer {
-                Err(CallError::OlderVersion) => Notes { had_clients: true, ..Notes::default() },
-                answer => answer.ok()?,
-            };
+            let notes = or_assume(answer, Notes { had_clients: true, ..Notes::default() }).ok()?;
             answers.push((node.id, notes));
         }
         self.correct_by(period, sessions, answers).await

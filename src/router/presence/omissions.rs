@@ -20,6 +20,7 @@ use super::recent::Notes;
 use crate::archive::period::Period;
 use crate::extension::VisibleAccounts;
 use crate::im::presence::empty_presence;
+use crate::older_nodes::or_assume;
 use crate::unread_rows::{Omissions, read_contacts};
 
 /// Asks a node to make up for these omissions if the caller is lost. They replace its earlier ones.
@@ -151,7 +152,7 @@ impl Presence {
             return false;
         }
         let answers = self.modules.cluster.call_all(MAKE_UP, due).await;
-        answers.iter().all(|(_, answer)| matches!(answer, Ok(true) | Err(CallError::OlderVersion)))
+        answers.into_iter().all(|(_, answer)| or_assume(answer, true) == Ok(true))
     }
 
     /// Gives the presence of the accounts to those who see it. Other domains get that of the available
