@@ -47,6 +47,7 @@ impl Router {
             context.is_repeated |= context.may_be_new;
             return self.send_message(stanza, context, Some(session));
         }
+        self.catch_up.note_addressed(session, &stanza);
         token.delivered();
         match stanza.kind {
             Kind::Presence(PresenceType::Available | PresenceType::Unavailable) => {

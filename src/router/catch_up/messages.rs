@@ -19,6 +19,7 @@ use jabiru_xmpp::stanza::Stanza;
 use serde::{Deserialize, Deserializer, Serialize};
 use tokio::time::{sleep, timeout};
 
+use super::room_history;
 use crate::archive::id::ArchiveId;
 use crate::archive::period::{Period, PeriodMessage, PeriodPage};
 use crate::archive::rooms::Sending;
@@ -99,11 +100,29 @@ impl Recipient {
         }
     }
 
+    fn lacks_history(&self, owner: &BareJid, page: &PeriodPage) -> bool {
+        page.messages.iter().any(|one| one.micros < self.login && self.lacks(owner, one))
+    }
+
     /// Lets a query that is under way bring the messages from before the login.
     async fn wait_for_queries(&self, account: &BareJid, page: &PeriodPage) {
-        if page.messages.iter().any(|one| one.micros < self.login && self.lacks(account, one)) {
+        if self.lacks_history(account, page) {
             let _ = timeout(QUERY_TIME_MAX, self.session.wait_for_changes()).await;
         }
+    }
+
+    /// Whether the messages of `room` from before the login are left to a later query, because the client
+    /// has not asked for them and they may follow later ones.
+    async fn is_past_history(&self, router: &Router, room: &BareJid, page: &PeriodPage) -> bool {
+        if !room_history::is_declined(&self.session, room.as_str())
+            || !self.lacks_history(room, page)
+        {
+            return false;
+        }
+        // the period may have ended before the login
+        let request = (room.clone(), Period { first: self.login, last: u64::MAX });
+        let Ok(Some(later)) = read_at_home(router, &request).await else { return true };
+        later.page.rest.is_some() || later.page.messages.iter().any(|one| !self.lacks(room, one))
     }
 
     /// Waits until the client has read enough of its missed messages. Ends the session, and returns
@@ -246,7 +265,10 @@ pub(super) async fn deliver(
             } else if occupants.binary_search(session.jid.as_jid()).is_err() {
                 continue;
             }
-            if !page.messages.iter().any(|message| recipient.lacks(owner, message)) {
+            let is_past = !is_account && recipient.is_past_history(router, owner, &page).await;
+            let first = if is_past { recipient.login } else { 0 };
+            let is_due = |one: &PeriodMessage| one.micros >= first && recipient.lacks(owner, one);
+            if !page.messages.iter().any(is_due) {
                 continue;
             }
             match router.removal.close_if_revoked(session).await {
@@ -262,7 +284,7 @@ pub(super) async fn deliver(
                 0
             };
             for missed in &page.messages {
-                if !recipient.lacks(owner, missed) || !recipient.wait_for_space(router).await {
+                if !is_due(missed) || !recipient.wait_for_space(router).await {
                     continue;
                 }
                 let form = if is_account {

@@ -12,6 +12,7 @@ mod holds;
 mod ledger;
 mod messages;
 mod pushes;
+mod room_history;
 mod rosters;
 mod separations;
 mod settings;
@@ -194,6 +195,15 @@ impl CatchUp {
             && let Some(known) = messages::id_before_query(session, request)
         {
             session.note_seen(known);
+        }
+    }
+
+    /// Notes whether a client's presence or IQ asks a room of this server for earlier messages.
+    pub(crate) fn note_addressed(&self, session: &BoundSession, stanza: &Stanza) {
+        if let Some(to) = &stanza.to
+            && self.modules.muc_domains.contains(to.domain())
+        {
+            room_history::note(session, to.bare_str(), stanza);
         }
     }
 

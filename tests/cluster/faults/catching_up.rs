@@ -474,6 +474,51 @@ fn new_session_catches_up_on_a_room_message_that_the_replaced_one_has_left() {
     });
 }
 
+/// With the odd seed, the client has made a query that did not bring the message, so the round owes it.
+#[test]
+fn declined_history_of_a_room_follows_a_later_message_only_after_a_query() {
+    simulated!(0..2);
+    run_alone(async {
+        let site = Site::start();
+        let rooms = &site.rooms[2..];
+        let room = &rooms[0];
+        let muc = "http://jabber.org/protocol/muc";
+        let mut ann = site.enter_with("", "ann", 0, rooms);
+        let field = "<field var='muc#roomconfig_persistentroom'><value>1</value></field>";
+        let form = format!("<x xmlns='jabber:x:data' type='submit'>{field}</x>");
+        ann.ask(room, "set", &format!("<query xmlns='{muc}#owner'>{form}</query>"));
+        let _cyd = online(&site, "cyd", 2, false);
+        site.cut_off();
+        say_in_that_room(&site, &mut ann, 1);
+        ann.wait_for("word 1.");
+        // the time of a login is rounded
+        sleep(Duration::from_millis(100)).await;
+        let mut bob = online(&site, "bob", 0, true);
+        bob.ask("bob@localhost", "set", "<query xmlns='urn:xmpp:mam:2'/>");
+        let entry = format!("<x xmlns='{muc}'><history maxstanzas='0'/></x>");
+        bob.raw.send(format!("<presence to='{room}/bob'>{entry}</presence>").as_bytes());
+        bob.wait_for("<subject");
+        say_in_that_room(&site, &mut ann, 2);
+        bob.wait_for("word 2.");
+        let has_queried = seed() % 2 == 1;
+        if has_queried {
+            let set = "<set xmlns='http://jabber.org/protocol/rsm'><max>0</max></set>";
+            bob.ask(room, "set", &format!("<query xmlns='urn:xmpp:mam:2'>{set}</query>"));
+        }
+        let rounds = || {
+            let nodes = site.nodes.list.iter();
+            nodes.map(|node| node.log().matches("sessions have caught up").count()).sum::<usize>()
+        };
+        let before = rounds();
+        site.heal();
+        wait_for("the round has ended", || rounds() > before);
+        say_in_that_room(&site, &mut ann, 3);
+        bob.wait_for("word 3.");
+        let expected = if has_queried { vec![2, 1, 3] } else { vec![2, 3] };
+        assert_eq!(message_numbers(&bob.received), expected);
+    });
+}
+
 /// A round leaves such a message out, so its copy could follow later ones. Either device may take it
 /// from the mailbox when the first one has lost its connection.
 #[test]
