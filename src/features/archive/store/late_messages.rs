@@ -15,7 +15,7 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Poll, ready};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
@@ -39,7 +39,7 @@ use crate::archive::store::paging::ArchiveEntries;
 use crate::archive::store::record::archive_id;
 use crate::archive::store::separations::{Separations, is_known};
 use crate::archive::store::sequence::{
-    HANDOVER_MICROS_MAX, check_archive, may_be_late, new_overlap, renewed_overlap,
+    HANDOVER_MICROS_MAX, MemberChange, check_archive, may_be_late, new_overlap, renewed_overlap,
 };
 use crate::archive::store::storage::ArchiveReader;
 use crate::archive::store::stored_separations::UnstoredLosses;
@@ -66,10 +66,8 @@ pub(super) struct LateMessages {
     /// The overlaps that have no rows yet.
     unstored: Mutex<HashMap<Box<str>, Vec<Overlap>>>,
     has_work: Notify,
-    /// When the members last changed, in microseconds since 1970.
-    changed_micros: AtomicU64,
-    /// The same moment by the clock that cannot be set.
-    changed_at: Mutex<Option<Instant>>,
+    /// When the members last changed.
+    changed: Mutex<Option<MemberChange>>,
     /// When the first of the nodes that are absent was lost; 0 if that is unknown.
     lost_micros: AtomicU64,
     pub(super) separations: Mutex<Separations>,
@@ -110,7 +108,7 @@ impl ArchiveStore {
     }
 
     fn note_received(&self, records: ReceivedRecords) {
-        let changed = self.late_messages.changed_micros.load(Ordering::Relaxed);
+        let changed = *self.late_messages.changed.lock();
         let state = (self.now_micros(), changed, self.has_caught_up());
         for (owner, id) in records {
             let id = archive_id(id);
@@ -308,8 +306,7 @@ impl ArchiveStore {
             let now = node_ids(&present);
             former = present;
             if now != before {
-                late.changed_micros.store(self.now_micros() + 999, Ordering::Relaxed);
-                *late.changed_at.lock() = Some(Instant::now());
+                *late.changed.lock() = Some(MemberChange::new(self.now_micros() + 999));
             }
             if now.len() >= count_before_loss {
                 count_before_loss = now.len();
@@ -324,16 +321,6 @@ impl ArchiveStore {
         }
     }
 
-    /// When the members last changed, by the cluster time of that moment or by the present one, whichever
-    /// is later. Either may be behind.
-    fn latest_change_micros(&self) -> u64 {
-        let late = &self.late_messages;
-        let changed_at = *late.changed_at.lock();
-        let age = changed_at.and_then(|at| u64::try_from(at.elapsed().as_micros()).ok());
-        let recomputed = age.map_or(0, |age| self.now_micros().saturating_sub(age));
-        late.changed_micros.load(Ordering::Relaxed).max(recomputed)
-    }
-
     /// Returns the place from which a client catches up if its last message has the id `id`, and
     /// is not in the archive. Returns `None` unless a lost node may have given that id.
     ///
@@ -345,8 +332,9 @@ impl ArchiveStore {
     ) -> Result<Option<ArchiveId>, StoreError> {
         let late = &self.late_messages;
         let are_all_members = NodeRegistry::are_all_members(&self.durable)?;
+        let changed = *late.changed.lock();
         let latest = match are_all_members {
-            true => self.latest_change_micros(),
+            true => changed.map_or(0, |change| change.latest_micros(self.now_micros())),
             false => self.now_micros().saturating_add(CLOCK_AHEAD_MICROS_MAX),
         };
         // the client has not seen what was archived here while it was on the other side of a split

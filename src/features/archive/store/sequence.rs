@@ -3,6 +3,7 @@
 //! the archive.
 
 use std::collections::HashSet;
+use std::time::Instant;
 
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_store::engine::StoreError;
@@ -22,6 +23,27 @@ pub(super) const PROMPT_MICROS_MAX: u64 = 1_000_000;
 /// This is an unmeasured default, longer than it takes to notice that a node is lost.
 pub(crate) const HANDOVER_MICROS_MAX: u64 = 10_000_000;
 
+/// The moment at which the members of the cluster have changed.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct MemberChange {
+    /// By the cluster time of that moment, in microseconds since 1970.
+    micros: u64,
+    at: Instant,
+}
+
+impl MemberChange {
+    pub(crate) fn new(micros: u64) -> Self {
+        Self { micros, at: Instant::now() }
+    }
+
+    /// Its time by the cluster time of that moment or by the present one, `now`, whichever is later.
+    /// Either may be behind.
+    pub(crate) fn latest_micros(self, now: u64) -> u64 {
+        let age = u64::try_from(self.at.elapsed().as_micros()).unwrap_or(u64::MAX);
+        self.micros.max(now.saturating_sub(age))
+    }
+}
+
 /// Whether a message from another node calls for [`check_archive`]. `last_own` is the last position that
 /// this node has assigned in the archive, if it has its end in memory. `changed` is when the members have
 /// last changed.
@@ -31,16 +53,18 @@ pub(crate) const HANDOVER_MICROS_MAX: u64 = 10_000_000;
 /// messages are left out.
 pub(crate) fn may_be_late(
     id: ArchiveId,
-    (now, changed, has_caught_up): (u64, u64, bool),
+    (now, changed, has_caught_up): (u64, Option<MemberChange>, bool),
     last_own: Option<u64>,
     is_home: impl FnOnce() -> bool,
 ) -> bool {
     let age = now.saturating_sub(id.micros);
     let is_delayed = !has_caught_up || age > PROMPT_MICROS_MAX;
-    let is_near_change = id.micros.min(now) <= changed.saturating_add(HANDOVER_MICROS_MAX);
+    let is_near = |change: MemberChange| {
+        id.micros.min(now) <= change.latest_micros(now).saturating_add(HANDOVER_MICROS_MAX)
+    };
     match last_own {
         Some(own) => is_delayed || own.saturating_add(HANDOVER_MICROS_MAX) >= id.micros,
-        None if !has_caught_up && is_near_change && age <= RESENT_MICROS_MAX => true,
+        None if !has_caught_up && age <= RESENT_MICROS_MAX && changed.is_some_and(is_near) => true,
         None => is_delayed && is_home(),
     }
 }
@@ -152,17 +176,33 @@ pub(crate) fn has_hole(
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]
     fn node_that_catches_up_checks_recent_messages_although_it_is_not_their_home_node() {
         let id = ArchiveId { micros: 5, dedup_id: 7 };
-        let is_checked =
-            |age: u64, has_caught_up| may_be_late(id, (5 + age, 5, has_caught_up), None, || false);
+        let changed = Some(MemberChange::new(5));
+        let is_checked = |age: u64, has_caught_up| {
+            may_be_late(id, (5 + age, changed, has_caught_up), None, || false)
+        };
         assert!(is_checked(0, false) && is_checked(RESENT_MICROS_MAX, false));
         assert!(!is_checked(RESENT_MICROS_MAX + 1, false), "a new node fetches whole archives");
         assert!(!is_checked(2 * PROMPT_MICROS_MAX, true));
         let later = ArchiveId { micros: HANDOVER_MICROS_MAX + 6, dedup_id: 7 };
-        assert!(!may_be_late(later, (later.micros, 5, false), None, || false), "it has one home");
+        let at = Instant::now().checked_sub(Duration::from_micros(HANDOVER_MICROS_MAX + 1));
+        let changed = at.map(|at| MemberChange { micros: 5, at });
+        assert!(
+            !may_be_late(later, (later.micros, changed, false), None, || false),
+            "it has one home"
+        );
+    }
+
+    #[test]
+    fn node_checks_recent_messages_although_its_clock_was_behind_when_the_members_changed() {
+        let id = ArchiveId { micros: 20 * HANDOVER_MICROS_MAX, dedup_id: 7 };
+        let changed = Some(MemberChange::new(5));
+        assert!(may_be_late(id, (id.micros, changed, false), None, || false));
     }
 }
