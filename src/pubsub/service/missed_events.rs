@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use jabiru_cluster::hash::stable_hash;
 use jabiru_cluster::members::ClusterMembers;
@@ -62,8 +62,31 @@ const READS_MAX: usize = 100;
 enum Cause<'a> {
     /// Nodes were apart, and may have lost the events that they kept for each other.
     Separation { has_lost_events: bool },
-    /// This one of these members has gone. Only the last events of its pubsub nodes can be missing.
-    Loss(NodeId, &'a ClusterMembers),
+    /// This node has gone. Only the last events of the pubsub nodes can be missing that it was home to
+    /// among any of these members.
+    Loss(NodeId, &'a [Arc<ClusterMembers>]),
+}
+
+/// The members of the cluster in the last [`UNSENT_MICROS`], each with the time from which they count. A
+/// node that is lost may still have had events of a pubsub node that has just moved away from it.
+#[derive(Debug, Default)]
+pub(super) struct RecentMembers(Vec<(Instant, Arc<ClusterMembers>)>);
+
+impl RecentMembers {
+    /// Returns the members before `now`, the oldest first.
+    fn add(&mut self, now: &Arc<ClusterMembers>) -> Vec<Arc<ClusterMembers>> {
+        let unsent = Duration::from_micros(UNSENT_MICROS);
+        let oldest = self.0.iter().rposition(|(since, _)| since.elapsed() > unsent);
+        self.0.drain(..oldest.unwrap_or(0));
+        let earlier = self.0.iter().map(|(_, members)| Arc::clone(members)).collect();
+        // a loss moves nothing away from the nodes that are left
+        self.0.pop_if(|(_, last)| {
+            last.is_home_candidate() == now.is_home_candidate()
+                && now.iter().all(|member| last.get(member.node.id) == Some(member))
+        });
+        self.0.push((Instant::now(), Arc::clone(now)));
+        earlier
+    }
 }
 
 /// The event for the present state of an item.
@@ -108,21 +131,19 @@ pub(super) async fn after_separation(router: &Router, separation: &Separation) -
         || deliver(router, &separation.sessions, separation.period, cause).await.is_ok()
 }
 
-/// Starts to deliver what the members of `before` that are gone `now` have left undelivered.
-pub(super) fn after_losses(
-    router: &Arc<Router>,
-    before: &Arc<ClusterMembers>,
-    now: &ClusterMembers,
-) {
+/// Starts to deliver what the members that are gone `now` have left undelivered.
+pub(super) fn after_losses(router: &Arc<Router>, now: &Arc<ClusterMembers>) {
+    let earlier = Pubsub::of(&router.modules).members.lock().add(now);
+    let Some(before) = earlier.last() else { return };
     let last = router.modules.durable.cluster_time_micros();
     let period = Period { first: last.saturating_sub(UNSENT_MICROS), last };
     let gone =
         before.others().filter(|it| !now.contains(it.node.id) && it.state != NodeState::Leaving);
     for lost in gone.map(|it| it.node.id).filter(|_| before.version() >= Protocol::V5) {
         let router = Arc::clone(router);
-        let before = Arc::clone(before);
+        let earlier = earlier.clone();
         let pass = Pubsub::of(&router.modules).loss_passes.subscribe();
-        spawn(async move { after_loss(&router, (lost, &before), period, pass).await });
+        spawn(async move { after_loss(&router, (lost, earlier.as_slice()), period, pass).await });
     }
 }
 
@@ -137,12 +158,12 @@ pub(super) fn serve(router: &Arc<Router>) {
 /// come since: they may have left their nodes before these got to them.
 async fn after_loss(
     router: &Router,
-    (lost, before): (NodeId, &ClusterMembers),
+    (lost, earlier): (NodeId, &[Arc<ClusterMembers>]),
     period: Period,
     pass: watch::Receiver<()>,
 ) {
     let modules = &router.modules;
-    let cause = Cause::Loss(lost, before);
+    let cause = Cause::Loss(lost, earlier);
     router.adoption.wait_until_known(lost).await;
     let _ = timeout(DISK_TIME_MAX, router.wait_for_lost_node_changes()).await;
     let sessions = modules.sessions.all_local();
@@ -194,8 +215,10 @@ async fn deliver(
             modules.durable.find_by_address(&OF_SERVICES.subscribers, accounts).await?.owners(),
         );
     }
-    if let Cause::Loss(lost, members) = cause {
-        names.retain(|name| members.home_node(name.as_bytes()) == lost);
+    if let Cause::Loss(lost, earlier) = cause {
+        names.retain(|name| {
+            earlier.iter().any(|members| members.home_node(name.as_bytes()) == lost)
+        });
     }
     // before the rows are read, so that these have all the changes
     let noted = Pubsub::of(modules).delivered_events.lock().clone();

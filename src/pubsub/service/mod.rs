@@ -70,8 +70,7 @@ pub struct Pubsub {
     foreign_names: DashMap<Box<str>, watch::Receiver<Option<bool>>>,
     /// The seeds of the requests that this cluster node waits for.
     open_calls: DashSet<u128>,
-    /// The members of the cluster after their last change.
-    members: Mutex<Option<Arc<ClusterMembers>>>,
+    members: Mutex<missed_events::RecentMembers>,
     bursts: bursts::Bursts,
     event_copies: event_copies::EventCopies,
     pep_sequel: event_copies::PepSequel,
@@ -217,10 +216,7 @@ impl DomainService for Pubsub {
     fn members_changed(&self, members: &Arc<ClusterMembers>) {
         if let Some(router) = self.router() {
             event_copies::take_over(&router, members);
-        }
-        let before = self.members.lock().replace(Arc::clone(members));
-        if let (Some(router), Some(before)) = (self.router(), before) {
-            missed_events::after_losses(&router, &before, members);
+            missed_events::after_losses(&router, members);
         }
     }
 

@@ -489,6 +489,58 @@ fn event_outlives_its_home_node_although_a_moved_session_has_a_later_one() {
     expect(&mut phone, "first item");
 }
 
+/// As above, but a fourth node starts before the loss, and becomes the home node.
+#[test]
+fn event_outlives_a_node_that_has_just_ceased_to_be_its_home_node() {
+    simulated!();
+    const SERVICE: &str = "pubsub.localhost";
+    let network = TestNetwork::build(4);
+    let mut nodes = Nodes::prepare_at(network.placements(), "");
+    nodes.list.iter_mut().for_each(Node::start);
+    nodes.wait_until_all_agree();
+    nodes.account("romeo", "r0m30");
+    nodes.account("juliet", "jul13t");
+    let names = [0, 1, 2, 3].map(|at| nodes.list[at].name.parse::<NodeName>().expect("a name"));
+    let order = |key: &str| {
+        let ranked = rendezvous_order(key.as_bytes(), &names);
+        [0, 1, 2, 3].map(|rank| names.iter().position(|it| it == ranked[rank]).expect("a node"))
+    };
+    let [next, lost, former, starting] = order(ROMEO);
+    let moves = |node: &String| order(&format!("{SERVICE}/{node}"))[..2] == [starting, lost];
+    let node = (0..999).map(|number| format!("news{number}")).find(moves).expect("a node");
+    nodes.list[lost].jabiru(&["pubsub", "add", SERVICE, &node], "");
+    let owner = ["pubsub", "affiliate", SERVICE, &node, "juliet@localhost", "owner"];
+    nodes.list[lost].jabiru(&owner, "");
+    nodes.list[starting].stop();
+    nodes.wait_until_those_agree(&[next, lost, former]);
+    let publication = |id: &str| {
+        let item = format!("<item id='{id}'><entry xmlns='urn:example'>{id} item</entry></item>");
+        pubsub_set(id, SERVICE, &format!("<publish node='{node}'>{item}</publish>"))
+    };
+    let mut juliet = juliet(&nodes, lost);
+    let mut phone = device(&nodes, former, "phone");
+    let subscribe = format!("<subscribe node='{node}' jid='{ROMEO}'/>");
+    phone.raw.send(pubsub_set("follow", SERVICE, &subscribe).as_bytes());
+    expect(&mut phone, "id='follow'");
+    disk::hang_syncs(&nodes.list[former].folder, true);
+    juliet.send(publication("early").as_bytes());
+    expect(&mut phone, "early item");
+    disk::hang_syncs(&nodes.list[former].folder, false);
+    sleep(GAP);
+
+    network.cut(lost, former);
+    juliet.send(publication("last").as_bytes());
+    juliet.read_until("id='last'");
+    assert!(phone.resume(&nodes, next).starts_with("<resumed"));
+    nodes.list[starting].spawn();
+    wait_for("it serves again", || {
+        nodes.list[starting].log().matches("this node serves clients").count() == 2
+    });
+    sleep(GAP / 3);
+    nodes.list[lost].kill();
+    expect(&mut phone, "last item");
+}
+
 #[test]
 fn event_reaches_a_session_whose_node_has_fallen_silent_just_before_the_home_node_starts() {
     simulated!();
