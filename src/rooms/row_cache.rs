@@ -66,6 +66,9 @@ pub(super) struct HomeState {
     /// Tags of the room's private messages that have no row yet, each behind its founder. A merge adds at
     /// most three. Other nodes get them with the state.
     pub(super) unstored_tags: Vec<(u32, u32)>,
+    /// Whether the room was loaded while silent nodes may have had it (`silent_nodes`). Other nodes get it
+    /// with the state.
+    pub(super) is_stand_in: bool,
 }
 
 impl PartialEq for HomeState {

@@ -68,6 +68,9 @@ impl PartialEq for AudienceCache {
 
 impl Eq for AudienceCache {}
 
+/// Follows the tags of a room that is a stand-in, when another node gets its state.
+const STAND_IN: u8 = 1;
+
 /// The complete state of a room.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoomState {
@@ -517,12 +520,14 @@ impl ReplicatedState for RoomState {
         let mut rest = self.home.rates.encode();
         let times = (self.home.unread_before, self.home.merged_micros);
         let tags = &self.home.unstored_tags;
-        if times != (0, 0) || !tags.is_empty() {
+        let has_more = !tags.is_empty() || self.home.is_stand_in;
+        if times != (0, 0) || has_more {
             rest = postcard::to_extend(&(END_OF_RATES, times), rest).expect("they are numbers");
         }
-        if !tags.is_empty() {
+        if has_more {
             rest = postcard::to_extend(tags, rest).expect("they are numbers");
         }
+        rest.extend(self.home.is_stand_in.then_some(STAND_IN));
         let fork = match &self.fork {
             Some(fork) => fork.encode(),
             None if rest.is_empty() => Vec::new(),
@@ -541,7 +546,9 @@ impl ReplicatedState for RoomState {
         let rest = rest.strip_prefix(&[END_OF_RATES]).unwrap_or_default();
         let (times, tags) = postcard::take_from_bytes::<(u64, u64)>(rest).unwrap_or_default();
         (self.home.unread_before, self.home.merged_micros) = times;
-        self.home.unstored_tags = postcard::from_bytes(tags).unwrap_or_default();
+        let (tags, mark) = postcard::take_from_bytes::<Vec<(u32, u32)>>(tags).unwrap_or_default();
+        self.home.unstored_tags = tags;
+        self.home.is_stand_in = mark.first() == Some(&STAND_IN);
         self.rebuild_indexes();
     }
 

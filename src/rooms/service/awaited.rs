@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use jabiru_cluster::node::{NodeId, NodeName};
 use jabiru_cluster::protocol::Protocol;
-use jabiru_cluster::services::{Codec, Service};
+use jabiru_cluster::services::{Codec, Service, appended};
 use jabiru_router::archive::rooms::Founder;
 use jabiru_session_manager::session::SessionRef;
 use jabiru_util::log_rate_limiter::LogRateLimiter;
@@ -113,6 +113,9 @@ pub(super) struct Awaited {
 pub(super) struct Inheritance {
     pub(super) silent_nodes: Vec<(NodeId, NodeName)>,
     pub(super) records: Vec<(BareJid, Record)>,
+    /// For how long those nodes have been silent that may still have any room.
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "appended")]
+    pub(super) times: Option<BTreeMap<NodeId, Duration>>,
 }
 
 /// What one room awaits.

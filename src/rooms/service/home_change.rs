@@ -50,8 +50,6 @@ pub struct RoomAtHome {
     pub(super) unstored: UnstoredMessages,
     /// The occupants that have left lately, the first one first. A silent node may have missed that.
     pub(super) recent_exits: VecDeque<(Instant, Jid)>,
-    /// Whether the room was loaded while silent nodes may have had it (`silent_nodes`).
-    pub(super) is_stand_in: bool,
     /// When another copy was last merged into this one.
     pub(super) merged_at: Option<Instant>,
     /// The last merge, until the rows of both sides were compared with it.

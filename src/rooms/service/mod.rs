@@ -671,7 +671,9 @@ impl MucService {
                 let has_silent_nodes = self.has_silent_nodes(name.as_str());
                 self.replicas.update(name.as_str(), |home| {
                     home.local.united_at = arrival.unwrap_or(0);
-                    home.local.is_stand_in = has_silent_nodes && home.state.steps == 0;
+                    let state = &mut home.state;
+                    state.home.is_stand_in =
+                        has_silent_nodes && (state.steps == 0 || state.home.is_stand_in);
                 });
                 if self.read_room(name, |state| state.home.unread_before > 0) == Some(true) {
                     self.check_history_again(name);

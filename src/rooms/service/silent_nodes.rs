@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use jabiru_cluster::members::ClusterMembers;
-use jabiru_cluster::node::{NodeId, NodeName};
+use jabiru_cluster::members::{ClusterMember, ClusterMembers};
+use jabiru_cluster::node::{ClusterNode, NodeId, NodeName, NodeState};
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::CallError;
 use jabiru_host::thread::spawn_blocking;
@@ -64,12 +64,19 @@ struct SilentNode {
 }
 
 impl SilentNode {
-    fn may_have(&self, room: &str) -> bool {
-        let Some(members) = &self.members else { return false };
+    fn may_have(&self, room: &str, now: &ClusterMembers) -> bool {
+        let members = self.members.clone().unwrap_or_else(|| Arc::new(self.among(now)));
         let home = members.home_node(room.as_bytes());
         self.since.is_some()
             || home == self.id
             || members.backup_node(room.as_bytes(), home) == Some(self.id)
+    }
+
+    /// The members as they would be if it came back.
+    fn among(&self, now: &ClusterMembers) -> ClusterMembers {
+        let node = ClusterNode { id: self.id, name: self.name.clone() };
+        let member = ClusterMember { node, state: NodeState::Serving, arrival: 0 };
+        ClusterMembers::new(member, now.iter().cloned()).with_zones(now.zones().clone())
     }
 }
 
@@ -91,13 +98,8 @@ impl SilentNodes {
         self.nodes.iter().any(|node| node.id == id)
     }
 
-    fn may_have(&self, room: &str) -> bool {
-        self.nodes.iter().any(|node| node.may_have(room))
-    }
-
-    /// Whether one fell silent before this node has started, so that its rooms are unknown here.
-    fn has_inherited_one(&self) -> bool {
-        self.nodes.iter().any(|node| node.members.is_none())
+    fn may_have(&self, room: &str, now: &ClusterMembers) -> bool {
+        self.nodes.iter().any(|node| node.may_have(room, now))
     }
 }
 
@@ -158,7 +160,7 @@ impl MucService {
         });
     }
 
-    fn add_inheritance(&self, Inheritance { silent_nodes, records }: Inheritance) {
+    fn add_inheritance(&self, Inheritance { silent_nodes, records, times }: Inheritance) {
         if silent_nodes.is_empty() {
             return;
         }
@@ -169,7 +171,9 @@ impl MucService {
         let mut silent = self.silent_nodes.lock();
         for (id, name) in silent_nodes {
             if !silent.contains(id) && self.modules.cluster.members().named(&name).is_none() {
-                silent.nodes.push(SilentNode { id, name, members: None, since: None });
+                let time = times.as_ref().and_then(|times| times.get(&id));
+                let since = time.and_then(|time| Instant::now().checked_sub(*time));
+                silent.nodes.push(SilentNode { id, name, members: None, since });
             }
         }
         silent.awaited.inherit(records);
@@ -179,9 +183,11 @@ impl MucService {
     /// Handles [`INHERIT`].
     pub(super) fn answer_heir(&self, (): ()) -> Inheritance {
         let silent = self.silent_nodes.lock();
+        let times = silent.nodes.iter().filter_map(|node| Some((node.id, node.since?.elapsed())));
         Inheritance {
             silent_nodes: silent.nodes.iter().map(|node| (node.id, node.name.clone())).collect(),
             records: silent.awaited.records_of(|node| silent.contains(node)),
+            times: Some(times.collect()),
         }
     }
 
@@ -227,8 +233,9 @@ impl MucService {
     }
 
     fn give_up_silent_nodes(self: Arc<Self>) {
+        let now = self.modules.cluster.members();
         let is_given_up = |to: &Jid| {
-            self.serves(to.domain()) && !self.silent_nodes.lock().may_have(to.bare_str())
+            self.serves(to.domain()) && !self.silent_nodes.lock().may_have(to.bare_str(), &now)
         };
         for_each_caught(self.modules.sessions.all_local(), |session| {
             let directed = session.sent_presence().directed_to.clone();
@@ -246,15 +253,7 @@ impl MucService {
         let now = self.modules.cluster.members();
         let before = self.members.lock().clone();
         let is_new = before.is_some_and(|all| all.others().any(|it| now.is_silent(it.node.id)));
-        now.version() >= Protocol::V5 && (is_new || self.silent_nodes.lock().may_have(room))
-    }
-
-    /// Whether the room is a stand-in that this node has got from one which knows the silent nodes.
-    fn is_inherited_stand_in(&self, name: &BareJid) -> bool {
-        let has_inherited_one = self.silent_nodes.lock().has_inherited_one();
-        has_inherited_one
-            && self.modules.cluster.members().version() >= Protocol::V5
-            && self.read_room(name, RoomState::has_recalled) == Some(true)
+        now.version() >= Protocol::V5 && (is_new || self.silent_nodes.lock().may_have(room, &now))
     }
 
     /// Recalls the sender of `input`, if the room is a stand-in and the sender's client takes itself for an
@@ -265,13 +264,13 @@ impl MucService {
             return false;
         }
         let from = input.stanza.from.as_ref().filter(|from| self.modules.serves(from.domain()));
-        let from = from
-            .filter(|_| self.has_silent_nodes(name.as_str()) || self.is_inherited_stand_in(name));
-        let Some(from) = from else { return false };
-        let is_unknown = self.replicas.read(name.as_str(), |home| {
-            (home.local.is_stand_in || home.state.has_recalled())
-                && home.state.closed.is_none()
-                && home.state.occupant_by_jid(from).is_none()
+        let Some(from) = from.filter(|_| self.has_silent_nodes(name.as_str())) else {
+            return false;
+        };
+        let is_unknown = self.read_room(name, |state| {
+            (state.home.is_stand_in || state.has_recalled())
+                && state.closed.is_none()
+                && state.occupant_by_jid(from).is_none()
         });
         if is_unknown != Some(true) {
             return false;

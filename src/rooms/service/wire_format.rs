@@ -4,6 +4,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
+use std::time::Duration;
 
 use bytes::Bytes;
 use jabiru_cluster::node::NodeId;
@@ -289,6 +290,17 @@ fn unstored_tags_follow_the_times_to_another_node() {
 }
 
 #[test]
+fn mark_of_a_stand_in_follows_the_tags_to_another_node() {
+    let mut state = RoomState::new(room(), stored_room());
+    state.home.is_stand_in = true;
+    let sent = state.encode_fork();
+    assert!(sent.ends_with(&[0, 0, 0, 0, 1]));
+    let mut copy = RoomState::new(room(), stored_room());
+    copy.restore(&sent);
+    assert!(copy.home.is_stand_in && copy.home.unstored_tags.is_empty());
+}
+
+#[test]
 fn format_of_own_rows_is_stable() {
     let mut wire_format = WireFormatTest::load("router", "own rows of rooms");
     let room = BareJid::parse("r@d").expect("an address");
@@ -446,11 +458,14 @@ fn formats_of_groups_are_stable() {
     wire_format.check_encoding("awaited", &AWAIT.sample(&(name.clone(), adopted), &()));
     let listed = AwaitedChange::Listed(vec![present[0].0.address.clone()]);
     wire_format.check_encoding("listed", &AWAIT.sample(&(name.clone(), listed), &()));
-    let inheritance = Inheritance {
+    let mut inheritance = Inheritance {
         silent_nodes: vec![(NODE, "n".parse().expect("a name"))],
         records: vec![(name.clone(), Record::default())],
+        times: None,
     };
     wire_format.check_encoding("awaited so far", &INHERIT.sample(&(), &inheritance));
+    inheritance.times = Some(BTreeMap::from([(NODE, Duration::from_secs(7))]));
+    wire_format.check_encoding("times of silence", &INHERIT.sample(&(), &inheritance));
     wire_format
         .check_encoding("returning", &COLLECT.sample(&(name, vec![NODE]), &Awaited::default()));
     let place = PagePlace::Before(Some("hall".into()));

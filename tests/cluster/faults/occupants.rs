@@ -378,6 +378,32 @@ fn occupants_wait_for_a_room_with_a_password_that_is_out_of_reach() {
     run_alone(async { check_half_without_the_room(&settings, false) });
 }
 
+/// n2 is left without a copy of the room, which then moves to n0. That node has never met the silent n1.
+#[test]
+fn occupant_waits_for_a_temporary_room_whose_home_node_has_restarted_without_its_silent_node() {
+    simulated!(0..2);
+    run_alone(async {
+        let mut site = Site::start();
+        let rooms = [site.rooms[2].clone()];
+        let room = &rooms[0];
+        let mut ann = site.enter("ann", 2, &rooms);
+        site.nodes.wait_until_all_agree();
+        for other in [0, 2] {
+            site.network.cut(1, other);
+            site.network.cut(other, 1);
+        }
+        site.nodes.list[0].kill();
+        wait_for("n2 is alone", || serving_node_count(&site.nodes.list[2]) == Some(1));
+        site.nodes.list[0].start();
+        let views = || [0, 2].map(|at| serving_node_count(&site.nodes.list[at]));
+        wait_for("n0 is back", || views() == [Some(2); 2]);
+        ann.say(room, "still here");
+        ann.wait_for("</error>");
+        assert!(ann.received.contains("<remote-server-timeout"), "{}", ann.received);
+        assert!(!ann.presence_of(&format!("{room}/ann")).contains(&false), "{}", ann.received);
+    });
+}
+
 #[test]
 fn message_that_both_halves_of_a_room_handle_has_one_id() {
     simulated!(0..2);
