@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use jabiru_cluster::node::{NodeId, NodeState};
@@ -18,12 +18,13 @@ use jabiru_session_manager::session::{BoundSession, DISCONNECTED, SessionRef, co
 use jabiru_session_manager::session_copy::SessionCopy;
 use jabiru_session_manager::session_description::SessionDescription;
 use jabiru_session_manager::session_mirror::SessionMirror;
-use jabiru_session_manager::stream_life::{AdoptedFrom, Since, StreamEvent};
+use jabiru_session_manager::stream_life::{AdoptedFrom, Since, StreamEvent, StreamRank};
 use jabiru_session_manager::stream_orders::{AdoptedSessions, LostSessions};
-use jabiru_util::supervision::catch_panic;
+use jabiru_util::supervision::{catch_panic, spawn};
 use jabiru_xmpp::jid::BareJid;
 
 use crate::listener::C2sListener;
+use crate::stream_contest::outranks;
 use crate::stream_search::{
     ANSWER_TIME_MAX, FoundStream, Purpose, StreamAnswer, StreamSearch, StreamTaking,
 };
@@ -42,7 +43,7 @@ const UNNOTICED_LOSS_TIME: Duration = Duration::from_secs(3);
 impl C2sListener {
     pub(super) fn serve_stream_adoption(self: &Arc<Self>) {
         self.cluster.serve(KEEP, self, |listener, (account, id), reply| {
-            jabiru_util::supervision::spawn(async move {
+            spawn(async move {
                 let is_kept = listener.keep_stream(reply.from(), account, id).await;
                 reply.send(&is_kept);
             });
@@ -209,8 +210,19 @@ impl C2sListener {
         mut copy: SessionCopy,
     ) -> Option<Arc<BoundSession>> {
         let facts = &description.facts;
+        let rank = facts.rank();
+        let mut outdated = None;
         if self.resumption_table.contains(&facts.id) {
-            return self.merge_copy(&description, &copy, bound);
+            let session = self.merge_copy(&description, &copy, bound)?;
+            if session.adoption().is_none() || bound < session.row().bound {
+                return Some(session);
+            }
+            // its rival was the session of this copy
+            session.apply(StreamEvent::EndContest);
+            if !outranks(Some(copy.acknowledged), rank, &session) {
+                return Some(session);
+            }
+            outdated = Some(session);
         }
         let queued = u32::try_from(copy.ready.len()).ok()?;
         let silence =
@@ -218,6 +230,18 @@ impl C2sListener {
         let is_silent = self.router.adoption.may_have_gone_on(lost);
         let from = AdoptedFrom { node: lost, known_count: queued, is_silent };
         description.facts = description.facts.adopted(from, copy.acknowledged, Since::now());
+        if let Some(session) = outdated {
+            // no client may resume it
+            session.apply(StreamEvent::DemandMerge(Instant::now(), Duration::ZERO));
+            let (this, outdated) = (Arc::clone(self), Arc::clone(&session));
+            spawn(async move {
+                this.router.adoption.wait_until_known(lost).await;
+                this.router.resumption.wait_for_handover(outdated.number).await;
+                this.supersede(description, copy, rank, bound).await;
+                outdated.apply(StreamEvent::ForgoMerge);
+            });
+            return Some(session);
+        }
         if !self.may_continue(&description) {
             return None;
         }
@@ -247,6 +271,53 @@ impl C2sListener {
         self.keep_revived(suspended, &description.facts.id).then_some(session)
     }
 
+    /// Continues a stream with the counts and the state in `copy`, if that is of a later session than the one
+    /// which this node has adopted. The adopted one has the stanzas of both, and is merged into the new one.
+    async fn supersede(
+        self: &Arc<Self>,
+        mut description: SessionDescription,
+        copy: SessionCopy,
+        rank: StreamRank,
+        bound: u64,
+    ) {
+        let (account, id) = (description.state.jid.bare(), description.facts.id.clone());
+        let _arriving = loop {
+            self.whereabouts.wait_for_arrival(&id).await;
+            if let Some(arriving) = self.whereabouts.begin_arrival(&id) {
+                break arriving;
+            }
+        };
+        let Some(former) = self.session_of_stream(&account, &id) else { return };
+        if former.adoption().is_none() || !outranks(Some(copy.acknowledged), rank, &former) {
+            return;
+        }
+        let now = Instant::now();
+        // puts its queue in order; the new session waits for a round in its place
+        former.end_round_hold(now);
+        // what the lost session had held back comes with the merge
+        let held = copy.held.iter().map(|(stanza, id)| content_id(stanza).unwrap_or(*id));
+        let held = BTreeSet::from_iter(held);
+        let ids = &mut description.state.dedup_ids;
+        ids.retain(|dedup_id| !held.contains(dedup_id));
+        ids.extend(copy.ready.iter().filter_map(|(stanza, _)| content_id(stanza)));
+        let bound = bound.max(former.row().bound).saturating_add(1);
+        let mut suspended = self.revive(&description, copy, bound);
+        suspended.silence = UNNOTICED_LOSS_TIME;
+        let session = Arc::clone(&suspended.session);
+        let to = SessionRef { owner: self.cluster.me().id, number: session.number };
+        // only a session that lacks a part of its stream takes IQs from a merge
+        session.apply(StreamEvent::DemandMerge(now, Duration::ZERO));
+        self.router.resumption.wait_for_predecessor(&session, to.owner);
+        session.apply(StreamEvent::ForgoMerge);
+        let taking = StreamTaking { account, id, from: former.number, to, purpose: Purpose::Merge };
+        if !self.take_stream(to.owner, &taking).await {
+            suspended.window.take_all().into_iter().for_each(|item| item.token.stored());
+            self.discard_successor(&session);
+        } else if self.keep_revived(suspended, &taking.id) {
+            self.router.presence.exchange_again(&session);
+        }
+    }
+
     /// Gives the stanzas of a copy to the session of this node that continues the same stream: its
     /// client has resumed it here, or it was adopted at an earlier loss. `bound` is the bind stamp of the copy's row.
     fn merge_copy(
@@ -259,13 +330,6 @@ impl C2sListener {
             self.session_of_stream(&description.state.jid.bare(), &description.facts.id)?;
         if session.is_being_adopted() {
             hold_behind_gap(&session);
-        }
-        // it has contested the session of this copy, and now stands in for that one
-        if session.adoption().is_some()
-            && bound >= session.row().bound
-            && session.mirror().is_some_and(|mirror| mirror.copy(|own| counts_agree(own, copy)))
-        {
-            session.apply(StreamEvent::EndContest);
         }
         // a room's message has the id of its envelope, which is seen also if the message came late
         let queued = BTreeSet::from_iter(copy.stanzas().map(|(_, dedup_id)| dedup_id));
@@ -331,45 +395,5 @@ impl C2sListener {
         }
         // the client may have been faster
         session.is_handed_over()
-    }
-}
-
-/// Whether the counts of a client that has used the session `later` mean the same in its predecessor.
-/// The count that `later` has from the client must be one that the predecessor could accept.
-fn counts_agree(earlier: &SessionCopy, later: &SessionCopy) -> bool {
-    let skipped = later.acknowledged.wrapping_sub(earlier.acknowledged) as usize;
-    let mut pairs = earlier.ready.iter().skip(skipped).zip(&later.ready);
-    // a message may have got a stamp in the handover
-    earlier.handled == later.handled
-        && skipped <= earlier.ready.len()
-        && pairs.all(|(one, other)| one.1 == other.1 && (one.1 != 0 || one.0 == other.0))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn copy(handled: u32, acknowledged: u32, ready: &[(&'static str, u64)]) -> SessionCopy {
-        let mut copy = SessionCopy::of_successor(handled, acknowledged, &[]);
-        copy.ready = ready.iter().map(|(stanza, id)| (Bytes::from(*stanza), *id)).collect();
-        copy
-    }
-
-    #[test]
-    fn counts_agree_only_for_the_same_stanzas_in_the_same_places() {
-        let earlier = copy(4, 3, &[("message", 7), ("iq", 0), ("presence", 0)]);
-        assert!(counts_agree(&earlier, &copy(4, 3, &[("stamped message", 7), ("iq", 0)])));
-        assert!(counts_agree(&earlier, &copy(4, 4, &[("iq", 0)])));
-        assert!(!counts_agree(&earlier, &copy(4, 4, &[("presence", 0)])));
-        assert!(!counts_agree(&earlier, &copy(4, 3, &[("message", 8)])));
-        assert!(!counts_agree(&earlier, &copy(5, 3, &[])));
-    }
-
-    #[test]
-    fn counts_agree_only_within_the_queue_of_the_predecessor() {
-        let earlier = copy(4, 3, &[("iq", 0)]);
-        let agrees = |acknowledged| counts_agree(&earlier, &copy(4, acknowledged, &[]));
-        assert_eq!([2, 3, 4, 5].map(agrees), [false, true, true, false]);
-        assert!(counts_agree(&copy(4, u32::MAX, &[("iq", 0)]), &copy(4, 0, &[])));
     }
 }

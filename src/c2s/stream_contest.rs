@@ -42,6 +42,18 @@ fn acknowledged_count(session: &BoundSession) -> Option<u32> {
     session.mirror().map(|mirror| mirror.copy(|copy| copy.acknowledged))
 }
 
+/// Whether the client has used `session` less recently than one with this count and rank.
+pub(super) fn outranks(
+    acknowledged: Option<u32>,
+    rank: StreamRank,
+    session: &BoundSession,
+) -> bool {
+    // each side of a split counts its own epochs, but the client's count only grows
+    let counts = acknowledged.zip(acknowledged_count(session));
+    let lead = counts.map_or(0, |(theirs, ours)| theirs.wrapping_sub(ours) as i32);
+    (lead, Some(rank)) > (0, session.facts(StreamFacts::rank))
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum Verdict {
     /// The later session belongs to another stream, and replaces the earlier one.
@@ -74,10 +86,7 @@ impl C2sListener {
         if session.is_handed_over() || self.sessions.local(rival).is_none() {
             return Verdict::Done;
         }
-        // each side of a split counts its own epochs, but the client's count only grows
-        let counts = acknowledged.zip(acknowledged_count(&session));
-        let lead = counts.map_or(0, |(theirs, ours)| theirs.wrapping_sub(ours) as i32);
-        if (lead, Some(rank)) > (0, session.facts(StreamFacts::rank)) {
+        if outranks(acknowledged, rank, &session) {
             return Verdict::ChallengerStays(session.row().bound);
         }
         let (_, was_used, ..) = rank;
@@ -147,7 +156,7 @@ impl C2sListener {
             _ => {}
         }
         sleep(RETRY_PAUSE).await;
-        // the rival's node is lost too, and `merge_copy` has ended the contest
+        // the rival's node is lost too, and the adoption of its copy has ended the contest
         let stands_in = verdict.is_err() && session.role() == Role::Offered;
         // the client has resumed the stream elsewhere, and has ended it before the merge
         if session.adoption().is_some()

@@ -387,6 +387,10 @@ impl C2sListener {
             }
         };
         let _ = timeout(SAFE_TIME_MAX, settled).await;
+        // the client's count may be that of the other session
+        if session.awaits_merge() || session.is_handed_over() {
+            return None;
+        }
         let mut description = SessionDescription::of(session)?;
         let suspension = description.facts.suspension()?;
         // a client that the silent node would still accept must not get a higher count here
@@ -499,11 +503,8 @@ impl C2sListener {
                 let count = adoption.map_or(0, |adoption| adoption.known_count as usize);
                 let has_content_ids = !older_nodes::are_among(&self.cluster.members());
                 let is_known = |item: &mut OutboxItem<DeliveryToken>| {
-                    let id = content_id(&item.bytes).filter(|_| has_content_ids);
-                    if let Some(id) = id {
-                        item.token = std::mem::take(&mut item.token).with_dedup_id(id);
-                    }
-                    is_back || (id.is_none() && !item.bytes.starts_with(b"<message"))
+                    let has_id = has_content_ids && add_content_id(item);
+                    is_back || (!has_id && !item.bytes.starts_with(b"<message"))
                 };
                 let known = items.extract_if(..count.min(items.len()), is_known);
                 known.for_each(|item| item.token.stored());
@@ -515,6 +516,12 @@ impl C2sListener {
         let prepare = |items: &mut Vec<OutboxItem<DeliveryToken>>| {
             if *purpose == Purpose::Merge && adoption.is_some() {
                 self.router.presence.drop_outdated(&session, items);
+                if successor == Successor::Local {
+                    // it has got the stanzas of the copy from which its successor was made
+                    for item in items.iter_mut() {
+                        add_content_id(item);
+                    }
+                }
             } else if *purpose == Purpose::Merge {
                 // Only messages have ids. Any other stanza of a session that the client has left may
                 // be older than what the client has now.
@@ -550,6 +557,13 @@ impl C2sListener {
         );
         true
     }
+}
+
+/// Lets a successor recognise a stanza by its [`content_id`]. Returns whether it has one.
+fn add_content_id(item: &mut OutboxItem<DeliveryToken>) -> bool {
+    let Some(id) = content_id(&item.bytes) else { return false };
+    item.token = std::mem::take(&mut item.token).with_dedup_id(id);
+    true
 }
 
 /// Lets the offline copy of a message stay, whatever becomes of the message.

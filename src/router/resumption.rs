@@ -480,7 +480,8 @@ impl Resumption {
                     true => {
                         self.router.offline.token_of_uncertain(&session, &stanza, dedup_id, token)
                     }
-                    false => token,
+                    // with its content id, the next successor would drop the stanza as known
+                    false => token.with_dedup_id(dedup_id),
                 };
                 let result = session.write_inherited(OutboxItem { bytes: stanza, token }, dedup_id);
                 session.forward_when_mirrored(sender);

@@ -427,6 +427,34 @@ fn messages_that_no_archive_has_keep_their_order_if_both_nodes_of_a_handover_are
     assert_eq!(message_numbers(&phone.received), Vec::from_iter(1..=last));
 }
 
+/// The backup node adopts the first session before the second, whose count is higher.
+#[test]
+fn stream_outlives_both_nodes_of_a_handover_after_its_client_has_written_to_the_second() {
+    simulated!(0..2);
+    let (hosts, mut nodes, [_, first, second, other]) = start_four();
+    let mut phone = device(&nodes, first, "phone");
+    let mut juliet = juliet(&nodes, other);
+    let send = |number: usize| send_headline(&mut juliet, number);
+    let last = stall_handover((&hosts, &nodes), [first, second], &mut phone, send) + 1;
+    let count = |answer: &str| attribute(answer, " h").parse::<u32>().expect("a count");
+    let before = count(&phone.raw.read_until("/>"));
+    phone.raw.send(b"<iq type='result' id='none' to='localhost'/>");
+    for at in [first, second] {
+        sleep(GAP);
+        nodes.list[at].lose_power();
+    }
+    if seed() == 1 {
+        // the client asks for no session ahead of the others
+        sleep(10 * GAP);
+    }
+    let answer = phone.resume(&nodes, other);
+    assert!(answer.starts_with("<resumed"), "{answer}");
+    assert_eq!(count(&answer), before + 1);
+    send_headline(&mut juliet, last);
+    phone.read_until(&format!("word {last}."));
+    assert_eq!(message_numbers(&phone.received), Vec::from_iter(1..=last));
+}
+
 /// The first session keeps the backup node that it has got while the preferred one was away.
 #[test]
 fn messages_keep_their_order_if_two_nodes_adopt_the_sessions_of_a_handover() {
