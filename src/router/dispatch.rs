@@ -132,7 +132,7 @@ impl Router {
 
     /// From when `message` is safe, which goes to those of the sessions of `account` that are on `node`.
     /// The sender waits for their copies if that node then releases it ([`Self::queue_for_client`]). A
-    /// node of 0.2.0 never does, and one session without a copy lets the envelope wait for its client.
+    /// node of 0.2.0 never does.
     fn safe_when(
         &self,
         account: &str,
@@ -148,7 +148,7 @@ impl Router {
                     && entry.row.flags & RESUMABLE != 0
             })
         };
-        if session_refs.iter().filter(|session| session.owner == node).all(has_copy)
+        if session_refs.iter().filter(|session| session.owner == node).any(has_copy)
             && !older_nodes::are_among(&self.modules.cluster.members())
             && (!self.archive().is_on() || self.is_safe_in_queue(account, message))
         {
@@ -254,7 +254,8 @@ impl Router {
     }
 
     /// Writes a stanza to the sessions in `session_refs` that are on this node. These sessions
-    /// share the stanza's delivery token.
+    /// share the stanza's delivery token. But another node does not keep a message for a session without a
+    /// copy if one with a copy gets it too: its sender waits for that copy, and must not wait for a client.
     pub(super) fn write_to_local_sessions(
         &self,
         session_refs: &SessionRefs,
@@ -264,8 +265,21 @@ impl Router {
         let me = self.me();
         let mut local =
             session_refs.iter().filter(|session_ref| session_ref.owner == me).peekable();
+        let has_copy = |session_ref: &SessionRef| {
+            let session = self.resumption.current_or_former(session_ref.number);
+            session.is_some_and(|session| session.mirror().is_some())
+        };
+        let is_mixed = local.clone().count() > 1
+            && bytes.starts_with(b"<message")
+            && matches!(context.token.of_sender().duty(), Some(Duty::Ack(..)))
+            && !local.clone().all(has_copy)
+            && local.clone().any(has_copy);
         while let Some(session_ref) = local.next() {
             let item = match local.peek() {
+                _ if is_mixed && !has_copy(session_ref) => OutboxItem {
+                    bytes: bytes.clone(),
+                    token: DeliveryToken::default().with_dedup_id(context.dedup_id),
+                },
                 Some(_) => OutboxItem { bytes: bytes.clone(), token: context.token.share() },
                 None => OutboxItem {
                     bytes: std::mem::take(&mut bytes),
@@ -378,7 +392,8 @@ impl Router {
 
     /// Whether a stanza for `account` is a message for which the memory of two nodes is enough. A text
     /// that no archive has would be lost with them, so it goes to the mailbox if it is not acknowledged.
-    /// Without archives, all but receipts (XEP-0184) and markers (XEP-0333) count as texts.
+    /// Without archives, all but receipts (XEP-0184) and markers (XEP-0333) count as texts. A headline is
+    /// none, because no mailbox takes it.
     pub(crate) fn is_safe_in_queue(&self, account: &str, stanza: &[u8]) -> bool {
         let account = account.as_bytes();
         let tags = || memchr::memrchr_iter(b'<', stanza).map(|at| &stanza[at..]);
@@ -386,12 +401,13 @@ impl Router {
             tag.starts_with(b"<stanza-id ") && written_attribute(tag, b" by='") == account
         };
         let has = |start: &[u8]| tags().any(|tag| tag.starts_with(start));
+        let is_headline = || written_attribute(stanza, b" type='") == b"headline";
         if !stanza.starts_with(b"<message") {
             false
         } else if self.archive().is_on() {
-            tags().any(is_own_id) || !has(b"<body")
+            tags().any(is_own_id) || !has(b"<body") || is_headline()
         } else {
-            !has(b"<body") && (has(b"<received ") || has(b"<displayed "))
+            is_headline() || (!has(b"<body") && (has(b"<received ") || has(b"<displayed ")))
         }
     }
 

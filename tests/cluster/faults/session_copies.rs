@@ -231,10 +231,8 @@ fn sender_is_not_released_between_the_loss_of_a_backup_node_and_the_next_copy() 
 }
 
 /// The session is older than its account's home node, so its copy is on a node that the message does not pass.
-/// With odd seeds, the message does not pass the home node either.
-#[test]
-fn acknowledged_message_is_in_the_copy_if_all_nodes_that_it_has_passed_are_lost() {
-    simulated!(0..2);
+/// With `has_desk`, the session's node has another one, which cannot be resumed.
+fn check_copy_has_acknowledged_message(to: &str, kind: &str, content: &str, has_desk: bool) {
     let (hosts, mut nodes, [home, backup, other, own]) = start_four();
     nodes.list[home].stop();
     nodes.wait_until_all_agree();
@@ -245,13 +243,17 @@ fn acknowledged_message_is_in_the_copy_if_all_nodes_that_it_has_passed_are_lost(
     send_numbered(&mut juliet, ROMEO, 1);
     phone.read_until("word 1.");
     wait_for("the first message is acknowledged", || acknowledged(&mut juliet) == "1");
+    let _desk = has_desk.then(|| {
+        let mut desk = Raw::direct(&nodes.list[own]);
+        desk.bind("romeo", "r0m30", "desk");
+        desk.send(b"<presence/>");
+        sleep(8 * GAP);
+        desk
+    });
     sleep(GAP);
 
     hosts.cut(own, backup);
-    let kind = if seed() % 2 == 1 { "headline" } else { "chat" };
-    let content = "<note xmlns='urn:example:note'/>";
-    let message =
-        format!("<message to='{ROMEO}/phone' type='{kind}' id='kept'>{content}</message>");
+    let message = format!("<message to='{to}' type='{kind}' id='kept'>{content}</message>");
     juliet.send(message.as_bytes());
     wait_for("the message is acknowledged", || acknowledged(&mut juliet) == "2");
     for at in [own, home, other] {
@@ -273,6 +275,29 @@ fn new_message_does_not_pass_stored_ones_if_the_node_drains_during_a_long_fetch(
     check_move_during_a_long_fetch(|node| {
         run_command(node, &["drain", "--deadline", "0s"]);
     });
+}
+
+const NOTE: &str = "<note xmlns='urn:example:note'/>";
+
+/// With odd seeds, the message does not pass the home node.
+#[test]
+fn acknowledged_message_is_in_the_copy_if_all_nodes_that_it_has_passed_are_lost() {
+    simulated!(0..2);
+    let kind = if seed() % 2 == 1 { "headline" } else { "chat" };
+    check_copy_has_acknowledged_message(&format!("{ROMEO}/phone"), kind, NOTE, false);
+}
+
+#[test]
+fn acknowledged_headline_with_a_body_is_in_the_copy() {
+    simulated!();
+    let body = "<body>news</body>";
+    check_copy_has_acknowledged_message(&format!("{ROMEO}/phone"), "headline", body, false);
+}
+
+#[test]
+fn acknowledged_message_is_in_the_copy_beside_a_session_without_one() {
+    simulated!();
+    check_copy_has_acknowledged_message(ROMEO, "headline", NOTE, true);
 }
 
 /// Each stored message fills a page, and each page takes a round trip of a slow link. Long before the last
