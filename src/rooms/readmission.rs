@@ -2,7 +2,8 @@
 //! they get no welcome.
 //!
 //! A **recalled** session is one that a copy of the room knows only from the session's node, because the
-//! nodes that have the list of occupants are out of reach. It stays recalled until it is merged with that list.
+//! nodes that have the list of occupants are out of reach. It stays recalled until it is merged with that list,
+//! or with the records that those nodes have made of their lost sessions.
 
 use bytes::Bytes;
 use jabiru_router::archive::rooms::Founder;
@@ -29,18 +30,22 @@ impl RoomState {
         self.steps > 0 && !self.has_recalled()
     }
 
-    /// Makes the recalled sessions ordinary ones, with the roles and the presence that `known` has for them.
-    pub(super) fn confirm_recalled(&mut self, known: &Self) -> Vec<RoomChange> {
+    /// Makes the recalled sessions ordinary ones, with their former roles and presence. `known` returns the
+    /// former occupant of a session, and the role that it would have got by entering.
+    pub(super) fn confirm_recalled<'a>(
+        &mut self,
+        known: impl Fn(&Jid) -> Option<(&'a Occupant, Role)>,
+    ) -> Vec<RoomChange> {
         let mut changes = Vec::new();
         for occupant in self.occupants().filter(|it| it.sessions.iter().any(|it| it.is_recalled()))
         {
             let mut occupant = occupant.clone();
             for session in occupant.sessions.iter_mut().filter(|session| session.is_recalled()) {
                 session.entry_step = 1;
-                if let Some(former) = known.occupant_by_jid(&session.jid)
+                if let Some((former, former_entry_role)) = known(&session.jid)
                     && let Some(same) = former.sessions.iter().find(|it| it.jid == session.jid)
                 {
-                    if entry_role(known, former) == entry_role(self, former) {
+                    if former_entry_role == entry_role(self, former) {
                         occupant.role = former.role;
                     }
                     if session.presence.is_empty() {
@@ -109,6 +114,28 @@ impl OccupantSession {
     pub(super) fn recalled(jid: Jid, session_ref: SessionRef) -> Self {
         Self { jid, session_ref: Some(session_ref), entry_step: 0, presence: Bytes::new() }
     }
+}
+
+/// Confirms the recalled sessions, if a copy that has known the occupants has left the record of one.
+pub(super) fn confirm_lost<'a>(
+    state: &mut RoomState,
+    record_of: impl Fn(&Jid) -> Option<&'a LostSession>,
+    dedup_id: DedupId,
+) -> Option<RoomStep> {
+    let founder = state.founder;
+    let known = |jid: &Jid| -> Option<(&'a Occupant, Role)> {
+        let lost = record_of(jid).filter(|lost| !founder.differs_from(Founder(lost.founder)))?;
+        let was_recalled = lost.occupant.sessions.iter().any(OccupantSession::is_recalled);
+        (!was_recalled).then_some((&lost.occupant, lost.entry_role))
+    };
+    let is_known =
+        |session: &OccupantSession| session.is_recalled() && known(&session.jid).is_some();
+    if !state.occupants().flat_map(|occupant| &occupant.sessions).any(is_known) {
+        return None;
+    }
+    let changes = state.confirm_recalled(known);
+    let is_persistent = state.stored.settings.is_persistent;
+    Some(finish_step(state, RoomStep { dedup_id, changes, ..RoomStep::default() }, is_persistent))
 }
 
 /// Adds a session to the room. Returns `None` if it is there, or may not be.

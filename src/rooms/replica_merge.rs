@@ -271,7 +271,9 @@ pub(super) fn merge_replicas_by_row(
     state.fork = None;
     admit_sessions(state, &other, &left, is_same_room, &mut step);
     if let Some(known) = [&ours, &other].into_iter().find(|side| side.knows_occupants()) {
-        step.changes.extend(state.confirm_recalled(known));
+        step.changes.extend(state.confirm_recalled(|jid| {
+            known.occupant_by_jid(jid).map(|former| (former, merge::entry_role(known, former)))
+        }));
     }
     step.outputs.extend(differences(state, [&ours, &other], |nick| removed.contains(nick)));
     let step = finish_step(state, step, was_persistent);

@@ -1,6 +1,6 @@
 //! The sessions that rooms have lost to silent nodes. Every member keeps them, because a room may move, be
 //! unloaded or end before they are back. Its home node of that time collects them. A node that starts
-//! meanwhile gets them from the oldest member.
+//! meanwhile gets them from the oldest member, or else from its disk (`awaited_file`).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -41,7 +41,7 @@ const BYTES_MAX: usize = 64 << 20;
 /// How long a record waits to be collected when none of its nodes is silent. Unmeasured default.
 const KEPT_TIME: Duration = Duration::from_secs(5 * 60);
 
-/// A temporary room as its last occupant within reach has left it.
+/// A temporary room as its last occupant within reach has left it, or as it is while it runs.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct EmptiedRoom {
     stored: StoredRoom,
@@ -62,6 +62,10 @@ impl EmptiedRoom {
         }
     }
 
+    pub(super) fn without_history(self) -> Self {
+        Self { history: VecDeque::new(), ..self }
+    }
+
     pub(super) fn restore(self, state: &mut RoomState) {
         state.stored = self.stored;
         state.founder = Founder(self.founder);
@@ -78,7 +82,8 @@ impl EmptiedRoom {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum AwaitedChange {
-    /// Another session goes on in place of this one, after this step.
+    /// Another session goes on in place of this one, after this step. Follows the `Lost` of this one, which
+    /// then counts only if all members end.
     Adopted(Jid, SessionRef, u64),
     Lost(Vec<LostSession>),
     /// The room is unloaded. A persistent one needs no record of itself.
@@ -86,6 +91,8 @@ pub(super) enum AwaitedChange {
     Destroyed,
     /// The addresses in the room when a node has fallen silent. Its clients go on listing them.
     Listed(Vec<Jid>),
+    /// The room if it is temporary, because its two nodes may be lost too.
+    Kept(Option<Box<EmptiedRoom>>),
 }
 
 impl AwaitedChange {
@@ -93,7 +100,7 @@ impl AwaitedChange {
         match self {
             Self::Adopted(jid, ..) => address_bytes(jid),
             Self::Lost(all) => all.iter().map(|lost| occupant_bytes(&lost.occupant)).sum(),
-            Self::Emptied(emptied) => emptied.as_deref().map_or(0, EmptiedRoom::bytes),
+            Self::Emptied(room) | Self::Kept(room) => room.as_deref().map_or(0, EmptiedRoom::bytes),
             Self::Destroyed => 0,
             Self::Listed(all) => all.iter().map(address_bytes).sum(),
         }
@@ -126,9 +133,30 @@ pub(super) struct Record {
     listed: BTreeSet<Jid>,
     #[serde(skip)]
     unneeded_since: Option<Instant>,
+    /// Whether it is from an earlier process of this node, and so may be outdated.
+    #[serde(skip)]
+    pub(super) is_from_disk: bool,
 }
 
 impl Record {
+    /// Makes it what holds when all members have ended, and with them the room and its adopted sessions.
+    /// Messages reach a disk only through the archive.
+    pub(super) fn outlast_members(&mut self) {
+        self.adopted.clear();
+        for (_, unloads) in self.awaited.lost.values_mut() {
+            *unloads = u8::MAX;
+        }
+        if let Some(room) = &mut self.awaited.emptied {
+            room.history.clear();
+        }
+    }
+
+    /// The lost sessions in whose place no other goes on.
+    fn gone(&self) -> impl Iterator<Item = &LostSession> {
+        let gone = self.awaited.lost.iter().filter(|(jid, _)| !self.adopted.contains_key(*jid));
+        gone.map(|(_, (lost, _))| lost)
+    }
+
     fn nodes(&self) -> impl Iterator<Item = NodeId> {
         let lost = self.awaited.lost.values().filter_map(|(lost, _)| lost.node());
         lost.chain(self.adopted.values().map(|(original, _)| original.owner))
@@ -168,19 +196,18 @@ impl AwaitedByRoom {
 
     /// Whether a room awaits a session of a node that `is_meant`.
     pub(super) fn awaits(&self, room: &BareJid, is_meant: impl Fn(NodeId) -> bool) -> bool {
-        let mut lost = self.rooms.get(room).into_iter().flat_map(|it| it.awaited.lost.values());
-        lost.any(|(lost, _)| lost.node().is_some_and(&is_meant))
+        let Some(record) = self.rooms.get(room) else { return false };
+        record.gone().any(|lost| lost.node().is_some_and(&is_meant))
     }
 
     /// The founder of a private room of this name that has lost a session.
     pub(super) fn private_founder(&self, room: &BareJid) -> Option<u32> {
-        let mut lost = self.rooms.get(room)?.awaited.lost.values();
-        lost.find_map(|(lost, _)| lost.was_private.then_some(lost.founder))
+        self.rooms.get(room)?.gone().find_map(|lost| lost.was_private.then_some(lost.founder))
     }
 
-    /// Whether the record of a room has a session of `node`, lost or adopted.
-    pub(super) fn knows(&self, room: &BareJid, node: NodeId) -> bool {
-        self.rooms.get(room).is_some_and(|record| record.nodes().any(|known| known == node))
+    /// Whether the record of a room has a session, lost or adopted.
+    pub(super) fn knows(&self, room: &BareJid) -> bool {
+        self.rooms.get(room).is_some_and(|record| !record.awaited.lost.is_empty())
     }
 
     /// Warns if the records are full, because the caller then drops something of `room`.
@@ -201,12 +228,14 @@ impl AwaitedByRoom {
         let bytes = change.bytes();
         if bytes == 0 || self.has_space_for(&room) {
             self.bytes += bytes;
-        } else if let AwaitedChange::Emptied(emptied) = &mut change {
+        } else if let AwaitedChange::Emptied(emptied) | AwaitedChange::Kept(emptied) = &mut change {
             *emptied = None;
         } else {
             return;
         }
-        if matches!(change, AwaitedChange::Emptied(None)) && !self.rooms.contains_key(&room) {
+        if matches!(change, AwaitedChange::Emptied(None) | AwaitedChange::Kept(None))
+            && !self.rooms.contains_key(&room)
+        {
             return;
         }
         let record = self.rooms.entry(room).or_default();
@@ -218,6 +247,7 @@ impl AwaitedByRoom {
             AwaitedChange::Lost(all) => {
                 for lost in all {
                     let Some(jid) = lost.occupant.jids().pop() else { continue };
+                    record.adopted.remove(&jid);
                     record.awaited.lost.insert(jid, (lost, 0));
                 }
             }
@@ -229,6 +259,7 @@ impl AwaitedByRoom {
             }
             AwaitedChange::Destroyed => *record = Record::default(),
             AwaitedChange::Listed(all) => record.listed.extend(all),
+            AwaitedChange::Kept(kept) => record.awaited.emptied = kept,
         }
     }
 
@@ -236,6 +267,11 @@ impl AwaitedByRoom {
     pub(super) fn records_of(&self, is_meant: impl Fn(NodeId) -> bool) -> Vec<(BareJid, Record)> {
         let meant = self.rooms.iter().filter(|(_, record)| record.nodes().any(&is_meant));
         meant.map(|(room, record)| (room.clone(), record.clone())).collect()
+    }
+
+    /// Drops the records from this node's disk of whose nodes another member `knows` all.
+    pub(super) fn drop_outdated(&mut self, knows: impl Fn(NodeId) -> bool) {
+        self.rooms.retain(|_, record| !(record.is_from_disk && record.nodes().all(&knows)));
     }
 
     /// Adds the records of another node. A room that has one here keeps it, because it may be newer.
@@ -248,24 +284,28 @@ impl AwaitedByRoom {
         }
     }
 
-    /// The original of an adopted session, and its last step.
+    /// Forgets an adopted session. Returns its original, and the last step of that.
     pub(super) fn take_adopted(&mut self, room: &BareJid, jid: &Jid) -> Option<(SessionRef, u64)> {
-        self.rooms.get_mut(room)?.adopted.remove(jid)
+        let record = self.rooms.get_mut(room)?;
+        let adopted = record.adopted.remove(jid)?;
+        record.awaited.lost.remove(jid);
+        Some(adopted)
     }
 
     /// Handles [`COLLECT`].
     pub(super) fn take(&mut self, room: &BareJid, nodes: &[NodeId]) -> Awaited {
-        let Some(Record { awaited, .. }) = self.rooms.get_mut(room) else {
+        let Some(Record { awaited, adopted, .. }) = self.rooms.get_mut(room) else {
             return Awaited::default();
         };
-        let (back, away): (BTreeMap<_, _>, BTreeMap<_, _>) = std::mem::take(&mut awaited.lost)
-            .into_iter()
-            .partition(|(_, (lost, _))| lost.node().is_some_and(|node| nodes.contains(&node)));
+        let (back, away): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            std::mem::take(&mut awaited.lost).into_iter().partition(|(jid, (lost, _))| {
+                !adopted.contains_key(jid) && lost.node().is_some_and(|node| nodes.contains(&node))
+            });
         awaited.lost = away;
-        let has_ended = back.values().any(|(_, unloads)| *unloads > 0);
         let emptied =
             if awaited.lost.is_empty() { awaited.emptied.take() } else { awaited.emptied.clone() };
-        Awaited { lost: back, emptied: emptied.filter(|_| has_ended) }
+        let emptied = emptied.filter(|_| !back.is_empty());
+        Awaited { lost: back, emptied }
     }
 
     /// Drops the records that have had no silent node for [`KEPT_TIME`].
@@ -336,6 +376,28 @@ mod tests {
         assert_eq!((records.rooms.len(), records.bytes >> 20), (64, 64));
         records.expire(later + 2 * KEPT_TIME, |_| false);
         assert_eq!((records.rooms.len(), records.bytes), (0, 0));
+    }
+
+    #[test]
+    fn original_of_an_adopted_session_is_awaited_when_all_members_have_ended() {
+        let mut records = AwaitedByRoom::default();
+        let room = empty_rooms(&mut records, 1).remove(0);
+        let jid = Jid::parse("a@b/c").expect("an address");
+        let original = SessionRef { owner: NODE, number: 7 };
+        records.apply(room.clone(), AwaitedChange::Adopted(jid, original, 1));
+        assert!(records.take(&room, &[NODE]).lost.is_empty());
+
+        let mut stored = records.records_of(|_| true);
+        stored[0].1.outlast_members();
+        stored[0].1.is_from_disk = true;
+        for knows_node in [false, true] {
+            let mut restarted = AwaitedByRoom::default();
+            restarted.inherit(stored.clone());
+            restarted.drop_outdated(|_| knows_node);
+            let back = restarted.take(&room, &[NODE]);
+            assert_eq!(back.lost.is_empty(), knows_node);
+            assert!(back.emptied.is_none_or(|room| room.history.is_empty()));
+        }
     }
 
     #[test]

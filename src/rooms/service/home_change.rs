@@ -29,6 +29,7 @@ use crate::service::own_rows::KnownNotes;
 use crate::service::private_messages::PrivateMessages;
 use crate::service::roll_call::disputed_sessions;
 use crate::service::room_rows::KnownRoomRow;
+use crate::service::silent_nodes::ADOPTED_ID;
 use crate::service::{MucService, is_unused};
 use crate::state::RoomState;
 use crate::step::RoomStep;
@@ -50,6 +51,8 @@ pub struct RoomAtHome {
     pub(super) unstored: UnstoredMessages,
     /// The occupants that have left lately, the first one first. A silent node may have missed that.
     pub(super) recent_exits: VecDeque<(Instant, Jid)>,
+    /// The members when they were last told which occupants the clients of silent nodes list.
+    pub(super) listed_for: Option<Arc<ClusterMembers>>,
     /// When another copy was last merged into this one.
     pub(super) merged_at: Option<Instant>,
     /// The last merge, until the rows of both sides were compared with it.
@@ -359,13 +362,13 @@ impl MucService {
             let rooms = sent_presence.directed_to.iter().filter(|to| self.serves(to.domain()));
             rooms.filter(|to| is_selected(to.bare_str())).cloned().collect()
         };
+        let members = self.modules.cluster.members();
+        let is_adopted = session.adoption().is_some_and(|from| members.is_silent(from.node));
         for to in directed {
             let from = session.jid.as_jid().clone();
-            self.route_session_presence(
-                session,
-                presence::empty_presence(PresenceType::Probe, from, Some(to)),
-                token.share(),
-            );
+            let mut probe = presence::empty_presence(PresenceType::Probe, from, Some(to));
+            probe.id = is_adopted.then(|| ADOPTED_ID.into());
+            self.route_session_presence(session, probe, token.share());
         }
     }
 }

@@ -12,6 +12,7 @@ mod account_end;
 pub mod admin;
 mod archive;
 mod awaited;
+mod awaited_file;
 mod bookmark;
 mod clearing;
 mod disco;
@@ -101,7 +102,7 @@ use crate::service::occupant_delivery::RoomEffect;
 use crate::service::room_limits::limit_error;
 use crate::stanzas::error_by;
 use crate::state::RoomState;
-use crate::step::{RoomRowAction, RoomStep};
+use crate::step::{RoomChange, RoomRowAction, RoomStep};
 use crate::step_stanzas::StepStanzas;
 use crate::vcard::needs_vcard;
 
@@ -191,6 +192,7 @@ impl MucService {
         let cluster = &router.modules.cluster;
         let header = EnvelopeHeader::new(EnvelopeCommand::RoomReplica, 1).pack(&Bytes::new());
         let network = ClusterNetwork::new(Arc::clone(cluster), header, REPLICA, REPLICA_PART);
+        let stored = awaited_file::read_awaited(&router.modules.data_dir);
         let service = Arc::new_cyclic(|this| Self {
             this: Weak::clone(this),
             router: Arc::clone(router),
@@ -208,7 +210,7 @@ impl MucService {
             recent_losses: RecentLosses::default(),
             history_checks: HistoryChecks::default(),
             is_check_due: AtomicBool::new(false),
-            silent_nodes: Mutex::default(),
+            silent_nodes: Mutex::new(silent_nodes::SilentNodes::of(stored)),
             planned_upkeep: Mutex::default(),
         });
         network.serve(&service);
@@ -735,6 +737,8 @@ impl MucService {
         };
         if is_unused && step.is_replicated() {
             self.note_emptied(name, &step);
+        } else if step.changes.iter().any(RoomChange::is_stored) {
+            self.note_stored_change(name);
         }
         effect.token = token;
         effect.archive_query = archive_query;

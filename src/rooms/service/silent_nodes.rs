@@ -1,8 +1,8 @@
 //! Keeps sessions in their rooms while nodes are silent. If both nodes of a room are out of reach, a
 //! **stand-in** is loaded from the disk, and recalls the sessions that turn to it (`readmission`). Where it
-//! cannot check their right to enter, they wait. They leave only when those nodes have restarted or were removed.
+//! cannot check their right to enter, they wait. They leave only when those nodes have restarted or were removed,
+//! and no member has a record of them (`awaited`).
 
-use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -21,6 +21,7 @@ use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{Kind, PresenceType};
 use jabiru_xmpp::stanza::Stanza;
+use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::affiliation::Role;
@@ -28,7 +29,7 @@ use crate::exit::{SESSION_ENDED_ID, remove_lost_sessions};
 use crate::handler::RoomInput;
 use crate::history::note_reunion;
 use crate::occupant_id::occupant_id;
-use crate::readmission::readmit;
+use crate::readmission::{confirm_lost, readmit};
 use crate::room_parts::{LostSession, Occupant, OccupantSession};
 use crate::row_access::RowAccess;
 use crate::service::MucService;
@@ -52,6 +53,10 @@ const UNDELIVERED_SECONDS_MAX: u64 = 60;
 
 /// The id of a probe by which a node says that it has given up the silent nodes.
 const GIVEN_UP_ID: &str = "jabiru-nodes-given-up";
+
+/// The id of a probe from a session that was adopted from a silent node. The room's node may notice the
+/// silence only later.
+pub(super) const ADOPTED_ID: &str = "jabiru-session-adopted";
 
 #[derive(Debug)]
 struct SilentNode {
@@ -91,9 +96,21 @@ pub(super) struct SilentNodes {
     has_lost_one: bool,
     /// The oldest node that was asked for its records.
     inherited_from: Option<NodeId>,
+    /// Wakes the task that writes the records to the disk.
+    changes: watch::Sender<()>,
 }
 
 impl SilentNodes {
+    /// Those that the previous process of this node has known.
+    pub(super) fn of(stored: Inheritance) -> Self {
+        let mut silent = Self::default();
+        for (id, name) in stored.silent_nodes {
+            silent.nodes.push(SilentNode { id, name, members: None, since: None });
+        }
+        silent.awaited.inherit(stored.records);
+        silent
+    }
+
     fn contains(&self, id: NodeId) -> bool {
         self.nodes.iter().any(|node| node.id == id)
     }
@@ -119,7 +136,15 @@ impl MucService {
     /// Must be called before the rooms learn that the members of the cluster are `now`.
     pub(super) fn note_silent_nodes(&self, now: &ClusterMembers) {
         self.inherit_awaited(now);
-        let Some(before) = self.members.lock().clone() else { return };
+        let Some(before) = self.members.lock().clone() else {
+            let mut silent = self.silent_nodes.lock();
+            spawn(Self::keep_awaited(self.this.clone(), silent.changes.subscribe()));
+            if !silent.nodes.is_empty() {
+                self.follow_change(&mut silent);
+            }
+            drop(silent);
+            return self.review_silent_nodes(now);
+        };
         for member in before.others().filter(|member| now.is_silent(member.node.id)) {
             let mut silent = self.silent_nodes.lock();
             silent.nodes.push(SilentNode {
@@ -128,7 +153,7 @@ impl MucService {
                 members: Some(Arc::clone(&before)),
                 since: Some(Instant::now()),
             });
-            self.start_watching(&mut silent);
+            self.follow_change(&mut silent);
         }
         self.review_silent_nodes(now);
     }
@@ -169,7 +194,10 @@ impl MucService {
             self.router.presence.note_change(address);
         }
         let mut silent = self.silent_nodes.lock();
+        silent.awaited.drop_outdated(|node| silent_nodes.iter().any(|(id, _)| *id == node));
         for (id, name) in silent_nodes {
+            // an entry from the disk has no time
+            silent.nodes.retain(|it| it.id != id || it.members.is_some());
             if !silent.contains(id) && self.modules.cluster.members().named(&name).is_none() {
                 let time = times.as_ref().and_then(|times| times.get(&id));
                 let since = time.and_then(|time| Instant::now().checked_sub(*time));
@@ -177,7 +205,7 @@ impl MucService {
             }
         }
         silent.awaited.inherit(records);
-        self.start_watching(&mut silent);
+        self.follow_change(&mut silent);
     }
 
     /// Handles [`INHERIT`].
@@ -191,7 +219,9 @@ impl MucService {
         }
     }
 
-    fn start_watching(&self, silent: &mut SilentNodes) {
+    /// Must be called when `silent` has got nodes or records.
+    fn follow_change(&self, silent: &mut SilentNodes) {
+        silent.changes.send_replace(());
         if !std::mem::replace(&mut silent.is_watched, true) {
             spawn(Self::watch_silent_nodes(self.this.clone()));
         }
@@ -214,6 +244,13 @@ impl MucService {
 
     fn review_silent_nodes(&self, now: &ClusterMembers) {
         let mut silent = self.silent_nodes.lock();
+        let count = silent.nodes.len();
+        for back in silent.nodes.iter().filter(|it| it.members.is_none() && now.contains(it.id)) {
+            // no member may be left that has seen these leave
+            for (_, record) in silent.awaited.records_of(|node| node == back.id) {
+                record.addresses().for_each(|address| self.router.presence.note_change(address));
+            }
+        }
         silent.nodes.retain(|it| !now.contains(it.id));
         let mut has_lost_one = false;
         silent.nodes.retain_mut(|it| {
@@ -223,6 +260,9 @@ impl MucService {
                 is_gone || it.since.take_if(|at| at.elapsed() >= ANY_ROOM_TIME).is_some();
             !is_gone
         });
+        if silent.nodes.len() < count {
+            silent.changes.send_replace(());
+        }
         silent.has_lost_one |= has_lost_one;
         if silent.nodes.iter().all(|it| it.since.is_none())
             && std::mem::take(&mut silent.has_lost_one)
@@ -320,8 +360,11 @@ impl MucService {
                         state.occupant_by_jid(from)?.sessions.iter().find(|it| it.jid == *from)?;
                     Some((session.session_ref?, state.steps))
                 });
-                if let Some((original, step)) = known.flatten().filter(|(it, _)| is_silent(*it)) {
-                    self.note_listed(name, original.owner);
+                let is_adopted = input.stanza.id.as_deref() == Some(ADOPTED_ID);
+                if let Some((original, step)) = known.flatten()
+                    && (is_silent(original) || (is_adopted && Some(original) != input.session_ref))
+                {
+                    self.await_session(name, from, original, step);
                     self.change_awaited(name, AwaitedChange::Adopted(from.clone(), original, step));
                 }
             }
@@ -331,27 +374,33 @@ impl MucService {
                     && has_ended
                     && is_silent(original)
                 {
-                    let lost =
-                        self.read_room(name, |state| state.lost_session(from, original, step));
-                    self.await_sessions(name, Vec::from_iter(lost.flatten()));
+                    self.await_session(name, from, original, step);
                 }
             }
             _ => {}
         }
     }
 
+    fn await_session(&self, name: &BareJid, jid: &Jid, original: SessionRef, step: u64) {
+        let lost = self.read_room(name, |state| state.lost_session(jid, original, step));
+        self.await_sessions(name, Vec::from_iter(lost.flatten()));
+    }
+
     pub(super) fn await_sessions(&self, name: &BareJid, lost: Vec<LostSession>) {
-        for node in BTreeSet::from_iter(lost.iter().filter_map(LostSession::node)) {
-            self.note_listed(name, node);
-        }
         if !lost.is_empty() {
+            self.note_listed(name);
             self.change_awaited(name, AwaitedChange::Lost(lost));
         }
     }
 
-    /// Records the occupants that the clients of the silent `node` may list, before its first session.
-    fn note_listed(&self, name: &BareJid, node: NodeId) {
-        if self.silent_nodes.lock().awaited.knows(name, node) {
+    /// Records the room and the occupants that the clients of silent nodes may list, unless that was done
+    /// since the members have last changed.
+    fn note_listed(&self, name: &BareJid) {
+        let now = Some(self.modules.cluster.members());
+        let is_new = self.replicas.update(name.as_str(), |home| {
+            std::mem::replace(&mut home.local.listed_for, now.clone()) != now
+        });
+        if is_new == Some(false) && self.silent_nodes.lock().awaited.knows(name) {
             return;
         }
         let addresses = self.replicas.read(name.as_str(), |home| {
@@ -360,11 +409,28 @@ impl MucService {
             Vec::from_iter(present.chain(gone).cloned())
         });
         self.change_awaited(name, AwaitedChange::Listed(addresses.unwrap_or_default()));
+        self.keep_if_temporary(name);
+    }
+
+    /// Must be called when the settings, the affiliations or the subject of a room have changed.
+    pub(super) fn note_stored_change(&self, name: &BareJid) {
+        let is_recorded = self.silent_nodes.lock().awaited.knows(name);
+        if is_recorded {
+            self.keep_if_temporary(name);
+        }
+    }
+
+    fn keep_if_temporary(&self, name: &BareJid) {
+        let kept = self.read_room(name, |state| {
+            let is_temporary = !state.stored.settings.is_persistent;
+            is_temporary.then(|| Box::new(EmptiedRoom::of(state).without_history()))
+        });
+        self.change_awaited(name, AwaitedChange::Kept(kept.flatten()));
     }
 
     /// Must be called before a room is unloaded because of `step`.
     pub(super) fn note_emptied(&self, name: &BareJid, step: &RoomStep) {
-        if !self.silent_nodes.lock().awaited.awaits(name, |_| true) {
+        if !self.silent_nodes.lock().awaited.knows(name) {
             return;
         }
         // see `RoomState::close`
@@ -403,7 +469,7 @@ impl MucService {
     pub(super) fn change_awaited_here(&self, (room, change): (BareJid, AwaitedChange)) {
         let mut silent = self.silent_nodes.lock();
         silent.awaited.apply(room, change);
-        self.start_watching(&mut silent);
+        self.follow_change(&mut silent);
     }
 
     /// Handles [`COLLECT`].
@@ -420,6 +486,12 @@ impl MucService {
             let mut answer = answer.unwrap_or_default();
             back.lost.append(&mut answer.lost);
             back.emptied = back.emptied.or(answer.emptied);
+        }
+        let step = self.update_room(name, |state| {
+            confirm_lost(state, |jid| back.lost.get(jid).map(|(lost, _)| lost), rand::random())
+        });
+        if let Some(step) = step.flatten() {
+            self.carry_out_step(name, step).await;
         }
         self.read_room(name, |state| {
             back.lost.retain(|jid, _| state.occupant_by_jid(jid).is_none())
@@ -443,8 +515,8 @@ impl MucService {
         // their node has fallen silent again, and the records are nowhere else
         if !unasked.is_empty() {
             self.change_awaited(name, AwaitedChange::Lost(unasked));
-            if back.lost.is_empty() && back.emptied.is_some() {
-                self.change_awaited(name, AwaitedChange::Emptied(back.emptied.take()));
+            if back.emptied.is_some() {
+                self.change_awaited(name, AwaitedChange::Kept(back.emptied.clone()));
             }
         }
         back

@@ -35,7 +35,7 @@ use crate::row_access::{RowAccess, RowChanges};
 use crate::service::absent_members::{AbsentMember, WakeRequest};
 use crate::service::admin::OCCUPIED_ROOMS;
 use crate::service::awaited::{
-    AWAIT, Awaited, AwaitedChange, COLLECT, INHERIT, Inheritance, Record,
+    AWAIT, Awaited, AwaitedChange, COLLECT, EmptiedRoom, INHERIT, Inheritance, Record,
 };
 use crate::service::clearing::put_time;
 use crate::service::disco::{PublicPage, RoomNames};
@@ -458,6 +458,9 @@ fn formats_of_groups_are_stable() {
     wire_format.check_encoding("awaited", &AWAIT.sample(&(name.clone(), adopted), &()));
     let listed = AwaitedChange::Listed(vec![present[0].0.address.clone()]);
     wire_format.check_encoding("listed", &AWAIT.sample(&(name.clone(), listed), &()));
+    let kept = EmptiedRoom::of(&RoomState::new(name.clone(), stored_room()));
+    let kept = AwaitedChange::Kept(Some(Box::new(kept)));
+    wire_format.check_encoding("kept room", &AWAIT.sample(&(name.clone(), kept), &()));
     let mut inheritance = Inheritance {
         silent_nodes: vec![(NODE, "n".parse().expect("a name"))],
         records: vec![(name.clone(), Record::default())],

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use jabiru_host::fs;
 use jabiru_simulator::{disk, network, seed, simulated};
 
 use super::net::TestNetwork;
@@ -596,8 +597,38 @@ fn private_room_that_is_emptied_is_not_the_one_that_its_owner_creates_again() {
     });
 }
 
+/// Where a node notes the occupants that rooms await.
+const AWAITED_FILE: &str = "data/occupants-1";
+
+/// Bob is recalled in the persistent room, and waits for the temporary one. He can resume for seeds 2 and 3.
 #[test]
-fn occupants_leave_when_both_silent_nodes_of_their_room_have_restarted() {
+fn cut_off_occupant_stays_when_all_other_nodes_are_down_at_once() {
+    simulated!(0..4);
+    run_alone(async {
+        let mut site = Site::start();
+        let rooms = [site.rooms[2].clone()];
+        let room = &rooms[0];
+        let mut ann = site.enter_with("<presence/>", "ann", 1, &rooms);
+        let first = if seed() % 4 < 2 { "<presence/>" } else { RESUMABLE };
+        let mut bob = site.enter_with(first, "bob", 2, &rooms);
+        ann.configure(room, &[("persistentroom", if seed() % 2 == 1 { "1" } else { "0" })]);
+        site.cut_off();
+        let has_noted = |node: &Node| fs::exists(node.folder.join(AWAITED_FILE));
+        wait_for("bob is noted", || site.nodes.list[..2].iter().all(has_noted));
+        site.nodes.list[..2].iter_mut().for_each(Node::kill);
+        (0..3).for_each(|at| site.network.heal(at));
+        site.nodes.list[..2].iter_mut().for_each(Node::start);
+        site.nodes.wait_until_all_agree();
+        wait_for("ann is gone", || !bob.occupants(room).contains(&"ann"));
+        assert!(!bob.presence_of(&format!("{room}/bob")).contains(&false), "{}", bob.received);
+        bob.say(room, "back");
+        bob.wait_for(">back<");
+        assert!(!bob.received.contains("not in the room"), "{}", bob.received);
+    });
+}
+
+#[test]
+fn occupants_leave_when_both_silent_nodes_of_their_room_have_restarted_without_a_record() {
     simulated!();
     run_alone(async {
         let mut site = Site::start();
@@ -607,7 +638,11 @@ fn occupants_leave_when_both_silent_nodes_of_their_room_have_restarted() {
         ann.configure(&rooms[0], &[PERSISTENT]);
         site.cut_off();
         assert!(rooms.iter().all(|room| ann.occupants(room).contains(&"ann")));
-        site.nodes.list[..2].iter_mut().for_each(Node::kill);
+        for node in &mut site.nodes.list[..2] {
+            node.kill();
+            // it may not have been written yet
+            let _ = fs::remove_file(node.folder.join(AWAITED_FILE));
+        }
         (0..3).for_each(|at| site.network.heal(at));
         site.nodes.list[..2].iter_mut().for_each(Node::start);
         wait_for("ann is told", || rooms.iter().all(|room| !ann.occupants(room).contains(&"ann")));
