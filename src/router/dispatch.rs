@@ -23,7 +23,7 @@ use jabiru_util::supervision::{fault, spawn};
 use jabiru_util::{debug, trace, warn};
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::BareJid;
-use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::kind::{IqType, Kind, MessageType};
 use jabiru_xmpp::stanza::Stanza;
 use smallvec::SmallVec;
 
@@ -537,6 +537,13 @@ impl Router {
 
     /// Returns an undeliverable stanza to its sender as an error, if the protocol allows that.
     pub fn return_to_sender(&self, stanza: &Stanza, context: RouteContext, error: StanzaError) {
+        // A session that has ended leaves the rooms of this server separately. An error would also
+        // remove one that is only out of reach, or a later one with its address. But only the error
+        // for a welcome removes an occupant who had no session when the room handled its entry.
+        if !context.is_first && self.is_for_own_occupant(stanza) {
+            debug!("dropped a message of a room that has not reached its session");
+            return context.token.delivered();
+        }
         if let Some(to) = stanza.to.as_ref().filter(|_| context.is_queued) {
             self.modules.offline.withdraw(to.bare_str(), vec![context.dedup_id]);
         }
@@ -546,6 +553,15 @@ impl Router {
         }
         self.bounce(stanza, error);
         context.token.returned();
+    }
+
+    /// Whether a stanza is a message from a room of this server to a session of this server.
+    fn is_for_own_occupant(&self, stanza: &Stanza) -> bool {
+        let (Some(from), Some(to)) = (&stanza.from, &stanza.to) else { return false };
+        stanza.kind == Kind::Message(MessageType::Groupchat)
+            && self.modules.muc_domains.contains(from.domain())
+            && to.resource().is_some()
+            && self.modules.serves(to.domain())
     }
 
     /// Routes a stanza again after a failed delivery, unless one of its other recipient sessions

@@ -64,10 +64,9 @@ pub trait DomainService: fmt::Debug + Send + Sync {
     }
 
     /// Offers the service a stanza for an account of this server that is about to be returned to its
-    /// sender. `is_first` is [`RouteContext::is_first`]. Returns `true` if the service has dealt with
-    /// the stanza instead.
-    fn take_undeliverable(&self, stanza: &Stanza, is_first: bool) -> bool {
-        let _ = (stanza, is_first);
+    /// sender. Returns `true` if the service has dealt with the stanza instead.
+    fn take_undeliverable(&self, stanza: &Stanza) -> bool {
+        let _ = stanza;
         false
     }
 

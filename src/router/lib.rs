@@ -450,7 +450,7 @@ impl Router {
             DeliveryPlan::HomeNode => self.send_to_home_node(stanza, context),
             DeliveryPlan::Account => self.answer_for_account(stanza, &to.bare(), context),
             DeliveryPlan::Bounce(_)
-                if self.services().any(|one| one.take_undeliverable(&stanza, context.is_first)) =>
+                if self.services().any(|one| one.take_undeliverable(&stanza)) =>
             {
                 context.token.delivered();
             }

@@ -83,16 +83,11 @@ impl DomainService for MucService {
         None
     }
 
-    fn take_undeliverable(&self, stanza: &Stanza, is_first: bool) -> bool {
-        if stanza.kind != Kind::Message(MessageType::Groupchat) {
+    fn take_undeliverable(&self, stanza: &Stanza) -> bool {
+        if stanza.kind != Kind::Message(MessageType::Groupchat)
+            || stanza.to.as_ref().is_none_or(|to| to.resource().is_some())
+        {
             return false;
-        }
-        if stanza.to.as_ref().is_none_or(|to| to.resource().is_some()) {
-            // A session that has ended leaves the rooms of this server separately. An error would also
-            // remove one that is only out of reach, or a later one with its address. But only the error
-            // for a welcome removes an occupant who had no session when the room handled its entry.
-            return !is_first
-                && stanza.from.as_ref().is_some_and(|from| self.serves(from.domain()));
         }
         self.take_remote_message(stanza).unwrap_or_else(|error| {
             // no error is sent, because the room would stop telling the account

@@ -260,12 +260,22 @@ fn new_login_gets_nothing_of_a_room_before_it_enters() {
     });
 }
 
-/// What the former session leaves of the room's messages is routed again, and finds no session.
+/// What the former session leaves of the room's messages is routed again, and finds no session. For seeds
+/// 2 and 3, its node cannot read the account then.
 #[test]
 fn new_login_stays_in_a_room_although_its_former_session_has_left_a_message() {
-    simulated!(0..2);
+    simulated!(0..4);
     run_alone(async {
-        let site = Site::start();
+        let mut site = Site::start();
+        let rule = site.nodes.list[2].folder.join("unreadable");
+        let unreadable = if seed() % 4 < 2 { "" } else { "bob@localhost:1000000" };
+        if !unreadable.is_empty() {
+            let node = &mut site.nodes.list[2];
+            node.stop();
+            node.placement.set("JABIRU_FAULT", &format!("read:@{}", rule.display()));
+            node.start();
+            site.nodes.wait_until_all_agree();
+        }
         let (rooms, room) = (&site.rooms[2..], &site.rooms[2]);
         let mut ann = site.enter_with("", "ann", 2, rooms);
         let mut former = site.enter_with("<enable xmlns='urn:xmpp:sm:3'/>", "bob", 2, rooms);
@@ -274,8 +284,10 @@ fn new_login_stays_in_a_room_although_its_former_session_has_left_a_message() {
         site.nodes.wait_until_all_agree();
         let hosts = [0, 2].map(|at| site.network.host(at).into());
         network::set_delay(hosts[1], hosts[0], Duration::from_millis(250));
+        fs::write(&rule, unreadable).expect("writable");
         former.raw.send(b"</stream:stream>");
         former.raw.read_until_closed();
+        fs::write(&rule, "").expect("writable");
         let mut bob = site.enter_with("", "bob", 0, rooms);
         ann.say(room, "later");
         let ends = ["later</body>", "code='333'"];
