@@ -73,7 +73,9 @@ impl AccountEndListener for MucService {
             rooms
                 .extend(holders.into_iter().filter(|holder| !self.modules.serves(holder.domain())));
             let change = |room| Arc::clone(&self).end_affiliations(room, Arc::clone(&ended));
-            change_holders(&router, rooms, change).await
+            change_holders(&router, rooms, change).await?;
+            // last, because a room that is emptied meanwhile leaves a record
+            self.end_recorded_affiliations(&ended).map_err(ChangeError::from)
         })
     }
 }

@@ -15,6 +15,7 @@ use jabiru_util::warn;
 use jabiru_xmpp::jid::{BareJid, Jid};
 use serde::{Deserialize, Serialize};
 
+use crate::affiliation::Affiliation;
 use crate::creation::Creation;
 use crate::room_parts::{HistoryMessage, LostSession, StoredRoom};
 use crate::sizes::{ENTRY_BYTES, history_message_bytes, occupant_bytes, row_bytes};
@@ -284,6 +285,21 @@ impl AwaitedByRoom {
         }
     }
 
+    /// The accounts that have an affiliation with a recorded room.
+    pub(super) fn affiliated(&self) -> impl Iterator<Item = &BareJid> {
+        let rooms = self.rooms.values().filter_map(|record| record.awaited.emptied.as_deref());
+        rooms.flat_map(|room| room.stored.affiliations.keys())
+    }
+
+    /// Removes the affiliations of these accounts. Bans stay.
+    pub(super) fn end_affiliations(&mut self, ended: &BTreeSet<BareJid>) {
+        for room in self.rooms.values_mut().filter_map(|record| record.awaited.emptied.as_mut()) {
+            room.stored.affiliations.retain(|account, entry| {
+                entry.affiliation == Affiliation::Outcast || !ended.contains(account)
+            });
+        }
+    }
+
     /// Forgets an adopted session. Returns its original, and the last step of that.
     pub(super) fn take_adopted(&mut self, room: &BareJid, jid: &Jid) -> Option<(SessionRef, u64)> {
         let record = self.rooms.get_mut(room)?;
@@ -327,7 +343,7 @@ mod tests {
 
     use super::*;
     use crate::affiliation::Role;
-    use crate::room_parts::{Occupant, OccupantSession};
+    use crate::room_parts::{AffiliationEntry, Occupant, OccupantSession};
 
     const NODE: NodeId = NodeId { generation: 300, random: 2 };
 
@@ -398,6 +414,24 @@ mod tests {
             assert_eq!(back.lost.is_empty(), knows_node);
             assert!(back.emptied.is_none_or(|room| room.history.is_empty()));
         }
+    }
+
+    #[test]
+    fn recorded_room_keeps_only_the_bans_of_ended_accounts() {
+        let mut records = AwaitedByRoom::default();
+        let room = empty_rooms(&mut records, 1).remove(0);
+        let [owner, banned, member] =
+            ["a@b", "c@b", "d@b"].map(|jid| BareJid::parse(jid).expect("an address"));
+        let affiliations = BTreeMap::from([
+            (owner.clone(), AffiliationEntry::of(Affiliation::Owner)),
+            (banned.clone(), AffiliationEntry::of(Affiliation::Outcast)),
+            (member.clone(), AffiliationEntry::of(Affiliation::Member)),
+        ]);
+        let stored = StoredRoom { affiliations, ..StoredRoom::default() };
+        let kept = EmptiedRoom::of(&RoomState::new(room.clone(), stored));
+        records.apply(room, AwaitedChange::Kept(Some(Box::new(kept))));
+        records.end_affiliations(&BTreeSet::from([owner, banned.clone()]));
+        assert_eq!(Vec::from_iter(records.affiliated()), [&banned, &member]);
     }
 
     #[test]

@@ -3,6 +3,7 @@
 //! cannot check their right to enter, they wait. They leave only when those nodes have restarted or were removed,
 //! and no member has a record of them (`awaited`).
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -11,10 +12,12 @@ use jabiru_cluster::node::{ClusterNode, NodeId, NodeName, NodeState};
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::CallError;
 use jabiru_host::thread::spawn_blocking;
+use jabiru_router::account_end::EndedAccounts;
 use jabiru_router::archive::rooms::Founder;
 use jabiru_router::im::presence::empty_presence;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::SessionRef;
+use jabiru_store::engine::StoreError;
 use jabiru_util::supervision::{for_each_caught, spawn};
 use jabiru_util::warn;
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
@@ -442,6 +445,25 @@ impl MucService {
         let emptied = self
             .read_room(name, |state| step.has_room_ended.then(|| Box::new(EmptiedRoom::of(state))));
         self.change_awaited(name, AwaitedChange::Emptied(emptied.flatten()));
+    }
+
+    /// Removes the affiliations of ended accounts from this node's records. A temporary room that goes on
+    /// from there would give them to later accounts of these names.
+    pub(super) fn end_recorded_affiliations(
+        &self,
+        ended: &EndedAccounts,
+    ) -> Result<(), StoreError> {
+        let named: BTreeSet<BareJid> = {
+            let silent = self.silent_nodes.lock();
+            silent.awaited.affiliated().filter(|account| ended.contains(account)).cloned().collect()
+        };
+        let unused = BTreeSet::from_iter(ended.unused(&self.modules, &named)?);
+        if !unused.is_empty() {
+            let mut silent = self.silent_nodes.lock();
+            silent.awaited.end_affiliations(&unused);
+            silent.changes.send_replace(());
+        }
+        Ok(())
     }
 
     pub(super) fn awaits_silent_node(&self, name: &BareJid) -> bool {
