@@ -473,8 +473,8 @@ fn farewell_that_waits_behind_a_message_does_not_hide_the_next_login() {
     });
 }
 
-/// The rows come from n1, while the home node is slow to meet the client's node. No round pushes the
-/// contact unless the other side has had a client, which it has with odd seeds.
+/// The direct link from the home node to the client's node is slow. The contact is pushed when its row
+/// arrives, and by the round. Odd seeds also change the block list, which only the round pushes.
 #[test]
 fn changes_of_a_split_are_pushed_although_the_home_node_meets_the_session_late() {
     simulated!(0..4);
