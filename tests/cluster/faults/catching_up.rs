@@ -642,8 +642,7 @@ fn times_in_ids_do_not_go_back_with_one_of_two_clocks() {
         write_to_all(&mut ann, 1);
         check_order(&mut clients, 1);
         site.nodes.list[usize::from(seed() % 2 == 1)].process().shift_clock(-500_000);
-        // the nodes compare their clocks meanwhile
-        sleep(Duration::from_secs(3)).await;
+        compare_clocks(&mut ann, "contact");
         write_to_all(&mut ann, 2);
         check_two_times(&mut clients);
     });
@@ -672,11 +671,16 @@ fn times_in_ids_do_not_go_back_when_a_node_with_a_wrong_clock_is_left_alone() {
     });
 }
 
-/// Sets all clocks. Cluster time follows when the nodes hear of the other clocks, as with a change of a row.
+/// Adds a contact, because nodes hear of the other clocks with the change of a row.
+fn compare_clocks(ann: &mut Client, contact: &str) {
+    let item = format!("<item jid='{contact}@localhost'/>");
+    ann.ask("ann@localhost", "set", &format!("<query xmlns='jabber:iq:roster'>{item}</query>"));
+}
+
+/// Sets all clocks, and lets cluster time follow.
 fn shift_cluster_time(site: &Site, ann: &mut Client, millis: i64) {
     site.nodes.list.iter().for_each(|node| node.process().shift_clock(millis));
-    let item = format!("<item jid='contact{millis}@localhost'/>");
-    ann.ask("ann@localhost", "set", &format!("<query xmlns='jabber:iq:roster'>{item}</query>"));
+    compare_clocks(ann, &format!("contact{millis}"));
 }
 
 /// The second message has its place behind the first one, in the future.
