@@ -1,8 +1,11 @@
 //! A read that fails is an error: never an empty list, a refusal that lasts, or a permission.
 
+use std::time::{Duration, Instant};
+
 use jabiru_simulator::simulated;
 
 use crate::support::Nodes;
+use crate::support::crowds::enter_room;
 use crate::support::raw::{HEADER, Raw};
 
 /// The key spaces of accounts, subscriptions, block lists and archiving preferences.
@@ -100,6 +103,23 @@ fn room_refuses_messages_while_it_cannot_read_whether_to_archive_them() {
         format!("<message to='{ROOM}' type='groupchat'><body>hi</body></message>").as_bytes(),
     );
     expect_wait(&mut juliet);
+}
+
+/// A creation tries for 20 s to clear the archive, which includes the preferences.
+#[test]
+fn creations_that_wait_in_the_queue_of_a_room_are_refused_together() {
+    simulated!();
+    let nodes = start(PREFERENCES);
+    let mut clients = ["one", "two"].map(|nick| {
+        let mut raw = Raw::direct(&nodes.list[0]);
+        raw.bind("juliet", "secret", nick);
+        raw.send(enter_room("romeo@conference.localhost", nick).as_bytes());
+        raw
+    });
+    let begin = Instant::now();
+    clients.iter_mut().for_each(expect_wait);
+    assert!(nodes.list[0].log().contains("cannot delete the archive of a room"));
+    assert!(begin.elapsed() < Duration::from_secs(30), "{:?}", begin.elapsed());
 }
 
 #[test]
