@@ -236,33 +236,50 @@ fn resumption_keeps_all_stanzas_in_order_while_a_node_stalls() {
     run_alone(async { check_moves(Duration::from_millis(80), Some(STALL_TIME), 3) });
 }
 
+/// Clients move from n0 to n1, one after each `pause`, until n0's answers are lost. One direction is so slow
+/// that the cut meets each step of a resumption. The nodes get the time `lead` to measure that.
+fn check_resumptions_at_a_cut(
+    (slow, delay): ([usize; 2], Duration),
+    lead: Duration,
+    pause: Duration,
+) {
+    let network = TestNetwork::build(NODES);
+    let nodes = start(&network);
+    let log_in = |number: usize| {
+        let client = ResumableClient::online(&nodes, 0, &format!("phone{number}"));
+        let mut next = Raw::direct(&nodes.list[1]);
+        next.authenticate("romeo", "r0m30");
+        (client, next)
+    };
+    let mut clients = Vec::from_iter((0..8).map(log_in));
+    let [from, to] = slow.map(|at| network.host(at).into());
+    jabiru_simulator::network::set_delay(from, to, delay);
+    thread::sleep(lead);
+    for (ResumableClient { handled, id, .. }, next) in &mut clients {
+        next.send(format!("<resume xmlns='{SM}' h='{handled}' previd='{id}'/>").as_bytes());
+        thread::sleep(pause);
+    }
+    network.cut(0, 1);
+    for (_, next) in &mut clients {
+        let answer = next.read_until("/>");
+        assert!(answer.starts_with("<resumed"), "{answer}");
+    }
+    (0..NODES).for_each(|at| network.heal(at));
+}
+
 #[test]
 fn resumption_outlasts_a_link_that_loses_its_answers() {
     simulated!();
-    run_alone(async {
-        let network = TestNetwork::build(NODES);
-        let nodes = start(&network);
-        let log_in = |number: usize| {
-            let client = ResumableClient::online(&nodes, 0, &format!("phone{number}"));
-            let mut next = Raw::direct(&nodes.list[1]);
-            next.authenticate("romeo", "r0m30");
-            (client, next)
-        };
-        let mut clients = Vec::from_iter((0..8).map(log_in));
-        // requests are on their way for so long that the cut meets each step of a resumption
-        let delay = Duration::from_millis(200);
-        jabiru_simulator::network::set_delay(network.host(1).into(), network.host(0).into(), delay);
-        for (ResumableClient { handled, id, .. }, next) in &mut clients {
-            next.send(format!("<resume xmlns='{SM}' h='{handled}' previd='{id}'/>").as_bytes());
-            thread::sleep(delay / 2);
-        }
-        network.cut(0, 1);
-        for (_, next) in &mut clients {
-            let answer = next.read_until("/>");
-            assert!(answer.starts_with("<resumed"), "{answer}");
-        }
-        (0..NODES).for_each(|at| network.heal(at));
-    });
+    let delay = Duration::from_millis(200);
+    run_alone(async { check_resumptions_at_a_cut(([1, 0], delay), Duration::ZERO, delay / 2) });
+}
+
+/// Such a link is given up only after 3 s, so a request that has been answered is repeated that late.
+#[test]
+fn resumption_outlasts_a_slow_link_that_loses_its_answers() {
+    simulated!();
+    let delay = Duration::from_millis(900);
+    run_alone(async { check_resumptions_at_a_cut(([0, 1], delay), 10 * delay, delay / 3) });
 }
 
 #[test]
