@@ -129,7 +129,7 @@ impl MessageHooks for Carbons {
                 return Vec::new();
             }
             CopySide::Sent => {
-                senders = modules.sessions.of(from.bare_str());
+                senders = modules.sessions.candidates(from.bare_str());
                 (from, "sent", &senders[..])
             }
             CopySide::Received(entries, _) => (to, "received", entries),

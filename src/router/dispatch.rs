@@ -640,7 +640,7 @@ impl Router {
     fn is_session_known(&self, session_ref: SessionRef, stanza: &Bytes) -> bool {
         let Ok(stanza) = Stanza::parse_bytes(stanza.clone()) else { return false };
         let Some(to) = stanza.to else { return false };
-        let entries = self.modules.sessions.of(to.bare_str());
+        let entries = self.modules.sessions.candidates(to.bare_str());
         entries
             .iter()
             .any(|entry| entry.owner == session_ref.owner && entry.number == session_ref.number)

@@ -398,7 +398,7 @@ impl Router {
         accept: impl FnOnce(Stanza) -> Stanza,
     ) {
         let _choice = self.resumption.choices.begin();
-        let mut entries = self.modules.sessions.of(to.bare_str());
+        let mut entries = self.modules.sessions.candidates(to.bare_str());
         if !context.tried.is_empty() {
             entries.retain(|entry| !context.tried.contains(&session_ref(entry)));
         }

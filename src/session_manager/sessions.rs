@@ -394,6 +394,22 @@ impl SessionRegistry {
         entries
     }
 
+    /// Like [`Self::of`], for choosing who gets a stanza. An unused adoption on a lost node does not hide
+    /// the session that this node still serves.
+    pub fn candidates(&self, account: &str) -> SessionEntries {
+        let mut entries = self.of(account);
+        for entry in &mut entries {
+            if entry.row.flags & CONTINUED != 0
+                && !self.cluster.members().contains(entry.owner)
+                && let Ok(jid) = Jid::parse(&entry.row.jid)
+                && let Some(served) = self.recipients(&jid, false).pop()
+            {
+                *entry = served;
+            }
+        }
+        entries
+    }
+
     /// The sessions that get a stanza for the full JID `jid`, if it is not planned again when their node is lost.
     ///
     /// That is the latest one, unless it continues a stream that this node still serves: its node may be gone

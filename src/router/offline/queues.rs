@@ -74,7 +74,7 @@ impl OfflineMessages {
     /// may have been stored while they were out of reach, and only one session fetches it.
     pub(super) fn share_stored(&self, session: &BoundSession, message: &Bytes, dedup_id: DedupId) {
         let account = session.jid.as_jid().bare_str();
-        let mut entries = self.modules.sessions.of(account);
+        let mut entries = self.modules.sessions.candidates(account);
         entries.retain(|entry| {
             accepts_messages(&entry.row) && *entry.row.jid != *session.jid.as_str()
         });
