@@ -492,8 +492,14 @@ impl ReplicatedLog {
     }
 
     async fn flush_for_new_homes(&self) {
-        let has_new_homes = self.core.lock().has_new_homes();
-        if has_new_homes && self.queued_bytes.load(Ordering::Relaxed) > 0 {
+        if !self.core.lock().has_new_homes() {
+            return;
+        }
+        if self.unsent.get().is_some() {
+            // a request to store records waits among this node's events, and answers pass it there
+            self.cluster.barrier_with(self.cluster.me().id).await;
+        }
+        if self.queued_bytes.load(Ordering::Relaxed) > 0 {
             self.flush().await;
         }
     }
