@@ -674,6 +674,10 @@ impl ReplicatedLog {
     }
 
     async fn answer_from_disk(self: Arc<Self>, request: LogRequest, reply: Reply<Bytes>) {
+        if matches!(request, LogRequest::List(_) | LogRequest::Fetch(_)) && self.log.is_awaited() {
+            // the other node would take its copy for complete; now it asks again
+            return reply.send(&NO_ANSWER);
+        }
         let is_complete = match &request {
             LogRequest::Export(ExportRequest { owner, share: None, .. }) => {
                 // the newest messages may wait for this node's disk

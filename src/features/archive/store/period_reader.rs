@@ -36,7 +36,8 @@ impl ArchiveStore {
         if !self.is_on_for(owner) {
             return Ok(PeriodPage::default());
         }
-        let is_partial = !self.gather(owner).await?;
+        let lacks_own_part = self.storage.log().is_some_and(|log| log.log().is_awaited());
+        let is_partial = !self.gather(owner).await? || lacks_own_part;
         // the rows first: one that is carried out meanwhile has then left a tombstone
         let retractions = self.durable.load(owner.as_str()).await?.all(&RETRACTIONS)?;
         if room.is_some() && !self.is_room_archived(owner) {

@@ -232,6 +232,13 @@ impl LocalLog {
         opened.is_some_and(|opened| opened.elapsed() < PATIENCE_ALONE)
     }
 
+    /// Like [`Self::waits_for_files`], for only as long as other nodes wait for a failing file. The
+    /// files may have the only copies, so no answer counts as this node's whole part meanwhile.
+    pub fn is_awaited(&self) -> bool {
+        let opened = self.integrity.times.lock().opened_incomplete;
+        opened.is_some_and(|opened| opened.elapsed() < PATIENCE)
+    }
+
     /// Whether records that were synced, and so may be confirmed, are lost since the last
     /// [`Self::take_synced_loss`]. An interrupted write is no such loss.
     pub fn has_lost_synced(&self) -> bool {
@@ -567,10 +574,11 @@ mod tests {
         READS_FAIL.set(true);
         let log = open(folder.path());
         maintain(&log);
-        assert!(log.waits_for_files(), "an answer would lack records");
+        assert!(log.waits_for_files() && log.is_awaited(), "an answer would lack records");
         READS_FAIL.set(false);
         maintain(&log);
         assert_eq!((count(&log), log.waits_for_files()), (Some(5), false));
+        assert!(!log.is_awaited());
     }
 
     #[test]
