@@ -108,6 +108,12 @@ pub trait DomainService: fmt::Debug + Send + Sync {
         let _ = (session, token);
     }
 
+    /// Called when `session` becomes available by a first presence that a lost node may have confirmed without
+    /// copying it. Its client has then missed what went only to available sessions.
+    fn first_presence_repeated(&self, session: &BoundSession) {
+        let _ = session;
+    }
+
     /// Handles the content of an envelope of this service that was meant for a lost node.
     fn receive_for_adopted(&self, content: &Bytes, dedup_id: DedupId, adopted: Adopted<'_>) {
         let _ = (content, dedup_id, adopted);

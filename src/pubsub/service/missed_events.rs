@@ -1,6 +1,6 @@
 //! Gives sessions the events of stored items that have not reached them: after nodes were apart, and after
-//! the loss of a home node that was sending them. The id of such an event follows from its item, so no
-//! session gets it twice, unless an outdated event of the item has followed it (`late_events`).
+//! the loss of a home node that was sending them, or of a session's first presence. The id of such an event
+//! follows from its item, so no session gets it twice, unless an outdated one has followed it (`late_events`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -65,6 +65,8 @@ enum Cause<'a> {
     /// This node has gone. Only the last events of the pubsub nodes can be missing that it was home to
     /// among any of these members.
     Loss(NodeId, &'a [Arc<ClusterMembers>]),
+    /// A session was adopted without its presence, so any event since its login can be missing.
+    LostPresence,
 }
 
 /// The members of the cluster in the last [`UNSENT_MICROS`], each with the time from which they count. A
@@ -129,6 +131,20 @@ pub(super) async fn after_separation(router: &Router, separation: &Separation) -
     // the events of older nodes have other ids
     router.modules.cluster.members().version() < Protocol::V5
         || deliver(router, &separation.sessions, separation.period, cause).await.is_ok()
+}
+
+/// Implements `DomainService::first_presence_repeated`.
+pub(super) async fn after_lost_presence(router: &Router, session: Arc<BoundSession>) {
+    let modules = &router.modules;
+    if modules.cluster.members().version() < Protocol::V5 {
+        return;
+    }
+    router.resumption.wait_until_settled(session.number).await;
+    // all home nodes send later events to the session
+    modules.cluster.barrier().await;
+    let _ = timeout(DISK_TIME_MAX, modules.durable.flush()).await;
+    let period = Period { first: 0, last: u64::MAX };
+    deliver_patiently(router, &[session], period, Cause::LostPresence).await;
 }
 
 /// Starts to deliver what the members that are gone `now` have left undelivered.
@@ -299,7 +315,7 @@ fn write(
     let first = match cause {
         // A known event says nothing of the earlier ones: it may have come from the next home node, or
         // straight to a successor. But the session forgets ids in their order.
-        Cause::Loss(..) => {
+        Cause::Loss(..) | Cause::LostPresence => {
             let now = router.modules.durable.cluster_time_micros();
             let may_be_forgotten = |event: &PastEvent| {
                 let age = Duration::from_micros(now.saturating_sub(event.time));

@@ -39,8 +39,9 @@ use jabiru_router::envelope::EnvelopeCommand;
 use jabiru_router::extension::{Modules, RouterHandle, Separation};
 use jabiru_router::route_context::RouteContext;
 use jabiru_session_manager::dedup::DedupId;
+use jabiru_session_manager::session::BoundSession;
 use jabiru_util::account_queues::AccountQueues;
-use jabiru_util::supervision::spawn_critical;
+use jabiru_util::supervision::{spawn, spawn_critical};
 use jabiru_xmpp::jid::{Domain, Jid};
 use jabiru_xmpp::stanza::Stanza;
 use parking_lot::Mutex;
@@ -225,6 +226,14 @@ impl DomainService for Pubsub {
             let Some(router) = self.router() else { return false };
             missed_events::after_separation(&router, separation).await
         })
+    }
+
+    fn first_presence_repeated(&self, session: &BoundSession) {
+        if let Some(router) = self.router()
+            && let Some(session) = router.modules.sessions.local(session.number)
+        {
+            spawn(async move { missed_events::after_lost_presence(&router, session).await });
+        }
     }
 
     fn receive_for_adopted(&self, content: &Bytes, _: DedupId, adopted: Adopted<'_>) {

@@ -176,6 +176,9 @@ impl Presence {
         }
         if starts_receiving {
             self.router.offline.fetch(session, None);
+            if is_first && is_resent {
+                self.router.services().for_each(|service| service.first_presence_repeated(session));
+            }
         }
         drop(hold);
     }

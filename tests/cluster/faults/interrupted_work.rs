@@ -443,6 +443,42 @@ fn event_outlives_a_node_that_has_confirmed_its_item_just_when_it_was_left_alone
     expect(&mut phone, "<entry ");
 }
 
+/// The copy of the session lacks its presence, so the adopted session is unavailable when the item comes.
+#[test]
+fn event_reaches_a_session_whose_first_presence_was_lost_with_its_node() {
+    simulated!();
+    const SERVICE: &str = "pubsub.localhost";
+    let (network, mut nodes, [home, lost, other]) = start(ROMEO, "");
+    nodes.list[home].jabiru(&["pubsub", "add", SERVICE, "news"], "");
+    let owner = ["pubsub", "affiliate", SERVICE, "news", "juliet@localhost", "owner"];
+    nodes.list[home].jabiru(&owner, "");
+    let mut juliet = juliet(&nodes, home);
+    let mut raw = Raw::direct(&nodes.list[lost]);
+    raw.bind("romeo", "r0m30", "phone");
+    raw.send(format!("<enable xmlns='{SM}' resume='true'/>").as_bytes());
+    let id = attribute(&raw.read_until("/>"), " id");
+    let mut phone = ResumableClient { raw, id, handled: 0, received: String::new() };
+    let subscribe = format!("<subscribe node='news' jid='{ROMEO}'/>");
+    phone.raw.send(pubsub_set("follow", SERVICE, &subscribe).as_bytes());
+    expect(&mut phone, "id='follow'");
+    sleep(GAP);
+
+    network.cut(lost, home);
+    phone.raw.send(STATUS.as_bytes());
+    sleep(GAP);
+    nodes.list[lost].lose_power();
+    wait_for("it is adopted", || nodes.list[home].log().contains("adopted sessions"));
+    sleep(4 * GAP);
+    let item = "<publish node='news'><item id='1'><entry xmlns='urn:example'/></item></publish>";
+    juliet.send(pubsub_set("item", SERVICE, item).as_bytes());
+    juliet.read_until("id='item'");
+    sleep(GAP);
+    let answer = phone.resume(&nodes, other);
+    assert!(answer.starts_with("<resumed"), "{answer}");
+    phone.raw.send(STATUS.as_bytes());
+    expect(&mut phone, "<entry ");
+}
+
 /// The first event is lost on its way to the former session, and the second goes to the successor.
 #[test]
 fn event_outlives_its_home_node_although_a_moved_session_has_a_later_one() {
