@@ -7,8 +7,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use jabiru_cluster::hash::stable_hash;
-use jabiru_cluster::members::ClusterMembers;
+use jabiru_cluster::members::{ClusterMember, ClusterMembers};
 use jabiru_cluster::node::{NodeId, NodeState};
+use jabiru_cluster::peer::DepartureCause;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_router::Router;
@@ -153,14 +154,20 @@ pub(super) fn after_losses(router: &Arc<Router>, now: &Arc<ClusterMembers>) {
     let Some(before) = earlier.last() else { return };
     let last = router.modules.durable.cluster_time_micros();
     let period = Period { first: last.saturating_sub(UNSENT_MICROS), last };
-    let gone =
-        before.others().filter(|it| !now.contains(it.node.id) && it.state != NodeState::Leaving);
+    let gone = before.others().filter(|it| !now.contains(it.node.id) && !has_left(router, it));
     for lost in gone.map(|it| it.node.id).filter(|_| before.version() >= Protocol::V5) {
         let router = Arc::clone(router);
         let earlier = earlier.clone();
         let pass = Pubsub::of(&router.modules).loss_passes.subscribe();
         spawn(async move { after_loss(&router, (lost, earlier.as_slice()), period, pass).await });
     }
+}
+
+/// Whether a member that is gone has finished its work. One that was still leaving may have been killed.
+fn has_left(router: &Router, member: &ClusterMember) -> bool {
+    let orderly = [DepartureCause::Stopped, DepartureCause::Removed].map(|it| it.to_string());
+    let loss = router.modules.cluster.history.last_loss(member.node.name.as_str());
+    member.state == NodeState::Leaving && loss.is_none_or(|(_, cause)| orderly.contains(&cause))
 }
 
 pub(super) fn serve(router: &Arc<Router>) {

@@ -479,10 +479,24 @@ fn event_reaches_a_session_whose_first_presence_was_lost_with_its_node() {
     expect(&mut phone, "<entry ");
 }
 
-/// The first event is lost on its way to the former session, and the second goes to the successor.
 #[test]
 fn event_outlives_its_home_node_although_a_moved_session_has_a_later_one() {
     simulated!();
+    lose_home_node_with_an_event(Node::kill);
+}
+
+#[test]
+fn event_outlives_a_home_node_that_is_killed_while_it_stops() {
+    simulated!();
+    lose_home_node_with_an_event(|node| {
+        node.signal("-TERM");
+        sleep(GAP / 3);
+        node.kill();
+    });
+}
+
+/// The first event is lost on its way to the former session, and the second goes to the successor.
+fn lose_home_node_with_an_event(lose: fn(&mut Node)) {
     const SERVICE: &str = "pubsub.localhost";
     // the account's home node has the copy of the session, so the move needs no cut link
     let (network, mut nodes, [next, lost, former]) = start(ROMEO, "");
@@ -520,7 +534,7 @@ fn event_outlives_its_home_node_although_a_moved_session_has_a_later_one() {
     sleep(GAP);
     let events = [former, next].map(|at| nodes.list[at].metric("jabiru_pubsub_events_total"));
     assert_eq!(events, [1.0; 2], "only the early event and the second one have arrived");
-    nodes.list[lost].kill();
+    lose(&mut nodes.list[lost]);
     expect(&mut phone, "second item");
     expect(&mut phone, "first item");
 }
