@@ -340,12 +340,16 @@ fn check_move_during_a_long_fetch(prepare: fn(&Node)) {
     sleep(HOP);
     send_numbered(&mut juliet, &format!("{ROMEO}/phone"), STORED + 1);
     prepare(&nodes.list[own]);
-    // it may have to log in again instead
-    if phone.resume(&nodes, home).starts_with("<resumed") {
-        phone.read_until(&format!("word {STORED}."));
-        phone.read_until(&format!("word {}.", STORED + 1));
-        assert_eq!(message_numbers(&phone.received), Vec::from_iter(1..=STORED + 1));
+    if !phone.resume(&nodes, home).starts_with("<resumed") {
+        let bind =
+            "<bind xmlns='urn:ietf:params:xml:ns:xmpp-bind'><resource>phone</resource></bind>";
+        phone.raw.send(format!("<iq type='set' id='b'>{bind}</iq>").as_bytes());
+        phone.read_until("</iq>");
+        phone.raw.send(b"<presence/>");
     }
+    phone.read_until(&format!("word {STORED}."));
+    phone.read_until(&format!("word {}.", STORED + 1));
+    assert_eq!(message_numbers(&phone.received), Vec::from_iter(1..=STORED + 1));
 }
 
 /// The desk cannot be resumed, and acknowledges nothing. It is at the phone's node, or at the sender's.
