@@ -100,29 +100,28 @@ impl Recipient {
         }
     }
 
-    fn lacks_history(&self, owner: &BareJid, page: &PeriodPage) -> bool {
-        page.messages.iter().any(|one| one.micros < self.login && self.lacks(owner, one))
-    }
-
     /// Lets a query that is under way bring the messages from before the login.
     async fn wait_for_queries(&self, account: &BareJid, page: &PeriodPage) {
-        if self.lacks_history(account, page) {
+        if page.messages.iter().any(|one| one.micros < self.login && self.lacks(account, one)) {
             let _ = timeout(QUERY_TIME_MAX, self.session.wait_for_changes()).await;
         }
     }
 
-    /// Whether the messages of `room` from before the login are left to a later query, because the client
-    /// has not asked for them and they may follow later ones.
-    async fn is_past_history(&self, router: &Router, room: &BareJid, page: &PeriodPage) -> bool {
-        if !room_history::is_declined(&self.session, room.as_str())
-            || !self.lacks_history(room, page)
-        {
-            return false;
-        }
-        // the period may have ended before the login
-        let request = (room.clone(), Period { first: self.login, last: u64::MAX });
-        let Ok(Some(later)) = read_at_home(router, &request).await else { return true };
-        later.page.rest.is_some() || later.page.messages.iter().any(|one| !self.lacks(room, one))
+    /// The time from which the messages of `room` are due. Those from before the entry are left to a later
+    /// query if the client has not asked for them and they may follow later ones.
+    async fn due_since(&self, router: &Router, room: &BareJid, page: &PeriodPage) -> u64 {
+        let oldest =
+            page.messages.iter().filter(|one| self.lacks(room, one)).map(|one| one.micros).min();
+        let Some(oldest) = oldest else { return 0 };
+        let life = self.login..=router.modules.durable.cluster_time_micros();
+        let entry = room_history::declined_until(&self.session, room.as_str(), life);
+        let Some(entry) = entry.filter(|entry| oldest < *entry) else { return 0 };
+        // the period may have ended before the entry
+        let request = (room.clone(), Period { first: oldest.max(self.login), last: u64::MAX });
+        let Ok(Some(later)) = read_at_home(router, &request).await else { return entry };
+        let has_later = later.page.rest.is_some()
+            || later.page.messages.iter().any(|one| !self.lacks(room, one));
+        if has_later { entry } else { 0 }
     }
 
     /// Waits until the client has read enough of its missed messages. Ends the session, and returns
@@ -265,8 +264,8 @@ pub(super) async fn deliver(
             } else if occupants.binary_search(session.jid.as_jid()).is_err() {
                 continue;
             }
-            let is_past = !is_account && recipient.is_past_history(router, owner, &page).await;
-            let first = if is_past { recipient.login } else { 0 };
+            let first =
+                if is_account { 0 } else { recipient.due_since(router, owner, &page).await };
             let is_due = |one: &PeriodMessage| one.micros >= first && recipient.lacks(owner, one);
             if !page.messages.iter().any(is_due) {
                 continue;

@@ -203,7 +203,8 @@ impl CatchUp {
         if let Some(to) = &stanza.to
             && self.modules.muc_domains.contains(to.domain())
         {
-            room_history::note(session, to.bare_str(), stanza);
+            let now_millis = self.modules.durable.cluster_time_millis();
+            room_history::note(session, to.bare_str(), stanza, now_millis);
         }
     }
 

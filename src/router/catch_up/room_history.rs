@@ -1,6 +1,8 @@
 //! Whether a client wants the messages of a room from before its entry. A session notes that among its
 //! deduplication ids, which follow its stream to other nodes. If it has forgotten them, it wants all.
 
+use std::ops::RangeInclusive;
+
 use jabiru_session_manager::dedup::{DedupId, fetched_id};
 use jabiru_session_manager::session::BoundSession;
 use jabiru_xmpp::kind::{IqType, Kind, PresenceType};
@@ -17,6 +19,12 @@ fn wanted_id(room: &str) -> DedupId {
     fetched_id(room.as_bytes(), 2)
 }
 
+/// Converts the cluster time of an entry without history, in milliseconds, to its id, and back. Other ids
+/// give random numbers of 64 bits, which do not fall into the life of a session.
+fn entry_mask(room: &str) -> u64 {
+    fetched_id(room.as_bytes(), 3)
+}
+
 /// Whether a stanza for a room asks for earlier messages. `None` unless it is an entry or a query.
 fn asks_for_history(stanza: &Stanza) -> Option<bool> {
     match stanza.kind {
@@ -31,19 +39,37 @@ fn asks_for_history(stanza: &Stanza) -> Option<bool> {
     }
 }
 
-/// Notes what the client of `session` has sent to `room`.
-pub(super) fn note(session: &BoundSession, room: &str, stanza: &Stanza) {
+/// Notes what the client of `session` has sent to `room`. To be called before the stanza is routed.
+pub(super) fn note(session: &BoundSession, room: &str, stanza: &Stanza, now_millis: u64) {
     let Some(is_wanted) = asks_for_history(stanza) else { return };
     // ids are forgotten in their order, and the one that declines must not be left alone
     if is_wanted {
         session.note_seen(wanted_id(room));
     } else if !session.dedup_window().contains(wanted_id(room)) {
         session.note_seen(declined_id(room));
+        // the messages since its first entry are still owed to a client that repeats it
+        let has_entered =
+            session.sent_presence().directed_to.iter().any(|to| to.bare_str() == room);
+        if !has_entered && !session.is_resending() {
+            session.note_seen(entry_mask(room) ^ now_millis);
+        }
     }
 }
 
-/// Whether the client has entered `room` without history, and has not queried its archive yet.
-pub(super) fn is_declined(session: &BoundSession, room: &str) -> bool {
+/// When the client has asked to enter `room` without history, unless it has also asked for earlier messages.
+/// `life` is from its login until now, and its start stands in for an unknown time. All are in microseconds
+/// of cluster time.
+pub(super) fn declined_until(
+    session: &BoundSession,
+    room: &str,
+    life: RangeInclusive<u64>,
+) -> Option<u64> {
     let known = session.dedup_window();
-    known.contains(declined_id(room)) && !known.contains(wanted_id(room))
+    if !known.contains(declined_id(room)) || known.contains(wanted_id(room)) {
+        return None;
+    }
+    let mask = entry_mask(room);
+    let times = known.dedup_ids().into_iter().map(|id| (id ^ mask).saturating_mul(1_000));
+    let entry = times.filter(|micros| life.contains(micros)).max();
+    Some(entry.unwrap_or(*life.start()))
 }

@@ -1,7 +1,8 @@
 //! The order and the stamps of messages that a session gets late. The last of three nodes is cut off.
 
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
+use jabiru::xmpp::date::utc_millis;
 use jabiru_simulator::{disk, network, seed, simulated};
 use tokio::time::sleep;
 
@@ -298,13 +299,8 @@ fn message_that_a_slow_link_has_delayed_is_stamped() {
 
 /// Ann at the first node and Bob at the last, in a persistent room that the first two nodes have.
 fn enter_room_of_two_nodes(site: &Site) -> [Client; 2] {
-    let rooms = &site.rooms[2..];
-    let mut ann = site.enter_with("", "ann", 0, rooms);
-    let field = "<field var='muc#roomconfig_persistentroom'><value>1</value></field>";
-    let form = format!("<x xmlns='jabber:x:data' type='submit'>{field}</x>");
-    let owner = "http://jabber.org/protocol/muc#owner";
-    ann.ask(&rooms[0], "set", &format!("<query xmlns='{owner}'>{form}</query>"));
-    let mut bob = site.enter_with("", "bob", 2, rooms);
+    let ann = found_room_of_two_nodes(site);
+    let mut bob = site.enter_with("", "bob", 2, &site.rooms[2..]);
     bob.ask("bob@localhost", "set", "<query xmlns='urn:xmpp:mam:2'/>");
     site.nodes.wait_until_all_agree();
     [ann, bob]
@@ -474,48 +470,130 @@ fn new_session_catches_up_on_a_room_message_that_the_replaced_one_has_left() {
     });
 }
 
+/// Ann at the first node, in a persistent room that the first two nodes have.
+fn found_room_of_two_nodes(site: &Site) -> Client {
+    let rooms = &site.rooms[2..];
+    let mut ann = site.enter_with("", "ann", 0, rooms);
+    let field = "<field var='muc#roomconfig_persistentroom'><value>1</value></field>";
+    let form = format!("<x xmlns='jabber:x:data' type='submit'>{field}</x>");
+    let owner = "http://jabber.org/protocol/muc#owner";
+    ann.ask(&rooms[0], "set", &format!("<query xmlns='{owner}'>{form}</query>"));
+    ann
+}
+
+/// Bob at the first node. He has queried his own archive, so a round serves him from that of a room.
+fn reader_of_archives(site: &Site) -> Client {
+    let mut bob = online(site, "bob", 0, true);
+    bob.ask("bob@localhost", "set", "<query xmlns='urn:xmpp:mam:2'/>");
+    bob
+}
+
+async fn enter_without_history(site: &Site, bob: &mut Client) {
+    // the times of a login and an entry are rounded
+    sleep(Duration::from_millis(100)).await;
+    let room = &site.rooms[2];
+    let entry = "<x xmlns='http://jabber.org/protocol/muc'><history maxstanzas='0'/></x>";
+    bob.raw.send(format!("<presence to='{room}/bob'>{entry}</presence>").as_bytes());
+    bob.received += &bob.raw.read_until("<subject");
+}
+
+fn say_and_hear(site: &Site, client: &mut Client, number: usize) {
+    say_in_that_room(site, client, number);
+    client.wait_for(&format!("word {number}."));
+}
+
+fn heal_and_catch_up(site: &Site) {
+    let rounds = || {
+        let nodes = site.nodes.list.iter();
+        nodes.map(|node| node.log().matches("sessions have caught up").count()).sum::<usize>()
+    };
+    let before = rounds();
+    site.heal();
+    wait_for("the round has ended", || rounds() > before);
+}
+
 /// With the odd seed, the client has made a query that did not bring the message, so the round owes it.
 #[test]
 fn declined_history_of_a_room_follows_a_later_message_only_after_a_query() {
     simulated!(0..2);
     run_alone(async {
         let site = Site::start();
-        let rooms = &site.rooms[2..];
-        let room = &rooms[0];
-        let muc = "http://jabber.org/protocol/muc";
-        let mut ann = site.enter_with("", "ann", 0, rooms);
-        let field = "<field var='muc#roomconfig_persistentroom'><value>1</value></field>";
-        let form = format!("<x xmlns='jabber:x:data' type='submit'>{field}</x>");
-        ann.ask(room, "set", &format!("<query xmlns='{muc}#owner'>{form}</query>"));
+        let mut ann = found_room_of_two_nodes(&site);
         let _cyd = online(&site, "cyd", 2, false);
         site.cut_off();
-        say_in_that_room(&site, &mut ann, 1);
-        ann.wait_for("word 1.");
+        say_and_hear(&site, &mut ann, 1);
         // the time of a login is rounded
         sleep(Duration::from_millis(100)).await;
-        let mut bob = online(&site, "bob", 0, true);
-        bob.ask("bob@localhost", "set", "<query xmlns='urn:xmpp:mam:2'/>");
-        let entry = format!("<x xmlns='{muc}'><history maxstanzas='0'/></x>");
-        bob.raw.send(format!("<presence to='{room}/bob'>{entry}</presence>").as_bytes());
-        bob.wait_for("<subject");
+        let mut bob = reader_of_archives(&site);
+        enter_without_history(&site, &mut bob).await;
+        let entered = SystemTime::now();
         say_in_that_room(&site, &mut ann, 2);
         bob.wait_for("word 2.");
         let has_queried = seed() % 2 == 1;
         if has_queried {
             let set = "<set xmlns='http://jabber.org/protocol/rsm'><max>0</max></set>";
-            bob.ask(room, "set", &format!("<query xmlns='urn:xmpp:mam:2'>{set}</query>"));
+            bob.ask(&site.rooms[2], "set", &format!("<query xmlns='urn:xmpp:mam:2'>{set}</query>"));
         }
-        let rounds = || {
-            let nodes = site.nodes.list.iter();
-            nodes.map(|node| node.log().matches("sessions have caught up").count()).sum::<usize>()
-        };
-        let before = rounds();
-        site.heal();
-        wait_for("the round has ended", || rounds() > before);
+        heal_and_catch_up(&site);
         say_in_that_room(&site, &mut ann, 3);
         bob.wait_for("word 3.");
         let expected = if has_queried { vec![2, 1, 3] } else { vec![2, 3] };
         assert_eq!(message_numbers(&bob.received), expected);
+        if let Some((_, rest)) = bob.received.split_once("word 1.") {
+            let (late, _) = rest.split_once("</message>").expect("its end");
+            let (_, stamp) = late.split_once(" stamp='").expect("a stamp");
+            assert!(stamp < utc_millis(entered).as_str(), "the device cannot sort it: {late}");
+        }
+    });
+}
+
+/// With the odd seed, the client has been in the room before, and has left it.
+#[test]
+fn room_message_from_between_a_login_and_an_entry_does_not_follow_a_later_one() {
+    simulated!(0..2);
+    run_alone(async {
+        let site = Site::start();
+        let mut ann = found_room_of_two_nodes(&site);
+        let _cyd = online(&site, "cyd", 2, false);
+        site.cut_off();
+        let mut bob = reader_of_archives(&site);
+        if seed() % 2 == 1 {
+            enter_without_history(&site, &mut bob).await;
+            let exit = format!("<presence to='{}/bob' type='unavailable'/>", site.rooms[2]);
+            bob.raw.send(exit.as_bytes());
+            bob.wait_for("type='unavailable'");
+        }
+        // the time of a login is rounded
+        sleep(Duration::from_millis(100)).await;
+        say_and_hear(&site, &mut ann, 1);
+        enter_without_history(&site, &mut bob).await;
+        say_in_that_room(&site, &mut ann, 2);
+        bob.wait_for("word 2.");
+        heal_and_catch_up(&site);
+        say_in_that_room(&site, &mut ann, 3);
+        bob.wait_for("word 3.");
+        assert_eq!(message_numbers(&bob.received), [2, 3]);
+    });
+}
+
+#[test]
+fn occupant_that_repeats_its_entry_without_history_gets_what_it_has_missed_since_the_first() {
+    simulated!();
+    run_alone(async {
+        let site = Site::start();
+        let mut ann = found_room_of_two_nodes(&site);
+        let mut cyd = site.enter_with("", "cyd", 2, &site.rooms[2..]);
+        let mut bob = reader_of_archives(&site);
+        enter_without_history(&site, &mut bob).await;
+        site.cut_off();
+        say_and_hear(&site, &mut cyd, 1);
+        enter_without_history(&site, &mut bob).await;
+        say_in_that_room(&site, &mut ann, 2);
+        bob.wait_for("word 2.");
+        heal_and_catch_up(&site);
+        say_in_that_room(&site, &mut ann, 3);
+        bob.wait_for("word 3.");
+        assert_eq!(message_numbers(&bob.received), [2, 1, 3]);
     });
 }
 
