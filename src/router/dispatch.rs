@@ -502,6 +502,7 @@ impl Router {
     /// Routes a serialised stanza again, unless it was meant for one session only: a carbon copy
     /// (XEP-0280), of which the other sessions have their own, or a result of an archive query.
     fn reroute_unless_own_copy(&self, bytes: Bytes, context: RouteContext) {
+        let context = RouteContext { has_missed_session: true, ..context };
         self.parse_for_routing(bytes, context, |stanza, context| {
             match is_from_own_account(&stanza) || is_query_result(&stanza) {
                 true => {

@@ -67,7 +67,8 @@ impl Router {
                 });
             }
             EnvelopeCommand::HomeNode { time, is_repeated } => {
-                let context = RouteContext { time, is_repeated, ..context };
+                let context =
+                    RouteContext { time, is_repeated, has_missed_session: true, ..context };
                 self.parse_for_routing(stanza, context, |stanza, context| {
                     match sleepers::must_pass_store(self, &stanza) {
                         true => self.offline.store_or_return(stanza, context),

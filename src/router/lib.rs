@@ -421,7 +421,9 @@ impl Router {
         let mut plan = delivery::plan(stanza.kind, to.resource(), &candidates);
         let is_for_sleepers = is_message
             && matches!(&plan, DeliveryPlan::Sessions(chosen) if needs_mailbox(&stanza, chosen, &entries));
-        if is_for_sleepers && !self.offline.are_queues_complete() {
+        let would_pass_stored = context.has_missed_session
+            && matches!(&plan, DeliveryPlan::Sessions(chosen) if self.offline.would_pass_stored(&stanza, chosen, &entries));
+        if would_pass_stored || (is_for_sleepers && !self.offline.are_queues_complete()) {
             plan = DeliveryPlan::HomeNode;
         }
         if matches!(plan, DeliveryPlan::Sessions(_) | DeliveryPlan::HomeNode) {

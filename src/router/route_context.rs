@@ -47,6 +47,9 @@ pub struct RouteContext {
     pub receipt: Transit,
     /// Whether the message is in the queues of sleeping sessions, and only has to reach the mailbox.
     pub is_queued: bool,
+    /// Whether the session that was to get the stanza has ended, or another node has found none. A
+    /// message may then go to the mailbox although a new session has its address.
+    pub has_missed_session: bool,
 }
 
 impl RouteContext {

@@ -17,18 +17,21 @@ use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
 use jabiru_session_manager::offline::{dedup_id_of, time_in};
 use jabiru_session_manager::offline_delivery::{OfflinePage, OfflinePageRequest};
+use jabiru_session_manager::offline_rules::{OfflineDecision, decide_offline};
 use jabiru_session_manager::session::{
     BoundSession, CONTINUED, DISCONNECTED, MessageHold, SessionNumber, SessionRef,
     SessionWriteError,
 };
+use jabiru_session_manager::sessions::SessionEntries;
 use jabiru_store::owner_of;
 use jabiru_util::supervision::{catch_panic, fault, spawn};
 use jabiru_util::{debug, warn};
 use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::stanza::Stanza;
 use tokio::sync::{mpsc, oneshot};
 
 use super::OfflineMessages;
-use super::queues::accepts_messages;
+use super::queues::{accepts_messages, are_all_disconnected};
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
 use crate::session_ref;
 
@@ -116,6 +119,29 @@ impl OfflineMessages {
         home == self.router.me()
     }
 
+    fn knows_mailbox(&self, account: &BareJid) -> bool {
+        self.modules.offline.mailboxes.is_kept_here(account.as_str())
+            || self.is_home_node_of(account)
+    }
+
+    /// Whether the `chosen` one of an account's sessions would get `message` before the stored ones,
+    /// which wait for its first presence. Also `true` if only the home node can tell.
+    pub(crate) fn would_pass_stored(
+        &self,
+        message: &Stanza,
+        chosen: &[usize],
+        entries: &SessionEntries,
+    ) -> bool {
+        let mut chosen = chosen.iter().filter_map(|index| entries.get(*index));
+        let may_pass = chosen
+            .any(|entry| entry.row.priority.is_none() && entry.row.flags & CONTINUED == 0)
+            && are_all_disconnected(entries)
+            && decide_offline(message) == OfflineDecision::Store;
+        let Some(to) = message.to.as_ref().filter(|_| may_pass) else { return false };
+        !self.knows_mailbox(&to.bare())
+            || self.modules.offline.mailboxes.has_any(to.bare_str()).unwrap_or(false)
+    }
+
     /// Offers the mailbox, which may have messages that no session has, to one connected session and to
     /// all sleeping ones.
     pub(crate) fn request_fetch(&self, account: &BareJid) {
@@ -138,12 +164,11 @@ impl OfflineMessages {
         if chosen.is_empty() {
             return;
         }
-        let mailboxes = &self.modules.offline.mailboxes;
-        if !mailboxes.is_kept_here(account.as_str()) && !self.is_home_node_of(account) {
+        if !self.knows_mailbox(account) {
             let home = self.router.home_node_of(account);
             return self.modules.cluster.send_notice(OFFER, home, &account.as_str().into());
         }
-        if !mailboxes.has_any(account.as_str()).unwrap_or(true) {
+        if !self.modules.offline.mailboxes.has_any(account.as_str()).unwrap_or(true) {
             return;
         }
         for to in chosen {

@@ -15,7 +15,7 @@ use crate::failed_writes::{acknowledged, with_acks};
 use crate::support::crowds::{enter_room, open_room, room_message};
 use crate::support::raw::Raw;
 use crate::support::resumption::{
-    ResumableClient, SM, attribute, juliet, message_numbers, send_numbered,
+    ResumableClient, SM, attribute, juliet, message_numbers, send_numbered, stanzas,
 };
 use crate::support::{Node, Nodes, wait_for};
 
@@ -266,15 +266,22 @@ fn check_copy_has_acknowledged_message(to: &str, kind: &str, content: &str, has_
 #[test]
 fn new_message_does_not_pass_stored_ones_if_the_client_moves_during_a_long_fetch() {
     simulated!();
-    check_move_during_a_long_fetch(|_| {});
+    check_move_during_a_long_fetch(|_| {}, false);
+}
+
+#[test]
+fn new_message_does_not_pass_stored_ones_if_the_client_logs_in_anew_during_a_long_fetch() {
+    simulated!(0..2);
+    check_move_during_a_long_fetch(|_| {}, true);
 }
 
 #[test]
 fn new_message_does_not_pass_stored_ones_if_the_node_drains_during_a_long_fetch() {
-    simulated!();
-    check_move_during_a_long_fetch(|node| {
+    simulated!(0..2);
+    let drain = |node: &Node| {
         run_command(node, &["drain", "--deadline", "0s"]);
-    });
+    };
+    check_move_during_a_long_fetch(drain, seed() % 2 == 1);
 }
 
 const NOTE: &str = "<note xmlns='urn:example:note'/>";
@@ -301,8 +308,9 @@ fn acknowledged_message_is_in_the_copy_beside_a_session_without_one() {
 }
 
 /// Each stored message fills a page, and each page takes a round trip of a slow link. Long before the last
-/// one, `prepare` gets the client's node, and then the client asks for its stream.
-fn check_move_during_a_long_fetch(prepare: fn(&Node)) {
+/// one, `prepare` gets the client's node, and then the client asks for its stream. If that is refused, it binds
+/// a new session. With `reconnects`, it does so on a new connection, and with stream management.
+fn check_move_during_a_long_fetch(prepare: fn(&Node), reconnects: bool) {
     const STORED: usize = 18;
     let hosts = TestNetwork::build(2);
     let mut nodes = Nodes::prepare_at(hosts.placements(), "");
@@ -341,15 +349,92 @@ fn check_move_during_a_long_fetch(prepare: fn(&Node)) {
     send_numbered(&mut juliet, &format!("{ROMEO}/phone"), STORED + 1);
     prepare(&nodes.list[own]);
     if !phone.resume(&nodes, home).starts_with("<resumed") {
-        let bind =
-            "<bind xmlns='urn:ietf:params:xml:ns:xmpp-bind'><resource>phone</resource></bind>";
-        phone.raw.send(format!("<iq type='set' id='b'>{bind}</iq>").as_bytes());
+        if reconnects {
+            let mut phone = NewLogin::at(&nodes.list[home]);
+            phone.raw.send(b"<presence/>");
+            assert_eq!(phone.read_messages(STORED + 1), Vec::from_iter(1..=STORED + 1));
+            return;
+        }
+        phone.raw.send(BIND_PHONE);
         phone.read_until("</iq>");
         phone.raw.send(b"<presence/>");
     }
     phone.read_until(&format!("word {STORED}."));
     phone.read_until(&format!("word {}.", STORED + 1));
     assert_eq!(message_numbers(&phone.received), Vec::from_iter(1..=STORED + 1));
+}
+
+const BIND_PHONE: &[u8] = b"<iq type='set' id='b'>\
+    <bind xmlns='urn:ietf:params:xml:ns:xmpp-bind'><resource>phone</resource></bind></iq>";
+
+/// A new session of the phone with stream management. It keeps all that arrives, also before its presence.
+struct NewLogin {
+    raw: Raw,
+    received: String,
+    /// The length of the part of `received` whose requests for an acknowledgement are answered.
+    answered_len: usize,
+}
+
+impl NewLogin {
+    fn at(node: &Node) -> Self {
+        let mut raw = Raw::direct(node);
+        raw.authenticate("romeo", "r0m30");
+        raw.send(BIND_PHONE);
+        let received = raw.read_until("</iq>");
+        raw.send(format!("<enable xmlns='{SM}' resume='true'/>").as_bytes());
+        let received = raw.read_more_until(received, "<enabled");
+        Self { raw, received, answered_len: 0 }
+    }
+
+    /// Reads and acknowledges until `count` messages have arrived. Returns the numbers of all.
+    fn read_messages(&mut self, count: usize) -> Vec<usize> {
+        let request = format!("<r xmlns='{SM}'/>");
+        while message_numbers(&self.received).len() < count {
+            let rest = self.received.split_off(self.answered_len);
+            let rest = self.raw.read_more_until(rest, &request);
+            self.answered_len += rest.find(&request).expect("the stream goes on") + request.len();
+            self.received += &rest;
+            let enabled = self.received.find("<enabled").expect("it was read");
+            let handled = stanzas(&self.received[enabled..self.answered_len]);
+            self.raw.send(format!("<a xmlns='{SM}' h='{handled}'/>").as_bytes());
+        }
+        message_numbers(&self.received)
+    }
+}
+
+/// The phone gets `stored` messages from its mailbox and a further one, and acknowledges none. Then it logs in
+/// anew, and sends no presence yet. The seed chooses its first node, which may not keep the mailbox.
+fn replace_silent_session(nodes: &Nodes, places: [usize; 4], stored: usize) -> (NewLogin, Raw) {
+    let mut juliet = with_acks(juliet(nodes, places[0]));
+    (1..=stored).for_each(|number| send_numbered(&mut juliet, ROMEO, number));
+    wait_for("the messages are stored", || acknowledged(&mut juliet) == stored.to_string());
+    let mut former = ResumableClient::online(nodes, places[seed() as usize % 4], "phone");
+    send_numbered(&mut juliet, &format!("{ROMEO}/phone"), stored + 1);
+    former.read_until(&format!("word {}.", stored + 1));
+    let phone = NewLogin::at(&nodes.list[places[1]]);
+    former.raw.read_until_closed();
+    (phone, juliet)
+}
+
+#[test]
+fn message_of_a_replaced_session_does_not_pass_its_stored_ones() {
+    simulated!(0..4);
+    let (_hosts, nodes, places) = start_four();
+    let (mut phone, mut juliet) = replace_silent_session(&nodes, places, 2);
+    // as long as a client may take to ask for its roster
+    sleep(GAP);
+    phone.raw.send(b"<presence/>");
+    phone.read_messages(3);
+    send_numbered(&mut juliet, ROMEO, 4);
+    assert_eq!(phone.read_messages(4), [1, 2, 3, 4]);
+}
+
+#[test]
+fn message_of_a_replaced_session_waits_for_no_presence_if_none_is_stored() {
+    simulated!(0..4);
+    let (_hosts, nodes, places) = start_four();
+    let (mut phone, _juliet) = replace_silent_session(&nodes, places, 0);
+    assert_eq!(message_numbers(&phone.raw.read_more_until(phone.received, "word 1.")), [1]);
 }
 
 /// The desk cannot be resumed, and acknowledges nothing. It is at the phone's node, or at the sender's.
