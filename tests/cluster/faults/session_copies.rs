@@ -569,6 +569,45 @@ fn stream_outlives_both_nodes_of_a_handover_after_its_client_has_written_to_the_
     assert_eq!(message_numbers(&phone.received), Vec::from_iter(1..=last));
 }
 
+/// The second session has its first presence, and has fetched nothing. The backup node adopts the first one before it.
+#[test]
+fn device_shows_stored_messages_first_if_both_nodes_of_a_handover_are_lost() {
+    simulated!(0..4);
+    let is_archived = seed() < 2;
+    let hint = if is_archived { "" } else { "<no-permanent-store xmlns='urn:xmpp:hints'/>" };
+    let message = |number: usize| {
+        format!("<message to='{ROMEO}' type='chat'><body>word {number}.</body>{hint}</message>")
+    };
+    let (hosts, mut nodes, [_, first, second, other]) = start_four();
+    let mut juliet = with_acks(juliet(&nodes, other));
+    (1..=3).for_each(|number| juliet.send(message(number).as_bytes()));
+    wait_for("the messages are stored", || acknowledged(&mut juliet) == "3");
+    let NewLogin { mut raw, received, .. } = NewLogin::at(&nodes.list[first]);
+    let enabled = received[received.find("<enabled").expect("it was read")..].to_owned();
+    let id = attribute(&raw.read_more_until(enabled, "/>"), " id");
+    let mut phone = ResumableClient { raw, id, handled: 0, received: String::new() };
+    let send = |number: usize| send_result(&mut juliet, number);
+    stall_handover((&hosts, &nodes), [first, second], &mut phone, send);
+    phone.raw.read_until("<resumed");
+    phone.raw.send(b"<presence/>");
+    sleep(8 * HOP);
+    juliet.send(message(4).as_bytes());
+    for at in [first, second] {
+        sleep(GAP);
+        nodes.list[at].lose_power();
+    }
+    resume(&mut phone, &nodes, other);
+    juliet.send(message(5).as_bytes());
+    phone.read_until("word 5.");
+    let (late, _) = phone.received.split_once("<body>word 5.").expect("it was read");
+    let mut shown = Vec::from_iter(late.split("</message>").filter(|it| it.contains("<body>")));
+    if !is_archived {
+        // only their stamps put them in order; one without a stamp is shown last
+        shown.sort_by_key(|it| it.split_once(" stamp='").map_or("later", |(_, rest)| &rest[..24]));
+    }
+    assert_eq!(message_numbers(&shown.concat()), [1, 2, 3, 4]);
+}
+
 /// The first session keeps the backup node that it has got while the preferred one was away.
 #[test]
 fn messages_keep_their_order_if_two_nodes_adopt_the_sessions_of_a_handover() {
