@@ -66,9 +66,11 @@ impl EnvelopeToken {
         Arc::into_inner(observer.downcast::<S>().ok()?)
     }
 
-    /// What waits for the delivery, if it is of type `S`.
+    /// The observer or what waits for the delivery, whichever is of type `S`.
     pub fn subject<S: Any>(&self) -> Option<&S> {
-        self.0.as_ref()?.subject()?.downcast_ref()
+        let observer = self.0.as_deref()?;
+        let itself: &dyn Any = observer;
+        itself.downcast_ref::<S>().or_else(|| observer.subject()?.downcast_ref::<S>())
     }
 
     pub(super) fn has_own_limit(&self) -> bool {

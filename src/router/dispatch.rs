@@ -22,7 +22,7 @@ use jabiru_store::engine::StoreError;
 use jabiru_util::supervision::{fault, spawn};
 use jabiru_util::{debug, trace, warn};
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
-use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{IqType, Kind, MessageType};
 use jabiru_xmpp::stanza::Stanza;
 use smallvec::SmallVec;
@@ -100,17 +100,24 @@ impl Router {
         let has_local_session = owners.contains(&me);
         for owner in owners {
             if owner != me {
-                let command = EnvelopeCommand::Sessions(session_refs.clone());
-                let header =
-                    EnvelopeHeader { command, hops: context.hops + 1, dedup_id: context.dedup_id };
+                let account = stanza.to.as_ref().map_or("", Jid::bare_str);
                 let is_awaited =
                     is_message && (!context.receipt.is_empty() || context.token.is_awaited());
-                let safe_when = match &stanza.to {
-                    Some(to) if is_awaited => {
-                        self.safe_when(to.bare_str(), owner, &session_refs, &bytes)
-                    }
-                    _ => SafeWhen::Received,
+                let safe_when = if is_awaited {
+                    self.safe_when(account, owner, &session_refs)
+                } else {
+                    SafeWhen::Received
                 };
+                let needs_receipt = safe_when == SafeWhen::Mirrored
+                    && self.archive().is_on()
+                    && !self.is_safe_in_queue(account, &bytes);
+                let command = if needs_receipt {
+                    EnvelopeCommand::Unarchived(session_refs.clone())
+                } else {
+                    EnvelopeCommand::Sessions(session_refs.clone())
+                };
+                let header =
+                    EnvelopeHeader { command, hops: context.hops + 1, dedup_id: context.dedup_id };
                 let envelope_token = StanzaEnvelopeToken::with_receipt(
                     context.token.share(),
                     context.time,
@@ -130,16 +137,9 @@ impl Router {
         }
     }
 
-    /// From when `message` is safe, which goes to those of the sessions of `account` that are on `node`.
-    /// The sender waits for their copies if that node then releases it ([`Self::queue_for_client`]). A
-    /// node of 0.2.0 never does.
-    fn safe_when(
-        &self,
-        account: &str,
-        node: NodeId,
-        session_refs: &[SessionRef],
-        message: &[u8],
-    ) -> SafeWhen {
+    /// From when a message is safe, which goes to those of the sessions of `account` that are on `node`.
+    /// The sender waits for their copies, unless a node of 0.2.0 is a member, which does not report them.
+    fn safe_when(&self, account: &str, node: NodeId, session_refs: &[SessionRef]) -> SafeWhen {
         let entries = self.modules.cluster.tables().sessions.find_reachable(account);
         let has_copy = |session: &SessionRef| {
             entries.iter().any(|entry| {
@@ -150,7 +150,6 @@ impl Router {
         };
         if session_refs.iter().filter(|session| session.owner == node).any(has_copy)
             && !older_nodes::are_among(&self.modules.cluster.members())
-            && (!self.archive().is_on() || self.is_safe_in_queue(account, message))
         {
             SafeWhen::Mirrored
         } else {
@@ -256,12 +255,14 @@ impl Router {
     /// Writes a stanza to the sessions in `session_refs` that are on this node. These sessions
     /// share the stanza's delivery token. But another node does not keep a message for a session without a
     /// copy if one with a copy gets it too: its sender waits for that copy, and must not wait for a client.
+    ///
+    /// Returns `false` if one of the sessions has ended, so that the stanza may take another way.
     pub(super) fn write_to_local_sessions(
         &self,
         session_refs: &SessionRefs,
         mut bytes: Bytes,
         mut context: RouteContext,
-    ) {
+    ) -> bool {
         let me = self.me();
         let mut local =
             session_refs.iter().filter(|session_ref| session_ref.owner == me).peekable();
@@ -274,6 +275,7 @@ impl Router {
             && matches!(context.token.of_sender().duty(), Some(Duty::Ack(..)))
             && !local.clone().all(has_copy)
             && local.clone().any(has_copy);
+        let mut has_arrived = true;
         while let Some(session_ref) = local.next() {
             let item = match local.peek() {
                 _ if is_mixed && !has_copy(session_ref) => OutboxItem {
@@ -286,12 +288,13 @@ impl Router {
                     token: std::mem::take(&mut context.token),
                 },
             };
-            self.write_to_local_session(*session_ref, session_refs, item, &context);
+            has_arrived &= self.write_to_local_session(*session_ref, session_refs, item, &context);
         }
         context.token.forwarded();
+        has_arrived
     }
 
-    /// Writes a stanza to one session of this node, `session_ref`.
+    /// Writes a stanza to one session of this node, `session_ref`. Returns `false` if that has ended.
     ///
     /// The stanza may be going to several sessions, and `session_refs` lists them all. The list is
     /// needed if `session_ref` has ended: the stanza is then routed again only if no other listed
@@ -302,11 +305,12 @@ impl Router {
         session_refs: &SessionRefs,
         item: OutboxItem<DeliveryToken>,
         context: &RouteContext,
-    ) {
+    ) -> bool {
         let OutboxItem { bytes, token } = item;
         fault("write", &bytes);
         if self.is_kept_from(session_ref, &bytes) {
-            return token.returned();
+            token.returned();
+            return true;
         }
         let ends_here = token.submission().is_some_and(|one| one.waits_only_for_stores());
         let sender = ends_here.then(|| token.share());
@@ -315,8 +319,9 @@ impl Router {
             Some(session) => self.queue_for_client(&session, item, context.dedup_id),
             None => Err(SessionWriteError::SessionEnded(item)),
         };
+        let has_arrived = written.is_ok();
         if let Some(sender) = sender {
-            if written.is_ok() {
+            if has_arrived {
                 sender.note_replicated();
             }
             sender.forwarded();
@@ -346,6 +351,7 @@ impl Router {
                 self.reroute_unwritten(items);
             }
         }
+        has_arrived
     }
 
     /// Queues a stanza. The sender of a message is released when the session's backup node has it.

@@ -146,6 +146,10 @@ pub enum EnvelopeCommand {
         /// As in [`Self::Archive`].
         is_repeated: bool,
     },
+    /// Like [`Self::Sessions`], for a text that no archive has. Its envelope stays open until a client or
+    /// the mailbox has it, so the receiving node sends a receipt when the sessions' copies have it. Only
+    /// for nodes of protocol 5 or later.
+    Unarchived(SessionRefs),
 }
 
 impl EnvelopeCommand {
@@ -156,6 +160,7 @@ impl EnvelopeCommand {
         matches!(
             self,
             Self::Sessions(_)
+                | Self::Unarchived(_)
                 | Self::HomeNode { .. }
                 | Self::Mailbox { .. }
                 | Self::SenderHomeNode
@@ -241,8 +246,8 @@ pub(super) enum SafeWhen {
     /// The receiving node has it in memory. It may wait for a client before it acknowledges the envelope.
     #[default]
     Received,
-    /// The receiving node has acknowledged the envelope, because the copies of its sessions have the
-    /// message. The sender then waits for no client that gets it by another way.
+    /// The receiving node has acknowledged the envelope or sent a receipt, because the copies of its
+    /// sessions have the message. The sender then waits for no client that gets it by another way.
     Mirrored,
     /// The message goes to the offline store, and the receiving node has acknowledged the envelope.
     Processed,
@@ -453,6 +458,7 @@ mod tests {
             ("stored", EnvelopeCommand::Stored(SessionRefs::new())),
             ("mailbox", EnvelopeCommand::Mailbox { time: 7, is_repeated: true }),
             ("groupchat", EnvelopeCommand::Groupchat { time: 7, is_repeated: true }),
+            ("unarchived", EnvelopeCommand::Unarchived(SessionRefs::new())),
         ] {
             let envelope = (
                 EnvelopeHeader { command, hops: 1, dedup_id: 300 },

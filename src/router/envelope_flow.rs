@@ -22,6 +22,7 @@ pub fn flow_of(envelope: &Bytes) -> Option<u64> {
         EnvelopeCommand::Archive { party: ArchiveParty::Sender, .. } => from?,
         EnvelopeCommand::Archive { .. }
         | EnvelopeCommand::Sessions(_)
+        | EnvelopeCommand::Unarchived(_)
         | EnvelopeCommand::HomeNode { .. }
         | EnvelopeCommand::AccountQueue
         | EnvelopeCommand::Room(_)
@@ -67,6 +68,7 @@ mod tests {
         let to_romeo = r#"<message id="1" to="Romeo@im/a/b" from="juliet@im/o' to='x@y"/>"#;
         let romeo = Some(stable_hash(b"romeo@im"));
         assert_eq!(flow(sessions(), to_romeo), romeo);
+        assert_eq!(flow(EnvelopeCommand::Unarchived(Default::default()), to_romeo), romeo);
         assert_eq!(flow(archive(ArchiveParty::Recipient), to_romeo), romeo);
         assert_eq!(flow(EnvelopeCommand::AccountQueue, "<presence to='romeo@im'/>"), romeo);
         let from_romeo = "<message from='romeo@im/garden' to='juliet@im'/>";

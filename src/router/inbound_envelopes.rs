@@ -57,6 +57,9 @@ impl Router {
             EnvelopeCommand::Sessions(session_refs) => {
                 self.write_to_local_sessions(&session_refs, stanza, context);
             }
+            EnvelopeCommand::Unarchived(session_refs) => {
+                self.receipts.write_unarchived(&session_refs, stanza, context);
+            }
             EnvelopeCommand::Stored(session_refs) => {
                 self.offline.write_stored(&session_refs, &stanza, header.dedup_id, context.token);
             }
@@ -166,6 +169,7 @@ impl Router {
                 self.parse_from_node(stanza, |stanza| self.hooks.handle_remote_stanza(&stanza))
             }
             EnvelopeCommand::Sessions(_)
+            | EnvelopeCommand::Unarchived(_)
             | EnvelopeCommand::Stored(_)
             | EnvelopeCommand::Mailbox { .. }
             | EnvelopeCommand::HomeNode { .. }
@@ -226,8 +230,8 @@ impl Router {
             Ok(unpacked) => unpacked,
             Err(error) => return warn!(%error, "dropped a returned envelope: unreadable header"),
         };
-        // an adopted session reads the mailbox, and learns from it that the message is there
-        if let EnvelopeCommand::Stored(all) = &header.command {
+        // an adopted session reads the mailbox, and learns from it that a stored message is there
+        if let EnvelopeCommand::Stored(all) | EnvelopeCommand::Unarchived(all) = &header.command {
             let plain =
                 EnvelopeHeader { command: EnvelopeCommand::Sessions(all.clone()), ..header };
             return self.handle_returned_envelope(by, plain.pack(&stanza), envelope_token, reason);
@@ -311,7 +315,9 @@ impl Router {
                     self.offline.store_queued(stanza, context);
                 });
             }
-            EnvelopeCommand::Sessions(session_refs) | EnvelopeCommand::Stored(session_refs) => {
+            EnvelopeCommand::Sessions(session_refs)
+            | EnvelopeCommand::Unarchived(session_refs)
+            | EnvelopeCommand::Stored(session_refs) => {
                 let is_repeated = is_repeated || sent != 0;
                 let context = RouteContext { time: sent, is_repeated, ..context };
                 let item = OutboxItem { bytes: stanza, token: context.token.share() };

@@ -1,5 +1,5 @@
-//! Tells the sender of a message that it is refused, or not stored yet. The acknowledgement of an
-//! envelope cannot say either, so the node that has sent the envelope is called before it.
+//! Tells the sender of a message that it is refused, not stored yet, or in the copies of its sessions.
+//! The acknowledgement of an envelope cannot say that, so the node that has sent it is told before.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
+use crate::envelope::{SessionRefs, StanzaEnvelopeToken};
 use crate::extension::Modules;
 use crate::route_context::RouteContext;
 use crate::{RouterRef, older_nodes};
@@ -41,6 +42,8 @@ enum Receipt {
     Kept { envelope: u64, ticket: u64 },
     /// That wait is over.
     Ended { ticket: u64, refusal: Option<Refusal> },
+    /// The copies of the sessions have the message. If this is lost, its sender waits for the envelope.
+    Mirrored { envelope: u64 },
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -186,6 +189,22 @@ impl Receipts {
         Transit::of(self.for_long_wait(token.of_sender().share()).into_held())
     }
 
+    /// Writes a text that no archive has to sessions of this node, and tells the sending node when
+    /// their copies have it. That node still keeps the text, which so outlasts both nodes of a session.
+    pub(crate) fn write_unarchived(&self, to: &SessionRefs, text: Bytes, context: RouteContext) {
+        let open = envelope_of(&context.token);
+        let has_arrived = self.router.write_to_local_sessions(to, text, context);
+        let Some((node, envelope)) = open.filter(|_| has_arrived) else { return };
+        let (guard, mirrored) = oneshot::channel::<()>();
+        self.router.hold_until_mirrored(to, &Transit::of(guard));
+        let cluster = Arc::clone(&self.modules.cluster);
+        // the guard may be dropped while the cluster is locked
+        spawn(async move {
+            let _ = mirrored.await;
+            cluster.send_notice(RECEIPT, node, &Receipt::Mirrored { envelope });
+        });
+    }
+
     fn receive(self: Arc<Self>, from: NodeId, receipt: Receipt) -> bool {
         match receipt {
             Receipt::Refused { envelope, refusal, answer } => {
@@ -206,6 +225,18 @@ impl Receipts {
             Receipt::Ended { ticket, refusal } => {
                 if let Some((_, end)) = self.kept.remove(&ticket) {
                     let _ = end.send(refusal);
+                }
+            }
+            Receipt::Mirrored { envelope } => {
+                let take = |sent: &StanzaEnvelopeToken| {
+                    let receipt = std::mem::take(&mut *sent.receipt.lock());
+                    (sent.token.share(), receipt)
+                };
+                let waiting = self.modules.cluster.read_subject(from, envelope, take);
+                if let Some((token, receipt)) = waiting {
+                    token.note_replicated();
+                    drop(receipt);
+                    token.forwarded();
                 }
             }
         }
@@ -255,6 +286,7 @@ mod tests {
             ("refused", Receipt::Refused { envelope: 300, refusal, answer: Some("x".into()) }),
             ("kept", Receipt::Kept { envelope: 300, ticket: 7 }),
             ("ended", Receipt::Ended { ticket: 7, refusal: None }),
+            ("mirrored", Receipt::Mirrored { envelope: 300 }),
         ] {
             let encode = |receipt: &Receipt| postcard::to_stdvec(receipt).expect("plain");
             wire_format

@@ -1,12 +1,16 @@
 //! What the sender of a message is told when another node, or another store, does not take it.
 
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
 use jabiru_host::fs;
 use jabiru_host::net::blocking::TcpListener;
-use jabiru_simulator::simulated;
+use jabiru_simulator::{seed, simulated};
 
 use crate::drain::run_command;
 use crate::failed_writes::{OFFLINE, acknowledged, log_in, say, start_fallible, with_acks};
-use crate::support::resumption::attribute;
+use crate::faults::session_copies::check_copy_has_acknowledged_message;
+use crate::support::resumption::{ResumableClient, attribute, juliet};
 use crate::support::{Nodes, temp_file, wait_for};
 
 /// One of the two senders is at the recipient's home node.
@@ -132,4 +136,41 @@ fn message_of_an_operator_is_sent_when_its_archive_has_it() {
     disk.set_hanging(false);
     assert!(code == 1 && text.contains("the store has not taken it in time"), "{text}");
     romeo.read_until("unsafe");
+}
+
+/// With odd seeds, no mailbox takes the text either.
+#[test]
+fn acknowledged_text_that_no_archive_has_is_in_the_copy() {
+    simulated!(0..2);
+    let hint = if seed() % 2 == 1 { "no-store" } else { "no-permanent-store" };
+    let content = format!("<body>secret</body><{hint} xmlns='urn:xmpp:hints'/>");
+    check_copy_has_acknowledged_message("romeo@localhost/phone", "chat", &content, false);
+}
+
+/// The seeds put the phone and the sender at each pair of nodes.
+#[test]
+fn text_that_no_archive_has_waits_for_no_silent_phone_and_outlives_both_of_its_nodes() {
+    simulated!(0..6);
+    let own = usize::try_from(seed() % 3).expect("small");
+    let other = (own + if seed() % 2 == 1 { 1 } else { 2 }) % 3;
+    let mut nodes = Nodes::start_with(3, "");
+    nodes.account("romeo", "r0m30");
+    nodes.account("juliet", "jul13t");
+    let _phone = ResumableClient::online(&nodes, own, "phone");
+    let mut juliet = with_acks(juliet(&nodes, other));
+    // virtual time, in which all nodes learn of the phone's presence
+    sleep(Duration::from_secs(1));
+
+    let begin = Instant::now();
+    let content = "<body>secret</body><no-permanent-store xmlns='urn:xmpp:hints'/>";
+    juliet
+        .send(format!("<message to='romeo@localhost' type='chat'>{content}</message>").as_bytes());
+    wait_for("the text is acknowledged", || acknowledged(&mut juliet) == "1");
+    // later, the mailbox would have released the sender
+    assert!(begin.elapsed() < Duration::from_millis(300), "{:?}", begin.elapsed());
+
+    for at in (0..3).filter(|at| *at != other) {
+        nodes.list[at].kill();
+    }
+    ResumableClient::online(&nodes, other, "laptop").read_until("secret");
 }

@@ -139,10 +139,6 @@ struct OccupantEnvelopeToken {
 }
 
 impl EnvelopeObserver for OccupantEnvelopeToken {
-    fn subject(&self) -> Option<&dyn std::any::Any> {
-        Some(self)
-    }
-
     fn on_processed(self: Arc<Self>) {
         if let Some(inner) = Arc::into_inner(self) {
             inner.token.forwarded();

@@ -33,7 +33,7 @@ mod resent_commands;
 mod resent_messages;
 mod rooms;
 mod scenario;
-mod session_copies;
+pub(crate) mod session_copies;
 mod slow_disk;
 mod upgrade;
 

@@ -232,7 +232,12 @@ fn sender_is_not_released_between_the_loss_of_a_backup_node_and_the_next_copy() 
 
 /// The session is older than its account's home node, so its copy is on a node that the message does not pass.
 /// With `has_desk`, the session's node has another one, which cannot be resumed.
-fn check_copy_has_acknowledged_message(to: &str, kind: &str, content: &str, has_desk: bool) {
+pub(crate) fn check_copy_has_acknowledged_message(
+    to: &str,
+    kind: &str,
+    content: &str,
+    has_desk: bool,
+) {
     let (hosts, mut nodes, [home, backup, other, own]) = start_four();
     nodes.list[home].stop();
     nodes.wait_until_all_agree();
