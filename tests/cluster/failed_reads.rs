@@ -1,12 +1,14 @@
 //! A read that fails is an error: never an empty list, a refusal that lasts, or a permission.
 
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use jabiru_simulator::simulated;
+use jabiru_simulator::{disk, network, seed, simulated};
 
-use crate::support::Nodes;
 use crate::support::crowds::enter_room;
 use crate::support::raw::{HEADER, Raw};
+use crate::support::resumption::{SM, message_numbers, send_numbered};
+use crate::support::{Node, Nodes, Placement, wait_for};
 
 /// The key spaces of accounts, subscriptions, block lists and archiving preferences.
 const ACCOUNTS: char = '\x01';
@@ -129,4 +131,108 @@ fn offline_message_is_refused_if_its_quota_cannot_be_read() {
     let mut juliet = log_in(&nodes, "juliet");
     juliet.send(MESSAGE);
     assert!(juliet.read_until("</error>").contains("type='wait'"));
+}
+
+/// With these accounts, each of three nodes is the home node of some archive.
+const RECIPIENTS: [&str; 5] = ["bob", "cyd", "dan", "eve", "fay"];
+
+fn online(node: &Node, user: &str, resource: &str) -> Raw {
+    let mut raw = Raw::direct(node);
+    raw.bind(user, "secret", resource);
+    raw.send(b"<presence/>");
+    raw.read_until("<presence");
+    raw
+}
+
+/// Ann writes to each recipient, and waits until that is confirmed.
+fn write_to_all(node: &Node, number: usize) {
+    let mut ann = online(node, "ann", "pc");
+    ann.send(format!("<enable xmlns='{SM}'/>").as_bytes());
+    for user in RECIPIENTS {
+        send_numbered(&mut ann, &format!("{user}@localhost"), number);
+    }
+    ann.send(format!("<r xmlns='{SM}'/>").as_bytes());
+    ann.read_until(&format!("h='{}'", RECIPIENTS.len()));
+}
+
+fn fail_archives(node: &Node, fails: bool) {
+    disk::fail_reads(node.folder.join("data/archives"), fails);
+}
+
+/// Cuts off the last of three nodes, which confirms a message for each recipient and then cannot read its
+/// archives. Returns the recipients' phones, which are at the first node.
+fn split_with_unreadable_messages() -> (Nodes, [Raw; 5]) {
+    let mut nodes = Nodes::prepare_at(Placement::separate(3), "");
+    nodes.list.iter_mut().for_each(Node::start);
+    nodes.wait_until_all_agree();
+    nodes.account("ann", "secret");
+    RECIPIENTS.iter().for_each(|user| nodes.account(user, "secret"));
+    let phones = RECIPIENTS.map(|user| online(&nodes.list[0], user, "phone"));
+    let apart = &nodes.list[2];
+    for other in &nodes.list[..2] {
+        network::cut(apart.placement.host, other.placement.host);
+        network::cut(other.placement.host, apart.placement.host);
+    }
+    wait_for("the node is alone", || apart.log().matches("node gone").count() == 2);
+    // no mailbox has a message that a device has got
+    let mut laptops = RECIPIENTS.map(|user| online(apart, user, "laptop"));
+    write_to_all(apart, 1);
+    for laptop in &mut laptops {
+        laptop.read_until("word 1.");
+    }
+    fail_archives(apart, true);
+    (nodes, phones)
+}
+
+fn restart(node: &mut Node) {
+    node.kill();
+    node.start();
+}
+
+/// With odd seeds, the node restarts while the file is set aside.
+#[test]
+fn devices_get_the_messages_of_a_split_when_a_file_that_was_given_up_is_read_again() {
+    simulated!(0..4);
+    let (mut nodes, mut phones) = split_with_unreadable_messages();
+    network::heal_all();
+    wait_for("a round has ended", || {
+        nodes.list.iter().any(|node| node.log().contains("sessions have caught up"))
+    });
+    assert!(nodes.list[2].log().contains(".unreadable"));
+    write_to_all(&nodes.list[1], 2);
+    let before = phones.each_mut().map(|phone| phone.read_until("word 2."));
+    if seed() % 2 == 1 {
+        // the node has noted the end of the round by then
+        sleep(Duration::from_secs(5));
+        restart(&mut nodes.list[2]);
+        sleep(Duration::from_secs(15));
+    }
+    fail_archives(&nodes.list[2], false);
+    for (phone, before) in phones.iter_mut().zip(before) {
+        assert_eq!(message_numbers(&phone.read_more_until(before, "word 1.")), [2, 1]);
+    }
+}
+
+#[test]
+fn new_messages_wait_for_a_file_that_was_set_aside_at_an_earlier_start() {
+    simulated!(0..2);
+    let (mut nodes, mut phones) = split_with_unreadable_messages();
+    restart(&mut nodes.list[2]);
+    assert!(nodes.list[2].log().contains(".unreadable"));
+    nodes.list[2].kill();
+    let joined = |nodes: &Nodes| nodes.list[0].log().matches("node joined").count();
+    let count = joined(&nodes);
+    network::heal_all();
+    nodes.list[2].spawn();
+    wait_for("the nodes have met", || joined(&nodes) > count);
+    let mut ann = online(&nodes.list[0], "ann", "pc");
+    for user in RECIPIENTS {
+        send_numbered(&mut ann, &format!("{user}@localhost"), 2);
+    }
+    // long enough for a round, and shorter than the wait for a file
+    sleep(Duration::from_secs(2));
+    fail_archives(&nodes.list[2], false);
+    for phone in &mut phones {
+        assert_eq!(message_numbers(&phone.read_until("word 2.")), [1, 2]);
+    }
 }

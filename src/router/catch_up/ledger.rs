@@ -7,6 +7,7 @@ use jabiru_store::log::replication::is_settled;
 use jabiru_util::compact::CompactSort;
 use serde::{Deserialize, Serialize};
 
+use super::appended;
 use crate::archive::period::Period;
 
 /// How long before a silent node was last heard stanzas may have stopped to reach it.
@@ -71,6 +72,9 @@ pub(super) struct Debt {
 pub(super) struct Ledger {
     pub(super) absences: Vec<Absence>,
     pub(super) debts: Vec<Debt>,
+    /// The debts whose rounds have ended while this node lacked files of its archives.
+    #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "appended")]
+    pub(super) deferred: Vec<Debt>,
 }
 
 impl Absence {
@@ -271,6 +275,21 @@ impl Ledger {
         }
     }
 
+    /// Removes the swept debts that are `is_paid`. They are deferred while this node `lacks_files`.
+    pub(super) fn remove_paid(&mut self, lacks_files: bool, is_paid: impl Fn(&Debt) -> bool) {
+        self.deferred.extend(self.debts.extract_if(.., |debt| debt.is_swept && is_paid(debt)));
+        // the files are more likely to have messages of the oldest
+        self.deferred.truncate(if lacks_files { ENTRIES_MAX } else { 0 });
+    }
+
+    /// Makes all debts need a round again, also the deferred ones.
+    pub(super) fn owe_again(&mut self) {
+        self.debts.append(&mut self.deferred);
+        for debt in &mut self.debts {
+            debt.is_swept = false;
+        }
+    }
+
     /// The next period for which sessions have to catch up. The latest comes first: sessions hold back
     /// messages for it, and an earlier one may wait for an archive that is out of reach.
     pub(super) fn next_period(&self) -> Option<Period> {
@@ -378,6 +397,26 @@ mod tests {
     fn latest_period_takes_in_those_that_are_connected_with_it() {
         let periods = [(3, 5), (7, 9), (4, 7), (1, 2)].map(|(first, last)| Period { first, last });
         assert_eq!(latest_period(periods.into_iter()), Some(Period { first: 3, last: 9 }));
+    }
+
+    #[test]
+    fn period_is_owed_again_only_if_files_have_been_lacking_since_its_round() {
+        let period = Period { first: 1, last: 2 };
+        let is_owed_again = |lacks_files: [bool; 2]| {
+            let mut ledger = Ledger::default();
+            ledger.owe(&name('b'), period, 10 * SECOND);
+            ledger.debts[0].is_swept = true;
+            for lacks_files in lacks_files {
+                ledger.remove_paid(lacks_files, |_| true);
+            }
+            let file = postcard::to_stdvec(&ledger).expect("encoded");
+            let mut ledger: Ledger = postcard::from_bytes(&file).expect("decoded");
+            assert_eq!(ledger.next_period(), None);
+            ledger.owe_again();
+            ledger.next_period() == Some(period)
+        };
+        let cases = [[true, true], [true, false], [false, true]];
+        assert_eq!(cases.map(is_owed_again), [true, false, false]);
     }
 
     #[test]

@@ -16,10 +16,10 @@ use jabiru_util::{debug, info};
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::namespaces::{CLIENT, MAM, RESULT_SET};
 use jabiru_xmpp::stanza::Stanza;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
-use super::room_history;
+use super::{appended, room_history};
 use crate::archive::id::ArchiveId;
 use crate::archive::period::{Period, PeriodMessage, PeriodPage};
 use crate::archive::rooms::Sending;
@@ -52,10 +52,6 @@ pub(super) struct ReadPage {
     /// Whether a member has not sent its part of the archive. If not, the answer ends before it.
     #[serde(skip_serializing_if = "std::ops::Not::not", deserialize_with = "appended")]
     pub(super) is_partial: bool,
-}
-
-fn appended<'de, D: Deserializer<'de>>(input: D) -> Result<bool, D::Error> {
-    bool::deserialize(input).or(Ok(false))
 }
 
 /// A session that catches up.

@@ -7,6 +7,8 @@
 //!    session what it has not had (`sweep`, `messages`, `rosters`, `settings`).
 //! 4. The period stays on the two disks until a round has ended with the members that it began with. A
 //!    repeated round delivers no message again, because sessions know the ids.
+//! 5. A node that has set an archive file aside keeps the period, and asks for another round when it has
+//!    read that file again.
 
 mod holds;
 mod ledger;
@@ -33,7 +35,7 @@ use jabiru_session_manager::session::{BoundSession, READS_ARCHIVE, SessionNumber
 use jabiru_util::backoff::Backoff;
 use jabiru_util::{debug, info, warn};
 use jabiru_xmpp::stanza::Stanza;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use tokio::sync::{Mutex, oneshot, watch};
 use tokio::time::{sleep, timeout};
 
@@ -77,6 +79,14 @@ const SWEEP: Service<Round, bool> =
 const MEETING: Service<Vec<NodeId>, ()> =
     Service::new(142, "nodes that are back", Codec::POSTCARD, Codec::POSTCARD).since(Protocol::V5);
 
+/// Tells a member that this node has read an archive file again. Earlier comparisons of the logs and
+/// earlier rounds have lacked its messages, so they no longer count.
+const RESTORED: Service<NodeId, ()> =
+    Service::new(154, "restored archive files", Codec::POSTCARD, Codec::POSTCARD)
+        .since(Protocol::V5)
+        .deadline(PASS_TIME_MAX)
+        .repeatable();
+
 /// Upper bound for a node to read the archives of all its sessions. A later pass goes on from there.
 const PASS_TIME_MAX: Duration = Duration::from_secs(10 * 60);
 
@@ -95,6 +105,13 @@ const OPEN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::
 /// The pause before the sessions are served that still hold back messages after a pass. This is an
 /// unmeasured default.
 const REST_PAUSE: Duration = Duration::from_millis(500);
+
+/// Reads the last field of a postcard value, which is left out if it has its default.
+fn appended<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
+    input: D,
+) -> Result<T, D::Error> {
+    Ok(T::deserialize(input).unwrap_or_default())
+}
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Round {
@@ -155,6 +172,16 @@ impl CatchUp {
         cluster.serve_now(MEETING, self, |this: &Self, nodes: Vec<NodeId>| {
             if this.separations.note_announced(&nodes) {
                 this.hold_messages();
+            }
+        });
+        cluster.serve_async(RESTORED, self, |this: Arc<Self>, node: NodeId| {
+            if node != this.router.me()
+                && let Some(log) = this.router.archive().log()
+            {
+                log.start_catch_up(node);
+            }
+            async move {
+                *this.led.lock().await = None;
             }
         });
         self.separations.serve();
@@ -304,14 +331,28 @@ impl CatchUp {
     async fn request_rounds(&self) {
         let cluster = &self.modules.cluster;
         let mut backoff = BACKOFF;
+        let mut announced_count = 0;
         loop {
             let period = self.separations.next_period().await;
+            let restored_count = self.separations.restored_count();
+            if announced_count != restored_count {
+                let answers = cluster.call_all(RESTORED, &self.router.me()).await;
+                if answers.into_iter().all(|(_, answer)| or_assume(answer, ()).is_ok()) {
+                    announced_count = restored_count;
+                } else {
+                    sleep(backoff.next_pause()).await;
+                }
+                continue;
+            }
             let arrivals = self.arrivals();
             let ids = self.member_ids();
             let can_lead = |id: &NodeId| older_nodes::is_newer(&cluster.members(), *id);
             let leader = ids.iter().copied().find(can_lead).unwrap_or(self.router.me());
             let answer = cluster.call(LEAD, leader, &(period, ids)).await;
-            if answer == Ok(true) && arrivals == self.arrivals() {
+            if answer == Ok(true)
+                && arrivals == self.arrivals()
+                && restored_count == self.separations.restored_count()
+            {
                 self.separations.note_swept(period);
                 backoff.reset();
             } else if timeout(backoff.next_pause(), self.separations.changed()).await.is_ok() {

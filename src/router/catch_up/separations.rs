@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use jabiru_cluster::members::ClusterMembers;
@@ -54,6 +54,8 @@ pub(super) struct Separations {
     /// The nodes that only other members have met, since the members have last changed.
     announced: Mutex<BTreeSet<NodeId>>,
     has_worked: AtomicBool,
+    /// The number of restored archive files for which the ledger owes its periods again.
+    restored_count: AtomicUsize,
     pub(super) is_only_node: AtomicBool,
     has_changed: Notify,
     has_debts: Notify,
@@ -86,6 +88,7 @@ impl Separations {
             asked: Mutex::default(),
             announced: Mutex::default(),
             has_worked: AtomicBool::new(false),
+            restored_count: AtomicUsize::new(0),
             is_only_node: AtomicBool::new(false),
             has_changed: Notify::new(),
             has_debts: Notify::new(),
@@ -217,6 +220,15 @@ impl Separations {
         self.has_debts.notified().await;
     }
 
+    /// Grows when this node has read an archive file again that earlier rounds may have lacked.
+    pub(super) fn restored_count(&self) -> usize {
+        self.restored_count.load(Ordering::Relaxed)
+    }
+
+    fn lacks_files(&self) -> bool {
+        self.router.archive().log().is_some_and(|log| log.log().lacks_files())
+    }
+
     pub(super) fn note_swept(&self, period: Period) {
         self.change(|ledger| {
             for debt in &mut ledger.debts {
@@ -241,6 +253,10 @@ impl Separations {
             }
         };
         let saved = self.ledger.lock().clone();
+        if !self.lacks_files() {
+            // the last process may have ended just after it has restored them
+            self.ledger.lock().owe_again();
+        }
         tokio::join!(tend, self.save(saved, &is_due));
     }
 
@@ -271,14 +287,20 @@ impl Separations {
         let members = Arc::clone(&self.members.lock());
         let log = self.router.archive().log();
         let has_records = |node: NodeId| log.is_none_or(|log| log.has_caught_up_with(node));
+        // before the count, so that a file that is restored meanwhile shows in one of them
+        let lacks_files = self.lacks_files();
+        let restored_count = log.map_or(0, |log| log.log().restored_count());
+        if self.restored_count.swap(restored_count, Ordering::Relaxed) != restored_count {
+            self.change(Ledger::owe_again);
+        }
         let now = self.now();
         let mut ledger = self.ledger.lock();
         ledger.prolong(now);
         ledger.absences.retain(|absence| !cluster.is_removed(&absence.node));
         ledger.forget_compared();
-        ledger.debts.retain(|debt| {
+        ledger.remove_paid(lacks_files, |debt| {
             let is_fetched = members.named(&debt.node).is_some_and(|one| has_records(one.node.id));
-            !(debt.is_swept && (is_fetched || cluster.is_removed(&debt.node)))
+            is_fetched || cluster.is_removed(&debt.node)
         });
         let is_only_node = members.count() == 1 && *ledger == Ledger::default();
         self.is_only_node.store(is_only_node, Ordering::Relaxed);

@@ -10,7 +10,7 @@ use super::messages::{READ, ReadPage};
 use super::rosters::{LateContacts, PUSH};
 use super::separations::COMPARE;
 use super::settings::PUSH_SETTINGS;
-use super::{LEAD, MEETING, OPEN, PREPARE, Round, SWEEP};
+use super::{LEAD, MEETING, OPEN, PREPARE, RESTORED, Round, SWEEP};
 use crate::archive::period::{Period, PeriodMessage, PeriodPage};
 
 #[test]
@@ -32,9 +32,11 @@ fn catching_up_keeps_its_wire_format() {
     }];
     let testimony = Testimony { node: node.clone(), absences: absences.clone() };
     test.check_encoding("absences", &COMPARE.sample(&testimony, &testimony));
-    let ledger =
-        Ledger { absences, debts: vec![Debt { node, period, is_swept: true, is_lasting: true }] };
+    let debts = vec![Debt { node, period, is_swept: true, is_lasting: true }];
+    let mut ledger = Ledger { absences, debts, deferred: Vec::new() };
     test.check_encoding("file", &postcard::to_stdvec(&ledger).expect("encoded"));
+    ledger.remove_paid(true, |_| true);
+    test.check_encoding("deferred debt", &postcard::to_stdvec(&ledger).expect("encoded"));
     let round = Round { number: 5, period, members: vec![id] };
     test.check_encoding("lead", &LEAD.sample(&(period, vec![id]), &true));
     test.check_encoding("open", &OPEN.sample(&(), &Some(period)));
@@ -51,5 +53,6 @@ fn catching_up_keeps_its_wire_format() {
     let late = LateContacts { account, contacts: [(contact, true)].into() };
     test.check_encoding("contacts", &PUSH.sample(&(late, "v".to_owned()), &true));
     test.check_encoding("meeting", &MEETING.sample(&vec![id], &()));
+    test.check_encoding("restored", &RESTORED.sample(&id, &()));
     test.finish();
 }

@@ -749,7 +749,7 @@ impl LocalLog {
             "this archive file is readable again: its messages are restored"
         );
         fs::remove_file(path)?;
-        self.retry_set_aside();
+        self.note_restored();
         Ok(true)
     }
 

@@ -49,12 +49,15 @@ pub(super) struct Integrity {
     /// Journals that the disk could not read when they were opened. Their indexes lack records, so
     /// they cannot simply be used again.
     partial_journals: Vec<u64>,
+    /// Whether the disk has failed to read a file at the opening that was not set aside before.
+    has_failed_at_opening: bool,
     has_other_nodes: AtomicBool,
     /// True from the replacement of a damaged file until the loss can be reported.
     is_replacing_damaged: AtomicBool,
     /// See [`LocalLog::has_lost_synced`].
     has_lost_synced: AtomicBool,
     set_aside_count: AtomicUsize,
+    restored_count: AtomicUsize,
     /// Never locked while the disk is used.
     times: Mutex<IntegrityTimes>,
 }
@@ -68,7 +71,7 @@ struct IntegrityTimes {
     has_given_up: bool,
     /// Since when there are files that were set aside.
     set_aside: Option<Attempts>,
-    /// When the log was opened, if files had to be set aside at once and are not back yet.
+    /// When the log was opened, if it began without some files, and they are not back yet.
     opened_incomplete: Option<Instant>,
 }
 
@@ -114,10 +117,12 @@ impl Integrity {
         Ok(Self {
             manifest,
             partial_journals: Vec::new(),
+            has_failed_at_opening: false,
             has_other_nodes: AtomicBool::new(false),
             is_replacing_damaged: AtomicBool::new(false),
             has_lost_synced: AtomicBool::new(!lost.is_empty()),
             set_aside_count: AtomicUsize::new(unreadable_files(folder)?.len()),
+            restored_count: AtomicUsize::new(0),
             times: Mutex::default(),
         })
     }
@@ -151,8 +156,9 @@ impl Integrity {
         self.partial_journals = partial.map(|journal| journal.number).collect();
         let set_aside = unreadable_files(folder)?.len();
         let has_new = set_aside > self.set_aside_count.swap(set_aside, Ordering::Relaxed);
+        self.has_failed_at_opening = has_new || !self.partial_journals.is_empty();
         let (times, now) = (self.times.get_mut(), Instant::now());
-        times.opened_incomplete = (has_new || !self.partial_journals.is_empty()).then_some(now);
+        times.opened_incomplete = (set_aside > 0 || self.has_failed_at_opening).then_some(now);
         times.set_aside = (set_aside > 0).then(|| Attempts::new(now));
         self.manifest.save(|| files.list())?;
         Ok(self)
@@ -229,11 +235,12 @@ impl LocalLog {
     /// may well be readable in a moment.
     pub fn waits_for_files(&self) -> bool {
         let opened = self.integrity.times.lock().opened_incomplete;
-        opened.is_some_and(|opened| opened.elapsed() < PATIENCE_ALONE)
+        self.integrity.has_failed_at_opening
+            && opened.is_some_and(|opened| opened.elapsed() < PATIENCE_ALONE)
     }
 
-    /// Like [`Self::waits_for_files`], for only as long as other nodes wait for a failing file. The
-    /// files may have the only copies, so no answer counts as this node's whole part meanwhile.
+    /// Whether the log has begun without some files, for as long as other nodes wait for a failing one.
+    /// The files may have the only copies, so no answer counts as this node's whole part meanwhile.
     pub fn is_awaited(&self) -> bool {
         let opened = self.integrity.times.lock().opened_incomplete;
         opened.is_some_and(|opened| opened.elapsed() < PATIENCE)
@@ -253,6 +260,24 @@ impl LocalLog {
     /// The number of files that are set aside because the disk cannot read them.
     pub fn set_aside_count(&self) -> usize {
         self.integrity.set_aside_count.load(Ordering::Relaxed)
+    }
+
+    /// Whether answers may lack the records of files that are set aside. If those come back,
+    /// [`Self::restored_count`] grows before this ends.
+    pub fn lacks_files(&self) -> bool {
+        let times = self.integrity.times.lock();
+        times.set_aside.is_some() || times.opened_incomplete.is_some()
+    }
+
+    /// The number of files that were set aside, and have been read again since the log was opened.
+    pub fn restored_count(&self) -> usize {
+        self.integrity.restored_count.load(Ordering::Relaxed)
+    }
+
+    /// Must be called when the records of a file that was set aside are in the log again.
+    pub(super) fn note_restored(&self) {
+        self.integrity.restored_count.fetch_add(1, Ordering::Relaxed);
+        self.retry_set_aside();
     }
 
     pub(super) fn save_file_list(&self) -> io::Result<()> {
@@ -275,7 +300,7 @@ impl LocalLog {
     }
 
     /// Makes the next step of maintenance look for files that are set aside.
-    pub(super) fn retry_set_aside(&self) {
+    fn retry_set_aside(&self) {
         self.integrity.times.lock().set_aside = Some(Attempts::new(Instant::now()));
     }
 
@@ -578,7 +603,17 @@ mod tests {
         READS_FAIL.set(false);
         maintain(&log);
         assert_eq!((count(&log), log.waits_for_files()), (Some(5), false));
-        assert!(!log.is_awaited());
+        assert!(!log.is_awaited() && !log.lacks_files() && log.restored_count() > 0);
+    }
+
+    #[test]
+    fn archive_log_is_awaited_at_each_opening_without_a_file() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let path = file_with(&filled(folder.path()), "segment");
+        fs::copy(&path, path.with_added_extension("unreadable")).expect("copied");
+        let log = open(folder.path());
+        assert!(log.is_awaited() && log.lacks_files());
+        assert!(!log.waits_for_files(), "a single node has waited for this file before");
     }
 
     #[test]
@@ -594,5 +629,6 @@ mod tests {
         maintain(&log);
         assert!(log.take_loss());
         assert_eq!((log.has_lost_synced(), log.set_aside_count()), (false, 1));
+        assert!(log.lacks_files());
     }
 }
