@@ -8,11 +8,17 @@ use std::time::{Duration, Instant};
 use jabiru_simulator::simulated;
 
 use super::delay::Delay;
+use super::interrupted_work::{self, GAP, ROMEO};
 use super::net::TestNetwork;
 use super::run_alone;
+use crate::drain::run_command;
+use crate::failed_writes::{acknowledged, with_acks};
 use crate::support::raw::Raw;
-use crate::support::resumption::{MovingClient, ResumableClient, SM, attribute, check_quick_moves};
-use crate::support::{Node, Nodes, STEP_TIME_MAX};
+use crate::support::resumption::{
+    MovingClient, ResumableClient, SM, attribute, check_quick_moves, juliet, message_numbers,
+    send_numbered,
+};
+use crate::support::{Node, Nodes, STEP_TIME_MAX, wait_for};
 
 const NODES: usize = 3;
 
@@ -380,4 +386,30 @@ fn session_that_moves_to_a_simultaneous_login_sees_it_although_its_former_node_e
         assert!(!has_adopted, "a merge exchanges all presence again, so the test shows nothing");
         end(&network, delay);
     });
+}
+
+/// The fetch waits for the handover, which takes longer than both other nodes wait for the session.
+#[test]
+fn new_message_does_not_pass_stored_ones_if_the_node_drains_during_a_slow_handover() {
+    simulated!();
+    let (_hosts, nodes, [home, own, other]) = interrupted_work::start(ROMEO, "handover:slow:24");
+    let mut juliet = with_acks(juliet(&nodes, home));
+    send_numbered(&mut juliet, ROMEO, 1);
+    wait_for("the message is stored", || acknowledged(&mut juliet) == "1");
+    let mut raw = Raw::direct(&nodes.list[own]);
+    raw.bind("romeo", "r0m30", "phone");
+    raw.send(format!("<enable xmlns='{SM}' resume='true'/>").as_bytes());
+    let id = attribute(&raw.read_until("/>"), " id");
+    let mut phone = ResumableClient { raw, id, handled: 0, received: String::new() };
+    assert!(phone.resume(&nodes, other).starts_with("<resumed"));
+    phone.raw.send(b"<presence/>");
+    thread::sleep(GAP);
+    send_numbered(&mut juliet, ROMEO, 2);
+    thread::sleep(GAP);
+    run_command(&nodes.list[other], &["drain", "--deadline", "0s"]);
+    let answer = phone.resume(&nodes, home);
+    assert!(answer.starts_with("<resumed"), "{answer}");
+    phone.read_until("word 1.");
+    phone.read_until("word 2.");
+    assert_eq!(message_numbers(&phone.received), [1, 2]);
 }
