@@ -146,7 +146,10 @@ impl DomainService for MucService {
                 })
             }
             EnvelopeCommand::RoomReplica => self.replicas.handle_returned(by, &content),
-            _ => self.handle_returned_occupant_envelope((by, reason), envelope, token),
+            _ => {
+                self.send_to_originals(by, &content, header.dedup_id);
+                self.handle_returned_occupant_envelope((by, reason), envelope, token);
+            }
         }
     }
 

@@ -440,6 +440,33 @@ impl MucService {
         self.modules.cluster.deliver_with_token(node, header.pack(&body.into()), envelope_token);
     }
 
+    /// Sends the messages in an envelope for the node `lost` to the sessions whose unused adoptions were
+    /// lost with it. `occupant_lists` corrects their presence.
+    pub(super) fn send_to_originals(&self, lost: NodeId, body: &Bytes, dedup_id: DedupId) {
+        let originals = self.router.adoption.originals(lost);
+        if originals.is_empty() {
+            return;
+        }
+        let stanzas = OccupantStanza::decode_all(body).expect("this node has encoded it");
+        let mut envelopes: BTreeMap<NodeId, Vec<OccupantStanza>> = BTreeMap::new();
+        for one in stanzas.iter().filter(|one| one.stanza.starts_with(b"<message")) {
+            let mut nodes: BTreeMap<NodeId, Vec<SessionNumber>> = BTreeMap::new();
+            for to in one.recipients.iter().filter_map(|number| originals.get(number)) {
+                nodes.entry(to.owner).or_default().push(to.number);
+            }
+            for (node, recipients) in nodes {
+                let stanza = one.stanza.clone();
+                let stanza = OccupantStanza { recipients, stanza, is_for_unlisted: false };
+                envelopes.entry(node).or_default().push(stanza);
+            }
+        }
+        for (node, stanzas) in envelopes {
+            let token =
+                OccupantEnvelopeToken { token: DeliveryToken::default(), is_one_sided: false };
+            self.send_occupant_envelope(node, &stanzas, dedup_id, token);
+        }
+    }
+
     /// Resends or drops an envelope that could not be delivered to the node `by`.
     ///
     /// The envelope is resent only if the delivery failed because that node was lost, and the node

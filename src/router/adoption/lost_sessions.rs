@@ -14,13 +14,15 @@ use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
-use jabiru_session_manager::session::{CONTINUED, SessionNumber};
+use jabiru_session_manager::session::{CONTINUED, SessionNumber, SessionRef};
 use jabiru_session_manager::session_copy::SessionCopy;
 use jabiru_session_manager::session_description::SessionDescription;
+use jabiru_session_manager::sessions::STAMP_STEP;
 use jabiru_session_manager::stream_orders::LostSessions;
 use jabiru_util::compact::CompactSort;
 
 use super::{Adoption, STEP_TIME_MAX};
+use crate::session_ref;
 
 /// Asks a node to answer when it has noticed the loss of this one, with the sessions there to which it
 /// was handing streams.
@@ -75,5 +77,31 @@ impl Adoption {
         }
         lost.compact_sort_by_key(|(entry, _)| std::cmp::Reverse(entry.row.bound));
         lost
+    }
+
+    /// Finds [`Self::originals`] for those of a lost node's `rows` that are not `adopted`.
+    pub(super) fn find_originals(
+        &self,
+        rows: &[TableEntry<SessionRow>],
+        adopted: &HashMap<SessionNumber, NodeId>,
+    ) -> HashMap<SessionNumber, SessionRef> {
+        let mut originals = HashMap::new();
+        for lost in rows {
+            if lost.row.flags & CONTINUED == 0 || adopted.contains_key(&lost.number) {
+                continue;
+            }
+            let account = lost.row.jid.split('/').next().unwrap_or_default();
+            let entries = self.modules.cluster.tables().sessions.find(account);
+            // a resumption raises the stamp by more than adoptions do
+            let original = entries.iter().find(|entry| {
+                entry.owner != lost.owner
+                    && entry.row.jid == lost.row.jid
+                    && (1..STAMP_STEP).contains(&lost.row.bound.saturating_sub(entry.row.bound))
+            });
+            if let Some(original) = original {
+                originals.insert(lost.number, session_ref(original));
+            }
+        }
+        originals
     }
 }

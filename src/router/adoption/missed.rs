@@ -22,7 +22,9 @@ use super::adoptees::{Adoptees, Recipients};
 use super::{AdoptedSessions, Adoption, Loss, Stage};
 use crate::Router;
 use crate::domain_service::{Adopted, ReturnedEnvelope, retry_context};
-use crate::envelope::{EnvelopeCommand, EnvelopeHeader, SafeWhen, StanzaEnvelopeToken};
+use crate::envelope::{
+    EnvelopeCommand, EnvelopeHeader, SafeWhen, SessionRefs, StanzaEnvelopeToken,
+};
 use crate::extension::{AccountJob, Effect, Modules, RequestAnswer, RouterHandle};
 
 /// Whether an envelope with this command has stanzas for sessions of the receiving node.
@@ -67,6 +69,7 @@ impl Adoption {
         loss: &Loss,
         returned: ReturnedEnvelope,
     ) -> Option<ReturnedEnvelope> {
+        self.send_to_originals(&returned);
         let Some(adopters) = loss.adopters.get().filter(|adopters| !adopters.all.is_empty()) else {
             return Some(returned);
         };
@@ -98,6 +101,23 @@ impl Adoption {
         None
     }
 
+    /// Sends a message to the [`Self::originals`] of its sessions. It is not routed again if it is a carbon
+    /// copy, or another session has it. If it is, they know its id.
+    fn send_to_originals(&self, returned: &ReturnedEnvelope) {
+        let EnvelopeCommand::Sessions(all) = &returned.header.command else { return };
+        if returned.header.dedup_id == 0 || !returned.content.starts_with(b"<message") {
+            return;
+        }
+        let originals = self.originals(returned.by);
+        let lost = all.iter().filter(|one| one.owner == returned.by);
+        for &to in lost.filter_map(|one| originals.get(&one.number)) {
+            let command = EnvelopeCommand::Sessions(SessionRefs::from([to]));
+            let envelope = EnvelopeHeader { command, ..returned.header }.pack(&returned.content);
+            let token = DeliveryToken::default();
+            self.send_missed(to.owner, &envelope, to.owner, token, Transit::default());
+        }
+    }
+
     /// `receipt` is kept until a node other than this one has the envelope's stanzas.
     fn send_missed(
         &self,
@@ -126,7 +146,8 @@ impl Adoption {
         self.modules.cluster.deliver_with_token(to, envelope, token);
     }
 
-    /// Handles an envelope that was meant for the node `lost`.
+    /// Handles an envelope that was meant for the node `lost`. That is this node if the envelope names one of
+    /// the [`Self::originals`].
     pub(crate) fn receive_missed(&self, lost: NodeId, envelope: &Bytes, token: DeliveryToken) {
         let Ok((header, content)) = EnvelopeHeader::unpack(envelope) else {
             warn!(%lost, "dropped an envelope for a lost node: its header is unreadable");
@@ -139,8 +160,13 @@ impl Adoption {
         if let Some(mut numbers) = named_sessions(&header.command, lost) {
             let is_taken =
                 numbers.extract_if(.., |one| adoptees.has_written(*one, envelope)).count() > 0;
-            let sessions =
-                Vec::from_iter(numbers.iter().filter_map(|one| adoptees.all.get(one).cloned()));
+            let sessions = Vec::from_iter(numbers.iter().filter_map(|one| {
+                if lost == self.router.me() {
+                    self.router.resumption.current_or_former(*one)
+                } else {
+                    adoptees.all.get(one).cloned()
+                }
+            }));
             drop(adoptees);
             let item = OutboxItem { bytes: content, token };
             return self.write_named(&rest, sessions.iter(), item, &header, is_taken);

@@ -32,7 +32,9 @@ use jabiru_cluster::history::ClusterHistoryEvent;
 use jabiru_cluster::node::{ClusterNode, NodeId};
 use jabiru_cluster::services::{CallError, Codec, Service};
 use jabiru_host::thread::spawn_blocking;
-use jabiru_session_manager::session::{BoundSession, DISCONNECTED, RESUMABLE, SessionNumber};
+use jabiru_session_manager::session::{
+    BoundSession, DISCONNECTED, RESUMABLE, SessionNumber, SessionRef,
+};
 use jabiru_session_manager::session_backups::SessionBackups;
 use jabiru_session_manager::session_copy::SessionCopy;
 use jabiru_session_manager::sessions::{PUSH_SENT, SessionRegistry};
@@ -129,6 +131,8 @@ type Wish = (Box<str>, oneshot::Sender<()>);
 struct Adopters {
     all: BTreeSet<NodeId>,
     by_number: HashMap<SessionNumber, NodeId>,
+    /// See [`Adoption::originals`].
+    originals: Arc<HashMap<SessionNumber, SessionRef>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -232,6 +236,14 @@ impl Adoption {
     pub fn may_have_gone_on(&self, node: NodeId) -> bool {
         self.modules.cluster.members().is_silent(node)
             || self.loss_of(node).is_some_and(|loss| loss.is_after_standstill)
+    }
+
+    /// For the unused adoptions that were lost with `node` and not adopted again, by their numbers there: the
+    /// sessions from whose copies they were made. These need the messages in returned envelopes.
+    pub fn originals(&self, node: NodeId) -> Arc<HashMap<SessionNumber, SessionRef>> {
+        let loss = self.loss_of(node);
+        let adopters = loss.as_ref().and_then(|loss| loss.adopters.get());
+        adopters.map(|adopters| Arc::clone(&adopters.originals)).unwrap_or_default()
     }
 
     /// Whether this node still has envelopes parked for the sessions of `node`.
@@ -391,6 +403,7 @@ impl Adoption {
             cluster.barrier().await;
         }
         self.absences.note_adopted(node, adopters.by_number.keys().copied());
+        adopters.originals = Arc::new(self.find_originals(&resumable, &adopters.by_number));
         let adopters = loss.adopters.get_or_init(|| adopters);
         cluster.tables().sessions.end_lingering(node);
         self.router.resumption.choices.wait_for_open().await;

@@ -5,14 +5,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use jabiru::cluster::home_node::home_node;
+use jabiru::cluster::node::NodeName;
 use jabiru_simulator::simulated;
 
 use super::delay::Delay;
-use super::interrupted_work::{self, GAP, ROMEO};
+use super::interrupted_work::{self, GAP, ROMEO, cut_off, device};
 use super::net::TestNetwork;
 use super::run_alone;
+use super::session_copies::start_four;
 use crate::drain::run_command;
 use crate::failed_writes::{acknowledged, with_acks};
+use crate::support::crowds::{enter_room, open_room};
 use crate::support::raw::Raw;
 use crate::support::resumption::{
     MovingClient, ResumableClient, SM, attribute, check_quick_moves, juliet, message_numbers,
@@ -412,4 +416,106 @@ fn new_message_does_not_pass_stored_ones_if_the_node_drains_during_a_slow_handov
     phone.read_until("word 1.");
     phone.read_until("word 2.");
     assert_eq!(message_numbers(&phone.received), [1, 2]);
+}
+
+/// The time from one node to another on a slow link.
+const HOP: Duration = Duration::from_millis(100);
+
+/// A split, in which the first two nodes adopt the session of the phone. The laptop logs in afterwards.
+fn split_off_adoption(
+    hosts: &TestNetwork,
+    nodes: &Nodes,
+    [backup, next, own, other]: [usize; 4],
+) -> [ResumableClient; 2] {
+    let phone = device(nodes, own, "phone");
+    cut_off(hosts, backup, &[own, other]);
+    cut_off(hosts, next, &[own, other]);
+    nodes.wait_until_those_agree(&[backup, next]);
+    nodes.wait_until_those_agree(&[own, other]);
+    [phone, device(nodes, other, "laptop")]
+}
+
+/// The nodes `apart` meet the node `at`, and lose power after `time`: it has their rows, and no merge has begun.
+fn lose_adoption(
+    (hosts, nodes): (&TestNetwork, &mut Nodes),
+    apart: [usize; 2],
+    at: usize,
+    time: Duration,
+) {
+    let joined_count = || nodes.list[at].log().matches("node joined").count();
+    let before = joined_count();
+    for other in apart {
+        for (from, to) in [(at, other), (other, at)] {
+            jabiru_simulator::network::heal(hosts.host(from).into(), hosts.host(to).into());
+        }
+    }
+    let begin = Instant::now();
+    while joined_count() == before {
+        assert!(begin.elapsed() < STEP_TIME_MAX, "the nodes do not meet");
+        thread::sleep(HOP / 20);
+    }
+    thread::sleep(time);
+    for other in apart {
+        nodes.list[other].lose_power();
+    }
+}
+
+/// Sends messages until after the rows of the lost nodes have lingered.
+fn expect_each_word(phone: &mut ResumableClient, from: &mut Raw, to: &str, kind: &str) {
+    const LAST: usize = 24;
+    for number in 1..=LAST {
+        let body = format!("<body>word {number}.</body>");
+        from.send(format!("<message to='{to}' type='{kind}'>{body}</message>").as_bytes());
+        thread::sleep(GAP);
+    }
+    phone.read_until(&format!("word {LAST}."));
+    assert_eq!(message_numbers(&phone.received), Vec::from_iter(1..=LAST));
+}
+
+/// Only the node of the sender and of the room learns of the adoption.
+fn check_lost_adoption_at_a_third_node(is_in_room: bool) {
+    let (hosts, mut nodes, places @ [backup, next, own, other]) = start_four();
+    let mut juliet = juliet(&nodes, other);
+    let [mut phone, _laptop] = split_off_adoption(&hosts, &nodes, places);
+    let names = [0, 1, 2, 3].map(|at| nodes.list[at].name.parse::<NodeName>().expect("a name"));
+    let room = (0..99)
+        .map(|number| format!("hall{number}@conference.localhost"))
+        .find(|room| home_node(room.as_bytes(), &names) == Some(&names[other]))
+        .expect("a room");
+    juliet.send((enter_room(&room, "Juliet") + &open_room(&room)).as_bytes());
+    juliet.read_until("id='open'");
+    phone.raw.send(enter_room(&room, "Romeo").as_bytes());
+    phone.read_until("<subject");
+    for (from, to) in [(own, other), (other, own)] {
+        jabiru_simulator::network::set_delay(hosts.host(from).into(), hosts.host(to).into(), HOP);
+    }
+    lose_adoption((&hosts, &mut nodes), [backup, next], other, HOP / 2);
+    let (to, kind) = if is_in_room { (room.as_str(), "groupchat") } else { (ROMEO, "headline") };
+    expect_each_word(&mut phone, &mut juliet, to, kind);
+}
+
+/// Headlines are stored nowhere, and the laptop gets them too.
+#[test]
+fn messages_of_a_third_node_for_a_lost_adoption_reach_the_original_session() {
+    simulated!(0..2);
+    check_lost_adoption_at_a_third_node(false);
+}
+
+/// The phone reads no archive, so no round brings them.
+#[test]
+fn room_messages_for_a_lost_adoption_reach_the_original_session() {
+    simulated!(0..2);
+    check_lost_adoption_at_a_third_node(true);
+}
+
+/// Those from before the loss is noticed come back. Later ones go to the original session at once.
+#[test]
+fn messages_of_its_own_node_for_a_lost_adoption_reach_the_original_session() {
+    simulated!(0..2);
+    let (hosts, mut nodes, places @ [backup, next, own, _]) = start_four();
+    let mut juliet = juliet(&nodes, own);
+    let [mut phone, _laptop] = split_off_adoption(&hosts, &nodes, places);
+    let _delay = Delay::begin(&hosts, 4, HOP, Duration::ZERO);
+    lose_adoption((&hosts, &mut nodes), [backup, next], own, HOP * 7 / 2);
+    expect_each_word(&mut phone, &mut juliet, ROMEO, "headline");
 }

@@ -195,7 +195,7 @@ fn session_that_falls_asleep_releases_no_sender_before_its_copy_has_the_message(
 }
 
 /// Starts four nodes. The indexes are in the order in which they become backup nodes of Romeo's sessions.
-fn start_four() -> (TestNetwork, Nodes, [usize; 4]) {
+pub(super) fn start_four() -> (TestNetwork, Nodes, [usize; 4]) {
     let hosts = TestNetwork::build(4);
     let mut nodes = Nodes::prepare_at(hosts.placements(), "");
     nodes.list.iter_mut().for_each(Node::start);
