@@ -81,6 +81,7 @@ impl RoomHandler<'_> {
     /// Removes an occupant from the room, and notifies all occupants, including the removed one.
     pub(super) fn remove_occupant(&mut self, occupant: &Occupant, details: PresenceDetails) {
         let details = PresenceDetails { leave_payload: Some(Bytes::new()), ..details };
+        self.step.removed.extend(occupant.jids());
         if self.defers_departures {
             let own = stanzas::presence(self.state, occupant, &details, (true, true));
             self.send(RoomRecipients::Addresses(occupant.jids()), &own);

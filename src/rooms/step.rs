@@ -231,6 +231,9 @@ pub struct RoomStep {
     /// Accounts and domains that may hear of messages after this step, and could not before.
     #[serde(skip)]
     pub admitted: Vec<BareJid>,
+    /// The real addresses of the sessions that the step puts out, by a kick or a ban for example.
+    #[serde(skip)]
+    pub removed: Vec<Jid>,
     /// The stanza id of the message that the step retracts.
     #[serde(skip)]
     pub retracted: Option<Box<str>>,

@@ -26,7 +26,7 @@ pub(super) const AWAIT: Service<(BareJid, AwaitedChange), ()> =
     Service::new(55, "awaited occupants", Codec::POSTCARD, Codec::POSTCARD).since(Protocol::V5);
 
 /// Takes the sessions of these nodes that a room awaits.
-pub(super) const COLLECT: Service<(BareJid, Vec<NodeId>), Awaited> =
+pub(super) const COLLECT: Service<(BareJid, Vec<NodeId>), Returning> =
     Service::new(56, "returning occupants", Codec::POSTCARD, Codec::POSTCARD).since(Protocol::V5);
 
 /// Asks an older member for the records from before this node's start.
@@ -94,6 +94,8 @@ pub(super) enum AwaitedChange {
     Listed(Vec<Jid>),
     /// The room if it is temporary, because its two nodes may be lost too.
     Kept(Option<Box<EmptiedRoom>>),
+    /// These sessions must not come back: the room has put them out, or their accounts have ended.
+    Removed(Vec<Jid>),
 }
 
 impl AwaitedChange {
@@ -102,7 +104,7 @@ impl AwaitedChange {
             Self::Adopted(jid, ..) => address_bytes(jid),
             Self::Lost(all) => all.iter().map(|lost| occupant_bytes(&lost.occupant)).sum(),
             Self::Emptied(room) | Self::Kept(room) => room.as_deref().map_or(0, EmptiedRoom::bytes),
-            Self::Destroyed => 0,
+            Self::Destroyed | Self::Removed(_) => 0,
             Self::Listed(all) => all.iter().map(address_bytes).sum(),
         }
     }
@@ -116,6 +118,45 @@ pub(super) struct Awaited {
     pub(super) emptied: Option<Box<EmptiedRoom>>,
 }
 
+/// Tells whether a record has missed changes while its node was down.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct Revision {
+    /// For each node, when the record has last changed with sessions of it, in microseconds of the cluster's
+    /// time. An entry outlasts these sessions.
+    pub(super) changed: BTreeMap<NodeId, u64>,
+    /// Whether a node has read the record at its start.
+    pub(super) is_from_disk: bool,
+}
+
+/// One member's answer to [`COLLECT`].
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Returning {
+    pub(super) awaited: Awaited,
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "appended")]
+    pub(super) revision: Option<Revision>,
+}
+
+impl Returning {
+    /// What all members have. A session from a disk counts only if no member has a later record of its node.
+    pub(super) fn unite(answers: Vec<Self>) -> Awaited {
+        let revisions = Vec::from_iter(answers.iter().filter_map(|it| it.revision.clone()));
+        let mut back = Awaited::default();
+        for Self { mut awaited, revision } in answers {
+            if let Some(own) = revision.filter(|own| own.is_from_disk) {
+                let is_latest = |node: NodeId| {
+                    revisions.iter().all(|other| other.changed.get(&node) <= own.changed.get(&node))
+                };
+                awaited.lost.retain(|_, (lost, _)| lost.node().is_some_and(is_latest));
+            }
+            if !awaited.lost.is_empty() {
+                back.lost.append(&mut awaited.lost);
+                back.emptied = back.emptied.or(awaited.emptied);
+            }
+        }
+        back
+    }
+}
+
 /// The answer to [`INHERIT`].
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Inheritance {
@@ -124,6 +165,19 @@ pub(super) struct Inheritance {
     /// For how long those nodes have been silent that may still have any room.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "appended")]
     pub(super) times: Option<BTreeMap<NodeId, Duration>>,
+    /// One for each record. Needs `times` before it.
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "appended")]
+    pub(super) revisions: Option<Vec<Revision>>,
+}
+
+impl Inheritance {
+    /// Moves the revisions into their records, after decoding.
+    pub(super) fn assign_revisions(&mut self) {
+        let revisions = self.revisions.take().unwrap_or_default();
+        for ((_, record), revision) in self.records.iter_mut().zip(revisions) {
+            record.revision = revision;
+        }
+    }
 }
 
 /// What one room awaits.
@@ -134,9 +188,9 @@ pub(super) struct Record {
     listed: BTreeSet<Jid>,
     #[serde(skip)]
     unneeded_since: Option<Instant>,
-    /// Whether it is from an earlier process of this node, and so may be outdated.
+    /// Encoded in [`Inheritance::revisions`].
     #[serde(skip)]
-    pub(super) is_from_disk: bool,
+    pub(super) revision: Revision,
 }
 
 impl Record {
@@ -161,6 +215,15 @@ impl Record {
     fn nodes(&self) -> impl Iterator<Item = NodeId> {
         let lost = self.awaited.lost.values().filter_map(|(lost, _)| lost.node());
         lost.chain(self.adopted.values().map(|(original, _)| original.owner))
+    }
+
+    /// Whether it has a session of a node that `is_meant`, or has had one.
+    fn concerns(&self, is_meant: impl Fn(NodeId) -> bool) -> bool {
+        self.nodes().chain(self.revision.changed.keys().copied()).any(is_meant)
+    }
+
+    fn last_change(&self) -> u64 {
+        self.revision.changed.values().copied().max().unwrap_or(0)
     }
 
     fn bytes(&self) -> usize {
@@ -225,7 +288,7 @@ impl AwaitedByRoom {
         has_space
     }
 
-    pub(super) fn apply(&mut self, room: BareJid, mut change: AwaitedChange) {
+    pub(super) fn apply(&mut self, room: BareJid, mut change: AwaitedChange, now_micros: u64) {
         let bytes = change.bytes();
         if bytes == 0 || self.has_space_for(&room) {
             self.bytes += bytes;
@@ -234,13 +297,16 @@ impl AwaitedByRoom {
         } else {
             return;
         }
-        if matches!(change, AwaitedChange::Emptied(None) | AwaitedChange::Kept(None))
-            && !self.rooms.contains_key(&room)
+        if matches!(
+            change,
+            AwaitedChange::Emptied(None) | AwaitedChange::Kept(None) | AwaitedChange::Removed(_)
+        ) && !self.rooms.contains_key(&room)
         {
             return;
         }
         let record = self.rooms.entry(room).or_default();
         record.unneeded_since = None;
+        let mut nodes: BTreeSet<NodeId> = record.nodes().collect();
         match change {
             AwaitedChange::Adopted(jid, original, step) => {
                 record.adopted.insert(jid, (original, step));
@@ -258,21 +324,48 @@ impl AwaitedByRoom {
                     *unloads = unloads.saturating_add(1);
                 }
             }
-            AwaitedChange::Destroyed => *record = Record::default(),
+            // the rest stays, to overrule the disk of a member that is down
+            AwaitedChange::Destroyed => {
+                record.awaited = Awaited::default();
+                record.adopted.clear();
+            }
             AwaitedChange::Listed(all) => record.listed.extend(all),
             AwaitedChange::Kept(kept) => record.awaited.emptied = kept,
+            AwaitedChange::Removed(all) => {
+                for jid in &all {
+                    record.adopted.remove(jid);
+                    record.awaited.lost.remove(jid);
+                }
+                if record.awaited.lost.is_empty() {
+                    record.awaited.emptied = None;
+                }
+            }
         }
+        nodes.extend(record.nodes());
+        let micros = now_micros.max(record.last_change().saturating_add(1));
+        record.revision.changed.extend(nodes.into_iter().map(|node| (node, micros)));
     }
 
-    /// The records with a session of a node that `is_meant`.
+    /// The records that concern a node that `is_meant`.
     pub(super) fn records_of(&self, is_meant: impl Fn(NodeId) -> bool) -> Vec<(BareJid, Record)> {
-        let meant = self.rooms.iter().filter(|(_, record)| record.nodes().any(&is_meant));
+        let meant = self.rooms.iter().filter(|(_, record)| record.concerns(&is_meant));
         meant.map(|(room, record)| (room.clone(), record.clone())).collect()
     }
 
-    /// Drops the records from this node's disk of whose nodes another member `knows` all.
-    pub(super) fn drop_outdated(&mut self, knows: impl Fn(NodeId) -> bool) {
-        self.rooms.retain(|_, record| !(record.is_from_disk && record.nodes().all(&knows)));
+    /// Drops the records from a disk of whose nodes another member `knows` all, unless that member has an
+    /// earlier one from a disk among `theirs`.
+    pub(super) fn drop_outdated(
+        &mut self,
+        theirs: &[(BareJid, Record)],
+        knows: impl Fn(NodeId) -> bool,
+    ) {
+        let from_disk = theirs.iter().filter(|(_, record)| record.revision.is_from_disk);
+        let times: BTreeMap<&BareJid, u64> =
+            from_disk.map(|(room, record)| (room, record.last_change())).collect();
+        self.rooms.retain(|room, record| {
+            let is_later = times.get(room).is_some_and(|time| *time < record.last_change());
+            is_later || !(record.revision.is_from_disk && record.nodes().all(&knows))
+        });
     }
 
     /// Adds the records of another node. A room that has one here keeps it, because it may be newer.
@@ -289,6 +382,13 @@ impl AwaitedByRoom {
     pub(super) fn affiliated(&self) -> impl Iterator<Item = &BareJid> {
         let rooms = self.rooms.values().filter_map(|record| record.awaited.emptied.as_deref());
         rooms.flat_map(|room| room.stored.affiliations.keys())
+    }
+
+    /// The addresses of the lost and the adopted sessions, each with its room.
+    pub(super) fn sessions(&self) -> impl Iterator<Item = (&BareJid, &Jid)> {
+        self.rooms.iter().flat_map(|(room, record)| {
+            record.awaited.lost.keys().chain(record.adopted.keys()).map(move |jid| (room, jid))
+        })
     }
 
     /// Removes the affiliations of these accounts. Bans stay.
@@ -309,9 +409,9 @@ impl AwaitedByRoom {
     }
 
     /// Handles [`COLLECT`].
-    pub(super) fn take(&mut self, room: &BareJid, nodes: &[NodeId]) -> Awaited {
-        let Some(Record { awaited, adopted, .. }) = self.rooms.get_mut(room) else {
-            return Awaited::default();
+    pub(super) fn take(&mut self, room: &BareJid, nodes: &[NodeId]) -> Returning {
+        let Some(Record { awaited, adopted, revision, .. }) = self.rooms.get_mut(room) else {
+            return Returning::default();
         };
         let (back, away): (BTreeMap<_, _>, BTreeMap<_, _>) =
             std::mem::take(&mut awaited.lost).into_iter().partition(|(jid, (lost, _))| {
@@ -321,13 +421,13 @@ impl AwaitedByRoom {
         let emptied =
             if awaited.lost.is_empty() { awaited.emptied.take() } else { awaited.emptied.clone() };
         let emptied = emptied.filter(|_| !back.is_empty());
-        Awaited { lost: back, emptied }
+        Returning { awaited: Awaited { lost: back, emptied }, revision: Some(revision.clone()) }
     }
 
     /// Drops the records that have had no silent node for [`KEPT_TIME`].
     pub(super) fn expire(&mut self, now: Instant, is_silent: impl Fn(NodeId) -> bool) {
         self.rooms.retain(|_, record| {
-            if record.nodes().any(&is_silent) {
+            if record.concerns(&is_silent) {
                 record.unneeded_since = None;
                 return true;
             }
@@ -370,11 +470,11 @@ mod tests {
                 creation: 0,
                 was_private: false,
             };
-            records.apply(room.clone(), AwaitedChange::Lost(vec![lost]));
+            records.apply(room.clone(), AwaitedChange::Lost(vec![lost]), 0);
             let mut state = RoomState::new(room.clone(), StoredRoom::default());
             state.history.push_back(HistoryMessage { step: 1, at: 0, message: message.clone() });
             let emptied = Some(Box::new(EmptiedRoom::of(&state)));
-            records.apply(room.clone(), AwaitedChange::Emptied(emptied));
+            records.apply(room.clone(), AwaitedChange::Emptied(emptied), 0);
             room
         };
         (0..count).map(empty).collect()
@@ -400,17 +500,17 @@ mod tests {
         let room = empty_rooms(&mut records, 1).remove(0);
         let jid = Jid::parse("a@b/c").expect("an address");
         let original = SessionRef { owner: NODE, number: 7 };
-        records.apply(room.clone(), AwaitedChange::Adopted(jid, original, 1));
-        assert!(records.take(&room, &[NODE]).lost.is_empty());
+        records.apply(room.clone(), AwaitedChange::Adopted(jid, original, 1), 0);
+        assert!(records.take(&room, &[NODE]).awaited.lost.is_empty());
 
         let mut stored = records.records_of(|_| true);
         stored[0].1.outlast_members();
-        stored[0].1.is_from_disk = true;
+        stored[0].1.revision.is_from_disk = true;
         for knows_node in [false, true] {
             let mut restarted = AwaitedByRoom::default();
             restarted.inherit(stored.clone());
-            restarted.drop_outdated(|_| knows_node);
-            let back = restarted.take(&room, &[NODE]);
+            restarted.drop_outdated(&[], |_| knows_node);
+            let back = restarted.take(&room, &[NODE]).awaited;
             assert_eq!(back.lost.is_empty(), knows_node);
             assert!(back.emptied.is_none_or(|room| room.history.is_empty()));
         }
@@ -429,7 +529,7 @@ mod tests {
         ]);
         let stored = StoredRoom { affiliations, ..StoredRoom::default() };
         let kept = EmptiedRoom::of(&RoomState::new(room.clone(), stored));
-        records.apply(room, AwaitedChange::Kept(Some(Box::new(kept))));
+        records.apply(room, AwaitedChange::Kept(Some(Box::new(kept))), 0);
         records.end_affiliations(&BTreeSet::from([owner, banned.clone()]));
         assert_eq!(Vec::from_iter(records.affiliated()), [&banned, &member]);
     }
@@ -438,8 +538,8 @@ mod tests {
     fn emptied_room_is_not_kept_when_its_last_session_is_back() {
         let mut records = AwaitedByRoom::default();
         let rooms = empty_rooms(&mut records, 1);
-        assert!(records.take(&rooms[0], &[]).emptied.is_none());
-        assert!(records.take(&rooms[0], &[NODE]).emptied.is_some());
+        assert!(records.take(&rooms[0], &[]).awaited.emptied.is_none());
+        assert!(records.take(&rooms[0], &[NODE]).awaited.emptied.is_some());
         records.expire(Instant::now(), |_| true);
         assert_eq!(records.bytes, 0);
     }

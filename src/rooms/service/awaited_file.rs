@@ -1,6 +1,7 @@
 //! Keeps the sessions that rooms await from silent nodes in a file, because all members may be down at the
 //! same time. It is no table: the records hold only for this side of a split, which may reach no database.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Weak;
@@ -36,8 +37,9 @@ pub(super) fn read_awaited(data_dir: &Path) -> Inheritance {
         warn!(%error, path = %path.display(), "cannot read a file: occupants of rooms who are cut off may have to enter again");
         Inheritance::default()
     });
+    stored.assign_revisions();
     for (_, record) in &mut stored.records {
-        record.is_from_disk = true;
+        record.revision.is_from_disk = true;
     }
     stored
 }
@@ -46,7 +48,7 @@ fn write_awaited(path: &Path, mut awaited: Inheritance) -> io::Result<()> {
     if awaited.records.is_empty() {
         return if fs::exists(path) { fs::remove_file(path) } else { Ok(()) };
     }
-    awaited.times = None;
+    awaited.times = Some(BTreeMap::new());
     for (_, record) in &mut awaited.records {
         record.outlast_members();
     }

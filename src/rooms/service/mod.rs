@@ -735,6 +735,7 @@ impl MucService {
             token.returned();
             return is_stored;
         };
+        self.note_removed(name, &step.removed);
         if is_unused && step.is_replicated() {
             self.note_emptied(name, &step);
         } else if step.changes.iter().any(RoomChange::is_stored) {

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use jabiru_accounts::guests::is_guest;
 use jabiru_cluster::members::{ClusterMember, ClusterMembers};
 use jabiru_cluster::node::{ClusterNode, NodeId, NodeName, NodeState};
 use jabiru_cluster::protocol::Protocol;
@@ -38,6 +39,7 @@ use crate::row_access::RowAccess;
 use crate::service::MucService;
 use crate::service::awaited::{
     AWAIT, Awaited, AwaitedByRoom, AwaitedChange, COLLECT, EmptiedRoom, INHERIT, Inheritance,
+    Returning,
 };
 use crate::stanzas;
 use crate::state::RoomState;
@@ -188,7 +190,9 @@ impl MucService {
         });
     }
 
-    fn add_inheritance(&self, Inheritance { silent_nodes, records, times }: Inheritance) {
+    fn add_inheritance(&self, mut inheritance: Inheritance) {
+        inheritance.assign_revisions();
+        let Inheritance { silent_nodes, records, times, .. } = inheritance;
         if silent_nodes.is_empty() {
             return;
         }
@@ -197,7 +201,9 @@ impl MucService {
             self.router.presence.note_change(address);
         }
         let mut silent = self.silent_nodes.lock();
-        silent.awaited.drop_outdated(|node| silent_nodes.iter().any(|(id, _)| *id == node));
+        silent
+            .awaited
+            .drop_outdated(&records, |node| silent_nodes.iter().any(|(id, _)| *id == node));
         for (id, name) in silent_nodes {
             // an entry from the disk has no time
             silent.nodes.retain(|it| it.id != id || it.members.is_some());
@@ -215,10 +221,13 @@ impl MucService {
     pub(super) fn answer_heir(&self, (): ()) -> Inheritance {
         let silent = self.silent_nodes.lock();
         let times = silent.nodes.iter().filter_map(|node| Some((node.id, node.since?.elapsed())));
+        let records = silent.awaited.records_of(|node| silent.contains(node));
+        let revisions = Some(records.iter().map(|(_, record)| record.revision.clone()).collect());
         Inheritance {
             silent_nodes: silent.nodes.iter().map(|node| (node.id, node.name.clone())).collect(),
-            records: silent.awaited.records_of(|node| silent.contains(node)),
+            records,
             times: Some(times.collect()),
+            revisions,
         }
     }
 
@@ -423,6 +432,14 @@ impl MucService {
         }
     }
 
+    /// Must be called when a room has put out the sessions with these addresses.
+    pub(super) fn note_removed(&self, name: &BareJid, jids: &[Jid]) {
+        let is_recorded = !jids.is_empty() && self.silent_nodes.lock().awaited.knows(name);
+        if is_recorded {
+            self.change_awaited(name, AwaitedChange::Removed(jids.to_vec()));
+        }
+    }
+
     fn keep_if_temporary(&self, name: &BareJid) {
         let kept = self.read_room(name, |state| {
             let is_temporary = !state.stored.settings.is_persistent;
@@ -447,21 +464,34 @@ impl MucService {
         self.change_awaited(name, AwaitedChange::Emptied(emptied.flatten()));
     }
 
-    /// Removes the affiliations of ended accounts from this node's records. A temporary room that goes on
-    /// from there would give them to later accounts of these names.
-    pub(super) fn end_recorded_affiliations(
-        &self,
-        ended: &EndedAccounts,
-    ) -> Result<(), StoreError> {
-        let named: BTreeSet<BareJid> = {
+    /// Removes the sessions and the affiliations of ended accounts from this node's records. A temporary room
+    /// that goes on from there would give the affiliations to later accounts of these names.
+    pub(super) fn end_recorded_accounts(&self, ended: &EndedAccounts) -> Result<(), StoreError> {
+        let mut named = BTreeSet::<BareJid>::new();
+        let mut sessions = Vec::<(BareJid, Jid)>::new();
+        {
             let silent = self.silent_nodes.lock();
-            silent.awaited.affiliated().filter(|account| ended.contains(account)).cloned().collect()
-        };
+            named.extend(
+                silent.awaited.affiliated().filter(|account| ended.contains(account)).cloned(),
+            );
+            for (room, jid) in silent.awaited.sessions() {
+                let account = jid.bare();
+                // a guest also counts as ended while its node is only silent
+                if ended.contains(&account) && !is_guest(account.as_str()) {
+                    named.insert(account);
+                    sessions.push((room.clone(), jid.clone()));
+                }
+            }
+        }
         let unused = BTreeSet::from_iter(ended.unused(&self.modules, &named)?);
         if !unused.is_empty() {
             let mut silent = self.silent_nodes.lock();
             silent.awaited.end_affiliations(&unused);
             silent.changes.send_replace(());
+        }
+        for (room, jid) in sessions.into_iter().filter(|(_, jid)| unused.contains(&jid.bare())) {
+            // to all members, behind a notice of the session's end that may be on its way
+            self.change_awaited(&room, AwaitedChange::Removed(vec![jid]));
         }
         Ok(())
     }
@@ -489,13 +519,14 @@ impl MucService {
 
     /// Handles [`AWAIT`].
     pub(super) fn change_awaited_here(&self, (room, change): (BareJid, AwaitedChange)) {
+        let now_micros = self.modules.durable.cluster_time_micros();
         let mut silent = self.silent_nodes.lock();
-        silent.awaited.apply(room, change);
+        silent.awaited.apply(room, change, now_micros);
         self.follow_change(&mut silent);
     }
 
     /// Handles [`COLLECT`].
-    pub(super) fn take_awaited_here(&self, (room, nodes): (BareJid, Vec<NodeId>)) -> Awaited {
+    pub(super) fn take_awaited_here(&self, (room, nodes): (BareJid, Vec<NodeId>)) -> Returning {
         self.silent_nodes.lock().awaited.take(&room, &nodes)
     }
 
@@ -503,12 +534,9 @@ impl MucService {
     async fn collect_returning(&self, name: &BareJid) -> Awaited {
         let cluster = &self.modules.cluster;
         let nodes: Vec<NodeId> = cluster.members().iter().map(|it| it.node.id).collect();
-        let mut back = Awaited::default();
-        for (_, answer) in cluster.call_all(COLLECT, &(name.clone(), nodes)).await {
-            let mut answer = answer.unwrap_or_default();
-            back.lost.append(&mut answer.lost);
-            back.emptied = back.emptied.or(answer.emptied);
-        }
+        let answers = cluster.call_all(COLLECT, &(name.clone(), nodes)).await;
+        let mut back =
+            Returning::unite(answers.into_iter().filter_map(|(_, answer)| answer.ok()).collect());
         let step = self.update_room(name, |state| {
             confirm_lost(state, |jid| back.lost.get(jid).map(|(lost, _)| lost), rand::random())
         });

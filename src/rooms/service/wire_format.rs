@@ -35,7 +35,7 @@ use crate::row_access::{RowAccess, RowChanges};
 use crate::service::absent_members::{AbsentMember, WakeRequest};
 use crate::service::admin::OCCUPIED_ROOMS;
 use crate::service::awaited::{
-    AWAIT, Awaited, AwaitedChange, COLLECT, EmptiedRoom, INHERIT, Inheritance, Record,
+    AWAIT, AwaitedChange, COLLECT, EmptiedRoom, INHERIT, Inheritance, Record, Returning, Revision,
 };
 use crate::service::clearing::put_time;
 use crate::service::disco::{PublicPage, RoomNames};
@@ -458,6 +458,8 @@ fn formats_of_groups_are_stable() {
     wire_format.check_encoding("awaited", &AWAIT.sample(&(name.clone(), adopted), &()));
     let listed = AwaitedChange::Listed(vec![present[0].0.address.clone()]);
     wire_format.check_encoding("listed", &AWAIT.sample(&(name.clone(), listed), &()));
+    let removed = AwaitedChange::Removed(vec![present[0].0.jid.clone()]);
+    wire_format.check_encoding("put out", &AWAIT.sample(&(name.clone(), removed), &()));
     let kept = EmptiedRoom::of(&RoomState::new(name.clone(), stored_room()));
     let kept = AwaitedChange::Kept(Some(Box::new(kept)));
     wire_format.check_encoding("kept room", &AWAIT.sample(&(name.clone(), kept), &()));
@@ -465,12 +467,18 @@ fn formats_of_groups_are_stable() {
         silent_nodes: vec![(NODE, "n".parse().expect("a name"))],
         records: vec![(name.clone(), Record::default())],
         times: None,
+        revisions: None,
     };
     wire_format.check_encoding("awaited so far", &INHERIT.sample(&(), &inheritance));
     inheritance.times = Some(BTreeMap::from([(NODE, Duration::from_secs(7))]));
     wire_format.check_encoding("times of silence", &INHERIT.sample(&(), &inheritance));
-    wire_format
-        .check_encoding("returning", &COLLECT.sample(&(name, vec![NODE]), &Awaited::default()));
+    let revision = Revision { changed: BTreeMap::from([(NODE, 9)]), is_from_disk: true };
+    inheritance.revisions = Some(vec![revision.clone()]);
+    wire_format.check_encoding("revisions", &INHERIT.sample(&(), &inheritance));
+    let asked = (name, vec![NODE]);
+    wire_format.check_encoding("returning", &COLLECT.sample(&asked, &Returning::default()));
+    let returning = Returning { revision: Some(revision), ..Returning::default() };
+    wire_format.check_encoding("returning with a revision", &COLLECT.sample(&asked, &returning));
     let place = PagePlace::Before(Some("hall".into()));
     let page = PublicPage { domain: "example.org".into(), place, limit: 300 };
     check_postcard(&mut wire_format, "page of public rooms", &page);

@@ -639,6 +639,156 @@ fn cut_off_occupant_stays_when_all_other_nodes_are_down_at_once() {
     });
 }
 
+/// Whether the file of a node's awaited occupants has this text.
+fn has_noted(node: &Node, text: &str) -> bool {
+    let content = fs::read(node.folder.join(AWAITED_FILE)).unwrap_or_default();
+    content.windows(text.len()).any(|part| part == text.as_bytes())
+}
+
+/// Lets bob enter ann's room, and cuts him off. Returns his client when both other nodes have noted him. It
+/// sends `first` before it enters.
+fn cut_off_and_note(site: &Site, ann: &mut Client, first: &str) -> Client {
+    let rooms = &site.rooms[2..];
+    let mut bob = site.enter_with(first, "bob", 2, rooms);
+    let status = format!("<presence to='{}/bob'><status>at home</status></presence>", rooms[0]);
+    bob.raw.send(status.as_bytes());
+    ann.wait_for("at home");
+    site.cut_off();
+    wait_for("bob is noted", || site.nodes.list[..2].iter().all(|it| has_noted(it, "at home")));
+    bob
+}
+
+/// Kills both nodes that are not cut off, starts them in this order, and ends the split.
+fn restart_both_and_heal(site: &mut Site, order: [usize; 2]) {
+    for node in site.nodes.list[..2].iter_mut().filter(|node| node.is_running()) {
+        node.kill();
+    }
+    for at in order {
+        site.nodes.list[at].start();
+    }
+    wait_for("both serve", || {
+        site.nodes.list[..2].iter().all(|it| serving_node_count(it) == Some(2))
+    });
+    site.heal();
+}
+
+/// Whether a room takes a message of the client.
+fn is_heard(client: &mut Client, room: &str) -> bool {
+    let body = "<body>.</body>";
+    let message = format!("<message to='{room}' type='groupchat' id='back'>{body}</message>");
+    client.raw.send(message.as_bytes());
+    client.wait_for("id='back'");
+    client.catch_up(room);
+    let answer = client.received.split('<').find(|tag| tag.contains("id='back'"));
+    answer.is_some_and(|tag| tag.contains("type='groupchat'"))
+}
+
+/// One of the room's nodes dies with its note of bob. Then ann makes a `change` at the other one, which
+/// dies too. The seed chooses the node, and whether it starts first. Returns bob's client after the split.
+fn miss_change(site: &mut Site, change: impl FnOnce(&mut Client, &Node)) -> Client {
+    let (early, late) = if seed() % 2 == 1 { (1, 0) } else { (0, 1) };
+    let mut ann = site.enter_with("<presence/>", "ann", late, &site.rooms[2..]);
+    let bob = cut_off_and_note(site, &mut ann, "<presence/>");
+    site.nodes.list[early].kill();
+    assert_eq!(ann.occupants(&site.rooms[2]), ["ann"]);
+    change(&mut ann, &site.nodes.list[late]);
+    restart_both_and_heal(site, if seed() % 4 < 2 { [early, late] } else { [late, early] });
+    bob
+}
+
+#[test]
+fn outdated_note_of_an_occupant_brings_no_destroyed_room_back() {
+    simulated!(0..4);
+    run_alone(async {
+        let mut site = Site::start();
+        let room = site.rooms[2].clone();
+        let mut bob = miss_change(&mut site, |ann, node| {
+            ann.ask(&room, "set", &format!("<query xmlns='{MUC}#owner'><destroy/></query>"));
+            wait_for("the end is noted", || !has_noted(node, "bob@localhost"));
+        });
+        wait_for("bob is told", || !bob.occupants(&room).contains(&"bob"));
+        assert!(!is_heard(&mut bob, &room), "{}", bob.received);
+    });
+}
+
+#[test]
+fn outdated_note_of_an_occupant_undoes_no_ban() {
+    simulated!(0..4);
+    run_alone(async {
+        let mut site = Site::start();
+        let room = site.rooms[2].clone();
+        let mut bob = miss_change(&mut site, |ann, node| {
+            let ban = "<item affiliation='outcast' jid='eve@localhost'/>";
+            ann.ask(&room, "set", &format!("<query xmlns='{MUC}#admin'>{ban}</query>"));
+            wait_for("the ban is noted", || has_noted(node, "eve@localhost"));
+        });
+        assert!(is_heard(&mut bob, &room), "{}", bob.received);
+        let mut eve = site.enter("eve", 0, &site.rooms[2..]);
+        assert!(eve.occupants(&room).is_empty(), "{}", eve.received);
+        assert!(eve.received.contains("<forbidden"), "{}", eve.received);
+    });
+}
+
+/// The room lists bob for as long as the other side keeps the session that it has adopted.
+#[test]
+fn note_of_an_occupant_undoes_no_kick() {
+    simulated!(0..2);
+    run_alone(async {
+        let mut site = Site::start();
+        let room = site.rooms[2].clone();
+        let mut ann = site.enter_with("<presence/>", "ann", 1, &site.rooms[2..]);
+        let mut bob = cut_off_and_note(&site, &mut ann, RESUMABLE);
+        let kick = "<item nick='bob' role='none'/>";
+        ann.ask(&room, "set", &format!("<query xmlns='{MUC}#admin'>{kick}</query>"));
+        ann.wait_for("code='307'");
+        // no answer waits for the file
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        restart_both_and_heal(&mut site, [0, 1]);
+        assert!(!is_heard(&mut bob, &room), "{}", bob.received);
+    });
+}
+
+/// Bob can resume for odd seeds.
+#[test]
+fn note_of_an_occupant_goes_with_the_account() {
+    simulated!(0..2);
+    run_alone(async {
+        let mut site = Site::start();
+        let room = site.rooms[2].clone();
+        let mut ann = site.enter_with("<presence/>", "ann", 1, &site.rooms[2..]);
+        let mut cyd = site.enter_with("<presence/>", "cyd", 2, &site.rooms[2..]);
+        let first = if seed() % 2 == 1 { RESUMABLE } else { "<presence/>" };
+        let _bob = cut_off_and_note(&site, &mut ann, first);
+        site.nodes.list[0].jabiru(&["user", "remove", "bob@localhost"], "");
+        wait_for("no file has bob's address or presence", || {
+            let has_bob = |it| has_noted(it, "bob@localhost") || has_noted(it, "at home");
+            !site.nodes.list[..2].iter().any(has_bob)
+        });
+        restart_both_and_heal(&mut site, [0, 1]);
+        wait_for("cyd's list is true", || cyd.occupants(&room) == ["cyd"]);
+        assert!(is_heard(&mut cyd, &room), "{}", cyd.received);
+    });
+}
+
+/// No node can tell that the silent one is dead.
+#[test]
+fn note_of_an_occupant_stays_until_the_dead_node_is_removed() {
+    simulated!();
+    run_alone(async {
+        let mut site = Site::start();
+        let mut ann = site.enter_with("<presence/>", "ann", 1, &site.rooms[2..]);
+        let _bob = cut_off_and_note(&site, &mut ann, "<presence/>");
+        site.nodes.list[2].kill();
+        idle(6, &mut [&mut ann]);
+        restart_beside_the_other(&mut site, 0);
+        let staying = &site.nodes.list[..2];
+        assert!(staying.iter().all(|node| has_noted(node, "bob@localhost")));
+        staying[0].jabiru(&["leave", "n2"], "");
+        let has_file = |node: &Node| fs::exists(node.folder.join(AWAITED_FILE));
+        wait_for("the files are removed", || !staying.iter().any(has_file));
+    });
+}
+
 #[test]
 fn occupants_leave_when_both_silent_nodes_of_their_room_have_restarted_without_a_record() {
     simulated!();
