@@ -1,6 +1,7 @@
 //! Clients show the true presence, occupants and items after a node was away, also if a further fault
 //! takes what the nodes have kept in memory.
 
+use std::thread::sleep;
 use std::time::Duration;
 
 use jabiru::cluster::home_node::home_node;
@@ -8,6 +9,7 @@ use jabiru::cluster::node::NodeName;
 use jabiru_host::fs;
 use jabiru_simulator::{disk, network, seed, simulated};
 
+use super::interrupted_work::cut_off;
 use super::net::TestNetwork;
 use super::occupants::{Client, Site};
 use super::rooms::room_with_home_nodes;
@@ -476,7 +478,7 @@ fn farewell_that_waits_behind_a_message_does_not_hide_the_next_login() {
 /// The direct link from the home node to the client's node is slow. The contact is pushed when its row
 /// arrives, and by the round. Odd seeds also change the block list, which only the round pushes.
 #[test]
-fn changes_of_a_split_are_pushed_although_the_home_node_meets_the_session_late() {
+fn changes_of_a_split_are_pushed_over_a_slow_link() {
     simulated!(0..4);
     run_alone(async {
         let site = Site::start();
@@ -498,6 +500,50 @@ fn changes_of_a_split_are_pushed_although_the_home_node_meets_the_session_late()
         if desk.is_some() {
             client.wait_for("bob@localhost");
         }
+    });
+}
+
+/// No node has noted an absence at the time of the change, so no round pushes the contact. Its row comes
+/// from n1 when the client's node has met the home node, and that one does not know the session yet.
+#[test]
+fn missed_contact_is_pushed_although_the_home_node_meets_the_session_late() {
+    simulated!(0..2);
+    run_alone(async {
+        let mut site = Site::start();
+        let user = site.account_at_home("user", 0);
+        let account = format!("{user}@localhost");
+        site.nodes.wait_until_all_agree();
+        // longer than the margin of a round, here and after the change
+        let margin = Duration::from_secs(15);
+        sleep(margin);
+        disk::hang(&site.nodes.list[2].folder, true);
+        site.nodes.list[0].jabiru(&["roster", &account, "add", "juliet@other.example"], "");
+        site.nodes.list.iter_mut().for_each(Node::kill);
+        disk::hang(&site.nodes.list[2].folder, false);
+        sleep(margin);
+        cut_off(&site.network, 2, &[0, 1]);
+        site.nodes.list.iter_mut().for_each(Node::spawn);
+        site.nodes.list.iter_mut().for_each(Node::wait_until_serving);
+        site.nodes.wait_until_those_agree(&[0, 1]);
+        let mut client = site.log_in(&user, 2, &[]);
+        client.ask(&account, "get", "<query xmlns='jabber:iq:roster'/>");
+        assert!(!client.received.contains("juliet@"), "{}", client.received);
+
+        let [n0, n1, n2] = [0, 1, 2].map(|at| site.network.host(at).into());
+        network::set_delay(n0, n1, Duration::from_millis(200));
+        // the nodes measure the link meanwhile
+        sleep(Duration::from_secs(4));
+        let [home, own] = [0, 2].map(|at| &site.nodes.list[at]);
+        let start = own.log().len();
+        let wait_for_line = |text: &str| wait_for(text, || own.log()[start..].contains(text));
+        disk::hang_syncs(&own.folder, true);
+        network::heal(n1, n2);
+        network::heal(n2, n1);
+        wait_for_line(&format!("node joined node={}", home.name));
+        disk::hang_syncs(&own.folder, false);
+        wait_for_line("rows that were missed have been fetched");
+        assert!(home.sessions().is_empty(), "the home node has met the session too early");
+        client.wait_for("juliet@other.example");
     });
 }
 
