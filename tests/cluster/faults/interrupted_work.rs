@@ -302,7 +302,7 @@ fn resent_publication_makes_one_item() {
 
 const PUBSUB: &str = "http://jabber.org/protocol/pubsub";
 
-fn pubsub_set(id: &str, to: &str, content: &str) -> String {
+pub(super) fn pubsub_set(id: &str, to: &str, content: &str) -> String {
     let ns = if content.starts_with("<delete") { "#owner" } else { "" };
     format!(
         "<iq type='set' id='{id}' to='{to}'><pubsub xmlns='{PUBSUB}{ns}'>{content}</pubsub></iq>"
@@ -536,7 +536,13 @@ fn lose_home_node_with_an_event(lose: fn(&mut Node)) {
     assert_eq!(events, [1.0; 2], "only the early event and the second one have arrived");
     lose(&mut nodes.list[lost]);
     expect(&mut phone, "second item");
-    expect(&mut phone, "first item");
+    expect_from_stored_item(&mut phone, "first item");
+}
+
+/// The event has a `<delay/>`: one that the lost node has still delivered would prove nothing.
+#[track_caller]
+pub(super) fn expect_from_stored_item(client: &mut ResumableClient, entry: &str) {
+    expect(client, &format!("{entry}</entry></item></items></event><delay "));
 }
 
 /// As above, but a fourth node starts before the loss, and becomes the home node.
@@ -588,7 +594,7 @@ fn event_outlives_a_node_that_has_just_ceased_to_be_its_home_node() {
     });
     sleep(GAP / 3);
     nodes.list[lost].kill();
-    expect(&mut phone, "last item");
+    expect_from_stored_item(&mut phone, "last item");
 }
 
 #[test]
