@@ -23,6 +23,8 @@ pub(super) struct ComparisonSchedule {
     running: Option<RunningComparison>,
     /// The nodes from which this node has fetched all that it lacked.
     pub(super) caught_up_with: BTreeSet<NodeId>,
+    /// For each other node, when the last comparison began that has fetched all.
+    complete_as_of: BTreeMap<NodeId, u64>,
     /// The last known [`ClusterMember::arrival`] of each other member. This number changes when the
     /// member leaves the cluster and returns.
     arrivals: BTreeMap<NodeId, u64>,
@@ -32,6 +34,7 @@ pub(super) struct ComparisonSchedule {
 #[derive(Debug)]
 struct RunningComparison {
     node: NodeId,
+    began: u64,
     /// The other node has reported more data. The comparison counts, but another one follows.
     must_repeat: bool,
     /// The comparison began too early to count: see [`ComparisonSchedule::catch_up`].
@@ -52,6 +55,7 @@ impl ComparisonSchedule {
             self.arrivals.contains_key(node) && self.arrivals.get(node) == former.get(node)
         };
         self.due.retain(|node, _| has_stayed(node));
+        self.complete_as_of.retain(|node, _| has_stayed(node));
         self.caught_up_with.retain(has_stayed);
         if let Some(running) = &mut self.running {
             running.is_outdated |= !has_stayed(&running.node);
@@ -112,7 +116,8 @@ impl ComparisonSchedule {
         let first = self.next_due().filter(|due| *due <= now)?;
         let (&node, _) = self.due.iter().find(|(_, due)| **due == first)?;
         let (must_repeat, is_outdated, has_missed) = (false, false, false);
-        self.running = Some(RunningComparison { node, must_repeat, is_outdated, has_missed });
+        self.running =
+            Some(RunningComparison { node, began: now, must_repeat, is_outdated, has_missed });
         Some(node)
     }
 
@@ -140,6 +145,7 @@ impl ComparisonSchedule {
         };
         self.due.entry(running.node).and_modify(|due| *due = now.saturating_add(pause));
         self.caught_up_with.extend(has_caught_up.then_some(running.node));
+        self.complete_as_of.extend(has_caught_up.then_some((running.node, running.began)));
         has_caught_up
     }
 
@@ -153,6 +159,11 @@ impl ComparisonSchedule {
     /// Whether this node has fetched all that it lacked from `node`.
     pub(super) fn has_caught_up_with(&self, node: NodeId) -> bool {
         self.caught_up_with.contains(&node)
+    }
+
+    /// Whether this node has fetched all that `node` had at `time`.
+    pub(super) fn is_complete_as_of(&self, node: NodeId, time: u64) -> bool {
+        self.complete_as_of.get(&node).is_some_and(|began| *began >= time)
     }
 
     /// Like [`Self::has_caught_up_with`], for a member that may have left and returned since the

@@ -18,6 +18,7 @@ use crate::DurableTables;
 use crate::copies::other_nodes;
 use crate::core::PAGE_TIME_MAX;
 use crate::engine::StoreError;
+use crate::events::DurableEvent;
 use crate::requests::{KEY_RANGES, KeyRange, KeyRangesAnswer, KeyRangesRequest, decode, encode};
 use crate::row_gaps::{Gap, gap_of, outdated};
 use crate::schema::{OwnerKind, TableSchema};
@@ -25,10 +26,10 @@ use crate::schema::{OwnerKind, TableSchema};
 /// How often a gap is fetched while other rows are given up. Then its reader gets an error.
 const FILL_TRIES_MAX: usize = 3;
 
-/// How long [`DurableTables::ask_all_nodes`] waits for a running comparison. Unmeasured default.
+/// How long a reader waits for a comparison. Unmeasured default.
 const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// The pause between its checks.
+/// The pause between the checks of that wait.
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(20);
 
 /// A node that could not be asked for its rows.
@@ -124,6 +125,35 @@ impl DurableTables {
             UnaskedNode { has_stopped: !is_silent && self.has_seen_stop_of(&name), name }
         };
         unasked.into_iter().map(judge).collect()
+    }
+
+    /// Fetches the rows that the other members have and this node lacks. A lost node may have
+    /// confirmed some without this one, and can no longer say so. Other readers do not wait for this.
+    /// The wait ends after a few seconds if a disk hangs or a member does not answer.
+    pub async fn compare_with_members(&self) {
+        if self.is_in_database() {
+            return;
+        }
+        let since = self.read_clocks().steady;
+        let mut nodes: Vec<NodeId> = Vec::new();
+        {
+            let mut core = self.core.lock();
+            let serving = core.members.others().filter(|other| other.state != NodeState::Joining);
+            nodes.extend(serving.map(|other| other.node.id));
+            for node in &nodes {
+                core.comparisons.schedule.compare(*node, since);
+            }
+        }
+        self.handle_event(DurableEvent::Tick);
+        let is_awaited = |node: &NodeId| {
+            self.cluster.members().contains(*node)
+                && self.clock_deviations().iter().all(|(deviating, _)| deviating != node)
+                && !self.core.lock().comparisons.schedule.is_complete_as_of(*node, since)
+        };
+        let begin = Instant::now();
+        while nodes.iter().any(is_awaited) && begin.elapsed() < CATCH_UP_TIME_MAX {
+            sleep(CATCH_UP_PAUSE).await;
+        }
     }
 
     fn has_seen_stop_of(&self, name: &NodeName) -> bool {

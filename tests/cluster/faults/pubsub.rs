@@ -1,12 +1,13 @@
 //! A split in which users on both sides change the items, members and subscribers of
-//! publish-subscribe nodes, and the hats of a room. Also the times of items at a node with a wrong clock.
+//! publish-subscribe nodes, and the hats of a room. Also the times of items at a node with a wrong clock,
+//! and the events of a home node that is lost.
 
 use std::thread::sleep;
 use std::time::Duration;
 
-use jabiru_simulator::simulated;
+use jabiru_simulator::{disk, seed, simulated};
 
-use super::interrupted_work::start;
+use super::interrupted_work::{GAP, ROMEO, device, expect_from_stored_item, pubsub_set, start};
 use super::net::TestNetwork;
 use super::run_alone;
 use super::scenario::serving_node_count;
@@ -172,4 +173,43 @@ fn pep_item_does_not_expire_early_if_the_clock_of_its_home_node_is_behind() {
     juliet.ask("set", ACCOUNT, &request(&publication));
     let items = juliet.ask("get", ACCOUNT, &request("<items node='news'/>"));
     assert!(items.contains("<entry "), "{items}");
+}
+
+/// Only the third node gets the item from the home node. With odd seeds, the client resumes there later.
+#[test]
+fn event_outlives_its_home_node_although_the_node_of_the_session_lacks_the_item() {
+    simulated!(0..2);
+    const SERVICE: &str = "pubsub.localhost";
+    let (network, mut nodes, [home, own, third]) = start("pubsub.localhost/news", "");
+    nodes.list[home].jabiru(&["pubsub", "add", SERVICE, "news"], "");
+    let owner = ["pubsub", "affiliate", SERVICE, "news", "juliet@localhost", "owner"];
+    nodes.list[home].jabiru(&owner, "");
+    let mut juliet = juliet(&nodes, home);
+    let mut publish = |id: &str| {
+        let item = format!("<item id='{id}'><entry xmlns='urn:example'>{id} item</entry></item>");
+        let request = format!("<publish node='news'>{item}</publish>");
+        juliet.send(pubsub_set(id, SERVICE, &request).as_bytes());
+        let answer = juliet.read_until(&format!("<item id='{id}'"));
+        assert!(!answer.contains("type='error'"), "{answer}");
+    };
+    let mut phone = device(&nodes, own, "phone");
+    let subscribe = format!("<subscribe node='news' jid='{ROMEO}'/>");
+    phone.raw.send(pubsub_set("follow", SERVICE, &subscribe).as_bytes());
+    phone.read_until("id='follow'");
+    // a change does not wait for a node that has recently been late
+    disk::hang_syncs(&nodes.list[own].folder, true);
+    publish("early");
+    phone.read_until("early item");
+    disk::hang_syncs(&nodes.list[own].folder, false);
+    sleep(GAP);
+
+    network.cut(home, own);
+    publish("last");
+    nodes.list[home].kill();
+    if seed() % 2 == 1 {
+        nodes.wait_until_those_agree(&[own, third]);
+        let answer = phone.resume(&nodes, third);
+        assert!(answer.starts_with("<resumed"), "{answer}");
+    }
+    expect_from_stored_item(&mut phone, "last item");
 }
