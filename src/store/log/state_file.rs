@@ -15,7 +15,7 @@ use crate::log::frame::{FrameKind, FramePlace, encode_frame, is_damage, read_fra
 ///
 /// The other files of the log contain clients' messages, and therefore need a random salt. If a
 /// client knew the salt, it could compute checksums and craft a message that looks like a valid
-/// frame. State files contain no text from clients, so a constant is enough.
+/// frame. A state file is one frame at its start, and is never searched for others, so a constant is enough.
 const SALT: u32 = 0;
 
 /// Reads the content of a state file. Returns `None` if the file is missing or corrupt, or if the
