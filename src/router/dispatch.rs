@@ -73,6 +73,12 @@ fn without_page_end(answer: Stanza) -> Stanza {
     Stanza { id: answer.id.clone(), ..query }.error(error).unwrap_or(answer)
 }
 
+/// Removes the carbon copies that go to `sessions`.
+pub(super) fn drop_copies_for(sessions: &[SessionRef], copies: &mut Vec<Effect>) {
+    let is_listed = |to: &SessionRef| sessions.contains(to);
+    copies.retain(|copy| !matches!(copy, Effect::Write(to, _) if to.iter().all(is_listed)));
+}
+
 impl Router {
     /// Delivers a stanza to the sessions that were chosen for it, on this node and others.
     pub fn deliver(&self, stanza: &Stanza, session_refs: SessionRefs, mut context: RouteContext) {
@@ -248,7 +254,8 @@ impl Router {
     ) {
         let _choice = self.resumption.choices.begin();
         self.modules.missed_notes.note_sent(message);
-        let copies = self.local_router.copies_for_sessions(message, CopySide::Sent);
+        let mut copies = self.local_router.copies_for_sessions(message, CopySide::Sent);
+        drop_copies_for(&context.later_sessions, &mut copies);
         self.deliver_copies(copies, dedup_id, context.token.share(), &context.receipt);
     }
 

@@ -432,7 +432,7 @@ impl Router {
         }
         match plan {
             DeliveryPlan::Sessions(indexes) => {
-                let session_refs: SessionRefs = indexes
+                let mut session_refs: SessionRefs = indexes
                     .iter()
                     .filter_map(|index| entries.get(*index))
                     .map(session_ref)
@@ -443,6 +443,8 @@ impl Router {
                         .local_router
                         .copies_for_sessions(&stanza, CopySide::Received(&entries, &session_refs));
                     self.local_router.clean_for_delivery(&mut stanza);
+                    session_refs.retain(|chosen| !context.later_sessions.contains(chosen));
+                    dispatch::drop_copies_for(&context.later_sessions, &mut copies);
                 }
                 if is_for_sleepers {
                     return self.offline.queue_and_store(stanza, session_refs, copies, context);

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
 use jabiru_cluster::ephemeral_rows::RowChange;
 use jabiru_cluster::members::ClusterMembers;
@@ -22,6 +23,8 @@ pub struct NodeChanges {
     modules: Arc<Modules>,
     /// The other members of the cluster, as of the last change of membership.
     known_nodes: Mutex<BTreeSet<NodeId>>,
+    /// When `known_nodes` has last changed, or this node has started. Locked after `known_nodes`.
+    known_since: Mutex<Instant>,
     /// Whether this node was eligible as a home node at the last change of membership. A node is
     /// eligible if it has finished joining, is not leaving, and can write to its disk.
     was_home_candidate: AtomicBool,
@@ -35,6 +38,7 @@ impl NodeChanges {
             router: router.clone(),
             modules: Arc::clone(modules),
             known_nodes: Mutex::default(),
+            known_since: Mutex::new(Instant::now()),
             was_home_candidate: AtomicBool::default(),
             unsettled_losses: AtomicUsize::default(),
         })
@@ -52,6 +56,9 @@ impl NodeChanges {
         let current: BTreeSet<NodeId> = members.others().map(|member| member.node.id).collect_set();
         let previous = {
             let mut known = self.known_nodes.lock();
+            if *known != current {
+                *self.known_since.lock() = Instant::now();
+            }
             std::mem::replace(&mut *known, current.clone())
         };
         for node in previous.difference(&current) {
@@ -88,6 +95,17 @@ impl NodeChanges {
     /// Whether `node` was a member at the last change of membership.
     pub(super) fn is_known(&self, node: NodeId) -> bool {
         self.known_nodes.lock().contains(&node)
+    }
+
+    /// Whether this node has run without a standstill, and with the same members, for the last `time`.
+    pub(crate) fn is_steady_for(&self, time: Duration) -> bool {
+        let cluster = &self.modules.cluster;
+        let members = cluster.members();
+        let known = self.known_nodes.lock().clone();
+        let since = *self.known_since.lock();
+        since.elapsed() > time
+            && known.iter().all(|node| members.contains(*node))
+            && cluster.standstill.periods_since(since).iter().all(|one| one.end.elapsed() > time)
     }
 
     /// See [`Router::wait_for_lost_node_changes`](crate::Router::wait_for_lost_node_changes).

@@ -2,6 +2,7 @@
 
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
+use jabiru_session_manager::session::SessionRef;
 
 use crate::envelope::SessionRefs;
 
@@ -25,6 +26,9 @@ pub struct RouteContext {
     pub is_repeated: bool,
     /// With `is_repeated`: only its content suggests that. It keeps its place behind earlier stanzas.
     pub may_be_new: bool,
+    /// Sessions that get neither this repetition of a message nor a carbon copy of it: see
+    /// [`Router::sessions_since`](crate::Router::sessions_since).
+    pub later_sessions: Box<[SessionRef]>,
     /// The stanza's deduplication id, or 0 if it has none. A message normally gets an id at the
     /// latest when it is sent to another node. Presence and IQs for chat rooms and components can
     /// have an id too.

@@ -154,6 +154,7 @@ async fn look_up(
     if repeated.is_empty() {
         return HashMap::new();
     }
+    let dedup_ids: Vec<DedupId> = repeated.iter().map(|(dedup_id, _)| *dedup_id).collect();
     let mut ids = HashMap::new();
     let search = async {
         router.wait_for_lost_node_changes().await;
@@ -163,6 +164,13 @@ async fn look_up(
     };
     if timeout(LOOKUP_TIME_MAX, search).await.is_err() {
         warn!(%account, "an archive does not answer: messages may be archived twice; check the disks");
+    }
+    let has_later_sessions = dedup_ids
+        .iter()
+        .filter_map(|dedup_id| ids.get(dedup_id))
+        .any(|id| !router.sessions_since(account, *id).is_empty());
+    if has_later_sessions {
+        router.modules.cluster.barrier().await;
     }
     ids
 }
@@ -526,6 +534,7 @@ impl ArchiveRouter {
                 if let Some(id) = known {
                     // sessions know a message from a former session by the id of the original
                     context.dedup_id = id.dedup_id;
+                    context.later_sessions = router.sessions_since(&account, id);
                     known_tokens.push(this.notices.share_with_archive(&mut context));
                 }
                 this.archive_and_deliver(&router, stanza, party, context, known);

@@ -6,15 +6,23 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::Transit;
-use jabiru_xmpp::jid::Jid;
+use jabiru_session_manager::session::SessionRef;
+use jabiru_session_manager::sessions::bound_at;
+use jabiru_util::unix_time::now_millis;
+use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::stanza::Stanza;
 
-use crate::Router;
+use crate::archive::id::ArchiveId;
 use crate::envelope::ArchiveParty;
 use crate::route_context::RouteContext;
+use crate::{Router, session_ref};
+
+/// By how much the cluster time of two nodes may differ. This is an unmeasured default.
+const CLOCK_SLACK: Duration = Duration::from_secs(1);
 
 /// Routes messages to the home nodes of accounts, and archives them there.
 ///
@@ -74,6 +82,22 @@ impl Router {
     /// messages.
     pub fn archive_routing(&self) -> Option<&Arc<dyn ArchiveRouting>> {
         self.local_router.archive_routing().filter(|_| self.archive().is_on())
+    }
+
+    /// The sessions of `account` that a repetition of its archived message `id` leaves out: those that
+    /// were bound since. They may have later messages, and do not know its id.
+    ///
+    /// A message is routed when it is archived, so it reaches all sessions that it is meant for, and their
+    /// successors, unless a node is lost. In that case, none is left out. The caller must pass a barrier
+    /// before it leaves any out, because other nodes may have noticed a loss first.
+    pub fn sessions_since(&self, account: &BareJid, id: ArchiveId) -> Box<[SessionRef]> {
+        let age = self.modules.durable.cluster_time_millis().checked_sub(id.micros / 1_000);
+        let is_steady =
+            |age: &u64| self.node_changes.is_steady_for(Duration::from_millis(*age) + CLOCK_SLACK);
+        let Some(age) = age.filter(is_steady) else { return Box::default() };
+        let archived = now_millis().saturating_sub(age);
+        let entries = self.modules.sessions.of(account.as_str());
+        entries.iter().filter(|it| bound_at(it.row.bound) >= archived).map(session_ref).collect()
     }
 
     /// Handles a message that another node has sent to this node to be archived. If this node has

@@ -11,7 +11,7 @@ use jabiru_simulator::{disk, network, seed, simulated};
 use super::net::TestNetwork;
 use super::run_alone;
 use crate::support::raw::Raw;
-use crate::support::resumption::attribute;
+use crate::support::resumption::{ResumableClient, attribute};
 use crate::support::{DOMAIN, Node, Nodes, wait_for};
 
 const UUID: &str = "5f3c1d1e-8a47-4c0b-9d52-7b6e0a91c2f4";
@@ -92,6 +92,84 @@ fn message_with_a_uuid_is_archived_once_if_a_new_session_sends_it_again() {
     assert_eq!(texts(&query(&mut reader, &format!("{to}@{DOMAIN}"))), expected);
     assert_eq!(texts(&query(&mut second, &format!("{from}@{DOMAIN}"))), expected);
     assert_eq!(texts(&query(&mut second, &room)), expected);
+}
+
+/// An available session that gets carbon copies.
+fn device(node: &Node, user: &str, resource: &str) -> Raw {
+    let mut raw = Raw::direct(node);
+    raw.bind(user, "secret", resource);
+    raw.send(b"<iq type='set' id='c'><enable xmlns='urn:xmpp:carbons:2'/></iq><presence/>");
+    raw.read_until("<presence");
+    raw
+}
+
+/// Three nodes. Messages of the first second after they have met count as possibly undelivered.
+fn steady_nodes() -> Nodes {
+    let nodes = Nodes::start(3);
+    sleep(Duration::from_secs(2));
+    nodes
+}
+
+#[test]
+fn resent_message_does_not_follow_later_ones_to_a_device_that_has_logged_in_since() {
+    simulated!();
+    let nodes = steady_nodes();
+    let to = users_at_home(&nodes, 1).remove(0);
+    nodes.account("romeo", "r0m30");
+    nodes.account(&to, "secret");
+    let message = |text: &str| chat(&to, text, text).replace("/r'", "'");
+    let mut laptop = device(&nodes.list[1], &to, "laptop");
+    let mut writer = ResumableClient::online(&nodes, 0, "phone");
+    writer.raw.send(message("before").as_bytes());
+    laptop.read_until("before</body>");
+    query(&mut laptop, &format!("{to}@{DOMAIN}"));
+
+    let hang = |is_hanging: bool| {
+        for node in &nodes.list {
+            disk::hang(node.folder.join("data/archives"), is_hanging);
+        }
+    };
+    hang(true);
+    writer.raw.send(message("first").as_bytes());
+    let received = laptop.read_until("first</body>");
+    let mut phone = device(&nodes.list[1], &to, "phone");
+    writer.raw.send(message("second").as_bytes());
+    let received_later = phone.read_until("second</body>");
+    let resumed = writer.resume(&nodes, 2);
+    assert_eq!(attribute(&resumed, " h"), "2", "only the presence and one message are confirmed");
+    hang(false);
+    writer.raw.send(["first", "second", "last"].map(message).concat().as_bytes());
+
+    let received = laptop.read_more_until(received, "last</body>");
+    assert_eq!(texts(&received), ["first", "second", "last"]);
+    let mut answers = String::new();
+    wait_for("the messages are acknowledged", || {
+        writer.raw.send(b"<r xmlns='urn:xmpp:sm:3'/>");
+        answers += &writer.raw.read_available();
+        answers.contains("h='5'")
+    });
+    assert_eq!(texts(&phone.read_more_until(received_later, "last</body>")), ["second", "last"]);
+}
+
+#[test]
+fn copy_of_a_resent_message_does_not_follow_later_ones_to_a_device_that_has_logged_in_since() {
+    simulated!();
+    let nodes = steady_nodes();
+    let [from, to] = [0, 1].map(|node| users_at_home(&nodes, node).remove(0));
+    nodes.account(&from, "secret");
+    nodes.account(&to, "secret");
+    let mut reader = log_in(&nodes.list[1], &to);
+    let mut writer = log_in(&nodes.list[0], &from);
+    writer.send(chat(&to, UUID, "first").as_bytes());
+    reader.read_until("first</body>");
+    let devices = [(0, &from), (1, &to)].map(|(at, user)| device(&nodes.list[at], user, "tablet"));
+    writer.send(chat(&to, "1", "second").as_bytes());
+    reader.read_until("second</body>");
+
+    let mut writer = log_in_after_failed_resumption(&nodes.list[2], &from);
+    writer.send((chat(&to, UUID, "first") + &chat(&to, "2", "last")).as_bytes());
+    let received = devices.map(|mut tablet| texts(&tablet.read_until("last</body>")).join(" "));
+    assert_eq!(received, ["second last"; 2]);
 }
 
 #[test]
