@@ -25,8 +25,8 @@ use crate::state::RoomState;
 pub(super) const AWAIT: Service<(BareJid, AwaitedChange), ()> =
     Service::new(55, "awaited occupants", Codec::POSTCARD, Codec::POSTCARD).since(Protocol::V5);
 
-/// Takes the sessions of these nodes that a room awaits.
-pub(super) const COLLECT: Service<(BareJid, Vec<NodeId>), Returning> =
+/// Takes the sessions of these nodes that a room awaits. With `true`, also the originals of adopted ones.
+pub(super) const COLLECT: Service<(BareJid, Vec<NodeId>, bool), Returning> =
     Service::new(56, "returning occupants", Codec::POSTCARD, Codec::POSTCARD).since(Protocol::V5);
 
 /// Asks an older member for the records from before this node's start.
@@ -406,6 +406,19 @@ impl AwaitedByRoom {
         let adopted = record.adopted.remove(jid)?;
         record.awaited.lost.remove(jid);
         Some(adopted)
+    }
+
+    /// Lets the originals on `nodes` count as lost. The copy of the room that collects them has neither the
+    /// adopted sessions nor the numbers of their steps.
+    pub(super) fn forget_adoptions(&mut self, room: &BareJid, nodes: &[NodeId]) {
+        let Some(Record { awaited, adopted, .. }) = self.rooms.get_mut(room) else { return };
+        for (jid, (lost, unloads)) in &mut awaited.lost {
+            if lost.node().is_some_and(|node| nodes.contains(&node))
+                && adopted.remove(jid).is_some()
+            {
+                *unloads = u8::MAX;
+            }
+        }
     }
 
     /// Handles [`COLLECT`].

@@ -53,6 +53,8 @@ pub struct RoomAtHome {
     pub(super) recent_exits: VecDeque<(Instant, Jid)>,
     /// The members when they were last told which occupants the clients of silent nodes list.
     pub(super) listed_for: Option<Arc<ClusterMembers>>,
+    /// Whether the room is a temporary one that goes on from a record (`awaited`), and so is no new namesake.
+    pub(super) is_restored: bool,
     /// When another copy was last merged into this one.
     pub(super) merged_at: Option<Instant>,
     /// The last merge, until the rows of both sides were compared with it.

@@ -42,7 +42,6 @@ use crate::service::awaited::{
     Returning,
 };
 use crate::stanzas;
-use crate::state::RoomState;
 use crate::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
 
 /// For this time a silent node may have any room. Afterwards, only those count of which it was the home
@@ -330,10 +329,11 @@ impl MucService {
         let attendance = self.take_attendance(name, vec![from.clone()]).await;
         let Some(listed) = attendance.entered(from) else { return false };
         let Some(address) = listed.address.to_full() else { return false };
-        let can_check = |state: &RoomState| {
-            state.stored.settings.is_persistent && state.stored.settings.password.is_empty()
-        };
-        if self.read_room(name, can_check) != Some(true) {
+        let can_check = self.replicas.read(name.as_str(), |home| {
+            let settings = &home.state.stored.settings;
+            (settings.is_persistent || home.local.is_restored) && settings.password.is_empty()
+        });
+        if can_check != Some(true) {
             return true;
         }
         let account = from.bare();
@@ -526,15 +526,28 @@ impl MucService {
     }
 
     /// Handles [`COLLECT`].
-    pub(super) fn take_awaited_here(&self, (room, nodes): (BareJid, Vec<NodeId>)) -> Returning {
-        self.silent_nodes.lock().awaited.take(&room, &nodes)
+    pub(super) fn take_awaited_here(
+        &self,
+        (room, nodes, with_adopted): (BareJid, Vec<NodeId>, bool),
+    ) -> Returning {
+        let mut silent = self.silent_nodes.lock();
+        if with_adopted {
+            silent.awaited.forget_adoptions(&room, &nodes);
+        }
+        silent.awaited.take(&room, &nodes)
     }
 
     /// The awaited sessions that are within reach, and whose clients take themselves for occupants.
     async fn collect_returning(&self, name: &BareJid) -> Awaited {
         let cluster = &self.modules.cluster;
         let nodes: Vec<NodeId> = cluster.members().iter().map(|it| it.node.id).collect();
-        let answers = cluster.call_all(COLLECT, &(name.clone(), nodes)).await;
+        // the copy that has the adopted sessions is out of reach, and their originals would have to wait
+        let with_adopted = self.read_room(name, |state| {
+            let settings = &state.stored.settings;
+            state.home.is_stand_in && !(settings.is_persistent && settings.password.is_empty())
+        });
+        let request = (name.clone(), nodes, with_adopted == Some(true));
+        let answers = cluster.call_all(COLLECT, &request).await;
         let mut back =
             Returning::unite(answers.into_iter().filter_map(|(_, answer)| answer.ok()).collect());
         let step = self.update_room(name, |state| {
@@ -602,6 +615,9 @@ impl MucService {
                 if !state.exists() {
                     vacant.restore(state);
                 }
+            });
+            self.replicas.update(name.as_str(), |home| {
+                home.local.is_restored = home.state.exists();
             });
         }
         self.replicas.renew_copy(name.as_str()).await;

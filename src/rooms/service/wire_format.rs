@@ -475,7 +475,7 @@ fn formats_of_groups_are_stable() {
     let revision = Revision { changed: BTreeMap::from([(NODE, 9)]), is_from_disk: true };
     inheritance.revisions = Some(vec![revision.clone()]);
     wire_format.check_encoding("revisions", &INHERIT.sample(&(), &inheritance));
-    let asked = (name, vec![NODE]);
+    let asked = (name, vec![NODE], true);
     wire_format.check_encoding("returning", &COLLECT.sample(&asked, &Returning::default()));
     let returning = Returning { revision: Some(revision), ..Returning::default() };
     wire_format.check_encoding("returning with a revision", &COLLECT.sample(&asked, &returning));

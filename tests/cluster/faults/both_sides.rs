@@ -1,12 +1,21 @@
 //! The same full JID logs in on both sides of a split, and the same roster is changed on both.
 //! After the split there is one session, and a roster with all changes.
+//! And a room goes on with all occupants when the side that has adopted one of them is lost.
 
 use std::net::SocketAddr;
+use std::thread::sleep;
 use std::time::Duration;
 
+use jabiru::cluster::home_node::rendezvous_order;
+use jabiru::cluster::node::NodeName;
+use jabiru_simulator::{seed, simulated};
 use tokio::time::timeout;
 
+use super::interrupted_work::{GAP, device};
 use super::scenario::{Scenario, run_admin_command};
+use super::session_copies::start_four;
+use crate::support::crowds::{open_room, room_message};
+use crate::support::resumption::{juliet, message_numbers};
 use crate::support::wire::{Wire, trust};
 use crate::support::{DOMAIN, STEP_TIME_MAX};
 
@@ -95,4 +104,81 @@ pub async fn wait_for_contacts(scenario: &mut Scenario, contacts: &[&str]) {
             })
         })
         .await;
+}
+
+/// The node of Juliet and the phone freezes. The two nodes that adopt the phone have the room, and lose power.
+/// The laptop's node stays healthy. After the thaw, all get Juliet's messages.
+fn check_room_of_lost_adopters(is_persistent: bool, password: &str) {
+    const LAST: usize = 12;
+    let (_hosts, mut nodes, [adopter, backup, own, other]) = start_four();
+    let names = [0, 1, 2, 3].map(|at| nodes.list[at].name.parse::<NodeName>().expect("a name"));
+    let [first, second] = if seed() % 2 == 1 { [backup, adopter] } else { [adopter, backup] };
+    let room_nodes = [&names[first], &names[second]];
+    let room = (0..999)
+        .map(|number| format!("hall{number}@conference.localhost"))
+        .find(|room| rendezvous_order(room.as_bytes(), &names).starts_with(&room_nodes))
+        .expect("a room");
+    let enter = |nick: &str| {
+        let x = format!(
+            "<x xmlns='http://jabber.org/protocol/muc'><password>{password}</password></x>"
+        );
+        format!("<presence to='{room}/{nick}'>{x}</presence>")
+    };
+    let field = |name: &str, value: &str| {
+        format!("<field var='muc#roomconfig_{name}'><value>{value}</value></field>")
+    };
+    let fields = field("persistentroom", &is_persistent.to_string())
+        + &field("passwordprotectedroom", &(!password.is_empty()).to_string())
+        + &field("roomsecret", password);
+    let open = open_room(&room).replace("'submit'/>", &format!("'submit'>{fields}</x>"));
+    let mut juliet = juliet(&nodes, own);
+    juliet.send((enter("Juliet") + &open).as_bytes());
+    assert!(!juliet.read_until("id='open'").contains("type='error'"));
+    let mut devices = vec![device(&nodes, own, "phone")];
+    // no node has a record of it, so none can tell that it has given a password
+    if password.is_empty() {
+        devices.push(device(&nodes, other, "laptop"));
+    }
+    for (client, nick) in devices.iter_mut().zip(["Phone", "Laptop"]) {
+        client.raw.send(enter(nick).as_bytes());
+        client.read_until("<subject");
+    }
+    sleep(GAP);
+
+    nodes.list[own].signal("-STOP");
+    nodes.wait_until_those_agree(&[adopter, backup, other]);
+    nodes.list[adopter].lose_power();
+    nodes.list[backup].lose_power();
+    if seed() / 2 % 2 == 1 {
+        nodes.wait_until_those_agree(&[other]);
+    }
+    nodes.list[own].signal("-CONT");
+    for number in 1..=LAST {
+        juliet.send(room_message(&room, &format!("word {number}.")).as_bytes());
+        sleep(GAP);
+    }
+    let last = format!("word {LAST}.");
+    assert_eq!(message_numbers(&juliet.read_until(&last)), Vec::from_iter(1..=LAST));
+    for client in &mut devices {
+        client.read_until(&last);
+        assert_eq!(message_numbers(&client.received), Vec::from_iter(1..=LAST));
+    }
+}
+
+#[test]
+fn temporary_room_of_lost_adopters_goes_on_with_all_occupants() {
+    simulated!(0..4);
+    check_room_of_lost_adopters(false, "");
+}
+
+#[test]
+fn persistent_room_of_lost_adopters_goes_on_with_all_occupants() {
+    simulated!(0..4);
+    check_room_of_lost_adopters(true, "");
+}
+
+#[test]
+fn room_with_a_password_takes_back_a_session_whose_adopters_are_lost() {
+    simulated!(0..8);
+    check_room_of_lost_adopters(seed() >= 4, "verona");
 }
