@@ -233,7 +233,18 @@ impl Resumption {
         self.unfinished.borrow().len()
     }
 
-    /// The sessions of `node` to which these handovers go.
+    /// The session of a silent node that may serve the client of the ending `session`: its successor, or
+    /// the adoption of its copy. The number of an adoption is not known, and given as 0.
+    pub fn silent_successor(&self, session: &BoundSession) -> Option<SessionRef> {
+        let successor = self.unfinished.borrow().get(&session.number).copied();
+        let to = successor.or_else(|| {
+            session.suspension().and(session.facts(|facts| facts.fork).flatten())?;
+            Some(SessionRef { owner: session.mirror()?.silent_backup_node()?, number: 0 })
+        })?;
+        self.modules.cluster.members().is_silent(to.owner).then_some(to)
+    }
+
+    /// The sessions of `node` to which unfinished handovers go.
     pub(crate) fn successors_at(&self, node: NodeId) -> Vec<SessionNumber> {
         self.unfinished
             .borrow()

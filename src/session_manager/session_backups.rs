@@ -282,7 +282,14 @@ impl SessionBackups {
     fn fork_if_silent(&self, session: &BoundSession) {
         let Some(mirror) = session.mirror().filter(|mirror| !mirror.has_backup()) else { return };
         let former = mirror.last_backup_node();
-        if former.is_some_and(|former| self.cluster.members().is_silent(former)) {
+        let members = self.cluster.members();
+        if let Some(former) = former.filter(|former| members.is_silent(*former)) {
+            // the next backup node may be silent too, without having got a copy
+            if session.facts(|facts| facts.fork).flatten().is_none()
+                || mirror.silent_backup_node().is_none_or(|first| !members.is_silent(first))
+            {
+                mirror.note_silent_backup(former);
+            }
             // this fails if the session is ending
             let _ = session.write_missed(ping(session, MARKER_ID), 0);
             let (acknowledged, queued) =

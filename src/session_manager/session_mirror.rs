@@ -70,6 +70,7 @@ struct State {
     /// The numbers of the requests that predecessors have received, and their nodes.
     inherited_requests: Box<[(u32, NodeId)]>,
     link: Option<Arc<BackupLink>>,
+    silent_backup: Option<NodeId>,
     /// Whether the link knows that the session has changes without a step.
     is_touched: bool,
     is_described: bool,
@@ -134,6 +135,7 @@ impl SessionMirror {
             queued_at: VecDeque::new(),
             inherited_requests: Box::default(),
             link: None,
+            silent_backup: None,
             is_touched: false,
             is_described: false,
             phase: CopyPhase::Missing,
@@ -281,6 +283,16 @@ impl SessionMirror {
     /// The node that has got the last steps, whether it still does or not.
     pub fn last_backup_node(&self) -> Option<NodeId> {
         self.state.lock().link.as_ref().map(|link| link.to())
+    }
+
+    /// The backup node whose silence has begun the session's latest [`Fork`](crate::stream_life::Fork).
+    pub fn silent_backup_node(&self) -> Option<NodeId> {
+        self.state.lock().silent_backup
+    }
+
+    /// Sets [`Self::silent_backup_node`].
+    pub(super) fn note_silent_backup(&self, node: NodeId) {
+        self.state.lock().silent_backup = Some(node);
     }
 
     /// If the copy has messages, stops changing it and returns its link. The caller must delete it.

@@ -233,17 +233,14 @@ impl Replicated for MucService {
         let Ok(name) = BareJid::parse(room) else { return };
         self.apply_stored_row(&name).await;
         self.keep_private_messages(&name).await;
+        let before = self.modules.cluster.members();
+        let continued = Box::pin(self.find_continued(&name, &before)).await;
         let lost = self.replicas.update(room, |home| {
             let (cluster, has_awaited) = (&self.modules.cluster, Cell::new(false));
             let members = cluster.members();
-            let sessions = home.state.occupants().flat_map(|occupant| &occupant.sessions);
-            let continued: HashSet<SessionRef> = sessions
-                .filter_map(|session| Some((session.session_ref?, &session.jid)))
-                .filter(|(known, jid)| !members.contains(known.owner) && self.goes_on(jid, *known))
-                .map(|(known, _)| known)
-                .collect();
             let is_lost = |known @ SessionRef { owner, .. }| {
-                if continued.contains(&known) {
+                // a later loss starts a check of its own
+                if before.contains(owner) || continued.contains(&known) {
                     return false;
                 }
                 // a node that has just joined does not see all others at once
@@ -292,6 +289,33 @@ impl MucService {
             return Some(true);
         }
         self.read_room(&theirs.jid, |ours| must_stay_apart(ours, theirs))
+    }
+
+    /// The listed sessions outside of `members` whose clients go on in the room. The row of a lost
+    /// adoption's original looks like that of a new login, so its node is asked.
+    async fn find_continued(
+        &self,
+        name: &BareJid,
+        members: &ClusterMembers,
+    ) -> HashSet<SessionRef> {
+        let mut continued = HashSet::new();
+        let mut doubtful = Vec::new();
+        let audience = self.read_room(name, RoomState::audience).unwrap_or_default();
+        for one in audience.iter() {
+            let Some(known) = one.session_ref.filter(|it| !members.contains(it.owner)) else {
+                continue;
+            };
+            if self.goes_on(&one.jid, known) {
+                continued.insert(known);
+            } else if !self.sessions_with(&one.jid).is_empty() {
+                doubtful.push((one.jid.clone(), known));
+            }
+        }
+        let jids = doubtful.iter().map(|(jid, _)| jid.clone()).collect();
+        let attendance = self.take_attendance(name, jids).await;
+        doubtful.retain(|(jid, _)| attendance.entered(jid).is_some());
+        continued.extend(doubtful.into_iter().map(|(_, known)| known));
+        continued
     }
 
     /// Whether the session `known` of a lost node was resumed or adopted, or may yet be adopted.

@@ -78,6 +78,10 @@ impl DomainService for MucService {
             && self.modules.sessions.local(session.number).is_none()
         {
             presence.id = Some(SESSION_ENDED_ID.into());
+            // the room may list either session, and awaits the one that may still serve the client
+            if let Some(successor) = self.router.resumption.silent_successor(session) {
+                self.route_to_muc(presence.clone(), Some(successor), RouteContext::default());
+            }
         }
         self.route_session_presence(session, presence, DeliveryToken::default());
         None

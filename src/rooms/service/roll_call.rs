@@ -270,7 +270,7 @@ impl MucService {
     }
 
     /// The sessions with this full JID. There are several while one replaces another.
-    fn sessions_with(&self, jid: &Jid) -> Vec<SessionRef> {
+    pub(super) fn sessions_with(&self, jid: &Jid) -> Vec<SessionRef> {
         let entries = self.modules.cluster.tables().sessions.find_reachable(jid.bare_str());
         entries.iter().filter(|entry| *entry.row.jid == *jid.as_str()).map(session_ref).collect()
     }

@@ -354,8 +354,8 @@ impl MucService {
         false
     }
 
-    /// Lets the room remember a session of a silent node beyond the end of its adopted copy. The client
-    /// may still be connected to that node.
+    /// Lets the room remember a session of a silent node beyond the end of its adopted copy, or beyond
+    /// an end that another node reports for it. The client may still be connected to the silent node.
     pub(super) fn follow_adoption(&self, name: &BareJid, input: &RoomInput) {
         let Some(from) = input.stanza.from.as_ref().filter(|_| input.session_ref.is_some()) else {
             return;
@@ -382,11 +382,10 @@ impl MucService {
             }
             Kind::Presence(PresenceType::Unavailable) => {
                 let adopted = self.silent_nodes.lock().awaited.take_adopted(name, from);
-                if let Some((original, step)) = adopted
-                    && has_ended
-                    && is_silent(original)
-                {
-                    self.await_session(name, from, original, step);
+                let ended = input.session_ref.zip(self.read_room(name, |state| state.steps));
+                let mut sessions = adopted.into_iter().chain(ended);
+                if has_ended && let Some((silent, step)) = sessions.find(|it| is_silent(it.0)) {
+                    self.await_session(name, from, silent, step);
                 }
             }
             _ => {}

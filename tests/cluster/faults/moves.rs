@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use jabiru::cluster::home_node::home_node;
+use jabiru::cluster::home_node::{home_node, rendezvous_order};
 use jabiru::cluster::node::NodeName;
 use jabiru_simulator::simulated;
 
@@ -518,4 +518,132 @@ fn messages_of_its_own_node_for_a_lost_adoption_reach_the_original_session() {
     let _delay = Delay::begin(&hosts, 4, HOP, Duration::ZERO);
     lose_adoption((&hosts, &mut nodes), [backup, next], own, HOP * 7 / 2);
     expect_each_word(&mut phone, &mut juliet, ROMEO, "headline");
+}
+
+/// Juliet and the phone enter a room for each of these home nodes and each backup node.
+fn enter_rooms(
+    nodes: &Nodes,
+    homes: [usize; 2],
+    juliet: &mut Raw,
+    phone: &mut ResumableClient,
+) -> Vec<String> {
+    let names = [0, 1, 2, 3].map(|at| nodes.list[at].name.parse::<NodeName>().expect("a name"));
+    let mut places = Vec::new();
+    let mut rooms = Vec::new();
+    for room in (0..99).map(|number| format!("hall{number}@conference.localhost")) {
+        let order = rendezvous_order(room.as_bytes(), &names);
+        let place = [order[0].clone(), order[1].clone()];
+        if homes.iter().any(|at| names[*at] == place[0]) && !places.contains(&place) {
+            juliet.send((enter_room(&room, "Juliet") + &open_room(&room)).as_bytes());
+            juliet.read_until("id='open'");
+            phone.raw.send(enter_room(&room, "Romeo").as_bytes());
+            phone.read_until(&format!("from='{room}/Romeo'"));
+            places.push(place);
+            rooms.push(room);
+        }
+    }
+    thread::sleep(GAP);
+    rooms
+}
+
+/// The client can speak in each room, and is told of no exit of its own.
+fn expect_occupant(client: &mut Raw, rooms: &[String]) {
+    let mut received = String::new();
+    for room in rooms {
+        let id = format!("id='in {room}'");
+        let message =
+            format!("<message to='{room}' type='groupchat' {id}><body>b</body></message>");
+        client.send(message.as_bytes());
+        received = client.read_more_until(received, &id);
+        assert!(received.contains(&id), "{received}");
+    }
+    assert!(!received.contains("code='332'") && !received.contains("type='error'"), "{received}");
+}
+
+/// Longer than the sides of a split take to remove each other's occupants.
+const REMOVAL_TIME: Duration = Duration::from_secs(8);
+
+/// A split parts both nodes of the phone's new session from its former node and from Juliet, and ends.
+/// With a `delay`, they have not heard of that session. Checks the rooms on the side of the other client.
+fn check_split_after_resumption(delay: Duration, is_phone_checked: bool) {
+    let (hosts, nodes, [backup, next, own, other]) = start_four();
+    let mut juliet = juliet(&nodes, other);
+    let mut phone = device(&nodes, own, "phone");
+    let homes = if is_phone_checked { [own, other] } else { [backup, next] };
+    let rooms = enter_rooms(&nodes, homes, &mut juliet, &mut phone);
+    for to in [own, other] {
+        jabiru_simulator::network::set_delay(hosts.host(next).into(), hosts.host(to).into(), delay);
+    }
+    assert!(phone.resume(&nodes, next).starts_with("<resumed"));
+    cut_off(&hosts, backup, &[own, other]);
+    cut_off(&hosts, next, &[own, other]);
+    thread::sleep(REMOVAL_TIME);
+    (0..4).for_each(|at| hosts.heal(at));
+    nodes.wait_until_all_agree();
+    expect_occupant(if is_phone_checked { &mut phone.raw } else { &mut juliet }, &rooms);
+}
+
+#[test]
+fn client_stays_in_its_rooms_if_a_split_interrupts_its_handover() {
+    simulated!(0..2);
+    check_split_after_resumption(Duration::ZERO, true);
+}
+
+#[test]
+fn client_stays_in_rooms_that_have_not_heard_of_its_resumption_before_a_split() {
+    simulated!(0..2);
+    check_split_after_resumption(HOP, true);
+}
+
+/// The rooms still hear of her node from a third one, so their roll call is the first to miss her.
+#[test]
+fn client_stays_in_rooms_that_lose_the_nodes_of_its_side_one_by_one() {
+    simulated!(0..2);
+    check_split_after_resumption(Duration::ZERO, false);
+}
+
+#[test]
+fn client_stays_in_rooms_that_list_its_lost_adoption() {
+    simulated!(0..2);
+    let (hosts, mut nodes, [backup, next, own, other]) = start_four();
+    let mut juliet = juliet(&nodes, other);
+    let mut phone = device(&nodes, own, "phone");
+    let rooms = enter_rooms(&nodes, [own, other], &mut juliet, &mut phone);
+    cut_off(&hosts, backup, &[own, other]);
+    cut_off(&hosts, next, &[own, other]);
+    thread::sleep(REMOVAL_TIME);
+    for (from, to) in [(own, other), (other, own)] {
+        jabiru_simulator::network::set_delay(hosts.host(from).into(), hosts.host(to).into(), HOP);
+    }
+    lose_adoption((&hosts, &mut nodes), [backup, next], other, HOP / 2);
+    thread::sleep(REMOVAL_TIME);
+    expect_occupant(&mut phone.raw, &rooms);
+}
+
+#[test]
+fn client_stays_in_its_rooms_if_its_original_session_expires_during_a_split() {
+    simulated!(0..2);
+    let (hosts, nodes, [backup, next, own, other]) = start_four();
+    let mut juliet = juliet(&nodes, other);
+    let mut phone = device(&nodes, own, "phone");
+    let rooms = enter_rooms(&nodes, [own, other], &mut juliet, &mut phone);
+    cut_off(&hosts, backup, &[own, other]);
+    cut_off(&hosts, next, &[own, other]);
+    thread::sleep(REMOVAL_TIME);
+    assert!(phone.resume(&nodes, next).starts_with("<resumed"));
+    while !nodes.list[own].log().contains("session released jid=romeo@localhost/phone") {
+        // silent clients would be taken for dead
+        let id = format!("id='alive{}'", phone.handled);
+        phone
+            .raw
+            .send(format!("<iq type='get' {id}><ping xmlns='urn:xmpp:ping'/></iq>").as_bytes());
+        phone.read_until(&id);
+        phone.acknowledge();
+        juliet.send(b" ");
+        thread::sleep(REMOVAL_TIME);
+    }
+    thread::sleep(REMOVAL_TIME);
+    (0..4).for_each(|at| hosts.heal(at));
+    nodes.wait_until_all_agree();
+    expect_occupant(&mut phone.raw, &rooms);
 }
