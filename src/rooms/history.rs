@@ -163,12 +163,15 @@ pub(super) fn send_late(
     (!state.has_processed(dedup_id)).then(|| finish_step(state, step, is_persistent))
 }
 
-/// The deduplication id under which occupants have got an archived message of the history.
+/// The deduplication id under which occupants have got a message. In a room without an archive, it is the
+/// whole stanza id.
 pub(super) fn dedup_id_of(message: &Bytes, room: &BareJid) -> Option<DedupId> {
-    Some(archive_id(&HistoryMessage { step: 0, at: 0, message: message.clone() }, room)?.dedup_id)
+    let (id, _) = identify(&HistoryMessage { step: 0, at: 0, message: message.clone() }, room)?;
+    let archived = id.parse::<ArchiveId>().ok();
+    archived.map(|id| id.dedup_id).or_else(|| DedupId::from_str_radix(&id, 16).ok())
 }
 
-fn archive_id(past: &HistoryMessage, room: &BareJid) -> Option<ArchiveId> {
+pub(super) fn archive_id(past: &HistoryMessage, room: &BareJid) -> Option<ArchiveId> {
     identify(past, room)?.0.parse().ok()
 }
 

@@ -20,6 +20,9 @@ use crate::stanzas;
 use crate::state::RoomState;
 use crate::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
 
+/// How long a room may go on writing to a node that is silent, with a wide margin. Unmeasured default.
+const UNNOTICED_SECONDS_MAX: u64 = 15;
+
 impl RoomState {
     pub(super) fn has_recalled(&self) -> bool {
         self.occupants().flat_map(|occupant| &occupant.sessions).any(OccupantSession::is_recalled)
@@ -59,26 +62,42 @@ impl RoomState {
         changes
     }
 
-    /// The records of the sessions for which `is_silent` holds, before they are removed.
-    pub(super) fn lost_sessions(&self, is_silent: impl Fn(SessionRef) -> bool) -> Vec<LostSession> {
+    /// A step up to which `session` has the messages, if its node is found silent at `now`, in seconds since
+    /// 1970. It may have later ones too, and recognises those by their ids.
+    pub(super) fn delivered_step(&self, session: &OccupantSession, now: u64) -> u64 {
+        let since = now.saturating_sub(UNNOTICED_SECONDS_MAX);
+        let doubtful =
+            self.history.iter().filter(|past| past.step > session.entry_step && past.at >= since);
+        doubtful.map(|past| past.step - 1).fold(self.steps, u64::min)
+    }
+
+    /// The records of the sessions for which `is_silent` holds at `now`, before they are removed.
+    pub(super) fn lost_sessions(
+        &self,
+        now: u64,
+        is_silent: impl Fn(SessionRef) -> bool,
+    ) -> Vec<LostSession> {
         let sessions = self.occupants().flat_map(|occupant| &occupant.sessions);
         let record = |session: &OccupantSession| {
             let known = session.session_ref.filter(|it| is_silent(*it))?;
-            self.lost_session(&session.jid, known, self.steps)
+            self.lost_session(&session.jid, known, self.steps, now)
         };
         sessions.filter_map(record).collect()
     }
 
-    /// The record of `jid`, whose session `original` has the messages up to `step`.
+    /// The record of `jid`, whose session `original` has at most the messages up to `step`.
     pub(super) fn lost_session(
         &self,
         jid: &Jid,
         original: SessionRef,
         step: u64,
+        now: u64,
     ) -> Option<LostSession> {
         let mut occupant = self.occupant_by_jid(jid)?.clone();
         occupant.sessions.retain(|session| session.jid == *jid);
-        occupant.sessions.first_mut()?.session_ref = Some(original);
+        let session = occupant.sessions.first_mut()?;
+        session.session_ref = Some(original);
+        let step = step.min(self.delivered_step(session, now));
         Some(LostSession {
             entry_role: entry_role(self, &occupant),
             occupant,

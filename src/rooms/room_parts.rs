@@ -80,7 +80,7 @@ pub(super) struct LostSession {
     pub(super) occupant: Occupant,
     /// The role that it would have got by entering. It keeps its own while that stays the same.
     pub(super) entry_role: Role,
-    /// The last step whose messages it has.
+    /// A step up to which it has all messages.
     pub(super) step: u64,
     /// The founder of the room that it was in.
     pub(super) founder: u32,

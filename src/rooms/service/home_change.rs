@@ -13,6 +13,7 @@ use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::{BoundSession, CONTINUED, SessionRef};
 use jabiru_session_manager::sessions::STAMP_STEP;
 use jabiru_util::supervision::for_each_caught;
+use jabiru_util::unix_time::now_millis;
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{Kind, PresenceType};
 
@@ -248,8 +249,9 @@ impl Replicated for MucService {
                 has_awaited.set(has_awaited.get() || is_awaited);
                 !members.contains(owner) && !is_awaited
             };
-            let silent =
-                home.state.lost_sessions(|known| members.is_silent(known.owner) && is_lost(known));
+            let silent = home.state.lost_sessions(now_millis() / 1_000, |known| {
+                members.is_silent(known.owner) && is_lost(known)
+            });
             (
                 remove_lost_sessions(&mut home.state, is_lost, rand::random()),
                 silent,

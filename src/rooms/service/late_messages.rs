@@ -21,7 +21,8 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::time::sleep;
 
 use crate::history::{
-    dedup_id_of, history_by_archive, history_ids, precedes_load, replace_history, send_late,
+    archive_id, dedup_id_of, history_by_archive, history_ids, precedes_load, replace_history,
+    send_late,
 };
 use crate::room_parts::HistoryMessage;
 use crate::service::MucService;
@@ -251,9 +252,9 @@ impl MucService {
         let late = self.read_room(name, |state| {
             let known = history_ids(state);
             let news = history.iter().filter(|past| !precedes_load(state, past));
-            Vec::from_iter(news.filter_map(|HistoryMessage { message, .. }| {
-                let dedup_id = dedup_id_of(message, name).filter(|id| !known.contains(id))?;
-                Some((message.clone(), dedup_id))
+            Vec::from_iter(news.filter_map(|past| {
+                let id = archive_id(past, name).filter(|id| !known.contains(&id.dedup_id))?;
+                Some((past.message.clone(), id.dedup_id))
             }))
         })?;
         for (message, dedup_id) in late {

@@ -20,6 +20,7 @@ use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::SessionRef;
 use jabiru_store::engine::StoreError;
 use jabiru_util::supervision::{for_each_caught, spawn};
+use jabiru_util::unix_time::now_millis;
 use jabiru_util::warn;
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::{BareJid, Jid};
@@ -370,7 +371,10 @@ impl MucService {
                 let known = self.read_room(name, |state| {
                     let session =
                         state.occupant_by_jid(from)?.sessions.iter().find(|it| it.jid == *from)?;
-                    Some((session.session_ref?, state.steps))
+                    Some((
+                        session.session_ref?,
+                        state.delivered_step(session, now_millis() / 1_000),
+                    ))
                 });
                 let is_adopted = input.stanza.id.as_deref() == Some(ADOPTED_ID);
                 if let Some((original, step)) = known.flatten()
@@ -393,7 +397,8 @@ impl MucService {
     }
 
     fn await_session(&self, name: &BareJid, jid: &Jid, original: SessionRef, step: u64) {
-        let lost = self.read_room(name, |state| state.lost_session(jid, original, step));
+        let now = now_millis() / 1_000;
+        let lost = self.read_room(name, |state| state.lost_session(jid, original, step, now));
         self.await_sessions(name, Vec::from_iter(lost.flatten()));
     }
 
@@ -638,6 +643,12 @@ impl MucService {
         self.carry_out_step(name, step).await;
         if session.is_recalled() || !self.catches_up(name)(&session.jid) {
             self.send_from_history(name, missed).await;
+        }
+        // no round brings the subject; a recalled session may know a later one than the disk
+        let subject = self.read_room(name, |state| state.stored.subject.clone())?;
+        if !subject.is_empty() && !session.is_recalled() {
+            let to = RoomRecipients::Addresses(vec![session.jid]);
+            self.send_from_history(name, vec![RoomOutput::Stanza(to, subject)]).await;
         }
         Some(())
     }

@@ -417,7 +417,7 @@ fn merged_row_applies_to_occupants() {
 fn lost_guest_gets_behind_a_merged_password_only_in_the_same_room() {
     for (is_same, is_row) in [(true, true), (false, true), (true, false), (false, false)] {
         let mut state = RoomScenario::with_occupants("persistentroom=1", &["ann", "bob"]).state;
-        let lost = state.lost_sessions(|known| known == session_ref("bob")).remove(0);
+        let lost = state.lost_sessions(0, |known| known == session_ref("bob")).remove(0);
         state.apply(&RoomChange::Left("bob".into()));
         let known = state.stored.clone();
         let mut other = RoomState::new(state.jid.clone(), known.clone());
@@ -441,7 +441,7 @@ fn lost_guest_of_a_mixed_room_gets_behind_a_password_only_if_it_had_one() {
     for (is_private, is_row) in [(true, true), (false, true), (true, false), (false, false)] {
         let mut state = RoomScenario::with_occupants("persistentroom=1", &["ann", "bob"]).state;
         state.home.creation = Creation::MIXED;
-        let mut lost = state.lost_sessions(|known| known == session_ref("bob")).remove(0);
+        let mut lost = state.lost_sessions(0, |known| known == session_ref("bob")).remove(0);
         lost.was_private = is_private;
         state.apply(&RoomChange::Left("bob".into()));
         let known = state.stored.clone();

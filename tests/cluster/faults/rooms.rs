@@ -1,17 +1,22 @@
 //! Chat rooms on a bad network. After a split, the bans and settings of both sides hold. With a long
 //! way between the nodes, a room has many messages under way, and loses none with its home node.
 
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use jabiru::cluster::home_node::home_node;
 use jabiru::cluster::node::NodeName;
-use jabiru_simulator::simulated;
+use jabiru_simulator::{seed, simulated};
 
 use super::delay::Delay;
+use super::interrupted_work::{GAP, cut_off, device};
 use super::net::TestNetwork;
 use super::run_alone;
 use super::scenario::serving_node_count;
+use super::session_copies::start_four;
+use crate::support::crowds::{enter_room, open_room, room_message};
 use crate::support::raw::Raw;
+use crate::support::resumption::{ResumableClient, juliet, message_numbers};
 use crate::support::{DOMAIN, Node, Nodes, wait_for};
 
 /// The owner of all rooms, connected to one node.
@@ -322,4 +327,89 @@ fn distant_room_messages_per_second() {
         let rate = messages_per_second(WARM_UP, Duration::from_secs(10));
         println!("one room with 80 ms between its nodes: {rate:.0} messages a second");
     });
+}
+
+/// Four nodes. Two have the session of Romeo's phone, which reads no archive. The others have Juliet and
+/// a room with both. The phone has the first word from the history, and the second as an occupant.
+struct Hall {
+    juliet: Raw,
+    phone: ResumableClient,
+    room: String,
+    nodes: Nodes,
+    hosts: TestNetwork,
+    places: [usize; 4],
+    last_word: usize,
+}
+
+impl Hall {
+    fn open(is_archived: bool) -> Self {
+        let (hosts, nodes, places @ [_, own, backup, home]) = start_four();
+        let room = room_with_home_nodes([home, backup], &nodes, "hall");
+        let mut juliet = juliet(&nodes, home);
+        let mut phone = device(&nodes, own, "phone");
+        let mut open = open_room(&room);
+        if !is_archived {
+            let field = "<field var='muc#roomconfig_enablearchiving'><value>0</value></field>";
+            open = open.replace("'submit'/>", &format!("'submit'>{field}</x>"));
+        }
+        juliet.send((enter_room(&room, "Juliet") + &open).as_bytes());
+        juliet.read_until("id='open' type='result'");
+        juliet.send(room_message(&room, "word 1.").as_bytes());
+        juliet.read_until("word 1.");
+        phone.raw.send(enter_room(&room, "Romeo").as_bytes());
+        phone.read_until("<subject");
+        juliet.send(room_message(&room, "word 2.").as_bytes());
+        phone.read_until("word 2.");
+        Self { juliet, phone, room, nodes, hosts, places, last_word: 2 }
+    }
+
+    fn say(&mut self, count: usize) {
+        for _ in 0..count {
+            self.last_word += 1;
+            let word = format!("word {}.", self.last_word);
+            self.juliet.send(room_message(&self.room, &word).as_bytes());
+            sleep(GAP);
+        }
+    }
+
+    fn split(&self) {
+        for at in &self.places[..2] {
+            cut_off(&self.hosts, *at, &self.places[2..]);
+        }
+    }
+
+    /// Ends the split, and checks that the phone has each word once.
+    fn heal(&mut self) {
+        for at in self.places {
+            self.hosts.heal(at);
+        }
+        self.nodes.wait_until_all_agree();
+        self.say(1);
+        self.phone.read_until(&format!("word {}.", self.last_word));
+        assert_eq!(message_numbers(&self.phone.received), Vec::from_iter(1..=self.last_word));
+    }
+}
+
+/// With the odd seeds, the room has no archive.
+#[test]
+fn occupant_gets_the_messages_from_before_a_split_was_noticed() {
+    simulated!(0..4);
+    let mut hall = Hall::open(seed().is_multiple_of(2));
+    hall.split();
+    hall.say(20);
+    hall.heal();
+}
+
+#[test]
+fn occupant_gets_the_subject_that_was_set_during_a_split() {
+    simulated!();
+    let mut hall = Hall::open(true);
+    hall.split();
+    hall.juliet.read_until("type='unavailable'");
+    let subject = "<subject>tea</subject>";
+    let message = format!("<message to='{}' type='groupchat'>{subject}</message>", hall.room);
+    hall.juliet.send(message.as_bytes());
+    hall.juliet.read_until(subject);
+    hall.heal();
+    assert_eq!(hall.phone.received.matches(subject).count(), 1, "{}", hall.phone.received);
 }
