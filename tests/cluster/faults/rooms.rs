@@ -413,3 +413,15 @@ fn occupant_gets_the_subject_that_was_set_during_a_split() {
     hall.heal();
     assert_eq!(hall.phone.received.matches(subject).count(), 1, "{}", hall.phone.received);
 }
+
+/// In about one timing of fifteen, the room still awaits that node at its first check.
+#[test]
+fn occupant_stays_if_a_roll_call_is_the_first_to_miss_its_silent_node() {
+    simulated!(0..9);
+    let mut hall = Hall::open(true);
+    hall.split();
+    hall.juliet.read_until("type='unavailable'");
+    sleep(10 * GAP);
+    hall.heal();
+    assert!(!hall.phone.received.contains("type='unavailable'"), "{}", hall.phone.received);
+}
