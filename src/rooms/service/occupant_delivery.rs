@@ -574,6 +574,12 @@ impl MucService {
                     trace!("stanza from a room dropped: the recipient blocks it");
                     continue;
                 }
+                if is_own
+                    && let Some(from) = &stanza.from
+                    && session.sent_presence().entering.contains(from)
+                {
+                    self.router.catch_up.note_welcome(session, from.bare_str());
+                }
                 update_joined_rooms(session, &stanza, is_own);
                 let copy = circular.as_ref().map(|circular| circular.to(session.jid.as_jid()));
                 let (bytes, mut own_id) = (copy.unwrap_or_else(|| stanza.write()), 0);

@@ -110,6 +110,10 @@ impl Recipient {
             page.messages.iter().filter(|one| self.lacks(room, one)).map(|one| one.micros).min();
         let Some(oldest) = oldest else { return 0 };
         let life = self.login..=router.modules.durable.cluster_time_micros();
+        if !reads_archive(&self.session) {
+            // the session knows no ids of the history at its entry, and its client may not either
+            return room_history::welcomed_at(&self.session, room.as_str(), life);
+        }
         let entry = room_history::declined_until(&self.session, room.as_str(), life);
         let Some(entry) = entry.filter(|entry| oldest < *entry) else { return 0 };
         // the period may have ended before the entry
@@ -172,15 +176,13 @@ fn is_room(router: &Router, jid: &Jid) -> bool {
     router.services().any(|service| service.has_rooms_at(jid.domain()))
 }
 
-/// The rooms whose archives may have messages for `session`. It knows no ids of the history that it got
-/// at its entry, so a client that cannot recognise repetitions is left to the room.
+/// The rooms whose archives may have messages for `session`.
 pub(super) fn rooms_of(router: &Router, session: &BoundSession) -> Vec<BareJid> {
-    if !reads_archive(session) {
-        return Vec::new();
-    }
+    let is_reader = reads_archive(session);
     let presence = session.sent_presence();
+    let is_due = |to: &&Jid| is_room(router, to) && (is_reader || !presence.entering.contains(*to));
     let mut rooms: Vec<BareJid> =
-        presence.directed_to.iter().filter(|to| is_room(router, to)).map(Jid::bare).collect();
+        presence.directed_to.iter().filter(is_due).map(Jid::bare).collect();
     rooms.dedup();
     rooms
 }

@@ -235,6 +235,14 @@ impl CatchUp {
         }
     }
 
+    /// Notes that `room` has confirmed the entry of `session`. A round gives a client that reads no archive
+    /// only the later messages.
+    pub fn note_welcome(&self, session: &BoundSession, room: &str) {
+        if !messages::reads_archive(session) {
+            room_history::note_welcome(session, room, self.modules.durable.cluster_time_millis());
+        }
+    }
+
     /// Whether this is the only node, so that no session will have to tell which messages it has had.
     pub fn is_needless(&self) -> bool {
         self.separations.is_only_node.load(Ordering::Relaxed)

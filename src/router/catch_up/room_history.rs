@@ -3,7 +3,7 @@
 
 use std::ops::RangeInclusive;
 
-use jabiru_session_manager::dedup::{DedupId, fetched_id};
+use jabiru_session_manager::dedup::{DedupId, DedupWindow, fetched_id};
 use jabiru_session_manager::session::BoundSession;
 use jabiru_xmpp::kind::{IqType, Kind, PresenceType};
 use jabiru_xmpp::namespaces::{MAM, MUC};
@@ -23,6 +23,11 @@ fn wanted_id(room: &str) -> DedupId {
 /// give random numbers of 64 bits, which do not fall into the life of a session.
 fn entry_mask(room: &str) -> u64 {
     fetched_id(room.as_bytes(), 3)
+}
+
+/// As [`entry_mask`], for the time at which the room has confirmed an entry.
+fn welcome_mask(room: &str) -> u64 {
+    fetched_id(room.as_bytes(), 4)
 }
 
 /// Whether a stanza for a room asks for earlier messages. `None` unless it is an entry or a query.
@@ -68,8 +73,21 @@ pub(super) fn declined_until(
     if !known.contains(declined_id(room)) || known.contains(wanted_id(room)) {
         return None;
     }
-    let mask = entry_mask(room);
+    Some(latest_time(&known, entry_mask(room), life))
+}
+
+/// Notes that `room` has confirmed the entry of `session`.
+pub(super) fn note_welcome(session: &BoundSession, room: &str, now_millis: u64) {
+    // rounded up, because the history may have a message of the same millisecond
+    session.note_seen(welcome_mask(room) ^ (now_millis + 1));
+}
+
+/// When `room` has confirmed the entry of `session`. For `life`, see [`declined_until`].
+pub(super) fn welcomed_at(session: &BoundSession, room: &str, life: RangeInclusive<u64>) -> u64 {
+    latest_time(&session.dedup_window(), welcome_mask(room), life)
+}
+
+fn latest_time(known: &DedupWindow, mask: u64, life: RangeInclusive<u64>) -> u64 {
     let times = known.dedup_ids().into_iter().map(|id| (id ^ mask).saturating_mul(1_000));
-    let entry = times.filter(|micros| life.contains(micros)).max();
-    Some(entry.unwrap_or(*life.start()))
+    times.filter(|micros| life.contains(micros)).max().unwrap_or(*life.start())
 }

@@ -501,7 +501,7 @@ fn messages_of_a_third_node_for_a_lost_adoption_reach_the_original_session() {
     check_lost_adoption_at_a_third_node(false);
 }
 
-/// The phone reads no archive, so no round brings them.
+/// The phone reads no archive.
 #[test]
 fn room_messages_for_a_lost_adoption_reach_the_original_session() {
     simulated!(0..2);

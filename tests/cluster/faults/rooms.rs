@@ -425,3 +425,12 @@ fn occupant_stays_if_a_roll_call_is_the_first_to_miss_its_silent_node() {
     hall.heal();
     assert!(!hall.phone.received.contains("type='unavailable'"), "{}", hall.phone.received);
 }
+
+#[test]
+fn occupant_that_reads_no_archive_gets_more_missed_messages_than_the_history_holds() {
+    simulated!(0..2);
+    let mut hall = Hall::open(true);
+    hall.split();
+    hall.say(70);
+    hall.heal();
+}
