@@ -20,6 +20,7 @@ use jabiru_router::archive::rooms::{ArchivedRoomMessage, Founder, RoomReader, Se
 use jabiru_router::domain_service::Adopted;
 use jabiru_router::envelope::{EnvelopeCommand, EnvelopeHeader};
 use jabiru_router::extension::HookVerdict;
+use jabiru_router::route_context::RouteContext;
 use jabiru_router::session_ref;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
@@ -276,8 +277,18 @@ impl MucService {
                 self.send_to_occupants(&mut deliveries, false, dedup_id, &delivery_token);
             }
         }
+        // routing archives a private message itself, for an occupant whose session is gone
+        let to = effect.private_message.as_ref().and_then(|message| message.to.as_ref());
+        let to = to.filter(|to| self.modules.serves(to.domain()));
+        let is_routed =
+            deliveries.elsewhere.extract_if(.., |(other, _)| Some(&*other) == to).count() > 0;
         self.send_to_occupants(&mut deliveries, true, dedup_id, &delivery_token);
-        if let Some(message) = &effect.private_message
+        if let Some(message) = effect.private_message.as_ref().filter(|_| is_routed) {
+            let token = DeliveryToken::default().with_transit(Transit::delaying(&token));
+            let context =
+                RouteContext { is_first: true, dedup_id, token, ..RouteContext::default() };
+            self.router.route_with(message.clone(), context);
+        } else if let Some(message) = &effect.private_message
             && let Some(archive) = self.router.archive_routing()
         {
             archive.archive_room_message(

@@ -434,3 +434,25 @@ fn occupant_that_reads_no_archive_gets_more_missed_messages_than_the_history_hol
     hall.say(70);
     hall.heal();
 }
+
+/// In some timings, the room lists the session for a while after it was given up.
+#[test]
+fn occupant_gets_each_private_message_of_a_split_once() {
+    simulated!(16..18);
+    let mut hall = Hall::open(true);
+    hall.split();
+    let to = format!("{}/Romeo", hall.room);
+    for number in 0..40 {
+        let body = format!("<body>secret {number}.</body>");
+        let message = format!("<message to='{to}' type='chat' id='s{number}'>{body}</message>");
+        hall.juliet.send(message.as_bytes());
+        sleep(GAP / 2);
+    }
+    hall.heal();
+    let answers = hall.juliet.read_until(&format!("word {}.", hall.last_word));
+    for number in 0..40 {
+        let count = hall.phone.received.matches(&format!("secret {number}.")).count();
+        let is_refused = answers.contains(&format!("id='s{number}' type='error'"));
+        assert_eq!(count, usize::from(!is_refused), "{number}: {}", hall.phone.received);
+    }
+}
