@@ -51,6 +51,7 @@ impl AccountCommands {
         let accounts = &self.modules.accounts;
         // after a standstill or a split, only other nodes may have the account
         self.modules.durable.make_current(account.as_str(), &[]).await?;
+        self.modules.durable.wait_for_rows_of_lost_nodes().await;
         self.modules.offline.wait_for_sync().await;
         // waits for a database that is away
         self.modules.durable.load(account.as_str()).await?;

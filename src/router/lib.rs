@@ -251,6 +251,13 @@ impl Router {
     /// Waits until the last changes of a lost node are on this node's disk. Must be called before
     /// this node acts as home node in place of the lost node.
     pub async fn wait_for_lost_node_changes(&self) {
+        self.flush_after_loss().await;
+        self.modules.durable.wait_for_rows_of_lost_nodes().await;
+    }
+
+    /// Like [`Self::wait_for_lost_node_changes`], but only for the changes that have reached this
+    /// node. For messages, which must not wait for a further node that is silent.
+    pub async fn flush_after_loss(&self) {
         self.node_changes.wait_for_lost_node().await;
     }
 

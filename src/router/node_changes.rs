@@ -108,7 +108,7 @@ impl NodeChanges {
             && cluster.standstill.periods_since(since).iter().all(|one| one.end.elapsed() > time)
     }
 
-    /// See [`Router::wait_for_lost_node_changes`](crate::Router::wait_for_lost_node_changes).
+    /// See [`Router::flush_after_loss`](crate::Router::flush_after_loss).
     pub(super) async fn wait_for_lost_node(&self) {
         if self.unsettled_losses.load(Ordering::SeqCst) > 0 {
             self.modules.durable.flush().await;

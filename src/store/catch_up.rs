@@ -3,15 +3,19 @@
 //! rejoins the cluster. Operations that need all rows of an account wait until this node has caught
 //! up.
 //!
+//! When a member is lost, this node compares its rows with all others: the lost one may have
+//! confirmed rows without it. It stays caught up meanwhile, so that chat does not wait.
+//!
 //! Nodes whose clocks are too far from cluster time (the time of day that the nodes agree on)
 //! exchange no rows with the others.
 
 use std::time::Duration;
 
-use jabiru_cluster::members::ClusterMembers;
-use jabiru_cluster::node::{NodeId, NodeName};
+use jabiru_cluster::members::{ClusterMember, ClusterMembers};
+use jabiru_cluster::node::{NodeId, NodeName, NodeState};
 
 use crate::DurableTables;
+use crate::clock::ClockReading;
 use crate::core::DurableCore;
 use crate::events::DurableEvent;
 
@@ -40,7 +44,7 @@ impl DurableCore {
     }
 
     /// To be called before `next` replaces the members.
-    pub(super) fn note_departures(&mut self, next: &ClusterMembers) {
+    pub(super) fn note_departures(&mut self, at: ClockReading, next: &ClusterMembers) {
         for member in self.members.others().filter(|member| !next.contains(member.node.id)) {
             if self.comparisons.schedule.has_caught_up_with(member.node.id) {
                 self.departed_in_sync.insert(member.node.name.clone());
@@ -48,6 +52,28 @@ impl DurableCore {
                 self.departed_in_sync.remove(&member.node.name);
             }
         }
+        if self.lacks_member(next) {
+            self.comparisons.schedule.record_loss(at.steady);
+            self.comparisons.lost_at = Some(at.steady);
+        }
+    }
+
+    /// Whether a node that this state machine takes for a member is not among `members`.
+    pub(super) fn lacks_member(&self, members: &ClusterMembers) -> bool {
+        self.members.others().any(|member| !members.contains(member.node.id))
+    }
+
+    /// Those of `members` that may have rows which a lost node has confirmed without this one.
+    /// `members` may show a loss of which this state machine has not been told yet.
+    pub(super) fn uncompared_since_loss(&self, members: &ClusterMembers) -> Vec<NodeId> {
+        let is_loss_new = self.lacks_member(members);
+        let uncompared = &self.comparisons.schedule.uncompared_since_loss;
+        let is_uncompared = |member: &&ClusterMember| {
+            (is_loss_new || uncompared.contains(&member.node.id))
+                && member.state != NodeState::Joining
+                && self.clock.deviations().iter().all(|(node, _)| *node != member.node.id)
+        };
+        members.others().filter(is_uncompared).map(|member| member.node.id).collect()
     }
 }
 

@@ -36,6 +36,8 @@ pub(super) struct Comparisons {
     pub(super) has_been_in_sync: bool,
     /// When a comparison last stored rows that this node lacked, by the monotonic clock.
     pub(super) fetched_at: Option<u64>,
+    /// When this node has last lost a member, by the monotonic clock.
+    pub(super) lost_at: Option<u64>,
     pub(super) copy: TableCopy,
     /// For each node, the number of comparisons in a row whose rows the disk has not taken.
     pub(super) unwritten_counts: BTreeMap<NodeId, u32>,

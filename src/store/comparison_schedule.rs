@@ -23,8 +23,8 @@ pub(super) struct ComparisonSchedule {
     running: Option<RunningComparison>,
     /// The nodes from which this node has fetched all that it lacked.
     pub(super) caught_up_with: BTreeSet<NodeId>,
-    /// For each other node, when the last comparison began that has fetched all.
-    complete_as_of: BTreeMap<NodeId, u64>,
+    /// The nodes with which no comparison has begun and succeeded since [`Self::record_loss`].
+    pub(super) uncompared_since_loss: BTreeSet<NodeId>,
     /// The last known [`ClusterMember::arrival`] of each other member. This number changes when the
     /// member leaves the cluster and returns.
     arrivals: BTreeMap<NodeId, u64>,
@@ -34,7 +34,8 @@ pub(super) struct ComparisonSchedule {
 #[derive(Debug)]
 struct RunningComparison {
     node: NodeId,
-    began: u64,
+    /// A node was lost. The comparison counts, but may miss the last data of that node.
+    precedes_loss: bool,
     /// The other node has reported more data. The comparison counts, but another one follows.
     must_repeat: bool,
     /// The comparison began too early to count: see [`ComparisonSchedule::catch_up`].
@@ -55,7 +56,7 @@ impl ComparisonSchedule {
             self.arrivals.contains_key(node) && self.arrivals.get(node) == former.get(node)
         };
         self.due.retain(|node, _| has_stayed(node));
-        self.complete_as_of.retain(|node, _| has_stayed(node));
+        self.uncompared_since_loss.retain(has_stayed);
         self.caught_up_with.retain(has_stayed);
         if let Some(running) = &mut self.running {
             running.is_outdated |= !has_stayed(&running.node);
@@ -104,6 +105,16 @@ impl ComparisonSchedule {
         }
     }
 
+    /// Records that a node was lost, and makes a comparison with each other one due. The lost node
+    /// may have confirmed data without this node, and can no longer say so.
+    pub(super) fn record_loss(&mut self, now: u64) {
+        self.uncompared_since_loss.extend(self.due.keys().copied());
+        self.compare_all(now);
+        if let Some(running) = &mut self.running {
+            running.precedes_loss = true;
+        }
+    }
+
     /// When the next comparison is due. `None` while one is running.
     pub(super) fn next_due(&self) -> Option<u64> {
         self.due.values().min().copied().filter(|_| self.running.is_none())
@@ -115,9 +126,13 @@ impl ComparisonSchedule {
     pub(super) fn start_next(&mut self, now: u64) -> Option<NodeId> {
         let first = self.next_due().filter(|due| *due <= now)?;
         let (&node, _) = self.due.iter().find(|(_, due)| **due == first)?;
-        let (must_repeat, is_outdated, has_missed) = (false, false, false);
-        self.running =
-            Some(RunningComparison { node, began: now, must_repeat, is_outdated, has_missed });
+        self.running = Some(RunningComparison {
+            node,
+            precedes_loss: false,
+            must_repeat: false,
+            is_outdated: false,
+            has_missed: false,
+        });
         Some(node)
     }
 
@@ -138,14 +153,16 @@ impl ComparisonSchedule {
     pub(super) fn finish(&mut self, now: u64, interval: u64) -> bool {
         let has_caught_up = self.may_catch_up();
         let Some(running) = self.running.take() else { return false };
-        let pause = match running.must_repeat || running.is_outdated {
+        let pause = match running.must_repeat || running.is_outdated || running.precedes_loss {
             true => 0,
             false if running.has_missed => RETRY_PAUSE_MILLIS,
             false => interval,
         };
         self.due.entry(running.node).and_modify(|due| *due = now.saturating_add(pause));
         self.caught_up_with.extend(has_caught_up.then_some(running.node));
-        self.complete_as_of.extend(has_caught_up.then_some((running.node, running.began)));
+        if has_caught_up && !running.precedes_loss {
+            self.uncompared_since_loss.remove(&running.node);
+        }
         has_caught_up
     }
 
@@ -159,11 +176,6 @@ impl ComparisonSchedule {
     /// Whether this node has fetched all that it lacked from `node`.
     pub(super) fn has_caught_up_with(&self, node: NodeId) -> bool {
         self.caught_up_with.contains(&node)
-    }
-
-    /// Whether this node has fetched all that `node` had at `time`.
-    pub(super) fn is_complete_as_of(&self, node: NodeId, time: u64) -> bool {
-        self.complete_as_of.get(&node).is_some_and(|began| *began >= time)
     }
 
     /// Like [`Self::has_caught_up_with`], for a member that may have left and returned since the

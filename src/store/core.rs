@@ -170,7 +170,7 @@ impl DurableCore {
             DurableEvent::Tick => self.tick(at, out),
             DurableEvent::Members(members) => {
                 self.clock.retain_nodes(|node| members.contains(node));
-                self.note_departures(&members);
+                self.note_departures(at, &members);
                 self.members = members;
                 self.comparisons.update_members(&self.members, at.steady, out);
                 self.nodes_behind.retain(|node, _| self.members.contains(*node));

@@ -18,7 +18,6 @@ use crate::DurableTables;
 use crate::copies::other_nodes;
 use crate::core::PAGE_TIME_MAX;
 use crate::engine::StoreError;
-use crate::events::DurableEvent;
 use crate::requests::{KEY_RANGES, KeyRange, KeyRangesAnswer, KeyRangesRequest, decode, encode};
 use crate::row_gaps::{Gap, gap_of, outdated};
 use crate::schema::{OwnerKind, TableSchema};
@@ -83,7 +82,7 @@ impl DurableTables {
     /// now. Only then does a missing row prove that there is none. A database has all changes, and
     /// [`Self::refresh`] reads them.
     pub fn has_all_changes(&self) -> bool {
-        self.is_in_database() || self.members_ahead().is_empty() && !self.may_be_stale()
+        self.is_in_database() || self.members_to_ask().is_empty() && !self.may_be_stale()
     }
 
     /// Like [`Self::make_current`], but asks also the members with which this node has caught up:
@@ -127,33 +126,26 @@ impl DurableTables {
         unasked.into_iter().map(judge).collect()
     }
 
-    /// Fetches the rows that the other members have and this node lacks. A lost node may have
-    /// confirmed some without this one, and can no longer say so. Other readers do not wait for this.
-    /// The wait ends after a few seconds if a disk hangs or a member does not answer.
-    pub async fn compare_with_members(&self) {
-        if self.is_in_database() {
-            return;
-        }
-        let since = self.read_clocks().steady;
-        let mut nodes: Vec<NodeId> = Vec::new();
-        {
-            let mut core = self.core.lock();
-            let serving = core.members.others().filter(|other| other.state != NodeState::Joining);
-            nodes.extend(serving.map(|other| other.node.id));
-            for node in &nodes {
-                core.comparisons.schedule.compare(*node, since);
-            }
-        }
-        self.handle_event(DurableEvent::Tick);
-        let is_awaited = |node: &NodeId| {
-            self.cluster.members().contains(*node)
-                && self.clock_deviations().iter().all(|(deviating, _)| deviating != node)
-                && !self.core.lock().comparisons.schedule.is_complete_as_of(*node, since)
-        };
+    /// Waits until this node has the rows that lost nodes have confirmed without it. That takes a
+    /// comparison with each member. If a disk hangs or a member does not answer, the wait ends a few
+    /// seconds after the loss.
+    pub async fn wait_for_rows_of_lost_nodes(&self) {
         let begin = Instant::now();
-        while nodes.iter().any(is_awaited) && begin.elapsed() < CATCH_UP_TIME_MAX {
+        while self.awaits_rows_of_lost_nodes() && begin.elapsed() < CATCH_UP_TIME_MAX {
             sleep(CATCH_UP_PAUSE).await;
         }
+    }
+
+    fn awaits_rows_of_lost_nodes(&self) -> bool {
+        if self.is_in_database() {
+            return false;
+        }
+        let members = self.cluster.members();
+        let now = self.read_clocks().steady;
+        let is_recent = |at: u64| Duration::from_millis(now.saturating_sub(at)) < CATCH_UP_TIME_MAX;
+        let core = self.core.lock();
+        (core.comparisons.lost_at.is_some_and(is_recent) || core.lacks_member(&members))
+            && !core.uncompared_since_loss(&members).is_empty()
     }
 
     fn has_seen_stop_of(&self, name: &NodeName) -> bool {
@@ -175,7 +167,7 @@ impl DurableTables {
         ranges: &(dyn Fn() -> Vec<KeyRange> + Sync),
     ) -> Result<(), StoreError> {
         self.cluster.standstill.settled().await;
-        for node in self.members_ahead() {
+        for node in self.members_to_ask() {
             if !Box::pin(self.fetch_from(node, ranges())).await {
                 self.check_silent(node)?;
             }
@@ -194,6 +186,19 @@ impl DurableTables {
             return Err(outdated("another node does not answer"));
         }
         Ok(())
+    }
+
+    /// [`Self::members_ahead`], and those that may have the last changes of a lost node. One of the latter
+    /// that does not answer counts as lost too: otherwise one bad disk and a restart would stop all logins.
+    fn members_to_ask(&self) -> Vec<NodeId> {
+        let mut nodes = self.members_ahead();
+        if self.database.is_none() {
+            let members = self.cluster.members();
+            let mut uncompared = self.core.lock().uncompared_since_loss(&members);
+            uncompared.retain(|node| !nodes.contains(node));
+            nodes.append(&mut uncompared);
+        }
+        nodes
     }
 
     /// The members that may have confirmed changes which this node's disk lacks.

@@ -140,8 +140,12 @@ impl DurableTables {
         {
             return;
         }
+        let members = self.cluster.members();
+        if !self.core.lock().uncompared_since_loss(&members).is_empty() {
+            return;
+        }
         // the disk gets what it has missed only from another node
-        if self.cluster.members().count() > 1 || absent_nodes(&self.cluster).is_empty() {
+        if members.count() > 1 || absent_nodes(&self.cluster).is_empty() {
             let queued = self.queued.lock();
             if queued.kept.is_empty() {
                 self.unwritten.clear();

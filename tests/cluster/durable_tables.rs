@@ -3,10 +3,12 @@
 
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
 use jabiru_host::fs;
-use jabiru_simulator::simulated;
+use jabiru_simulator::{network, seed, simulated};
 
+use crate::faults::interrupted_work;
 use crate::support::deadline::wait_for_output;
 use crate::support::disk::SmallDisk;
 use crate::support::raw::Raw;
@@ -382,4 +384,113 @@ fn corrupted_rows_are_fetched_from_another_node() {
     let messages = ["a row on our disk is damaged", "rows that were missed have been fetched"];
     assert!(messages.iter().any(|message| log.contains(message)), "{log}");
     nodes.wait_until_all_agree();
+}
+
+const ROMEO: &str = "romeo@localhost";
+
+/// Lets the home node of Romeo confirm `change` without a node that it cannot reach, and kills it.
+/// Returns that late node as soon as it knows of the loss. Of two seeds, one makes it the next home node.
+fn lose_home_node_after(change: impl FnOnce(&support::Node)) -> (Nodes, usize) {
+    let (hosts, mut nodes, [home, mut late, mut third]) = interrupted_work::start(ROMEO, "");
+    if seed() % 2 == 1 {
+        std::mem::swap(&mut late, &mut third);
+    }
+    let slow_down = |from: usize, to: usize, millis: u64| {
+        let delay = Duration::from_millis(millis);
+        network::set_delay(hosts.host(from).into(), hosts.host(to).into(), delay);
+    };
+    // requests arrive before the late node can have compared its rows with those of the third
+    slow_down(third, late, 60);
+    // the home node confirms the change before the third has relayed it
+    slow_down(home, third, 250);
+    hosts.cut(home, late);
+    change(&nodes.list[home]);
+    hosts.cut(home, third);
+    nodes.list[home].kill();
+    wait_for("the late node knows of the loss", || {
+        let status = nodes.list[late].status().expect("a status");
+        let listed = status["nodes"].as_array().expect("a list");
+        listed.iter().filter(|node| node["state"] == "serving").count() == 2
+    });
+    (nodes, late)
+}
+
+fn romeo_at(node: &support::Node) -> Raw {
+    let mut romeo = Raw::direct(node);
+    romeo.bind("romeo", "r0m30", "phone");
+    romeo
+}
+
+/// Sends a request to the client's own account, and returns what arrives up to its result.
+fn ask(client: &mut Raw, kind: &str, payload: &str) -> String {
+    client.send(format!("<iq type='{kind}' id='asked'>{payload}</iq>").as_bytes());
+    let answer = client.read_until("id='asked'");
+    assert!(!answer.contains("type='error'"), "{answer}");
+    answer
+}
+
+#[test]
+fn late_node_refuses_a_password_that_a_lost_node_has_replaced() {
+    simulated!(0..2);
+    let (nodes, late) = lose_home_node_after(|home| {
+        home.jabiru(&["user", "password", ROMEO], "second");
+    });
+    let begin = Instant::now();
+    assert!(!Raw::direct(&nodes.list[late]).can_log_in("romeo", "r0m30"));
+    assert!(Raw::direct(&nodes.list[late]).can_log_in("romeo", "second"));
+    assert!(begin.elapsed() < Duration::from_secs(1), "{:?}", begin.elapsed());
+}
+
+#[test]
+fn late_node_refuses_an_account_that_a_lost_node_has_banned() {
+    simulated!(0..2);
+    let (nodes, late) = lose_home_node_after(|home| {
+        home.jabiru(&["ban", ROMEO], "");
+    });
+    assert!(!Raw::direct(&nodes.list[late]).can_log_in("romeo", "r0m30"));
+}
+
+#[test]
+fn late_node_shows_a_contact_that_a_lost_node_has_added() {
+    simulated!(0..2);
+    let (nodes, late) = lose_home_node_after(|home| {
+        let item = "<query xmlns='jabber:iq:roster'><item jid='nurse@localhost'/></query>";
+        ask(&mut romeo_at(home), "set", item);
+    });
+    let mut romeo = romeo_at(&nodes.list[late]);
+    let answer = ask(&mut romeo, "get", "<query xmlns='jabber:iq:roster'/>");
+    let roster = romeo.read_more_until(answer, "</iq>");
+    assert!(roster.contains("nurse@localhost"), "{roster}");
+}
+
+#[test]
+fn late_node_lifts_a_block_that_a_lost_node_has_added() {
+    simulated!(0..2);
+    let (nodes, late) = lose_home_node_after(|home| {
+        let block = "<block xmlns='urn:xmpp:blocking'><item jid='juliet@localhost'/></block>";
+        ask(&mut romeo_at(home), "set", block);
+    });
+    let mut romeo = romeo_at(&nodes.list[late]);
+    ask(&mut romeo, "set", "<unblock xmlns='urn:xmpp:blocking'/>");
+    nodes.wait_until_all_agree();
+    let answer = ask(&mut romeo, "get", "<blocklist xmlns='urn:xmpp:blocking'/>");
+    let list = romeo.read_more_until(answer, "</iq>");
+    assert!(!list.contains("juliet@localhost"), "{list}");
+}
+
+#[test]
+fn late_node_refuses_a_sender_that_a_lost_node_has_blocked() {
+    simulated!(0..2);
+    let (nodes, late) = lose_home_node_after(|home| {
+        let block = "<block xmlns='urn:xmpp:blocking'><item jid='juliet@localhost'/></block>";
+        ask(&mut romeo_at(home), "set", block);
+    });
+    let mut romeo = romeo_at(&nodes.list[late]);
+    ask(&mut romeo, "get", "<query xmlns='jabber:iq:roster'/>");
+    let mut juliet = support::resumption::juliet(&nodes, late);
+    juliet.send(
+        format!("<message to='{ROMEO}/phone' type='chat'><body>hello</body></message>").as_bytes(),
+    );
+    let refusal = juliet.read_until("</message>");
+    assert!(refusal.contains("<service-unavailable"), "{refusal}");
 }

@@ -157,7 +157,7 @@ async fn look_up(
     let dedup_ids: Vec<DedupId> = repeated.iter().map(|(dedup_id, _)| *dedup_id).collect();
     let mut ids = HashMap::new();
     let search = async {
-        router.wait_for_lost_node_changes().await;
+        router.flush_after_loss().await;
         ids = Arc::clone(router.archive()).recent_ids(account).await;
         repeated.retain(|(id, stanza)| is_conversation(stanza.kind) && !ids.contains_key(id));
         ids.extend(router.archive().find_originals(account, repeated).await);

@@ -242,10 +242,6 @@ async fn deliver(
         names.retain(|name| {
             earlier.iter().any(|members| members.home_node(name.as_bytes()) == lost)
         });
-        if !names.is_empty() {
-            // the link that has held back an event may have held back its item too
-            modules.durable.compare_with_members().await;
-        }
     }
     // before the rows are read, so that these have all the changes
     let noted = Pubsub::of(modules).delivered_events.lock().clone();

@@ -426,7 +426,7 @@ impl MucService {
         spawn(async move {
             let reading_permit = service.archive_read_limits.reading.acquire().await;
             if request.kind == Kind::Iq(IqType::Set) {
-                service.router.wait_for_lost_node_changes().await;
+                service.router.flush_after_loss().await;
             }
             let archive = Arc::clone(service.router.archive());
             match archive.answer_room_request(&name, room_reader, &request, visibility).await {

@@ -85,7 +85,7 @@ impl Replicated for MucService {
     fn enqueue(&self, room: &str, job: Job) -> bool {
         let router = Arc::clone(&self.router);
         let job = async move {
-            router.wait_for_lost_node_changes().await;
+            router.flush_after_loss().await;
             job.await;
         };
         self.router.account_queues.push(room, job).is_ok()

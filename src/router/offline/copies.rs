@@ -194,7 +194,7 @@ impl OfflineMessages {
         let Ok(account) = BareJid::parse(&request.account) else { return };
         let (this, name) = (Arc::clone(&self), account.clone());
         let queued = self.router.account_queues.push(name.as_str(), async move {
-            this.router.wait_for_lost_node_changes().await;
+            this.router.flush_after_loss().await;
             if let Some(times) = this.store_copies_here(&account, request).await {
                 reply.send(&times);
             }

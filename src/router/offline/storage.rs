@@ -125,7 +125,7 @@ impl OfflineMessages {
                 return;
             }
             let guard = UnstoredGuard(&this, &account);
-            this.router.wait_for_lost_node_changes().await;
+            this.router.flush_after_loss().await;
             let unstored = guard.take_messages();
             this.store_messages(&account, unstored).await;
         });

@@ -27,7 +27,7 @@ const ROSTER_SET: &str = "<iq type='set' id='add'><query xmlns='jabber:iq:roster
 const LOGIN_STANZAS: usize = 3;
 
 /// Starts three nodes. The first of the indexes is that of the home node of `owner`.
-pub(super) fn start(owner: &str, fault: &str) -> (TestNetwork, Nodes, [usize; 3]) {
+pub(crate) fn start(owner: &str, fault: &str) -> (TestNetwork, Nodes, [usize; 3]) {
     start_with_faults(owner, [fault; 3])
 }
 

@@ -16,7 +16,7 @@ mod corrections;
 mod delay;
 mod flood;
 mod history;
-mod interrupted_work;
+pub(crate) mod interrupted_work;
 mod invariants;
 mod links;
 mod load;
