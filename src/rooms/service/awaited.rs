@@ -186,6 +186,9 @@ pub(super) struct Record {
     awaited: Awaited,
     adopted: BTreeMap<Jid, (SessionRef, u64)>,
     listed: BTreeSet<Jid>,
+    /// The former entries of `adopted` whose sessions are lost too. The client may be back with either.
+    #[serde(skip)]
+    originals: BTreeMap<Jid, (SessionRef, u64)>,
     #[serde(skip)]
     unneeded_since: Option<Instant>,
     /// Encoded in [`Inheritance::revisions`].
@@ -229,7 +232,8 @@ impl Record {
     fn bytes(&self) -> usize {
         let lost = self.awaited.lost.values().map(|(lost, _)| occupant_bytes(&lost.occupant));
         let emptied = self.awaited.emptied.as_deref().map(EmptiedRoom::bytes);
-        let addresses = self.adopted.keys().chain(&self.listed).map(address_bytes);
+        let adopted = self.adopted.keys().chain(self.originals.keys());
+        let addresses = adopted.chain(&self.listed).map(address_bytes);
         lost.chain(addresses).chain(emptied).sum()
     }
 
@@ -314,7 +318,7 @@ impl AwaitedByRoom {
             AwaitedChange::Lost(all) => {
                 for lost in all {
                     let Some(jid) = lost.occupant.jids().pop() else { continue };
-                    record.adopted.remove(&jid);
+                    record.originals.extend(record.adopted.remove_entry(&jid));
                     record.awaited.lost.insert(jid, (lost, 0));
                 }
             }
@@ -423,13 +427,25 @@ impl AwaitedByRoom {
 
     /// Handles [`COLLECT`].
     pub(super) fn take(&mut self, room: &BareJid, nodes: &[NodeId]) -> Returning {
-        let Some(Record { awaited, adopted, revision, .. }) = self.rooms.get_mut(room) else {
+        let Some(Record { awaited, adopted, originals, revision, .. }) = self.rooms.get_mut(room)
+        else {
             return Returning::default();
         };
-        let (back, away): (BTreeMap<_, _>, BTreeMap<_, _>) =
+        let (mut back, mut away): (BTreeMap<_, _>, BTreeMap<_, _>) =
             std::mem::take(&mut awaited.lost).into_iter().partition(|(jid, (lost, _))| {
                 !adopted.contains_key(jid) && lost.node().is_some_and(|node| nodes.contains(&node))
             });
+        for (jid, (original, step)) in originals.iter() {
+            if nodes.contains(&original.owner)
+                && !adopted.contains_key(jid)
+                && let Some((mut lost, unloads)) = away.remove(jid)
+            {
+                // it keeps the adoption's node, and so is recorded again if the original has ended
+                lost.step = lost.step.min(*step);
+                back.insert(jid.clone(), (lost, unloads));
+            }
+        }
+        originals.retain(|jid, _| away.contains_key(jid));
         awaited.lost = away;
         let emptied =
             if awaited.lost.is_empty() { awaited.emptied.take() } else { awaited.emptied.clone() };

@@ -15,9 +15,10 @@ use super::interrupted_work::{GAP, device};
 use super::scenario::{Scenario, run_admin_command};
 use super::session_copies::start_four;
 use crate::support::crowds::{open_room, room_message};
+use crate::support::raw::Raw;
 use crate::support::resumption::{juliet, message_numbers};
 use crate::support::wire::{Wire, trust};
-use crate::support::{DOMAIN, STEP_TIME_MAX};
+use crate::support::{DOMAIN, Nodes, STEP_TIME_MAX};
 
 /// An account that no other client uses.
 pub const SPARE_USER: &str = "twin";
@@ -106,41 +107,61 @@ pub async fn wait_for_contacts(scenario: &mut Scenario, contacts: &[&str]) {
         .await;
 }
 
-/// The node of Juliet and the phone freezes. The two nodes that adopt the phone have the room, and lose power.
-/// The laptop's node stays healthy. After the thaw, all get Juliet's messages.
-fn check_room_of_lost_adopters(is_persistent: bool, password: &str) {
-    const LAST: usize = 12;
-    let (_hosts, mut nodes, [adopter, backup, own, other]) = start_four();
-    let names = [0, 1, 2, 3].map(|at| nodes.list[at].name.parse::<NodeName>().expect("a name"));
-    let [first, second] = if seed() % 2 == 1 { [backup, adopter] } else { [adopter, backup] };
-    let room_nodes = [&names[first], &names[second]];
-    let room = (0..999)
+/// A room whose first nodes are these, in this order.
+fn room_at(nodes: &Nodes, places: &[usize]) -> String {
+    let names = nodes.list.iter().map(|node| node.name.parse::<NodeName>().expect("a name"));
+    let names = Vec::from_iter(names);
+    let room_nodes = Vec::from_iter(places.iter().map(|at| &names[*at]));
+    (0..9_999)
         .map(|number| format!("hall{number}@conference.localhost"))
         .find(|room| rendezvous_order(room.as_bytes(), &names).starts_with(&room_nodes))
-        .expect("a room");
-    let enter = |nick: &str| {
-        let x = format!(
-            "<x xmlns='http://jabber.org/protocol/muc'><password>{password}</password></x>"
-        );
-        format!("<presence to='{room}/{nick}'>{x}</presence>")
-    };
+        .expect("a room")
+}
+
+fn entry(room: &str, nick: &str, password: &str) -> String {
+    let x =
+        format!("<x xmlns='http://jabber.org/protocol/muc'><password>{password}</password></x>");
+    format!("<presence to='{room}/{nick}'>{x}</presence>")
+}
+
+fn create_room(owner: &mut Raw, (room, nick): (&str, &str), is_persistent: bool, password: &str) {
     let field = |name: &str, value: &str| {
         format!("<field var='muc#roomconfig_{name}'><value>{value}</value></field>")
     };
     let fields = field("persistentroom", &is_persistent.to_string())
         + &field("passwordprotectedroom", &(!password.is_empty()).to_string())
         + &field("roomsecret", password);
-    let open = open_room(&room).replace("'submit'/>", &format!("'submit'>{fields}</x>"));
+    let open = open_room(room).replace("'submit'/>", &format!("'submit'>{fields}</x>"));
+    owner.send((entry(room, nick, password) + &open).as_bytes());
+    assert!(!owner.read_until("id='open'").contains("type='error'"));
+}
+
+/// The node of Juliet and the phone freezes. The two nodes that adopt the phone lose power. The laptop's node
+/// stays healthy. After the thaw, all get Juliet's messages. `pair` chooses the room's nodes: 0 for the adopters.
+fn check_room_of_lost_adopters(pair: usize, is_persistent: bool, password: &str) {
+    const LAST: usize = 12;
+    let (_hosts, mut nodes, [adopter, backup, own, other]) = start_four();
+    let mut places = [
+        [adopter, backup],
+        [adopter, own],
+        [adopter, other],
+        [backup, own],
+        [backup, other],
+        [own, other],
+    ][pair];
+    if seed() % 2 == 1 {
+        places.reverse();
+    }
+    let room = room_at(&nodes, &places);
     let mut juliet = juliet(&nodes, own);
-    juliet.send((enter("Juliet") + &open).as_bytes());
-    assert!(!juliet.read_until("id='open'").contains("type='error'"));
+    create_room(&mut juliet, (&room, "Juliet"), is_persistent, password);
     let mut devices = vec![device(&nodes, own, "phone")];
     // no node has a record of it, so none can tell that it has given a password
     if password.is_empty() {
         devices.push(device(&nodes, other, "laptop"));
     }
     for (client, nick) in devices.iter_mut().zip(["Phone", "Laptop"]) {
-        client.raw.send(enter(nick).as_bytes());
+        client.raw.send(entry(&room, nick, password).as_bytes());
         client.read_until("<subject");
     }
     sleep(GAP);
@@ -162,23 +183,34 @@ fn check_room_of_lost_adopters(is_persistent: bool, password: &str) {
     for client in &mut devices {
         client.read_until(&last);
         assert_eq!(message_numbers(&client.received), Vec::from_iter(1..=LAST));
+        assert!(!client.received.contains("code='332'"), "{}", client.received);
     }
 }
 
 #[test]
 fn temporary_room_of_lost_adopters_goes_on_with_all_occupants() {
     simulated!(0..4);
-    check_room_of_lost_adopters(false, "");
+    check_room_of_lost_adopters(0, false, "");
+}
+
+#[test]
+fn temporary_room_on_a_surviving_node_keeps_a_session_whose_adopters_are_lost() {
+    simulated!(4..24);
+    check_room_of_lost_adopters(
+        usize::try_from(seed() / 4 % 6).expect("a small number"),
+        false,
+        "",
+    );
 }
 
 #[test]
 fn persistent_room_of_lost_adopters_goes_on_with_all_occupants() {
     simulated!(0..4);
-    check_room_of_lost_adopters(true, "");
+    check_room_of_lost_adopters(0, true, "");
 }
 
 #[test]
 fn room_with_a_password_takes_back_a_session_whose_adopters_are_lost() {
     simulated!(0..8);
-    check_room_of_lost_adopters(seed() >= 4, "verona");
+    check_room_of_lost_adopters(0, seed() >= 4, "verona");
 }
