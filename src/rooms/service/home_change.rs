@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use jabiru_cluster::members::ClusterMembers;
+use jabiru_cluster::node::NodeId;
 use jabiru_cluster::replicated::{Job, LoadFailed, Replicas, Replicated, Unfinished};
 use jabiru_host::thread::spawn_blocking;
 use jabiru_router::im::presence;
@@ -56,6 +57,8 @@ pub struct RoomAtHome {
     pub(super) listed_for: Option<Arc<ClusterMembers>>,
     /// Whether the room is a temporary one that goes on from a record (`awaited`), and so is no new namesake.
     pub(super) is_restored: bool,
+    /// The members that had such a record. The sessions of others may be in a namesake.
+    pub(super) noted_by: BTreeSet<NodeId>,
     /// When another copy was last merged into this one.
     pub(super) merged_at: Option<Instant>,
     /// The last merge, until the rows of both sides were compared with it.

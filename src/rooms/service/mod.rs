@@ -740,6 +740,8 @@ impl MucService {
             self.note_emptied(name, &step);
         } else if step.changes.iter().any(RoomChange::is_stored) {
             self.note_stored_change(name);
+        } else if step.changes.iter().any(|it| matches!(it, RoomChange::Occupant(_))) {
+            self.renew_record(name);
         }
         effect.token = token;
         effect.archive_query = archive_query;

@@ -332,7 +332,9 @@ impl MucService {
         let Some(address) = listed.address.to_full() else { return false };
         let can_check = self.replicas.read(name.as_str(), |home| {
             let settings = &home.state.stored.settings;
-            (settings.is_persistent || home.local.is_restored) && settings.password.is_empty()
+            let is_same_room =
+                home.local.is_restored && home.local.noted_by.contains(&listed.session_ref.owner);
+            (settings.is_persistent || is_same_room) && settings.password.is_empty()
         });
         if can_check != Some(true) {
             return true;
@@ -433,6 +435,17 @@ impl MucService {
         let is_recorded = self.silent_nodes.lock().awaited.knows(name);
         if is_recorded {
             self.keep_if_temporary(name);
+        }
+    }
+
+    /// Must be called when a session has entered a room or moved. Its node may have missed changes of the
+    /// record, and would have the session recalled into a former room of this name.
+    pub(super) fn renew_record(&self, name: &BareJid) {
+        let is_recorded = self.silent_nodes.lock().awaited.knows(name);
+        if is_recorded
+            && self.read_room(name, |state| state.stored.settings.is_persistent) == Some(false)
+        {
+            self.note_listed(name);
         }
     }
 
@@ -552,6 +565,11 @@ impl MucService {
         });
         let request = (name.clone(), nodes, with_adopted == Some(true));
         let answers = cluster.call_all(COLLECT, &request).await;
+        for (node, answer) in &answers {
+            if answer.as_ref().is_ok_and(|answer| answer.awaited.emptied.is_some()) {
+                self.replicas.update(name.as_str(), |home| home.local.noted_by.insert(node.id));
+            }
+        }
         let mut back =
             Returning::unite(answers.into_iter().filter_map(|(_, answer)| answer.ok()).collect());
         let step = self.update_room(name, |state| {

@@ -1,6 +1,7 @@
 //! The same full JID logs in on both sides of a split, and the same roster is changed on both.
 //! After the split there is one session, and a roster with all changes.
-//! And a room goes on with all occupants when the side that has adopted one of them is lost.
+//! And a room goes on with all occupants when the side that has adopted one of them is lost, but takes back
+//! no session that has left it or was in another room of its name.
 
 use std::net::SocketAddr;
 use std::thread::sleep;
@@ -11,14 +12,16 @@ use jabiru::cluster::node::NodeName;
 use jabiru_simulator::{seed, simulated};
 use tokio::time::timeout;
 
-use super::interrupted_work::{GAP, device};
+use super::interrupted_work::{GAP, cut_off, device};
+use super::moves::REMOVAL_TIME;
+use super::net::TestNetwork;
 use super::scenario::{Scenario, run_admin_command};
 use super::session_copies::start_four;
 use crate::support::crowds::{open_room, room_message};
 use crate::support::raw::Raw;
 use crate::support::resumption::{juliet, message_numbers};
 use crate::support::wire::{Wire, trust};
-use crate::support::{DOMAIN, Nodes, STEP_TIME_MAX};
+use crate::support::{DOMAIN, Node, Nodes, STEP_TIME_MAX};
 
 /// An account that no other client uses.
 pub const SPARE_USER: &str = "twin";
@@ -213,4 +216,107 @@ fn persistent_room_of_lost_adopters_goes_on_with_all_occupants() {
 fn room_with_a_password_takes_back_a_session_whose_adopters_are_lost() {
     simulated!(0..8);
     check_room_of_lost_adopters(0, seed() >= 4, "verona");
+}
+
+fn romeo(nodes: &Nodes, at: usize, resource: &str) -> Raw {
+    let mut romeo = Raw::direct(&nodes.list[at]);
+    romeo.bind("romeo", "r0m30", resource);
+    romeo.send(b"<presence/>");
+    romeo
+}
+
+/// Returns all that the client gets up to the room's answer, which may be an error.
+fn say(client: &mut Raw, room: &str, text: &str) -> String {
+    let id = format!("id='{text}'");
+    client.send(room_message(room, text).replace("type=", &format!("{id} type=")).as_bytes());
+    client.read_until(&id)
+}
+
+fn leave(client: &mut Raw, room: &str, nick: &str) {
+    client.send(format!("<presence to='{room}/{nick}' type='unavailable'/>").as_bytes());
+    client.read_until("code='110'");
+}
+
+fn heal_between(hosts: &TestNetwork, one: usize, others: &[usize]) {
+    for other in others {
+        for (from, to) in [(one, *other), (*other, one)] {
+            jabiru_simulator::network::heal(hosts.host(from).into(), hosts.host(to).into());
+        }
+    }
+}
+
+/// Romeo creates an open temporary room, and Juliet enters it.
+fn meet_in_open_room(nodes: &Nodes, room: &str, [his, hers]: [usize; 2]) -> (Raw, Raw) {
+    let mut desk = romeo(nodes, his, "desk");
+    create_room(&mut desk, (room, "Desk"), false, "");
+    let mut juliet = juliet(nodes, hers);
+    juliet.send(entry(room, "Juliet", "").as_bytes());
+    juliet.read_until("<subject");
+    desk.read_until(&format!("from='{room}/Juliet'"));
+    (desk, juliet)
+}
+
+fn expect_secret_kept(insider: &mut Raw, guest: &mut Raw, room: &str) {
+    // this lets the guest's room go on, if it can
+    say(guest, room, "first");
+    say(insider, room, "secret");
+    let heard = say(guest, room, "last");
+    assert!(!heard.contains("secret"), "{heard}");
+}
+
+/// Each side has a temporary room of that name. The phone's node changes sides, without the private room's nodes.
+#[test]
+fn guest_of_a_restored_room_does_not_hear_a_private_namesake_of_the_other_side() {
+    simulated!(0..2);
+    let hosts = TestNetwork::build(5);
+    let mut nodes = Nodes::prepare_at(hosts.placements(), "");
+    nodes.list.iter_mut().for_each(Node::start);
+    nodes.wait_until_all_agree();
+    nodes.account("romeo", "r0m30");
+    nodes.account("juliet", "jul13t");
+    let room = room_at(&nodes, &[0, 1, 2, 3]);
+    let (mut desk, mut juliet) = meet_in_open_room(&nodes, &room, [0, 4]);
+    let mut phone = romeo(&nodes, 4, "phone");
+    cut_off(&hosts, 0, &[2, 3, 4]);
+    cut_off(&hosts, 1, &[2, 3, 4]);
+    desk.read_until("code='333'");
+    leave(&mut desk, &room, "Desk");
+    nodes.wait_until_those_agree(&[2, 3, 4]);
+    create_room(&mut phone, (&room, "Phone"), false, "verona");
+
+    nodes.list[2].lose_power();
+    nodes.list[3].lose_power();
+    nodes.wait_until_those_agree(&[4]);
+    heal_between(&hosts, 4, &[0, 1]);
+    nodes.wait_until_those_agree(&[0, 1, 4]);
+    expect_secret_kept(&mut phone, &mut juliet, &room);
+}
+
+/// The phone's node has noted the open room, and was cut off while a private one took its place.
+#[test]
+fn guest_of_an_ended_room_does_not_hear_its_private_successor_through_an_outdated_note() {
+    simulated!(0..6);
+    let (hosts, mut nodes, [home, backup, own, other]) = start_four();
+    let room = room_at(&nodes, &[home, backup]);
+    let (mut desk, mut juliet) = meet_in_open_room(&nodes, &room, [home, own]);
+    cut_off(&hosts, own, &[home, backup, other]);
+    desk.read_until("code='333'");
+    nodes.wait_until_those_agree(&[home, backup, other]);
+    cut_off(&hosts, other, &[home, backup]);
+    nodes.wait_until_those_agree(&[home, backup]);
+    leave(&mut desk, &room, "Desk");
+    create_room(&mut desk, (&room, "Desk"), false, "verona");
+    sleep(REMOVAL_TIME);
+    heal_between(&hosts, other, &[home, backup]);
+    nodes.wait_until_those_agree(&[home, backup, other]);
+    let mut phone = romeo(&nodes, other, "phone");
+    phone.send(entry(&room, "Phone", "verona").as_bytes());
+    phone.read_until("<subject");
+
+    nodes.list[home].lose_power();
+    nodes.list[backup].lose_power();
+    nodes.wait_until_those_agree(&[other]);
+    heal_between(&hosts, own, &[other]);
+    nodes.wait_until_those_agree(&[own, other]);
+    expect_secret_kept(&mut phone, &mut juliet, &room);
 }

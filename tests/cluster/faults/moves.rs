@@ -521,7 +521,7 @@ fn messages_of_its_own_node_for_a_lost_adoption_reach_the_original_session() {
 }
 
 /// Juliet and the phone enter a room for each of these home nodes and each backup node.
-fn enter_rooms(
+pub(super) fn enter_rooms(
     nodes: &Nodes,
     homes: [usize; 2],
     juliet: &mut Raw,
@@ -561,7 +561,7 @@ fn expect_occupant(client: &mut Raw, rooms: &[String]) {
 }
 
 /// Longer than the sides of a split take to remove each other's occupants.
-const REMOVAL_TIME: Duration = Duration::from_secs(8);
+pub(super) const REMOVAL_TIME: Duration = Duration::from_secs(8);
 
 /// A split parts both nodes of the phone's new session from its former node and from Juliet, and ends.
 /// With a `delay`, they have not heard of that session. Checks the rooms on the side of the other client.
