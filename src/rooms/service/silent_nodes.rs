@@ -659,6 +659,10 @@ impl MucService {
             Some((readmit(state, lost, rand::random())?, missed))
         })??;
         self.carry_out_step(name, step).await;
+        // it may be about to give way to a successor that has left the room
+        if self.sessions_with(&session.jid) != session.session_ref.as_slice() {
+            self.call_roll(name, vec![session.jid.clone()]);
+        }
         if session.is_recalled() || !self.catches_up(name)(&session.jid) {
             self.send_from_history(name, missed).await;
         }

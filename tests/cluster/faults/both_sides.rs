@@ -13,7 +13,7 @@ use jabiru_simulator::{seed, simulated};
 use tokio::time::timeout;
 
 use super::interrupted_work::{GAP, cut_off, device};
-use super::moves::REMOVAL_TIME;
+use super::moves::{REMOVAL_TIME, enter_rooms};
 use super::net::TestNetwork;
 use super::scenario::{Scenario, run_admin_command};
 use super::session_copies::start_four;
@@ -319,4 +319,102 @@ fn guest_of_an_ended_room_does_not_hear_its_private_successor_through_an_outdate
     heal_between(&hosts, own, &[other]);
     nodes.wait_until_those_agree(&[own, other]);
     expect_secret_kept(&mut phone, &mut juliet, &room);
+}
+
+/// Juliet is in each room, and her client does not list Romeo.
+fn expect_no_romeo(juliet: &mut Raw, rooms: &[String]) {
+    sleep(REMOVAL_TIME);
+    let received: String = rooms.iter().map(|room| say(juliet, room, room)).collect();
+    assert!(!received.contains("code='332'") && !received.contains("not-acceptable"), "{received}");
+    for room in rooms {
+        let from = format!("from='{room}/Romeo'");
+        let mut tags = received.split('<').filter(|tag| tag.starts_with("presence"));
+        let last = tags.rfind(|tag| tag.contains(&from)).unwrap_or_default();
+        assert!(last.contains("type='unavailable'"), "{room}: {received}");
+    }
+}
+
+fn leave_all(phone: &mut Raw, rooms: &[String]) {
+    for room in rooms {
+        phone.send(format!("<presence to='{room}/Romeo' type='unavailable'/>").as_bytes());
+    }
+    phone.send(b"<iq type='get' id='left'><ping xmlns='urn:xmpp:ping'/></iq>");
+    phone.read_until("id='left'");
+}
+
+/// The phone's original session expires during a split, so its rooms await the adoption. The phone has
+/// vanished, or has resumed that and then logged out or left the rooms.
+#[test]
+fn rooms_take_back_no_awaited_adoption_whose_client_is_gone() {
+    simulated!(0..3);
+    let (hosts, nodes, [backup, next, own, other]) = start_four();
+    let mut juliet = juliet(&nodes, other);
+    let mut phone = device(&nodes, own, "phone");
+    let rooms = enter_rooms(&nodes, [own, other], &mut juliet, &mut phone);
+    cut_off(&hosts, backup, &[own, other]);
+    cut_off(&hosts, next, &[own, other]);
+    sleep(REMOVAL_TIME);
+    if !seed().is_multiple_of(3) {
+        assert!(phone.resume(&nodes, next).starts_with("<resumed"));
+    }
+    let mut phone = (!seed().is_multiple_of(3)).then_some(phone.raw);
+    match &mut phone {
+        Some(phone) if seed() % 3 == 1 => phone.send(b"</stream:stream>"),
+        Some(phone) => leave_all(phone, &rooms),
+        None => {}
+    }
+    while !nodes.list[own].log().contains("session released jid=romeo@localhost/phone") {
+        // silent clients would be taken for dead
+        phone.iter_mut().chain([&mut juliet]).for_each(|client| client.send(b" "));
+        sleep(REMOVAL_TIME);
+    }
+    (0..4).for_each(|at| hosts.heal(at));
+    nodes.wait_until_all_agree();
+    expect_no_romeo(&mut juliet, &rooms);
+}
+
+/// A split interrupts the phone's handover, so its rooms await the successor. That logs out or leaves them.
+#[test]
+fn rooms_take_back_no_awaited_successor_whose_client_is_gone() {
+    simulated!(0..2);
+    let (hosts, nodes, [backup, next, own, other]) = start_four();
+    let mut juliet = juliet(&nodes, other);
+    let mut phone = device(&nodes, own, "phone");
+    let rooms = enter_rooms(&nodes, [own, other], &mut juliet, &mut phone);
+    assert!(phone.resume(&nodes, next).starts_with("<resumed"));
+    cut_off(&hosts, backup, &[own, other]);
+    cut_off(&hosts, next, &[own, other]);
+    sleep(REMOVAL_TIME);
+    if seed() % 2 == 1 {
+        leave_all(&mut phone.raw, &rooms);
+    } else {
+        phone.raw.send(b"</stream:stream>");
+    }
+    sleep(REMOVAL_TIME);
+    (0..4).for_each(|at| hosts.heal(at));
+    nodes.wait_until_all_agree();
+    expect_no_romeo(&mut juliet, &rooms);
+}
+
+/// The phone leaves its frozen node, and then its rooms. Their nodes, its adopters, are lost before the thaw.
+#[test]
+fn rooms_keep_no_original_session_whose_client_has_left_them_elsewhere() {
+    simulated!(0..8);
+    let (_hosts, mut nodes, [adopter, backup, own, other]) = start_four();
+    let mut juliet = juliet(&nodes, other);
+    let mut phone = device(&nodes, own, "phone");
+    let rooms = enter_rooms(&nodes, [adopter, backup], &mut juliet, &mut phone);
+    nodes.list[own].signal("-STOP");
+    nodes.wait_until_those_agree(&[adopter, backup, other]);
+    assert!(phone.resume(&nodes, other).starts_with("<resumed"));
+    leave_all(&mut phone.raw, &rooms);
+    sleep(4 * GAP);
+    nodes.list[adopter].lose_power();
+    nodes.list[backup].lose_power();
+    if seed() / 4 % 2 == 1 {
+        nodes.wait_until_those_agree(&[other]);
+    }
+    nodes.list[own].signal("-CONT");
+    nodes.wait_until_those_agree(&[own, other]);
+    expect_no_romeo(&mut juliet, &rooms);
 }
