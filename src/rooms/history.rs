@@ -8,17 +8,20 @@ use std::time::{Duration, UNIX_EPOCH};
 use bytes::Bytes;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::repetition::NamedMessage;
-use jabiru_session_manager::dedup::DedupId;
+use jabiru_session_manager::dedup::{DedupId, fetched_id};
 use jabiru_util::compact::CompactCollect;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::date::utc_millis;
 use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::kind::{Kind, MessageType};
 use jabiru_xmpp::namespaces::{CLIENT, DELAY, STANZA_ID};
 use jabiru_xmpp::stanza::Stanza;
+use memchr::memmem;
 
 use crate::config::Config;
 use crate::handler::finish_step;
 use crate::limits::ROOM_BYTES_MAX;
+use crate::messages::sets_subject;
 use crate::room_parts::HistoryMessage;
 use crate::state::RoomState;
 use crate::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
@@ -131,7 +134,7 @@ pub(super) fn history_ids(state: &RoomState) -> Vec<DedupId> {
 /// messages that it has not handled itself.
 pub(super) fn is_in_history(state: &RoomState, dedup_id: DedupId) -> bool {
     let digits = format!("{dedup_id:016x}");
-    let finder = memchr::memmem::Finder::new(digits.as_bytes());
+    let finder = memmem::Finder::new(digits.as_bytes());
     state.history.iter().rev().take(SEARCHED_MAX).any(|past| {
         let tail = past.message.rchunks(TAIL_BYTES).next().unwrap_or_default();
         finder.find(tail).is_some()
@@ -169,6 +172,27 @@ pub(super) fn dedup_id_of(message: &Bytes, room: &BareJid) -> Option<DedupId> {
     let (id, _) = identify(&HistoryMessage { step: 0, at: 0, message: message.clone() }, room)?;
     let archived = id.parse::<ArchiveId>().ok();
     archived.map(|id| id.dedup_id).or_else(|| DedupId::from_str_radix(&id, 16).ok())
+}
+
+/// The id under which a room may repeat `message`, if a session can get it under another one: a subject at
+/// the entry, or a text without a stanza id.
+pub(super) fn repetition_id(message: &Stanza) -> Option<DedupId> {
+    if message.kind != Kind::Message(MessageType::Groupchat) {
+        return None;
+    }
+    let (from, payload) = (message.from.as_ref()?, &message.payload[..]);
+    if has_stanza_id(payload) {
+        return sets_subject(message).then(|| dedup_id_of(&message.write(), &from.bare()))?;
+    }
+    memmem::find(payload, b"<body").or_else(|| memmem::find(payload, b"<subject"))?;
+    let unstamped = payload.get(..memmem::find(payload, b"<delay ").unwrap_or(payload.len()))?;
+    let id = message.id.as_deref()?;
+    Some(fetched_id(&[from.as_str().as_bytes(), id.as_bytes(), unstamped].concat(), 0))
+}
+
+/// A room with an archive gives no stanza id to a message that it does not store (XEP-0334).
+pub(super) fn has_stanza_id(message: &[u8]) -> bool {
+    memmem::rfind(message, b"<stanza-id ").is_some()
 }
 
 pub(super) fn archive_id(past: &HistoryMessage, room: &BareJid) -> Option<ArchiveId> {

@@ -17,12 +17,13 @@ use jabiru_util::backoff::Backoff;
 use jabiru_util::supervision::spawn;
 use jabiru_util::warn;
 use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::stanza::Stanza;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::sleep;
 
 use crate::history::{
-    archive_id, dedup_id_of, history_by_archive, history_ids, precedes_load, replace_history,
-    send_late,
+    archive_id, dedup_id_of, history_by_archive, history_ids, precedes_load, repetition_id,
+    replace_history, send_late,
 };
 use crate::room_parts::HistoryMessage;
 use crate::service::MucService;
@@ -194,7 +195,9 @@ impl MucService {
     pub(super) async fn send_from_history(&self, name: &BareJid, outputs: Vec<RoomOutput>) {
         for output in outputs {
             let RoomOutput::Stanza(_, message) = &output else { continue };
-            let dedup_id = dedup_id_of(message, name).unwrap_or_else(rand::random);
+            let dedup_id = dedup_id_of(message, name)
+                .or_else(|| repetition_id(&Stanza::parse_bytes(message.clone()).ok()?))
+                .unwrap_or_else(rand::random);
             let step = RoomStep { dedup_id, outputs: vec![output], ..RoomStep::default() };
             self.carry_out_step(name, step).await;
         }

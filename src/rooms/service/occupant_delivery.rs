@@ -39,6 +39,7 @@ use memchr::memmem::Finder;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
+use crate::history::repetition_id;
 use crate::messages::is_text;
 use crate::service::MucService;
 use crate::stanzas::without_recipient;
@@ -555,6 +556,7 @@ impl MucService {
                 continue;
             };
             let circular = (recipients.len() > 1).then(|| Circular::new(&stanza));
+            let repeated_as = repetition_id(&stanza);
             let is_own = matches!(stanza.kind, Kind::Presence(_))
                 && OWN_PRESENCE.find(&stanza.payload).is_some();
             // the room's node may lose its own notes
@@ -602,6 +604,9 @@ impl MucService {
                 match adopted {
                     Some(adopted) => (adopted.write)(session, bytes, own_id),
                     None => self.write_to_occupant(session, bytes, own_id),
+                }
+                if let Some(id) = repeated_as {
+                    session.note_seen(id);
                 }
             }
         }

@@ -343,8 +343,13 @@ struct Hall {
 
 impl Hall {
     fn open(is_archived: bool) -> Self {
-        let (hosts, nodes, places @ [_, own, backup, home]) = start_four();
-        let room = room_with_home_nodes([home, backup], &nodes, "hall");
+        Self::open_with_backup_at(2, is_archived)
+    }
+
+    /// With the place 0, the side of the phone goes on with a copy of the room.
+    fn open_with_backup_at(place: usize, is_archived: bool) -> Self {
+        let (hosts, nodes, places @ [_, own, _, home]) = start_four();
+        let room = room_with_home_nodes([home, places[place]], &nodes, "hall");
         let mut juliet = juliet(&nodes, home);
         let mut phone = device(&nodes, own, "phone");
         let mut open = open_room(&room);
@@ -370,6 +375,17 @@ impl Hall {
             self.juliet.send(room_message(&self.room, &word).as_bytes());
             sleep(GAP);
         }
+    }
+
+    /// Says a word that the archive does not store.
+    fn say_unstored(&mut self) {
+        self.last_word += 1;
+        let (room, number) = (&self.room, self.last_word);
+        let content = format!("<body>word {number}.</body><no-store xmlns='urn:xmpp:hints'/>");
+        let message =
+            format!("<message to='{room}' type='groupchat' id='w{number}'>{content}</message>");
+        self.juliet.send(message.as_bytes());
+        self.juliet.read_until(&format!("word {number}."));
     }
 
     fn split(&self) {
@@ -455,4 +471,38 @@ fn occupant_gets_each_private_message_of_a_split_once() {
         let is_refused = answers.contains(&format!("id='s{number}' type='error'"));
         assert_eq!(count, usize::from(!is_refused), "{number}: {}", hall.phone.received);
     }
+}
+
+#[test]
+fn occupant_gets_an_unstored_message_from_before_a_split_once() {
+    simulated!(0..2);
+    let mut hall = Hall::open(true);
+    hall.say_unstored();
+    hall.phone.read_until("word 3.");
+    hall.split();
+    hall.juliet.read_until("type='unavailable'");
+    hall.heal();
+}
+
+#[test]
+fn occupant_does_not_get_the_subject_of_its_entry_again_after_a_split() {
+    simulated!(0..2);
+    let mut hall = Hall::open(seed().is_multiple_of(2));
+    let subject = "<subject>tea</subject>";
+    hall.phone
+        .raw
+        .send(format!("<presence to='{}/Romeo' type='unavailable'/>", hall.room).as_bytes());
+    hall.juliet.read_until("type='unavailable'");
+    let message = format!("<message to='{}' type='groupchat'>{subject}</message>", hall.room);
+    hall.juliet.send(message.as_bytes());
+    hall.juliet.read_until(subject);
+    let no_history = "><history maxstanzas='0'/></x></presence>";
+    let entry = enter_room(&hall.room, "Romeo").replace("/></presence>", no_history);
+    hall.phone.raw.send(entry.as_bytes());
+    hall.phone.read_until(subject);
+    sleep(GAP);
+    hall.split();
+    hall.juliet.read_until("type='unavailable'");
+    hall.heal();
+    assert_eq!(hall.phone.received.matches(subject).count(), 1, "{}", hall.phone.received);
 }
