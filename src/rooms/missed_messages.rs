@@ -6,7 +6,7 @@ use bytes::Bytes;
 use jabiru_xmpp::jid::Jid;
 
 use crate::config::Config;
-use crate::history::precedes_load;
+use crate::history::{has_stanza_id, precedes_load};
 use crate::stanzas;
 use crate::state::RoomState;
 use crate::step::{RoomOutput, RoomRecipients};
@@ -49,17 +49,27 @@ pub(super) fn missed_messages(
             && messages().map(Bytes::len).sum::<usize>() < config.history_bytes_max.bytes() / 2;
         let is_complete = first_known.is_some() || is_short;
         let mut served = Vec::new();
+        let mut readers = Vec::new();
         let mut put_out = Vec::new();
-        for session in only_here.filter(|session| !catches_up(&session.jid)) {
-            let is_served = is_complete || session.session_ref.is_some();
-            let list = if is_served { &mut served } else { &mut put_out };
+        for session in only_here {
+            let list = if catches_up(&session.jid) {
+                &mut readers
+            } else if is_complete || session.session_ref.is_some() {
+                &mut served
+            } else {
+                &mut put_out
+            };
             list.push(session.jid.clone());
         }
-        (served, missed, put_out)
+        let unstored: Vec<Bytes> =
+            missed.iter().filter(|one| !has_stanza_id(one)).cloned().collect();
+        [(served, missed, put_out), (readers, unstored, Vec::new())]
     });
     move |merged| {
         let mut outputs = Vec::new();
-        for (mut jids, missed, put_out) in sides.into_iter().filter(|side| !side.1.is_empty()) {
+        for (mut jids, missed, put_out) in
+            sides.into_iter().flatten().filter(|side| !side.1.is_empty())
+        {
             jids.retain(|jid| merged.occupant_by_jid(jid).is_some());
             let to_all =
                 |message| RoomOutput::Stanza(RoomRecipients::Addresses(jids.clone()), message);

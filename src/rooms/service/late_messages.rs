@@ -175,7 +175,7 @@ impl MucService {
         answered.await.ok()
     }
 
-    /// Returns a test for the sessions whose nodes give them all that they have missed of this room.
+    /// Returns a test for the sessions whose nodes give them all that they have missed of this room's archive.
     pub(super) fn catches_up(&self, name: &BareJid) -> impl Fn(&Jid) -> bool + use<> {
         let mut is_archived = false;
         self.router.archive().with_room_archive(name, None, &mut |state| {

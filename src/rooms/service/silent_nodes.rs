@@ -32,7 +32,7 @@ use tokio::time::sleep;
 use crate::affiliation::Role;
 use crate::exit::{SESSION_ENDED_ID, remove_lost_sessions};
 use crate::handler::RoomInput;
-use crate::history::note_reunion;
+use crate::history::{has_stanza_id, note_reunion};
 use crate::occupant_id::occupant_id;
 use crate::readmission::{confirm_lost, readmit};
 use crate::room_parts::{LostSession, Occupant, OccupantSession};
@@ -653,7 +653,7 @@ impl MucService {
         let now = self.modules.durable.cluster_time_millis() / 1_000;
         let loaded_since = (session.is_recalled() && self.catches_up(name)(&session.jid))
             .then(|| now.saturating_sub(UNDELIVERED_SECONDS_MAX));
-        let (step, missed) = self.update_room(name, |state| {
+        let (step, mut missed) = self.update_room(name, |state| {
             state.home.rows.learn(RowAccess::of(&rows), &lost.occupant.account).ok()?;
             let missed = state.history_after(lost.step, loaded_since, &session.jid);
             Some((readmit(state, lost, rand::random())?, missed))
@@ -663,9 +663,10 @@ impl MucService {
         if self.sessions_with(&session.jid) != session.session_ref.as_slice() {
             self.call_roll(name, vec![session.jid.clone()]);
         }
-        if session.is_recalled() || !self.catches_up(name)(&session.jid) {
-            self.send_from_history(name, missed).await;
+        if !session.is_recalled() && self.catches_up(name)(&session.jid) {
+            missed.retain(|it| matches!(it, RoomOutput::Stanza(_, past) if !has_stanza_id(past)));
         }
+        self.send_from_history(name, missed).await;
         // no round brings the subject; a recalled session may know a later one than the disk
         let subject = self.read_room(name, |state| state.stored.subject.clone())?;
         if !subject.is_empty() && !session.is_recalled() {

@@ -394,14 +394,19 @@ impl Hall {
         }
     }
 
-    /// Ends the split, and checks that the phone has each word once.
-    fn heal(&mut self) {
+    /// Ends the split, and waits until the phone has a further word.
+    fn reunite(&mut self) {
         for at in self.places {
             self.hosts.heal(at);
         }
         self.nodes.wait_until_all_agree();
         self.say(1);
         self.phone.read_until(&format!("word {}.", self.last_word));
+    }
+
+    /// Ends the split, and checks that the phone has each word once.
+    fn heal(&mut self) {
+        self.reunite();
         assert_eq!(message_numbers(&self.phone.received), Vec::from_iter(1..=self.last_word));
     }
 }
@@ -505,4 +510,19 @@ fn occupant_does_not_get_the_subject_of_its_entry_again_after_a_split() {
     hall.juliet.read_until("type='unavailable'");
     hall.heal();
     assert_eq!(hall.phone.received.matches(subject).count(), 1, "{}", hall.phone.received);
+}
+
+/// With the odd seeds, two copies of the room are merged. A message with a stamp may follow later ones.
+#[test]
+fn occupant_that_reads_archives_gets_the_unstored_messages_of_a_split() {
+    simulated!(0..4);
+    let mut hall = Hall::open_with_backup_at(if seed().is_multiple_of(2) { 2 } else { 0 }, true);
+    hall.phone.raw.send(b"<iq type='set' id='q'><query xmlns='urn:xmpp:mam:2'/></iq>");
+    hall.phone.read_until("<fin");
+    hall.split();
+    hall.juliet.read_until("type='unavailable'");
+    hall.say_unstored();
+    hall.reunite();
+    hall.phone.read_until("word 3.");
+    assert_eq!(hall.phone.received.matches("word 3.").count(), 1, "{}", hall.phone.received);
 }
