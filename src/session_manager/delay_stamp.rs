@@ -72,12 +72,7 @@ pub(super) fn stampers(stanza: &[u8]) -> impl Iterator<Item = &[u8]> {
 
 /// A message that this server has written, with a `<delay/>` from `domain`. `None` for other
 /// stanzas, and for a message that has its time already, such as one from a room's history.
-pub(super) fn stamped(
-    stanza: &[u8],
-    dedup_id: DedupId,
-    domain: &str,
-    came: SystemTime,
-) -> Option<Bytes> {
+pub fn stamped(stanza: &[u8], dedup_id: DedupId, domain: &str, came: SystemTime) -> Option<Bytes> {
     let open = stanza.strip_suffix(END)?;
     let entry = archive_entry(open, dedup_id);
     // not every client trusts the stamp of a sender

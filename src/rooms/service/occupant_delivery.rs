@@ -8,6 +8,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, LazyLock};
+use std::time::SystemTime;
 
 use bytes::Bytes;
 use jabiru_cluster::core_events::ReturnReason;
@@ -23,6 +24,7 @@ use jabiru_router::extension::HookVerdict;
 use jabiru_router::route_context::RouteContext;
 use jabiru_router::session_ref;
 use jabiru_session_manager::dedup::DedupId;
+use jabiru_session_manager::delay_stamp::stamped;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
 use jabiru_session_manager::server_events::ServerEvent;
 use jabiru_session_manager::session::{
@@ -33,7 +35,7 @@ use jabiru_util::supervision::spawn;
 use jabiru_util::{trace, warn};
 use jabiru_xmpp::circular::Circular;
 use jabiru_xmpp::jid::{BareJid, Jid};
-use jabiru_xmpp::kind::{Kind, PresenceType};
+use jabiru_xmpp::kind::{Kind, MessageType, PresenceType};
 use jabiru_xmpp::stanza::Stanza;
 use memchr::memmem::Finder;
 use serde::{Deserialize, Serialize};
@@ -138,6 +140,7 @@ struct OccupantEnvelopeToken {
     token: DeliveryToken,
     /// See [`RoomStep::is_one_sided`].
     is_one_sided: bool,
+    sent: SystemTime,
 }
 
 impl EnvelopeObserver for OccupantEnvelopeToken {
@@ -348,6 +351,7 @@ impl MucService {
                 let token = OccupantEnvelopeToken {
                     token: delivery_token.share(),
                     is_one_sided: deliveries.is_one_sided,
+                    sent: SystemTime::now(),
                 };
                 self.send_occupant_envelope(*node, &stanzas, dedup_id, token);
             }
@@ -473,8 +477,11 @@ impl MucService {
             }
         }
         for (node, stanzas) in envelopes {
-            let token =
-                OccupantEnvelopeToken { token: DeliveryToken::default(), is_one_sided: false };
+            let token = OccupantEnvelopeToken {
+                token: DeliveryToken::default(),
+                is_one_sided: false,
+                sent: SystemTime::now(),
+            };
             self.send_occupant_envelope(node, &stanzas, dedup_id, token);
         }
     }
@@ -482,8 +489,8 @@ impl MucService {
     /// Resends or drops an envelope that could not be delivered to the node `by`.
     ///
     /// The envelope is resent only if the delivery failed because that node was lost, and the node
-    /// has come back since or is about to. In all other cases, such as a full queue or an oversized
-    /// envelope, the recipients miss the stanzas.
+    /// has come back since or is about to. Messages that no round may bring wait for a later return too.
+    /// In all other cases, such as a full queue or an oversized envelope, the recipients miss the stanzas.
     ///
     /// What the room has concluded from the loss of nodes is not resent, because `by` may have been on the
     /// side of those nodes. If it is true, `occupant_lists` tells the sessions there.
@@ -502,13 +509,41 @@ impl MucService {
         if !is_refused && self.modules.cluster.members().contains(by) {
             return self.modules.cluster.deliver_with_token(by, envelope, envelope_token);
         }
+        let sent = envelope_token.subject::<OccupantEnvelopeToken>().map(|it| it.sent);
         if is_refused {
             warn!(node = %by, ?reason, "a node has refused stanzas from a room; its sessions miss them");
+        } else if let Some(late) = sent.and_then(|sent| self.late_envelope(by, &envelope, sent)) {
+            self.router.adoption.absences.keep_if_small(by, late);
         } else if self.modules.cluster.is_pending_member(by) {
             self.router.adoption.absences.keep_if_small(by, envelope);
         }
         // no session is left to get the stanzas, or the node has refused them
         envelope_token.complete();
+    }
+
+    /// The form in which the sessions of `node` that were not adopted get `envelope` after its return. `None`
+    /// unless it has only private messages, or messages of a room without an archive.
+    fn late_envelope(&self, node: NodeId, envelope: &Bytes, sent: SystemTime) -> Option<Bytes> {
+        let (header, body) = EnvelopeHeader::unpack(envelope).ok()?;
+        let mut stanzas = OccupantStanza::decode_all(&body).ok()?;
+        let unarchived_id = format!(" id='{:016x}'", header.dedup_id);
+        for one in &mut stanzas {
+            let start = Stanza::parse_start_tag(&one.stanza).ok()?;
+            let Kind::Message(kind) = start.kind else { return None };
+            if kind == MessageType::Groupchat {
+                memchr::memmem::rfind(&one.stanza, unarchived_id.as_bytes())?;
+            }
+            if let Some(late) =
+                stamped(&one.stanza, header.dedup_id, start.from.as_ref()?.domain(), sent)
+            {
+                one.stanza = late;
+            }
+            one.recipients.retain(|to| !self.router.adoption.absences.is_adopted(node, *to));
+            // the client may leave the room meanwhile
+            one.is_for_unlisted = true;
+        }
+        let is_needed = stanzas.iter().any(|one| !one.recipients.is_empty());
+        is_needed.then(|| header.pack(&OccupantStanza::encode_all(&stanzas).into()))
     }
 
     /// Delivers an envelope from a room on another node to sessions of this node.

@@ -3,7 +3,7 @@
 //! Each other node then tells it which of them were adopted. It holds back new stanzas until it has these
 //! reports, and until such a session is merged with the adopted one (`c2s/stream_contest`). What else
 //! sessions have missed comes from `catch_up`, or beside nodes of 0.2.0 from `older_nodes/notes`. Only
-//! events are kept for the node, because some leave no stored data.
+//! events and some messages of rooms are kept for the node, because they may leave no stored data.
 //!
 //! A session must not escape this by moving. So it stays on its node until it is judged, and moves only
 //! to a node from which the same nodes are absent.
@@ -162,6 +162,11 @@ impl Absences {
         if let Some(absence) = self.by_node.write().get_mut(&node) {
             absence.adopted.extend(numbers);
         }
+    }
+
+    /// Whether a node has adopted the session `number` of the absent `node`.
+    pub fn is_adopted(&self, node: NodeId, number: SessionNumber) -> bool {
+        self.by_node.read().get(&node).is_some_and(|absence| absence.adopted.contains(&number))
     }
 
     /// Notes an envelope that a lost node has not acknowledged, and that no adopted session has got.

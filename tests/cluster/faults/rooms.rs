@@ -526,3 +526,23 @@ fn occupant_that_reads_archives_gets_the_unstored_messages_of_a_split() {
     hall.phone.read_until("word 3.");
     assert_eq!(hall.phone.received.matches("word 3.").count(), 1, "{}", hall.phone.received);
 }
+
+#[test]
+fn occupant_that_archives_nothing_gets_a_private_message_from_before_a_split_was_noticed() {
+    simulated!(0..3);
+    let mut hall = Hall::open(true);
+    let prefs = "<prefs xmlns='urn:xmpp:mam:2' default='never'/>";
+    hall.phone.raw.send(format!("<iq type='set' id='prefs'>{prefs}</iq>").as_bytes());
+    hall.phone.read_until("id='prefs'");
+    hall.split();
+    let message =
+        format!("<message to='{}/Romeo' type='chat'><body>secret</body></message>", hall.room);
+    hall.juliet.send(message.as_bytes());
+    hall.juliet.read_until("type='unavailable'");
+    sleep(10 * GAP);
+    hall.heal();
+    hall.phone.read_until("secret");
+    let copies = hall.phone.received.split("<message").filter(|one| one.contains("secret"));
+    let are_stamped = Vec::from_iter(copies.map(|one| one.contains("<delay ")));
+    assert_eq!(are_stamped, [true], "{}", hall.phone.received);
+}
