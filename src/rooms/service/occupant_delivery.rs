@@ -506,13 +506,16 @@ impl MucService {
         if !is_refused && is_one_sided && self.modules.cluster.members().version() >= Protocol::V5 {
             return envelope_token.complete();
         }
+        let sent = envelope_token.subject::<OccupantEnvelopeToken>().map(|it| it.sent);
+        let late = sent.and_then(|sent| self.late_envelope(by, &envelope, sent));
         if !is_refused && self.modules.cluster.members().contains(by) {
+            // later messages may have overtaken it
+            let envelope = late.unwrap_or(envelope);
             return self.modules.cluster.deliver_with_token(by, envelope, envelope_token);
         }
-        let sent = envelope_token.subject::<OccupantEnvelopeToken>().map(|it| it.sent);
         if is_refused {
             warn!(node = %by, ?reason, "a node has refused stanzas from a room; its sessions miss them");
-        } else if let Some(late) = sent.and_then(|sent| self.late_envelope(by, &envelope, sent)) {
+        } else if let Some(late) = late {
             self.router.adoption.absences.keep_if_small(by, late);
         } else if self.modules.cluster.is_pending_member(by) {
             self.router.adoption.absences.keep_if_small(by, envelope);
@@ -540,7 +543,7 @@ impl MucService {
             }
             one.recipients.retain(|to| !self.router.adoption.absences.is_adopted(node, *to));
             // the client may leave the room meanwhile
-            one.is_for_unlisted = true;
+            one.is_for_unlisted |= !self.modules.cluster.members().contains(node);
         }
         let is_needed = stanzas.iter().any(|one| !one.recipients.is_empty());
         is_needed.then(|| header.pack(&OccupantStanza::encode_all(&stanzas).into()))

@@ -546,3 +546,32 @@ fn occupant_that_archives_nothing_gets_a_private_message_from_before_a_split_was
     let are_stamped = Vec::from_iter(copies.map(|one| one.contains("<delay ")));
     assert_eq!(are_stamped, [true], "{}", hall.phone.received);
 }
+
+/// In about one timing of fifty, a new message overtakes those that have come back from the silent node.
+#[test]
+fn overtaken_message_of_a_room_without_an_archive_has_a_stamp() {
+    simulated!(122..130);
+    let mut hall = Hall::open(false);
+    hall.split();
+    for count in 0..60 {
+        if count == 22 + seed() % 8 {
+            for at in hall.places {
+                hall.hosts.heal(at);
+            }
+        }
+        hall.last_word += 1;
+        let word = format!("word {}.", hall.last_word);
+        hall.juliet.send(room_message(&hall.room, &word).as_bytes());
+        sleep(Duration::from_millis(20));
+    }
+    hall.reunite();
+    for number in 1..hall.last_word {
+        hall.phone.read_until(&format!("word {number}."));
+    }
+    let mut latest = 0;
+    for message in hall.phone.received.split("<message") {
+        let Some(number) = message_numbers(message).pop() else { continue };
+        assert!(number > latest || message.contains("<delay "), "{message} is behind {latest}");
+        latest = latest.max(number);
+    }
+}
