@@ -631,7 +631,17 @@ impl MucService {
                 {
                     self.router.catch_up.note_welcome(session, from.bare_str());
                 }
-                update_joined_rooms(session, &stanza, is_own);
+                // an adoption announces itself only to the rooms that its copy knows
+                if update_joined_rooms(session, &stanza, is_own)
+                    && adopted.is_some()
+                    && session.adoption().is_some()
+                    && !session.is_handed_over()
+                    && self.modules.sessions.local(session.number).is_some()
+                    && let Some(from) = &stanza.from
+                {
+                    let is_entered = |room: &str| room == from.bare_str();
+                    self.probe_rooms(session, &DeliveryToken::default(), is_entered);
+                }
                 let copy = circular.as_ref().map(|circular| circular.to(session.jid.as_jid()));
                 let (bytes, mut own_id) = (copy.unwrap_or_else(|| stanza.write()), 0);
                 if matches!(stanza.kind, Kind::Message(_)) {
@@ -696,15 +706,17 @@ fn parse_own(written: &Bytes) -> Option<Stanza> {
 
 /// Updates the session's record of the rooms that it is in, if `stanza` is presence that confirms
 /// entering or leaving a room. The record is needed to leave those rooms when the session ends.
-fn update_joined_rooms(session: &BoundSession, stanza: &Stanza, is_own: bool) {
-    let (Kind::Presence(kind), Some(from)) = (stanza.kind, &stanza.from) else { return };
+/// Returns whether the record has got a new address.
+fn update_joined_rooms(session: &BoundSession, stanza: &Stanza, is_own: bool) -> bool {
+    let (Kind::Presence(kind), Some(from)) = (stanza.kind, &stanza.from) else { return false };
+    let mut is_new = false;
     match kind {
         PresenceType::Available if is_own => {
             let mut sent_presence = session.sent_presence();
             if sent_presence.directed_to.len() < DIRECTED_MAX
                 && !sent_presence.directed_to.contains(from)
             {
-                sent_presence.directed_to.insert(from.clone());
+                is_new = sent_presence.directed_to.insert(from.clone());
             }
         }
         PresenceType::Unavailable if is_own => {
@@ -717,7 +729,7 @@ fn update_joined_rooms(session: &BoundSession, stanza: &Stanza, is_own: bool) {
                 sent_presence.directed_to.remove(from);
             }
         }
-        _ => return,
+        _ => return false,
     }
     let mut sent_presence = session.sent_presence();
     if sent_presence.entering.contains(from) {
@@ -727,4 +739,5 @@ fn update_joined_rooms(session: &BoundSession, stanza: &Stanza, is_own: bool) {
             sent_presence.entering.clear();
         }
     }
+    is_new
 }

@@ -133,6 +133,10 @@ impl Site {
 
     pub(super) fn cut_off(&self) {
         self.nodes.wait_until_all_agree();
+        self.cut_off_at_once();
+    }
+
+    fn cut_off_at_once(&self) {
         for other in [0, 1] {
             self.network.cut(2, other);
             self.network.cut(other, 2);
@@ -767,6 +771,37 @@ fn note_of_an_occupant_goes_with_the_account() {
         restart_both_and_heal(&mut site, [0, 1]);
         wait_for("cyd's list is true", || cyd.occupants(&room) == ["cyd"]);
         assert!(is_heard(&mut cyd, &room), "{}", cyd.received);
+    });
+}
+
+/// Bob's entry reaches the room's node, but not the copy of his session. The split ends after both other
+/// nodes have restarted, or for odd seeds after the adopted session has expired. Either node may notice the
+/// silence first.
+#[test]
+fn occupant_stays_whose_session_is_adopted_from_a_copy_without_the_entry() {
+    simulated!(0..6);
+    run_alone(async {
+        let mut site = Site::start();
+        let room = site.rooms[2].clone();
+        let mut ann = site.enter_with("<presence/>", "ann", 0, &site.rooms[2..]);
+        let mut bob = site.enter("bob", 2, &[]);
+        // the acknowledgement waits for the copy
+        bob.raw.send(b"<presence/><r xmlns='urn:xmpp:sm:3'/>");
+        bob.wait_for(" h='1'");
+        site.network.cut(2, 1);
+        bob.raw.send(format!("<presence to='{room}/bob'><x xmlns='{MUC}'/></presence>").as_bytes());
+        bob.wait_for(&format!("from='{room}/bob'"));
+        site.cut_off_at_once();
+        if seed() % 2 == 1 {
+            idle(11, &mut [&mut ann, &mut bob]);
+            assert_eq!(ann.occupants(&room), ["ann"]);
+            site.heal();
+        } else {
+            idle(1, &mut [&mut ann, &mut bob]);
+            restart_both_and_heal(&mut site, [0, 1]);
+        }
+        assert!(is_heard(&mut bob, &room), "{}", bob.received);
+        assert!(!bob.presence_of(&format!("{room}/bob")).contains(&false), "{}", bob.received);
     });
 }
 
