@@ -55,6 +55,11 @@ struct WaitingChange {
 pub(super) struct ChangeQueues(Mutex<HashMap<Bytes, VecDeque<WaitingChange>>>);
 
 impl ChangeQueues {
+    /// Whether a change of an owner waits, or is being committed or published.
+    pub(super) fn contains(&self, owner: &[u8]) -> bool {
+        self.0.lock().contains_key(owner)
+    }
+
     /// The next changes of an owner. If there are none, its task must end.
     fn take(&self, owner: &Bytes) -> Vec<WaitingChange> {
         let (mut queues, mut batch, mut bytes) = (self.0.lock(), Vec::new(), 0);

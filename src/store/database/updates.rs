@@ -279,7 +279,11 @@ impl Database {
                 if *version == stored {
                     continue;
                 }
-                match self.is_kept(owner) {
+                // The difference may be an update that is not missed, of an owner that is in use.
+                // A change leaves its queue after it has reached the copy, hence this order.
+                let is_changing = self.change_queues.contains(owner)
+                    || self.cache.read(owner, |copy| copy.version != *version) == Some(true);
+                match is_changing || self.is_kept(owner) {
                     true => self.read_owners(&[owner], Extent::Small).await?,
                     false => self.cache.remove(owner),
                 }

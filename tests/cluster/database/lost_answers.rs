@@ -85,6 +85,35 @@ fn start_proxy(schema: &Schema, faults: &Faults) -> String {
 }
 
 #[test]
+fn new_account_stays_in_memory_when_a_comparison_overtakes_its_commit() {
+    static ANSWER: RwLock<()> = RwLock::new(());
+    let mut server = Postgres::start();
+    let (schema, faults) = (Schema::at(&server.url()), Faults::default());
+    let mut nodes = Nodes::prepare(2, &schema.sections);
+    nodes.list[0].configure(schema.address(), &start_proxy(&schema, &faults));
+    start_all(&mut nodes);
+    // while a node is missing, the other one keeps comparing its copies
+    nodes.list[1].kill();
+    nodes.wait_until_those_agree(&[0]);
+    let wait_for_comparison = || {
+        // the first may have begun earlier, and the third begins when the second has ended
+        let count = statements(&nodes, &["versions"]) + 3.0;
+        wait_for("the copies are compared", || statements(&nodes, &["versions"]) >= count);
+    };
+    wait_for_comparison();
+    std::thread::scope(|scope| {
+        let _held = ANSWER.write().expect("no panic");
+        faults.lock().expect("no panic").push_back(Fault::CutLater(&ANSWER));
+        scope.spawn(|| nodes.account("nurse", "secret"));
+        let sql = "SELECT count(*) > 0 FROM S.items WHERE name = 'nurse@localhost'";
+        wait_for("the account is committed", || schema.sql(sql) == "t");
+        wait_for_comparison();
+    });
+    server.stop();
+    assert!(Raw::direct(&nodes.list[0]).can_log_in("nurse", "secret"));
+}
+
+#[test]
 fn row_that_is_removed_before_its_answer_is_missed_stays_removed() {
     static ANSWER: RwLock<()> = RwLock::new(());
     let (schema, faults) = (Schema::anywhere(), Faults::default());
