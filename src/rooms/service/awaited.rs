@@ -21,7 +21,7 @@ use crate::room_parts::{HistoryMessage, LostSession, StoredRoom};
 use crate::sizes::{ENTRY_BYTES, history_message_bytes, occupant_bytes, row_bytes};
 use crate::state::RoomState;
 
-/// A notice from the home node of a room to the other members.
+/// A notice from the home node of a room to the other members. Any member reports the end of an account.
 pub(super) const AWAIT: Service<(BareJid, AwaitedChange), ()> =
     Service::new(55, "awaited occupants", Codec::POSTCARD, Codec::POSTCARD).since(Protocol::V5);
 
@@ -276,6 +276,12 @@ impl AwaitedByRoom {
     /// Whether the record of a room has a session, lost or adopted.
     pub(super) fn knows(&self, room: &BareJid) -> bool {
         self.rooms.get(room).is_some_and(|record| !record.awaited.lost.is_empty())
+    }
+
+    /// Whether the record of a room has a session with one of these addresses.
+    pub(super) fn has_any(&self, room: &BareJid, jids: &[Jid]) -> bool {
+        let Some(record) = self.rooms.get(room) else { return false };
+        jids.iter().any(|jid| record.awaited.lost.contains_key(jid))
     }
 
     /// Warns if the records are full, because the caller then drops something of `room`.

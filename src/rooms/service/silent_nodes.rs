@@ -531,11 +531,23 @@ impl MucService {
                 self.modules.cluster.send_notice(AWAIT, member.node.id, &notice);
             }
         }
-        self.change_awaited_here(notice);
+        self.apply_awaited(notice);
     }
 
-    /// Handles [`AWAIT`].
+    /// Handles [`AWAIT`]. The room's node repeats a removal, which may have crossed its own notice of the
+    /// session's loss.
     pub(super) fn change_awaited_here(&self, (room, change): (BareJid, AwaitedChange)) {
+        let must_repeat = matches!(&change, AwaitedChange::Removed(jids)
+            if self.node_of(&room) == self.router.me()
+                && self.silent_nodes.lock().awaited.has_any(&room, jids));
+        if must_repeat {
+            self.change_awaited(&room, change);
+        } else {
+            self.apply_awaited((room, change));
+        }
+    }
+
+    fn apply_awaited(&self, (room, change): (BareJid, AwaitedChange)) {
         let now_micros = self.modules.durable.cluster_time_micros();
         let mut silent = self.silent_nodes.lock();
         silent.awaited.apply(room, change, now_micros);
