@@ -498,6 +498,7 @@ impl MucService {
                 Some(Duty::Ack(ack_duty, _)) => ack_duty.from(),
                 _ => self.router.me(),
             };
+            let caller = self.silent_origin(&input).unwrap_or(caller);
             opened = Box::pin(self.unite(name, caller)).await;
             // only the home node merges
             let home = self.modules.cluster.members().home_node(name.as_str().as_bytes());

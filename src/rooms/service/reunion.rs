@@ -18,6 +18,7 @@ use jabiru_xmpp::namespaces::{MUC, MUC_USER};
 use jabiru_xmpp::stanza::Stanza;
 use tokio::time::timeout;
 
+use crate::handler::RoomInput;
 use crate::missed_messages::MESSAGES_MISSED_ID;
 use crate::service::MucService;
 use crate::service::silent_nodes::gives_up;
@@ -67,6 +68,17 @@ impl MucService {
             }) == Some(true)
         };
         from.is_some_and(is_unknown) && needs_occupant(stanza) && !self.awaits_store(name)
+    }
+
+    /// The node of the session that has sent this presence, if it still counts as lost here. A node that has met
+    /// it sooner may have forwarded the presence. An exit does not count: others report it for lost sessions.
+    pub(super) fn silent_origin(&self, input: &RoomInput) -> Option<NodeId> {
+        let owner = input.session_ref?.owner;
+        let is_from_session = matches!(
+            input.stanza.kind,
+            Kind::Presence(PresenceType::Available | PresenceType::Probe)
+        );
+        (is_from_session && self.modules.cluster.members().is_silent(owner)).then_some(owner)
     }
 
     /// Waits for the nodes that are about to become members, whose copies and sessions are out of reach
