@@ -260,8 +260,10 @@ impl PendingClient<'_> {
         self.has_tried_to_resume = true;
         self.check_login_state(&account).map_err(|_| jabiru_net::ack::failed("item-not-found"))?;
         let connection = (self.address, &self.outbox);
-        let resumed =
-            self.listener.resume(account, previous, connection, socket, &self.taking).await?;
+        let resumed = self
+            .listener
+            .resume(account, previous, self.precedes_silence, connection, socket, &self.taking)
+            .await?;
         let Some(resumed) = resumed else { return Ok(None) };
         let ResumedSession { session, stream_management, h, answer } = resumed;
         // this connection's own outbox is empty, and a session that goes on has another one

@@ -46,6 +46,8 @@ struct StreamClaim {
     id: Box<str>,
     /// How many stanzas of the stream the client has received from the server.
     h: u32,
+    /// See [`StreamSearch::precedes_silence`].
+    precedes_silence: bool,
 }
 
 /// The result of a successful resumption: the new session, and the state of the client's stream.
@@ -61,7 +63,13 @@ pub(super) struct ResumedSession {
 
 impl StreamClaim {
     fn search(&self, epoch: Option<Epoch>) -> StreamSearch {
-        StreamSearch { account: self.account.clone(), id: self.id.clone(), h: Some(self.h), epoch }
+        StreamSearch {
+            account: self.account.clone(),
+            id: self.id.clone(),
+            h: Some(self.h),
+            epoch,
+            precedes_silence: self.precedes_silence,
+        }
     }
 
     fn granted(&self, session: Arc<BoundSession>, state: StreamManagementState) -> ResumedSession {
@@ -131,12 +139,14 @@ impl C2sListener {
         &self,
         account: BareJid,
         previous: ClientResumeRequest,
+        precedes_silence: bool,
         connection: (SocketAddr, &Arc<Outbox<DeliveryToken>>),
         socket: &mut StreamConnection<DeliveryToken>,
         taking: &Mutex<()>,
     ) -> Result<Option<ResumedSession>, Bytes> {
         let ClientResumeRequest { id, h } = previous;
-        let (claim, mut epoch) = (StreamClaim { account, id: id.into(), h }, None);
+        let claim = StreamClaim { account, id: id.into(), h, precedes_silence };
+        let mut epoch = None;
         self.wait_after_standstill().await;
         if let Some((session, state)) =
             self.reattach(&claim.account, &claim.id, h, connection.0).await

@@ -115,7 +115,7 @@ impl C2sListener {
         if members.get(members.me()).is_none_or(|me| me.state == NodeState::Leaving) {
             return false;
         }
-        let search = StreamSearch { account, id, h: None, epoch: None };
+        let search = StreamSearch { account, id, h: None, epoch: None, precedes_silence: false };
         // if the stream has moved, its client has resumed it
         let StreamAnswer::Found(found) = self.find_only_at(owner, &search).await else {
             return false;

@@ -76,6 +76,10 @@ pub(super) struct StreamSearch {
     pub(super) h: Option<u32>,
     /// If set, the stream is not found once it has a higher epoch.
     pub(super) epoch: Option<Epoch>,
+    /// Whether the client has connected to this node while no other one was silent. Its login may have
+    /// waited for one that is now, but it cannot have been there meanwhile.
+    #[serde(skip)]
+    pub(super) precedes_silence: bool,
 }
 
 /// What a node knows of a stream.
@@ -359,7 +363,11 @@ impl C2sListener {
         }
         // a wrong count must not cost a connected client its connection
         let (acknowledged, queued) = mirror.copy(|copy| (copy.acknowledged, copy.ready.len()));
-        if search.h.zip(facts.fork).is_some_and(|(h, fork)| fork.is_possible(acknowledged, h)) {
+        // an adoption does not ask its backup node, so it goes by the time of the connection
+        let is_before_fork =
+            search.precedes_silence && facts.adoption().is_some_and(|from| !from.is_silent);
+        let fork = facts.fork.filter(|_| !is_before_fork);
+        if search.h.zip(fork).is_some_and(|(h, fork)| fork.is_possible(acknowledged, h)) {
             return Some(StreamAnswer::Unknown);
         }
         if let (Some(h), None) = (search.h, facts.suspension())
@@ -582,7 +590,13 @@ mod tests {
     #[test]
     fn answers_without_a_stream_keep_their_wire_format() {
         let account = BareJid::parse("romeo@im").expect("an address");
-        let search = StreamSearch { account, id: "id".into(), h: Some(3), epoch: None };
+        let search = StreamSearch {
+            account,
+            id: "id".into(),
+            h: Some(3),
+            epoch: None,
+            precedes_silence: false,
+        };
         let mut wire_format = WireFormatTest::load("c2s", "search for a stream");
         for (name, answer) in [
             ("unknown", StreamAnswer::Unknown),
