@@ -7,21 +7,20 @@ use std::net::SocketAddr;
 use std::thread::sleep;
 use std::time::Duration;
 
-use jabiru::cluster::home_node::rendezvous_order;
-use jabiru::cluster::node::NodeName;
 use jabiru_simulator::{seed, simulated};
 use tokio::time::timeout;
 
-use super::interrupted_work::{GAP, cut_off, device};
-use super::moves::{REMOVAL_TIME, enter_rooms};
-use super::net::TestNetwork;
+use super::interrupted_work::{GAP, cut_off, device, send_words, start_nodes};
+use super::rooms::room_with_home_nodes;
 use super::scenario::{Scenario, run_admin_command};
 use super::session_copies::start_four;
+use super::shared_rooms::{Homes, SharedRooms, WATCH_TIME};
+use super::splits::{LONG_SPLIT_TIME, cut_in_half, heal_between, reunite};
 use crate::support::crowds::{open_room, room_message};
 use crate::support::raw::Raw;
 use crate::support::resumption::{juliet, message_numbers};
 use crate::support::wire::{Wire, trust};
-use crate::support::{DOMAIN, Node, Nodes, STEP_TIME_MAX};
+use crate::support::{DOMAIN, Nodes, STEP_TIME_MAX};
 
 /// An account that no other client uses.
 pub const SPARE_USER: &str = "twin";
@@ -110,17 +109,6 @@ pub async fn wait_for_contacts(scenario: &mut Scenario, contacts: &[&str]) {
         .await;
 }
 
-/// A room whose first nodes are these, in this order.
-fn room_at(nodes: &Nodes, places: &[usize]) -> String {
-    let names = nodes.list.iter().map(|node| node.name.parse::<NodeName>().expect("a name"));
-    let names = Vec::from_iter(names);
-    let room_nodes = Vec::from_iter(places.iter().map(|at| &names[*at]));
-    (0..9_999)
-        .map(|number| format!("hall{number}@conference.localhost"))
-        .find(|room| rendezvous_order(room.as_bytes(), &names).starts_with(&room_nodes))
-        .expect("a room")
-}
-
 fn entry(room: &str, nick: &str, password: &str) -> String {
     let x =
         format!("<x xmlns='http://jabber.org/protocol/muc'><password>{password}</password></x>");
@@ -155,7 +143,7 @@ fn check_room_of_lost_adopters(pair: usize, is_persistent: bool, password: &str)
     if seed() % 2 == 1 {
         places.reverse();
     }
-    let room = room_at(&nodes, &places);
+    let room = room_with_home_nodes(places, &nodes, "hall");
     let mut juliet = juliet(&nodes, own);
     create_room(&mut juliet, (&room, "Juliet"), is_persistent, password);
     let mut devices = vec![device(&nodes, own, "phone")];
@@ -167,6 +155,7 @@ fn check_room_of_lost_adopters(pair: usize, is_persistent: bool, password: &str)
         client.raw.send(entry(&room, nick, password).as_bytes());
         client.read_until("<subject");
     }
+    // the copies of the sessions and of the room get the entries
     sleep(GAP);
 
     nodes.list[own].signal("-STOP");
@@ -177,10 +166,7 @@ fn check_room_of_lost_adopters(pair: usize, is_persistent: bool, password: &str)
         nodes.wait_until_those_agree(&[other]);
     }
     nodes.list[own].signal("-CONT");
-    for number in 1..=LAST {
-        juliet.send(room_message(&room, &format!("word {number}.")).as_bytes());
-        sleep(GAP);
-    }
+    send_words(&mut juliet, (&room, "groupchat"), 1..=LAST, GAP);
     let last = format!("word {LAST}.");
     assert_eq!(message_numbers(&juliet.read_until(&last)), Vec::from_iter(1..=LAST));
     for client in &mut devices {
@@ -237,14 +223,6 @@ fn leave(client: &mut Raw, room: &str, nick: &str) {
     client.read_until("code='110'");
 }
 
-fn heal_between(hosts: &TestNetwork, one: usize, others: &[usize]) {
-    for other in others {
-        for (from, to) in [(one, *other), (*other, one)] {
-            jabiru_simulator::network::heal(hosts.host(from).into(), hosts.host(to).into());
-        }
-    }
-}
-
 /// Romeo creates an open temporary room, and Juliet enters it.
 fn meet_in_open_room(nodes: &Nodes, room: &str, [his, hers]: [usize; 2]) -> (Raw, Raw) {
     let mut desk = romeo(nodes, his, "desk");
@@ -268,13 +246,8 @@ fn expect_secret_kept(insider: &mut Raw, guest: &mut Raw, room: &str) {
 #[test]
 fn guest_of_a_restored_room_does_not_hear_a_private_namesake_of_the_other_side() {
     simulated!(0..2);
-    let hosts = TestNetwork::build(5);
-    let mut nodes = Nodes::prepare_at(hosts.placements(), "");
-    nodes.list.iter_mut().for_each(Node::start);
-    nodes.wait_until_all_agree();
-    nodes.account("romeo", "r0m30");
-    nodes.account("juliet", "jul13t");
-    let room = room_at(&nodes, &[0, 1, 2, 3]);
+    let (hosts, mut nodes) = start_nodes(5);
+    let room = room_with_home_nodes([0, 1, 2, 3], &nodes, "hall");
     let (mut desk, mut juliet) = meet_in_open_room(&nodes, &room, [0, 4]);
     let mut phone = romeo(&nodes, 4, "phone");
     cut_off(&hosts, 0, &[2, 3, 4]);
@@ -297,7 +270,7 @@ fn guest_of_a_restored_room_does_not_hear_a_private_namesake_of_the_other_side()
 fn guest_of_an_ended_room_does_not_hear_its_private_successor_through_an_outdated_note() {
     simulated!(0..6);
     let (hosts, mut nodes, [home, backup, own, other]) = start_four();
-    let room = room_at(&nodes, &[home, backup]);
+    let room = room_with_home_nodes([home, backup], &nodes, "hall");
     let (mut desk, mut juliet) = meet_in_open_room(&nodes, &room, [home, own]);
     cut_off(&hosts, own, &[home, backup, other]);
     desk.read_until("code='333'");
@@ -306,7 +279,7 @@ fn guest_of_an_ended_room_does_not_hear_its_private_successor_through_an_outdate
     nodes.wait_until_those_agree(&[home, backup]);
     leave(&mut desk, &room, "Desk");
     create_room(&mut desk, (&room, "Desk"), false, "verona");
-    sleep(REMOVAL_TIME);
+    sleep(LONG_SPLIT_TIME);
     heal_between(&hosts, other, &[home, backup]);
     nodes.wait_until_those_agree(&[home, backup, other]);
     let mut phone = romeo(&nodes, other, "phone");
@@ -322,8 +295,8 @@ fn guest_of_an_ended_room_does_not_hear_its_private_successor_through_an_outdate
 }
 
 /// Juliet is in each room, and her client does not list Romeo.
-fn expect_no_romeo(juliet: &mut Raw, rooms: &[String]) {
-    sleep(REMOVAL_TIME);
+fn expect_no_romeo(SharedRooms { juliet, rooms, .. }: &mut SharedRooms) {
+    sleep(WATCH_TIME);
     let received: String = rooms.iter().map(|room| say(juliet, room, room)).collect();
     assert!(!received.contains("code='332'") && !received.contains("not-acceptable"), "{received}");
     for room in rooms {
@@ -347,68 +320,53 @@ fn leave_all(phone: &mut Raw, rooms: &[String]) {
 #[test]
 fn rooms_take_back_no_awaited_adoption_whose_client_is_gone() {
     simulated!(0..3);
-    let (hosts, nodes, [backup, next, own, other]) = start_four();
-    let mut juliet = juliet(&nodes, other);
-    let mut phone = device(&nodes, own, "phone");
-    let rooms = enter_rooms(&nodes, [own, other], &mut juliet, &mut phone);
-    cut_off(&hosts, backup, &[own, other]);
-    cut_off(&hosts, next, &[own, other]);
-    sleep(REMOVAL_TIME);
+    let (mut shared, mut phone) = SharedRooms::open(Homes::NodesOfClients);
+    cut_in_half(&shared.hosts, shared.places);
+    sleep(LONG_SPLIT_TIME);
     if !seed().is_multiple_of(3) {
-        assert!(phone.resume(&nodes, next).starts_with("<resumed"));
+        shared.move_to_adopter(&mut phone);
     }
     let mut phone = (!seed().is_multiple_of(3)).then_some(phone.raw);
     match &mut phone {
         Some(phone) if seed() % 3 == 1 => phone.send(b"</stream:stream>"),
-        Some(phone) => leave_all(phone, &rooms),
+        Some(phone) => leave_all(phone, &shared.rooms),
         None => {}
     }
-    while !nodes.list[own].log().contains("session released jid=romeo@localhost/phone") {
-        // silent clients would be taken for dead
-        phone.iter_mut().chain([&mut juliet]).for_each(|client| client.send(b" "));
-        sleep(REMOVAL_TIME);
-    }
-    (0..4).for_each(|at| hosts.heal(at));
-    nodes.wait_until_all_agree();
-    expect_no_romeo(&mut juliet, &rooms);
+    shared.wait_for_expiry(|| phone.iter_mut().for_each(|phone| phone.send(b" ")));
+    reunite(&shared.hosts, &shared.nodes);
+    expect_no_romeo(&mut shared);
 }
 
 /// A split interrupts the phone's handover, so its rooms await the successor. That logs out or leaves them.
 #[test]
 fn rooms_take_back_no_awaited_successor_whose_client_is_gone() {
     simulated!(0..2);
-    let (hosts, nodes, [backup, next, own, other]) = start_four();
-    let mut juliet = juliet(&nodes, other);
-    let mut phone = device(&nodes, own, "phone");
-    let rooms = enter_rooms(&nodes, [own, other], &mut juliet, &mut phone);
-    assert!(phone.resume(&nodes, next).starts_with("<resumed"));
-    cut_off(&hosts, backup, &[own, other]);
-    cut_off(&hosts, next, &[own, other]);
-    sleep(REMOVAL_TIME);
+    let (mut shared, mut phone) = SharedRooms::open(Homes::NodesOfClients);
+    shared.move_to_adopter(&mut phone);
+    cut_in_half(&shared.hosts, shared.places);
+    sleep(LONG_SPLIT_TIME);
     if seed() % 2 == 1 {
-        leave_all(&mut phone.raw, &rooms);
+        leave_all(&mut phone.raw, &shared.rooms);
     } else {
         phone.raw.send(b"</stream:stream>");
     }
-    sleep(REMOVAL_TIME);
-    (0..4).for_each(|at| hosts.heal(at));
-    nodes.wait_until_all_agree();
-    expect_no_romeo(&mut juliet, &rooms);
+    sleep(LONG_SPLIT_TIME);
+    reunite(&shared.hosts, &shared.nodes);
+    expect_no_romeo(&mut shared);
 }
 
 /// The phone leaves its frozen node, and then its rooms. Their nodes, its adopters, are lost before the thaw.
 #[test]
 fn rooms_keep_no_original_session_whose_client_has_left_them_elsewhere() {
     simulated!(0..8);
-    let (_hosts, mut nodes, [adopter, backup, own, other]) = start_four();
-    let mut juliet = juliet(&nodes, other);
-    let mut phone = device(&nodes, own, "phone");
-    let rooms = enter_rooms(&nodes, [adopter, backup], &mut juliet, &mut phone);
-    nodes.list[own].signal("-STOP");
-    nodes.wait_until_those_agree(&[adopter, backup, other]);
-    assert!(phone.resume(&nodes, other).starts_with("<resumed"));
-    leave_all(&mut phone.raw, &rooms);
+    let (mut shared, mut phone) = SharedRooms::open(Homes::Adopters);
+    let [adopter, backup, own, other] = shared.places;
+    shared.nodes.list[own].signal("-STOP");
+    shared.nodes.wait_until_those_agree(&[adopter, backup, other]);
+    assert!(phone.resume(&shared.nodes, other).starts_with("<resumed"));
+    leave_all(&mut phone.raw, &shared.rooms);
     sleep(4 * GAP);
+    let nodes = &mut shared.nodes;
     nodes.list[adopter].lose_power();
     nodes.list[backup].lose_power();
     if seed() / 4 % 2 == 1 {
@@ -416,5 +374,5 @@ fn rooms_keep_no_original_session_whose_client_has_left_them_elsewhere() {
     }
     nodes.list[own].signal("-CONT");
     nodes.wait_until_those_agree(&[own, other]);
-    expect_no_romeo(&mut juliet, &rooms);
+    expect_no_romeo(&mut shared);
 }

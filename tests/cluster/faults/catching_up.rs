@@ -15,6 +15,9 @@ use crate::support::{STEP_TIME_MAX, wait_for};
 
 const RECIPIENTS: [&str; 5] = ["bob", "cyd", "dan", "eve", "fay"];
 
+/// The times of a login and an entry are rounded. A message that is this far from them keeps its side.
+const ROUNDING_TIME: Duration = Duration::from_millis(100);
+
 /// An available client. It enables stream management first if it `is_resumable`.
 fn online(site: &Site, user: &str, at: usize, is_resumable: bool) -> Client {
     let enable = format!("<enable xmlns='{SM}' resume='true'/>");
@@ -489,8 +492,7 @@ fn reader_of_archives(site: &Site) -> Client {
 }
 
 async fn enter_without_history(site: &Site, bob: &mut Client) {
-    // the times of a login and an entry are rounded
-    sleep(Duration::from_millis(100)).await;
+    sleep(ROUNDING_TIME).await;
     let room = &site.rooms[2];
     let entry = "<x xmlns='http://jabber.org/protocol/muc'><history maxstanzas='0'/></x>";
     bob.raw.send(format!("<presence to='{room}/bob'>{entry}</presence>").as_bytes());
@@ -502,7 +504,8 @@ fn say_and_hear(site: &Site, client: &mut Client, number: usize) {
     client.wait_for(&format!("word {number}."));
 }
 
-fn heal_and_catch_up(site: &Site) {
+/// Ends the split. After the round, Bob gets a third word from Ann.
+fn catch_up_and_go_on(site: &Site, ann: &mut Client, bob: &mut Client) {
     let rounds = || {
         let nodes = site.nodes.list.iter();
         nodes.map(|node| node.log().matches("sessions have caught up").count()).sum::<usize>()
@@ -510,6 +513,8 @@ fn heal_and_catch_up(site: &Site) {
     let before = rounds();
     site.heal();
     wait_for("the round has ended", || rounds() > before);
+    say_in_that_room(site, ann, 3);
+    bob.wait_for("word 3.");
 }
 
 /// With the odd seed, the client has made a query that did not bring the message, so the round owes it.
@@ -522,8 +527,7 @@ fn declined_history_of_a_room_follows_a_later_message_only_after_a_query() {
         let _cyd = online(&site, "cyd", 2, false);
         site.cut_off();
         say_and_hear(&site, &mut ann, 1);
-        // the time of a login is rounded
-        sleep(Duration::from_millis(100)).await;
+        sleep(ROUNDING_TIME).await;
         let mut bob = reader_of_archives(&site);
         enter_without_history(&site, &mut bob).await;
         let entered = SystemTime::now();
@@ -534,9 +538,7 @@ fn declined_history_of_a_room_follows_a_later_message_only_after_a_query() {
             let set = "<set xmlns='http://jabber.org/protocol/rsm'><max>0</max></set>";
             bob.ask(&site.rooms[2], "set", &format!("<query xmlns='urn:xmpp:mam:2'>{set}</query>"));
         }
-        heal_and_catch_up(&site);
-        say_in_that_room(&site, &mut ann, 3);
-        bob.wait_for("word 3.");
+        catch_up_and_go_on(&site, &mut ann, &mut bob);
         let expected = if has_queried { vec![2, 1, 3] } else { vec![2, 3] };
         assert_eq!(message_numbers(&bob.received), expected);
         if let Some((_, rest)) = bob.received.split_once("word 1.") {
@@ -563,15 +565,12 @@ fn room_message_from_between_a_login_and_an_entry_does_not_follow_a_later_one() 
             bob.raw.send(exit.as_bytes());
             bob.wait_for("type='unavailable'");
         }
-        // the time of a login is rounded
-        sleep(Duration::from_millis(100)).await;
+        sleep(ROUNDING_TIME).await;
         say_and_hear(&site, &mut ann, 1);
         enter_without_history(&site, &mut bob).await;
         say_in_that_room(&site, &mut ann, 2);
         bob.wait_for("word 2.");
-        heal_and_catch_up(&site);
-        say_in_that_room(&site, &mut ann, 3);
-        bob.wait_for("word 3.");
+        catch_up_and_go_on(&site, &mut ann, &mut bob);
         assert_eq!(message_numbers(&bob.received), [2, 3]);
     });
 }
@@ -590,9 +589,7 @@ fn occupant_that_repeats_its_entry_without_history_gets_what_it_has_missed_since
         enter_without_history(&site, &mut bob).await;
         say_in_that_room(&site, &mut ann, 2);
         bob.wait_for("word 2.");
-        heal_and_catch_up(&site);
-        say_in_that_room(&site, &mut ann, 3);
-        bob.wait_for("word 3.");
+        catch_up_and_go_on(&site, &mut ann, &mut bob);
         assert_eq!(message_numbers(&bob.received), [2, 1, 3]);
     });
 }

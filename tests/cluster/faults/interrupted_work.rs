@@ -1,6 +1,7 @@
 //! A node is lost between a stanza and its effects. A device that keeps its session reads no archive
 //! and no roster, so it must still get them. Cut links and slow disks keep the gap open.
 
+use std::ops::RangeInclusive;
 use std::thread::sleep;
 use std::time::Duration;
 
@@ -19,6 +20,7 @@ use crate::support::{Node, Nodes, crowds, wait_for};
 pub(super) const GAP: Duration = Duration::from_millis(150);
 
 pub(super) const ROMEO: &str = "romeo@localhost";
+pub(super) const SERVICE: &str = "pubsub.localhost";
 const STATUS: &str = "<presence><status>out</status></presence>";
 const ROSTER_SET: &str = "<iq type='set' id='add'><query xmlns='jabber:iq:roster'>\
                           <item jid='nurse@localhost'/></query></iq>";
@@ -48,6 +50,40 @@ fn start_with_faults(owner: &str, faults: [&str; 3]) -> (TestNetwork, Nodes, [us
     nodes.account("romeo", "r0m30");
     nodes.account("juliet", "jul13t");
     (network, nodes, indexes)
+}
+
+/// Starts this many nodes, with the accounts of Romeo and Juliet.
+pub(super) fn start_nodes(count: usize) -> (TestNetwork, Nodes) {
+    let network = TestNetwork::build(count);
+    let mut nodes = Nodes::prepare_at(network.placements(), "");
+    nodes.list.iter_mut().for_each(Node::start);
+    nodes.wait_until_all_agree();
+    nodes.account("romeo", "r0m30");
+    nodes.account("juliet", "jul13t");
+    (network, nodes)
+}
+
+/// A resumable session of Romeo that has sent no presence.
+pub(super) fn unavailable_device(nodes: &Nodes, at: usize, resource: &str) -> ResumableClient {
+    let mut raw = Raw::direct(&nodes.list[at]);
+    raw.bind("romeo", "r0m30", resource);
+    raw.send(format!("<enable xmlns='{SM}' resume='true'/>").as_bytes());
+    let id = attribute(&raw.read_until("/>"), " id");
+    ResumableClient { raw, id, handled: 0, received: String::new() }
+}
+
+/// Sends numbered messages of this type at an `interval`, so that they meet each stage of a fault.
+pub(super) fn send_words(
+    from: &mut Raw,
+    (to, kind): (&str, &str),
+    numbers: RangeInclusive<usize>,
+    interval: Duration,
+) {
+    for number in numbers {
+        let body = format!("<body>word {number}.</body>");
+        from.send(format!("<message to='{to}' type='{kind}'>{body}</message>").as_bytes());
+        sleep(interval);
+    }
 }
 
 /// A session of Romeo with carbons, a roster and a copy.
@@ -302,6 +338,12 @@ fn resent_publication_makes_one_item() {
 
 const PUBSUB: &str = "http://jabber.org/protocol/pubsub";
 
+/// Adds a node to [`SERVICE`]. Juliet owns it.
+pub(super) fn add_pubsub_node(at: &Node, name: &str) {
+    at.jabiru(&["pubsub", "add", SERVICE, name], "");
+    at.jabiru(&["pubsub", "affiliate", SERVICE, name, "juliet@localhost", "owner"], "");
+}
+
 pub(super) fn pubsub_set(id: &str, to: &str, content: &str) -> String {
     let ns = if content.starts_with("<delete") { "#owner" } else { "" };
     format!(
@@ -378,7 +420,6 @@ fn resent_request_to_a_room_has_one_effect() {
 #[test]
 fn event_without_an_item_outlives_the_home_node_of_its_node() {
     simulated!(0..4);
-    const SERVICE: &str = "pubsub.localhost";
     let (network, mut nodes, [home, mut one, mut other]) = start("pubsub.localhost/news", "");
     let names = [0, 1, 2].map(|at| nodes.list[at].name.parse::<NodeName>().expect("a name"));
     if *rendezvous_order(b"pubsub.localhost/news", &names)[1] == names[other] {
@@ -416,11 +457,8 @@ fn event_without_an_item_outlives_the_home_node_of_its_node() {
 #[test]
 fn event_outlives_a_node_that_has_confirmed_its_item_just_when_it_was_left_alone() {
     simulated!();
-    const SERVICE: &str = "pubsub.localhost";
     let (network, mut nodes, [home, one, other]) = start("pubsub.localhost/news", "");
-    nodes.list[home].jabiru(&["pubsub", "add", SERVICE, "news"], "");
-    let owner = ["pubsub", "affiliate", SERVICE, "news", "juliet@localhost", "owner"];
-    nodes.list[home].jabiru(&owner, "");
+    add_pubsub_node(&nodes.list[home], "news");
     let mut juliet = juliet(&nodes, home);
     let mut phone = device(&nodes, other, "phone");
     let subscribe = format!("<subscribe node='news' jid='{ROMEO}'/>");
@@ -447,17 +485,10 @@ fn event_outlives_a_node_that_has_confirmed_its_item_just_when_it_was_left_alone
 #[test]
 fn event_reaches_a_session_whose_first_presence_was_lost_with_its_node() {
     simulated!();
-    const SERVICE: &str = "pubsub.localhost";
     let (network, mut nodes, [home, lost, other]) = start(ROMEO, "");
-    nodes.list[home].jabiru(&["pubsub", "add", SERVICE, "news"], "");
-    let owner = ["pubsub", "affiliate", SERVICE, "news", "juliet@localhost", "owner"];
-    nodes.list[home].jabiru(&owner, "");
+    add_pubsub_node(&nodes.list[home], "news");
     let mut juliet = juliet(&nodes, home);
-    let mut raw = Raw::direct(&nodes.list[lost]);
-    raw.bind("romeo", "r0m30", "phone");
-    raw.send(format!("<enable xmlns='{SM}' resume='true'/>").as_bytes());
-    let id = attribute(&raw.read_until("/>"), " id");
-    let mut phone = ResumableClient { raw, id, handled: 0, received: String::new() };
+    let mut phone = unavailable_device(&nodes, lost, "phone");
     let subscribe = format!("<subscribe node='news' jid='{ROMEO}'/>");
     phone.raw.send(pubsub_set("follow", SERVICE, &subscribe).as_bytes());
     expect(&mut phone, "id='follow'");
@@ -497,7 +528,6 @@ fn event_outlives_a_home_node_that_is_killed_while_it_stops() {
 
 /// The first event is lost on its way to the former session, and the second goes to the successor.
 fn lose_home_node_with_an_event(lose: fn(&mut Node)) {
-    const SERVICE: &str = "pubsub.localhost";
     // the account's home node has the copy of the session, so the move needs no cut link
     let (network, mut nodes, [next, lost, former]) = start(ROMEO, "");
     let names = [0, 1, 2].map(|at| nodes.list[at].name.parse::<NodeName>().expect("a name"));
@@ -549,13 +579,7 @@ pub(super) fn expect_from_stored_item(client: &mut ResumableClient, entry: &str)
 #[test]
 fn event_outlives_a_node_that_has_just_ceased_to_be_its_home_node() {
     simulated!();
-    const SERVICE: &str = "pubsub.localhost";
-    let network = TestNetwork::build(4);
-    let mut nodes = Nodes::prepare_at(network.placements(), "");
-    nodes.list.iter_mut().for_each(Node::start);
-    nodes.wait_until_all_agree();
-    nodes.account("romeo", "r0m30");
-    nodes.account("juliet", "jul13t");
+    let (network, mut nodes) = start_nodes(4);
     let names = [0, 1, 2, 3].map(|at| nodes.list[at].name.parse::<NodeName>().expect("a name"));
     let order = |key: &str| {
         let ranked = rendezvous_order(key.as_bytes(), &names);
@@ -564,9 +588,7 @@ fn event_outlives_a_node_that_has_just_ceased_to_be_its_home_node() {
     let [next, lost, former, starting] = order(ROMEO);
     let moves = |node: &String| order(&format!("{SERVICE}/{node}"))[..2] == [starting, lost];
     let node = (0..999).map(|number| format!("news{number}")).find(moves).expect("a node");
-    nodes.list[lost].jabiru(&["pubsub", "add", SERVICE, &node], "");
-    let owner = ["pubsub", "affiliate", SERVICE, &node, "juliet@localhost", "owner"];
-    nodes.list[lost].jabiru(&owner, "");
+    add_pubsub_node(&nodes.list[lost], &node);
     nodes.list[starting].stop();
     nodes.wait_until_those_agree(&[next, lost, former]);
     let publication = |id: &str| {
@@ -600,11 +622,8 @@ fn event_outlives_a_node_that_has_just_ceased_to_be_its_home_node() {
 #[test]
 fn event_reaches_a_session_whose_node_has_fallen_silent_just_before_the_home_node_starts() {
     simulated!();
-    const SERVICE: &str = "pubsub.localhost";
     let (hosts, mut nodes, [home, one, other]) = start("pubsub.localhost/news", "");
-    nodes.list[home].jabiru(&["pubsub", "add", SERVICE, "news"], "");
-    let owner = ["pubsub", "affiliate", SERVICE, "news", "juliet@localhost", "owner"];
-    nodes.list[home].jabiru(&owner, "");
+    add_pubsub_node(&nodes.list[home], "news");
     nodes.list[home].stop();
     nodes.wait_until_those_agree(&[one, other]);
     let mut phone = device(&nodes, other, "phone");
@@ -804,12 +823,7 @@ fn roster_that_is_answered_before_the_rows_of_the_other_side_is_completed_by_pus
 #[test]
 fn session_catches_up_although_its_node_dies_as_the_split_heals() {
     simulated!(0..6);
-    let network = TestNetwork::build(4);
-    let mut nodes = Nodes::prepare_at(network.placements(), "");
-    nodes.list.iter_mut().for_each(Node::start);
-    nodes.wait_until_all_agree();
-    nodes.account("romeo", "r0m30");
-    nodes.account("juliet", "jul13t");
+    let (network, mut nodes) = start_nodes(4);
     let mut laptop = device(&nodes, 3, "laptop");
     cut_off(&network, 3, &[0, 1, 2]);
     nodes.wait_until_those_agree(&[0, 1, 2]);

@@ -34,7 +34,9 @@ mod resent_messages;
 mod rooms;
 mod scenario;
 pub(crate) mod session_copies;
+mod shared_rooms;
 mod slow_disk;
+mod splits;
 mod upgrade;
 
 use std::future::Future;

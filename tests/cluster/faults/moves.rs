@@ -5,22 +5,22 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use jabiru::cluster::home_node::{home_node, rendezvous_order};
-use jabiru::cluster::node::NodeName;
 use jabiru_simulator::simulated;
 
 use super::delay::Delay;
-use super::interrupted_work::{self, GAP, ROMEO, cut_off, device};
+use super::interrupted_work::{self, GAP, ROMEO, device, send_words, unavailable_device};
 use super::net::TestNetwork;
+use super::rooms::room_with_home_nodes;
 use super::run_alone;
 use super::session_copies::start_four;
+use super::shared_rooms::{Homes, SharedRooms, WATCH_TIME};
+use super::splits::{LONG_SPLIT_TIME, cut_in_half, heal_between, reunite, split_in_half};
 use crate::drain::run_command;
 use crate::failed_writes::{acknowledged, with_acks};
 use crate::support::crowds::{enter_room, open_room};
 use crate::support::raw::Raw;
 use crate::support::resumption::{
-    MovingClient, ResumableClient, SM, attribute, check_quick_moves, juliet, message_numbers,
-    send_numbered,
+    MovingClient, ResumableClient, SM, check_quick_moves, juliet, message_numbers, send_numbered,
 };
 use crate::support::{Node, Nodes, STEP_TIME_MAX, wait_for};
 
@@ -339,18 +339,11 @@ fn sessions_that_log_in_at_once_and_then_move_see_each_other() {
         let network = TestNetwork::build(NODES);
         let nodes = start(&network);
         let delay = Delay::begin(&network, NODES, Duration::from_millis(5), Duration::ZERO);
-        let log_in = |at: usize, resource: &str| {
-            let mut raw = Raw::direct(&nodes.list[at]);
-            raw.bind("romeo", "r0m30", resource);
-            raw.send(format!("<enable xmlns='{SM}' resume='true'/>").as_bytes());
-            let id = attribute(&raw.read_until("/>"), " id");
-            ResumableClient { raw, id, handled: 0, received: String::new() }
-        };
         // a node looks for missing presence every 250 ms: the moves are between its first two looks
         for pause in [100, 190, 280] {
             let names = ["phone", "laptop"].map(|name| format!("{name}{pause}"));
-            let mut phone = log_in(0, &names[0]);
-            let mut laptop = log_in(1, &names[1]);
+            let mut phone = unavailable_device(&nodes, 0, &names[0]);
+            let mut laptop = unavailable_device(&nodes, 1, &names[1]);
             phone.raw.send(b"<presence/>");
             laptop.raw.send(b"<presence/>");
             thread::sleep(Duration::from_millis(pause));
@@ -370,13 +363,8 @@ fn session_that_moves_to_a_simultaneous_login_sees_it_although_its_former_node_e
         let network = TestNetwork::build(NODES);
         let mut nodes = start(&network);
         let delay = Delay::begin(&network, NODES, Duration::from_millis(5), Duration::ZERO);
-        let [mut phone, mut laptop] = [(0, "phone"), (1, "laptop")].map(|(at, resource)| {
-            let mut raw = Raw::direct(&nodes.list[at]);
-            raw.bind("romeo", "r0m30", resource);
-            raw.send(format!("<enable xmlns='{SM}' resume='true'/>").as_bytes());
-            let id = attribute(&raw.read_until("/>"), " id");
-            ResumableClient { raw, id, handled: 0, received: String::new() }
-        });
+        let mut phone = unavailable_device(&nodes, 0, "phone");
+        let mut laptop = unavailable_device(&nodes, 1, "laptop");
         phone.raw.send(b"<presence/>");
         laptop.raw.send(b"<presence/>");
         thread::sleep(Duration::from_millis(50));
@@ -400,11 +388,7 @@ fn new_message_does_not_pass_stored_ones_if_the_node_drains_during_a_slow_handov
     let mut juliet = with_acks(juliet(&nodes, home));
     send_numbered(&mut juliet, ROMEO, 1);
     wait_for("the message is stored", || acknowledged(&mut juliet) == "1");
-    let mut raw = Raw::direct(&nodes.list[own]);
-    raw.bind("romeo", "r0m30", "phone");
-    raw.send(format!("<enable xmlns='{SM}' resume='true'/>").as_bytes());
-    let id = attribute(&raw.read_until("/>"), " id");
-    let mut phone = ResumableClient { raw, id, handled: 0, received: String::new() };
+    let mut phone = unavailable_device(&nodes, own, "phone");
     assert!(phone.resume(&nodes, other).starts_with("<resumed"));
     phone.raw.send(b"<presence/>");
     thread::sleep(GAP);
@@ -421,17 +405,21 @@ fn new_message_does_not_pass_stored_ones_if_the_node_drains_during_a_slow_handov
 /// The time from one node to another on a slow link.
 const HOP: Duration = Duration::from_millis(100);
 
+fn slow_down(hosts: &TestNetwork, [one, other]: [usize; 2]) {
+    for (from, to) in [(one, other), (other, one)] {
+        jabiru_simulator::network::set_delay(hosts.host(from).into(), hosts.host(to).into(), HOP);
+    }
+}
+
 /// A split, in which the first two nodes adopt the session of the phone. The laptop logs in afterwards.
 fn split_off_adoption(
     hosts: &TestNetwork,
     nodes: &Nodes,
-    [backup, next, own, other]: [usize; 4],
+    places: [usize; 4],
 ) -> [ResumableClient; 2] {
+    let [_, _, own, other] = places;
     let phone = device(nodes, own, "phone");
-    cut_off(hosts, backup, &[own, other]);
-    cut_off(hosts, next, &[own, other]);
-    nodes.wait_until_those_agree(&[backup, next]);
-    nodes.wait_until_those_agree(&[own, other]);
+    split_in_half(hosts, nodes, places);
     [phone, device(nodes, other, "laptop")]
 }
 
@@ -444,11 +432,8 @@ fn lose_adoption(
 ) {
     let joined_count = || nodes.list[at].log().matches("node joined").count();
     let before = joined_count();
-    for other in apart {
-        for (from, to) in [(at, other), (other, at)] {
-            jabiru_simulator::network::heal(hosts.host(from).into(), hosts.host(to).into());
-        }
-    }
+    heal_between(hosts, at, &apart);
+    // `wait_for` may return later than `time` after the meeting
     let begin = Instant::now();
     while joined_count() == before {
         assert!(begin.elapsed() < STEP_TIME_MAX, "the nodes do not meet");
@@ -463,11 +448,7 @@ fn lose_adoption(
 /// Sends messages until after the rows of the lost nodes have lingered.
 fn expect_each_word(phone: &mut ResumableClient, from: &mut Raw, to: &str, kind: &str) {
     const LAST: usize = 24;
-    for number in 1..=LAST {
-        let body = format!("<body>word {number}.</body>");
-        from.send(format!("<message to='{to}' type='{kind}'>{body}</message>").as_bytes());
-        thread::sleep(GAP);
-    }
+    send_words(from, (to, kind), 1..=LAST, GAP);
     phone.read_until(&format!("word {LAST}."));
     assert_eq!(message_numbers(&phone.received), Vec::from_iter(1..=LAST));
 }
@@ -477,18 +458,12 @@ fn check_lost_adoption_at_a_third_node(is_in_room: bool) {
     let (hosts, mut nodes, places @ [backup, next, own, other]) = start_four();
     let mut juliet = juliet(&nodes, other);
     let [mut phone, _laptop] = split_off_adoption(&hosts, &nodes, places);
-    let names = [0, 1, 2, 3].map(|at| nodes.list[at].name.parse::<NodeName>().expect("a name"));
-    let room = (0..99)
-        .map(|number| format!("hall{number}@conference.localhost"))
-        .find(|room| home_node(room.as_bytes(), &names) == Some(&names[other]))
-        .expect("a room");
+    let room = room_with_home_nodes([other], &nodes, "hall");
     juliet.send((enter_room(&room, "Juliet") + &open_room(&room)).as_bytes());
     juliet.read_until("id='open'");
     phone.raw.send(enter_room(&room, "Romeo").as_bytes());
     phone.read_until("<subject");
-    for (from, to) in [(own, other), (other, own)] {
-        jabiru_simulator::network::set_delay(hosts.host(from).into(), hosts.host(to).into(), HOP);
-    }
+    slow_down(&hosts, [own, other]);
     lose_adoption((&hosts, &mut nodes), [backup, next], other, HOP / 2);
     let (to, kind) = if is_in_room { (room.as_str(), "groupchat") } else { (ROMEO, "headline") };
     expect_each_word(&mut phone, &mut juliet, to, kind);
@@ -520,32 +495,6 @@ fn messages_of_its_own_node_for_a_lost_adoption_reach_the_original_session() {
     expect_each_word(&mut phone, &mut juliet, ROMEO, "headline");
 }
 
-/// Juliet and the phone enter a room for each of these home nodes and each backup node.
-pub(super) fn enter_rooms(
-    nodes: &Nodes,
-    homes: [usize; 2],
-    juliet: &mut Raw,
-    phone: &mut ResumableClient,
-) -> Vec<String> {
-    let names = [0, 1, 2, 3].map(|at| nodes.list[at].name.parse::<NodeName>().expect("a name"));
-    let mut places = Vec::new();
-    let mut rooms = Vec::new();
-    for room in (0..99).map(|number| format!("hall{number}@conference.localhost")) {
-        let order = rendezvous_order(room.as_bytes(), &names);
-        let place = [order[0].clone(), order[1].clone()];
-        if homes.iter().any(|at| names[*at] == place[0]) && !places.contains(&place) {
-            juliet.send((enter_room(&room, "Juliet") + &open_room(&room)).as_bytes());
-            juliet.read_until("id='open'");
-            phone.raw.send(enter_room(&room, "Romeo").as_bytes());
-            phone.read_until(&format!("from='{room}/Romeo'"));
-            places.push(place);
-            rooms.push(room);
-        }
-    }
-    thread::sleep(GAP);
-    rooms
-}
-
 /// The client can speak in each room, and is told of no exit of its own.
 fn expect_occupant(client: &mut Raw, rooms: &[String]) {
     let mut received = String::new();
@@ -560,90 +509,76 @@ fn expect_occupant(client: &mut Raw, rooms: &[String]) {
     assert!(!received.contains("code='332'") && !received.contains("type='error'"), "{received}");
 }
 
-/// Longer than the sides of a split take to remove each other's occupants.
-pub(super) const REMOVAL_TIME: Duration = Duration::from_secs(8);
-
-/// A split parts both nodes of the phone's new session from its former node and from Juliet, and ends.
-/// With a `delay`, they have not heard of that session. Checks the rooms on the side of the other client.
-fn check_split_after_resumption(delay: Duration, is_phone_checked: bool) {
-    let (hosts, nodes, [backup, next, own, other]) = start_four();
-    let mut juliet = juliet(&nodes, other);
-    let mut phone = device(&nodes, own, "phone");
-    let homes = if is_phone_checked { [own, other] } else { [backup, next] };
-    let rooms = enter_rooms(&nodes, homes, &mut juliet, &mut phone);
+/// Begins a split that parts both nodes of the phone's new session from its former node and from Juliet. With
+/// a `delay`, they have not heard of that session.
+fn cut_after_resumption(homes: Homes, delay: Duration) -> (SharedRooms, ResumableClient) {
+    let (shared, mut phone) = SharedRooms::open(homes);
+    let [_, next, own, other] = shared.places.map(|at| shared.hosts.host(at).into());
     for to in [own, other] {
-        jabiru_simulator::network::set_delay(hosts.host(next).into(), hosts.host(to).into(), delay);
+        jabiru_simulator::network::set_delay(next, to, delay);
     }
-    assert!(phone.resume(&nodes, next).starts_with("<resumed"));
-    cut_off(&hosts, backup, &[own, other]);
-    cut_off(&hosts, next, &[own, other]);
-    thread::sleep(REMOVAL_TIME);
-    (0..4).for_each(|at| hosts.heal(at));
-    nodes.wait_until_all_agree();
-    expect_occupant(if is_phone_checked { &mut phone.raw } else { &mut juliet }, &rooms);
+    shared.move_to_adopter(&mut phone);
+    cut_in_half(&shared.hosts, shared.places);
+    (shared, phone)
+}
+
+fn check_split_after_resumption(delay: Duration) {
+    let (shared, mut phone) = cut_after_resumption(Homes::NodesOfClients, delay);
+    thread::sleep(LONG_SPLIT_TIME);
+    reunite(&shared.hosts, &shared.nodes);
+    expect_occupant(&mut phone.raw, &shared.rooms);
 }
 
 #[test]
 fn client_stays_in_its_rooms_if_a_split_interrupts_its_handover() {
     simulated!(0..2);
-    check_split_after_resumption(Duration::ZERO, true);
+    check_split_after_resumption(Duration::ZERO);
 }
 
 #[test]
 fn client_stays_in_rooms_that_have_not_heard_of_its_resumption_before_a_split() {
     simulated!(0..2);
-    check_split_after_resumption(HOP, true);
+    check_split_after_resumption(HOP);
 }
 
 /// The rooms still hear of her node from a third one, so their roll call is the first to miss her.
 #[test]
 fn client_stays_in_rooms_that_lose_the_nodes_of_its_side_one_by_one() {
     simulated!(0..2);
-    check_split_after_resumption(Duration::ZERO, false);
+    let (mut shared, _phone) = cut_after_resumption(Homes::Adopters, Duration::ZERO);
+    thread::sleep(LONG_SPLIT_TIME);
+    reunite(&shared.hosts, &shared.nodes);
+    expect_occupant(&mut shared.juliet, &shared.rooms);
 }
 
 #[test]
 fn client_stays_in_rooms_that_list_its_lost_adoption() {
     simulated!(0..2);
-    let (hosts, mut nodes, [backup, next, own, other]) = start_four();
-    let mut juliet = juliet(&nodes, other);
-    let mut phone = device(&nodes, own, "phone");
-    let rooms = enter_rooms(&nodes, [own, other], &mut juliet, &mut phone);
-    cut_off(&hosts, backup, &[own, other]);
-    cut_off(&hosts, next, &[own, other]);
-    thread::sleep(REMOVAL_TIME);
-    for (from, to) in [(own, other), (other, own)] {
-        jabiru_simulator::network::set_delay(hosts.host(from).into(), hosts.host(to).into(), HOP);
-    }
-    lose_adoption((&hosts, &mut nodes), [backup, next], other, HOP / 2);
-    thread::sleep(REMOVAL_TIME);
-    expect_occupant(&mut phone.raw, &rooms);
+    let (mut shared, mut phone) = SharedRooms::open(Homes::NodesOfClients);
+    let [backup, next, own, other] = shared.places;
+    cut_in_half(&shared.hosts, shared.places);
+    thread::sleep(LONG_SPLIT_TIME);
+    slow_down(&shared.hosts, [own, other]);
+    lose_adoption((&shared.hosts, &mut shared.nodes), [backup, next], other, HOP / 2);
+    thread::sleep(WATCH_TIME);
+    expect_occupant(&mut phone.raw, &shared.rooms);
 }
 
 #[test]
 fn client_stays_in_its_rooms_if_its_original_session_expires_during_a_split() {
     simulated!(0..2);
-    let (hosts, nodes, [backup, next, own, other]) = start_four();
-    let mut juliet = juliet(&nodes, other);
-    let mut phone = device(&nodes, own, "phone");
-    let rooms = enter_rooms(&nodes, [own, other], &mut juliet, &mut phone);
-    cut_off(&hosts, backup, &[own, other]);
-    cut_off(&hosts, next, &[own, other]);
-    thread::sleep(REMOVAL_TIME);
-    assert!(phone.resume(&nodes, next).starts_with("<resumed"));
-    while !nodes.list[own].log().contains("session released jid=romeo@localhost/phone") {
-        // silent clients would be taken for dead
+    let (mut shared, mut phone) = SharedRooms::open(Homes::NodesOfClients);
+    cut_in_half(&shared.hosts, shared.places);
+    thread::sleep(LONG_SPLIT_TIME);
+    shared.move_to_adopter(&mut phone);
+    shared.wait_for_expiry(|| {
         let id = format!("id='alive{}'", phone.handled);
-        phone
-            .raw
-            .send(format!("<iq type='get' {id}><ping xmlns='urn:xmpp:ping'/></iq>").as_bytes());
+        let ping = format!("<iq type='get' {id}><ping xmlns='urn:xmpp:ping'/></iq>");
+        phone.raw.send(ping.as_bytes());
         phone.read_until(&id);
         phone.acknowledge();
-        juliet.send(b" ");
-        thread::sleep(REMOVAL_TIME);
-    }
-    thread::sleep(REMOVAL_TIME);
-    (0..4).for_each(|at| hosts.heal(at));
-    nodes.wait_until_all_agree();
-    expect_occupant(&mut phone.raw, &rooms);
+    });
+    thread::sleep(LONG_SPLIT_TIME);
+    reunite(&shared.hosts, &shared.nodes);
+    expect_occupant(&mut phone.raw, &shared.rooms);
 }

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use jabiru_simulator::{disk, seed, simulated};
 
-use super::interrupted_work::{GAP, ROMEO, device, expect_from_stored_item, pubsub_set, start};
+use super::interrupted_work::{
+    GAP, ROMEO, SERVICE, add_pubsub_node, device, expect_from_stored_item, pubsub_set, start,
+};
 use super::net::TestNetwork;
 use super::run_alone;
 use super::scenario::serving_node_count;
@@ -179,11 +181,8 @@ fn pep_item_does_not_expire_early_if_the_clock_of_its_home_node_is_behind() {
 #[test]
 fn event_outlives_its_home_node_although_the_node_of_the_session_lacks_the_item() {
     simulated!(0..2);
-    const SERVICE: &str = "pubsub.localhost";
     let (network, mut nodes, [home, own, third]) = start("pubsub.localhost/news", "");
-    nodes.list[home].jabiru(&["pubsub", "add", SERVICE, "news"], "");
-    let owner = ["pubsub", "affiliate", SERVICE, "news", "juliet@localhost", "owner"];
-    nodes.list[home].jabiru(&owner, "");
+    add_pubsub_node(&nodes.list[home], "news");
     let mut juliet = juliet(&nodes, home);
     let mut publish = |id: &str| {
         let item = format!("<item id='{id}'><entry xmlns='urn:example'>{id} item</entry></item>");

@@ -103,10 +103,11 @@ fn device(node: &Node, user: &str, resource: &str) -> Raw {
     raw
 }
 
-/// Three nodes. Messages of the first second after they have met count as possibly undelivered.
 fn steady_nodes() -> Nodes {
+    /// Messages of the first second after nodes have met count as possibly undelivered.
+    const UNSTEADY_TIME: Duration = Duration::from_secs(2);
     let nodes = Nodes::start(3);
-    sleep(Duration::from_secs(2));
+    sleep(UNSTEADY_TIME);
     nodes
 }
 
@@ -430,13 +431,8 @@ fn check_message_reaches_second_device(home: usize, is_sender: bool) {
         let (from, to) = if is_sender { (&owner, &contact) } else { (&contact, &owner) };
         nodes.account(from, "secret");
         nodes.account(to, "secret");
-        let [mut first, mut second] = [(1, "r"), (2, "laptop")].map(|(at, resource)| {
-            let mut raw = Raw::direct(&nodes.list[at]);
-            raw.bind(&owner, "secret", resource);
-            raw.send(b"<iq type='set' id='c'><enable xmlns='urn:xmpp:carbons:2'/></iq><presence/>");
-            raw.read_until("<presence");
-            raw
-        });
+        let mut first = device(&nodes.list[1], &owner, "r");
+        let mut second = device(&nodes.list[2], &owner, "laptop");
         // its node then confirms that it has the envelope before the message counts as delivered
         let enabled = (home == 0).then(|| {
             first.send(b"<enable xmlns='urn:xmpp:sm:3'/>");

@@ -4,16 +4,17 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use jabiru::cluster::home_node::home_node;
+use jabiru::cluster::home_node::rendezvous_order;
 use jabiru::cluster::node::NodeName;
 use jabiru_simulator::{seed, simulated};
 
 use super::delay::Delay;
-use super::interrupted_work::{GAP, cut_off, device};
+use super::interrupted_work::{GAP, device, send_words};
 use super::net::TestNetwork;
 use super::run_alone;
 use super::scenario::serving_node_count;
 use super::session_copies::start_four;
+use super::splits::cut_in_half;
 use crate::support::crowds::{enter_room, open_room, room_message};
 use crate::support::raw::Raw;
 use crate::support::resumption::{ResumableClient, juliet, message_numbers};
@@ -75,16 +76,17 @@ impl Owner {
     }
 }
 
-/// The name of a room whose home node is the first of these nodes, or the second when the first is
-/// lost.
-pub fn room_with_home_nodes(order: [usize; 2], nodes: &Nodes, kind: &str) -> String {
+/// The name of a room whose home node is the first of these nodes, or the next one when those before it
+/// are lost.
+pub fn room_with_home_nodes<const N: usize>(
+    order: [usize; N],
+    nodes: &Nodes,
+    kind: &str,
+) -> String {
     let names: Vec<NodeName> =
         nodes.list.iter().map(|node| node.name.parse().expect("a name")).collect();
-    let has_order = |room: &String| {
-        let first = home_node(room.as_bytes(), &names);
-        let next = home_node(room.as_bytes(), names.iter().filter(|name| Some(*name) != first));
-        [first, next] == order.map(|at| names.get(at))
-    };
+    let first = order.map(|at| &names[at]);
+    let has_order = |room: &String| rendezvous_order(room.as_bytes(), &names).starts_with(&first);
     let mut rooms = (0..).map(|number| format!("{kind}{number}@conference.{DOMAIN}"));
     rooms.find(has_order).expect("a room with these home nodes")
 }
@@ -329,6 +331,9 @@ fn distant_room_messages_per_second() {
     });
 }
 
+/// How long a split goes on after the removal of an occupant: until after the room's second check.
+const REST_OF_SPLIT: Duration = Duration::from_millis(1_500);
+
 /// Four nodes. Two have the session of Romeo's phone, which reads no archive. The others have Juliet and
 /// a room with both. The phone has the first word from the history, and the second as an occupant.
 struct Hall {
@@ -369,12 +374,22 @@ impl Hall {
     }
 
     fn say(&mut self, count: usize) {
-        for _ in 0..count {
-            self.last_word += 1;
-            let word = format!("word {}.", self.last_word);
-            self.juliet.send(room_message(&self.room, &word).as_bytes());
-            sleep(GAP);
-        }
+        self.say_at_interval(count, GAP);
+    }
+
+    fn say_at_interval(&mut self, count: usize, interval: Duration) {
+        let numbers = self.last_word + 1..=self.last_word + count;
+        send_words(&mut self.juliet, (&self.room, "groupchat"), numbers, interval);
+        self.last_word += count;
+    }
+
+    /// Returns the element with the new subject.
+    fn set_subject(&mut self) -> &'static str {
+        let subject = "<subject>tea</subject>";
+        let message = format!("<message to='{}' type='groupchat'>{subject}</message>", self.room);
+        self.juliet.send(message.as_bytes());
+        self.juliet.read_until(subject);
+        subject
     }
 
     /// Says a word that the archive does not store.
@@ -389,16 +404,23 @@ impl Hall {
     }
 
     fn split(&self) {
-        for at in &self.places[..2] {
-            cut_off(&self.hosts, *at, &self.places[2..]);
+        cut_in_half(&self.hosts, self.places);
+    }
+
+    fn split_until_removal(&mut self) {
+        self.split();
+        self.juliet.read_until("type='unavailable'");
+    }
+
+    fn end_cut(&self) {
+        for at in self.places {
+            self.hosts.heal(at);
         }
     }
 
     /// Ends the split, and waits until the phone has a further word.
     fn reunite(&mut self) {
-        for at in self.places {
-            self.hosts.heal(at);
-        }
+        self.end_cut();
         self.nodes.wait_until_all_agree();
         self.say(1);
         self.phone.read_until(&format!("word {}.", self.last_word));
@@ -425,12 +447,8 @@ fn occupant_gets_the_messages_from_before_a_split_was_noticed() {
 fn occupant_gets_the_subject_that_was_set_during_a_split() {
     simulated!();
     let mut hall = Hall::open(true);
-    hall.split();
-    hall.juliet.read_until("type='unavailable'");
-    let subject = "<subject>tea</subject>";
-    let message = format!("<message to='{}' type='groupchat'>{subject}</message>", hall.room);
-    hall.juliet.send(message.as_bytes());
-    hall.juliet.read_until(subject);
+    hall.split_until_removal();
+    let subject = hall.set_subject();
     hall.heal();
     assert_eq!(hall.phone.received.matches(subject).count(), 1, "{}", hall.phone.received);
 }
@@ -440,9 +458,8 @@ fn occupant_gets_the_subject_that_was_set_during_a_split() {
 fn occupant_stays_if_a_roll_call_is_the_first_to_miss_its_silent_node() {
     simulated!(0..9);
     let mut hall = Hall::open(true);
-    hall.split();
-    hall.juliet.read_until("type='unavailable'");
-    sleep(10 * GAP);
+    hall.split_until_removal();
+    sleep(REST_OF_SPLIT);
     hall.heal();
     assert!(!hall.phone.received.contains("type='unavailable'"), "{}", hall.phone.received);
 }
@@ -463,11 +480,12 @@ fn occupant_gets_each_private_message_of_a_split_once() {
     let mut hall = Hall::open(true);
     hall.split();
     let to = format!("{}/Romeo", hall.room);
+    let interval = GAP / 2;
     for number in 0..40 {
         let body = format!("<body>secret {number}.</body>");
         let message = format!("<message to='{to}' type='chat' id='s{number}'>{body}</message>");
         hall.juliet.send(message.as_bytes());
-        sleep(GAP / 2);
+        sleep(interval);
     }
     hall.heal();
     let answers = hall.juliet.read_until(&format!("word {}.", hall.last_word));
@@ -484,8 +502,7 @@ fn occupant_gets_an_unstored_message_from_before_a_split_once() {
     let mut hall = Hall::open(true);
     hall.say_unstored();
     hall.phone.read_until("word 3.");
-    hall.split();
-    hall.juliet.read_until("type='unavailable'");
+    hall.split_until_removal();
     hall.heal();
 }
 
@@ -493,21 +510,17 @@ fn occupant_gets_an_unstored_message_from_before_a_split_once() {
 fn occupant_does_not_get_the_subject_of_its_entry_again_after_a_split() {
     simulated!(0..2);
     let mut hall = Hall::open(seed().is_multiple_of(2));
-    let subject = "<subject>tea</subject>";
     hall.phone
         .raw
         .send(format!("<presence to='{}/Romeo' type='unavailable'/>", hall.room).as_bytes());
     hall.juliet.read_until("type='unavailable'");
-    let message = format!("<message to='{}' type='groupchat'>{subject}</message>", hall.room);
-    hall.juliet.send(message.as_bytes());
-    hall.juliet.read_until(subject);
+    let subject = hall.set_subject();
     let no_history = "><history maxstanzas='0'/></x></presence>";
     let entry = enter_room(&hall.room, "Romeo").replace("/></presence>", no_history);
     hall.phone.raw.send(entry.as_bytes());
     hall.phone.read_until(subject);
     sleep(GAP);
-    hall.split();
-    hall.juliet.read_until("type='unavailable'");
+    hall.split_until_removal();
     hall.heal();
     assert_eq!(hall.phone.received.matches(subject).count(), 1, "{}", hall.phone.received);
 }
@@ -519,8 +532,7 @@ fn occupant_that_reads_archives_gets_the_unstored_messages_of_a_split() {
     let mut hall = Hall::open_with_backup_at(if seed().is_multiple_of(2) { 2 } else { 0 }, true);
     hall.phone.raw.send(b"<iq type='set' id='q'><query xmlns='urn:xmpp:mam:2'/></iq>");
     hall.phone.read_until("<fin");
-    hall.split();
-    hall.juliet.read_until("type='unavailable'");
+    hall.split_until_removal();
     hall.say_unstored();
     hall.reunite();
     hall.phone.read_until("word 3.");
@@ -539,7 +551,7 @@ fn occupant_that_archives_nothing_gets_a_private_message_from_before_a_split_was
         format!("<message to='{}/Romeo' type='chat'><body>secret</body></message>", hall.room);
     hall.juliet.send(message.as_bytes());
     hall.juliet.read_until("type='unavailable'");
-    sleep(10 * GAP);
+    sleep(REST_OF_SPLIT);
     hall.heal();
     hall.phone.read_until("secret");
     let copies = hall.phone.received.split("<message").filter(|one| one.contains("secret"));
@@ -553,17 +565,11 @@ fn overtaken_message_of_a_room_without_an_archive_has_a_stamp() {
     simulated!(122..130);
     let mut hall = Hall::open(false);
     hall.split();
-    for count in 0..60 {
-        if count == 22 + seed() % 8 {
-            for at in hall.places {
-                hall.hosts.heal(at);
-            }
-        }
-        hall.last_word += 1;
-        let word = format!("word {}.", hall.last_word);
-        hall.juliet.send(room_message(&hall.room, &word).as_bytes());
-        sleep(Duration::from_millis(20));
-    }
+    let interval = Duration::from_millis(20);
+    let during_split = 22 + usize::try_from(seed() % 8).expect("a small number");
+    hall.say_at_interval(during_split, interval);
+    hall.end_cut();
+    hall.say_at_interval(60 - during_split, interval);
     hall.reunite();
     for number in 1..hall.last_word {
         hall.phone.read_until(&format!("word {number}."));

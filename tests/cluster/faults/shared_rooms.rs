@@ -1,0 +1,85 @@
+//! Four nodes, and rooms in which Juliet and Romeo's phone are. Two nodes have these clients. The other two
+//! would adopt the phone's session.
+
+use std::thread::sleep;
+use std::time::Duration;
+
+use jabiru::cluster::home_node::rendezvous_order;
+use jabiru::cluster::node::NodeName;
+
+use super::interrupted_work::{GAP, device};
+use super::net::TestNetwork;
+use super::session_copies::start_four;
+use crate::support::Nodes;
+use crate::support::crowds::{enter_room, open_room};
+use crate::support::raw::Raw;
+use crate::support::resumption::{ResumableClient, juliet};
+
+/// The time for which a test watches that the rooms put no occupant out, or take none back, by mistake.
+pub(super) const WATCH_TIME: Duration = Duration::from_secs(8);
+
+/// How often an idle client sends something. A silent one would be taken for dead.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(8);
+
+/// The two nodes that are the home nodes of the rooms.
+pub(super) enum Homes {
+    Adopters,
+    NodesOfClients,
+}
+
+pub(super) struct SharedRooms {
+    pub(super) juliet: Raw,
+    /// One for each home node and each backup node.
+    pub(super) rooms: Vec<String>,
+    pub(super) nodes: Nodes,
+    pub(super) hosts: TestNetwork,
+    /// The backup node of the phone's session, the next one, the phone's node, and Juliet's.
+    pub(super) places: [usize; 4],
+}
+
+impl SharedRooms {
+    /// Returns the phone too.
+    pub(super) fn open(homes: Homes) -> (Self, ResumableClient) {
+        let (hosts, nodes, places @ [backup, next, own, other]) = start_four();
+        let homes = match homes {
+            Homes::Adopters => [backup, next],
+            Homes::NodesOfClients => [own, other],
+        };
+        let mut juliet = juliet(&nodes, other);
+        let mut phone = device(&nodes, own, "phone");
+        let names = [0, 1, 2, 3].map(|at| nodes.list[at].name.parse::<NodeName>().expect("a name"));
+        let mut pairs = Vec::new();
+        let mut rooms = Vec::new();
+        for room in (0..99).map(|number| format!("hall{number}@conference.localhost")) {
+            let order = rendezvous_order(room.as_bytes(), &names);
+            let pair = [order[0].clone(), order[1].clone()];
+            if homes.iter().any(|at| names[*at] == pair[0]) && !pairs.contains(&pair) {
+                juliet.send((enter_room(&room, "Juliet") + &open_room(&room)).as_bytes());
+                juliet.read_until("id='open'");
+                phone.raw.send(enter_room(&room, "Romeo").as_bytes());
+                phone.read_until(&format!("from='{room}/Romeo'"));
+                pairs.push(pair);
+                rooms.push(room);
+            }
+        }
+        // the copies of the session and of the rooms get the last entry
+        sleep(GAP);
+        (Self { juliet, rooms, nodes, hosts, places }, phone)
+    }
+
+    /// Resumes the phone's session at the second adopter.
+    pub(super) fn move_to_adopter(&self, phone: &mut ResumableClient) {
+        let answer = phone.resume(&self.nodes, self.places[1]);
+        assert!(answer.starts_with("<resumed"), "{answer}");
+    }
+
+    /// Waits until the phone's original session has expired.
+    pub(super) fn wait_for_expiry(&mut self, mut keep_phone_alive: impl FnMut()) {
+        let own = &self.nodes.list[self.places[2]];
+        while !own.log().contains("session released jid=romeo@localhost/phone") {
+            keep_phone_alive();
+            self.juliet.send(b" ");
+            sleep(KEEPALIVE_INTERVAL);
+        }
+    }
+}
