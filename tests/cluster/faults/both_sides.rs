@@ -15,12 +15,12 @@ use super::rooms::room_with_home_nodes;
 use super::scenario::{Scenario, run_admin_command};
 use super::session_copies::start_four;
 use super::shared_rooms::{Homes, SharedRooms, WATCH_TIME};
-use super::splits::{LONG_SPLIT_TIME, cut_in_half, heal_between, reunite};
+use super::splits::{LONG_SPLIT_TIME, heal_between, reunite, split_in_half};
 use crate::support::crowds::{open_room, room_message};
 use crate::support::raw::Raw;
 use crate::support::resumption::{juliet, message_numbers};
 use crate::support::wire::{Wire, trust};
-use crate::support::{DOMAIN, Nodes, STEP_TIME_MAX};
+use crate::support::{DOMAIN, Nodes, STEP_TIME_MAX, wait_for};
 
 /// An account that no other client uses.
 pub const SPARE_USER: &str = "twin";
@@ -295,16 +295,14 @@ fn guest_of_an_ended_room_does_not_hear_its_private_successor_through_an_outdate
 }
 
 /// Juliet is in each room, and her client does not list Romeo.
-fn expect_no_romeo(SharedRooms { juliet, rooms, .. }: &mut SharedRooms) {
+fn expect_no_romeo(shared: &mut SharedRooms) {
     sleep(WATCH_TIME);
-    let received: String = rooms.iter().map(|room| say(juliet, room, room)).collect();
-    assert!(!received.contains("code='332'") && !received.contains("not-acceptable"), "{received}");
-    for room in rooms {
-        let from = format!("from='{room}/Romeo'");
-        let mut tags = received.split('<').filter(|tag| tag.starts_with("presence"));
-        let last = tags.rfind(|tag| tag.contains(&from)).unwrap_or_default();
-        assert!(last.contains("type='unavailable'"), "{room}: {received}");
+    for room in &shared.rooms {
+        shared.heard += &say(&mut shared.juliet, room, room);
     }
+    let received = &shared.heard;
+    assert!(!received.contains("code='332'") && !received.contains("not-acceptable"), "{received}");
+    assert!(shared.has_romeo_left(), "{received}");
 }
 
 fn leave_all(phone: &mut Raw, rooms: &[String]) {
@@ -321,8 +319,7 @@ fn leave_all(phone: &mut Raw, rooms: &[String]) {
 fn rooms_take_back_no_awaited_adoption_whose_client_is_gone() {
     simulated!(0..3);
     let (mut shared, mut phone) = SharedRooms::open(Homes::NodesOfClients);
-    cut_in_half(&shared.hosts, shared.places);
-    sleep(LONG_SPLIT_TIME);
+    split_in_half(&shared.hosts, &shared.nodes, shared.places);
     if !seed().is_multiple_of(3) {
         shared.move_to_adopter(&mut phone);
     }
@@ -343,14 +340,17 @@ fn rooms_take_back_no_awaited_successor_whose_client_is_gone() {
     simulated!(0..2);
     let (mut shared, mut phone) = SharedRooms::open(Homes::NodesOfClients);
     shared.move_to_adopter(&mut phone);
-    cut_in_half(&shared.hosts, shared.places);
-    sleep(LONG_SPLIT_TIME);
+    split_in_half(&shared.hosts, &shared.nodes, shared.places);
+    shared.wait_until_romeo_has_left();
+    let adopters = shared.places[..2].iter().map(|at| &shared.nodes.list[*at]);
+    let has_rooms = || adopters.clone().any(|node| node.metric("jabiru_muc_rooms") > 0.0);
+    wait_for("the phone's side goes on with its copies of the rooms", has_rooms);
     if seed() % 2 == 1 {
         leave_all(&mut phone.raw, &shared.rooms);
     } else {
         phone.raw.send(b"</stream:stream>");
     }
-    sleep(LONG_SPLIT_TIME);
+    wait_for("the phone has left them", || !has_rooms());
     reunite(&shared.hosts, &shared.nodes);
     expect_no_romeo(&mut shared);
 }
@@ -359,13 +359,15 @@ fn rooms_take_back_no_awaited_successor_whose_client_is_gone() {
 #[test]
 fn rooms_keep_no_original_session_whose_client_has_left_them_elsewhere() {
     simulated!(0..8);
+    /// If the nodes are lost as soon as Juliet has the exits, fewer timings take the original back at all.
+    const TIME_BEFORE_LOSS: Duration = Duration::from_millis(600);
     let (mut shared, mut phone) = SharedRooms::open(Homes::Adopters);
     let [adopter, backup, own, other] = shared.places;
     shared.nodes.list[own].signal("-STOP");
     shared.nodes.wait_until_those_agree(&[adopter, backup, other]);
     assert!(phone.resume(&shared.nodes, other).starts_with("<resumed"));
     leave_all(&mut phone.raw, &shared.rooms);
-    sleep(4 * GAP);
+    sleep(TIME_BEFORE_LOSS);
     let nodes = &mut shared.nodes;
     nodes.list[adopter].lose_power();
     nodes.list[backup].lose_power();

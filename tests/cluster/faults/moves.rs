@@ -523,8 +523,9 @@ fn cut_after_resumption(homes: Homes, delay: Duration) -> (SharedRooms, Resumabl
 }
 
 fn check_split_after_resumption(delay: Duration) {
-    let (shared, mut phone) = cut_after_resumption(Homes::NodesOfClients, delay);
-    thread::sleep(LONG_SPLIT_TIME);
+    let (mut shared, mut phone) = cut_after_resumption(Homes::NodesOfClients, delay);
+    shared.nodes.wait_until_those_agree(&shared.places[..2]);
+    shared.wait_until_romeo_has_left();
     reunite(&shared.hosts, &shared.nodes);
     expect_occupant(&mut phone.raw, &shared.rooms);
 }
@@ -568,8 +569,7 @@ fn client_stays_in_rooms_that_list_its_lost_adoption() {
 fn client_stays_in_its_rooms_if_its_original_session_expires_during_a_split() {
     simulated!(0..2);
     let (mut shared, mut phone) = SharedRooms::open(Homes::NodesOfClients);
-    cut_in_half(&shared.hosts, shared.places);
-    thread::sleep(LONG_SPLIT_TIME);
+    split_in_half(&shared.hosts, &shared.nodes, shared.places);
     shared.move_to_adopter(&mut phone);
     shared.wait_for_expiry(|| {
         let id = format!("id='alive{}'", phone.handled);
@@ -578,7 +578,6 @@ fn client_stays_in_its_rooms_if_its_original_session_expires_during_a_split() {
         phone.read_until(&id);
         phone.acknowledge();
     });
-    thread::sleep(LONG_SPLIT_TIME);
     reunite(&shared.hosts, &shared.nodes);
     expect_occupant(&mut phone.raw, &shared.rooms);
 }

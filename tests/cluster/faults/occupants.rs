@@ -11,7 +11,7 @@ use super::rooms::room_with_home_nodes;
 use super::run_alone;
 use super::scenario::serving_node_count;
 use crate::support::raw::Raw;
-use crate::support::{Node, Nodes, wait_for};
+use crate::support::{Node, Nodes, wait_for, wait_within};
 
 const MUC: &str = "http://jabber.org/protocol/muc";
 const RESUMABLE: &str = "<enable xmlns='urn:xmpp:sm:3' resume='true'/>";
@@ -746,7 +746,9 @@ fn note_of_an_occupant_undoes_no_kick() {
         ann.ask(&room, "set", &format!("<query xmlns='{MUC}#admin'>{kick}</query>"));
         ann.wait_for("code='307'");
         // no answer waits for the file
-        tokio::time::sleep(Duration::from_secs(2)).await;
+        wait_within(Duration::from_secs(2), "the kick is noted", || {
+            !site.nodes.list[..2].iter().any(|node| has_noted(node, "bob@localhost"))
+        });
         restart_both_and_heal(&mut site, [0, 1]);
         assert!(!is_heard(&mut bob, &room), "{}", bob.received);
     });
