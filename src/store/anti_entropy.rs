@@ -9,6 +9,8 @@
 //! wait for the disk, so that a slow disk writes many pages with one sync. About 32 MiB of fetched
 //! rows may wait at a time.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use jabiru_cluster::node::NodeId;
 
@@ -82,14 +84,25 @@ impl DurableCore {
         out: &mut Vec<DurableAction>,
     ) {
         let body = encode(&GroupChecksumsRequest { wall: at.wall });
+        let timeout = self.checksums_timeout(node);
         self.send_request(
             PendingRowRequest::Compare(serial),
             node,
             topic::GROUP_CHECKSUMS,
             body,
-            QUICK_ANSWER_TIME_MAX,
+            timeout,
             out,
         );
+    }
+
+    /// The timeout of a request for checksums. A slow member gets as much time as for a lookup: logins
+    /// ask it until a comparison has succeeded.
+    fn checksums_timeout(&self, node: NodeId) -> Duration {
+        if self.comparisons.unanswered_nodes.contains(&node) {
+            PAGE_TIME_MAX
+        } else {
+            QUICK_ANSWER_TIME_MAX
+        }
     }
 
     /// Builds the answer to a request for this node's checksums. `from` is the requesting node,
@@ -138,6 +151,9 @@ impl DurableCore {
         out: &mut Vec<DurableAction>,
     ) {
         let Some(mut comparison) = self.comparisons.take_running(serial) else { return };
+        if answer.is_none() {
+            self.comparisons.unanswered_nodes.insert(comparison.node);
+        }
         let step = std::mem::replace(&mut comparison.step, ComparisonStep::Rows(None));
         let action = match (step, answer) {
             (_, None) | (ComparisonStep::Rows(None), _) => None,
@@ -362,6 +378,7 @@ impl DurableCore {
         match action {
             Some(ComparisonAction::RequestBucketChecksums(groups)) => {
                 let node = comparison.node;
+                let timeout = self.checksums_timeout(node);
                 comparison.step = ComparisonStep::BucketChecksums;
                 self.comparisons.running = Some(comparison);
                 self.send_request(
@@ -369,7 +386,7 @@ impl DurableCore {
                     node,
                     topic::BUCKET_CHECKSUMS,
                     encode(&BucketChecksumsRequest { groups }),
-                    QUICK_ANSWER_TIME_MAX,
+                    timeout,
                     out,
                 );
             }
@@ -485,6 +502,7 @@ impl DurableCore {
         self.comparisons.schedule.finish(at.steady, interval.min(pause_max));
         let from = comparison.node;
         self.comparisons.unwritten_counts.remove(&from);
+        self.comparisons.unanswered_nodes.remove(&from);
         if comparison.stale_node == StaleNode::Local {
             out.push(DurableAction::Log(DurableLogMessage::Discarded {
                 from,

@@ -5,7 +5,7 @@
 //! Rows are divided into **buckets** by a hash of their keys. The nodes compare the checksums of
 //! their buckets, and this node fetches the rows of the differing buckets in pages.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
@@ -41,6 +41,8 @@ pub(super) struct Comparisons {
     pub(super) copy: TableCopy,
     /// For each node, the number of comparisons in a row whose rows the disk has not taken.
     pub(super) unwritten_counts: BTreeMap<NodeId, u32>,
+    /// The members that have left a request unanswered since the last complete comparison with them.
+    pub(super) unanswered_nodes: BTreeSet<NodeId>,
 }
 
 /// A running comparison of this node's rows with those of one other node.
@@ -125,6 +127,7 @@ impl Comparisons {
     ) {
         let arrived = self.schedule.update_members(members, now);
         self.unwritten_counts.retain(|node, _| members.contains(*node) && !arrived.contains(node));
+        self.unanswered_nodes.retain(|node| members.contains(*node) && !arrived.contains(node));
         if std::mem::take(&mut self.has_refused) {
             // other members may change cluster time, and the refused rows may then be accepted
             self.schedule.compare_all(now);

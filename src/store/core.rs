@@ -39,7 +39,7 @@ use crate::sync_history::SyncHistory;
 /// to store the change (`SECOND_DISK_TIME_MAX`).
 const HOME_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// Timeout of a request for checksums, which the other node answers from memory.
+/// Timeout of a first request for checksums, which the other node answers from memory.
 ///
 /// The timeout is short because a lost request delays all other comparisons: only one runs at a
 /// time. This is an unmeasured default, much longer than a round trip.

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use jabiru_host::fs;
-use jabiru_simulator::{network, seed, simulated};
+use jabiru_simulator::{disk, network, seed, simulated};
 
 use crate::faults::interrupted_work;
 use crate::support::deadline::wait_for_output;
@@ -493,4 +493,55 @@ fn late_node_refuses_a_sender_that_a_lost_node_has_blocked() {
     );
     let refusal = juliet.read_until("</message>");
     assert!(refusal.contains("<service-unavailable"), "{refusal}");
+}
+
+/// How long a login of Romeo takes.
+fn login_time(node: &support::Node, password: &str) -> Duration {
+    let begin = Instant::now();
+    assert!(Raw::direct(node).can_log_in("romeo", password));
+    begin.elapsed()
+}
+
+/// Less than any wait for a sick member.
+const QUICK_LOGIN: Duration = Duration::from_millis(500);
+
+/// The member's disk misses a change, so its rows differ.
+#[test]
+fn member_with_a_bad_disk_delays_no_login_after_a_loss() {
+    simulated!(0..3);
+    let (_hosts, mut nodes, [healthy, lost, sick]) = interrupted_work::start(ROMEO, "");
+    let data = nodes.list[sick].folder.join("data");
+    match seed() % 3 {
+        0 => disk::hang(&data, true),
+        1 => disk::hang_syncs(&data, true),
+        _ => disk::fail_writes(&data, true),
+    }
+    nodes.list[healthy].jabiru(&["user", "password", ROMEO], "second");
+    nodes.list[lost].kill();
+    // before and after the member reports its disk
+    for _ in 0..20 {
+        let time = login_time(&nodes.list[healthy], "second");
+        assert!(time < QUICK_LOGIN, "{time:?}");
+        std::thread::sleep(QUICK_LOGIN);
+    }
+}
+
+/// The round trip to the member is 1.2 or 2.8 s. With more than 3 s, it would be lost too.
+#[test]
+fn slow_member_delays_logins_only_for_a_while_after_a_loss() {
+    simulated!(0..2);
+    let (hosts, mut nodes, [healthy, lost, slow]) = interrupted_work::start(ROMEO, "");
+    // in steps, because a sudden delay is a silence
+    for millis in (0..=[600, 1_400][seed() as usize % 2]).step_by(50) {
+        for (from, to) in [(slow, healthy), (healthy, slow), (slow, lost), (lost, slow)] {
+            let delay = Duration::from_millis(millis);
+            network::set_delay(hosts.host(from).into(), hosts.host(to).into(), delay);
+        }
+        std::thread::sleep(Duration::from_millis(500));
+    }
+    nodes.list[lost].kill();
+    let node = &nodes.list[healthy];
+    wait_for("the loss is noticed", || node.log().contains("node gone"));
+    wait_for("logins are quick again", || login_time(node, "r0m30") < QUICK_LOGIN);
+    assert_eq!(node.log().matches("node gone").count(), 1, "{}", node.log());
 }
