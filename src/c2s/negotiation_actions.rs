@@ -33,7 +33,14 @@ use crate::stream::stream_management::EnableRequest;
 
 impl PendingClient<'_> {
     async fn load_account(&mut self, account: &BareJid) -> Result<(), SaslFailure> {
-        self.listener.accounts.load_credentials(account).await.map_err(|error| {
+        let had_silent_nodes = self.listener.router.adoption.absences.has_silent_nodes();
+        let before = self.listener.cluster.members();
+        let loaded = self.listener.accounts.load_credentials(account).await;
+        // the absence of a node is noted later than its loss
+        let after = self.listener.cluster.members();
+        self.has_waited_through_silence =
+            !had_silent_nodes && before.others().any(|member| after.is_silent(member.node.id));
+        loaded.map_err(|error| {
             info!(%error, "cannot read an account");
             SaslFailure::TemporaryAuthFailure
         })
@@ -260,9 +267,11 @@ impl PendingClient<'_> {
         self.has_tried_to_resume = true;
         self.check_login_state(&account).map_err(|_| jabiru_net::ack::failed("item-not-found"))?;
         let connection = (self.address, &self.outbox);
+        let precedes_silence = self.has_waited_through_silence
+            || !self.listener.router.adoption.absences.has_silent_nodes();
         let resumed = self
             .listener
-            .resume(account, previous, self.precedes_silence, connection, socket, &self.taking)
+            .resume(account, previous, precedes_silence, connection, socket, &self.taking)
             .await?;
         let Some(resumed) = resumed else { return Ok(None) };
         let ResumedSession { session, stream_management, h, answer } = resumed;

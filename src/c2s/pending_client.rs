@@ -94,8 +94,8 @@ pub struct PendingClient<'a> {
     pub(super) has_temporary_password: bool,
     /// Whether the client has asked to resume a stream.
     pub(super) has_tried_to_resume: bool,
-    /// Whether no node was silent when the client connected.
-    pub(super) precedes_silence: bool,
+    /// Whether no node was silent until one fell silent while the client waited for its login.
+    pub(super) has_waited_through_silence: bool,
     /// Whether the client has received a registration form.
     has_form: Arc<AtomicBool>,
     /// Whether this node drains, and serves the client only if it resumes a stream.
@@ -139,8 +139,6 @@ impl<'a> PendingClient<'a> {
     pub fn new(listener: &'a C2sListener, address: SocketAddr, transport: C2sTransport) -> Self {
         let mut seed = [0; 32];
         rand::rngs::OsRng.try_fill_bytes(&mut seed).expect("the kernel gives random bytes");
-        let absent = listener.router.adoption.absences.nodes();
-        let members = listener.cluster.members();
         Self {
             listener,
             address,
@@ -159,7 +157,7 @@ impl<'a> PendingClient<'a> {
             temporary_passwords: Vec::new(),
             has_temporary_password: false,
             has_tried_to_resume: false,
-            precedes_silence: !absent.iter().any(|node| members.is_silent(*node)),
+            has_waited_through_silence: false,
             has_form: Arc::default(),
             must_resume: false,
             taking: Arc::default(),

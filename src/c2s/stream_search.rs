@@ -76,8 +76,8 @@ pub(super) struct StreamSearch {
     pub(super) h: Option<u32>,
     /// If set, the stream is not found once it has a higher epoch.
     pub(super) epoch: Option<Epoch>,
-    /// Whether the client has connected to this node while no other one was silent. Its login may have
-    /// waited for one that is now, but it cannot have been there meanwhile.
+    /// Whether no node was silent when the client asked, or only one for which its login has waited. An
+    /// open connection alone proves nothing: its client may have resumed at a silent node on another one.
     #[serde(skip)]
     pub(super) precedes_silence: bool,
 }
@@ -363,7 +363,7 @@ impl C2sListener {
         }
         // a wrong count must not cost a connected client its connection
         let (acknowledged, queued) = mirror.copy(|copy| (copy.acknowledged, copy.ready.len()));
-        // an adoption does not ask its backup node, so it goes by the time of the connection
+        // an adoption does not ask its backup node, so it goes by the time of the request
         let is_before_fork =
             search.precedes_silence && facts.adoption().is_some_and(|from| !from.is_silent);
         let fork = facts.fork.filter(|_| !is_before_fork);

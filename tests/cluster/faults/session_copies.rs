@@ -1139,6 +1139,49 @@ fn sleeping_client_that_has_been_on_both_sides_gets_no_message_twice() {
     }
 }
 
+/// The phone has a spare connection to the node that has adopted its session; with odd seeds, it has logged in
+/// there. It resumes on the other side of a split, then tries the spare connection, and then goes back.
+#[test]
+fn client_misses_no_message_if_it_has_kept_a_spare_connection_to_an_adopting_node() {
+    simulated!(0..2);
+    let (hosts, mut nodes, [own, backup, third]) = start_in_backup_order();
+    let mut phone = device(&nodes, own, "phone");
+    let mut juliet = juliet(&nodes, third);
+    nodes.list[own].kill();
+    wait_for("it is adopted", || nodes.list[backup].log().contains("adopted sessions"));
+    // the adopted session gets its copy
+    sleep(4 * GAP);
+    let mut spare = Raw::direct(&nodes.list[backup]);
+    let has_logged_in = seed() % 2 == 1;
+    if has_logged_in {
+        spare.authenticate("romeo", "r0m30");
+    }
+    cut_off(&hosts, backup, &[third]);
+    nodes.wait_until_those_agree(&[backup]);
+    wait_for("it is adopted again", || nodes.list[third].log().contains("adopted sessions"));
+    resume(&mut phone, &nodes, third);
+    send_numbered(&mut juliet, ROMEO, 1);
+    phone.read_until("word 1.");
+    phone.acknowledge();
+    // written, but lost with the connection
+    (2..=5).for_each(|number| send_numbered(&mut juliet, ROMEO, number));
+    phone.raw.read_until("word 5.");
+
+    if !has_logged_in {
+        spare.authenticate("romeo", "r0m30");
+    }
+    let ResumableClient { handled, id, .. } = &phone;
+    spare.send(format!("<resume xmlns='{SM}' h='{handled}' previd='{id}'/>").as_bytes());
+    let received = spare.read_more_until_any(String::new(), &["<failed", "</iq>"]);
+    phone.handled += stanzas(&received);
+
+    resume(&mut phone, &nodes, third);
+    send_numbered(&mut juliet, ROMEO, 6);
+    phone.read_until("word 6.");
+    let received = received + &phone.received;
+    assert_eq!(message_numbers(&received), [2, 3, 4, 5, 6], "{received}");
+}
+
 /// Cuts off the phone's backup node, and lets `act` move the phone to the third node. It returns the last
 /// count that the phone has read. Then the phone goes to the former backup node.
 fn check_change_of_sides(act: fn(&Nodes, usize, &mut ResumableClient) -> String) {
