@@ -173,6 +173,15 @@ impl RoomHandler<'_> {
                 Some(format!("{dedup_id:016x}"))
             }
         };
+        // without a stanza id, a session recognises a repetition by the `id` (`history::repetition_id`)
+        let needs_id = stanza_id.is_none() && effect != MessageEffect::None;
+        let build = |state: &RoomState, id: Option<&str>| -> Result<Stanza, StanzaError> {
+            let mut message = build(state, id)?;
+            if needs_id && message.id.is_none() {
+                message.id = Some(format!("said-{dedup_id:016x}").into());
+            }
+            Ok(message)
+        };
         let message = build(self.state, stanza_id.as_deref())?;
         match effect {
             MessageEffect::History => self.add_to_history(&message, time),

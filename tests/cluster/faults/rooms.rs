@@ -581,3 +581,27 @@ fn overtaken_message_of_a_room_without_an_archive_has_a_stamp() {
         latest = latest.max(number);
     }
 }
+
+/// The second of two equal texts is no repetition. With the odd seeds, two copies of the room are merged.
+#[test]
+fn occupant_gets_each_unstored_message_without_an_id_once() {
+    simulated!(0..4);
+    let mut hall = Hall::open_with_backup_at(if seed().is_multiple_of(2) { 2 } else { 0 }, true);
+    let unstored = |content: &str| {
+        let hint = "<no-store xmlns='urn:xmpp:hints'/>";
+        format!("<message to='{}' type='groupchat'>{content}{hint}</message>", hall.room)
+    };
+    let subject = "<subject>tea</subject>";
+    let text = "<body>yes</body>";
+    let before = unstored(text) + &unstored(subject);
+    let during = unstored(text);
+    hall.juliet.send(before.as_bytes());
+    hall.phone.read_until(subject);
+    hall.split();
+    hall.juliet.read_until("type='unavailable'");
+    hall.juliet.send(during.as_bytes());
+    hall.juliet.read_until(text);
+    hall.heal();
+    let counts = [text, subject].map(|content| hall.phone.received.matches(content).count());
+    assert_eq!(counts, [2, 1], "{}", hall.phone.received);
+}
