@@ -28,6 +28,7 @@ mod operator_requests;
 mod own_rows;
 mod passing;
 mod planned_writes;
+mod private_marks;
 mod private_messages;
 mod recount;
 mod registered_nicks;

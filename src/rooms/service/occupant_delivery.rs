@@ -41,9 +41,10 @@ use memchr::memmem::Finder;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
+use crate::creation::Creation;
 use crate::history::repetition_id;
 use crate::messages::is_text;
-use crate::service::MucService;
+use crate::service::{MucService, private_marks};
 use crate::stanzas::without_recipient;
 use crate::state::RoomState;
 use crate::step::{RoomRecipients, RoomStep, SaidMessage};
@@ -73,6 +74,8 @@ static OWN_PRESENCE: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new("c
 pub struct RoomEffect {
     room: BareJid,
     reader: RoomReader,
+    /// See [`OccupantStanza::private_room`].
+    private_room: Option<Creation>,
     dedup_id: DedupId,
     pub(super) stanzas: StepStanzas,
     archived_message: Option<ArchivedRoomMessage>,
@@ -106,6 +109,7 @@ impl RoomEffect {
         Self {
             room: state.jid.clone(),
             reader: state.archive_reader(),
+            private_room: state.stored.settings.is_private().then_some(state.home.creation),
             dedup_id: step.dedup_id,
             stanzas,
             is_token_kept: !step.is_replicated() || archived_message.is_some(),
@@ -132,6 +136,10 @@ pub(super) struct OccupantStanza {
     /// and gets the stanza only if it has entered. The indexes of these follow the list of an envelope's stanzas.
     #[serde(skip)]
     pub(super) is_for_unlisted: bool,
+    /// The creation of the room, if it is private (`private_marks`). It is the same for all stanzas of an
+    /// envelope, and follows those indexes.
+    #[serde(skip)]
+    pub(super) private_room: Option<Creation>,
 }
 
 /// The delivery token of an envelope with stanzas from a room.
@@ -162,6 +170,8 @@ struct OccupantDeliveries {
     bytes: usize,
     /// See [`RoomStep::is_one_sided`].
     is_one_sided: bool,
+    /// See [`OccupantStanza::private_room`].
+    private_room: Option<Creation>,
 }
 
 /// The stanzas that one event sends to one node, split into envelopes.
@@ -189,7 +199,9 @@ impl OccupantStanza {
     pub(super) fn encode_all(stanzas: &[Self]) -> Vec<u8> {
         let marked = stanzas.iter().enumerate().filter(|(_, one)| one.is_for_unlisted);
         let marked: Vec<usize> = marked.map(|(index, _)| index).collect();
-        let encoded = if marked.is_empty() {
+        let encoded = if let Some(creation) = stanzas.first().and_then(|one| one.private_room) {
+            postcard::to_stdvec(&(stanzas, marked, creation.0))
+        } else if marked.is_empty() {
             postcard::to_stdvec(stanzas)
         } else {
             postcard::to_stdvec(&(stanzas, marked))
@@ -200,8 +212,16 @@ impl OccupantStanza {
     /// Fails for unreadable marks too: without its mark, a stanza may reach a session that has not entered.
     pub(super) fn decode_all(body: &[u8]) -> postcard::Result<Vec<Self>> {
         let (mut stanzas, rest) = postcard::take_from_bytes::<Vec<Self>>(body)?;
-        let marked: Vec<usize> =
-            if rest.is_empty() { Vec::new() } else { postcard::from_bytes(rest)? };
+        if rest.is_empty() {
+            return Ok(stanzas);
+        }
+        let (marked, rest) = postcard::take_from_bytes::<Vec<usize>>(rest)?;
+        if !rest.is_empty() {
+            let creation = Creation(postcard::from_bytes(rest)?);
+            for one in &mut stanzas {
+                one.private_room = Some(creation);
+            }
+        }
         for index in marked {
             let one = stanzas.get_mut(index).ok_or(postcard::Error::DeserializeBadEncoding)?;
             one.is_for_unlisted = true;
@@ -273,8 +293,11 @@ impl MucService {
                 listener.follow(room.as_str(), Transit::delaying(&delivery_token));
             }
         }
-        let mut deliveries =
-            OccupantDeliveries { is_one_sided: effect.is_one_sided, ..Default::default() };
+        let mut deliveries = OccupantDeliveries {
+            is_one_sided: effect.is_one_sided,
+            private_room: effect.private_room,
+            ..Default::default()
+        };
         for (recipients, stanza) in &stanzas.stanzas {
             self.collect_deliveries(&stanzas, recipients, stanza, &mut deliveries);
             if deliveries.bytes > COLLECTED_BYTES_MAX {
@@ -432,6 +455,7 @@ impl MucService {
                     recipients: recipients.to_vec(),
                     stanza: stanza.clone(),
                     is_for_unlisted,
+                    private_room: deliveries.private_room,
                 };
                 deliveries.bytes += occupant_stanza.bytes();
                 envelopes.push(occupant_stanza);
@@ -472,7 +496,12 @@ impl MucService {
             }
             for (node, recipients) in nodes {
                 let stanza = one.stanza.clone();
-                let stanza = OccupantStanza { recipients, stanza, is_for_unlisted: false };
+                let stanza = OccupantStanza {
+                    recipients,
+                    stanza,
+                    is_for_unlisted: false,
+                    private_room: one.private_room,
+                };
                 envelopes.entry(node).or_default().push(stanza);
             }
         }
@@ -586,7 +615,7 @@ impl MucService {
         let first_change = self.modules.sessions.may_have_to_catch_up().then(|| {
             stanzas.iter().rposition(|one| OWN_PRESENCE.find(&one.stanza).is_some()).unwrap_or(0)
         });
-        for (index, OccupantStanza { recipients, stanza, is_for_unlisted }) in
+        for (index, OccupantStanza { recipients, stanza, is_for_unlisted, private_room }) in
             stanzas.iter().enumerate()
         {
             let Some(mut stanza) = parse_own(stanza) else {
@@ -597,6 +626,11 @@ impl MucService {
             let repeated_as = repetition_id(&stanza);
             let is_own = matches!(stanza.kind, Kind::Presence(_))
                 && OWN_PRESENCE.find(&stanza.payload).is_some();
+            let is_for_occupants = matches!(
+                stanza.kind,
+                Kind::Message(MessageType::Groupchat) | Kind::Presence(PresenceType::Available)
+            );
+            let private_room = private_room.filter(|_| is_for_occupants);
             // the room's node may lose its own notes
             if let (Kind::Presence(kind), Some(from)) = (stanza.kind, &stanza.from)
                 && (kind == PresenceType::Unavailable
@@ -630,6 +664,12 @@ impl MucService {
                     && session.sent_presence().entering.contains(from)
                 {
                     self.router.catch_up.note_welcome(session, from.bare_str());
+                }
+                if is_own && let Some(from) = &stanza.from {
+                    private_marks::forget(session, from.bare_str());
+                }
+                if let (Some(creation), Some(from)) = (private_room, &stanza.from) {
+                    private_marks::note(session, from.bare_str(), creation);
                 }
                 // an adoption announces itself only to the rooms that its copy knows
                 if update_joined_rooms(session, &stanza, is_own)

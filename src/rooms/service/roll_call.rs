@@ -21,9 +21,10 @@ use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{Kind, PresenceType};
 use serde::{Deserialize, Serialize};
 
+use crate::creation::Creation;
 use crate::exit::SESSION_ENDED_ID;
 use crate::handler::RoomInput;
-use crate::service::MucService;
+use crate::service::{MucService, private_marks};
 use crate::stanzas;
 use crate::state::RoomState;
 use crate::step::{RoomOutput, RoomRecipients};
@@ -51,6 +52,9 @@ pub(super) struct Attendees {
     /// such a node again before the answering one has.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "appended")]
     pub(super) adopted: Option<BTreeMap<SessionNumber, NodeId>>,
+    /// The sessions that are in a private room, with its creation. Needs `adopted` before it.
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "appended")]
+    pub(super) private_rooms: Option<BTreeMap<SessionNumber, u32>>,
 }
 
 /// The interval of the rounds. The rooms of a node share their barriers. Unmeasured default.
@@ -84,6 +88,8 @@ impl ListedSession {
 #[derive(Debug, Default)]
 pub(super) struct Attendance {
     present: BTreeMap<Jid, Attendee>,
+    /// See [`Attendees::private_rooms`].
+    private_rooms: BTreeMap<Jid, Creation>,
     /// Empty unless all nodes that may have the sessions have answered.
     nodes: Vec<NodeId>,
 }
@@ -92,10 +98,14 @@ impl Attendance {
     /// Adds one node's answer, without the adopted sessions whose originals' nodes have `answered` too.
     fn add(&mut self, answer: Attendees, answered: &[NodeId]) {
         let adopted = answer.adopted.unwrap_or_default();
+        let private_rooms = answer.private_rooms.unwrap_or_default();
         for (listed, is_confirmed) in answer.present {
             let origin = adopted.get(&listed.session_ref.number);
             let is_overruled = origin.is_some_and(|node| answered.contains(node));
             if !is_overruled && self.entered(&listed.jid).is_none() {
+                if let Some(creation) = private_rooms.get(&listed.session_ref.number) {
+                    self.private_rooms.insert(listed.jid.clone(), Creation(*creation));
+                }
                 self.present.insert(listed.jid.clone(), (listed, is_confirmed));
             }
         }
@@ -104,6 +114,11 @@ impl Attendance {
     /// The session with this address, if a copy of the room has let it enter.
     pub(super) fn entered(&self, jid: &Jid) -> Option<&ListedSession> {
         self.present.get(jid).filter(|(_, is_confirmed)| *is_confirmed).map(|(listed, _)| listed)
+    }
+
+    /// Whether the session with this address is in a private room that is not the one of `creation`.
+    pub(super) fn is_in_private_namesake(&self, jid: &Jid, creation: Creation) -> bool {
+        self.private_rooms.get(jid).is_some_and(|other| !other.is_same_as(creation))
     }
 
     /// Whether it is certain that a session of `node` which is not present has left.
@@ -187,6 +202,10 @@ impl MucService {
                 }
                 answer.adopted.get_or_insert_default().insert(session.number, from.node);
             }
+            if let Some(creation) = private_marks::latest(session, room.as_str()) {
+                answer.adopted.get_or_insert_default();
+                answer.private_rooms.get_or_insert_default().insert(session.number, creation.0);
+            }
             let session_ref = SessionRef { owner: members.me(), number: session.number };
             let sent = session.sent_presence();
             for address in sent.directed_to.iter().filter(|to| to.bare_str() == room.as_str()) {
@@ -210,7 +229,7 @@ impl MucService {
         };
         let mut listed: Vec<ListedSession> = disputed.iter().filter_map(listed).collect();
         let jids = listed.iter().map(|one| one.jid.clone()).collect();
-        let Attendance { present, nodes } = self.take_attendance(&theirs.jid, jids).await;
+        let Attendance { present, nodes, .. } = self.take_attendance(&theirs.jid, jids).await;
         listed.retain(|one| {
             let mut sessions = self.sessions_with(&one.jid).into_iter().chain([one.session_ref]);
             !present.contains_key(&one.jid) && sessions.all(|it| nodes.contains(&it.owner))
@@ -375,7 +394,8 @@ mod tests {
             let listed = ListedSession { jid: jid.clone(), address: address.clone(), session_ref };
             let adopted = Some(BTreeMap::from([(7, origin)]));
             let mut attendance = Attendance::default();
-            attendance.add(Attendees { present: vec![(listed, true)], adopted }, answered);
+            let present = vec![(listed, true)];
+            attendance.add(Attendees { present, adopted, private_rooms: None }, answered);
             attendance.entered(&jid).is_some()
         };
         assert!(is_present(&[owner]));

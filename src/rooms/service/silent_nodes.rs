@@ -30,6 +30,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::affiliation::Role;
+use crate::creation::Creation;
 use crate::exit::{SESSION_ENDED_ID, remove_lost_sessions};
 use crate::handler::RoomInput;
 use crate::history::{has_stanza_id, note_reunion};
@@ -334,7 +335,11 @@ impl MucService {
             let settings = &home.state.stored.settings;
             let is_same_room =
                 home.local.is_restored && home.local.noted_by.contains(&listed.session_ref.owner);
-            (settings.is_persistent || is_same_room) && settings.password.is_empty()
+            let is_elsewhere = !settings.is_private()
+                && attendance.is_in_private_namesake(from, home.state.home.creation);
+            (settings.is_persistent || is_same_room)
+                && settings.password.is_empty()
+                && !is_elsewhere
         });
         if can_check != Some(true) {
             return true;
@@ -604,6 +609,10 @@ impl MucService {
                 }
                 return false;
             };
+            if !lost.was_private && attendance.is_in_private_namesake(jid, Creation(lost.creation))
+            {
+                return false;
+            }
             for session in &mut lost.occupant.sessions {
                 session.session_ref = Some(listed.session_ref);
             }

@@ -193,9 +193,17 @@ fn wire_format_of_room_messages_is_stable() {
     }
     let handed_over = Some(HandedOver { snapshot, copy_of: Some(NODE) });
     wire_format.check_encoding("given", &postcard::to_stdvec(&handed_over).expect("plain"));
-    for (name, is_for_unlisted) in [("pieces", false), ("pieces for unlisted sessions", true)] {
-        let stanzas =
-            vec![OccupantStanza { recipients: vec![300, 7], stanza: MESSAGE, is_for_unlisted }];
+    for (name, is_for_unlisted, private_room) in [
+        ("pieces", false, None),
+        ("pieces for unlisted sessions", true, None),
+        ("pieces of a private room", false, Some(Creation(9))),
+    ] {
+        let stanzas = vec![OccupantStanza {
+            recipients: vec![300, 7],
+            stanza: MESSAGE,
+            is_for_unlisted,
+            private_room,
+        }];
         wire_format.check_codec(
             name,
             &stanzas,
@@ -217,7 +225,12 @@ fn wire_format_of_room_messages_is_stable() {
 
 #[test]
 fn envelope_with_unreadable_marks_is_refused() {
-    let one = OccupantStanza { recipients: vec![7], stanza: MESSAGE, is_for_unlisted: false };
+    let one = OccupantStanza {
+        recipients: vec![7],
+        stanza: MESSAGE,
+        is_for_unlisted: false,
+        private_room: None,
+    };
     let body = OccupantStanza::encode_all(&[one]);
     let is_read = |marks: &[u8]| OccupantStanza::decode_all(&[&body[..], marks].concat()).is_ok();
     assert!(is_read(&[]) && is_read(&[1, 0]));
@@ -448,10 +461,12 @@ fn formats_of_groups_are_stable() {
     wire_format.check_encoding("lists", &CORRECT_LISTS.sample(&lists, &Some(Vec::new())));
     let present: Vec<_> = listed.into_iter().map(|one| (one, true)).collect();
     let asked = (lists.room, lists.viewers);
-    let mut attendees = Attendees { present, adopted: None };
+    let mut attendees = Attendees { present, adopted: None, private_rooms: None };
     wire_format.check_encoding("attendance", &ATTENDANCE.sample(&asked, &attendees));
     attendees.adopted = Some(BTreeMap::from([(7, NODE)]));
     wire_format.check_encoding("adopted attendees", &ATTENDANCE.sample(&asked, &attendees));
+    attendees.private_rooms = Some(BTreeMap::from([(7, 9)]));
+    wire_format.check_encoding("private attendees", &ATTENDANCE.sample(&asked, &attendees));
     let present = attendees.present;
     let name = BareJid::parse("r@d").expect("an address");
     let adopted = AwaitedChange::Adopted(present[0].0.jid.clone(), session_ref, 9);

@@ -11,6 +11,7 @@ use jabiru_simulator::{seed, simulated};
 use tokio::time::timeout;
 
 use super::interrupted_work::{GAP, cut_off, device, send_words, start_nodes};
+use super::net::TestNetwork;
 use super::rooms::room_with_home_nodes;
 use super::scenario::{Scenario, run_admin_command};
 use super::session_copies::start_four;
@@ -377,4 +378,73 @@ fn rooms_keep_no_original_session_whose_client_has_left_them_elsewhere() {
     nodes.list[own].signal("-CONT");
     nodes.wait_until_those_agree(&[own, other]);
     expect_no_romeo(&mut shared);
+}
+
+/// The nodes of the private room, 2 and 3, are lost. That of its occupant, 4, meets the `others`.
+fn lose_private_room(hosts: &TestNetwork, nodes: &mut Nodes, others: &[usize]) {
+    nodes.list[2].lose_power();
+    nodes.list[3].lose_power();
+    nodes.wait_until_those_agree(&[4]);
+    heal_between(hosts, 4, others);
+    nodes.wait_until_those_agree(&[others, &[4]].concat());
+}
+
+/// The phone's node has noted the open room, and then changed to a side that has no such note.
+#[test]
+fn guest_of_a_restored_room_does_not_hear_a_private_namesake_of_a_third_side() {
+    simulated!(0..2);
+    let (hosts, mut nodes) = start_nodes(6);
+    let room = room_with_home_nodes([0, 1, 2, 3], &nodes, "hall");
+    let (mut desk, mut juliet) = meet_in_open_room(&nodes, &room, [0, 5]);
+    cut_off(&hosts, 5, &[0, 1, 2, 3, 4]);
+    cut_off(&hosts, 2, &[0, 1, 4]);
+    cut_off(&hosts, 3, &[0, 1, 4]);
+    desk.read_until("code='333'");
+    nodes.wait_until_those_agree(&[0, 1, 4]);
+    nodes.wait_until_those_agree(&[2, 3]);
+    cut_off(&hosts, 4, &[0, 1]);
+    nodes.wait_until_those_agree(&[4]);
+    heal_between(&hosts, 4, &[2, 3]);
+    nodes.wait_until_those_agree(&[2, 3, 4]);
+    let mut phone = romeo(&nodes, 4, "phone");
+    create_room(&mut phone, (&room, "Phone"), false, "verona");
+
+    lose_private_room(&hosts, &mut nodes, &[5]);
+    expect_secret_kept(&mut phone, &mut juliet, &room);
+}
+
+/// The open room has noted the desk, which leaves it on the other side.
+#[test]
+fn guest_does_not_hear_a_lost_occupant_that_has_entered_a_private_namesake() {
+    simulated!(0..2);
+    let (hosts, mut nodes) = start_nodes(5);
+    let room = room_with_home_nodes([0, 1, 2, 3], &nodes, "hall");
+    let (mut desk, mut juliet) = meet_in_open_room(&nodes, &room, [4, 0]);
+    cut_off(&hosts, 0, &[2, 3, 4]);
+    cut_off(&hosts, 1, &[2, 3, 4]);
+    juliet.read_until("code='333'");
+    nodes.wait_until_those_agree(&[2, 3, 4]);
+    desk.send(format!("<presence to='{room}/Desk' type='unavailable'/>").as_bytes());
+    create_room(&mut desk, (&room, "Desk"), false, "verona");
+
+    lose_private_room(&hosts, &mut nodes, &[0, 1]);
+    expect_secret_kept(&mut desk, &mut juliet, &room);
+}
+
+#[test]
+fn guest_of_a_persistent_room_does_not_hear_a_private_namesake_of_the_other_side() {
+    simulated!(0..2);
+    let (hosts, mut nodes) = start_nodes(5);
+    let room = room_with_home_nodes([0, 1, 2, 3], &nodes, "hall");
+    let mut juliet = juliet(&nodes, 0);
+    let mut phone = romeo(&nodes, 4, "phone");
+    cut_off(&hosts, 0, &[2, 3, 4]);
+    cut_off(&hosts, 1, &[2, 3, 4]);
+    nodes.wait_until_those_agree(&[2, 3, 4]);
+    nodes.wait_until_those_agree(&[0, 1]);
+    create_room(&mut juliet, (&room, "Juliet"), true, "");
+    create_room(&mut phone, (&room, "Phone"), false, "verona");
+
+    lose_private_room(&hosts, &mut nodes, &[0, 1]);
+    expect_secret_kept(&mut phone, &mut juliet, &room);
 }
