@@ -31,6 +31,31 @@ impl Period {
     }
 }
 
+/// How much of an archive a node has for a read.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Coverage {
+    /// All, as far as the node can know.
+    #[default]
+    Whole,
+    /// A member has not sent its part.
+    Partial,
+    /// All that the members have. The nodes that keep the archive are absent.
+    Reachable,
+}
+
+impl Coverage {
+    /// Whether this is [`Self::Whole`].
+    pub fn is_whole(&self) -> bool {
+        *self == Self::Whole
+    }
+
+    /// The lesser of the two.
+    #[must_use]
+    pub fn least(self, other: Self) -> Self {
+        if self == Self::Whole || other == Self::Partial { other } else { self }
+    }
+}
+
 /// The first messages of a period, without those that are retracted or imported.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct PeriodPage {
@@ -38,9 +63,9 @@ pub struct PeriodPage {
     pub messages: Vec<PeriodMessage>,
     /// What remains to be read.
     pub rest: Option<Period>,
-    /// Whether a member has not sent its part of the archive.
+    /// How much of the archive the node had.
     #[serde(skip)]
-    pub is_partial: bool,
+    pub coverage: Coverage,
 }
 
 /// A message of a [`PeriodPage`].

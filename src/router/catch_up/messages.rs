@@ -21,7 +21,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{appended, room_history};
 use crate::archive::id::ArchiveId;
-use crate::archive::period::{Period, PeriodMessage, PeriodPage};
+use crate::archive::period::{Coverage, Period, PeriodMessage, PeriodPage};
 use crate::archive::rooms::Sending;
 use crate::extension::{CopySide, Effect, HookVerdict};
 use crate::offline::with_delay;
@@ -49,9 +49,9 @@ pub(super) struct ReadPage {
     pub(super) page: PeriodPage,
     /// The sessions that are in the room, sorted.
     pub(super) occupants: Vec<Jid>,
-    /// Whether a member has not sent its part of the archive. If not, the answer ends before it.
-    #[serde(skip_serializing_if = "std::ops::Not::not", deserialize_with = "appended")]
-    pub(super) is_partial: bool,
+    /// That of the page. If the archive is whole, the answer ends before it.
+    #[serde(skip_serializing_if = "Coverage::is_whole", deserialize_with = "appended")]
+    pub(super) coverage: Coverage,
 }
 
 /// A session that catches up.
@@ -213,7 +213,7 @@ async fn read(router: &Router, owner: &BareJid, mut period: Period) -> Option<Re
         occupants.clear();
     }
     occupants.sort_unstable();
-    Some(ReadPage { is_partial: page.is_partial, page, occupants })
+    Some(ReadPage { coverage: page.coverage, page, occupants })
 }
 
 /// Gives up if the home node changes, because one whose disk hangs loses its role without answering.
@@ -233,27 +233,27 @@ async fn read_at_home(
 }
 
 /// Writes what they lack of the archive of `owner` to `recipients`, ahead of what they hold back. Returns
-/// `false` if it could not be read, or not all of it.
+/// how much of it was read; after a failure, [`Coverage::Partial`].
 pub(super) async fn deliver(
     router: &Router,
     owner: &BareJid,
     period: Period,
     recipients: &[Arc<Recipient>],
-) -> bool {
+) -> Coverage {
     let is_account = router.modules.serves(owner.domain());
     let mut rest = router.archive().is_on().then_some(period);
     let mut is_long = false;
-    let mut is_whole = true;
+    let mut overall = Coverage::Whole;
     while let Some(period) = rest {
         let request = (owner.clone(), period);
         let answer = match read_at_home(router, &request).await {
             Err(older_nodes::NO_SERVICE) if is_account => read(router, owner, period).await,
             // such a room sends its history
-            Err(older_nodes::NO_SERVICE) => return true,
+            Err(older_nodes::NO_SERVICE) => return Coverage::Whole,
             answer => answer.ok().flatten(),
         };
-        let Some(ReadPage { page, occupants, is_partial }) = answer else { return false };
-        is_whole &= !is_partial;
+        let Some(ReadPage { page, occupants, coverage }) = answer else { return Coverage::Partial };
+        overall = overall.least(coverage);
         is_long |= page.rest.is_some();
         for recipient in recipients {
             let session = &recipient.session;
@@ -271,7 +271,7 @@ pub(super) async fn deliver(
             match router.removal.close_if_revoked(session).await {
                 Ok(false) => {}
                 Ok(true) => continue,
-                Err(_) => return false,
+                Err(_) => return Coverage::Partial,
             }
             // what may not fit into the queue goes out at once, if no older message is held back
             let outbox = session.outbox();
@@ -299,7 +299,7 @@ pub(super) async fn deliver(
         }
         rest = page.rest;
     }
-    is_whole
+    overall
 }
 
 fn delayed(missed: &PeriodMessage, by: &str) -> Option<Stanza> {

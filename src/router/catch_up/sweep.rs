@@ -12,7 +12,7 @@ use tokio::time::timeout_at;
 use super::messages::{self, Recipient};
 use super::{rosters, settings};
 use crate::Router;
-use crate::archive::period::Period;
+use crate::archive::period::{Coverage, Period};
 
 /// How long one pass waits for the sessions that are being resumed or merged. The next pass has those
 /// that take longer. This is an unmeasured default.
@@ -30,7 +30,7 @@ pub(super) struct Sweep {
     /// If one of these goes, its stream may go on at a node that has ended its pass.
     due: BTreeSet<SessionNumber>,
     done: BTreeSet<SessionNumber>,
-    /// Those that have got all but their messages, which a disk still owes.
+    /// Those that have got all but their messages, which a disk or absent nodes still owe.
     corrected: BTreeSet<SessionNumber>,
 }
 
@@ -67,7 +67,8 @@ impl Sweep {
         self.due.extend(sessions.iter().map(|session| session.number));
         let deadline = tokio::time::Instant::now() + SETTLE_TIME_MAX;
         let mut archives = BTreeMap::<(bool, BareJid), Vec<Arc<Recipient>>>::new();
-        let mut unread_counts = HashMap::new();
+        // for each session, the number of unread archives and the least coverage of the others
+        let mut progress = HashMap::new();
         for session in sessions {
             let settled = async {
                 router.adoption.absences.wait_for_merge(session.number).await;
@@ -77,7 +78,7 @@ impl Sweep {
                 continue;
             }
             let rooms = messages::rooms_of(router, &session);
-            unread_counts.insert(session.number, rooms.len() + 1);
+            progress.insert(session.number, (rooms.len() + 1, Coverage::Whole));
             // rooms first, because many sessions wait for each
             let owners = rooms.into_iter().map(|room| (false, room));
             let recipient = Arc::new(Recipient::new(router, session));
@@ -86,7 +87,6 @@ impl Sweep {
             }
         }
         let mut finished = Vec::new();
-        let mut lacking = BTreeSet::new();
         let mut reading = TaskSet::new();
         loop {
             while reading.len() < READING_MAX
@@ -95,14 +95,14 @@ impl Sweep {
                 reading.spawn(catch_up(Arc::clone(router), owner, self.period, recipients));
             }
             let Some(served) = reading.join_next().await else { break };
-            let (recipients, is_whole) = served.unwrap_or_default();
+            let (recipients, coverage) = served.unwrap_or_default();
             for session in recipients.iter().map(|recipient| &recipient.session) {
-                lacking.extend((!is_whole).then_some(session.number));
-                let count = unread_counts.entry(session.number).or_insert(1);
+                let (count, overall) = progress.entry(session.number).or_insert((1, coverage));
+                *overall = overall.least(coverage);
                 *count -= 1;
                 if *count == 0
                     && is_settled(router, session)
-                    && self.finish(router, session, !lacking.contains(&session.number))
+                    && self.finish(router, session, *overall)
                 {
                     finished.push(Arc::clone(session));
                 }
@@ -131,18 +131,28 @@ impl Sweep {
     }
 
     /// Returns whether the other data of `session` is to be corrected now. A disk may hang for hours, so
-    /// one that lacks messages gets the rest when its hold has run out, and stays due.
-    fn finish(&mut self, router: &Router, session: &BoundSession, has_messages: bool) -> bool {
-        if !has_messages
-            && (session.awaited_round().is_some() || !self.corrected.insert(session.number))
-        {
+    /// one that lacks messages gets the rest when its hold has run out, and stays due. One that lacks only
+    /// those of absent nodes stays due too, but its hold ends at once.
+    fn finish(&mut self, router: &Router, session: &BoundSession, coverage: Coverage) -> bool {
+        let is_ready = match coverage {
+            Coverage::Whole => true,
+            Coverage::Partial => {
+                session.awaited_round().is_none() && self.corrected.insert(session.number)
+            }
+            Coverage::Reachable => {
+                self.corrected.insert(session.number) || session.awaited_round().is_some()
+            }
+        };
+        if !is_ready {
             return false;
         }
         if session.is_available() {
             router.offline.fetch(session, None);
         }
-        if has_messages {
+        if coverage != Coverage::Partial {
             session.end_round_hold(self.begin);
+        }
+        if coverage.is_whole() {
             self.due.remove(&session.number);
             self.done.insert(session.number);
         }
@@ -210,28 +220,28 @@ async fn push_changes(
     }
 }
 
-/// Returns the recipients unless their account cannot be checked, and whether they have got all that they
-/// lacked of `owner`.
+/// Returns the recipients unless their account cannot be checked, and how much of the archive of `owner`
+/// they have got.
 async fn catch_up(
     router: Arc<Router>,
     owner: BareJid,
     period: Period,
     recipients: Vec<Arc<Recipient>>,
-) -> (Vec<Arc<Recipient>>, bool) {
+) -> (Vec<Arc<Recipient>>, Coverage) {
     // a node whose disk hangs has not waited for the rows of the other side
     if router.modules.durable.slow_commit().is_some()
         && router.modules.serves(owner.domain())
         && router.modules.accounts.load_credentials(&owner).await.is_err()
     {
-        return (Vec::new(), false);
+        return (Vec::new(), Coverage::Partial);
     }
     // also without missed messages, because the mailbox is fetched next
     for recipient in &recipients {
         let session = &recipient.session;
         if session.jid.bare() == owner && router.removal.close_if_revoked(session).await.is_err() {
-            return (Vec::new(), false);
+            return (Vec::new(), Coverage::Partial);
         }
     }
-    let is_served = messages::deliver(&router, &owner, period, &recipients).await;
-    (recipients, is_served)
+    let coverage = messages::deliver(&router, &owner, period, &recipients).await;
+    (recipients, coverage)
 }

@@ -11,7 +11,7 @@ use super::rosters::{LateContacts, PUSH};
 use super::separations::COMPARE;
 use super::settings::PUSH_SETTINGS;
 use super::{LEAD, MEETING, OPEN, PREPARE, RESTORED, Round, SWEEP};
-use crate::archive::period::{Period, PeriodMessage, PeriodPage};
+use crate::archive::period::{Coverage, Period, PeriodMessage, PeriodPage};
 
 #[test]
 fn catching_up_keeps_its_wire_format() {
@@ -44,10 +44,11 @@ fn catching_up_keeps_its_wire_format() {
     test.check_encoding("sweep", &SWEEP.sample(&round, &true));
     let messages =
         vec![PeriodMessage { dedup_id: 6, micros: 7, message: Bytes::from_static(b"m") }];
-    let page = PeriodPage { messages, rest: Some(period), is_partial: false };
-    let answer = ReadPage { page, occupants: vec![contact.clone().into()], is_partial: false };
+    let page = PeriodPage { messages, rest: Some(period), coverage: Coverage::Whole };
+    let answer =
+        ReadPage { page, occupants: vec![contact.clone().into()], coverage: Coverage::Whole };
     test.check_encoding("messages", &READ.sample(&(account.clone(), period), &Some(answer)));
-    let partial = Some(ReadPage { is_partial: true, ..ReadPage::default() });
+    let partial = Some(ReadPage { coverage: Coverage::Partial, ..ReadPage::default() });
     test.check_encoding("partial messages", &READ.sample(&(account.clone(), period), &partial));
     test.check_encoding("settings", &PUSH_SETTINGS.sample(&(account.clone(), period), &true));
     let late = LateContacts { account, contacts: [(contact, true)].into() };

@@ -6,6 +6,7 @@
 //! `JABIRU_STANDSTILL=60` makes the long freezes last a minute.
 //! `cargo test --test cluster faults::` runs these tests without the others of the program.
 
+mod absent_archives;
 mod accounts;
 mod address_changes;
 mod archives;

@@ -44,6 +44,7 @@ use jabiru_accounts::row_cache::AccountRowCache;
 use jabiru_router::archive::config::Config;
 use jabiru_router::archive::content::is_archivable;
 use jabiru_router::archive::id::ArchiveId;
+use jabiru_router::archive::period::Coverage;
 use jabiru_router::archive::preferences::{ArchivePreferences, PREFERENCES};
 use jabiru_router::archive::{ArchivePosition, MessageOrigin};
 use jabiru_router::extension::Modules;
@@ -363,22 +364,23 @@ impl ArchiveStore {
     /// # Errors
     /// [`StoreError`] if a read would have a gap.
     pub async fn wait_until_complete(&self, owner: &BareJid) -> Result<bool, StoreError> {
-        let is_complete = self.gather(owner).await?;
+        let is_complete = self.gather(owner, false).await?.is_whole();
         let cluster = self.durable.cluster();
         let (others, absent) = (cluster.members().others().count(), absent_nodes(cluster).len());
         Ok(is_complete && !may_lack_messages(others, absent))
     }
 
-    /// Like [`Self::wait_until_complete`], but returns only whether all members have sent their parts.
-    async fn gather(&self, owner: &BareJid) -> Result<bool, StoreError> {
+    /// Like [`Self::wait_until_complete`], but returns how much this node has. For `allows_absent`, see
+    /// [`ArchiveStorage::gather`].
+    async fn gather(&self, owner: &BareJid, allows_absent: bool) -> Result<Coverage, StoreError> {
         self.offline.wait_for_sync().await;
         if timeout(STORED_TIME_MAX, self.wait_until_stored(owner.as_str())).await.is_err() {
             // they follow those on disks, so a later query returns them
             debug!(%owner, "an archive is read without its latest messages: no disk has them yet");
         }
-        let is_complete = self.storage.complete(owner.as_str()).await?;
+        let coverage = self.storage.gather(owner.as_str(), allows_absent).await?;
         self.check_received(owner.as_str()).await?;
-        Ok(is_complete)
+        Ok(coverage)
     }
 
     /// Like [`Self::wait_until_complete`], without a time limit.

@@ -4,7 +4,7 @@ use std::iter::once;
 
 use jabiru_router::archive::chat_retraction::RetractionSearch;
 use jabiru_router::archive::id::ArchiveId;
-use jabiru_router::archive::period::{Period, PeriodMessage, PeriodPage};
+use jabiru_router::archive::period::{Coverage, Period, PeriodMessage, PeriodPage};
 use jabiru_router::archive::rooms::RoomReader;
 use jabiru_router::archive::stanza_id::with_stanza_id;
 use jabiru_store::engine::StoreError;
@@ -37,7 +37,8 @@ impl ArchiveStore {
             return Ok(PeriodPage::default());
         }
         let lacks_own_part = self.storage.log().is_some_and(|log| log.log().is_awaited());
-        let is_partial = !self.gather(owner).await? || lacks_own_part;
+        let gathered = self.gather(owner, true).await?;
+        let coverage = if lacks_own_part { Coverage::Partial } else { gathered };
         // the rows first: one that is carried out meanwhile has then left a tombstone
         let retractions = self.durable.load(owner.as_str()).await?.all(&RETRACTIONS)?;
         if room.is_some() && !self.is_room_archived(owner) {
@@ -67,7 +68,7 @@ impl ArchiveStore {
             });
         }
         messages.reverse();
-        Ok(PeriodPage { messages, rest, is_partial })
+        Ok(PeriodPage { messages, rest, coverage })
     }
 }
 

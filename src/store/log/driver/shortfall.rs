@@ -68,6 +68,18 @@ impl ReplicatedLog {
         self.check_gap(has_hole, has_source, is_complete)
     }
 
+    /// Whether [`Self::check_whole`] fails for `owner` only because its other keepers are absent. No member
+    /// can then close the gap.
+    pub fn awaits_absent_keepers(&self, owner: &str) -> bool {
+        let core = self.core.lock();
+        let has_no_copy = core.has_hole_in(owner) && !core.has_other_keeper_of(owner);
+        drop(core);
+        has_no_copy
+            && !absent_nodes(&self.cluster).is_empty()
+            && !self.log.is_losing_records()
+            && !self.log.waits_for_files()
+    }
+
     /// Like [`Self::check_whole`], for all archives whose home node this is, after it has caught up.
     pub(super) fn check_share(&self) -> Result<(), StoreError> {
         let has_hole = self.core.lock().has_hole();

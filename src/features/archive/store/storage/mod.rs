@@ -24,6 +24,7 @@ use std::sync::Arc;
 
 use jabiru_host::fs;
 use jabiru_host::thread::spawn_blocking;
+use jabiru_router::archive::period::Coverage;
 use jabiru_router::extension::Modules;
 use jabiru_session_manager::offline::OfflineStore;
 use jabiru_store::DurableTables;
@@ -196,15 +197,29 @@ impl ArchiveStorage {
     /// [`StoreError`] if a read would have a gap: this node knows that it lacks records, or rows
     /// cannot be moved.
     pub(crate) async fn complete(self: &Arc<Self>, owner: &str) -> Result<bool, StoreError> {
-        let mut is_complete = true;
+        Ok(self.gather(owner, false).await?.is_whole())
+    }
+
+    /// Like [`Self::complete`]. If it `allows_absent` keepers, a gap that only they can close is no error.
+    pub(crate) async fn gather(
+        self: &Arc<Self>,
+        owner: &str,
+        allows_absent: bool,
+    ) -> Result<Coverage, StoreError> {
+        let mut coverage = Coverage::Whole;
         if let Some(log) = &self.log {
-            is_complete = log.complete(owner).await;
-            log.check_whole(owner, is_complete)?;
+            let is_complete = log.complete(owner).await;
+            if allows_absent && is_complete && log.awaits_absent_keepers(owner) {
+                coverage = Coverage::Reachable;
+            } else {
+                log.check_whole(owner, is_complete)?;
+            }
             if !is_complete {
                 debug!(%owner, "another node has not sent its part of an archive");
+                coverage = Coverage::Partial;
             }
         }
-        self.move_rows(owner).await.map(|_| is_complete)
+        self.move_rows(owner).await.map(|_| coverage)
     }
 
     /// Runs `read`, which reads from the disk, on a thread that may block.
