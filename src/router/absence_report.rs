@@ -1,12 +1,13 @@
 //! What a node that is back learns from one that took it for lost, and what that means for a session.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
+use jabiru_cluster::services::appended;
 use jabiru_session_manager::session::{BoundSession, SessionNumber};
 use serde::{Deserialize, Serialize};
 
-/// Only `older_nodes` fills more than `adopted` and `time`: `catch_up` brings the rest.
+/// Only `older_nodes` fills more than `adopted`, `time` and `logged_out`: `catch_up` brings the rest.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct MissedReport {
     /// By the hash of the account's name.
@@ -19,6 +20,10 @@ pub(crate) struct MissedReport {
     pub(crate) is_incomplete: bool,
     /// For how long the node was absent.
     pub(crate) time: Duration,
+    /// Sessions whose clients have logged out of a later one, with their bind stamps. Nodes of 0.2.0 do not
+    /// send it.
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "appended")]
+    pub(crate) logged_out: Option<BTreeMap<SessionNumber, u64>>,
 }
 
 /// What was sent to one account.

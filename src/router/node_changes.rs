@@ -47,6 +47,7 @@ impl NodeChanges {
     /// Handles changes to the ephemeral tables. These replicated tables hold state that disappears
     /// with its node, such as sessions.
     pub fn handle_row_changes(&self, changes: &[RowChange]) {
+        self.router.adoption.absences.note_logouts(changes);
         self.router.offline.handle_session_rows(changes);
         self.router.services().for_each(|service| service.rows_changed(changes));
     }

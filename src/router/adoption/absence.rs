@@ -8,12 +8,14 @@
 //! A session must not escape this by moving. So it stays on its node until it is judged, and moves only
 //! to a node from which the same nodes are absent.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use jabiru_cluster::ephemeral_rows::{RowChange, SessionRow};
+use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::{NodeId, NodeName};
 use jabiru_cluster::services::{CallError, Codec, Service};
@@ -30,6 +32,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{OnceCell, watch};
 use tokio::time::{sleep, timeout};
 
+use super::logouts::Logouts;
 use crate::absence_report::{Consequence, MissedReport};
 use crate::domain_service::ReturnedEnvelope;
 use crate::envelope::EnvelopeCommand;
@@ -71,6 +74,7 @@ struct Absence {
     since: Instant,
     name: Option<NodeName>,
     adopted: BTreeSet<SessionNumber>,
+    logouts: Logouts,
     /// Envelopes that the node gets when it is back. `None` after [`RECORD_TIME_MAX`].
     backlog: Option<Vec<Bytes>>,
     backlog_bytes: usize,
@@ -95,6 +99,8 @@ pub struct Absences {
     reported_at: Mutex<HashMap<NodeId, Instant>>,
     /// The clients whose streams have left this node with open requests since the latest report.
     waiting_clients: Mutex<BTreeSet<Jid>>,
+    /// [`MissedReport::logged_out`] of all reports, for the sessions that existed at the latest one.
+    logged_out: Mutex<BTreeMap<SessionNumber, u64>>,
     backlog_warning: Mutex<LogRateLimiter>,
 }
 
@@ -115,6 +121,7 @@ impl Absences {
             report_count: AtomicUsize::new(0),
             reported_at: Mutex::default(),
             waiting_clients: Mutex::default(),
+            logged_out: Mutex::default(),
             backlog_warning: Mutex::default(),
         })
     }
@@ -135,7 +142,14 @@ impl Absences {
         let since = Instant::now();
         let name = self.members.read().get(node).map(|member| member.node.name.clone());
         let backlog = Some(Vec::new());
-        let absence = Absence { since, name, adopted: BTreeSet::new(), backlog, backlog_bytes: 0 };
+        let absence = Absence {
+            since,
+            name,
+            adopted: BTreeSet::new(),
+            logouts: Logouts::default(),
+            backlog,
+            backlog_bytes: 0,
+        };
         let mut by_node = self.by_node.write();
         if by_node.len() >= ABSENCES_MAX
             && let Some(oldest) = by_node.keys().min().copied()
@@ -162,6 +176,28 @@ impl Absences {
         if let Some(absence) = self.by_node.write().get_mut(&node) {
             absence.adopted.extend(numbers);
         }
+    }
+
+    /// Begins to note the logouts of the clients of these sessions of `node`, given the latest first.
+    pub(super) fn note_resumable(&self, node: NodeId, rows: &[TableEntry<SessionRow>]) {
+        let logouts = Logouts::of(rows);
+        if let Some(absence) = self.by_node.write().get_mut(&node) {
+            absence.logouts = logouts;
+        }
+    }
+
+    /// Must be called in order with the events of the cluster.
+    pub(crate) fn note_logouts(&self, changes: &[RowChange]) {
+        for absence in self.by_node.write().values_mut() {
+            changes.iter().for_each(|change| absence.logouts.note(change));
+        }
+    }
+
+    /// Whether a node has reported the logout of the client of `session`. A merge since then has changed
+    /// its bind stamp.
+    fn has_logged_out(&self, session: &BoundSession) -> bool {
+        let bound = self.logged_out.lock().get(&session.number).copied();
+        bound.is_some_and(|bound| bound == session.row().bound)
     }
 
     /// Whether a node has adopted the session `number` of the absent `node`.
@@ -361,8 +397,9 @@ impl Absences {
     }
 
     fn report(&self, node: NodeId, absence: Absence, notes: MissedReport) {
-        let report =
-            MissedReport { adopted: absence.adopted, time: absence.since.elapsed(), ..notes };
+        let logged_out = Some(absence.logouts.sessions()).filter(|all| !all.is_empty());
+        let time = absence.since.elapsed();
+        let report = MissedReport { adopted: absence.adopted, time, logged_out, ..notes };
         let cluster = Arc::clone(&self.modules.cluster);
         let first = cluster.call(MISSED, node, &report);
         let backlog = absence.backlog.into_iter().flatten();
@@ -388,14 +425,20 @@ impl Absences {
             reported_at.insert(from, Instant::now());
         }
         self.waiting_clients.lock().clear();
+        {
+            let mut logged_out = self.logged_out.lock();
+            logged_out.extend(report.logged_out.clone().unwrap_or_default());
+            logged_out.retain(|number, _| self.modules.sessions.local(*number).is_some());
+        }
         self.backups.begin_anew(from);
         // a node that was frozen has lost no other, and does not know that they have given it up too
         self.hold_until_reported(None);
         self.router.catch_up.hold_messages();
         let (mut unmerged, mut going_on, mut ended_count) = (Vec::new(), Vec::new(), 0);
         for_each_caught(self.modules.sessions.all_local(), |session| {
-            let was_adopted = report.adopted.contains(&session.number);
-            let fork = was_adopted.then(|| Consequence::of_fork(&session));
+            let has_fork =
+                report.adopted.contains(&session.number) || self.has_logged_out(&session);
+            let fork = has_fork.then(|| Consequence::of_fork(&session));
             match judge(&self.router, &report, &session).or(fork) {
                 None => going_on.push(session),
                 Some(Consequence::NeedsMerge) => unmerged.push(session),
@@ -507,7 +550,7 @@ impl Absences {
     /// Lets a session go on whose adopted copy has not shown up: `catch_up` brings its messages.
     /// Returns whether it was ended instead.
     fn go_on_unmerged(&self, session: &BoundSession) -> bool {
-        if session.adoption().is_some() || self.has_older_nodes() {
+        if session.adoption().is_some() || self.has_older_nodes() || self.has_logged_out(session) {
             return self.end(session);
         }
         if let Some(session) = self.modules.sessions.local(session.number)

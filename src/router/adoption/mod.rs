@@ -13,6 +13,7 @@
 
 pub mod absence;
 mod adoptees;
+mod logouts;
 mod lost_requests;
 mod lost_sessions;
 mod missed;
@@ -486,6 +487,7 @@ impl Adoption {
         let rows = spawn_blocking(move || this.rows_of(node)).await.unwrap_or_default();
         let (resumable, others): (Vec<_>, Vec<_>) =
             rows.into_iter().partition(|entry| entry.row.flags & RESUMABLE != 0);
+        self.absences.note_resumable(node, &resumable);
         let lost = self.lost_sessions(node, &resumable, &mut copies).await;
         for_each_caught(copies.values(), |copy| self.router.offline.route_messages_of(copy));
         let mut turns = Turns::new(lost);

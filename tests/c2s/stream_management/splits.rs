@@ -4,7 +4,7 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use jabiru_simulator::simulated;
+use jabiru_simulator::{seed, simulated};
 
 use super::backups::{
     check_nobody_noticed, enter, meet, resume, say, store_for_two_devices, two_devices,
@@ -201,6 +201,86 @@ fn session_goes_on_if_its_adopted_copy_has_expired() {
     romeo.read_until("word 1.");
     assert!(thawed.elapsed() < Duration::from_secs(2), "it has waited for a merge");
     send_numbered(&mut juliet, "romeo@localhost", 2);
+    romeo.read_until("word 2.");
+    assert_eq!(message_numbers(&romeo.received), [1, 2]);
+}
+
+/// Romeo as a contact, and as an occupant.
+const ROMEO_ADDRESSES: [&str; 2] = ["romeo@localhost/garden", "hall@conference.localhost/Romeo"];
+
+/// Reads on until the last presence from each of [`ROMEO_ADDRESSES`] is unavailable.
+#[track_caller]
+fn wait_until_romeo_has_left(juliet: &mut Raw, received: &mut String) {
+    wait_for("Romeo is offline, and no occupant", || {
+        received.push_str(&juliet.read_available());
+        ROMEO_ADDRESSES.iter().all(|address| {
+            let from = format!(" from='{address}'");
+            let mut tags = received.rsplit('<');
+            let last = tags.find(|tag| tag.starts_with("presence") && tag.contains(&from));
+            last.is_some_and(|tag| tag.contains("type='unavailable'"))
+        })
+    });
+}
+
+/// Romeo's node freezes. He resumes at the second node, or for odd seeds logs in there, and logs out.
+/// Returns Juliet, with what she has received meanwhile.
+fn log_out_beside_a_frozen_node(nodes: &Nodes) -> (Raw, String) {
+    let (mut romeo, mut juliet) = meet(nodes);
+    sleep(SETTLING_TIME);
+    freeze(nodes, 0);
+    if seed() % 2 == 1 {
+        sleep(SETTLING_TIME);
+        romeo = ResumableClient::online(nodes, 1, "garden");
+    } else {
+        resume(&mut romeo, nodes, 1);
+    }
+    sleep(SETTLING_TIME);
+    romeo.raw.send(b"</stream:stream>");
+    romeo.raw.read_until_closed();
+    let mut received = String::new();
+    wait_until_romeo_has_left(&mut juliet, &mut received);
+    sleep(SETTLING_TIME);
+    (juliet, received)
+}
+
+/// For seeds 2 and 3, the node of the logout is lost, and only the third one has seen it.
+#[test]
+fn session_of_a_thawed_node_ends_if_its_client_has_logged_out_elsewhere() {
+    simulated!(0..4);
+    let mut nodes = start(3, "");
+    let (mut juliet, mut received) = log_out_beside_a_frozen_node(&nodes);
+    if seed() % 4 >= 2 {
+        nodes.list[1].kill();
+    }
+    nodes.list[0].signal("-CONT");
+    send_numbered(&mut juliet, "romeo@localhost", 1);
+    nodes.wait_until_all_agree();
+    wait_for("only Juliet is left", || nodes.list[0].sessions() == ["juliet@localhost/balcony"]);
+    sleep(SETTLING_TIME);
+    wait_until_romeo_has_left(&mut juliet, &mut received);
+    ResumableClient::online(&nodes, 2, "garden").read_until("word 1.");
+}
+
+/// The thawed node cannot tell this client from a phone that sleeps.
+#[test]
+fn session_of_a_thawed_node_expires_if_no_node_is_left_that_has_seen_the_logout() {
+    simulated!(0..2);
+    const RESUME_TIME: Duration = Duration::from_secs(20);
+    let mut nodes = start(2, "resume_time_max = \"20s\"");
+    log_out_beside_a_frozen_node(&nodes);
+    nodes.list[1].kill();
+    nodes.list[0].signal("-CONT");
+    let thawed = Instant::now();
+    let mut juliet = juliet(&nodes, 0);
+    juliet.send(enter("Juliet").as_bytes());
+    let mut received = juliet.read_until("<subject");
+    send_numbered(&mut juliet, "romeo@localhost", 1);
+    send_numbered(&mut juliet, "romeo@localhost/garden", 2);
+    wait_until_romeo_has_left(&mut juliet, &mut received);
+    let time = thawed.elapsed();
+    assert!((RESUME_TIME..RESUME_TIME * 3 / 2).contains(&time), "{time:?}");
+    assert_eq!(nodes.list[0].sessions(), ["juliet@localhost/balcony"]);
+    let mut romeo = ResumableClient::online(&nodes, 0, "garden");
     romeo.read_until("word 2.");
     assert_eq!(message_numbers(&romeo.received), [1, 2]);
 }
