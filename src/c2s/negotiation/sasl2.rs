@@ -312,7 +312,8 @@ impl Sasl2Completion {
         match result {
             Ok(ResumedClientStream { jid, resumed_element }) => {
                 self.content.extend_from_slice(&resumed_element);
-                self.establish(jid, true, cx)
+                // no stream features follow a resumption (XEP-0198 §9.2)
+                self.establish(jid, None, cx)
             }
             Err(failed) => {
                 self.content.extend_from_slice(&failed);
@@ -399,19 +400,21 @@ impl Sasl2Completion {
         self.content.extend_from_slice(format!("<bound xmlns='{BIND2}'>").as_bytes());
         self.content.extend_from_slice(sm_element);
         self.content.extend_from_slice(b"</bound>");
-        self.establish(jid, !sm_element.is_empty(), cx)
+        let others = String::from_utf8_lossy(&cx.settings.features);
+        let features = messages::features_after_sasl2(&others, !sm_element.is_empty());
+        self.establish(jid, Some(features), cx)
     }
 
     fn establish(
         self: Box<Self>,
         jid: FullJid,
-        has_acks: bool,
+        features: Option<Bytes>,
         cx: &mut ClientStreamContext<'_>,
     ) -> State {
-        let others = String::from_utf8_lossy(&cx.settings.features);
-        let features = messages::features_after_sasl2(&others, has_acks);
+        let mut first = vec![self.success_element(jid.as_str())];
+        first.extend(features);
         cx.actions.push(ClientStreamAction::Authenticated);
-        cx.establish(vec![self.success_element(jid.as_str()), features], jid, self.stream.lang)
+        cx.establish(first, jid, self.stream.lang)
     }
 
     fn success_element(&self, identifier: &str) -> Bytes {

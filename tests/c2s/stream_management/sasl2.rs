@@ -42,13 +42,14 @@ fn new_session() -> String {
     )
 }
 
-/// Reads the `<success/>` element and the stream features that follow it.
+/// Reads the `<success/>` element and, unless it resumes a stream, the stream features that follow it.
 fn read_success(raw: &mut Raw) -> String {
     let received = raw.read_until("</success>");
     let (before, response) =
         received.split_at(received.find("<success").expect("a success element"));
     assert!(before.contains("</stream:features>"), "the features come first: {received}");
-    raw.read_more_until(response.to_owned(), "</stream:features>")
+    let end = if response.contains("<resumed") { "</success>" } else { "</stream:features>" };
+    raw.read_more_until(response.to_owned(), end)
 }
 
 fn jid(response: &str) -> String {
@@ -78,7 +79,9 @@ fn sasl2_resumes_on_another_node_with_the_first_answer() {
     let again = read_success(&mut romeo);
     assert!(again.contains("<resumed") && !again.contains("<bound"), "{again}");
     assert_eq!(jid(&again), own);
-    assert_eq!(message_numbers(&romeo.read_more_until(again, "word 2.")), [1, 2]);
+    let again = romeo.read_more_until(again, "word 2.");
+    assert_eq!(message_numbers(&again), [1, 2]);
+    assert!(!again.contains("<stream:features"), "none follow a resumption: {again}");
     // if the old session is unknown, the client gets a new one instead
     let other = resume.replace(&id, "other");
     let mut romeo = with_password(&nodes, 0, &other);

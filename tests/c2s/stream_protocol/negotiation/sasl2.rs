@@ -398,10 +398,11 @@ fn enabled_features_are_not_offered_again() {
         let settings = ClientStreamSettings { features: others.into(), ..settings() };
         let mut harness = Harness::secured_with(settings, bindings());
         harness.send(by_password(inside));
-        harness.text().split_once("<stream:features>").expect("features").1.to_owned()
+        harness.text().split_once("<stream:features>").map(|(_, features)| features.to_owned())
     };
     let without = "<csi xmlns='urn:xmpp:csi:0'/></stream:features>";
-    assert_eq!(last(BIND), without);
-    assert_eq!(last(&resume(RESUMABLE_ID)), without);
-    assert_eq!(last("<bind xmlns='urn:xmpp:bind:0'/>"), format!("{others}</stream:features>"));
+    assert_eq!(last(BIND).as_deref(), Some(without));
+    assert_eq!(last(&resume(RESUMABLE_ID)), None, "XEP-0198 §9.2");
+    let all = format!("{others}</stream:features>");
+    assert_eq!(last("<bind xmlns='urn:xmpp:bind:0'/>"), Some(all));
 }
