@@ -48,6 +48,8 @@ struct StreamClaim {
     h: u32,
     /// See [`StreamSearch::precedes_silence`].
     precedes_silence: bool,
+    /// See [`StreamManagementState::is_resumed_inline`].
+    is_inline: bool,
 }
 
 /// The result of a successful resumption: the new session, and the state of the client's stream.
@@ -72,7 +74,12 @@ impl StreamClaim {
         }
     }
 
-    fn granted(&self, session: Arc<BoundSession>, state: StreamManagementState) -> ResumedSession {
+    fn granted(
+        &self,
+        session: Arc<BoundSession>,
+        mut state: StreamManagementState,
+    ) -> ResumedSession {
+        state.is_resumed_inline = self.is_inline;
         info!(jid = %session.jid, session = session.number, address = %session.address(), "session resumed");
         let answer = ack::resumed(&self.id, state.client_tokens.received_count());
         ResumedSession { session, stream_management: state, h: self.h, answer }
@@ -144,8 +151,8 @@ impl C2sListener {
         socket: &mut StreamConnection<DeliveryToken>,
         taking: &Mutex<()>,
     ) -> Result<Option<ResumedSession>, Bytes> {
-        let ClientResumeRequest { id, h } = previous;
-        let claim = StreamClaim { account, id: id.into(), h, precedes_silence };
+        let ClientResumeRequest { id, h, is_inline } = previous;
+        let claim = StreamClaim { account, id: id.into(), h, precedes_silence, is_inline };
         let mut epoch = None;
         self.wait_after_standstill().await;
         if let Some((session, state)) =
@@ -234,7 +241,9 @@ impl C2sListener {
         if let Some(entry) = &entry {
             outbox.set_resumable(Arc::clone(&entry.takeover));
         }
-        if let Some(id) = question {
+        if claim.is_inline {
+            client_tokens.defer_question();
+        } else if let Some(id) = question {
             // behind the predecessor's stanzas, whose places in the stream a silent node may know
             session.hold_again(ping(&session, &id), 0);
         }

@@ -24,6 +24,7 @@ use jabiru_session_manager::csi::CsiState;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::server_events::EventKind;
 use jabiru_session_manager::session::{BoundSession, SessionWriteError};
+use jabiru_session_manager::session_backups::{ping, silence_markers};
 use jabiru_session_manager::stream_life::{Role, StreamEvent};
 use jabiru_util::drain::ShutdownWatch;
 use jabiru_util::supervision::{fault, spawn_on};
@@ -287,6 +288,10 @@ impl C2sStream<'_> {
                         Box::pin(resumption.wait_until_settled(self.session.number)).await;
                     }
                     self.session.stamp_waiting();
+                    if self.stream_management.as_ref().is_some_and(|state| state.is_resumed_inline)
+                    {
+                        silence_markers(&self.session);
+                    }
                 }
             }
             let mut pause = self.read_pause();
@@ -363,12 +368,15 @@ impl C2sStream<'_> {
         connection: &mut StreamConnection<DeliveryToken>,
     ) -> Result<(), C2sStreamEnd> {
         let (mut bytes, mut elements, mut stanzas) = (0, 0, 0);
+        // an `<a/>` does not show that the client has handled its resumption
+        let mut has_spoken = false;
         let result = loop {
             match self.framer.next(&mut connection.buffer) {
                 Ok(None) => break Ok(()),
                 Ok(Some(Frame::Element(raw))) => {
                     (bytes, elements) = (bytes + raw.bytes.len(), elements + 1);
                     stanzas += u64::from(is_stanza(&raw.bytes));
+                    has_spoken = has_spoken || stanzas > 0 || raw.name() != "a";
                     if let Err(error) = self.process_stanza(raw, connection) {
                         break Err(C2sStreamEnd::Failed(error));
                     }
@@ -382,6 +390,9 @@ impl C2sStream<'_> {
         };
         if let Some(mirror) = self.session.mirror() {
             mirror.client_tokens.note_processed();
+            if has_spoken && let Some(id) = mirror.client_tokens.take_deferred_question() {
+                self.session.hold_again(ping(&self.session, &id), 0);
+            }
         }
         // once for all elements that were read together, because these counters are shared
         self.listener.stanzas.increment(stanzas);

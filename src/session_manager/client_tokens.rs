@@ -135,6 +135,8 @@ struct Resending {
     last: u64,
     /// Tells the answer that ends them from those to earlier requests, which may be among them.
     question: u64,
+    /// Whether the request has yet to be sent.
+    is_deferred: bool,
 }
 
 /// Responsibility for delivering a message from a client. It ends with a call of [`Self::done`]. If
@@ -348,8 +350,23 @@ impl ClientTokens {
     pub fn expect_repetitions(&self) -> String {
         let question = rand::random();
         let mut count = self.lock();
-        count.resending = Some(Resending { last: count.received + RESENT_MAX, question });
+        let last = count.received + RESENT_MAX;
+        count.resending = Some(Resending { last, question, is_deferred: false });
         format!("{QUESTION_PREFIX}{question:x}")
+    }
+
+    /// Leaves that request, if there is one, to [`Self::take_deferred_question`].
+    pub fn defer_question(&self) {
+        if let Some(resending) = &mut self.lock().resending {
+            resending.is_deferred = true;
+        }
+    }
+
+    /// The id of a deferred request, once.
+    pub fn take_deferred_question(&self) -> Option<String> {
+        let mut count = self.lock();
+        let Resending { question, is_deferred, .. } = count.resending.as_mut()?;
+        std::mem::take(is_deferred).then(|| format!("{QUESTION_PREFIX}{question:x}"))
     }
 
     /// Notes that the stanza that was counted last answers the request with this id.

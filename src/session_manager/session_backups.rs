@@ -340,3 +340,16 @@ pub fn ping(session: &BoundSession, id: &str) -> OutboxItem<DeliveryToken> {
     let bytes = Stanza { id: Some(id.into()), ..ping }.write();
     OutboxItem { bytes, token: DeliveryToken::default() }
 }
+
+/// Turns each waiting ping with [`MARKER_ID`] into a result, which the client counts and does not answer.
+pub fn silence_markers(session: &BoundSession) {
+    let marker = ping(session, MARKER_ID).bytes;
+    let (from, to) = (Jid::parse(session.jid.domain()).ok(), Some(session.jid.as_jid().clone()));
+    let result = Stanza::new(Kind::Iq(IqType::Result), from, to, Bytes::new());
+    let result = Stanza { id: Some(MARKER_ID.into()), ..result };
+    session.outbox().change_ready(|items| {
+        for item in items.iter_mut().filter(|item| item.bytes == marker) {
+            item.bytes = result.write();
+        }
+    });
+}

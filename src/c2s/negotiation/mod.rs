@@ -233,6 +233,8 @@ pub struct ClientResumeRequest {
     /// Number of stanzas that the client has received on the stream to be resumed, as in the
     /// attribute `h` of `<resume/>`.
     pub h: u32,
+    /// Whether it came with the login (XEP-0388).
+    pub is_inline: bool,
 }
 
 /// Result of verifying a valid login token (XEP-0484): the server's proof, and possibly a new

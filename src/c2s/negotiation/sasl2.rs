@@ -155,7 +155,7 @@ impl Sasl2Request {
             let h = resume.attribute("h").and_then(|h| h.parse().ok());
             let id = resume.attribute("previd").map(ToOwned::to_owned);
             id.zip(h)
-                .map(|(id, h)| ClientResumeRequest { id, h })
+                .map(|(id, h)| ClientResumeRequest { id, h, is_inline: true })
                 .ok_or(SaslFailure::MalformedRequest)
         });
         let request = Self {

@@ -349,7 +349,7 @@ impl ExpectBind {
     fn handle_stream_management(self, raw: &Raw, cx: &mut ClientStreamContext<'_>) -> State {
         match (raw.name(), raw.attribute("previd"), raw.number("h")) {
             ("resume", Some(id), Some(h)) => {
-                let request = ClientResumeRequest { id: id.into_owned(), h };
+                let request = ClientResumeRequest { id: id.into_owned(), h, is_inline: false };
                 cx.actions.push(ClientStreamAction::Resume(self.account.clone(), request));
                 State::Resuming(self)
             }

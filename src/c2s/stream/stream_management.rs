@@ -69,6 +69,10 @@ pub(crate) struct StreamManagementState {
     /// The stream's entry in the table of resumable streams, if the client has requested
     /// resumption.
     pub(crate) resumption_entry: Option<ResumptionEntry<BareJid, SuspendedC2sStream>>,
+    /// Whether the client has resumed with its login (XEP-0388). Then no ping may follow `<success/>`:
+    /// xmpp.js answers it while it still verifies that. It does not count the answer, and writes it ahead
+    /// of the stanzas that it sends again.
+    pub(crate) is_resumed_inline: bool,
     /// Deadline for a delayed answer to the client's `<r/>`. `None` if no answer is delayed. A
     /// further `<r/>` does not postpone the deadline.
     ack_due: Option<Instant>,
@@ -87,6 +91,7 @@ impl StreamManagementState {
         Self {
             client_tokens,
             resumption_entry,
+            is_resumed_inline: false,
             ack_due: None,
             ack_timer: AnswerTimer::default(),
             acknowledged: None,

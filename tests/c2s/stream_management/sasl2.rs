@@ -7,8 +7,8 @@ use jabiru::sasl::hash::HashFunction;
 use jabiru_simulator::simulated;
 
 use super::{SM, attribute, juliet, message_numbers, send_numbered, start};
-use crate::support::Nodes;
 use crate::support::raw::Raw;
+use crate::support::{Nodes, wait_for};
 
 const DEVICE: &str = "<user-agent id='d4565fa7-4d72-4749-b3d3-740edbf87770'/>";
 
@@ -108,6 +108,46 @@ fn sasl2_resumes_after_a_kill() {
     let again = read_success(&mut romeo);
     assert!(again.contains("<resumed") && !again.contains("<bound"), "{again}");
     assert_eq!(message_numbers(&romeo.read_more_until(again, "word 1.")), [1]);
+}
+
+/// xmpp.js answers a request while it still verifies `<success/>`. It does not count that answer, and
+/// writes it ahead of the stanzas that it sends again.
+fn check_no_ping_follows_success(is_frozen: bool) {
+    let mut nodes = start(2, "");
+    let mut romeo = with_password(&nodes, 0, &new_session());
+    let first = read_success(&mut romeo);
+    let (own, id) = (jid(&first), attribute(&first, " id"));
+    romeo.send(b"<presence/>");
+    super::wait_for_ack(&mut romeo, 1);
+    if is_frozen {
+        nodes.list[0].signal("-STOP");
+    } else {
+        nodes.list[0].kill();
+    }
+    wait_for("the node is given up", || nodes.list[1].metric("jabiru_cluster_nodes_gone") > 0.0);
+    let resume = format!("<resume xmlns='{SM}' h='0' previd='{id}'/>");
+    let mut romeo = with_password(&nodes, 1, &resume);
+    let again = read_success(&mut romeo);
+    assert!(again.contains("<resumed"), "{again}");
+    let mut juliet = juliet(&nodes, 1);
+    send_numbered(&mut juliet, &own, 1);
+    let received = romeo.read_more_until(again, "word 1.");
+    assert!(!received.contains("urn:xmpp:ping"), "{received}");
+    assert!(!is_frozen || received.contains("id='backup'"), "{received}");
+    romeo.send(format!("<r xmlns='{SM}'/>").as_bytes());
+    romeo.read_until("id='resumed-");
+}
+
+#[test]
+fn sasl2_resumption_after_a_kill_gets_its_ping_when_the_client_has_spoken() {
+    simulated!();
+    check_no_ping_follows_success(false);
+}
+
+#[test]
+fn sasl2_resumption_after_a_freeze_gets_its_ping_when_the_client_has_spoken() {
+    simulated!();
+    check_no_ping_follows_success(true);
 }
 
 #[test]

@@ -314,8 +314,8 @@ impl Harness {
                     ClientStreamEvent::FeaturesEnabled(element.unwrap_or_default())
                 }
                 ClientStreamAction::Resume(account, previous) => {
-                    let is_known =
-                        previous == ClientResumeRequest { id: RESUMABLE_ID.into(), h: 7 };
+                    let ClientResumeRequest { id, h, .. } = previous;
+                    let is_known = id == RESUMABLE_ID && h == 7;
                     let jid = account.with_resource("before").expect("a resource");
                     let element = ack::resumed(RESUMABLE_ID, 3);
                     ClientStreamEvent::Resumed(
