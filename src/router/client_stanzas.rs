@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use jabiru_net::outbox::OutboxItem;
+use jabiru_session_manager::delay_stamp::without_forged_stamps;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::recovery::{
     AbandonedMessage, RecoveryItem, RecoveryReceiver, TRIES_MAX,
@@ -16,7 +17,7 @@ use jabiru_util::supervision::catch_panic;
 use jabiru_util::warn;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::Jid;
-use jabiru_xmpp::kind::{Kind, PresenceType};
+use jabiru_xmpp::kind::{Kind, MessageType, PresenceType};
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::archive::repetition::may_be_resent;
@@ -45,7 +46,11 @@ impl Router {
                 && may_be_resent(session, &stanza)
                 && !older_nodes::are_among(&self.modules.cluster.members());
             context.is_repeated |= context.may_be_new;
-            return self.send_message(stanza, context, Some(session));
+            let mut message = stanza;
+            return match self.remove_forged_stamps(&mut message) {
+                Ok(()) => self.send_message(message, context, Some(session)),
+                Err(error) => self.return_to_sender(&message, context, error),
+            };
         }
         self.catch_up.note_addressed(session, &stanza);
         token.delivered();
@@ -82,6 +87,34 @@ impl Router {
                 self.route_with(stanza, context);
             }
         }
+    }
+
+    /// Removes from a message of a client or another server each `<delay/>` in the name of this server
+    /// (XEP-0203 §5). Only here, where it enters the cluster, can these be told from genuine ones.
+    ///
+    /// # Errors
+    /// The error for the sender, if one cannot be removed.
+    pub(crate) fn remove_forged_stamps(&self, message: &mut Stanza) -> Result<(), StanzaError> {
+        // it would pass for a stamp of the recipient's archive; but a room reflects a client's own
+        let is_of_recipient = |stamper: &Jid| {
+            message.kind != Kind::Message(MessageType::Groupchat)
+                && message.to.as_ref().is_some_and(|to| to.bare_str() == stamper.as_str())
+                && message.from.as_ref().is_some_and(|from| from.bare_str() != stamper.as_str())
+        };
+        let is_forged = |stamper: &Jid| {
+            let domain = stamper.domain();
+            if self.modules.serves(domain) {
+                return stamper.local().is_none() || is_of_recipient(stamper);
+            }
+            self.modules.muc_domains.contains(domain)
+                || self.modules.component_reach.contains_key(domain)
+                || self.serves_subdomain(stamper)
+        };
+        let cleaned = without_forged_stamps(message, is_forged)?;
+        if let Some(payload) = cleaned {
+            message.payload = payload;
+        }
+        Ok(())
     }
 
     /// Sends a message in the name of the account in its `from`, as if one of the account's clients
@@ -175,6 +208,9 @@ impl Router {
             stanza.lang = stanza.lang.take().or(lang);
             stanza.from = Some(from.clone().into());
             let Some(context) = self.retry_or_return(&stanza, context, tries) else { return };
+            if let Err(error) = self.remove_forged_stamps(&mut stanza) {
+                return self.return_to_sender(&stanza, context, error);
+            }
             match self.local_router.filter_sent(&stanza) {
                 HookVerdict::Pass => self.send_message(stanza, context, None),
                 HookVerdict::Reject(error) => self.return_to_sender(&stanza, context, error),
@@ -223,9 +259,12 @@ impl Router {
     }
 
     /// Handles a stanza without `to`: it is for the sender's own account (RFC 6120 §10.3).
-    fn route_unaddressed(&self, session: &BoundSession, stanza: Stanza, token: DeliveryToken) {
+    fn route_unaddressed(&self, session: &BoundSession, mut stanza: Stanza, token: DeliveryToken) {
         if let Kind::Message(_) = stanza.kind {
             let context = RouteContext { is_first: true, ..RouteContext::of_client(token) };
+            if let Err(error) = self.remove_forged_stamps(&mut stanza) {
+                return self.return_to_sender(&stanza, context, error);
+            }
             return match self.hooks.check_size(&stanza) {
                 Ok(()) => self.route_with(stanza, context),
                 Err(error) => self.return_to_sender(&stanza, context, error),

@@ -27,7 +27,16 @@ const STORE_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// Routes a stanza from another server, whose `from` has been verified. For other servers, guests
 /// do not exist. `receipt` becomes safe when the stanza may be acknowledged.
-pub fn route_from_server(router: &Router, stanza: Stanza, receipt: Option<Arc<Submission>>) {
+pub fn route_from_server(router: &Router, mut stanza: Stanza, receipt: Option<Arc<Submission>>) {
+    if matches!(stanza.kind, Kind::Message(_))
+        && let Err(error) = router.remove_forged_stamps(&mut stanza)
+    {
+        router.bounce(&stanza, error);
+        if let Some(receipt) = receipt {
+            receipt.note_safe();
+        }
+        return;
+    }
     let token = receipt.map(|receipt| token_for(router, &stanza, receipt)).unwrap_or_default();
     if !stanza.to.as_ref().is_some_and(|to| is_guest(to.as_str())) {
         return route(router, stanza, RouteContext { token, ..RouteContext::default() });

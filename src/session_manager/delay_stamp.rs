@@ -1,15 +1,21 @@
 //! Tells a client when a late message was sent (XEP-0203). Without that, it shows the message as new
 //! and behind later ones, and an old call rings. An archived message has the same stamp on every way.
 
+use std::sync::LazyLock;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use jabiru_util::unix_time::system_time;
 use jabiru_xml::element::Element;
+use jabiru_xml::escape::may_hold;
+use jabiru_xml::head::Raw;
 use jabiru_xml::pieces::pieces;
 use jabiru_xmpp::date::{self, utc_millis};
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::namespaces::{CLIENT, DELAY};
-use memchr::memmem;
+use jabiru_xmpp::stanza::Stanza;
+use memchr::memmem::{self, Finder};
 
 use crate::dedup::DedupId;
 use crate::written_stanza::written_attribute;
@@ -22,6 +28,9 @@ const END: &[u8] = b"</message>";
 
 /// The stanza id is within so many bytes of the end of a message, even with the longest address.
 const TAIL_BYTES: usize = 2_560;
+
+/// Built once, because every message is searched.
+static NAMESPACE: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(DELAY));
 
 /// The archive that has the message `dedup_id`, and the time in its id there. `xml` is the message, its
 /// content or its carbon copy. Ids from other servers do not end with the deduplication id.
@@ -114,6 +123,36 @@ pub(super) fn unstamped(message: &[u8], payload: &Bytes) -> Option<Vec<u8>> {
     Some(kept)
 }
 
+/// The payload of `message` without each `<delay/>` whose `from` is one for which `is_forged` is true.
+/// `None` if it has none.
+///
+/// # Errors
+/// `not-acceptable` if one cannot be removed, for example because there is text between the elements.
+pub fn without_forged_stamps(
+    message: &Stanza,
+    is_forged: impl Fn(&Jid) -> bool,
+) -> Result<Option<Bytes>, StanzaError> {
+    if !may_hold(&message.payload, &NAMESPACE) && !may_hold(&message.extra, &NAMESPACE) {
+        return Ok(None);
+    }
+    let is_forged_from = |from: Option<&str>| {
+        from.and_then(|from| Jid::parse(from).ok()).is_some_and(|from| is_forged(&from))
+    };
+    let Ok(children) = pieces(&message.payload) else {
+        let elements = message.elements().unwrap_or_default();
+        let has_forged = elements
+            .iter()
+            .any(|child| child.is("delay", DELAY) && is_forged_from(child.attribute("from")));
+        return if has_forged { Err(StanzaCondition::NotAcceptable.into()) } else { Ok(None) };
+    };
+    let is_forged_stamp = |child: &Raw| {
+        child.is("delay", DELAY, CLIENT) && is_forged_from(child.attribute("from").as_deref())
+    };
+    let others = children.iter().filter(|child| !is_forged_stamp(child));
+    let others: Vec<&[u8]> = others.map(|child| &child.bytes[..]).collect();
+    Ok((others.len() < children.len()).then(|| Bytes::from(others.concat())))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -129,6 +168,25 @@ mod tests {
         assert!(is_stamped("", 7) && is_stamped("", !7) && is_stamped("<delay stamp='1'/>", 7));
         assert!(!is_stamped("", 8), "the id is of another server");
         assert!(!is_stamped("<delay from='im'/>", 7) && !is_stamped("<delay from='room@muc'/>", 7));
+    }
+
+    #[test]
+    fn forged_stamps_are_removed_in_any_spelling() {
+        let cleaned = |content: &str| {
+            let xml = Bytes::from(format!("<message xmlns:p='{DELAY}'>{content}</message>"));
+            let message = Stanza::parse_bytes(xml).expect("a stanza");
+            without_forged_stamps(&message, |from| from.as_str() == "im").ok()
+        };
+        for forged in [
+            "<delay xmlns='urn:xmpp:delay' from='im'/>",
+            "<delay xmlns='urn:xmpp&#58;delay' from='I&#77;'/>",
+            "<p:delay from='im'/>",
+        ] {
+            assert_eq!(cleaned(&format!("{forged}<a/>")), Some(Some(Bytes::from("<a/>"))));
+            assert_eq!(cleaned(&format!("{forged}text<a/>")), None);
+            assert_eq!(cleaned(&format!("<a>{forged}</a>")), Some(None));
+        }
+        assert_eq!(cleaned("<p:delay/><p:delay from='a@im'/>"), Some(None));
     }
 
     #[test]

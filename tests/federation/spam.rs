@@ -226,3 +226,27 @@ fn links_arrive_from_an_archive_that_was_asked_for_them() {
     romeo.send(&result(&to, "news", ""));
     assert!(!juliet.read_until("www.news.example").contains("spam"));
 }
+
+#[test]
+fn stamps_in_the_name_of_the_server_are_removed() {
+    simulated!();
+    let services = start(vec![Plan::new(A), Plan::new(B)]);
+    let mut juliet = Person::online(&services[0], 0, "juliet");
+    let nurse = Person::online(&services[0], 0, "nurse");
+    let romeo = Person::online(&services[1], 0, "romeo");
+    let delay = |from: &str, year: u16| {
+        format!("<delay xmlns='urn:xmpp:delay'{from} stamp='{year}-01-01T00:00:00Z'/>")
+    };
+    let forged = delay(&format!(" from='{A}'"), 2001);
+    let to = juliet.jid.clone();
+    for mut sender in [nurse, romeo] {
+        let own = [delay("", 2002), delay(&format!(" from='{}'", sender.jid), 2002)].concat();
+        let body = format!("<body>I am {}</body>", sender.jid);
+        sender.send(&format!("<message to='{to}' type='chat'>{forged}{own}{body}</message>"));
+        let received = juliet.read_until(&body);
+        assert!(received.contains(&own) && !received.contains(&forged), "{received}");
+        // text between the elements prevents the removal
+        sender.send(&format!("<message to='{to}' type='chat'>{forged}text{body}</message>"));
+        sender.read_until("<not-acceptable");
+    }
+}
