@@ -26,6 +26,12 @@ const DELAY_MIN: Duration = Duration::from_secs(1);
 
 const END: &[u8] = b"</message>";
 
+/// How the content of a carbon copy (XEP-0280) that this server has written begins and ends.
+const CARBON_TAGS: [(&str, &str); 2] = [
+    ("<received xmlns='urn:xmpp:carbons:2'>", "</message></forwarded></received>"),
+    ("<sent xmlns='urn:xmpp:carbons:2'>", "</message></forwarded></sent>"),
+];
+
 /// The stanza id is within so many bytes of the end of a message, even with the longest address.
 const TAIL_BYTES: usize = 2_560;
 
@@ -81,6 +87,7 @@ pub(super) fn stampers(stanza: &[u8]) -> impl Iterator<Item = &[u8]> {
 
 /// A message that this server has written, with a `<delay/>` from `domain`. `None` for other
 /// stanzas, and for a message that has its time already, such as one from a room's history.
+/// A carbon copy gets it on the forwarded message too, because some clients read only that.
 pub fn stamped(stanza: &[u8], dedup_id: DedupId, domain: &str, came: SystemTime) -> Option<Bytes> {
     let open = stanza.strip_suffix(END)?;
     let entry = archive_entry(open, dedup_id);
@@ -92,7 +99,23 @@ pub fn stamped(stanza: &[u8], dedup_id: DedupId, domain: &str, came: SystemTime)
     }
     let stamp = utc_millis(sent_at(open, dedup_id, came));
     let delay = Element::new("delay", DELAY).attr("from", domain).attr("stamp", stamp);
-    Some([open, &delay.to_bytes(CLIENT), END].concat().into())
+    let delay = delay.to_bytes(CLIENT);
+    let bytes = match split_carbon_copy(open) {
+        Some((inner, end_tags)) => [inner, &delay[..], end_tags, &delay[..], END].concat(),
+        None => [open, &delay[..], END].concat(),
+    };
+    Some(bytes.into())
+}
+
+/// Splits a carbon copy without its own end tag before the end tag of the forwarded message. `None` for
+/// other messages: only this server writes from the bare JID of an account to its sessions.
+fn split_carbon_copy(open: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (start, end) = CARBON_TAGS.into_iter().find(|(_, end)| open.ends_with(end.as_bytes()))?;
+    let content = open.get(memchr::memchr(b'>', open)? + 1..)?;
+    let from = written_attribute(open, b" from='");
+    let resource = written_attribute(open, b" to='").strip_prefix(from)?;
+    let is_copy = resource.starts_with(b"/") && content.starts_with(start.as_bytes());
+    is_copy.then(|| open.split_at(open.len() - end.len()))
 }
 
 /// Stamps an archived message that [is late](is_late).
@@ -187,6 +210,23 @@ mod tests {
             assert_eq!(cleaned(&format!("<a>{forged}</a>")), Some(None));
         }
         assert_eq!(cleaned("<p:delay/><p:delay from='a@im'/>"), Some(None));
+    }
+
+    #[test]
+    fn only_a_carbon_copy_of_the_server_is_stamped_inside() {
+        let stamp_count = |from: &str, ns: &str| {
+            let forwarded = "<forwarded><message><body/></message></forwarded>";
+            let content = format!("<sent xmlns='{ns}'>{forwarded}</sent>");
+            let copy = format!("<message from='{from}' to='a@im/phone'>{content}</message>");
+            let late = stamped(copy.as_bytes(), 0, "im", SystemTime::now()).expect("a stamp");
+            assert_eq!(stamped(&late, 0, "im", SystemTime::now()), None);
+            stampers(&late).count()
+        };
+        assert_eq!(stamp_count("a@im", "urn:xmpp:carbons:2"), 2);
+        assert_eq!(stamp_count("a@im", "urn:example"), 1);
+        for from in ["b@im", "a@i", "a@im/desk", "a@im/phone"] {
+            assert_eq!(stamp_count(from, "urn:xmpp:carbons:2"), 1, "{from}");
+        }
     }
 
     #[test]

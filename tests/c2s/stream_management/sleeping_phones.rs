@@ -137,6 +137,35 @@ fn sleeping_phone_keeps_its_messages_and_the_latest_presence_from_node_to_node()
     assert!(!juliet.read_until("word 4.").contains("unavailable"));
 }
 
+/// Gajim unwraps a carbon copy before it looks for a stamp.
+#[test]
+fn late_carbon_copy_has_its_stamp_on_the_forwarded_message_too() {
+    simulated!();
+    let nodes = start(1, "");
+    let mut phone = register(&nodes);
+    phone.raw.send(b"<iq type='set' id='carbons'><enable xmlns='urn:xmpp:carbons:2'/></iq>");
+    phone.read_until("id='carbons'");
+    phone.raw = Raw::plain(&nodes.list[0]);
+    wait_until_away(&nodes);
+    let mut desk = ResumableClient::online(&nodes, 0, "desk");
+    let mut juliet = juliet(&nodes, 0);
+    send_numbered(&mut juliet, "romeo@localhost/desk", 1);
+    desk.read_until("word 1.");
+    send_numbered(&mut desk.raw, "juliet@localhost/balcony", 2);
+    juliet.read_until("word 2.");
+    let resumed = phone.resume(&nodes, 0);
+    assert!(resumed.starts_with("<resumed"), "{resumed}");
+    send_numbered(&mut juliet, "romeo@localhost/phone", 3);
+    phone.read_until("word 3.");
+    for name in ["received", "sent"] {
+        let start_tag = format!("<{name} xmlns='urn:xmpp:carbons:2'>");
+        let (_, copy) = phone.received.split_once(&start_tag).expect("a copy");
+        let (inner, outer) = copy.split_once("</message></forwarded>").expect("its end");
+        assert_eq!(inner.matches("<delay ").count(), 1, "{copy}");
+        assert_eq!(attribute(inner, " stamp"), attribute(outer, " stamp"));
+    }
+}
+
 #[test]
 fn phone_is_woken_when_too_much_waits_for_it() {
     simulated!();
