@@ -249,19 +249,21 @@ impl<T> Outbox<T> {
         self.queue.lock().tap = None;
     }
 
-    /// Removes and returns the items that are not held back, and for which `is_obsolete` is true.
+    /// Removes and returns the items that are not held back, and for which `is_obsolete` is true. It is
+    /// called for the latest item first.
     pub fn remove_obsolete(
         &self,
-        is_obsolete: impl Fn(&OutboxItem<T>) -> bool,
+        is_obsolete: impl FnMut(&OutboxItem<T>) -> bool,
     ) -> Vec<OutboxItem<T>> {
         let mut queue = self.queue.lock();
+        let mut verdicts: Vec<bool> = queue.items.iter().rev().map(is_obsolete).collect();
         let (mut removed, mut returned_left) = (Vec::new(), queue.returned_bytes);
         for item in std::mem::take(&mut queue.items) {
             let bytes = item.bytes.len();
             // items of an earlier outbox are in front
             let returned = bytes.min(returned_left);
             returned_left -= returned;
-            if !is_obsolete(&item) {
+            if verdicts.pop() != Some(true) {
                 queue.items.push_back(item);
                 continue;
             }

@@ -799,16 +799,24 @@ impl BoundSession {
     }
 
     /// Writes the stanzas that were held back for an inactive client. For a disconnected one, they
-    /// replace the earlier presence of their senders.
+    /// replace the earlier presence of their senders, unless a message of the sender follows that.
     fn push_deferred(&self, csi_buffer: &mut CsiBuffer) -> Result<(), SessionWriteError> {
         let stanzas = csi_buffer.release();
         if stanzas.is_empty() {
             return Ok(());
         }
         if csi_buffer.state == CsiState::Disconnected {
-            let senders: HashSet<&[u8]> =
+            let mut senders: HashSet<&[u8]> =
                 stanzas.iter().filter_map(|stanza| replaceable_sender(stanza)).collect();
+            self.outbox.reorder_held(|items| {
+                for author in items.iter().filter_map(|item| message_sender(&item.bytes)) {
+                    senders.remove(author);
+                }
+            });
             let is_obsolete = |item: &OutboxItem<DeliveryToken>| {
+                if let Some(author) = message_sender(&item.bytes) {
+                    senders.remove(author);
+                }
                 replaceable_sender(&item.bytes).is_some_and(|sender| senders.contains(sender))
             };
             self.outbox
@@ -1257,10 +1265,19 @@ fn replaceable_sender(stanza: &[u8]) -> Option<&[u8]> {
     is_replaceable.then(|| written_attribute(stanza, b" from='"))
 }
 
-/// Drops from `items` all presence but the latest of each sender.
+/// The sender of a message. `None` for other stanzas.
+fn message_sender(stanza: &[u8]) -> Option<&[u8]> {
+    stanza.starts_with(b"<message").then(|| written_attribute(stanza, b" from='"))
+}
+
+/// Drops from `items` all presence but the latest of each sender, and its latest before each of its
+/// messages. Without that, a client would get a room's message from an occupant that it does not know.
 pub fn keep_latest_presence(items: &mut Vec<OutboxItem<DeliveryToken>>) {
-    let mut senders = HashSet::new();
+    let mut senders: HashSet<Vec<u8>> = HashSet::new();
     for item in std::mem::take(items).into_iter().rev() {
+        if let Some(author) = message_sender(&item.bytes) {
+            senders.remove(author);
+        }
         match replaceable_sender(&item.bytes).is_some_and(|sender| !senders.insert(sender.to_vec()))
         {
             true => item.token.delivered(),
@@ -1357,6 +1374,36 @@ mod tests {
             session.take_split().map(|items| Vec::from_iter(items.into_iter().map(|it| it.bytes)));
         assert_eq!(ready, [message(4), event(), message(3)]);
         assert_eq!(held, [event(), message(1)]);
+    }
+
+    #[test]
+    fn presence_stays_before_a_message_of_its_sender() {
+        let presence = |id: u8| format!("<presence from='room@muc/ann' id='{id}'/>");
+        let message = |nick: &str| format!("<message from='room@muc/{nick}'/>");
+        let [ann, bob] = ["ann", "bob"].map(message);
+        let stanzas = [
+            (presence(1), false),
+            (bob.clone(), true),
+            (presence(2), true),
+            (ann, true),
+            (presence(3), false),
+            (bob.clone(), true),
+            (presence(4), true),
+            (bob, true),
+        ];
+        let kept = Vec::from_iter(stanzas.iter().filter(|it| it.1).map(|it| it.0.clone()));
+        let session = session();
+        session.set_csi_state(CsiState::Disconnected).expect("nothing to write");
+        let mut items = Vec::new();
+        for (stanza, _) in stanzas {
+            let bytes = Bytes::from(stanza);
+            session.write(bytes.clone(), DeliveryToken::default(), 0).expect("space");
+            items.push(OutboxItem { bytes, token: DeliveryToken::default() });
+        }
+        keep_latest_presence(&mut items);
+        for queue in [session.take_waiting(), items] {
+            assert_eq!(Vec::from_iter(queue.into_iter().map(|it| it.bytes)), kept);
+        }
     }
 
     fn mirrored_session() -> (Arc<BoundSession>, Arc<SessionMirror>) {

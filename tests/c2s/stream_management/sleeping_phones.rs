@@ -167,6 +167,36 @@ fn late_carbon_copy_has_its_stamp_on_the_forwarded_message_too() {
 }
 
 #[test]
+fn sleeping_phone_learns_of_an_occupant_before_its_message() {
+    simulated!();
+    let nodes = start(2, "");
+    nodes.account("nurse", "secret");
+    let (mut phone, mut juliet) = sleep_in_room(&nodes);
+    let mut nurse = Raw::direct(&nodes.list[0]);
+    nurse.bind("nurse", "secret", "kitchen");
+    nurse.send(enter_room(ROOM, "Nurse").as_bytes());
+    nurse.read_until("<subject");
+    nurse.send(room_message(ROOM, "word 1.").as_bytes());
+    nurse.read_until("word 1.");
+    for number in 2..=3 {
+        let status = format!("<status>mood {number}.</status>");
+        nurse.send(format!("<presence to='{ROOM}/Nurse'>{status}</presence>").as_bytes());
+        nurse.read_until(&status);
+        let text = format!("word {number}.");
+        juliet.send(room_message(ROOM, &text).as_bytes());
+        nurse.read_until(&text);
+    }
+    let resumed = phone.resume(&nodes, 1);
+    assert!(resumed.starts_with("<resumed"), "{resumed}");
+    phone.read_until("word 3.");
+    let received = phone.received;
+    let (before, after) = received.split_once("word 1.").expect("her message");
+    let (before, _) = before.rsplit_once("<message").expect("its start tag");
+    assert!(before.contains(&format!(" from='{ROOM}/Nurse'")), "{received}");
+    assert!(!after.contains("mood 2.") && after.contains("mood 3."), "{received}");
+}
+
+#[test]
 fn phone_is_woken_when_too_much_waits_for_it() {
     simulated!();
     let nodes = start(1, "outbox_bytes_max = \"16KiB\"");
