@@ -396,6 +396,12 @@ impl BoundSession {
         self.facts(StreamFacts::suspension)?
     }
 
+    /// Whether the client was sent a push notification since it lost its connection. Such a session does
+    /// not report its queue at its next node, so each new stanza is reported by itself.
+    pub fn was_notified(&self) -> bool {
+        self.suspension().is_some_and(|suspension| suspension.pushed.is_some())
+    }
+
     /// Where the session was adopted from, unless its client has resumed it since.
     pub fn adoption(&self) -> Option<AdoptedFrom> {
         self.facts(StreamFacts::adoption)?
@@ -765,7 +771,8 @@ impl BoundSession {
         // stamped here, so that the time is in the session's copy
         let stamp = || stamped(&bytes, dedup_id, self.jid.domain(), SystemTime::now());
         let bytes = is_disconnected.then(stamp).flatten().unwrap_or(bytes);
-        let unread = (is_disconnected && may_wake(&bytes)).then(|| bytes.clone());
+        let is_reported = is_disconnected || self.was_notified();
+        let unread = (is_reported && may_wake(&bytes)).then(|| bytes.clone());
         self.push(OutboxItem { bytes, token }, dedup_id)?;
         // record the id only after the outbox has accepted the message. A refused message is sent
         // again, and must not count as a duplicate then.

@@ -444,6 +444,39 @@ fn due_notifications_and_counts_outlive_their_node() {
 }
 
 #[test]
+fn notified_phone_hears_of_a_message_that_was_on_its_way_to_its_lost_node() {
+    simulated!();
+    let mut nodes = Nodes::start_with(2, CONFIG);
+    nodes.account("romeo", "secret");
+    nodes.account("juliet", "secret");
+    let names = [0, 1].map(|at| nodes.list[at].name.parse::<NodeName>().expect("a name"));
+    let home = usize::from(home_node(b"juliet@localhost", &names) == Some(&names[1]));
+    let lost = 1 - home;
+    let mut service = Service::at(&nodes.list[home]);
+    let mut romeo = online(&nodes.list[home], "romeo", "garden");
+    // beside a connected device, no message goes to the mailbox
+    let _desk = online(&nodes.list[home], "juliet", "desk");
+    let mut phone = log_in_resumable(&nodes.list[lost], "phone");
+    phone.succeed("set", "", &enable("asleep"));
+    drop(phone);
+    wait_for("the phone is away", || nodes.list[lost].jabiru(&["sessions"], "").contains("away"));
+    // by the second notification, the session's copy knows of the first
+    for count in 1..=2 {
+        romeo.send_chat("juliet@localhost/phone", "before");
+        let notification = service.notification();
+        service.answer(&notification, None);
+        assert_eq!(service.notified["asleep"], count);
+    }
+
+    nodes.list[lost].signal("-STOP");
+    romeo.send_chat("juliet@localhost/phone", "on its way");
+    romeo.succeed("get", "localhost", "<ping xmlns='urn:xmpp:ping'/>");
+    nodes.list[lost].kill();
+    // the second notification may come again first
+    service.component.read_until("<field var='message-count'><value>3<");
+}
+
+#[test]
 fn count_moves_with_a_sleeping_session_when_its_node_drains() {
     simulated!();
     let nodes = Nodes::start_with(2, CONFIG);

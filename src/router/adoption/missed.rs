@@ -10,7 +10,7 @@ use jabiru_cluster::node::NodeId;
 use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
-use jabiru_session_manager::session::{BoundSession, SessionNumber, SessionRef};
+use jabiru_session_manager::session::{BoundSession, SessionNumber, SessionRef, may_wake};
 use jabiru_util::compact::CompactCollect;
 use jabiru_util::supervision::for_each_caught;
 use jabiru_util::warn;
@@ -293,7 +293,7 @@ impl Adoption {
             let item = OutboxItem { bytes: bytes.clone(), token: kept };
             let written = match header.command {
                 EnvelopeCommand::FromPredecessor(_) => session.write_inherited(item, dedup_id),
-                _ => write_in_place(recipients, session, item, dedup_id),
+                _ => self.write_in_place(recipients, session, item, dedup_id),
             };
             // it may have been resumed before this loss was noticed
             let forward = |item| self.router.resumption.forward_to_successor(session.number, item);
@@ -324,7 +324,7 @@ impl Adoption {
     ) {
         let item = OutboxItem { bytes, token: DeliveryToken::default() };
         if let Err(OutboxItem { bytes, token }) =
-            write_in_place(recipients, session, item, dedup_id)
+            self.write_in_place(recipients, session, item, dedup_id)
         {
             let item = OutboxItem { bytes, token: token.with_dedup_id(dedup_id) };
             if let Err(item) = self.router.resumption.forward_to_successor(session.number, item) {
@@ -332,17 +332,26 @@ impl Adoption {
             }
         }
     }
-}
 
-fn write_in_place(
-    recipients: &Recipients,
-    session: &BoundSession,
-    item: OutboxItem<DeliveryToken>,
-    dedup_id: DedupId,
-) -> Result<(), OutboxItem<DeliveryToken>> {
-    match recipients.stamps.get(&session.number) {
-        Some(stamp) => session.write_for_lost(item, dedup_id, *stamp),
-        None => session.write_missed(item, dedup_id),
+    fn write_in_place(
+        &self,
+        recipients: &Recipients,
+        session: &BoundSession,
+        item: OutboxItem<DeliveryToken>,
+        dedup_id: DedupId,
+    ) -> Result<(), OutboxItem<DeliveryToken>> {
+        let is_reported = session.was_notified()
+            && may_wake(&item.bytes)
+            && !session.dedup_window().contains(dedup_id);
+        let unread = is_reported.then(|| item.bytes.clone());
+        match recipients.stamps.get(&session.number) {
+            Some(stamp) => session.write_for_lost(item, dedup_id, *stamp)?,
+            None => session.write_missed(item, dedup_id)?,
+        }
+        if let Some(message) = unread {
+            self.router.hooks.report_messages_of_session(session, &[message]);
+        }
+        Ok(())
     }
 }
 
