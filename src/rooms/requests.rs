@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_router::extension::Modules;
+use jabiru_router::older_nodes;
 use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -243,7 +243,7 @@ pub struct AccountRoom {
 /// # Errors
 /// [`RoomError::Unable`] while the cluster has such a node.
 pub fn check_upgraded(modules: &Modules) -> Result<(), RoomError> {
-    if modules.cluster.members().version() < Protocol::V5 {
+    if older_nodes::are_among(&modules.cluster.members()) {
         return Err(RoomError::Unable("this works when all nodes have been upgraded".into()));
     }
     Ok(())

@@ -14,6 +14,7 @@ use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_router::Router;
 use jabiru_router::extension::{Effect, Modules};
+use jabiru_router::older_nodes;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
 use jabiru_store::engine::StoreError;
@@ -195,7 +196,7 @@ pub(crate) async fn copy_of_account(
 }
 
 async fn send(cluster: &Arc<Cluster>, copy: EventCopy, dedup_id: DedupId) -> Option<CopyGuard> {
-    let members = Some(cluster.members()).filter(|members| members.version() >= Protocol::V5)?;
+    let members = Some(cluster.members()).filter(|members| !older_nodes::are_among(members))?;
     let backup = members.backup_node(copy.node.as_bytes(), members.me())?;
     // this node delivers the event in any case
     let _ = cluster.call(COPY, backup, &(dedup_id, Some(copy))).await;

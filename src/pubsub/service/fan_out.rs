@@ -11,10 +11,10 @@ use futures::future::join_all;
 use jabiru_accounts::access_model::AccessModel;
 use jabiru_cluster::hash::stable_hash;
 use jabiru_cluster::node::NodeId;
-use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{CallError, Codec, Service};
 use jabiru_router::Router;
 use jabiru_router::extension::Modules;
+use jabiru_router::older_nodes;
 use jabiru_router::route_context::RouteContext;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
@@ -126,7 +126,7 @@ async fn send(
     let Some((event, _)) = events.first() else { return token.forwarded() };
     let mut groups = group_by_node(router, event, audience).await;
     if event.kind == Kind::Message(MessageType::Headline)
-        && cluster.members().version() >= Protocol::V5
+        && !older_nodes::are_among(&cluster.members())
     {
         let count = groups.values().map(|group| group.sessions.len()).max().unwrap_or(0);
         groups.retain(|_, group| {

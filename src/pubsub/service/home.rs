@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
-use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{CallError, Codec, Reply, Service};
 use jabiru_router::Router;
 use jabiru_router::extension::Modules;
+use jabiru_router::older_nodes;
 use jabiru_router::request_identity;
 use jabiru_router::route_context::RouteContext;
 use jabiru_store::budget::Payer;
@@ -174,7 +174,7 @@ pub(super) async fn call(
     let (name, stanza) = (node.name().to_owned(), stanza.write());
     let mut call = NodeCall { node: name, stanza, purpose, seed, time, followers };
     let mark_repeated = |call: &mut NodeCall| {
-        if call.purpose == Purpose::User && modules.cluster.members().version() >= Protocol::V5 {
+        if call.purpose == Purpose::User && !older_nodes::are_among(&modules.cluster.members()) {
             call.purpose = Purpose::UserAgain;
         }
     };

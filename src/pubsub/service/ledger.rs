@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use jabiru_accounts::access_model::AccessModel;
 use jabiru_accounts::guests::is_guest;
-use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_router::Router;
 use jabiru_router::extension::Modules;
+use jabiru_router::older_nodes;
 use jabiru_store::budget::{Cost, Need, Payer, Purpose};
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
@@ -192,7 +192,7 @@ pub(super) fn spare_links(
     gains: &mut Vec<(BareJid, Link)>,
 ) -> Result<(), StoreError> {
     if gains.len() > LINKED_AT_ONCE_MAX
-        && modules.cluster.members().version() >= Protocol::V5
+        && !older_nodes::are_among(&modules.cluster.members())
         && NodeRegistry::are_all_members(&modules.durable)?
     {
         gains.retain(|(user, _)| user.local().is_none() || is_guest(user.as_str()));

@@ -15,6 +15,7 @@ use jabiru_cluster::services::{Codec, Service};
 use jabiru_router::Router;
 use jabiru_router::archive::period::Period;
 use jabiru_router::extension::Separation;
+use jabiru_router::older_nodes;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
 use jabiru_session_manager::session::{BoundSession, CONTINUED};
@@ -130,14 +131,14 @@ pub(super) fn event_id(node: &RowOwner, id: &str, time: u64) -> DedupId {
 pub(super) async fn after_separation(router: &Router, separation: &Separation) -> bool {
     let cause = Cause::Separation { has_lost_events: !separation.is_complete };
     // the events of older nodes have other ids
-    router.modules.cluster.members().version() < Protocol::V5
+    older_nodes::are_among(&router.modules.cluster.members())
         || deliver(router, &separation.sessions, separation.period, cause).await.is_ok()
 }
 
 /// Implements `DomainService::first_presence_repeated`.
 pub(super) async fn after_lost_presence(router: &Router, session: Arc<BoundSession>) {
     let modules = &router.modules;
-    if modules.cluster.members().version() < Protocol::V5 {
+    if older_nodes::are_among(&modules.cluster.members()) {
         return;
     }
     router.resumption.wait_until_settled(session.number).await;
@@ -155,7 +156,7 @@ pub(super) fn after_losses(router: &Arc<Router>, now: &Arc<ClusterMembers>) {
     let last = router.modules.durable.cluster_time_micros();
     let period = Period { first: last.saturating_sub(UNSENT_MICROS), last };
     let gone = before.others().filter(|it| !now.contains(it.node.id) && !has_left(router, it));
-    for lost in gone.map(|it| it.node.id).filter(|_| before.version() >= Protocol::V5) {
+    for lost in gone.map(|it| it.node.id).filter(|_| !older_nodes::are_among(before)) {
         let router = Arc::clone(router);
         let earlier = earlier.clone();
         let pass = Pubsub::of(&router.modules).loss_passes.subscribe();

@@ -6,9 +6,9 @@
 //! That no node has the room is known only until this node stands still. Nothing is deleted after that
 //! before the others were asked again.
 
-use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::standstill::request_start;
 use jabiru_router::archive::rooms::{Clearing, Founder, RoomReader, Sending};
+use jabiru_router::older_nodes;
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
 use jabiru_store::owner_rows::OwnerRows;
@@ -88,7 +88,7 @@ pub(super) fn put_time(name: &BareJid, key: &str, micros: u64, founder: Founder)
 
 impl MucService {
     fn may_have_namesake(&self) -> bool {
-        !self.has_rows_of_all_nodes() && self.modules.cluster.members().version() >= Protocol::V5
+        !self.has_rows_of_all_nodes() && !older_nodes::are_among(&self.modules.cluster.members())
     }
 
     /// The time of the note of [`end_of`], if there is one.

@@ -10,8 +10,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use jabiru_cluster::members::{ClusterMember, ClusterMembers};
 use jabiru_cluster::node::NodeState;
-use jabiru_cluster::protocol::Protocol;
 use jabiru_router::archive::rooms::{RoomArchiveState, RoomReader};
+use jabiru_router::older_nodes;
 use jabiru_session_manager::session::READS_ARCHIVE;
 use jabiru_util::backoff::Backoff;
 use jabiru_util::supervision::spawn;
@@ -182,7 +182,7 @@ impl MucService {
             is_archived = matches!(state, RoomArchiveState::On(_));
             None
         });
-        let is_read = is_archived && self.modules.cluster.members().version() >= Protocol::V5;
+        let is_read = is_archived && !older_nodes::are_among(&self.modules.cluster.members());
         let modules = Arc::clone(&self.modules);
         move |jid: &Jid| {
             let entries = modules.sessions.of(jid.bare_str());

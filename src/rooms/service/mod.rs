@@ -57,7 +57,6 @@ use jabiru_accounts::guests::is_guest;
 use jabiru_cluster::envelope_token::{EnvelopeObserver, EnvelopeToken};
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
-use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::replicated::message::PartRequest;
 use jabiru_cluster::replicated::network::ClusterNetwork;
 use jabiru_cluster::replicated::{LoadFailed, Replicas};
@@ -68,6 +67,7 @@ use jabiru_router::Router;
 use jabiru_router::archive::rooms::{RoomArchiveState, RoomReader, SenderVisibility, Sending};
 use jabiru_router::envelope::{EnvelopeCommand, EnvelopeHeader};
 use jabiru_router::extension::Modules;
+use jabiru_router::older_nodes;
 use jabiru_router::route_context::RouteContext;
 use jabiru_sasl::hash::HashFunction;
 use jabiru_session_manager::dedup::DedupId;
@@ -337,7 +337,7 @@ impl MucService {
             }
         };
         // a backup node of 0.2.0 would archive the message under another id than it has
-        let sending = sending.filter(|_| self.modules.cluster.members().version() >= Protocol::V5);
+        let sending = sending.filter(|_| !older_nodes::are_among(&self.modules.cluster.members()));
         let input = RoomInput { stanza, session_ref, dedup_id: context.dedup_id, sending };
         match to == self.router.me() || context.hops >= HOPS_MAX {
             true => self.queue_in_room(&room, input, context, route_guard),
@@ -361,7 +361,7 @@ impl MucService {
         context: RouteContext,
         route_guard: Option<FlowGuard<BareJid, NodeId>>,
     ) {
-        let is_understood = || self.modules.cluster.members().protocol_of(to) >= Some(Protocol::V5);
+        let is_understood = || older_nodes::is_newer(&self.modules.cluster.members(), to);
         let command = match input.sending.filter(|_| is_understood()) {
             Some(Sending { micros, is_repeated }) => {
                 EnvelopeCommand::Groupchat { time: micros, is_repeated }

@@ -14,13 +14,13 @@ use bytes::Bytes;
 use jabiru_cluster::core_events::ReturnReason;
 use jabiru_cluster::envelope_token::{EnvelopeObserver, EnvelopeToken};
 use jabiru_cluster::node::NodeId;
-use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::replicated::Unfinished;
 use jabiru_net::outbox::OutboxItem;
 use jabiru_router::archive::rooms::{ArchivedRoomMessage, Founder, RoomReader, SenderVisibility};
 use jabiru_router::domain_service::Adopted;
 use jabiru_router::envelope::{EnvelopeCommand, EnvelopeHeader};
 use jabiru_router::extension::HookVerdict;
+use jabiru_router::older_nodes;
 use jabiru_router::route_context::RouteContext;
 use jabiru_router::session_ref;
 use jabiru_session_manager::dedup::DedupId;
@@ -532,7 +532,7 @@ impl MucService {
         let is_refused = matches!(reason, ReturnReason::Full | ReturnReason::TooLarge);
         let is_one_sided =
             envelope_token.subject::<OccupantEnvelopeToken>().is_some_and(|it| it.is_one_sided);
-        if !is_refused && is_one_sided && self.modules.cluster.members().version() >= Protocol::V5 {
+        if !is_refused && is_one_sided && !older_nodes::are_among(&self.modules.cluster.members()) {
             return envelope_token.complete();
         }
         let sent = envelope_token.subject::<OccupantEnvelopeToken>().map(|it| it.sent);

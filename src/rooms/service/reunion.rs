@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use jabiru_cluster::node::NodeId;
-use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::replicated::LoadFailed;
 use jabiru_net::outbox::OutboxItem;
+use jabiru_router::older_nodes;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::BoundSession;
 use jabiru_xmpp::jid::{BareJid, Jid};
@@ -128,7 +128,7 @@ impl MucService {
         session: &BoundSession,
         queue: &mut Vec<OutboxItem<DeliveryToken>>,
     ) {
-        if self.modules.cluster.members().version() < Protocol::V5 {
+        if older_nodes::are_among(&self.modules.cluster.members()) {
             return;
         }
         let is_back = |node| self.modules.cluster.members().contains(node);

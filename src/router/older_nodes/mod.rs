@@ -3,6 +3,9 @@
 //!
 //! - Lower crates cannot import it. `session_manager`, `accounts`, `store` and `cluster` compare with
 //!   `Protocol::V5` or match `CallError::OlderVersion` themselves.
+//! - `rooms` and `pubsub` ask [`are_among`] and [`is_newer`], and keep what they then do. `rooms` also
+//!   matches `CallError::OlderVersion`, and its `account_rooms` compares with `Protocol::V4`.
+//! - `admin` and the uploads of `features` have checks of their own.
 //! - Protocol 5 has kept the encodings: appended fields, `absence_report` and `stream_life/wire`.
 
 pub mod notes;
