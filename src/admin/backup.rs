@@ -50,7 +50,10 @@ pub(super) async fn back_up(
     let absent: Vec<String> =
         absent_nodes(&admin.cluster).iter().map(ToString::to_string).collect();
     if has_files && !absent.is_empty() {
-        text += &format!("; files that only {} had are missing", absent.join(" or "));
+        text += &format!(
+            "; taken without {}: if a file is on no other node, the backup lacks it",
+            absent.join(" and ")
+        );
     }
     Ok(text)
 }
