@@ -87,8 +87,22 @@ fn configuration_for_kubernetes_is_valid() {
     fs::write(at("jabiru.toml"), text.replace("\n    ", "\n")).expect("written");
     let mut command = Command::new(JABIRU);
     command.arg("check").arg("--config").arg(at("jabiru.toml"));
-    command.env("JABIRU_COOKIE", "0123456789abcdef");
+    command.env("JABIRU_COOKIE", "0123456789abcdef").env("JABIRU_CLUSTER__ZONE", "eu-west-1a");
     assert_eq!(deadline::succeed(&mut command, ""), "all is well\n");
+}
+
+#[test]
+fn pods_are_spread_by_zone_and_know_theirs() {
+    let manifest = include_str!("../../packaging/kubernetes/jabiru.yaml");
+    let manifest = Vec::from_iter(manifest.split_whitespace()).join(" ");
+    for expected in [
+        "topologySpreadConstraints: - maxSkew: 1 topologyKey: topology.kubernetes.io/zone \
+         whenUnsatisfiable: ScheduleAnyway labelSelector: matchLabels: {app: jabiru}",
+        "- name: JABIRU_CLUSTER__ZONE valueFrom: \
+         fieldRef: {fieldPath: \"metadata.labels['topology.kubernetes.io/zone']\"}",
+    ] {
+        assert!(manifest.contains(expected), "{expected}");
+    }
 }
 
 /// Cargo reads the manifests of all crates, also of those that only tests use.
