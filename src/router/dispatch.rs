@@ -368,6 +368,7 @@ impl Router {
         OutboxItem { bytes, token }: OutboxItem<DeliveryToken>,
         dedup_id: DedupId,
     ) -> Result<SessionWriteOutcome, SessionWriteError> {
+        self.adoption.note_new_stanza(session, &bytes);
         let sessions = &self.modules.sessions;
         let has_sender = matches!(
             token.of_sender().duty(),

@@ -2,17 +2,20 @@
 //! that it has named. This service is a component at any node.
 
 use std::collections::BTreeMap;
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use jabiru::cluster::home_node::home_node;
 use jabiru::cluster::node::NodeName;
-use jabiru_simulator::simulated;
+use jabiru_simulator::{seed, simulated};
 
 use crate::client::{Client, log_in, online, wait_for_sessions};
 use crate::rooms::{between, enter};
 use crate::support::component::Component;
 use crate::support::raw::Raw;
-use crate::support::resumption::{ResumableClient, attribute};
+use crate::support::resumption::{
+    ResumableClient, SM, attribute, juliet, message_numbers, send_numbered,
+};
 use crate::support::{Node, Nodes, wait_for};
 
 const SERVICE: &str = "push.localhost";
@@ -403,6 +406,65 @@ fn messages_that_have_waited_for_a_resumption_say_when_they_came() {
         attribute(message, "stamp")
     });
     assert!(unread < asleep && unread < call, "{}", phone.received);
+}
+
+#[test]
+fn notification_does_not_wait_for_the_adoption_of_other_sessions() {
+    simulated!(0..4);
+    let config = format!("{CONFIG}[session_manager]\nsessions_per_user_max = 256\n");
+    let mut nodes = Nodes::prepare(2, &config);
+    for node in &mut nodes.list {
+        node.placement.set("JABIRU_FAULT", "adoption:slow:8");
+        node.start();
+    }
+    nodes.wait_until_all_agree();
+    nodes.account("romeo", "r0m30");
+    nodes.account("juliet", "jul13t");
+    nodes.account("crowd", "secret");
+    let names = [0, 1].map(|at| nodes.list[at].name.parse::<NodeName>().expect("a name"));
+    let home = usize::from(home_node(b"romeo@localhost", &names) == Some(&names[1]));
+    let lost = 1 - home;
+    let mut service = Service::at(&nodes.list[home]);
+    let mut sender = juliet(&nodes, home);
+    let mut send = |number| send_numbered(&mut sender, "romeo@localhost/phone", number);
+    // these fill the first turn
+    let _crowd = Vec::from_iter((0..256).map(|number| {
+        let mut client = log_in(&nodes.list[lost], "crowd", &format!("device{number}"));
+        client.send(&format!("<enable xmlns='{SM}' resume='true'/>"));
+        client.read_until("<enabled");
+        client
+    }));
+    // beside a connected device, no message goes to the mailbox
+    let _desk = (seed() >= 2).then(|| ResumableClient::online(&nodes, home, "desk"));
+    let mut phone = ResumableClient::online(&nodes, lost, "phone");
+    phone.raw.send(format!("<iq type='set' id='push'>{}</iq>", enable("asleep")).as_bytes());
+    phone.read_until("id='push'");
+    phone.raw = Raw::plain(&nodes.list[home]);
+    wait_for("the phone is away", || nodes.list[lost].jabiru(&["sessions"], "").contains("away"));
+
+    let begin = Instant::now();
+    if seed() % 2 == 1 {
+        // the message is on its way to the lost node
+        nodes.list[lost].signal("-STOP");
+        send(1);
+        sleep(Duration::from_millis(150));
+        nodes.list[lost].kill();
+    } else {
+        nodes.list[lost].kill();
+        wait_for("it is adopted", || nodes.list[home].log().contains("adopted sessions"));
+        send(1);
+    }
+    let notification = service.notification();
+    assert!(begin.elapsed() < Duration::from_secs(4), "{:?}", begin.elapsed());
+    service.answer(&notification, None);
+    send(2);
+    // the end of the adoption brings nothing again
+    sleep(Duration::from_secs(9));
+    send(3);
+    let answer = phone.resume(&nodes, home);
+    assert!(answer.starts_with("<resumed"), "{answer}");
+    phone.read_until("word 3.");
+    assert_eq!(message_numbers(&phone.received), [1, 2, 3]);
 }
 
 #[test]

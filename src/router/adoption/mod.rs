@@ -9,9 +9,11 @@
 //!    resumed, or adopted again. Only sessions that no node has adopted are reported as lost.
 //!
 //! A session whose client asks for it takes these steps by itself, ahead of the rest (`waiting_clients`).
+//! If there are many, so does one for which a message waits (`addressees`).
 //! `absence` has what happens if the lost node comes back.
 
 pub mod absence;
+mod addressees;
 mod adoptees;
 mod logouts;
 mod lost_requests;
@@ -51,9 +53,10 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use self::absence::Absences;
+use self::addressees::Addressees;
 use self::adoptees::Adoptees;
 use self::lost_sessions::SUCCESSORS;
-use self::turns::Turns;
+use self::turns::{TURN_SESSIONS, Turns};
 use self::waiting_clients::{PARKED, ParkedByNode};
 use crate::RouterRef;
 use crate::domain_service::ReturnedEnvelope;
@@ -114,8 +117,10 @@ struct Loss {
     /// Whether this node has stood still, and has not heard from the lost one since.
     is_after_standstill: bool,
     adoptees: Mutex<Adoptees>,
-    /// Holds one for each request to resume a stream, until the next turn.
+    /// Holds one for each request to resume a stream, and for some `addressees`, until the next turn.
     wishes: mpsc::UnboundedSender<Wish>,
+    /// Set only if this node adopts more sessions than a turn has.
+    addressees: OnceLock<Arc<Addressees>>,
     /// Sessions whose clients wait, and whose rooms know them.
     announced: Mutex<Vec<SessionNumber>>,
     read_so_far: Arc<tokio::sync::Mutex<ParkedByNode>>,
@@ -318,6 +323,7 @@ impl Adoption {
             is_after_standstill: self.modules.cluster.standstill.is_unsettled(),
             adoptees: Mutex::default(),
             wishes,
+            addressees: OnceLock::new(),
             announced: Mutex::default(),
             read_so_far: Arc::default(),
             parked: Mutex::new(Some(Vec::new())),
@@ -490,10 +496,15 @@ impl Adoption {
         self.absences.note_resumable(node, &resumable);
         let lost = self.lost_sessions(node, &resumable, &mut copies).await;
         for_each_caught(copies.values(), |copy| self.router.offline.route_messages_of(copy));
+        let are_many = lost.len() > TURN_SESSIONS;
         let mut turns = Turns::new(lost);
+        let turn_end = are_many.then(|| self.watch_for_messages(node, loss, &turns));
         while !turns.is_finished() {
             let waiting = std::iter::from_fn(|| wishes.try_recv().ok()).collect();
             self.take_turn(node, loss, &mut turns, waiting).await;
+            if let Some(turn_end) = &turn_end {
+                let _ = turn_end.try_send(());
+            }
         }
         let sessions = loss.adoptees.lock().all.len();
         if sessions > 0 {

@@ -1,13 +1,13 @@
 //! The order in which a node adopts the sessions of a lost one: a few accounts at a time, and first
 //! those whose clients wait. Does no I/O.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use jabiru_session_manager::session::SessionNumber;
 use jabiru_session_manager::stream_orders::LostSessions;
 
 /// Number of sessions in a turn, unless more clients wait. This is an unmeasured default.
-const TURN_SESSIONS: usize = 256;
+pub(super) const TURN_SESSIONS: usize = 256;
 
 /// The sessions to adopt, by account.
 #[derive(Debug, Default)]
@@ -26,6 +26,10 @@ impl Turns {
             turns.waiting.entry(account).or_default().push((entry, copy));
         }
         turns
+    }
+
+    pub(super) fn accounts(&self) -> HashSet<Box<str>> {
+        self.numbers.keys().cloned().collect()
     }
 
     pub(super) fn is_finished(&self) -> bool {

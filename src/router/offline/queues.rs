@@ -169,6 +169,7 @@ impl OfflineMessages {
             if is_copy_of_fetched(&session, bytes, dedup_id) {
                 continue;
             }
+            router.adoption.note_new_stanza(&session, bytes);
             let token = modules.offline.token_of_stored(&session.jid, dedup_id, 0);
             let tag = session.known_id(dedup_id).unwrap_or(dedup_id);
             match modules.sessions.write_to(&session, bytes.clone(), token, tag) {

@@ -1,0 +1,114 @@
+//! In an adoption of several turns, an account for which a message waits goes ahead like one whose
+//! client waits (`waiting_clients`). Only a released session falls asleep and wakes its client.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use jabiru_cluster::node::NodeId;
+use jabiru_host::thread::spawn_blocking;
+use jabiru_session_manager::session::{BoundSession, may_wake};
+use jabiru_session_manager::written_stanza::written_attribute;
+use jabiru_util::supervision::spawn;
+use parking_lot::Mutex;
+use tokio::sync::mpsc;
+
+use super::turns::{TURN_SESSIONS, Turns};
+use super::waiting_clients::PARKED;
+use super::{Adoption, Loss};
+use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
+
+/// The accounts whose sessions this node adopts from a lost one.
+#[derive(Debug)]
+pub(super) struct Addressees {
+    without_message: Mutex<HashSet<Box<str>>>,
+    /// Gets each account at most once.
+    with_message: mpsc::UnboundedSender<Box<str>>,
+}
+
+impl Addressees {
+    fn note(&self, account: &str) {
+        if let Some(account) = self.without_message.lock().take(account) {
+            let _ = self.with_message.send(account);
+        }
+    }
+
+    fn note_parked(&self, envelopes: &[Bytes]) {
+        for envelope in envelopes {
+            if let Ok((header, stanza)) = EnvelopeHeader::unpack(envelope)
+                && matches!(header.command, EnvelopeCommand::Sessions(_))
+                && is_urgent(&stanza)
+                && let Ok(to) = str::from_utf8(written_attribute(&stanza, b" to='"))
+            {
+                self.note(to.split('/').next().unwrap_or_default());
+            }
+        }
+    }
+}
+
+/// Whether a stanza lets its addressee go ahead. One message of a large room would do so for all.
+fn is_urgent(stanza: &[u8]) -> bool {
+    may_wake(stanza) && !matches!(written_attribute(stanza, b" type='"), b"groupchat" | b"headline")
+}
+
+impl Adoption {
+    /// Lets the accounts in `turns` go ahead when they get a message. The result must be signalled after
+    /// each turn. If it is full, the search for parked messages is due already.
+    pub(super) fn watch_for_messages(
+        self: &Arc<Self>,
+        lost: NodeId,
+        loss: &Loss,
+        turns: &Turns,
+    ) -> mpsc::Sender<()> {
+        let (with_message, mut queue) = mpsc::unbounded_channel();
+        let without_message = Mutex::new(turns.accounts());
+        let addressees = Arc::new(Addressees { without_message, with_message });
+        let _ = loss.addressees.set(Arc::clone(&addressees));
+        let this = Arc::clone(self);
+        // a turn's worth at a time, so that no client waits behind more. The channel closes with the loss.
+        spawn(async move {
+            let mut accounts: Vec<Box<str>> = Vec::new();
+            while queue.recv_many(&mut accounts, TURN_SESSIONS).await > 0 {
+                let wishes = Vec::from_iter(accounts.iter().map(|it| this.adopt_first(it)));
+                accounts.clear();
+                for wish in wishes {
+                    wish.await;
+                }
+            }
+        });
+        let (turn_end, turn_ends) = mpsc::channel(1);
+        spawn(Arc::clone(self).search_parked(lost, addressees, turn_ends));
+        turn_end
+    }
+
+    /// Reads each parked envelope once. After the last turn, messages go to the adopted sessions.
+    async fn search_parked(
+        self: Arc<Self>,
+        lost: NodeId,
+        addressees: Arc<Addressees>,
+        mut turn_ends: mpsc::Receiver<()>,
+    ) {
+        let cluster = &self.modules.cluster;
+        let mut read_counts: Vec<(NodeId, usize)> =
+            cluster.members().iter().map(|member| (member.node.id, 0)).collect();
+        while turn_ends.recv().await.is_some() {
+            for (node, count) in std::mem::take(&mut read_counts) {
+                let call = cluster.call(PARKED, node, &(lost, count));
+                // a node that fails is not asked again
+                let Ok((_, envelopes)) = call.await else { continue };
+                read_counts.push((node, count + envelopes.len()));
+                let addressees = Arc::clone(&addressees);
+                let _ = spawn_blocking(move || addressees.note_parked(&envelopes)).await;
+            }
+        }
+    }
+
+    /// Must be called for a new stanza that is addressed to `session`.
+    pub(crate) fn note_new_stanza(&self, session: &BoundSession, stanza: &[u8]) {
+        if session.is_being_adopted() && is_urgent(stanza) {
+            for addressees in self.losses.lock().values().filter_map(|loss| loss.addressees.get()) {
+                addressees.note(session.jid.as_jid().bare_str());
+            }
+        }
+    }
+}
