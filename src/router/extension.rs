@@ -25,6 +25,7 @@ use jabiru_cluster::ephemeral_rows::SessionRow;
 use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::handle::Cluster;
 use jabiru_session_manager::account_uses::AccountUses;
+use jabiru_session_manager::delivery_token::Transit;
 use jabiru_session_manager::offline::OfflineStore;
 use jabiru_session_manager::per_domain::{DomainSet, PerDomain};
 use jabiru_session_manager::session::{BoundSession, SessionRef};
@@ -731,13 +732,15 @@ pub trait OfflineClientHooks {
     /// message may be reported twice or not at all.
     ///
     /// `messages` parses each message on demand, so an extension should not advance the iterator
-    /// unless it needs the content.
+    /// unless it needs the content. While it keeps a result of `receipt`, the senders get no
+    /// acknowledgement. That result is empty if they cannot be made to wait.
     fn messages_waiting(
         &self,
         router: &Arc<dyn RouterHandle>,
         account: &BareJid,
         place: WaitingPlace<'_>,
         messages: &mut dyn Iterator<Item = Cow<'_, Stanza>>,
+        receipt: &dyn Fn() -> Transit,
     );
 
     /// Reports that a chat room has new messages for `account`. The devices with the resources

@@ -238,17 +238,18 @@ impl ExtensionHooks {
 
     /// Tells the extensions about messages that are waiting for disconnected clients of an account.
     /// The closure `messages` is called once for each extension, and must return all of the
-    /// messages each time.
+    /// messages each time. `receipt` holds back the acknowledgements to their senders.
     pub(super) fn report_waiting_messages<'a, I>(
         &self,
         account: &BareJid,
         place: WaitingPlace<'_>,
+        receipt: &dyn Fn() -> Transit,
         messages: impl Fn() -> I,
     ) where
         I: Iterator<Item = Cow<'a, Stanza>>,
     {
         for hooks in self.router.local_router.offline_client_hooks() {
-            hooks.messages_waiting(&self.router.handle(), account, place, &mut messages());
+            hooks.messages_waiting(&self.router.handle(), account, place, &mut messages(), receipt);
         }
     }
 
@@ -259,7 +260,7 @@ impl ExtensionHooks {
             return;
         }
         let place = WaitingPlace::Session(session.jid.resource());
-        self.report_waiting_messages(&session.jid.bare(), place, || {
+        self.report_waiting_messages(&session.jid.bare(), place, &Transit::default, || {
             let parsed = messages.iter().map(|bytes| Stanza::parse_bytes(bytes.clone()));
             parsed.filter_map(Result::ok).map(Cow::Owned)
         });
@@ -281,11 +282,14 @@ impl ExtensionHooks {
 
     /// Tells the extensions that a message was archived, but only if `account` has a connected
     /// client. Otherwise the extensions learn of the message when it reaches the offline store.
-    pub fn report_archived_message(&self, account: &BareJid, message: &Stanza) {
+    pub fn report_archived_message(&self, account: &BareJid, message: &Stanza, receipt: &Transit) {
         if !are_all_disconnected(&self.modules.sessions.of(account.as_str())) {
-            self.report_waiting_messages(account, WaitingPlace::Archive, || {
-                std::iter::once(Cow::Borrowed(message))
-            });
+            self.report_waiting_messages(
+                account,
+                WaitingPlace::Archive,
+                &|| receipt.clone(),
+                || std::iter::once(Cow::Borrowed(message)),
+            );
         }
     }
 

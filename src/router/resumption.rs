@@ -29,7 +29,7 @@ use jabiru_session_manager::csi::CsiState;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
 use jabiru_session_manager::session::{
     BoundSession, CARBONS, DISCONNECTED, GapHold, SessionNumber, SessionRef, SessionWriteError,
-    content_id,
+    content_id, may_wake,
 };
 use jabiru_session_manager::session_copy::QueuePart;
 use jabiru_session_manager::sessions::bound_at;
@@ -360,7 +360,20 @@ impl Resumption {
         number: SessionNumber,
         item: OutboxItem<DeliveryToken>,
     ) -> Result<(), OutboxItem<DeliveryToken>> {
-        self.forward_or_queue(number, item, QueuePart::Held)
+        // the successor cannot tell this stanza from those that have been reported
+        let sleeps_on = |former: &BoundSession| {
+            let successor = self.modules.sessions.successor_of(former);
+            successor.is_some_and(|row| row.flags & DISCONNECTED != 0)
+        };
+        let unread = self
+            .former_session(number)
+            .filter(|former| former.was_notified() && may_wake(&item.bytes) && sleeps_on(former))
+            .map(|former| (former, item.bytes.clone()));
+        self.forward_or_queue(number, item, QueuePart::Held)?;
+        if let Some((former, message)) = unread {
+            self.router.hooks.report_messages_of_session(&former, &[message]);
+        }
+        Ok(())
     }
 
     /// `part` is [`QueuePart::Ready`] for a stanza from the former session's own predecessor.

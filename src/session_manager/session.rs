@@ -402,6 +402,14 @@ impl BoundSession {
         self.suspension().is_some_and(|suspension| suspension.pushed.is_some())
     }
 
+    /// Whether the client can be woken and its queue has been reported, so that a new message has to be
+    /// reported by itself.
+    pub fn has_reported_queue(&self) -> bool {
+        let is_disconnected = self.csi_buffer.lock().state == CsiState::Disconnected;
+        self.was_notified()
+            || is_disconnected && self.facts(|facts| facts.is_recorded) == Some(true)
+    }
+
     /// Where the session was adopted from, unless its client has resumed it since.
     pub fn adoption(&self) -> Option<AdoptedFrom> {
         self.facts(StreamFacts::adoption)?

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use jabiru::cluster::home_node::home_node;
 use jabiru::cluster::node::NodeName;
-use jabiru_simulator::{seed, simulated};
+use jabiru_simulator::{network, seed, simulated};
 
 use crate::client::{Client, log_in, online, wait_for_sessions};
 use crate::rooms::{between, enter};
@@ -16,7 +16,7 @@ use crate::support::raw::Raw;
 use crate::support::resumption::{
     ResumableClient, SM, attribute, juliet, message_numbers, send_numbered,
 };
-use crate::support::{Node, Nodes, wait_for};
+use crate::support::{Node, Nodes, Placement, wait_for};
 
 const SERVICE: &str = "push.localhost";
 
@@ -83,6 +83,12 @@ impl Service {
     #[track_caller]
     pub(super) fn wait_for_node(&mut self, node: &str) {
         self.component.read_until(&format!("<publish node='{node}'"));
+    }
+
+    /// Reads notifications until one has this message count. Earlier ones may repeat a count.
+    #[track_caller]
+    fn wait_for_count(&mut self, count: usize) {
+        self.component.read_until(&format!("<field var='message-count'><value>{count}<"));
     }
 
     /// Reads notifications until the PubSub nodes have these message counts.
@@ -560,4 +566,140 @@ fn count_moves_with_a_sleeping_session_when_its_node_drains() {
             wait_for("the session has moved", || nodes.list[0].log().contains("session released"));
         }
     }
+}
+
+const SLOW_LINK: Duration = Duration::from_millis(100);
+
+/// Starts nodes whose links can be delayed or cut. Also returns Juliet's home node.
+fn start_apart(count: usize, config: &str) -> (Nodes, usize) {
+    let mut nodes = Nodes::prepare_at(Placement::separate(count), config);
+    nodes.list.iter_mut().for_each(Node::start);
+    nodes.wait_until_all_agree();
+    nodes.account("romeo", "secret");
+    nodes.account("juliet", "secret");
+    let names: Vec<NodeName> =
+        nodes.list.iter().map(|node| node.name.parse().expect("a name")).collect();
+    let home = home_node(b"juliet@localhost", &names);
+    let home = names.iter().position(|name| Some(name) == home).expect("a home node");
+    (nodes, home)
+}
+
+fn send_with_id(romeo: &mut Client, to: &str, number: usize) {
+    romeo.send(&format!("<message to='{to}' type='chat' id='{number}'><body>x</body></message>"));
+}
+
+fn wait_for_acknowledgement(romeo: &mut Client, count: usize) {
+    romeo.send("<r xmlns='urn:xmpp:sm:3'/>");
+    romeo.read_until(&format!("h='{count}'"));
+}
+
+/// Lets Juliet's phone fall asleep at `node`, and be notified of two messages. By the second
+/// notification, the session's copy knows of the first.
+fn notify_sleeping_phone(node: &Node, romeo: &mut Client, service: &mut Service) {
+    let mut phone = log_in_resumable(node, "phone");
+    phone.succeed("set", "", &enable("asleep"));
+    drop(phone);
+    wait_for("the phone is away", || node.jabiru(&["sessions"], "").contains("away"));
+    for count in 1..=2 {
+        send_with_id(romeo, "juliet@localhost/phone", count);
+        let notification = service.notification();
+        service.answer(&notification, None);
+        assert_eq!(service.notified["asleep"], count);
+    }
+}
+
+/// Kills one of two nodes. What it has sent to the other one and is still under way is lost.
+fn kill_with_link(nodes: &mut Nodes, at: usize) {
+    network::reset_connections(nodes.list[0].placement.host, nodes.list[1].placement.host);
+    nodes.list[at].kill();
+}
+
+#[test]
+fn acknowledged_message_is_notified_and_counted_after_a_kill_behind_a_slow_link() {
+    simulated!(0..4);
+    let (mut nodes, home) = start_apart(2, CONFIG);
+    let (near, far) = (&nodes.list[home], &nodes.list[1 - home]);
+    let mut service = Service::at(far);
+    enable_and_disconnect(near, "phone", "offline");
+    let mut romeo = online(near, "romeo", "garden");
+    wait_for_sessions(&nodes, 1);
+    // beside a connected device, the messages wait only in the archive
+    let _desk = (seed() % 4 >= 2).then(|| online(near, "juliet", "desk"));
+    romeo.send("<enable xmlns='urn:xmpp:sm:3'/>");
+    network::set_delay(near.placement.host, far.placement.host, SLOW_LINK);
+    // the third message joins a notification that is scheduled already
+    let last = if seed() % 2 == 1 { 3 } else { 1 };
+    for count in 1..=last {
+        send_with_id(&mut romeo, "juliet@localhost", count);
+        wait_for_acknowledgement(&mut romeo, count);
+    }
+    kill_with_link(&mut nodes, home);
+    service.wait_for_count(last);
+}
+
+#[test]
+fn count_of_a_sleeping_session_has_all_acknowledged_messages_after_a_kill() {
+    simulated!();
+    let (mut nodes, home) = start_apart(2, CONFIG);
+    let (near, far) = (&nodes.list[home], &nodes.list[1 - home]);
+    let mut service = Service::at(far);
+    let mut romeo = online(near, "romeo", "garden");
+    let _desk = online(near, "juliet", "desk");
+    notify_sleeping_phone(near, &mut romeo, &mut service);
+    romeo.send("<enable xmlns='urn:xmpp:sm:3'/>");
+    network::set_delay(near.placement.host, far.placement.host, SLOW_LINK);
+    send_with_id(&mut romeo, "juliet@localhost/phone", 3);
+    // the next message comes while a batch of counts is unanswered
+    std::thread::sleep(SLOW_LINK / 4);
+    send_with_id(&mut romeo, "juliet@localhost/phone", 4);
+    wait_for_acknowledgement(&mut romeo, 2);
+    kill_with_link(&mut nodes, home);
+    service.wait_for_count(4);
+}
+
+#[test]
+fn notified_phone_hears_of_messages_that_its_draining_node_forwards() {
+    simulated!(0..2);
+    // without archives, the sender's node chooses the session. With one seed, that is a third node
+    let (nodes, _) = start_apart(3, &format!("{CONFIG}[archive]\nenabled = false\n"));
+    let (draining, sending) = (&nodes.list[0], &nodes.list[1 + seed() as usize % 2]);
+    let mut service = Service::at(sending);
+    let mut romeo = online(sending, "romeo", "garden");
+    let _desk = online(sending, "juliet", "desk");
+    notify_sleeping_phone(draining, &mut romeo, &mut service);
+    network::set_delay(sending.placement.host, draining.placement.host, SLOW_LINK);
+    let mut count = 2;
+    std::thread::scope(|scope| {
+        let drain = scope.spawn(|| draining.jabiru(&["drain", "--deadline", "6s"], ""));
+        while !drain.is_finished() {
+            count += 1;
+            send_with_id(&mut romeo, "juliet@localhost/phone", count);
+            std::thread::sleep(SLOW_LINK / 4);
+        }
+    });
+    wait_for("the session has moved", || draining.log().contains("session released"));
+    service.wait_for_count(count);
+}
+
+#[test]
+fn notified_phone_hears_of_a_message_from_the_other_side_of_a_split() {
+    simulated!();
+    let (nodes, _) = start_apart(2, CONFIG);
+    let (near, far) = (&nodes.list[0], &nodes.list[1]);
+    let mut service = Service::at(near);
+    network::cut(near.placement.host, far.placement.host);
+    network::cut(far.placement.host, near.placement.host);
+    for node in &nodes.list {
+        wait_for("the split is noticed", || node.log().contains("node gone"));
+    }
+    // the other side knows neither the phone nor its registration, and no side uses the mailbox
+    let _laptop = online(near, "juliet", "laptop");
+    notify_sleeping_phone(near, &mut online(near, "romeo", "garden"), &mut service);
+    let mut desk = online(far, "juliet", "desk");
+    let mut romeo = online(far, "romeo", "mantua");
+    romeo.send_chat("juliet@localhost", "banished");
+    desk.read_until("banished");
+    network::heal_all();
+    nodes.wait_until_all_agree();
+    service.wait_for_count(3);
 }

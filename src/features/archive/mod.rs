@@ -29,6 +29,7 @@ use jabiru_router::extension::{
     AccountEndListener, Answer, Effect, Extension, ExtensionInfo, IqContext, IqReply, IqResult,
     Modules, OfflineClientHooks, RouterHandle, SessionFlagChange, StanzaHooks, WaitingPlace,
 };
+use jabiru_session_manager::delivery_token::Transit;
 use jabiru_session_manager::session::{READS_ARCHIVE, SessionRef};
 use jabiru_store::schema::TableSchema;
 use jabiru_util::supervision::spawn_critical;
@@ -232,6 +233,7 @@ impl OfflineClientHooks for MessageArchiveManagement {
         account: &BareJid,
         place: WaitingPlace<'_>,
         messages: &mut dyn Iterator<Item = Cow<'_, Stanza>>,
+        _: &dyn Fn() -> Transit,
     ) {
         if !matches!(place, WaitingPlace::OfflineStore) {
             return;

@@ -652,7 +652,6 @@ impl ArchiveRouter {
         router.catch_up.note_work();
         let is_reported =
             party == ArchiveParty::Recipient && router.hooks.wants_archived_messages(&account);
-        let reported = is_reported.then(|| stanza.clone());
         // sessions need not remember the id of a message that only this node has ever had, whose
         // token has the id too, and that its client cannot send again
         let is_sent_once = |token: &DeliveryToken| match token.duty() {
@@ -669,6 +668,10 @@ impl ArchiveRouter {
             true => self.notices.share_with_archive(&mut context),
             false => DeliveryToken::default(),
         };
+        let reported = is_reported.then(|| {
+            let receipt = (Transit::delaying_ack(&context.token), context.receipt.clone());
+            (stanza.clone(), Transit::of(receipt))
+        });
         let retraction = Retraction::read(&stanza, &account)
             .map(|read| (read, stanza.clone(), archive_token.share()));
         let archive_token = Cell::new(archive_token);
@@ -737,8 +740,8 @@ impl ArchiveRouter {
             warn!(%account, %error, "cannot read archiving preferences: the message is refused");
             return self.refuse_archive(router, &stanza, party, context, error.into());
         }
-        if let Some(message) = reported.filter(|_| archived_id.get().is_some()) {
-            router.hooks.report_archived_message(&account, &message);
+        if let Some((message, receipt)) = reported.filter(|_| archived_id.get().is_some()) {
+            router.hooks.report_archived_message(&account, &message, &receipt);
         }
     }
 }

@@ -22,6 +22,7 @@ use jabiru_router::extension::{
     Answer, Extension, ExtensionInfo, IqContext, IqReply, IqResult, Modules, OfflineClientHooks,
     RouterHandle, StreamEnd, WaitingPlace,
 };
+use jabiru_session_manager::delivery_token::Transit;
 use jabiru_util::compact::CompactSort;
 use jabiru_util::unix_time::micros;
 use jabiru_xml::element::Element;
@@ -150,8 +151,9 @@ impl OfflineClientHooks for Push {
         account: &BareJid,
         place: WaitingPlace<'_>,
         messages: &mut dyn Iterator<Item = Cow<'_, Stanza>>,
+        receipt: &dyn Fn() -> Transit,
     ) {
-        self.notifier.notify_clients(router, account, place, messages);
+        self.notifier.notify_clients(router, account, place, messages, receipt);
     }
 
     fn room_messages_waiting(

@@ -13,12 +13,13 @@ use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::hash::stable_hash;
 use jabiru_router::extension::{Effect, Modules, RouterHandle, WaitingPlace};
 use jabiru_router::older_nodes;
+use jabiru_session_manager::delivery_token::Transit;
 use jabiru_session_manager::session::DISCONNECTED;
 use jabiru_session_manager::sessions::SessionEntries;
 use jabiru_util::debug;
 use jabiru_util::supervision::spawn;
 use jabiru_xmpp::jid::{BareJid, Domain};
-use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::kind::{IqType, Kind, MessageType};
 use jabiru_xmpp::stanza::Stanza;
 use parking_lot::Mutex;
 use tokio::time::sleep;
@@ -101,11 +102,25 @@ impl PushNotifier {
             }
         })??;
         // not with the next batch, by which time no other node may have the message to route again
-        let members = modules.cluster.members();
-        if let Some(backup) = backup_node(&members, account, members.me()) {
-            modules.cluster.send_notice(COUNTS, backup, &vec![self.copy_of(account)]);
-        }
+        self.send_copy(modules, account, Transit::default());
         Some(wait)
+    }
+
+    /// Sends an account's counts to its backup node at once. Keeps `receipt` until that node has
+    /// them, is lost, or has let the deadline of the call pass.
+    fn send_copy(&self, modules: &Modules, account: &BareJid, receipt: Transit) {
+        let members = modules.cluster.members();
+        let Some(backup) = backup_node(&members, account, members.me()) else { return };
+        let changes = vec![self.copy_of(account)];
+        if receipt.is_empty() {
+            return modules.cluster.send_notice(COUNTS, backup, &changes);
+        }
+        let copied = modules.cluster.call(COUNTS, backup, &changes);
+        spawn(async move {
+            // after a failure, the batches go on trying
+            let _ = copied.await;
+            drop(receipt);
+        });
     }
 
     /// This node's counts for an account, as its backup node gets them.
@@ -167,6 +182,7 @@ impl PushNotifier {
         account: &BareJid,
         place: WaitingPlace<'_>,
         messages: &mut dyn Iterator<Item = Cow<'_, Stanza>>,
+        receipt: &dyn Fn() -> Transit,
     ) {
         let modules = router.modules();
         let registrations = self.registrations.of(&modules.durable, account);
@@ -187,16 +203,27 @@ impl PushNotifier {
         if selected.peek().is_none() {
             return;
         }
-        let (urgencies, mut hashes): (Vec<Urgency>, Vec<u32>) =
-            messages.filter_map(|one| Some((urgency_of(&one)?, hash_of(&one)))).unzip();
-        if matches!(place, WaitingPlace::Session(_)) {
-            // a session drops repeated messages itself
-            hashes.clear();
+        let mut urgencies = Vec::new();
+        let mut hashes = Vec::new();
+        let mut is_direct = false;
+        for message in messages {
+            let Some(urgency) = urgency_of(&message) else { continue };
+            urgencies.push(urgency);
+            hashes.push(hash_of(&message));
+            is_direct |= message.kind != Kind::Message(MessageType::Groupchat);
         }
         let Some(&urgency) = urgencies.iter().max() else { return };
         for registration in selected {
             let node = match place {
-                WaitingPlace::Session(client) => CountingNode::OfSession(client.into()),
+                WaitingPlace::Session(client) => {
+                    let me = modules.cluster.members().me();
+                    // a session that has moved reports stanzas here only if it was notified
+                    if sessions_of_client(client, &entries).any(|entry| entry.owner != me) {
+                        let key = &registration.key;
+                        self.with_new_rate_limiter(account, key, PushRateLimiter::note_notified);
+                    }
+                    CountingNode::OfSession(client.into())
+                }
                 _ => CountingNode::Home,
             };
             let Some(wait) = self.add_messages(
@@ -217,6 +244,10 @@ impl PushNotifier {
             };
             let (account, key) = (account.clone(), registration.key.clone());
             self.send_push_after(router, wait.max(wait_min), account, key);
+        }
+        // one message of a room changes thousands of counts, which go in batches
+        if is_direct {
+            self.send_copy(modules, account, receipt());
         }
     }
 

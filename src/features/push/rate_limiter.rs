@@ -153,6 +153,11 @@ impl PushRateLimiter {
         Some(self.messages.max(1))
     }
 
+    /// Records that the client was notified with a count that another node has taken over.
+    pub(super) fn note_notified(&mut self) {
+        self.was_notified = true;
+    }
+
     /// Remembers messages by their hashes. Returns how many of them another node has counted.
     pub(super) fn note_messages(&mut self, hashes: &[u32]) -> usize {
         let mut repeated = 0;
@@ -182,7 +187,7 @@ impl PushRateLimiter {
             messages,
             is_due,
             node,
-            latest: self.latest.clone(),
+            latest: if is_reported { Vec::new() } else { self.latest.clone() },
         })
     }
 

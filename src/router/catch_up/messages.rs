@@ -149,12 +149,16 @@ impl Recipient {
         let bytes = message.write();
         let token =
             router.offline.token_of_uncertain(session, &bytes, dedup_id, DeliveryToken::default());
-        let item = OutboxItem { bytes, token };
+        let is_new = !session.dedup_window().contains(dedup_id);
+        let item = OutboxItem { bytes: bytes.clone(), token };
         // the caller notices a session that has ended or moved
         let write = if is_next { BoundSession::write_ahead } else { BoundSession::write_archived };
         if !session.is_handed_over() && write(session, item, dedup_id).is_ok() {
             // the message may still come in its other form
             session.note_seen(!dedup_id);
+            if is_new && session.has_reported_queue() {
+                router.hooks.report_messages_of_session(session, &[bytes]);
+            }
         }
     }
 }

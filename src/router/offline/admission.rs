@@ -146,18 +146,30 @@ impl OfflineMessages {
         if messages.is_empty() {
             return;
         }
-        self.router.hooks.report_waiting_messages(account, WaitingPlace::OfflineStore, || {
+        self.report_waiting(account, &messages);
+        messages.into_iter().for_each(|(stanza, context)| self.confirm(&stanza, context));
+    }
+
+    /// Tells the extensions of messages that are about to be confirmed. They may hold that back.
+    pub(super) fn report_waiting(&self, account: &BareJid, messages: &[(Stanza, RouteContext)]) {
+        let receipt = || {
+            let all = messages.iter().map(|(_, context)| self.delay_confirmation(context));
+            Transit::of(all.collect::<Vec<_>>())
+        };
+        let place = WaitingPlace::OfflineStore;
+        self.router.hooks.report_waiting_messages(account, place, &receipt, || {
             messages.iter().map(|(stanza, _)| Cow::Borrowed(stanza))
         });
-        messages.into_iter().for_each(|(stanza, context)| self.confirm(&stanza, context));
+    }
+
+    fn delay_confirmation(&self, context: &RouteContext) -> Transit {
+        Transit::of((self.router.receipts.delaying(&context.token), context.receipt.clone()))
     }
 
     /// Confirms a message for an absent account, as soon as its event for webhooks is stored.
     pub(super) fn confirm(&self, message: &Stanza, context: RouteContext) {
         let event = ServerEvent::MessageOffline(message, context.dedup_id);
-        let guard = || {
-            Transit::of((self.router.receipts.delaying(&context.token), context.receipt.clone()))
-        };
+        let guard = || self.delay_confirmation(&context);
         match self.modules.sessions.events.report(event, guard) {
             Ok(()) => context.token.stored(),
             Err(full) => self.router.return_to_sender(message, context, full.into()),

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use jabiru_cluster::services::Reply;
 use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::congestion::is_from_own_account;
-use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, MirroredDuty};
+use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, MirroredDuty, Transit};
 use jabiru_session_manager::offline::SenderQuotas;
 use jabiru_session_manager::offline_copies::{
     CopyStage, MessageToCopy, OfflineCopy, OfflineCopyAnswer, OfflineCopyRequest, STORE_COPIES,
@@ -228,7 +228,8 @@ impl OfflineMessages {
             return None;
         }
         if stored.times.iter().any(|time| *time != 0) {
-            self.router.hooks.report_waiting_messages(account, WaitingPlace::OfflineStore, || {
+            let place = WaitingPlace::OfflineStore;
+            self.router.hooks.report_waiting_messages(account, place, &Transit::default, || {
                 stanzas.iter().map(Cow::Borrowed)
             });
             if request.holder.is_none() {

@@ -5,7 +5,6 @@
 //! The holder of a stanza's delivery token is responsible for the stanza, until a client, another
 //! node or a store has taken it over.
 
-use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -32,7 +31,6 @@ use tokio::time::sleep;
 use super::OfflineMessages;
 use super::postponed::{RETRY_PAUSE, UnstoredMessages, bytes_of};
 use crate::archive::stanza_id::{has_stanza_id, stanza_id_of};
-use crate::extension::WaitingPlace;
 use crate::route_context::RouteContext;
 
 /// Maximum number of messages for one account that may be waiting to be stored. Further messages
@@ -195,9 +193,7 @@ impl OfflineMessages {
             self.router.return_to_sender(&stanza, context, full.with_text(text));
         }
         if !unstored.is_empty() {
-            self.router.hooks.report_waiting_messages(account, WaitingPlace::OfflineStore, || {
-                unstored.iter().map(|(stanza, _)| Cow::Borrowed(stanza))
-            });
+            self.report_waiting(account, &unstored);
             // another session may have become available in the meantime
             if unstored.iter().all(|(_, context)| context.is_queued) {
                 self.offer_to_connected(account);
