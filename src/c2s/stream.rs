@@ -25,7 +25,7 @@ use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::server_events::EventKind;
 use jabiru_session_manager::session::{BoundSession, SessionWriteError};
 use jabiru_session_manager::session_backups::{ping, silence_markers};
-use jabiru_session_manager::stream_life::{Role, StreamEvent};
+use jabiru_session_manager::stream_life::StreamEvent;
 use jabiru_util::drain::ShutdownWatch;
 use jabiru_util::supervision::{fault, spawn_on};
 use jabiru_util::{debug, error, warn};
@@ -158,7 +158,7 @@ impl C2sStream<'_> {
                 | C2sStreamEnd::Lost(_)
         );
         // Gajim and Smack forget their session at any stream error, also at `see-other-host`
-        let is_leaving = client.session.role() == Role::Leaving;
+        let is_leaving = client.session.is_leaving();
         // after a partly written stanza, further elements would be invalid XML
         let can_send_error = matches!(end, C2sStreamEnd::ResumedElsewhere)
             && connection.is_between_items()

@@ -386,6 +386,11 @@ impl BoundSession {
         self.life.lock().role()
     }
 
+    /// See [`StreamLife::is_leaving`].
+    pub fn is_leaving(&self) -> bool {
+        self.life.lock().is_leaving()
+    }
+
     /// Reads the facts of the stream. `None` if it cannot be resumed. `read` must take no lock.
     pub fn facts<T>(&self, read: impl FnOnce(&StreamFacts) -> T) -> Option<T> {
         self.life.lock().facts().map(read)

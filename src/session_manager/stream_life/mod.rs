@@ -177,6 +177,7 @@ pub struct StreamLife {
     facts: Option<Box<StreamFacts>>,
     gap_count: u16,
     is_being_adopted: bool,
+    is_leaving: bool,
     merge: MergePhase,
     inheritance: Option<Inheritance>,
     awaited_round: Option<Instant>,
@@ -201,6 +202,11 @@ impl StreamLife {
     /// What the session may do with the stream.
     pub fn role(&self) -> Role {
         self.role
+    }
+
+    /// Whether it has been [`Role::Leaving`]. A contest ends that role, but not the handover.
+    pub fn is_leaving(&self) -> bool {
+        self.is_leaving
     }
 
     /// `None` if the stream cannot be resumed.
@@ -316,7 +322,10 @@ impl StreamLife {
                 self.role = R::Offered
             }
             (E::Contest, R::Owner | R::Offered | R::Leaving, Some(_)) => self.role = R::Contested,
-            (E::Leave, R::Owner | R::Offered | R::Contested, Some(_)) => self.role = R::Leaving,
+            (E::Leave, R::Owner | R::Offered | R::Contested, Some(_)) => {
+                self.role = R::Leaving;
+                self.is_leaving = true;
+            }
             // another thread can end the session after its queue was taken
             (E::HandOver(to), R::Dismissed, Some(_)) | (E::Dismiss, R::HandedOver(to), _) => {
                 self.role = R::Succeeded(to);

@@ -99,6 +99,16 @@ fn stream_roles_follow_the_table_in_the_documentation() {
 }
 
 #[test]
+fn stream_goes_on_leaving_through_a_contest() {
+    let mut life = life_with(new_facts());
+    assert!(!life.is_leaving());
+    for event in [E::Leave, E::Contest, E::EndContest] {
+        assert_eq!(life.apply(event), Change::Local);
+        assert!(life.is_leaving(), "{life:?}");
+    }
+}
+
+#[test]
 fn stream_is_resumed_in_its_session_once_for_each_epoch() {
     let mut life = life_with(new_facts());
     assert_eq!(life.apply(E::Resume(0)), Change::Refused, "it has a connection");

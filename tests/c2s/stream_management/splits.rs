@@ -74,6 +74,31 @@ fn session_of_a_frozen_node_gets_what_it_has_missed() {
     assert_eq!(numbers, [1, 2, 3, 99]);
 }
 
+/// Gajim and Smack forget their session at any stream error.
+#[test]
+fn stream_does_not_end_if_its_node_stops_while_it_meets_its_adopted_copy() {
+    simulated!(0..8);
+    let step = Duration::from_micros(500);
+    let mut nodes = start(2, "");
+    let mut romeo = romeo(&nodes);
+    freeze(&nodes, 0);
+    sleep(SETTLING_TIME);
+    freeze(&nodes, 1);
+    sleep(SETTLING_TIME);
+    let meetings = || nodes.list[0].log().matches("node joined").count();
+    let (before, thaw) = (meetings(), Instant::now());
+    nodes.list[1].signal("-CONT");
+    while meetings() == before {
+        assert!(thaw.elapsed() < Duration::from_secs(10), "the nodes do not meet");
+        sleep(step);
+    }
+    sleep(step * (seed() % 8) as u32);
+    nodes.list[0].signal("-TERM");
+    let last = romeo.raw.read_until_closed();
+    assert!(!last.contains("stream:"), "{last}");
+    assert_eq!(nodes.list[0].wait(), Some(0));
+}
+
 #[test]
 fn session_without_a_copy_gets_the_messages_that_it_has_missed() {
     simulated!(0..3);
