@@ -7,7 +7,7 @@
 //! does so when no stanza can be on its way to the predecessor any more: the client's rooms have
 //! answered that they know the successor, all nodes have answered that they have queued their last
 //! stanza for the predecessor, and after that they have passed a barrier. The predecessor's row and
-//! copy stay until the successor's node has handled that end.
+//! copy stay until the successor's node has handled that end, and the successor's copy has the stanzas.
 //!
 //! The predecessor's queue is complete (`offline/queues.rs`), so the successor reads no mailbox.
 //! `c2s/resumption.rs` recognises the client when it resumes.
@@ -31,7 +31,7 @@ use jabiru_session_manager::session::{
     BoundSession, CARBONS, DISCONNECTED, GapHold, SessionNumber, SessionRef, SessionWriteError,
     content_id, may_wake,
 };
-use jabiru_session_manager::session_copy::QueuePart;
+use jabiru_session_manager::session_copy::{QueuePart, SessionCopy};
 use jabiru_session_manager::sessions::bound_at;
 use jabiru_session_manager::stream_life::{InheritedPart, StreamEvent, StreamLife};
 use jabiru_util::compact::CompactSort;
@@ -41,7 +41,7 @@ use jabiru_util::warn;
 use jabiru_xmpp::kind::Kind;
 use jabiru_xmpp::stanza::Stanza;
 use smallvec::SmallVec;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
 
 use crate::dispatch::HOPS_MAX;
@@ -72,6 +72,13 @@ const AWAIT_ANNOUNCEMENT: Service<SessionNumber, ()> =
 /// all stanzas whose way it had chosen before.
 const AWAIT_CHOICES: Service<(Box<str>, SessionRef), ()> =
     Service::new(121, "last stanzas for a former session", Codec::POSTCARD, Codec::POSTCARD)
+        .deadline(WAIT_TIME_MAX)
+        .repeatable();
+
+/// Asks the node of a successor to answer when its copy has all that it has got so far.
+const AWAIT_COPY: Service<SessionNumber, ()> =
+    Service::new(135, "copy of a successor", Codec::POSTCARD, Codec::POSTCARD)
+        .since(Protocol::V5)
         .deadline(WAIT_TIME_MAX)
         .repeatable();
 
@@ -209,6 +216,14 @@ impl Resumption {
     pub(super) fn serve(self: &Arc<Self>) {
         self.modules.cluster.serve_async(AWAIT_ANNOUNCEMENT, self, |this, number| async move {
             this.wait_for_announcement(number).await;
+        });
+        self.modules.cluster.serve_async(AWAIT_COPY, self, |this, number| async move {
+            let (on_copied, copied) = oneshot::channel::<()>();
+            match this.current_or_former(number).as_deref().and_then(BoundSession::mirror) {
+                Some(mirror) => mirror.hold(&Transit::of(on_copied)),
+                None => return,
+            }
+            let _ = copied.await;
         });
         self.modules.cluster.serve_async(GAP, self, |this, (number, node, time)| async move {
             this.take_over_gap(number, node, time).await
@@ -827,11 +842,16 @@ impl Resumption {
         }
     }
 
-    /// Removes the row of a former session when the node of its successor has all that was sent to it.
+    /// Removes the row of a former session when its successor and the copy of that have all that was sent.
     /// If this node is lost before, the row makes its backup node adopt the copy, which has the rest.
     async fn remove_former_row(&self, session: &BoundSession, to: SessionRef) {
         let cluster = &self.modules.cluster;
         cluster.barrier_with(to.owner).await;
+        let has_stanzas = |copy: &SessionCopy| copy.stanzas().next().is_some();
+        if to.owner != self.router.me() && session.mirror().is_some_and(|it| it.copy(has_stanzas)) {
+            // a node that does not answer has been lost, or is one of 0.2.0
+            let _ = cluster.call(AWAIT_COPY, to.owner, &to.number).await;
+        }
         cluster.remove_row(session.number);
         // while this row was there, no node reported the client as lost with the successor's node
         if !cluster.members().contains(to.owner) {
@@ -894,5 +914,19 @@ impl Resumption {
             others.push(item);
         }
         self.router.reroute_unwritten(others);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
+    use super::*;
+
+    #[test]
+    fn question_for_the_copy_of_a_successor_keeps_its_wire_format() {
+        let mut wire_format = WireFormatTest::load("router", "handovers");
+        wire_format.check_encoding("copy", &AWAIT_COPY.sample(&300, &()));
+        wire_format.finish();
     }
 }

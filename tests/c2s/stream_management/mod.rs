@@ -2,6 +2,7 @@
 //! session at any node, and gets the stanzas that it may have missed. Its contacts do not notice.
 
 mod backups;
+mod broken_handovers;
 mod kill_at_each_step;
 mod libraries;
 mod node_changes;
