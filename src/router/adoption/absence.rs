@@ -275,6 +275,8 @@ impl Absences {
                 let mut stand_ins = self.modules.sessions.all_local();
                 stand_ins
                     .retain(|session| session.adoption().is_some_and(|from| from.node == node));
+                // one that is handed over is never merged, and its successor would wait for it in vain
+                stand_ins.retain(|session| !session.is_handed_over() || self.has_older_nodes());
                 self.demand_merges(node, stand_ins, absence.since.elapsed());
                 self.report(node, absence, notes);
             }

@@ -996,6 +996,41 @@ fn client_that_leaves_during_its_handover_is_shown_as_offline() {
     }
 }
 
+/// The adopting node learns late of the successor. The seed chooses when the first node comes back, from
+/// the beginning of that time until after its end.
+#[test]
+fn stream_goes_on_if_its_first_node_comes_back_while_the_adopted_session_is_handed_over() {
+    simulated!(0..8);
+    let (hosts, nodes, [home, own, other]) = start(ROMEO, "");
+    let _juliet = juliet(&nodes, home);
+    let mut desk = device(&nodes, home, "desk");
+    let mut phone = device(&nodes, own, "phone");
+    nodes.list[own].signal("-STOP");
+    wait_for("it is adopted", || nodes.list[home].log().contains("adopted sessions"));
+    nodes.wait_until_those_agree(&[home, other]);
+    sleep(4 * GAP);
+    let delay = |time| network::set_delay(hosts.host(other).into(), hosts.host(home).into(), time);
+    delay(25 * HOP);
+    phone.raw = Raw::direct(&nodes.list[other]);
+    phone.raw.authenticate("romeo", "r0m30");
+    let ResumableClient { handled, id, .. } = &phone;
+    let request = format!("<resume xmlns='{SM}' h='{handled}' previd='{id}'/>");
+    phone.raw.send(request.as_bytes());
+    let begin = Instant::now();
+    while !nodes.list[other].log().contains("session resumed") {
+        assert!(begin.elapsed() < Duration::from_secs(10), "it is not resumed");
+        sleep(HOP);
+    }
+    sleep(4 * HOP * (seed() % 8) as u32);
+    nodes.list[own].signal("-CONT");
+    sleep(4 * GAP);
+    delay(HOP);
+    nodes.wait_until_all_agree();
+    send_numbered(&mut desk.raw, "juliet@localhost", 1);
+    phone.read_until("word 1.");
+    assert_eq!(message_numbers(&phone.received), [1]);
+}
+
 #[test]
 fn slow_handover_keeps_the_session_and_the_order() {
     simulated!();
