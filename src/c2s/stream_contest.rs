@@ -5,12 +5,13 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::services::{Codec, Service, appended};
 use jabiru_router::resumption::SETTLE_TIME_MAX;
 use jabiru_session_manager::session::{BoundSession, SessionNumber, SessionRef};
 use jabiru_session_manager::sessions::STAMP_STEP;
 use jabiru_session_manager::stream_life::{Role, StreamEvent, StreamFacts, StreamRank};
-use jabiru_util::debug;
+use jabiru_util::{debug, info};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
@@ -167,8 +168,28 @@ impl C2sListener {
         {
             self.sessions.close_replaced(session);
         }
+        // if the rival's node is lost instead, a round of catching up brings its messages
+        if verdict.is_ok()
+            && self.cluster.members().contains(rival.owner)
+            && self.has_outlived_rival(session)
+            && self.router.adoption.absences.end(session)
+        {
+            info!(jid = %session.jid, "ended a session: a later one of its stream has ended before their merge");
+        }
         session.apply(StreamEvent::EndContest);
         self.sessions.close_conflicting(&session.jid.bare());
+    }
+
+    /// Whether the client has resumed the stream of a contested `session` in a later one, which has gone
+    /// without a merge. `session` then lacks the stanzas that went only there.
+    pub(super) fn has_outlived_rival(&self, session: &BoundSession) -> bool {
+        let (owner, number) = (self.cluster.me().id, session.number);
+        session.role() == Role::Contested
+            && self.sessions.has_outlived_successor(&TableEntry {
+                owner,
+                number,
+                row: session.row(),
+            })
     }
 }
 

@@ -381,7 +381,8 @@ impl C2sListener {
         table.read_state(&search.id, &search.account, is_same).await.filter(|is_same| *is_same)?;
         let is_resumable = self.router.resumption.wait_until_resumable(session).await;
         // the client may have gone on in a later session, and only their contest tells
-        let is_undecided = search.h.is_some() && self.sessions.successor_of(session).is_some();
+        let is_undecided = search.h.is_some()
+            && (self.sessions.successor_of(session).is_some() || self.has_outlived_rival(session));
         // a drain too would pass on the messages that are held back ahead of the stored ones
         if session.is_being_adopted() || !is_resumable || is_undecided {
             return Some(StreamAnswer::Pending);

@@ -566,7 +566,7 @@ impl Absences {
 
     /// Ends a session without writing what is queued, which would move its client past the gap. Returns
     /// `false` if it is over already.
-    pub(crate) fn end(&self, session: &BoundSession) -> bool {
+    pub fn end(&self, session: &BoundSession) -> bool {
         if session.is_handed_over() || self.modules.sessions.local(session.number).is_none() {
             return false;
         }

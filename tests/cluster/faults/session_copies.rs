@@ -996,6 +996,20 @@ fn client_that_leaves_during_its_handover_is_shown_as_offline() {
     }
 }
 
+/// Returns when the node has taken the stream. Its answer waits for the end of the handover.
+fn request_resumption(phone: &mut ResumableClient, nodes: &Nodes, at: usize) {
+    phone.raw = Raw::direct(&nodes.list[at]);
+    phone.raw.authenticate("romeo", "r0m30");
+    let ResumableClient { handled, id, .. } = &*phone;
+    let request = format!("<resume xmlns='{SM}' h='{handled}' previd='{id}'/>");
+    phone.raw.send(request.as_bytes());
+    let begin = Instant::now();
+    while !nodes.list[at].log().contains("session resumed") {
+        assert!(begin.elapsed() < Duration::from_secs(10), "it is not resumed");
+        sleep(HOP);
+    }
+}
+
 /// The adopting node learns late of the successor. The seed chooses when the first node comes back, from
 /// the beginning of that time until after its end.
 #[test]
@@ -1011,16 +1025,7 @@ fn stream_goes_on_if_its_first_node_comes_back_while_the_adopted_session_is_hand
     sleep(4 * GAP);
     let delay = |time| network::set_delay(hosts.host(other).into(), hosts.host(home).into(), time);
     delay(25 * HOP);
-    phone.raw = Raw::direct(&nodes.list[other]);
-    phone.raw.authenticate("romeo", "r0m30");
-    let ResumableClient { handled, id, .. } = &phone;
-    let request = format!("<resume xmlns='{SM}' h='{handled}' previd='{id}'/>");
-    phone.raw.send(request.as_bytes());
-    let begin = Instant::now();
-    while !nodes.list[other].log().contains("session resumed") {
-        assert!(begin.elapsed() < Duration::from_secs(10), "it is not resumed");
-        sleep(HOP);
-    }
+    request_resumption(&mut phone, &nodes, other);
     sleep(4 * HOP * (seed() % 8) as u32);
     nodes.list[own].signal("-CONT");
     sleep(4 * GAP);
@@ -1029,6 +1034,33 @@ fn stream_goes_on_if_its_first_node_comes_back_while_the_adopted_session_is_hand
     send_numbered(&mut desk.raw, "juliet@localhost", 1);
     phone.read_until("word 1.");
     assert_eq!(message_numbers(&phone.received), [1]);
+}
+
+/// The slow handover delays the merge, so only the later session gets the carbon copy.
+#[test]
+fn stream_is_not_resumed_without_the_stanzas_of_a_later_session_that_has_ended() {
+    simulated!(0..3);
+    let (_hosts, nodes, places @ [home, own, other]) = start(ROMEO, "handover:slow:6");
+    let _juliet = juliet(&nodes, home);
+    let mut desk = device(&nodes, home, "desk");
+    let mut phone = device(&nodes, own, "phone");
+    nodes.list[own].signal("-STOP");
+    wait_for("it is adopted", || nodes.list[home].log().contains("adopted sessions"));
+    nodes.wait_until_those_agree(&[home, other]);
+    sleep(4 * GAP);
+    request_resumption(&mut phone, &nodes, other);
+    nodes.list[own].signal("-CONT");
+    nodes.wait_until_all_agree();
+    sleep(8 * GAP);
+    send_numbered(&mut desk.raw, "juliet@localhost", 1);
+    sleep(GAP);
+    // a stream error ends the session
+    phone.raw.send(b"<message></iq>");
+    wait_for("it has ended", || nodes.list[other].log().contains("session released"));
+    let answer = phone.resume(&nodes, places[seed() as usize % 3]);
+    if !answer.starts_with("<failed") {
+        phone.read_until("word 1.");
+    }
 }
 
 #[test]
