@@ -12,7 +12,7 @@ use jabiru_simulator::{disk, network, simulated};
 
 use crate::drain::run_command;
 use crate::erasure::files_with;
-use crate::failed_writes::{OFFLINE, acknowledged, with_acks};
+use crate::failed_writes::{OFFLINE, acknowledged, log_in, with_acks};
 use crate::support::raw::Raw;
 use crate::support::resumption::{ResumableClient, juliet, message_numbers, send_numbered};
 use crate::support::{Node, Nodes, Placement, wait_for, wait_within};
@@ -614,4 +614,49 @@ fn silent_phone_without_archives_has_only_its_texts_stored() {
     let is_stored = |text: &str| nodes.list.iter().any(|node| is_logged(node, text));
     wait_for("the texts are stored", || is_stored("secret") && is_stored("plain"));
     assert!(!is_stored("<received") && !is_stored("<displayed"));
+}
+
+/// A node that its disk has barred from being a home node does not change the home nodes when it begins
+/// to leave. But from then on it gets no new records.
+#[test]
+fn node_that_stops_after_a_full_disk_reads_the_messages_that_it_was_not_sent() {
+    simulated!(0..3);
+    let mut nodes = Nodes::start(3);
+    for user in ["romeo", "juliet"] {
+        nodes.account(user, "secret");
+    }
+    let (stopping, staying) = (&nodes.list[0], &nodes.list[1]);
+    // the node waits some seconds for this client to close its stream
+    let mut lingering = log_in(stopping, "juliet");
+    let mut sender = with_acks(log_in(staying, "juliet"));
+
+    let data = stopping.folder.join("data");
+    disk::set_capacity(&data, Some(0));
+    let mut number = 0;
+    wait_for("the store fails", || {
+        number += 1;
+        staying.jabiru(&["user", "add", &format!("u{number}@localhost")], "secret");
+        stopping.log().contains("the store has failed")
+    });
+    disk::set_capacity(&data, None);
+    wait_for("the store works", || stopping.log().contains("the store works again"));
+    // the node compares its logs within this time, and is a home node again only after 10 s
+    thread::sleep(Duration::from_secs(3));
+
+    stopping.signal("-TERM");
+    lingering.read_until("</stream:stream>");
+    let sees_leaving = |node: &Node| {
+        let status = node.status().unwrap_or_default();
+        status["nodes"].as_array().into_iter().flatten().any(|one| one["state"] == "leaving")
+    };
+    wait_for("the others know of the stop", || nodes.list[1..].iter().all(sees_leaving));
+    sender.send(b"<message to='romeo@localhost' type='chat'><body>late</body></message>");
+    sender.send(b"<r xmlns='urn:xmpp:sm:3'/>");
+    sender.read_until("h='1'");
+    for node in &nodes.list {
+        let count = node.jabiru(&["ctl", "get_offline_count", "romeo", "localhost"], "");
+        assert_eq!(count.trim(), "1", "{}", node.name);
+    }
+    drop(lingering);
+    assert_eq!(nodes.list[0].wait(), Some(0));
 }

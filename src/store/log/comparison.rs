@@ -56,12 +56,17 @@ impl ReplicationCore {
     /// Returns the nodes that have just joined or rejoined the cluster. These nodes may have missed
     /// records, so the caller asks each of them to start its own comparison with this node.
     pub(super) fn update_comparisons(&mut self, now: u64) -> Vec<NodeId> {
+        let is_leaving = self.is_leaving();
         let (view, members, state) = (Some(self.view()), &self.members, &mut self.comparison);
         let nodes = state.nodes();
         state.placement.update(members, now);
         let arrived = state.schedule.update_members(members, now);
         state.verified.retain(|node| members.contains(*node) && !arrived.contains(node));
-        let has_changed = !arrived.is_empty() || nodes != state.nodes();
+        // A leaving node is not sent new records. The view does not show that it begins or ceases to
+        // leave if it cannot be a home node anyway.
+        let was_leaving = std::mem::replace(&mut state.is_leaving, is_leaving);
+        let has_changed =
+            !arrived.is_empty() || nodes != state.nodes() || was_leaving != is_leaving;
         if std::mem::replace(&mut state.view, view) != view || has_changed {
             // This node may have become the home node of more owners, and their former home node
             // may have sent its last records to only some of the nodes.

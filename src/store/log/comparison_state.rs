@@ -35,6 +35,8 @@ pub(super) struct ComparisonState {
     pub(super) schedule: ComparisonSchedule,
     /// This node's view of the members, or `None` before it has received them.
     pub(super) view: Option<MemberView>,
+    /// Whether this node was leaving the cluster when it last received the members.
+    pub(super) is_leaving: bool,
     /// The nodes that had the same view as this one when the last comparison with them began. Such
     /// a node confirms no further record of this node's owners before this node has it.
     pub(super) same_view: BTreeSet<NodeId>,

@@ -1096,6 +1096,33 @@ mod tests {
     }
 
     #[test]
+    fn node_with_a_failing_disk_fetches_archives_while_it_leaves_and_after_it_has_given_that_up() {
+        let members = |state| {
+            let members = ClusterMembers::new(ClusterMember { state, ..member(1) }, [member(2)]);
+            Arc::new(members.with_store_writable(false))
+        };
+        let mut core = ReplicationCore::new(member(1).node.name, members(NodeState::Serving), None);
+        let is_fetched = |core: &mut ReplicationCore| {
+            let mut out = Vec::new();
+            core.handle(0, ReplicationEvent::Complete { number: 1, owner: "a".into() }, &mut out);
+            matches!(out.pop(), Some(ReplicationAction::Read { .. }))
+        };
+        for state in [NodeState::Serving, NodeState::Leaving, NodeState::Serving] {
+            let mut out = Vec::new();
+            core.handle(0, ReplicationEvent::Members(members(state)), &mut out);
+            assert!(!core.has_caught_up() && is_fetched(&mut core), "{state:?}");
+            let request = take_request(&mut out, |body| matches!(body, LogRequest::List(_)));
+            assert_eq!(request.is_none(), state == NodeState::Leaving);
+            let Some(request) = request else { continue };
+            let answer = Some(encode(&(ListedOwners::default(), core.view())));
+            core.handle(0, ReplicationEvent::Answer { request, answer }, &mut out);
+            let read = take_read(&mut out);
+            core.handle(0, ReplicationEvent::Read { read, result: Ok(Vec::new()) }, &mut out);
+            assert!(core.has_caught_up() && !is_fetched(&mut core));
+        }
+    }
+
+    #[test]
     fn archive_is_fetched_before_each_read_until_all_nodes_agree_on_the_members() {
         let members = Arc::new(ClusterMembers::new(member(1), [member(2)]));
         let mut core = ReplicationCore::new(member(1).node.name, Arc::clone(&members), None);
