@@ -78,7 +78,8 @@ pub(super) async fn run(admin: &Admin, request: PurgeRequest) -> ActionResult<Pu
             purge::purge_messages(&admin.modules, &**admin.router.archive(), kind, options).await?
         }
     };
-    purged.warning = purged.warning.or_else(|| purge::absence_warning(&admin.modules));
+    let warnings = purged.warning.take().into_iter().chain(purge::absence_warning(&admin.modules));
+    purged.warning = warnings.reduce(|first, second| format!("{first}; {second}"));
     Ok(purged)
 }
 

@@ -121,6 +121,25 @@ fn has_message(node: &Node) -> bool {
 }
 
 #[test]
+fn purge_says_that_the_deletion_clock_lags() {
+    simulated!();
+    let mut nodes = Nodes::start(1);
+    leave_message(&nodes);
+    let warns = |nodes: &Nodes, line: &str| {
+        let output = nodes.list[0].run(&Vec::from_iter(line.split(' ')), "");
+        assert!(output.status.success(), "{line}");
+        String::from_utf8_lossy(&output.stderr).contains("a time that lags")
+    };
+    let purges = ["ctl delete_old_messages 1", "purge offline --older-than 1d"];
+    assert_eq!(purges.map(|line| warns(&nodes, line)), [false, false]);
+    restart(&mut nodes, Some("+2d"));
+    assert_eq!(purges.map(|line| warns(&nodes, line)), [true, true]);
+    assert!(has_message(&nodes.list[0]));
+    assert!(!warns(&nodes, "ctl delete_old_messages 0"), "the age zero needs no clock");
+    assert!(!has_message(&nodes.list[0]));
+}
+
+#[test]
 fn empty_node_takes_the_time_from_the_other_nodes() {
     simulated!();
     let mut nodes = Nodes::prepare(2, "");

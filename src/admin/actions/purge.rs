@@ -31,6 +31,9 @@ const WORK_TIME: Duration = Duration::from_secs(5);
 ///   time limit, [`WORK_TIME`].
 const BATCH_MAX: usize = 100;
 
+/// From which lag of the deletion clock on a purge warns. Unmeasured default, longer than a restart.
+const REPORTED_LAG_MILLIS: u64 = 60_000;
+
 /// Which messages are deleted.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum, utoipa::ToSchema,
@@ -89,6 +92,21 @@ pub(crate) fn young_record_warning(
     }))
 }
 
+/// Says that a purge may keep data that is older than `age`, if the deletion clock lags. The text has
+/// no figure, so that the calls of one purge give the same warning.
+fn lag_warning(modules: &Modules, age: Duration) -> Option<String> {
+    if age.is_zero() {
+        return None;
+    }
+    let durable = &modules.durable;
+    let lag = durable.cluster_time_millis().saturating_sub(durable.deletion_time_millis());
+    (lag >= REPORTED_LAG_MILLIS).then(|| {
+        "ages are counted by a time that lags, because this node was stopped or the clock has leapt \
+         forward, so older data may stay: repeat this later, the lag ends within a day"
+            .to_owned()
+    })
+}
+
 /// Says that a deletion of all that this node finds may be incomplete, if a node is away.
 pub(crate) fn absence_warning(modules: &Modules) -> Option<String> {
     let absent = absent_nodes(&modules.cluster);
@@ -116,7 +134,9 @@ pub async fn purge_accounts(
     let domain = options.domain;
     let inactive_since = Some(cutoff);
     let filter = AccountFilter { domain, inactive_since, ..AccountFilter::default() };
-    let (mut purged, mut from) = (PurgeResult::default(), Some(options.from));
+    let warning = lag_warning(modules, options.age);
+    let mut purged = PurgeResult { warning, ..PurgeResult::default() };
+    let mut from = Some(options.from);
     while let Some(at) = from {
         let (accounts, next) = accounts::list(modules, filter.clone(), at, BATCH_MAX).await?;
         let mut accounts = accounts.into_iter().peekable();
@@ -183,7 +203,9 @@ pub async fn purge_messages(
     let started = Instant::now();
     let before = micros(modules.durable.purge_cutoff(options.age));
     let is_archive = kind != StoredMessageKind::Offline;
-    let (mut purged, mut from) = (PurgeResult::default(), Some(options.from));
+    let warning = lag_warning(modules, options.age);
+    let mut purged = PurgeResult { warning, ..PurgeResult::default() };
+    let mut from = Some(options.from);
     let is_selected = |owner: &str| {
         let domain = owner.split_once('@').map_or(owner, |(_, domain)| domain);
         let is_of_kind = match kind {

@@ -146,6 +146,7 @@ async fn purge_messages(
         let purged = purge::purge_messages(modules, archive, kind, part_options).await?;
         total.owners.extend(purged.owners);
         total.messages += purged.messages;
+        total.warning = total.warning.or(purged.warning);
         (total.next, last_part) = (purged.next, index);
         if total.next.is_some() {
             break;
