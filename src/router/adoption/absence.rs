@@ -585,3 +585,31 @@ fn log_ended(node: NodeId, sessions: usize) {
         info!(%node, sessions, "ended sessions that have missed stanzas while this node was separated from another one");
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
+    use super::*;
+    use crate::absence_report::Missed;
+
+    #[test]
+    fn report_of_an_absence_keeps_its_wire_format() {
+        let mut wire_format = WireFormatTest::load("router", "reports of absences");
+        let encode = |report: &MissedReport| MISSED.sample(report, &());
+        // the first byte is the topic
+        let decode = |bytes: &[u8]| postcard::from_bytes::<MissedReport>(bytes.get(1..)?).ok();
+        let mut report = MissedReport {
+            by_account: HashMap::from([(300, Missed { kinds: 3, served: vec![4] })]),
+            sessions: BTreeSet::from([5]),
+            adopted: BTreeSet::from([6]),
+            is_incomplete: true,
+            time: Duration::new(7, 8),
+            logged_out: None,
+        };
+        wire_format.check_codec("missed", &report, encode, decode);
+        report.logged_out = Some(BTreeMap::from([(9, 300)]));
+        wire_format.check_codec("missed, with logouts", &report, encode, decode);
+        wire_format.finish();
+    }
+}
