@@ -707,6 +707,31 @@ mod tests {
     }
 
     #[test]
+    fn key_for_text_takes_a_variable_or_flag_as_it_stands() {
+        let zone = |value| {
+            let config = load(GOOD, &[("JABIRU_CLUSTER__ZONE", value)], &[]).expect("fine");
+            config.cluster.zone.map(String::from)
+        };
+        for value in ["1.10", "true", "1", "1_0", "0x10", "-1", "1e3", "inf", "2026-01-01", "a"] {
+            assert_eq!(zone(value).as_deref(), Some(value));
+        }
+        for value in ["'1.10'", "\"1.10\""] {
+            assert_eq!(zone(value).as_deref(), Some("1.10"));
+        }
+        assert_eq!(zone(""), None);
+
+        let flags = [
+            "cluster.name=7",
+            "cluster.nodes_max=1_0",
+            "cluster.seeds=['a:1']",
+            "domain.im.register.enabled=false",
+        ];
+        let cluster = load(GOOD, &[], &flags).expect("fine").cluster;
+        assert_eq!(cluster.name.expect("a name").as_str(), "7");
+        assert_eq!((cluster.nodes_max, cluster.seeds.len()), (10, 1));
+    }
+
+    #[test]
     fn error_names_the_variable_or_flag() {
         let errors = load(GOOD, &[("JABIRU_CLUSTER__PHI", "x")], &[]).expect_err("wrong");
         assert_eq!(

@@ -132,13 +132,15 @@ fn remove_key_at(table: &mut DeTable<'_>, offset: usize) -> bool {
     key.is_some_and(|key| table.remove(&key).is_some())
 }
 
-/// Formats a key and its value as a line of TOML. A value that is not valid TOML becomes a string.
+/// Formats a key and its value as a line of TOML. The value becomes a string if it is not valid
+/// TOML, or if it is a bare word and the key takes it as text: `1.10` can be the name of a zone.
 pub(super) fn key_as_toml(key: &str, value: &str) -> String {
     let unquoted = format!("{key} = {value}\n");
-    match toml::from_str::<toml::Table>(&unquoted) {
-        Ok(_) => unquoted,
-        Err(_) => format!("{key} = {}\n", toml::Value::String(value.into())),
-    }
+    let quoted = format!("{key} = {}\n", toml::Value::String(value.into()));
+    let is_bare = !value.trim_start().starts_with(['"', '\'', '[', '{']);
+    let is_text = toml::from_str::<toml::Table>(&unquoted).is_err()
+        || (is_bare && Config::from_text(&quoted).is_ok());
+    if is_text { quoted } else { unquoted }
 }
 
 /// Merges `overrides` into `keys`. If a key exists in both and both values are tables, they are
