@@ -20,6 +20,7 @@ use jabiru_session_manager::session_description::SessionDescription;
 use jabiru_session_manager::sessions::STAMP_STEP;
 use jabiru_session_manager::stream_orders::LostSessions;
 use jabiru_util::compact::CompactSort;
+use jabiru_util::info;
 
 use super::{Adoption, STEP_TIME_MAX};
 use crate::session_ref;
@@ -103,5 +104,25 @@ impl Adoption {
             }
         }
         originals
+    }
+
+    /// Ends the sessions that this node has adopted, if their clients have gone on in one of the `lost` ones
+    /// and no later session is left. They lack what went only there.
+    pub(super) fn end_predecessors(&self, lost: &[TableEntry<SessionRow>]) {
+        let (sessions, table) = (&self.modules.sessions, &self.modules.cluster.tables().sessions);
+        for successor in lost.iter().filter(|entry| entry.row.flags & CONTINUED != 0) {
+            let account = successor.row.jid.split('/').next().unwrap_or_default();
+            for number in table.numbers_of(self.router.me(), account) {
+                if let Some(session) = sessions.local(number)
+                    && session.adoption().is_some()
+                    && *successor.row.jid == *session.jid.as_str()
+                    && session.adopted_stamp().saturating_add(STAMP_STEP) <= successor.row.bound
+                    && sessions.successor_of(&session).is_none()
+                    && self.absences.end(&session)
+                {
+                    info!(jid = %session.jid, "ended an adopted session: a later one of its stream was lost with its copy");
+                }
+            }
+        }
     }
 }

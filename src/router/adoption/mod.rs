@@ -412,12 +412,14 @@ impl Adoption {
         self.absences.note_adopted(node, adopters.by_number.keys().copied());
         adopters.originals = Arc::new(self.find_originals(&resumable, &adopters.by_number));
         let adopters = loss.adopters.get_or_init(|| adopters);
+        let mut lost = resumable;
+        lost.retain(|entry| !adopters.by_number.contains_key(&entry.number));
         cluster.tables().sessions.end_lingering(node);
+        // until now, the later rows have kept clients from resuming these
+        self.end_predecessors(&lost);
         self.router.resumption.choices.wait_for_open().await;
         self.unpark(loss).await;
         loss.stage.send_replace(Stage::Forwarded);
-        let mut lost = resumable;
-        lost.retain(|entry| !adopters.by_number.contains_key(&entry.number));
         if !lost.is_empty() {
             let this = Arc::clone(self);
             spawn_blocking(move || this.report_unadopted(node, &lost));

@@ -34,7 +34,10 @@ pub(crate) fn start(owner: &str, fault: &str) -> (TestNetwork, Nodes, [usize; 3]
 }
 
 /// Like [`start`], with a fault for each of the indexes.
-fn start_with_faults(owner: &str, faults: [&str; 3]) -> (TestNetwork, Nodes, [usize; 3]) {
+pub(super) fn start_with_faults(
+    owner: &str,
+    faults: [&str; 3],
+) -> (TestNetwork, Nodes, [usize; 3]) {
     let network = TestNetwork::build(3);
     let mut nodes = Nodes::prepare_at(network.placements(), "");
     let names: Vec<NodeName> =

@@ -8,7 +8,7 @@ use jabiru::cluster::node::NodeName;
 use jabiru::router::resumption::DISCONNECTED_AFTER;
 use jabiru_simulator::{network, seed, simulated};
 
-use super::interrupted_work::{GAP, ROMEO, cut_off, device, start};
+use super::interrupted_work::{GAP, ROMEO, cut_off, device, start, start_with_faults};
 use super::net::TestNetwork;
 use crate::drain::run_command;
 use crate::failed_writes::{acknowledged, with_acks};
@@ -1063,6 +1063,32 @@ fn stream_is_not_resumed_without_the_stanzas_of_a_later_session_that_has_ended()
     }
 }
 
+/// The first node of a handover has the copy of the successor, and only these two have the carbon copy. The
+/// seed chooses whether the successor's node is lost after the adoption of the former session, or before.
+#[test]
+fn former_session_is_not_resumed_if_its_successor_is_lost_with_its_copy() {
+    simulated!(0..4);
+    let (_hosts, mut nodes, [first, backup, second]) =
+        start_in_backup_order_with("handover:slow:9", "adoption:slow:4");
+    let _juliet = juliet(&nodes, backup);
+    let mut desk = device(&nodes, backup, "desk");
+    let mut phone = device(&nodes, first, "phone");
+    resume(&mut phone, &nodes, second);
+    sleep(GAP);
+    send_numbered(&mut desk.raw, "juliet@localhost", 1);
+    sleep(GAP);
+    if seed() % 2 == 1 {
+        nodes.list[second].kill();
+    } else {
+        nodes.list[second].lose_power();
+    }
+    nodes.list[first].kill();
+    let answer = phone.resume(&nodes, backup);
+    if !answer.starts_with("<failed") {
+        phone.read_until("word 1.");
+    }
+}
+
 #[test]
 fn slow_handover_keeps_the_session_and_the_order() {
     simulated!();
@@ -1171,7 +1197,12 @@ fn adopted_session_knows_all_messages_that_it_has_got_during_a_split() {
 
 /// Like [`start`], with the backup node of Romeo's sessions on his home node in the second place.
 fn start_in_backup_order() -> (TestNetwork, Nodes, [usize; 3]) {
-    let (hosts, nodes, mut places) = start(ROMEO, "");
+    start_in_backup_order_with("", "")
+}
+
+/// Like [`start_in_backup_order`], with a fault for the home node and one for the others.
+fn start_in_backup_order_with(home: &str, others: &str) -> (TestNetwork, Nodes, [usize; 3]) {
+    let (hosts, nodes, mut places) = start_with_faults(ROMEO, [home, others, others]);
     let names = [0, 1, 2].map(|at| nodes.list[at].name.parse::<NodeName>().expect("a name"));
     if *rendezvous_order(ROMEO.as_bytes(), &names)[1] == names[places[2]] {
         places.swap(1, 2);
