@@ -448,6 +448,10 @@ impl Absences {
             }
         });
         log_ended(from, ended_count);
+        // only a successor can be merged, and it would wait in vain for the end of its handover
+        unmerged.retain(|session| {
+            !session.is_handed_over() || self.has_older_nodes() || self.has_logged_out(session)
+        });
         self.router.services().for_each(|service| service.sessions_were_given_up(from, &going_on));
         self.await_merges(from, unmerged, report.time, Self::go_on_unmerged);
         self.router.presence.catch_up_with(from, report.time);

@@ -1089,6 +1089,37 @@ fn former_session_is_not_resumed_if_its_successor_is_lost_with_its_copy() {
     }
 }
 
+/// The first node learns late of the successor. The seed chooses when the backup node comes back, from the
+/// beginning of that time until after its end.
+#[test]
+fn stream_goes_on_if_its_adopting_node_comes_back_while_the_original_is_handed_over() {
+    simulated!(0..8);
+    let (hosts, nodes, [home, own, other]) = start(ROMEO, "");
+    let mut juliet = juliet(&nodes, other);
+    let mut phone = device(&nodes, own, "phone");
+    // a count above the last acknowledgement could come from the other side, and would be refused
+    phone.acknowledge();
+    sleep(GAP);
+    cut_off(&hosts, home, &[own, other]);
+    wait_for("it is adopted", || nodes.list[home].log().contains("adopted sessions"));
+    nodes.wait_until_those_agree(&[own, other]);
+    sleep(4 * GAP);
+    let delay = |time| network::set_delay(hosts.host(other).into(), hosts.host(own).into(), time);
+    delay(25 * HOP);
+    request_resumption(&mut phone, &nodes, other);
+    sleep(3 * HOP * (seed() % 8) as u32);
+    for at in [own, other] {
+        network::heal(hosts.host(home).into(), hosts.host(at).into());
+        network::heal(hosts.host(at).into(), hosts.host(home).into());
+    }
+    sleep(4 * GAP);
+    delay(HOP);
+    nodes.wait_until_all_agree();
+    send_numbered(&mut juliet, ROMEO, 1);
+    phone.read_until("word 1.");
+    assert_eq!(message_numbers(&phone.received), [1]);
+}
+
 #[test]
 fn slow_handover_keeps_the_session_and_the_order() {
     simulated!();
