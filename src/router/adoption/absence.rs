@@ -579,7 +579,11 @@ impl Absences {
         self.modules.sessions.release(session);
         let queued =
             session.outbox().abort(StreamError::new(StreamCondition::Reset, text).last_words());
-        self.router.reroute_in_task(session.leftovers(queued));
+        let leftovers = session.leftovers(queued);
+        if session.adoption().is_some() && !self.has_older_nodes() {
+            self.router.adoption.send_queue_to_original(session, &leftovers);
+        }
+        self.router.reroute_in_task(leftovers);
         true
     }
 }

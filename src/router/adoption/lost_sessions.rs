@@ -91,19 +91,24 @@ impl Adoption {
             if lost.row.flags & CONTINUED == 0 || adopted.contains_key(&lost.number) {
                 continue;
             }
-            let account = lost.row.jid.split('/').next().unwrap_or_default();
-            let entries = self.modules.cluster.tables().sessions.find(account);
-            // a resumption raises the stamp by more than adoptions do
-            let original = entries.iter().find(|entry| {
-                entry.owner != lost.owner
-                    && entry.row.jid == lost.row.jid
-                    && (1..STAMP_STEP).contains(&lost.row.bound.saturating_sub(entry.row.bound))
-            });
-            if let Some(original) = original {
-                originals.insert(lost.number, session_ref(original));
+            if let Some(original) = self.original_of(lost.owner, &lost.row) {
+                originals.insert(lost.number, original);
             }
         }
         originals
+    }
+
+    /// The session of a member from whose copy `owner` has made the unused adoption with this `row`.
+    pub(super) fn original_of(&self, owner: NodeId, row: &SessionRow) -> Option<SessionRef> {
+        let account = row.jid.split('/').next().unwrap_or_default();
+        let entries = self.modules.cluster.tables().sessions.find(account);
+        // a resumption raises the stamp by more than adoptions do
+        let original = entries.iter().find(|entry| {
+            entry.owner != owner
+                && entry.row.jid == row.jid
+                && (1..STAMP_STEP).contains(&row.bound.saturating_sub(entry.row.bound))
+        });
+        original.map(session_ref)
     }
 
     /// Ends the sessions that this node has adopted, if their clients have gone on in one of the `lost` ones

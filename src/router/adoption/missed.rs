@@ -21,6 +21,7 @@ use parking_lot::Mutex;
 use super::adoptees::{Adoptees, Recipients};
 use super::{AdoptedSessions, Adoption, Loss, Stage};
 use crate::Router;
+use crate::dispatch::HOPS_MAX;
 use crate::domain_service::{Adopted, ReturnedEnvelope, retry_context};
 use crate::envelope::{
     EnvelopeCommand, EnvelopeHeader, SafeWhen, SessionRefs, StanzaEnvelopeToken,
@@ -111,11 +112,31 @@ impl Adoption {
         let originals = self.originals(returned.by);
         let lost = all.iter().filter(|one| one.owner == returned.by);
         for &to in lost.filter_map(|one| originals.get(&one.number)) {
-            let command = EnvelopeCommand::Sessions(SessionRefs::from([to]));
-            let envelope = EnvelopeHeader { command, ..returned.header }.pack(&returned.content);
-            let token = DeliveryToken::default();
-            self.send_missed(to.owner, &envelope, to.owner, token, Transit::default());
+            let EnvelopeHeader { hops, dedup_id, .. } = returned.header;
+            self.send_to_original(to, &returned.content, hops, dedup_id);
         }
+    }
+
+    /// Like [`Self::send_to_originals`], for the messages in the `queue` of an adopted session that ends
+    /// without a merge. Other nodes have sent them only to that one.
+    pub(super) fn send_queue_to_original(
+        &self,
+        session: &BoundSession,
+        queue: &[OutboxItem<DeliveryToken>],
+    ) {
+        let Some(to) = self.original_of(self.router.me(), &session.row()) else { return };
+        for OutboxItem { bytes, token } in queue {
+            if token.dedup_id() != 0 && bytes.starts_with(b"<message") {
+                self.send_to_original(to, bytes, HOPS_MAX, token.dedup_id());
+            }
+        }
+    }
+
+    fn send_to_original(&self, to: SessionRef, message: &Bytes, hops: u8, dedup_id: DedupId) {
+        let command = EnvelopeCommand::Sessions(SessionRefs::from([to]));
+        let envelope = EnvelopeHeader { command, hops, dedup_id }.pack(message);
+        let token = DeliveryToken::default();
+        self.send_missed(to.owner, &envelope, to.owner, token, Transit::default());
     }
 
     /// `receipt` is kept until a node other than this one has the envelope's stanzas.

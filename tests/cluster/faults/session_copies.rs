@@ -1120,6 +1120,29 @@ fn stream_goes_on_if_its_adopting_node_comes_back_while_the_original_is_handed_o
     assert_eq!(message_numbers(&phone.received), [1]);
 }
 
+/// The slow handover delays the merge until the adopted session, which alone has the carbon copy, is ended.
+#[test]
+fn carbon_copy_outlives_an_adopted_session_that_is_not_merged_in_time() {
+    simulated!(0..2);
+    let (_hosts, nodes, [home, own, other]) = start(ROMEO, "handover:slow:9");
+    let _juliet = juliet(&nodes, home);
+    let mut desk = device(&nodes, home, "desk");
+    let mut phone = device(&nodes, other, "phone");
+    resume(&mut phone, &nodes, own);
+    sleep(2 * GAP);
+    nodes.list[own].signal("-STOP");
+    wait_for("it is adopted", || nodes.list[home].log().contains("adopted sessions"));
+    sleep(6 * GAP);
+    nodes.list[own].signal("-CONT");
+    sleep(12 * GAP);
+    send_numbered(&mut desk.raw, "juliet@localhost", 1);
+    wait_for("it is ended", || nodes.list[home].log().contains("ended sessions"));
+    sleep(GAP);
+    send_numbered(&mut desk.raw, "juliet@localhost", 2);
+    phone.read_until("word 2.");
+    assert_eq!(message_numbers(&phone.received), [1, 2]);
+}
+
 #[test]
 fn slow_handover_keeps_the_session_and_the_order() {
     simulated!();
