@@ -155,9 +155,19 @@ fn is_out_of_reach(history: &History, sent: &Sent, later: &Sent, delivery: Passa
         history.faults.iter().any(|past| {
             let is_apart = |it: &Passage| past.parts(write.node, it.node) && past.affects(it.at);
             later.writes.iter().any(is_apart)
-                || (is_apart(&delivery) && delivery.at < past.time.end)
+                || (is_apart(&delivery) && delivery.at < back_at(history, past, write.node))
         })
     })
+}
+
+/// When `node` is within reach again after `past`. A crash ends with the start of a new process, which
+/// the others can ask only when the first of them has it as a member.
+fn back_at(history: &History, past: &PastFault, node: IpAddr) -> SystemTime {
+    if !matches!(past.fault, Fault::KillRestart | Fault::PowerLoss) {
+        return past.time.end;
+    }
+    let joins = history.joins.iter().filter(|join| join.node == node).map(|join| join.at);
+    joins.filter(|at| *at >= past.time.end && past.affects(*at)).min().unwrap_or(past.time.end)
 }
 
 /// The messages that a session has got twice. After a resumption, one may come again that
@@ -242,7 +252,7 @@ impl PastFault {
 mod tests {
     use std::time::UNIX_EPOCH;
 
-    use super::super::history::DeviceHistory;
+    use super::super::history::{DeviceHistory, Join};
     use super::*;
 
     type Change = fn(&mut History);
@@ -353,6 +363,31 @@ mod tests {
             },
         ];
         check(overtaken, &late_after_a_split(), &near_misses);
+    }
+
+    #[test]
+    fn restarted_node_is_out_of_reach_until_it_has_joined() {
+        let receipts = [
+            receipt("b", passage(2, 16_300), Some(11_000)),
+            receipt("a", passage(2, 18_000), Some(10_000)),
+        ];
+        let mut allowed = history(Fault::PowerLoss, 11_100, receipts);
+        let node = passage(1, 0).node;
+        allowed.faults.push(PastFault {
+            fault: Fault::Isolate,
+            nodes: vec![node],
+            time: time(6_000)..time(10_600),
+        });
+        allowed.devices[0].sent[1].writes = vec![passage(1, 11_000)];
+        allowed.joins = [10_900, 16_800, 16_900].map(|at| Join { node, at: time(at) }).into();
+        let near_misses: [Change; 5] = [
+            |all| last(all).stamp = None,
+            |all| all.devices[1].receipts[0].passage = passage(2, 16_850),
+            |all| all.joins.truncate(1),
+            |all| all.joins = vec![Join { node: passage(3, 0).node, at: time(16_800) }],
+            |all| all.faults[0].fault = Fault::Freeze,
+        ];
+        check(overtaken, &allowed, &near_misses);
     }
 
     #[test]

@@ -73,6 +73,13 @@ pub struct PastFault {
     pub time: Range<SystemTime>,
 }
 
+/// Another node has begun to count `node` as a member.
+#[derive(Debug, Clone, Copy)]
+pub struct Join {
+    pub node: IpAddr,
+    pub at: SystemTime,
+}
+
 /// A message that a client has received, at once or from an archive.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Seen {
@@ -188,6 +195,7 @@ pub struct ErrandHistory {
 pub struct History {
     pub devices: Vec<DeviceHistory>,
     pub faults: Vec<PastFault>,
+    pub joins: Vec<Join>,
     /// The delay of each packet between nodes.
     pub link_delay: Duration,
     pub errands: ErrandHistory,

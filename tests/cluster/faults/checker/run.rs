@@ -13,8 +13,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
+use jabiru::xmpp::date;
 use jabiru_host::fs;
 use jabiru_simulator::is_active as is_simulated;
 use rand::rngs::StdRng;
@@ -29,7 +30,9 @@ use super::device::{
     roster_in, seen_in,
 };
 use super::errands::{ABSENT, Errands};
-use super::history::{DeviceHistory, DeviceKind, History, PastFault, Probe, ROOM, Seen, Upload};
+use super::history::{
+    DeviceHistory, DeviceKind, History, Join, PastFault, Probe, ROOM, Seen, Upload,
+};
 use super::schedule::{CALM_TIME, Fault, Schedule};
 use super::timeline;
 use super::verdict::{Invariant, incomplete_catch_ups, judge};
@@ -582,8 +585,22 @@ impl<'a> Run<'a> {
         !incomplete_catch_ups(&self.history_of_devices()).is_empty()
     }
 
+    /// The joins that the nodes have logged.
+    fn joins(&self) -> Vec<Join> {
+        let join_in = |line: &str| {
+            let name = line.split_once("node joined node=")?.1.split(' ').next()?;
+            let node = self.nodes.list.iter().find(|node| node.name == name)?;
+            let micros = date::parse(line.split(' ').next()?)?;
+            let at = UNIX_EPOCH + Duration::from_micros(micros.unsigned_abs());
+            Some(Join { node: node.placement.host, at })
+        };
+        let logs: String = self.nodes.list.iter().map(Node::log).collect();
+        logs.lines().filter_map(join_in).collect()
+    }
+
     async fn collect(&mut self) -> History {
         let mut history = self.history_of_devices();
+        history.joins = self.joins();
         for archive in USERS.into_iter().chain([ROOM]) {
             let mut visitor = self.visitor(if archive == ROOM { USERS[0] } else { archive }).await;
             let all = visitor.read(archive, None).await.unwrap_or_default();
