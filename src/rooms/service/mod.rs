@@ -37,6 +37,7 @@ mod reunion;
 mod roll_call;
 mod room_limits;
 mod room_rows;
+mod routes;
 mod silent_nodes;
 mod upkeep;
 mod vcard;
@@ -76,7 +77,6 @@ use jabiru_session_manager::server_events::EventKind;
 use jabiru_session_manager::session::{BoundSession, SessionRef};
 use jabiru_store::budget::{Cost, Need, Payer, Purpose};
 use jabiru_util::account_queues::AccountQueueFull;
-use jabiru_util::flow_order::{FlowGuard, FlowOrder};
 use jabiru_util::log_rate_limiter::LogRateLimiter;
 use jabiru_util::supervision::spawn;
 use jabiru_util::{debug, info};
@@ -101,6 +101,7 @@ use crate::service::inherited_wakes::RecentLosses;
 use crate::service::late_messages::HistoryChecks;
 use crate::service::occupant_delivery::RoomEffect;
 use crate::service::room_limits::limit_error;
+use crate::service::routes::{RoomRoutes, RouteGuard};
 use crate::stanzas::error_by;
 use crate::state::RoomState;
 use crate::step::{RoomChange, RoomRowAction, RoomStep};
@@ -137,9 +138,9 @@ pub struct MucService {
     public_listings: Listings<(String, PagePlace)>,
     /// For each room with stanzas in transit, the node to which they were sent. Later stanzas go to
     /// the same node even if the room's home node has changed, so that they arrive in order.
-    routes: Arc<FlowOrder<BareJid, NodeId>>,
+    routes: RoomRoutes,
     /// The same for stanzas that have come back from a lost node, and were sent again.
-    resent_routes: Arc<FlowOrder<BareJid, NodeId>>,
+    resent_routes: RoomRoutes,
     /// The cluster members after their last change, or `None` before the first.
     members: Mutex<Option<Arc<ClusterMembers>>>,
     archive_read_limits: ArchiveReadLimits,
@@ -158,11 +159,11 @@ pub struct MucService {
 
 /// The state that the sending node keeps until a room's home node has processed a stanza.
 ///
-/// The first field is the stanza's delivery token. The second is an optional guard that keeps the
+/// The first field is the stanza's delivery token. The second is a guard that keeps the
 /// room's stanzas in order: while it exists, later stanzas follow this stanza's route
 /// ([`MucService::routes`]).
 #[derive(Debug)]
-struct RoomEnvelopeToken(DeliveryToken, Option<FlowGuard<BareJid, NodeId>>);
+struct RoomEnvelopeToken(DeliveryToken, RouteGuard);
 
 impl EnvelopeObserver for RoomEnvelopeToken {
     fn subject(&self) -> Option<&dyn std::any::Any> {
@@ -201,8 +202,8 @@ impl MucService {
             secret,
             public_listings: Listings::default(),
             replicas: Replicas::new(Weak::clone(this), network.clone()),
-            routes: Arc::default(),
-            resent_routes: Arc::default(),
+            routes: RoomRoutes::default(),
+            resent_routes: RoomRoutes::default(),
             members: Mutex::default(),
             archive_read_limits: ArchiveReadLimits::default(),
             rooms_max_warning: Mutex::default(),
@@ -325,15 +326,16 @@ impl MucService {
         let home = self.node_of(&room);
         // a returned stanza is sent directly to the current home node, before later stanzas
         let (to, route_guard) = match context.is_repeated && !context.may_be_new {
-            true => (home, self.resent_routes.begin(&room, home).ok()),
+            true => (home, self.resent_routes.begin(&room, home)),
             false => {
                 // the lost home node may be back before the returned stanzas are handled
-                let home = match self.resent_routes.is_idle(&room) {
-                    true => home,
-                    false => self.resent_routes.follow(&room, home).0,
-                };
-                let (to, route_guard) = self.routes.follow(&room, home);
-                (to, Some(route_guard))
+                let home = self.resent_routes.current(&room, home);
+                if context.hops == 0 {
+                    self.routes.follow(&room, home)
+                } else {
+                    let flow = (passing::sender_flow(&stanza), context.hops);
+                    self.routes.follow_forwarded(&room, flow, self.router.me(), home)
+                }
             }
         };
         // a backup node of 0.2.0 would archive the message under another id than it has
@@ -359,7 +361,7 @@ impl MucService {
         to: NodeId,
         input: RoomInput,
         context: RouteContext,
-        route_guard: Option<FlowGuard<BareJid, NodeId>>,
+        route_guard: RouteGuard,
     ) {
         let is_understood = || older_nodes::is_newer(&self.modules.cluster.members(), to);
         let command = match input.sending.filter(|_| is_understood()) {
@@ -424,7 +426,7 @@ impl MucService {
         room: &BareJid,
         input: RoomInput,
         context: RouteContext,
-        route_guard: Option<FlowGuard<BareJid, NodeId>>,
+        route_guard: RouteGuard,
     ) {
         let Some(service) = self.this.upgrade() else { return };
         let name = room.clone();
@@ -490,7 +492,7 @@ impl MucService {
         }
         let home = self.node_of(name);
         if home != self.router.me() && context.hops < HOPS_MAX {
-            return self.send_to_room_node(home, input, context, None);
+            return self.send_to_room_node(home, input, context, RouteGuard::default());
         }
         let mut opened = self.open_room(name).await;
         let mut must_wait = false;
@@ -504,7 +506,7 @@ impl MucService {
             // only the home node merges
             let home = self.modules.cluster.members().home_node(name.as_str().as_bytes());
             if home != self.router.me() && context.hops < HOPS_MAX {
-                self.send_to_room_node(home, input, context, None);
+                self.send_to_room_node(home, input, context, RouteGuard::default());
                 return self.finish_changes(name).await;
             }
             must_wait = opened.is_ok() && Box::pin(self.recall_or_wait(name, &input)).await;

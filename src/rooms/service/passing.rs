@@ -38,8 +38,12 @@ pub(super) fn order_of(stanza: &Stanza) -> JobOrder {
         }
         Kind::Iq(_) | Kind::Presence(_) => true,
     };
-    let sender = stanza.from.as_ref().map_or("", Jid::bare_str);
-    JobOrder { flow: stable_hash(sender.as_bytes()), may_pass }
+    JobOrder { flow: sender_flow(stanza), may_pass }
+}
+
+/// A number that is the same for all stanzas from one bare JID.
+pub(super) fn sender_flow(stanza: &Stanza) -> u64 {
+    stable_hash(stanza.from.as_ref().map_or("", Jid::bare_str).as_bytes())
 }
 
 /// The order of an operator's request. Each is a flow of its own: its caller waits for the answer.

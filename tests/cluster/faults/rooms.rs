@@ -280,6 +280,46 @@ fn busy_room_loses_nothing_with_its_distant_home_node() {
     });
 }
 
+/// An occupant at the next home node writes without a pause, so that its messages keep their route
+/// to the stopping node. One at the third node begins after the handover.
+#[test]
+fn busy_room_stays_at_its_new_home_node_while_the_former_one_stops() {
+    simulated!(0..2);
+    const ROUNDS: usize = 100;
+    const STOP_ROUND: usize = 10;
+    const LATE_ROUND: usize = 60;
+    const LATE_BASE: usize = 1_000;
+    run_alone(async {
+        let mut distant =
+            DistantRoom::open("[log]\nlevel = \"info,jabiru::cluster::replicated=debug\"");
+        for round in 0..ROUNDS {
+            if round == STOP_ROUND {
+                distant.nodes.list[0].signal("-TERM");
+            }
+            let body = format!("<body>{round}.</body>");
+            let message =
+                format!("<message to='{}' type='groupchat'>{body}</message>", distant.room);
+            distant.reader.raw.send(message.as_bytes());
+            if round >= LATE_ROUND {
+                distant.write(LATE_BASE + round..LATE_BASE + round + 1);
+            }
+            sleep(Duration::from_millis(50));
+        }
+        let mut read = String::new();
+        read_up_to(&mut distant.reader, &mut read, ROUNDS - 1);
+        read_up_to(&mut distant.reader, &mut read, LATE_BASE + ROUNDS - 1);
+        assert_eq!(distant.nodes.list[0].wait(), Some(0));
+        let handovers =
+            [0, 1, 2].map(|at| distant.nodes.list[at].log().matches("handing a room over").count());
+        assert_eq!(handovers, [1, 0, 0]);
+        let (steady, late): (Vec<usize>, Vec<usize>) =
+            numbers(&read).into_iter().partition(|number| *number < LATE_BASE);
+        assert_eq!(steady, Vec::from_iter(0..ROUNDS));
+        assert_eq!(late, Vec::from_iter(LATE_BASE + LATE_ROUND..LATE_BASE + ROUNDS));
+        distant.close();
+    });
+}
+
 /// How many messages a distant room carries in a second, during `time` after `warm_up`.
 fn messages_per_second(warm_up: Duration, time: Duration) -> f64 {
     const BATCH: usize = 100;
