@@ -19,7 +19,7 @@ use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::{NodeId, NodeName};
 use jabiru_cluster::services::{CallError, Codec, Service};
-use jabiru_session_manager::session::{BoundSession, GapHold, SessionNumber};
+use jabiru_session_manager::session::{BoundSession, GapHold, SessionNumber, SessionRef};
 use jabiru_session_manager::session_backups::SessionBackups;
 use jabiru_session_manager::stream_life::StreamEvent;
 use jabiru_util::log_rate_limiter::LogRateLimiter;
@@ -75,6 +75,8 @@ struct Absence {
     name: Option<NodeName>,
     adopted: BTreeSet<SessionNumber>,
     logouts: Logouts,
+    /// The successors of its sessions for which no third node has adopted the predecessor.
+    sole_successors: Vec<SessionRef>,
     /// Envelopes that the node gets when it is back. `None` after [`RECORD_TIME_MAX`].
     backlog: Option<Vec<Bytes>>,
     backlog_bytes: usize,
@@ -147,6 +149,7 @@ impl Absences {
             name,
             adopted: BTreeSet::new(),
             logouts: Logouts::default(),
+            sole_successors: Vec::new(),
             backlog,
             backlog_bytes: 0,
         };
@@ -176,6 +179,17 @@ impl Absences {
         if let Some(absence) = self.by_node.write().get_mut(&node) {
             absence.adopted.extend(numbers);
         }
+    }
+
+    pub(super) fn note_sole_successors(&self, node: NodeId, successors: Vec<SessionRef>) {
+        if let Some(absence) = self.by_node.write().get_mut(&node) {
+            absence.sole_successors = successors;
+        }
+    }
+
+    /// Whether the predecessor of `session` is lost, and at most the node of `session` has adopted it.
+    pub(super) fn is_sole_successor(&self, session: SessionRef) -> bool {
+        self.by_node.read().values().any(|absence| absence.sole_successors.contains(&session))
     }
 
     /// Begins to note the logouts of the clients of these sessions of `node`, given the latest first.

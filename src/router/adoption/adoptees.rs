@@ -1,12 +1,12 @@
 //! The sessions that this node has adopted from a lost one, and which of them still need the
 //! envelopes that were parked. Does no I/O.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use jabiru_cluster::hash::stable_hash;
 use jabiru_cluster::node::NodeId;
-use jabiru_session_manager::session::{BoundSession, SessionNumber};
+use jabiru_session_manager::session::{BoundSession, SessionNumber, SessionRef};
 use jabiru_session_manager::stream_orders::AdoptedSessions;
 
 /// Sessions are named by their numbers on the lost node.
@@ -15,6 +15,8 @@ pub(super) struct Adoptees {
     pub(super) all: AdoptedSessions,
     /// Those that may still lack envelopes, by their numbers on this node.
     pub(super) unserved: HashSet<SessionNumber>,
+    /// The lost sessions that were holding back messages, by the numbers of their adoptions on this node.
+    pub(super) holding: BTreeMap<SessionNumber, SessionRef>,
     /// See [`Recipients::stamps`].
     stamps: HashMap<SessionNumber, u64>,
     /// Those that were released ahead of the rest.

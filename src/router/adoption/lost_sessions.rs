@@ -14,7 +14,7 @@ use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
-use jabiru_session_manager::session::{CONTINUED, SessionNumber, SessionRef};
+use jabiru_session_manager::session::{BoundSession, CONTINUED, SessionNumber, SessionRef};
 use jabiru_session_manager::session_copy::SessionCopy;
 use jabiru_session_manager::session_description::SessionDescription;
 use jabiru_session_manager::sessions::STAMP_STEP;
@@ -22,7 +22,7 @@ use jabiru_session_manager::stream_orders::LostSessions;
 use jabiru_util::compact::CompactSort;
 use jabiru_util::info;
 
-use super::{Adoption, STEP_TIME_MAX};
+use super::{Adoption, Loss, STEP_TIME_MAX};
 use crate::session_ref;
 
 /// Asks a node to answer when it has noticed the loss of this one, with the sessions there to which it
@@ -32,6 +32,14 @@ pub(super) const SUCCESSORS: Service<NodeId, Vec<SessionNumber>> =
         .deadline(STEP_TIME_MAX)
         .since(Protocol::V5)
         .repeatable();
+
+/// A session of a lost node, and its successor on another node.
+pub(super) type Handover = (SessionNumber, SessionRef);
+
+/// Whether `copy` is of a session that was holding back a message.
+pub(super) fn holds_messages(copy: &SessionCopy) -> bool {
+    copy.held.iter().any(|(stanza, _)| stanza.starts_with(b"<message"))
+}
 
 impl Adoption {
     /// Takes from `copies` those to adopt, the latest session first: of a session and its successor,
@@ -109,6 +117,38 @@ impl Adoption {
                 && (1..STAMP_STEP).contains(&row.bound.saturating_sub(entry.row.bound))
         });
         original.map(session_ref)
+    }
+
+    /// The handovers that the sessions with these `rows` have not finished before the loss of their node.
+    pub(super) fn handovers_of(&self, rows: &[TableEntry<SessionRow>]) -> Vec<Handover> {
+        let (table, mut handovers) = (&self.modules.cluster.tables().sessions, Vec::new());
+        for former in rows {
+            let account = former.row.jid.split('/').next().unwrap_or_default();
+            for later in table.find_reachable(account) {
+                if later.owner != former.owner
+                    && later.row.jid == former.row.jid
+                    && later.row.flags & CONTINUED != 0
+                    && later.row.bound > former.row.bound
+                {
+                    handovers.push((former.number, session_ref(&later)));
+                }
+            }
+        }
+        handovers
+    }
+
+    /// Ends an adopted `session` if the killed node was holding back its messages for those of a lost
+    /// predecessor, which no node that is left has adopted. The earlier messages would come later, or never.
+    pub(super) fn end_if_predecessor_is_lost(&self, loss: &Loss, session: &BoundSession) {
+        let Some(lost) = loss.adoptees.lock().holding.get(&session.number).copied() else { return };
+        // A silent node may still serve the client, and its rooms must not see it leave. An adoption
+        // that is adopted again names an earlier node, and was no successor.
+        if session.adoption().is_some_and(|from| from.node == lost.owner && !from.is_silent)
+            && self.absences.is_sole_successor(lost)
+            && self.absences.end(session)
+        {
+            info!(jid = %session.jid, "ended an adopted session: an earlier one of its stream was lost with its copy");
+        }
     }
 
     /// Ends the sessions that this node has adopted, if their clients have gone on in one of the `lost` ones

@@ -55,13 +55,13 @@ use tokio::sync::{mpsc, oneshot, watch};
 use self::absence::Absences;
 use self::addressees::Addressees;
 use self::adoptees::Adoptees;
-use self::lost_sessions::SUCCESSORS;
+use self::lost_sessions::{Handover, SUCCESSORS, holds_messages};
 use self::turns::{TURN_SESSIONS, Turns};
 use self::waiting_clients::{PARKED, ParkedByNode};
-use crate::RouterRef;
 use crate::domain_service::ReturnedEnvelope;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
 use crate::extension::{Modules, StreamEnd};
+use crate::{RouterRef, session_ref};
 
 /// Asks a node which sessions of this lost node it has adopted: their numbers there.
 const ADOPTED: Service<NodeId, Vec<SessionNumber>> =
@@ -343,8 +343,8 @@ impl Adoption {
             // the others have adopted newer copies, or have reported these sessions as lost
             let outdated =
                 if was_given_up.await { std::mem::take(&mut copies) } else { HashMap::new() };
-            let resumable = this.adopt_here(node, &loss, copies, wished).await;
-            this.settle(node, &loss, resumable).await;
+            let (resumable, handovers) = this.adopt_here(node, &loss, copies, wished).await;
+            this.settle(node, &loss, resumable, handovers).await;
             for_each_caught(outdated.values(), |copy| this.router.offline.route_messages_of(copy));
             this.losses.lock().remove(&node);
             loss.stage.send_replace(Stage::Settled);
@@ -392,6 +392,7 @@ impl Adoption {
         node: NodeId,
         loss: &Arc<Loss>,
         resumable: Vec<TableEntry<SessionRow>>,
+        mut handovers: Vec<Handover>,
     ) {
         let cluster = &self.modules.cluster;
         while is_fault_wanted("adoption", b"slow") {
@@ -410,6 +411,10 @@ impl Adoption {
             cluster.barrier().await;
         }
         self.absences.note_adopted(node, adopters.by_number.keys().copied());
+        handovers.retain(|(number, to)| {
+            adopters.by_number.get(number).is_none_or(|adopter| *adopter == to.owner)
+        });
+        self.absences.note_sole_successors(node, handovers.iter().map(|(_, to)| *to).collect());
         adopters.originals = Arc::new(self.find_originals(&resumable, &adopters.by_number));
         let adopters = loss.adopters.get_or_init(|| adopters);
         let mut lost = resumable;
@@ -463,6 +468,7 @@ impl Adoption {
             return;
         }
         if session.adoption().is_some() {
+            self.end_if_predecessor_is_lost(loss, session);
             // another node has adopted its predecessor, whose stanzas come first
             if let Some(node) = self.node_of_predecessor(session)
                 && node != self.router.me()
@@ -483,16 +489,20 @@ impl Adoption {
     }
 
     /// Adopts the copies, and reports the sessions of the lost node that cannot be resumed. Returns
-    /// the rows of those that can.
+    /// the rows of those that can, and their unfinished handovers.
     async fn adopt_here(
         self: &Arc<Self>,
         node: NodeId,
         loss: &Arc<Loss>,
         mut copies: HashMap<SessionNumber, Box<SessionCopy>>,
         mut wishes: mpsc::UnboundedReceiver<Wish>,
-    ) -> Vec<TableEntry<SessionRow>> {
+    ) -> (Vec<TableEntry<SessionRow>>, Vec<Handover>) {
         let this = Arc::clone(self);
-        let rows = spawn_blocking(move || this.rows_of(node)).await.unwrap_or_default();
+        let read = move || {
+            let rows = this.rows_of(node);
+            (this.handovers_of(&rows), rows)
+        };
+        let (handovers, rows) = spawn_blocking(read).await.unwrap_or_default();
         let (resumable, others): (Vec<_>, Vec<_>) =
             rows.into_iter().partition(|entry| entry.row.flags & RESUMABLE != 0);
         self.absences.note_resumable(node, &resumable);
@@ -525,7 +535,7 @@ impl Adoption {
         });
         let presence = Arc::clone(&self.router.presence);
         spawn_blocking(move || presence.report_lost_sessions(node, &others));
-        resumable
+        (resumable, handovers)
     }
 
     async fn take_turn(
@@ -540,10 +550,16 @@ impl Adoption {
         if !sessions.is_empty() {
             let stamps =
                 Vec::from_iter(sessions.iter().map(|(entry, _)| (entry.number, entry.row.bound)));
+            let holding = sessions.iter().filter(|(_, copy)| holds_messages(copy));
+            let holding = Vec::from_iter(holding.map(|(entry, _)| session_ref(entry)));
             let (answer, answered) = oneshot::channel();
             self.modules.sessions.orders.send(StreamOrder::Adopt(node, sessions, answer));
             let adopted = answered.await.unwrap_or_default();
-            loss.adoptees.lock().add(node, adopted, &stamps);
+            let mut adoptees = loss.adoptees.lock();
+            for lost in holding {
+                adoptees.holding.extend(adopted.get(&lost.number).map(|it| (it.number, lost)));
+            }
+            adoptees.add(node, adopted, &stamps);
         }
         let numbers = turns.numbers_of(&accounts);
         if !numbers.is_empty() {

@@ -26,7 +26,7 @@ const ROSTER_SET: &str = "<iq type='set' id='add'><query xmlns='jabber:iq:roster
                           <item jid='nurse@localhost'/></query></iq>";
 
 /// Number of stanzas that [`device`] sends.
-const LOGIN_STANZAS: usize = 3;
+pub(super) const LOGIN_STANZAS: usize = 3;
 
 /// Starts three nodes. The first of the indexes is that of the home node of `owner`.
 pub(crate) fn start(owner: &str, fault: &str) -> (TestNetwork, Nodes, [usize; 3]) {

@@ -8,7 +8,9 @@ use jabiru::cluster::node::NodeName;
 use jabiru::router::resumption::DISCONNECTED_AFTER;
 use jabiru_simulator::{network, seed, simulated};
 
-use super::interrupted_work::{GAP, ROMEO, cut_off, device, start, start_with_faults};
+use super::interrupted_work::{
+    GAP, LOGIN_STANZAS, ROMEO, cut_off, device, start, start_with_faults,
+};
 use super::net::TestNetwork;
 use crate::drain::run_command;
 use crate::failed_writes::{acknowledged, with_acks};
@@ -1141,6 +1143,48 @@ fn carbon_copy_outlives_an_adopted_session_that_is_not_merged_in_time() {
     send_numbered(&mut desk.raw, "juliet@localhost", 2);
     phone.read_until("word 2.");
     assert_eq!(message_numbers(&phone.received), [1, 2]);
+}
+
+/// The second node of a handover has the copy of the former session, and the carbon copies that were on their
+/// way to that one. Only later ones are in the copy of the successor. Their sender sends all of them again.
+#[test]
+fn successor_is_not_resumed_if_its_former_session_is_lost_with_its_copy() {
+    simulated!(0..4);
+    let (hosts, mut nodes, [second, backup, first]) =
+        start_in_backup_order_with("adoption:slow:9", "");
+    let _juliet = juliet(&nodes, backup);
+    let mut desk = device(&nodes, second, "desk");
+    let mut phone = device(&nodes, first, "phone");
+    slow_down(&hosts);
+    ask_to_resume(&nodes, second, &mut phone);
+    let begin = Instant::now();
+    let mut last = 0;
+    let mut send_next = || {
+        last += 1;
+        send_numbered(&mut desk.raw, "juliet@localhost", last);
+        sleep(HOP / 2);
+    };
+    while !nodes.list[second].log().contains("session resumed") {
+        assert!(begin.elapsed() < Duration::from_secs(1), "the stream is not resumed");
+        send_next();
+    }
+    hosts.cut(first, second);
+    (0..2).for_each(|_| send_next());
+    nodes.list[first].kill();
+    // the seed chooses whether the second node has given the first one up
+    sleep(if seed() % 2 == 1 { GAP } else { Duration::from_secs(1) });
+    nodes.list[second].kill();
+    if phone.resume(&nodes, backup).starts_with("<failed") {
+        return;
+    }
+    let answer = desk.resume(&nodes, backup);
+    assert!(answer.starts_with("<resumed"), "{answer}");
+    let handled: usize = attribute(&answer, " h").parse().expect("a count");
+    for number in handled.saturating_sub(LOGIN_STANZAS) + 1..=last + 1 {
+        send_numbered(&mut desk.raw, "juliet@localhost", number);
+    }
+    phone.read_until(&format!("word {}.", last + 1));
+    assert_eq!(message_numbers(&phone.received), Vec::from_iter(1..=last + 1));
 }
 
 #[test]
