@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use jabiru_session_manager::session::{BLOCKING, BoundSession, INTERESTED, SessionNumber};
+use jabiru_session_manager::session::{
+    BLOCKING, BoundSession, CONTINUED, INTERESTED, SessionNumber,
+};
 use jabiru_util::task::TaskSet;
 use jabiru_xmpp::jid::BareJid;
 use tokio::time::timeout_at;
@@ -209,10 +211,13 @@ async fn push_changes(
             let lacks = |flag: u8| sessions.iter().all(|session| session.row().flags & flag == 0);
             let has_roster = lacks(INTERESTED) || !doubtful_rosters.contains(&account);
             let has_settings = lacks(BLOCKING);
+            // until its merge, later pushes may have gone to the other session, which passes on only messages
+            let changed =
+                if lacks(CONTINUED) { period } else { Period { last: u64::MAX, ..period } };
             pushing.spawn(async move {
                 settings::hide_sessions(&router, &account, &sessions, period).await.is_ok()
-                    && (has_roster || rosters::push_changed(&router, &account, period).await)
-                    && (has_settings || settings::push_changed(&router, &account, period).await)
+                    && (has_roster || rosters::push_changed(&router, &account, changed).await)
+                    && (has_settings || settings::push_changed(&router, &account, changed).await)
             });
         }
         let Some(pushed) = pushing.join_next().await else { return is_done };

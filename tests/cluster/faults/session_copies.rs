@@ -1335,6 +1335,53 @@ fn sleeping_client_that_has_been_on_both_sides_gets_no_message_twice() {
     }
 }
 
+/// The session that the phone has left gets the latest row, by a merge with an adoption. So it gets the pushes
+/// between the end of the split and its own end. Odd seeds change the block list instead of the roster.
+#[test]
+fn change_between_the_end_of_a_split_and_the_merge_of_two_sessions_is_pushed() {
+    simulated!(0..4);
+    let (hosts, nodes, [own, backup, third]) = start_in_backup_order();
+    let has_logged = |at: usize, text: &str| nodes.list[at].log().contains(text);
+    let mut phone = device(&nodes, own, "phone");
+    phone.raw.send(b"<iq type='get' id='blocked'><blocklist xmlns='urn:xmpp:blocking'/></iq>");
+    phone.read_until("id='blocked'");
+    phone.acknowledge();
+    sleep(4 * GAP);
+    cut_off(&hosts, own, &[backup, third]);
+    wait_for("it is adopted", || has_logged(backup, "adopted sessions"));
+    // the adopted session gets its copy
+    sleep(4 * GAP);
+    cut_off(&hosts, backup, &[third]);
+    nodes.wait_until_those_agree(&[backup]);
+    wait_for("it is adopted again", || has_logged(third, "adopted sessions"));
+    resume(&mut phone, &nodes, backup);
+    [own, third].into_iter().for_each(|at| hosts.heal(at));
+    cut_off(&hosts, backup, &[own, third]);
+    let release = format!("session released jid={ROMEO}/phone");
+    wait_for("the second adoption is merged", || has_logged(third, &release));
+    let mut desk = device(&nodes, own, "desk");
+
+    (0..3).for_each(|at| hosts.heal(at));
+    slow_down(&hosts);
+    let mut contacts = Vec::new();
+    while !has_logged(own, &release) {
+        assert!(contacts.len() < 500, "the sessions are not merged");
+        let contact = format!("contact{}@other.example", contacts.len());
+        let change = match seed() % 2 {
+            0 => format!("<query xmlns='jabber:iq:roster'><item jid='{contact}'/></query>"),
+            _ => format!("<block xmlns='urn:xmpp:blocking'><item jid='{contact}'/></block>"),
+        };
+        desk.raw.send(format!("<iq type='set' id='{contact}'>{change}</iq>").as_bytes());
+        desk.read_until(&format!("id='{contact}'"));
+        contacts.push(contact);
+        sleep(HOP / 2);
+    }
+    assert!(!contacts.is_empty(), "the first session has ended during the split");
+    for contact in &contacts {
+        phone.read_until(contact);
+    }
+}
+
 /// The phone has a spare connection to the node that has adopted its session; with odd seeds, it has logged in
 /// there. It resumes on the other side of a split, then tries the spare connection, and then goes back.
 #[test]
