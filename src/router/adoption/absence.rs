@@ -75,8 +75,8 @@ struct Absence {
     name: Option<NodeName>,
     adopted: BTreeSet<SessionNumber>,
     logouts: Logouts,
-    /// The successors of its sessions for which no third node has adopted the predecessor.
-    sole_successors: Vec<SessionRef>,
+    /// The successors of its sessions that may still wait for a predecessor which no third node has adopted.
+    sole_successors: BTreeMap<NodeId, BTreeSet<SessionNumber>>,
     /// Envelopes that the node gets when it is back. `None` after [`RECORD_TIME_MAX`].
     backlog: Option<Vec<Bytes>>,
     backlog_bytes: usize,
@@ -149,7 +149,7 @@ impl Absences {
             name,
             adopted: BTreeSet::new(),
             logouts: Logouts::default(),
-            sole_successors: Vec::new(),
+            sole_successors: BTreeMap::new(),
             backlog,
             backlog_bytes: 0,
         };
@@ -181,15 +181,25 @@ impl Absences {
         }
     }
 
-    pub(super) fn note_sole_successors(&self, node: NodeId, successors: Vec<SessionRef>) {
+    pub(super) fn set_sole_successors(
+        &self,
+        node: NodeId,
+        owner: NodeId,
+        numbers: BTreeSet<SessionNumber>,
+    ) {
         if let Some(absence) = self.by_node.write().get_mut(&node) {
-            absence.sole_successors = successors;
+            absence.sole_successors.insert(owner, numbers);
         }
     }
 
-    /// Whether the predecessor of `session` is lost, and at most the node of `session` has adopted it.
+    /// Whether `session` may still wait for a lost predecessor, which at most its own node has adopted.
     pub(super) fn is_sole_successor(&self, session: SessionRef) -> bool {
-        self.by_node.read().values().any(|absence| absence.sole_successors.contains(&session))
+        self.by_node.read().values().any(|absence| {
+            absence
+                .sole_successors
+                .get(&session.owner)
+                .is_some_and(|all| all.contains(&session.number))
+        })
     }
 
     /// Begins to note the logouts of the clients of these sessions of `node`, given the latest first.

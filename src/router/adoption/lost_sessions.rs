@@ -7,13 +7,14 @@
 //! | yes | of its predecessor on the same node | is adopted from that copy |
 //! | no | yes | is adopted if another node has handed it a stream; otherwise it has ended |
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
 
 use jabiru_cluster::ephemeral_rows::SessionRow;
 use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::Protocol;
-use jabiru_cluster::services::{Codec, Service};
+use jabiru_cluster::services::{CallError, Codec, Service};
 use jabiru_session_manager::session::{BoundSession, CONTINUED, SessionNumber, SessionRef};
 use jabiru_session_manager::session_copy::SessionCopy;
 use jabiru_session_manager::session_description::SessionDescription;
@@ -21,14 +22,22 @@ use jabiru_session_manager::sessions::STAMP_STEP;
 use jabiru_session_manager::stream_orders::LostSessions;
 use jabiru_util::compact::CompactSort;
 use jabiru_util::info;
+use jabiru_util::supervision::spawn;
 
-use super::{Adoption, Loss, STEP_TIME_MAX};
+use super::{Adoption, Loss, STEP_TIME_MAX, Stage};
 use crate::session_ref;
 
 /// Asks a node to answer when it has noticed the loss of this one, with the sessions there to which it
 /// was handing streams.
 pub(super) const SUCCESSORS: Service<NodeId, Vec<SessionNumber>> =
     Service::new(156, "handovers to a lost node", Codec::POSTCARD, Codec::POSTCARD)
+        .deadline(STEP_TIME_MAX)
+        .since(Protocol::V5)
+        .repeatable();
+
+/// Asks a node to answer when these sessions of it no longer wait for the stanzas of their predecessors.
+pub(super) const AWAIT_SUCCESSORS: Service<BTreeSet<SessionNumber>, ()> =
+    Service::new(158, "handovers from a lost node", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(STEP_TIME_MAX)
         .since(Protocol::V5)
         .repeatable();
@@ -128,13 +137,34 @@ impl Adoption {
                 if later.owner != former.owner
                     && later.row.jid == former.row.jid
                     && later.row.flags & CONTINUED != 0
-                    && later.row.bound > former.row.bound
+                    && later.row.bound >= former.row.bound.saturating_add(STAMP_STEP)
                 {
                     handovers.push((former.number, session_ref(&later)));
                 }
             }
         }
         handovers
+    }
+
+    /// Remembers the successors in these `handovers` from the lost `node` until they wait no more, or the
+    /// loss of their own node is settled. What they hold back after that has other reasons.
+    pub(super) fn watch_sole_successors(self: &Arc<Self>, node: NodeId, handovers: &[Handover]) {
+        let mut by_owner = BTreeMap::<NodeId, BTreeSet<SessionNumber>>::new();
+        for (_, to) in handovers.iter().filter(|(_, to)| to.owner != self.router.me()) {
+            by_owner.entry(to.owner).or_default().insert(to.number);
+        }
+        for (owner, numbers) in by_owner {
+            self.absences.set_sole_successors(node, owner, numbers.clone());
+            let this = Arc::clone(self);
+            spawn(async move {
+                let cluster = &this.modules.cluster;
+                while cluster.call(AWAIT_SUCCESSORS, owner, &numbers).await
+                    == Err(CallError::TimedOut)
+                {}
+                this.wait_for_stage(owner, Stage::Settled).await;
+                this.absences.set_sole_successors(node, owner, BTreeSet::new());
+            });
+        }
     }
 
     /// Ends an adopted `session` if the killed node was holding back its messages for those of a lost
@@ -169,5 +199,19 @@ impl Adoption {
                 }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
+    use super::*;
+
+    #[test]
+    fn question_for_waiting_successors_keeps_its_wire_format() {
+        let mut wire_format = WireFormatTest::load("router", "handovers from a lost node");
+        wire_format.check_encoding("await", &AWAIT_SUCCESSORS.sample(&[1, 300].into(), &()));
+        wire_format.finish();
     }
 }

@@ -55,7 +55,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use self::absence::Absences;
 use self::addressees::Addressees;
 use self::adoptees::Adoptees;
-use self::lost_sessions::{Handover, SUCCESSORS, holds_messages};
+use self::lost_sessions::{AWAIT_SUCCESSORS, Handover, SUCCESSORS, holds_messages};
 use self::turns::{TURN_SESSIONS, Turns};
 use self::waiting_clients::{PARKED, ParkedByNode};
 use crate::domain_service::ReturnedEnvelope;
@@ -189,6 +189,12 @@ impl Adoption {
         cluster.serve_async(SUCCESSORS, self, |this, lost| async move {
             this.modules.cluster.barrier_with(lost).await;
             this.router.resumption.successors_at(lost)
+        });
+        cluster.serve_async(AWAIT_SUCCESSORS, self, |this, numbers| async move {
+            for number in numbers {
+                this.router.resumption.wait_for_handover(number).await;
+                this.absences.wait_for_merge(number).await;
+            }
         });
         cluster.serve_async(AWAIT_ADOPTIONS, self, |this, ()| async move {
             for node in this.modules.cluster.unreported_members() {
@@ -414,7 +420,7 @@ impl Adoption {
         handovers.retain(|(number, to)| {
             adopters.by_number.get(number).is_none_or(|adopter| *adopter == to.owner)
         });
-        self.absences.note_sole_successors(node, handovers.iter().map(|(_, to)| *to).collect());
+        self.watch_sole_successors(node, &handovers);
         adopters.originals = Arc::new(self.find_originals(&resumable, &adopters.by_number));
         let adopters = loss.adopters.get_or_init(|| adopters);
         let mut lost = resumable;

@@ -1187,6 +1187,55 @@ fn successor_is_not_resumed_if_its_former_session_is_lost_with_its_copy() {
     assert_eq!(message_numbers(&phone.received), Vec::from_iter(1..=last + 1));
 }
 
+/// The successor has long had all stanzas of its lost predecessor. When its node is killed, it holds back a
+/// message only because the fourth node has come back.
+#[test]
+fn successor_outlives_its_node_after_the_loss_of_its_former_session_is_settled() {
+    simulated!(0..4);
+    let hosts = TestNetwork::build(4);
+    let mut nodes = Nodes::prepare_at(hosts.placements(), "");
+    let names = [0, 1, 2, 3].map(|at| nodes.list[at].name.parse::<NodeName>().expect("a name"));
+    let ranked = rendezvous_order(ROMEO.as_bytes(), &names);
+    let [second, backup, first, fourth] =
+        [0, 1, 2, 3].map(|rank| names.iter().position(|it| it == ranked[rank]).expect("a node"));
+    nodes.list[first].placement.set("JABIRU_FAULT", "handover:slow:9");
+    nodes.list.iter_mut().for_each(Node::start);
+    nodes.wait_until_all_agree();
+    nodes.account("romeo", "r0m30");
+    nodes.account("juliet", "jul13t");
+    let mut juliet = juliet(&nodes, backup);
+    let mut phone = device(&nodes, first, "phone");
+    resume(&mut phone, &nodes, second);
+    sleep(GAP);
+    nodes.list[first].kill();
+    nodes.wait_until_those_agree(&[second, backup, fourth]);
+    send_numbered(&mut juliet, ROMEO, 1);
+    phone.read_until("word 1.");
+
+    cut_off(&hosts, fourth, &[second, backup]);
+    nodes.wait_until_those_agree(&[second, backup]);
+    sleep(4 * GAP);
+    let count_joins = || nodes.list[second].log().matches("node joined").count();
+    let (joins, begin) = (count_joins(), Instant::now());
+    for at in [fourth, second, backup] {
+        hosts.heal(at);
+    }
+    for at in [second, backup] {
+        network::set_delay(hosts.host(fourth).into(), hosts.host(at).into(), 25 * HOP);
+    }
+    while count_joins() == joins {
+        assert!(begin.elapsed() < Duration::from_secs(60), "the fourth node is not back");
+        sleep(HOP);
+    }
+    send_numbered(&mut juliet, "romeo@localhost/phone", 2);
+    sleep(5 * HOP * (1 + seed() % 4) as u32);
+    nodes.list[second].kill();
+    hosts.heal(backup);
+    resume(&mut phone, &nodes, backup);
+    phone.read_until("word 2.");
+    assert_eq!(message_numbers(&phone.received), [2]);
+}
+
 #[test]
 fn slow_handover_keeps_the_session_and_the_order() {
     simulated!();
