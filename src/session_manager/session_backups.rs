@@ -10,6 +10,7 @@
 //! may have resumed the copy, and is refused here ([`Fork`](crate::stream_life::Fork)). A client that
 //! resumes without that stanza may yet go there, so it is told the count that the copy has.
 
+use std::fmt::Debug;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -48,6 +49,12 @@ const COPIES_LOST: Service<u64, ()> =
 
 /// The id of the [`ping`] that a silent node lacks. The client's answer is ignored.
 pub const MARKER_ID: &str = "backup";
+
+/// State outside of the sessions that a backup node must have no later than their stanzas.
+pub trait AheadOfCopies: Debug + Send + Sync {
+    /// Sends the changes so far. Called for each batch of steps, after it is made and before it is sent.
+    fn send_ahead(&self, cluster: &Arc<Cluster>);
+}
 
 /// See the top of this file.
 #[derive(Debug)]
@@ -250,6 +257,9 @@ impl SessionBackups {
                 link.hold(&held);
             }
             while let Some((number, batch)) = link.next_batch(&self.header) {
+                if let Some(state) = self.sessions.ahead_of_copies.get() {
+                    state.send_ahead(&self.cluster);
+                }
                 let (observer, confirmed) = oneshot::channel();
                 let token = EnvelopeToken::of(BatchObserver(observer));
                 self.cluster.deliver_with_token(link.to(), batch, token);

@@ -163,6 +163,11 @@ impl SessionMirror {
         self.state.lock().link.as_ref().filter(|link| !link.has_failed()).map(|link| link.to())
     }
 
+    /// Whether the latest change of the session waits for a batch to its backup node.
+    pub fn awaits_batch(&self) -> bool {
+        self.state.lock().link.as_ref().is_some_and(|link| link.may_have_waiting_step(self.number))
+    }
+
     /// Begins a copy on the node that `link` leads to. [`Self::catch_up`] completes it. Without a
     /// link, the client's acknowledgements wait for no backup node.
     pub fn fill(&self, link: Option<Arc<BackupLink>>) {

@@ -6,8 +6,8 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -42,6 +42,7 @@ use crate::session::{
     BoundSession, CONTINUED, DISCONNECTED, RESUMABLE, SessionNumber, SessionRef, SessionWriteError,
     SessionWriteOutcome,
 };
+use crate::session_backups::AheadOfCopies;
 use crate::session_description::SessionDescription;
 use crate::session_handover::SessionHandover;
 use crate::stream_life::{Since, StreamEvent};
@@ -121,6 +122,8 @@ pub struct SessionRegistry {
     pub orders: StreamOrders,
     /// The copies that outlast their sessions.
     pub ended_copies: Arc<EndedCopies>,
+    /// Set by the extension that counts the messages of sleeping sessions.
+    pub ahead_of_copies: OnceLock<Arc<dyn AheadOfCopies>>,
     /// Whether this node knows that sessions may have missed stanzas, and have not caught up yet.
     pub is_catching_up: AtomicBool,
     extra_ids: Arc<ExtraIds>,
@@ -148,6 +151,7 @@ impl SessionRegistry {
             events: ServerEvents::default(),
             local: DashMap::default(),
             handing_over: Mutex::default(),
+            ahead_of_copies: OnceLock::new(),
             next: AtomicU64::new(1),
             config,
             orders: StreamOrders::default(),

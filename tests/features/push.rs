@@ -658,6 +658,46 @@ fn count_of_a_sleeping_session_has_all_acknowledged_messages_after_a_kill() {
 }
 
 #[test]
+fn count_of_a_sleeping_session_has_all_messages_of_a_room_after_a_kill() {
+    simulated!(0..4);
+    let (mut nodes, home) = start_apart(2, CONFIG);
+    let (near, far) = (&nodes.list[home], &nodes.list[1 - home]);
+    // the name decides which node has the room
+    let room = format!("hall{}@conference.localhost", seed());
+    near.jabiru(&["room", "create", room.as_str()], "");
+    let mut service = Service::at(far);
+    let mut romeo = online(near, "romeo", "garden");
+    enter(&mut romeo, &room, "romeo");
+    let mut phone = log_in_resumable(near, "phone");
+    phone.succeed("set", "", &enable("asleep"));
+    enter(&mut phone, &room, "juliet");
+    drop(phone);
+    wait_for("the phone is away", || near.jabiru(&["sessions"], "").contains("away"));
+    let text = |number: usize| {
+        format!(
+            "<message to='{room}' type='groupchat' id='{number}'><body>word {number}.</body></message>"
+        )
+    };
+    // by the second notification, the session's copy knows of the first
+    for count in 1..=2 {
+        romeo.send(&text(count));
+        let notification = service.notification();
+        service.answer(&notification, None);
+        assert_eq!(service.notified["asleep"], count);
+    }
+    network::set_delay(near.placement.host, far.placement.host, SLOW_LINK);
+    romeo.send(&text(3));
+    // the next message comes while a batch of counts is unanswered
+    sleep(SLOW_LINK / 4);
+    romeo.send(&text(4));
+    romeo.read_until("word 4.");
+    // the session's copy gets it in this time, and the next batch of counts does not arrive
+    sleep(SLOW_LINK + SLOW_LINK / 4);
+    kill_with_link(&mut nodes, home);
+    service.wait_for_count(4);
+}
+
+#[test]
 fn notified_phone_hears_of_messages_that_its_draining_node_forwards() {
     simulated!(0..2);
     // without archives, the sender's node chooses the session. With one seed, that is a third node

@@ -38,6 +38,9 @@ const WAITING_BYTES_MAX: usize = 128 << 20;
 /// What a waiting step takes besides its payload.
 const STEP_BYTES: usize = 64;
 
+/// Limits the work of [`MirrorLink::may_have_waiting_step`]. This is an unmeasured default.
+const SEARCHED_STEPS_MAX: usize = 64;
+
 /// The copy of a mirrored state. It begins as its default, and gets all its content by steps.
 pub trait MirroredState: Default + Send + 'static {
     /// One change. Large content is not in the step, but in its payload.
@@ -231,6 +234,15 @@ impl<S: MirroredState> MirrorLink<S> {
     /// Whether all steps so far are confirmed.
     pub fn is_idle(&self) -> bool {
         self.queue.lock().is_idle()
+    }
+
+    /// Whether the latest step of the state `key` is not in a batch yet. If many steps wait, they are
+    /// not searched, and the answer is `true`.
+    pub fn may_have_waiting_step(&self, key: u64) -> bool {
+        let queue = self.queue.lock();
+        queue.overflow.is_some()
+            || queue.steps.len() > SEARCHED_STEPS_MAX
+            || queue.steps.iter().any(|(other, ..)| *other == key)
     }
 
     /// Whether so much waits that new copies should not be begun now.

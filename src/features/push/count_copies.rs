@@ -43,6 +43,10 @@ pub(super) struct CountCopies {
     /// The accounts whose counts at this node differ from their copies.
     pub(super) changed: Mutex<BTreeSet<BareJid>>,
     pub(super) has_changes: Notify,
+    /// The accounts whose counts go ahead of the next batch of the sessions' copies.
+    pub(super) ahead: Mutex<BTreeSet<BareJid>>,
+    /// Held while those are sent, so that the batch of another link does not overtake them.
+    pub(super) sending_ahead: Mutex<()>,
 }
 
 /// The node that keeps the copy of the counts at `node`. It also has the copies of that node's

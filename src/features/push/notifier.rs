@@ -245,9 +245,32 @@ impl PushNotifier {
             let (account, key) = (account.clone(), registration.key.clone());
             self.send_push_after(router, wait.max(wait_min), account, key);
         }
-        // one message of a room changes thousands of counts, which go in batches
         if is_direct {
             self.send_copy(modules, account, receipt());
+        } else if let WaitingPlace::Session(client) = place {
+            self.send_copy_with_session(modules, account, client, &entries);
+        }
+    }
+
+    /// Lets the backup node get an account's counts with the latest stanza of the session of `client`.
+    /// One message of a room changes thousands of counts, which share their frames in this way.
+    fn send_copy_with_session(
+        &self,
+        modules: &Modules,
+        account: &BareJid,
+        client: &str,
+        entries: &SessionEntries,
+    ) {
+        // first, because the batch may be made at any time
+        self.copies.ahead.lock().insert(account.clone());
+        let me = modules.cluster.members().me();
+        let awaits_batch = sessions_of_client(client, entries)
+            .filter(|entry| entry.owner == me)
+            .filter_map(|entry| modules.sessions.local(entry.number))
+            .any(|session| session.mirror().is_some_and(|mirror| mirror.awaits_batch()));
+        if !awaits_batch {
+            self.copies.ahead.lock().remove(account);
+            self.send_copy(modules, account, Transit::default());
         }
     }
 

@@ -7,10 +7,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use futures::future::join_all;
+use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
 use jabiru_router::extension::{Modules, RouterHandle};
 use jabiru_router::older_nodes;
+use jabiru_session_manager::session_backups::AheadOfCopies;
 use jabiru_util::beat::Pace;
 use jabiru_util::supervision::spawn_critical;
 use jabiru_xmpp::jid::BareJid;
@@ -22,8 +24,36 @@ use crate::push::rate_limiter::CountingNode;
 /// Maximum number of accounts in one round of calls. This is an unmeasured default.
 const BATCH_ACCOUNTS_MAX: usize = 2_000;
 
+/// Maximum number of accounts in a notice. One that exceeds a frame is fetched, and so loses its order.
+const NOTICE_ACCOUNTS_MAX: usize = 256;
+
+impl AheadOfCopies for PushNotifier {
+    /// If a notice is lost, the batches of counts repeat it.
+    fn send_ahead(&self, cluster: &Arc<Cluster>) {
+        let _sending = self.copies.sending_ahead.lock();
+        let accounts = std::mem::take(&mut *self.copies.ahead.lock());
+        if accounts.is_empty() {
+            return;
+        }
+        let members = cluster.members();
+        let mut by_node: BTreeMap<NodeId, Vec<BareJid>> = BTreeMap::new();
+        for account in accounts {
+            if let Some(backup) = backup_node(&members, &account, members.me()) {
+                by_node.entry(backup).or_default().push(account);
+            }
+        }
+        for (backup, accounts) in by_node {
+            for part in accounts.chunks(NOTICE_ACCOUNTS_MAX) {
+                let changes = Vec::from_iter(part.iter().map(|account| self.copy_of(account)));
+                cluster.send_notice(COUNTS, backup, &changes);
+            }
+        }
+    }
+}
+
 impl PushNotifier {
     pub(super) fn start_copies(self: &Arc<Self>, router: &Arc<dyn RouterHandle>) {
+        let _ = router.modules().sessions.ahead_of_copies.set(Arc::<Self>::clone(self));
         let notifier = Arc::clone(self);
         router.modules().cluster.serve(COUNTS, router, move |router, changes, reply| {
             let from = reply.from();
