@@ -473,22 +473,19 @@ impl Adoption {
         if session.is_being_adopted() && self.losses.lock().values().any(has_more) {
             return;
         }
-        if session.adoption().is_some() {
-            self.end_if_predecessor_is_lost(loss, session);
-            // another node has adopted its predecessor, whose stanzas come first
-            if let Some(node) = self.node_of_predecessor(session)
-                && node != self.router.me()
-            {
-                self.absences.hold_until_merged(node, session);
-            }
-        } else {
-            // it has resumed a session of the lost node, and has all of that one's stanzas
+        if session.adoption().is_none() {
+            // It continues a session of the lost node, and has all of that one's stanzas. A session between
+            // the two may still send its part. A wait for the lost node itself ends without this.
             session.apply(StreamEvent::Merge(Instant::now()));
             self.router.presence.exchange_again(session);
-            // a session between the two still sends its part
-            if session.is_behind_gap() {
-                return;
-            }
+            return;
+        }
+        self.end_if_predecessor_is_lost(loss, session);
+        // another node has adopted its predecessor, whose stanzas come first
+        if let Some(node) = self.node_of_predecessor(session)
+            && node != self.router.me()
+        {
+            self.absences.hold_until_merged(node, session);
         }
         session.apply(StreamEvent::EndAdoption);
         self.router.resumption.end_predecessor_wait(session.number);

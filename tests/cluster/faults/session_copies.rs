@@ -1236,6 +1236,51 @@ fn successor_outlives_its_node_after_the_loss_of_its_former_session_is_settled()
     assert_eq!(message_numbers(&phone.received), [2]);
 }
 
+/// The first node of a stream is lost after its handover, but before it has removed its row. Its backup node
+/// gives the copy to the fourth session, while the third still holds back a message for the end of the second.
+#[test]
+fn session_waits_for_its_predecessor_after_the_loss_of_an_earlier_one_is_settled() {
+    simulated!(0..2);
+    let hosts = TestNetwork::build(4);
+    let mut nodes = Nodes::prepare_at(hosts.placements(), "");
+    let names = [0, 1, 2, 3].map(|at| nodes.list[at].name.parse::<NodeName>().expect("a name"));
+    let ranked = rendezvous_order(ROMEO.as_bytes(), &names);
+    let [backup, second, third, first] =
+        [0, 1, 2, 3].map(|rank| names.iter().position(|it| it == ranked[rank]).expect("a node"));
+    // all handovers but the first are slow
+    nodes.list[backup].placement.set("JABIRU_FAULT", "handover:slow:10:1");
+    nodes.list.iter_mut().for_each(Node::start);
+    nodes.wait_until_all_agree();
+    nodes.account("romeo", "r0m30");
+    nodes.account("juliet", "jul13t");
+    let mut juliet = juliet(&nodes, second);
+    let mut phone = device(&nodes, first, "phone");
+    for from in 0..4 {
+        for to in (0..4).filter(|to| *to != from) {
+            network::set_delay(hosts.host(from).into(), hosts.host(to).into(), HOP);
+        }
+    }
+    resume(&mut phone, &nodes, second);
+    sleep(HOP);
+    send_headline(&mut juliet, 1);
+    // it comes with the end of the handover
+    phone.read_until("word 1.");
+    for to in [backup, second, third] {
+        hosts.cut(first, to);
+    }
+    nodes.list[first].lose_power();
+
+    for (at, number) in [(third, 2), (backup, 3)] {
+        resume(&mut phone, &nodes, at);
+        sleep(3 * HOP);
+        send_headline(&mut juliet, number);
+        sleep(3 * HOP);
+    }
+    phone.read_until("word 3.");
+    assert_eq!(message_numbers(&phone.received), [2, 3]);
+    assert!(nodes.list[backup].log().contains("adopted sessions of a lost node"));
+}
+
 #[test]
 fn slow_handover_keeps_the_session_and_the_order() {
     simulated!();
