@@ -40,9 +40,26 @@ const ROUNDS_MAX: usize = 8;
 
 /// The rounds of markers.
 pub(super) struct Barriers {
-    /// The round that has not begun yet. Its sender is dropped when the round has ended.
-    next_round: Mutex<Option<watch::Receiver<()>>>,
+    /// The round that has not begun yet.
+    next_round: Mutex<Option<BarrierRound>>,
     rounds: Semaphore,
+}
+
+/// A [barrier](Cluster::barrier) that is under way. It has the members that have answered, and its
+/// sender is dropped at its end.
+#[derive(Debug, Clone)]
+pub struct BarrierRound(watch::Receiver<Vec<NodeId>>);
+
+impl BarrierRound {
+    /// Whether the wait for `node` has ended while that was a member.
+    pub fn is_passed_by(&self, node: NodeId) -> bool {
+        self.0.borrow().contains(&node)
+    }
+
+    /// Waits for all members.
+    pub async fn end(mut self) {
+        let _ = self.0.changed().await;
+    }
 }
 
 impl Default for Barriers {
@@ -75,19 +92,23 @@ impl Cluster {
     ///
     /// The wait for a member that is neither lost nor answers ends after 30 seconds, with a warning.
     pub async fn barrier(self: &Arc<Self>) {
-        if self.members().count() == 1 {
-            return;
+        if let Some(round) = self.begin_barrier() {
+            round.end().await;
         }
-        let mut round = {
-            let mut next_round = self.services.barriers.next_round.lock();
-            let round = next_round.get_or_insert_with(|| {
-                let (end, round) = watch::channel(());
-                spawn(Arc::clone(self).run_round(end));
-                round
-            });
-            round.clone()
-        };
-        let _ = round.changed().await;
+    }
+
+    /// Begins a [`Self::barrier`]. `None` if there is no other member.
+    pub fn begin_barrier(self: &Arc<Self>) -> Option<BarrierRound> {
+        if self.members().count() == 1 {
+            return None;
+        }
+        let mut next_round = self.services.barriers.next_round.lock();
+        let round = next_round.get_or_insert_with(|| {
+            let (passed, round) = watch::channel(Vec::new());
+            spawn(Arc::clone(self).run_round(passed));
+            BarrierRound(round)
+        });
+        Some(round.clone())
     }
 
     /// Like [`Self::barrier`], for the one member `node`.
@@ -127,14 +148,21 @@ impl Cluster {
         }
     }
 
-    async fn run_round(self: Arc<Self>, _end: watch::Sender<()>) {
+    async fn run_round(self: Arc<Self>, passed: watch::Sender<Vec<NodeId>>) {
         let _turn = self.services.barriers.rounds.acquire().await;
         // a later caller needs markers that are sent after its call
         self.services.barriers.next_round.lock().take();
         let mut members = TaskSet::new();
         for member in self.members().others() {
-            let (cluster, node) = (Arc::clone(&self), member.node.id);
-            members.spawn(async move { cluster.barrier_with(node).await });
+            let (cluster, node, passed) = (Arc::clone(&self), member.node.id, passed.clone());
+            members.spawn(async move {
+                cluster.barrier_with(node).await;
+                // the callers are woken only at the end
+                passed.send_if_modified(|passed| {
+                    passed.extend(cluster.members().contains(node).then_some(node));
+                    false
+                });
+            });
         }
         members.join_all().await;
     }

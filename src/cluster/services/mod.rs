@@ -20,6 +20,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 
+pub use self::barrier::BarrierRound;
 pub use self::large_values::VALUE_BYTES_MAX;
 pub use self::registry::Reply;
 pub use self::transport::MESSAGE_BYTES_MAX;

@@ -18,7 +18,7 @@ use jabiru_cluster::ephemeral_rows::{RowChange, SessionRow};
 use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::{NodeId, NodeName};
-use jabiru_cluster::services::{CallError, Codec, Service};
+use jabiru_cluster::services::{BarrierRound, CallError, Codec, Service};
 use jabiru_session_manager::session::{BoundSession, GapHold, SessionNumber, SessionRef};
 use jabiru_session_manager::session_backups::SessionBackups;
 use jabiru_session_manager::stream_life::StreamEvent;
@@ -93,8 +93,9 @@ pub struct Absences {
     members: RwLock<Arc<ClusterMembers>>,
     /// Number of members whose report may be on its way.
     unreported_count: watch::Sender<usize>,
-    /// Number of reports after which this node has not heard from all members yet.
-    given_up_count: AtomicUsize,
+    /// The reports after which this node has not heard from all members yet, by their numbers. Each has its
+    /// barrier, once that has begun.
+    returns: Mutex<BTreeMap<usize, Option<BarrierRound>>>,
     /// Number of all reports so far.
     report_count: AtomicUsize,
     /// When the latest report of each node has arrived, for [`RECORD_TIME_MAX`].
@@ -119,7 +120,7 @@ impl Absences {
             by_node: RwLock::default(),
             members: RwLock::new(Arc::new(modules.cluster.members().with_others(|_| false))),
             unreported_count: watch::Sender::new(0),
-            given_up_count: AtomicUsize::new(0),
+            returns: Mutex::default(),
             report_count: AtomicUsize::new(0),
             reported_at: Mutex::default(),
             waiting_clients: Mutex::default(),
@@ -320,22 +321,38 @@ impl Absences {
             sessions.filter(|session| session.is_available() || session.row().flags != 0);
         let (holds, this): (Vec<_>, _) = (affected.map(GapHold::new).collect(), Arc::clone(self));
         self.unreported_count.send_modify(|count| *count += 1);
-        self.given_up_count.fetch_add(usize::from(node.is_none()), Ordering::SeqCst);
+        let report = self.report_count();
+        if node.is_none() {
+            self.returns.lock().insert(report, None);
+        }
         spawn(async move {
             match node {
                 Some(node) => this.modules.cluster.barrier_with(node).await,
-                None => this.modules.cluster.barrier().await,
+                None => {
+                    if let Some(round) = this.modules.cluster.begin_barrier() {
+                        this.returns.lock().insert(report, Some(round.clone()));
+                        round.end().await;
+                    }
+                }
             }
             drop(holds);
-            this.given_up_count.fetch_sub(usize::from(node.is_none()), Ordering::SeqCst);
+            if node.is_none() {
+                this.returns.lock().remove(&report);
+            }
             this.unreported_count.send_modify(|count| *count -= 1);
         });
     }
 
-    /// Whether this node was given up, and has not heard from all members since. One that it loses now may
-    /// have been gone for long, and the others may have sent much that no copy here has.
+    /// Whether this node was given up, and has not heard from all members since.
     pub(crate) fn is_returning(&self) -> bool {
-        self.given_up_count.load(Ordering::SeqCst) > 0
+        !self.returns.lock().is_empty()
+    }
+
+    /// Whether this node was given up, and has not heard from `node` since. If it loses that one now, it may
+    /// have been gone for long, and the others may have sent much that no copy here has.
+    pub(super) fn is_returning_to(&self, node: NodeId) -> bool {
+        let returns = self.returns.lock();
+        returns.values().any(|round| round.as_ref().is_none_or(|round| !round.is_passed_by(node)))
     }
 
     /// A number that rises whenever a node says that it had given this one up.

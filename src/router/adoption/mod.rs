@@ -365,7 +365,7 @@ impl Adoption {
     ) -> impl Future<Output = bool> + use<> {
         let this = Arc::clone(self);
         let report_count = self.absences.report_count();
-        let is_returning = self.absences.is_returning();
+        let is_returning = self.absences.is_returning_to(node);
         let former = self.modules.cluster.members();
         async move {
             // by the time that a node counts as silent, the reports have come

@@ -1188,7 +1188,8 @@ fn successor_is_not_resumed_if_its_former_session_is_lost_with_its_copy() {
 }
 
 /// The successor has long had all stanzas of its lost predecessor. When its node is killed, it holds back a
-/// message only because the fourth node has come back.
+/// message only because the fourth node has come back. With the latest kill, that node has just told the backup
+/// node that it had given it up.
 #[test]
 fn successor_outlives_its_node_after_the_loss_of_its_former_session_is_settled() {
     simulated!(0..4);
