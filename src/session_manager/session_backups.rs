@@ -10,7 +10,6 @@
 //! may have resumed the copy, and is refused here ([`Fork`](crate::stream_life::Fork)). A client that
 //! resumes without that stanza may yet go there, so it is told the count that the copy has.
 
-use std::fmt::Debug;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -49,12 +48,6 @@ const COPIES_LOST: Service<u64, ()> =
 
 /// The id of the [`ping`] that a silent node lacks. The client's answer is ignored.
 pub const MARKER_ID: &str = "backup";
-
-/// State outside of the sessions that a backup node must have no later than their stanzas.
-pub trait AheadOfCopies: Debug + Send + Sync {
-    /// Sends the changes so far. Called for each batch of steps, after it is made and before it is sent.
-    fn send_ahead(&self, cluster: &Arc<Cluster>);
-}
 
 /// See the top of this file.
 #[derive(Debug)]

@@ -5,6 +5,7 @@
 //! the same full JID stays.
 
 use std::collections::{BTreeMap, HashSet};
+use std::fmt::Debug;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -42,7 +43,6 @@ use crate::session::{
     BoundSession, CONTINUED, DISCONNECTED, RESUMABLE, SessionNumber, SessionRef, SessionWriteError,
     SessionWriteOutcome,
 };
-use crate::session_backups::AheadOfCopies;
 use crate::session_description::SessionDescription;
 use crate::session_handover::SessionHandover;
 use crate::stream_life::{Since, StreamEvent};
@@ -104,6 +104,12 @@ pub const PUSH_SENT: Service<SessionNumber, ()> =
 
 /// The session rows of one account, each with the node and the number of its session.
 pub type SessionEntries = SmallVec<[TableEntry<SessionRow>; 2]>;
+
+/// State outside of the sessions that a backup node must have no later than their stanzas.
+pub trait AheadOfCopies: Debug + Send + Sync {
+    /// Sends the changes so far. Called for each batch of steps, after it is made and before it is sent.
+    fn send_ahead(&self, cluster: &Arc<Cluster>);
+}
 
 /// The sessions of this node.
 #[derive(Debug)]

@@ -12,7 +12,7 @@ use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
 use jabiru_router::extension::{Modules, RouterHandle};
 use jabiru_router::older_nodes;
-use jabiru_session_manager::session_backups::AheadOfCopies;
+use jabiru_session_manager::sessions::AheadOfCopies;
 use jabiru_util::beat::Pace;
 use jabiru_util::supervision::spawn_critical;
 use jabiru_xmpp::jid::BareJid;
