@@ -20,3 +20,4 @@ pub mod limits;
 pub mod namespaces;
 pub mod pieces;
 pub mod tag;
+pub mod view;

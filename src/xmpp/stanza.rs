@@ -14,6 +14,7 @@ use jabiru_xml::head::Raw;
 use jabiru_xml::limits::Limits;
 use jabiru_xml::pieces::children;
 use jabiru_xml::tag::as_empty_element;
+use jabiru_xml::view::{View, inspect, inspect_all};
 
 use crate::error::{StanzaCondition, StanzaError};
 use crate::jid::Jid;
@@ -186,9 +187,23 @@ impl Stanza {
         if self.extra.is_empty() {
             return Element::parse_all(&self.payload, namespaces::CLIENT);
         }
-        // prefixes may be declared in the stanza's own tag
-        let whole = [b"<x", &self.extra[..], b">", &self.payload, b"</x>"].concat();
-        Ok(Element::parse(&whole, namespaces::CLIENT)?.into_elements().collect())
+        Ok(Element::parse(&self.with_declarations(), namespaces::CLIENT)?.into_elements().collect())
+    }
+
+    /// Calls `look` with the child elements. Much faster than [`Self::elements`].
+    ///
+    /// # Errors
+    /// As [`Self::elements`].
+    pub fn inspect<T>(&self, look: impl FnOnce(&[View<'_>]) -> T) -> Result<T, NotAnElement> {
+        if self.extra.is_empty() {
+            return inspect_all(&self.payload, namespaces::CLIENT, look);
+        }
+        inspect(&self.with_declarations(), namespaces::CLIENT, |_, children| look(children))
+    }
+
+    /// The payload in an element that declares the prefixes of the stanza's own tag.
+    fn with_declarations(&self) -> Vec<u8> {
+        [b"<x", &self.extra[..], b">", &self.payload, b"</x>"].concat()
     }
 
     /// Serialises the stanza. The result does not declare a default namespace in its outer tag, so
