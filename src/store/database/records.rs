@@ -137,6 +137,21 @@ impl Records {
         Ok(merged(logged, stored).take(limit).collect())
     }
 
+    /// As [`Self::records_back_from`], with removals, so that [`Self::digest`] is the sum of
+    /// [`LogRecord::digest`]. `None` with a database, whose digests are made differently.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn digestible_back_from(
+        &self,
+        owner: &str,
+        from: RecordId,
+        limit: usize,
+    ) -> Result<Option<Vec<LogRecord>>, StoreError> {
+        let read = || self.log.log().records_with_removals_back_from(owner, from, limit);
+        self.database().is_none().then(read).transpose()
+    }
+
     /// A number that changes whenever a record in `range` is added or removed, and may change when one
     /// moves to the database. The numbers of adjacent ranges add up, wrapping around. Blocks.
     ///

@@ -35,6 +35,10 @@ use crate::log::segment_output::rewrite_thread;
 /// The approximate size of a frame. If a frame is damaged, all its records are lost.
 const FRAME_BYTES: usize = 256 << 10;
 
+/// Two values are read together if at most this many bytes are between them. This is an unmeasured
+/// default: copying them takes less time than a system call.
+const GAP_BYTES_MAX: u64 = 2 << 10;
+
 /// Number of zero bytes that are added as padding after the last record. Later batches overwrite
 /// the padding, so that the file does not grow with each batch.
 ///
@@ -109,6 +113,16 @@ impl RecordPlace {
 
     fn is_removal(&self) -> bool {
         self.size == REMOVED
+    }
+
+    /// The offset behind the value.
+    fn end(&self) -> u64 {
+        self.offset + u64::from(self.size)
+    }
+
+    fn is_shortly_before(&self, next: &Self) -> bool {
+        let gap = next.offset.checked_sub(self.end());
+        !self.is_removal() && !next.is_removal() && gap.is_some_and(|gap| gap <= GAP_BYTES_MAX)
     }
 }
 
@@ -265,8 +279,7 @@ impl JournalFile {
         from: RecordId,
         limit: usize,
     ) -> io::Result<Vec<LogRecord>> {
-        let places = self.places_from(owner, from, limit);
-        places.into_iter().map(|place| self.read(place, None)).collect()
+        self.read_all(&self.places_from(owner, from, limit))
     }
 
     /// Reads the whole journal into memory, for use with [`Self::intact_records_from`]. The buffer
@@ -330,9 +343,11 @@ impl JournalFile {
     ) -> io::Result<Vec<LogRecord>> {
         let places: Vec<RecordPlace> = self.read_places(owner, |places| {
             let end = places.partition_point(|place| place.id <= to);
-            places.iter().take(end).rev().take(limit).copied().collect()
+            places.get(end.saturating_sub(limit)..end).unwrap_or_default().to_vec()
         });
-        places.into_iter().map(|place| self.read(place, None)).collect()
+        let mut records = self.read_all(&places)?;
+        records.reverse();
+        Ok(records)
     }
 
     /// The ids of an owner's records in `range`, and the digest of each record.
@@ -388,6 +403,31 @@ impl JournalFile {
     fn read_places<T: Default>(&self, owner: &str, read: impl FnOnce(&[RecordPlace]) -> T) -> T {
         self.read_index(|index| index.owners.get(owner).map(|places| read(places)))
             .unwrap_or_default()
+    }
+
+    /// Reads records. Those that are near each other in the file share a system call.
+    fn read_all(&self, places: &[RecordPlace]) -> io::Result<Vec<LogRecord>> {
+        let mut records = Vec::with_capacity(places.len());
+        for run in places.chunk_by(RecordPlace::is_shortly_before) {
+            let shared = self.read_run(run);
+            for &place in run {
+                records.push(match &shared {
+                    Some((start, bytes)) => self
+                        .read(RecordPlace { offset: place.offset - start, ..place }, Some(bytes))?,
+                    None => self.read(place, None)?,
+                });
+            }
+        }
+        Ok(records)
+    }
+
+    /// The offset and the bytes of several values with all between them. `None` if the read fails: the
+    /// fault may be in another owner's record.
+    fn read_run(&self, run: &[RecordPlace]) -> Option<(u64, Bytes)> {
+        let [first, .., last] = run else { return None };
+        let mut bytes = vec![0; usize::try_from(last.end() - first.offset).ok()?];
+        read_exact_at(&self.file, &mut bytes, first.offset).ok()?;
+        Some((first.offset, bytes.into()))
     }
 
     /// Reads the record at `place`. `content` has the bytes of the file, if [`Self::read_content`]

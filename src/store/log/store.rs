@@ -538,6 +538,17 @@ impl LocalLog {
         read.map_err(|error| self.failed(&error))
     }
 
+    /// As [`Self::records_back_from`], with removals.
+    pub(crate) fn records_with_removals_back_from(
+        &self,
+        owner: &str,
+        to: RecordId,
+        limit: usize,
+    ) -> Result<Vec<LogRecord>, StoreError> {
+        let read = self.files().read(owner, to, ReadOrder::Descending, (limit, true));
+        read.map_err(|error| self.failed(&error))
+    }
+
     /// Returns the size, in bytes, of an owner's records whose id is at least `from`. The records
     /// themselves are not read. A record that is in several files is counted once for each file.
     ///
