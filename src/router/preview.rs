@@ -158,12 +158,11 @@ impl Preview {
         children: &[Element],
         archive: &str,
     ) -> Option<Self> {
-        let call =
-            children.iter().filter(|one| is_about_call(one)).find_map(|one| match &*one.name {
-                "propose" | "invite" => Some((WakeReason::Call, one)),
-                "retract" => Some((WakeReason::CallEnd, one)),
-                _ => None,
-            });
+        let call = children.iter().filter(is_about_call).find_map(|one| match &*one.name {
+            "propose" | "invite" => Some((WakeReason::Call, one)),
+            "retract" => Some((WakeReason::CallEnd, one)),
+            _ => None,
+        });
         // the text of a retraction or a reaction is for clients that do not know these
         let is_news =
             children.iter().any(is_user_content) && !children.iter().any(amends_earlier_message);

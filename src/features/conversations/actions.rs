@@ -272,7 +272,7 @@ impl ConversationMessage {
             sender: if is_room { newest.sender } else { from.map(|from| from.bare_str().into()) },
             outgoing: newest.is_own,
             id: stanza.and_then(|stanza| stanza.id.as_deref()).map(Into::into),
-            body: body.map(|body| text_without_quote(body, children.iter())),
+            body: body.map(|body| text_without_quote(body, children.iter()).into()),
             encrypted,
             corrected: newest.is_corrected,
             stanza: xml,

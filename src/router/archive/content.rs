@@ -1,17 +1,16 @@
 //! The rules for which messages are worth archiving. Pure functions.
 
+use std::borrow::Cow;
 use std::ops::Range;
-use std::sync::LazyLock;
 
 use jabiru_xml::element::Element;
-use jabiru_xml::escape::may_hold;
+use jabiru_xml::view::{Inspect, View};
 use jabiru_xmpp::kind::{Kind, MessageType};
 use jabiru_xmpp::namespaces::{
     CALL_INVITES, CALLS, CHAT_MARKERS, CLIENT, CONFERENCE, FASTENING, HINTS, MUC_USER, OLD_OPENPGP,
     OLD_RETRACTION, OPENPGP, REACTIONS, RECEIPTS, RETRACTION,
 };
 use jabiru_xmpp::stanza::Stanza;
-use memchr::memmem::Finder;
 
 /// Fallback indications (XEP-0428).
 const FALLBACK: &str = "urn:xmpp:fallback:0";
@@ -19,55 +18,47 @@ const FALLBACK: &str = "urn:xmpp:fallback:0";
 /// Replies (XEP-0461). Their fallback quotes another message, which may have been removed.
 const REPLY: &str = "urn:xmpp:reply:0";
 
-/// Searches messages for the namespace of processing hints. Built once, because most messages are
-/// searched.
-static HINTS_FINDER: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(HINTS));
-
 /// Whether a one-to-one message is worth archiving (XEP-0313 §6.1, XEP-0334 §4): true for texts
 /// (encrypted or not), invitations, calls, retractions, reactions, receipts and read markers, but
 /// not for typing notifications.
 pub fn is_archivable(message: &Stanza) -> bool {
-    is_conversation(message.kind) && has_archivable_content(message, |_| false)
+    is_conversation(message.kind) && message.inspect(has_archivable_content) == Ok(true)
 }
 
 /// Whether a message to all occupants of a room is worth archiving. The rules are those for
 /// one-to-one messages; in addition, changes of the room's subject are archived (XEP-0313 §6.1.2).
 pub fn is_archivable_in_room(message: &Stanza) -> bool {
-    has_archivable_content(message, |child| child.is("subject", CLIENT))
+    let has_subject = |children: &[View<'_>]| children.iter().any(|one| one.is("subject", CLIENT));
+    let is_archived = |children: &[View<'_>]| {
+        has_archivable_content(children) || has_subject(children) && !forbids_archives(children)
+    };
+    message.inspect(is_archived) == Ok(true)
 }
 
-fn has_archivable_content(message: &Stanza, is_also_archived: impl Fn(&Element) -> bool) -> bool {
-    // most messages: a text without hints need not be parsed
-    if message.extra.is_empty()
-        && message.payload.starts_with(b"<body>")
-        && !may_hold(&message.payload, &HINTS_FINDER)
-    {
-        return true;
-    }
-    let Ok(children) = message.elements() else { return false };
-    let has_hint = |name: &str| children.iter().any(|child| child.is(name, HINTS));
-    if has_hint("no-store") || has_hint("no-permanent-store") {
-        return false;
-    }
-    let is_archived = |child: &Element| {
+fn forbids_archives(children: &[View<'_>]) -> bool {
+    children.iter().any(|one| one.is("no-store", HINTS) || one.is("no-permanent-store", HINTS))
+}
+
+fn has_archivable_content(children: &[View<'_>]) -> bool {
+    let is_archived = |child: &View<'_>| {
         child.is("body", CLIENT)
+            || child.is("store", HINTS)
             || is_user_content(child)
             || amends_earlier_message(child)
             || child.is("received", RECEIPTS)
-            || (child.ns == CHAT_MARKERS && child.name != "markable")
+            || (child.ns() == CHAT_MARKERS && child.name() != "markable")
             // the progress of a call, except ringing (XEP-0353)
-            || (is_about_call(child) && child.name != "ringing")
-            || is_also_archived(child)
+            || (is_about_call(child) && child.name() != "ringing")
     };
-    has_hint("store") || children.iter().any(is_archived)
+    children.iter().any(is_archived) && !forbids_archives(children)
 }
 
 /// Whether an element is content from a user, such as a text, a call or an invitation. Returns
 /// `false` for information that clients exchange automatically, such as a typing notification.
-pub fn is_user_content(element: &Element) -> bool {
-    let has = |name: &str| element.elements().any(|child| child.name == name);
-    match (element.name.as_str(), element.ns.as_str()) {
-        ("body", CLIENT) => !element.own_text().is_empty(),
+pub fn is_user_content(element: &impl Inspect) -> bool {
+    let has = |name: &str| element.elements().any(|child| child.name() == name);
+    match (element.name(), element.ns()) {
+        ("body", CLIENT) => element.has_text(),
         // OMEMO of any version; without a payload it only exchanges keys
         ("encrypted", _) => has("payload"),
         ("openpgp", OPENPGP) | ("x", OLD_OPENPGP) => true,
@@ -79,41 +70,47 @@ pub fn is_user_content(element: &Element) -> bool {
 }
 
 /// Whether an element only exchanges keys of OMEMO. A body beside it is for clients that lack OMEMO.
-pub fn exchanges_keys(element: &Element) -> bool {
-    element.name == "encrypted"
-        && element.elements().any(|child| child.name == "header")
+pub fn exchanges_keys(element: &impl Inspect) -> bool {
+    element.name() == "encrypted"
+        && element.elements().any(|child| child.name() == "header")
         && !is_user_content(element)
 }
 
 /// Whether an element begins, answers or ends a call (XEP-0353, XEP-0482).
-pub fn is_about_call(element: &Element) -> bool {
-    element.ns == CALLS || element.ns == CALL_INVITES
+pub fn is_about_call(element: &impl Inspect) -> bool {
+    element.ns() == CALLS || element.ns() == CALL_INVITES
 }
 
 /// Whether an element retracts an earlier message (XEP-0424) or reacts to it (XEP-0444). Every
 /// device that shows the earlier message needs it, also if it comes without a body.
-pub fn amends_earlier_message(element: &Element) -> bool {
+pub fn amends_earlier_message(element: &impl Inspect) -> bool {
     element.is("retract", RETRACTION)
         || element.is("reactions", REACTIONS)
-        || (element.is("apply-to", FASTENING) && element.find("retract", OLD_RETRACTION).is_some())
+        || is_old_retraction(element)
 }
 
-/// The id of the message that a message with these children retracts (XEP-0424, also before
-/// version 0.4).
-pub fn retracted_id(children: &[Element]) -> Option<&str> {
-    let is_old = |one: &&Element| {
-        one.is("apply-to", FASTENING) && one.find("retract", OLD_RETRACTION).is_some()
-    };
+fn is_old_retraction(element: &impl Inspect) -> bool {
+    element.is("apply-to", FASTENING)
+        && element.elements().any(|child| child.is("retract", OLD_RETRACTION))
+}
+
+/// The child whose `id` names the message that is retracted (XEP-0424, also before version 0.4).
+pub fn retraction<E: Inspect>(children: &[E]) -> Option<&E> {
     let retraction = children.iter().find(|element| element.is("retract", RETRACTION));
-    retraction.or_else(|| children.iter().find(is_old))?.attribute("id")
+    retraction.or_else(|| children.iter().find(|element| is_old_retraction(*element)))
+}
+
+/// The id of the message that a message with these children retracts.
+pub fn retracted_id(children: &[Element]) -> Option<&str> {
+    retraction(children)?.attribute("id")
 }
 
 /// The text of `body`, one of a message's `children`, without the quote that a reply has for clients that
 /// lack XEP-0461.
-pub fn text_without_quote<'a>(
-    body: &Element,
-    children: impl Iterator<Item = &'a Element>,
-) -> String {
+pub fn text_without_quote<'a, E: Inspect + 'a>(
+    body: &'a E,
+    children: impl Iterator<Item = &'a E>,
+) -> Cow<'a, str> {
     let text = body.own_text();
     let Some(quote) = quote_of_reply(children) else { return text };
     let own = text.chars().enumerate().filter(|(at, _)| !quote.contains(at));
@@ -121,11 +118,13 @@ pub fn text_without_quote<'a>(
 }
 
 /// The characters of the body that quote the message to which it replies.
-fn quote_of_reply<'a>(mut children: impl Iterator<Item = &'a Element>) -> Option<Range<usize>> {
-    let is_of_reply =
-        |child: &&Element| child.is("fallback", FALLBACK) && child.attribute("for") == Some(REPLY);
-    let range = children.find(is_of_reply)?.find("body", FALLBACK)?;
-    Some(range.attribute("start")?.parse().ok()?..range.attribute("end")?.parse().ok()?)
+fn quote_of_reply(mut children: impl Iterator<Item = impl Inspect>) -> Option<Range<usize>> {
+    let fallback = children.find(|child| {
+        child.is("fallback", FALLBACK) && child.attribute("for").as_deref() == Some(REPLY)
+    })?;
+    let range = fallback.elements().find(|child| child.is("body", FALLBACK))?;
+    let number = |name| range.attribute(name)?.parse().ok();
+    Some(number("start")?..number("end")?)
 }
 
 /// Whether this is a message of type `chat` or `normal`, the types of one-to-one conversations.

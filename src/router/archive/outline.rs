@@ -5,13 +5,13 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use jabiru_cluster::hash::stable_hash;
-use jabiru_xml::element::Element;
+use jabiru_xml::view::{Inspect, View};
 use jabiru_xmpp::namespaces::{
     CALL_INVITES, CALLS, CHAT_MARKERS, REACTIONS, RETRACTION, STANZA_ID,
 };
 
 use crate::archive::chat_retraction::CORRECTION;
-use crate::archive::content::{exchanges_keys, is_about_call, is_user_content, retracted_id};
+use crate::archive::content::{exchanges_keys, is_about_call, is_user_content, retraction};
 use crate::archive::id::ArchiveId;
 
 /// The hash of an id by which one message names another.
@@ -74,26 +74,28 @@ impl MessageName {
 
     /// The names of a message with this `id` and these children: its id, and that of its call or
     /// else its `<origin-id/>`.
-    pub fn given(id: Option<&str>, children: &[Element]) -> [Option<Self>; 2] {
+    pub fn given(id: Option<&str>, children: &[View<'_>]) -> [Option<Self>; 2] {
         let call = children.iter().find(|child| is_about_call(child) && is_user_content(child));
         let origin = children.iter().find(|child| child.is("origin-id", STANZA_ID));
-        let second = call.and_then(|call| call.attribute("id"));
-        [id, second.or_else(|| origin?.attribute("id"))].map(|id| id.map(Self::of))
+        [id.map(Self::of), call.and_then(Self::within).or_else(|| Self::within(origin?))]
+    }
+
+    fn within(element: &View<'_>) -> Option<Self> {
+        element.attribute("id").map(|id| Self::of(&id))
     }
 }
 
 impl Meaning {
     /// The meaning of a message with these children.
-    pub fn of(children: &[Element]) -> Self {
+    pub fn of(children: &[View<'_>]) -> Self {
         let named = |name: &str, ns: &str| {
-            let child = children.iter().find(|child| child.is(name, ns))?;
-            child.attribute("id").map(MessageName::of)
+            MessageName::within(children.iter().find(|child| child.is(name, ns))?)
         };
         // reactions and exchanges of OMEMO keys have a body only for clients that do not understand them
         let has_fallback =
-            |child: &Element| child.is("reactions", REACTIONS) || exchanges_keys(child);
-        if let Some(id) = retracted_id(children) {
-            return Self::Retraction(MessageName::of(id));
+            |child: &View<'_>| child.is("reactions", REACTIONS) || exchanges_keys(child);
+        if let Some(name) = retraction(children).and_then(MessageName::within) {
+            return Self::Retraction(name);
         }
         if children.iter().any(is_user_content) && !children.iter().any(has_fallback) {
             return named("replace", CORRECTION).map_or(Self::Content, Self::Correction);

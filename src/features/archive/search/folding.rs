@@ -2,6 +2,7 @@
 //! invisible characters. Accents stay.
 
 use jabiru_host::hash::HashMap;
+use jabiru_xml::characters::run_until;
 use stringprep::tables::commonly_mapped_to_nothing;
 use unicode_normalization::UnicodeNormalization;
 use unicode_normalization::char::is_combining_mark;
@@ -42,15 +43,19 @@ impl Folder {
     /// Appends the folded form of `text` to `out`.
     pub(super) fn append(&mut self, text: &str, out: &mut String) {
         let begin = out.len();
-        if text.is_ascii() {
-            out.push_str(text);
-        } else {
-            let mut start = 0;
-            let ends = text.char_indices().filter(|(_, next)| !joins_previous(*next));
-            for end in ends.map(|(at, _)| at).chain([text.len()]) {
-                self.append_letter(text.get(start..end).unwrap_or_default(), out);
-                start = end;
+        let mut rest = text;
+        loop {
+            let ascii = run_until(rest.as_bytes(), |byte| !byte.is_ascii());
+            if ascii == rest.len() {
+                break out.push_str(rest);
             }
+            // marks may follow the last letter of ASCII
+            let (plain, letters) = rest.split_at(ascii.saturating_sub(1));
+            out.push_str(plain);
+            let next = letters.char_indices().skip(1).find(|(_, next)| !joins_previous(*next));
+            let (letter, after) = letters.split_at(next.map_or(letters.len(), |(at, _)| at));
+            self.append_letter(letter, out);
+            rest = after;
         }
         if let Some(appended) = out.get_mut(begin..) {
             appended.make_ascii_lowercase();

@@ -8,9 +8,11 @@ mod text;
 
 pub(super) use jabiru_router::archive::search::FIELD;
 use jabiru_router::archive::search::{SearchTooLong, check_size};
+use jabiru_xml::view::inspect;
+use jabiru_xmpp::namespaces::CLIENT;
 
 use self::folding::Folder;
-use self::text::{Glance, glance, shown_text};
+use self::text::shown_text;
 
 /// The fields of a query that have words: that of XEP-0431, that of ejabberd, and the two of MongooseIM.
 pub(super) const FIELDS: [&str; 4] = [FIELD, "withtext", "full-text-search", "fulltext"];
@@ -53,14 +55,10 @@ impl<'a> Matcher<'a> {
 
     /// Whether an archived message has all words.
     pub(super) fn matches(&mut self, message: &[u8]) -> bool {
-        match glance(message) {
-            Glance::NoText => false,
-            Glance::Text(text) => self.has_words(&text),
-            Glance::AtMost(text) if !self.has_words(&text) => false,
-            Glance::AtMost(_) | Glance::Unknown => {
-                shown_text(message).is_some_and(|text| self.has_words(&text))
-            }
-        }
+        let found = inspect(message, CLIENT, |_, children| {
+            shown_text(children).is_some_and(|text| self.has_words(&text))
+        });
+        found == Ok(true)
     }
 
     fn has_words(&mut self, text: &str) -> bool {

@@ -17,12 +17,11 @@ use jabiru_router::archive::rooms::RoomReader;
 use jabiru_session_manager::per_domain::DomainSet;
 use jabiru_store::database::Records;
 use jabiru_store::engine::StoreError;
-use jabiru_store::log::record::RecordId;
+use jabiru_store::log::record::{LogRecord, RecordId};
 use jabiru_util::compact::CompactSort;
-use jabiru_xml::element::Element;
+use jabiru_xml::view::{Inspect, View, inspect};
 use jabiru_xmpp::jid::BareJid;
-use jabiru_xmpp::namespaces::MUC_USER;
-use jabiru_xmpp::stanza::Stanza;
+use jabiru_xmpp::namespaces::{CLIENT, MUC_USER};
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 
@@ -90,6 +89,13 @@ struct OutlinePart {
     messages: Arc<[OutlinedMessage]>,
     /// The number of messages with [`Meaning::Content`].
     contents: usize,
+    bytes: usize,
+}
+
+/// The addresses in one part.
+#[derive(Default)]
+struct Addresses {
+    known: HashSet<Arc<str>>,
     bytes: usize,
 }
 
@@ -272,15 +278,23 @@ impl OutlineParts {
             }
         };
         let Some(end) = end.filter(|end| *end >= reader.first_id) else { return Ok(false) };
-        let records = reader.records.records_back_from(reader.owner, end, PART_RECORDS)?;
-        let oldest = records.last().filter(|_| records.len() >= PART_RECORDS);
-        let start = oldest.map_or(RecordId::MIN, |oldest| oldest.id).max(reader.first_id);
-        self.list.push_front(reader.read(start..=end)?);
+        self.list.push_front(reader.read_last(end)?);
         Ok(true)
     }
 }
 
 impl OutlinePart {
+    fn new(
+        range: RangeInclusive<RecordId>,
+        digest: u64,
+        messages: Vec<OutlinedMessage>,
+        address_bytes: usize,
+    ) -> Self {
+        let contents = messages.iter().filter(|one| one.meaning == Meaning::Content).count();
+        let bytes = size_of_val(messages.as_slice()) + address_bytes;
+        Self { range, digest, messages: messages.into(), contents, bytes }
+    }
+
     fn followed_by(&self, next: &Self) -> Self {
         Self {
             range: *self.range.start()..=*next.range.end(),
@@ -317,10 +331,29 @@ impl<'a> PartReader<'a> {
         self.records.digest(self.owner, range)
     }
 
+    /// Reads the part that ends at `end`.
+    fn read_last(&self, end: RecordId) -> Result<OutlinePart, StoreError> {
+        let start_of = |records: &[LogRecord]| {
+            let oldest = records.last().filter(|_| records.len() >= PART_RECORDS);
+            oldest.map_or(RecordId::MIN, |oldest| oldest.id).max(self.first_id)
+        };
+        let Some(records) = self.records.digestible_back_from(self.owner, end, PART_RECORDS)?
+        else {
+            let records = self.records.records_back_from(self.owner, end, PART_RECORDS)?;
+            return self.read(start_of(&records)..=end);
+        };
+        let range = start_of(&records)..=end;
+        let records = records.iter().rev().filter(|record| range.contains(&record.id));
+        let digest = records.clone().fold(0_u64, |sum, one| sum.wrapping_add(one.digest()));
+        let mut addresses = Addresses::default();
+        let messages = records.filter_map(|one| self.outline(one, &mut addresses)).collect();
+        Ok(OutlinePart::new(range, digest, messages, addresses.bytes))
+    }
+
     fn read(&self, range: RangeInclusive<RecordId>) -> Result<OutlinePart, StoreError> {
         // first, so that a change during the read shows at the next use
         let digest = self.digest(range.clone())?;
-        let mut addresses = HashSet::default();
+        let mut addresses = Addresses::default();
         let mut messages = Vec::new();
         let mut next = Some(*range.start());
         while let Some(start) = next.filter(|start| start <= range.end()) {
@@ -329,47 +362,56 @@ impl<'a> PartReader<'a> {
                 start..=*range.end(),
                 PART_RECORDS,
             )?;
-            let entries = records.iter().filter_map(|record| self.view.entry(record));
-            messages.extend(entries.filter_map(|entry| self.outline(&entry, &mut addresses)));
+            messages.extend(records.iter().filter_map(|one| self.outline(one, &mut addresses)));
             let last = records.last().filter(|_| records.len() >= PART_RECORDS);
             next = last.and_then(|last| last.id.next());
         }
-        let contents = messages.iter().filter(|one| one.meaning == Meaning::Content).count();
-        let address_bytes: usize = addresses.iter().map(|one| ADDRESS_BYTES + one.len()).sum();
-        let bytes = size_of_val(messages.as_slice()) + address_bytes;
-        Ok(OutlinePart { range, digest, messages: messages.into(), contents, bytes })
+        Ok(OutlinePart::new(range, digest, messages, addresses.bytes))
     }
 
-    fn outline(
-        &self,
-        entry: &ArchiveEntry,
-        addresses: &mut HashSet<Arc<str>>,
-    ) -> Option<OutlinedMessage> {
-        let message = Stanza::parse_bytes(entry.record.message.clone()).ok()?;
-        let children = message.elements().ok()?;
-        let with = self.party(&entry.record.with, &children);
-        let with = addresses.get(with).cloned().unwrap_or_else(|| with.into());
-        addresses.insert(Arc::clone(&with));
-        let is_of_owner = message.from.as_ref().is_none_or(|from| from.bare_str() == self.owner);
-        Some(OutlinedMessage {
-            place: entry.id,
-            micros: entry.stamp(),
-            with,
-            is_sent: !self.is_room && is_of_owner,
-            meaning: Meaning::of(&children),
-            archive_id: MessageName::of(&entry.public_id()),
-            names: MessageName::given(message.id.as_deref(), &children),
-        })
+    fn outline(&self, record: &LogRecord, addresses: &mut Addresses) -> Option<OutlinedMessage> {
+        let entry = self.view.entry(record)?;
+        let outline = |message: View<'_>, children: &[View<'_>]| {
+            let from = message.attribute("from");
+            let is_of_owner = from.is_none_or(|from| without_resource(&from) == self.owner);
+            OutlinedMessage {
+                place: entry.id,
+                micros: entry.stamp(),
+                with: addresses.shared(self.party(&entry.record.with, children)),
+                is_sent: !self.is_room && is_of_owner,
+                meaning: Meaning::of(children),
+                archive_id: MessageName::of(&entry.public_id()),
+                names: MessageName::given(message.attribute("id").as_deref(), children),
+            }
+        };
+        inspect(&entry.record.message, CLIENT, outline).ok()
     }
 
     /// See [`OutlinedMessage::with`].
-    fn party<'w>(&self, with: &'w str, children: &[Element]) -> &'w str {
-        let bare = with.split_once('/').map_or(with, |(bare, _)| bare);
+    fn party<'w>(&self, with: &'w str, children: &[View<'_>]) -> &'w str {
+        let bare = without_resource(with);
         let domain = bare.split_once('@').map_or(bare, |(_, domain)| domain);
-        let is_private = |child: &Element| child.is("x", MUC_USER) && child.elements().count() == 0;
+        let is_private =
+            |child: &View<'_>| child.is("x", MUC_USER) && child.elements().next().is_none();
         // any sender can add the mark, so it counts only where the address may be that of a room
         let is_occupant = self.muc_domains.contains(domain)
             || !self.domains.contains(domain) && children.iter().any(is_private);
         if is_occupant && !self.is_room { with } else { bare }
     }
+}
+
+impl Addresses {
+    fn shared(&mut self, address: &str) -> Arc<str> {
+        if let Some(known) = self.known.get(address) {
+            return Arc::clone(known);
+        }
+        let shared = Arc::<str>::from(address);
+        self.known.insert(Arc::clone(&shared));
+        self.bytes += ADDRESS_BYTES + address.len();
+        shared
+    }
+}
+
+fn without_resource(address: &str) -> &str {
+    address.split_once('/').map_or(address, |(bare, _)| bare)
 }
