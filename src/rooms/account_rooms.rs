@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::stream::{self, StreamExt, TryStreamExt};
+use jabiru_accounts::guests::is_guest;
 use jabiru_cluster::hash::stable_hash;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_router::extension::{Modules, RouterHandle};
@@ -178,6 +179,35 @@ pub async fn subscriptions_of(
         tokio::task::consume_budget().await;
     }
     Ok(found)
+}
+
+/// Those of `names` that are of this server and have no account. A later owner of such a name would get its
+/// subscriptions. An external service may have accounts of which this server has not heard yet.
+pub(super) async fn unregistered(
+    modules: &Modules,
+    names: Vec<BareJid>,
+) -> Result<Vec<BareJid>, StoreError> {
+    let mut missing = Vec::new();
+    let mut is_flushed = false;
+    for name in names {
+        if name.local().is_none()
+            || !modules.serves(name.domain())
+            || is_guest(name.as_str())
+            || modules.accounts.auth_service(&name).is_some()
+        {
+            continue;
+        }
+        modules.durable.load_or_fail(name.as_str()).await?;
+        if !is_flushed && !modules.accounts.exists(&name)? {
+            // a new account may not have reached this node's disk yet
+            modules.durable.flush().await;
+            is_flushed = true;
+        }
+        if !modules.accounts.exists(&name)? {
+            missing.push(name);
+        }
+    }
+    Ok(missing)
 }
 
 /// Adds `room` to the rooms of those `accounts` that are of this server, or removes it.

@@ -1,11 +1,11 @@
 //! Creates a private group for an app in one action: a room whose members are subscribed and invited.
 
-use jabiru_accounts::guests::is_guest;
 use jabiru_feature_base::operator::reach::Reach;
 use jabiru_feature_base::operator::{ActionError, ActionResult, LIST_LIMIT_MAX, parse_account};
 use jabiru_router::extension::Modules;
 use jabiru_xmpp::jid::BareJid;
 
+use crate::account_rooms::unregistered;
 use crate::actions::RoomError;
 use crate::options::{ALLOW_SUBSCRIPTION, SUBSCRIBE_MEMBERS};
 use crate::requests::{self, FormFields, NewGroup, RoomRequest};
@@ -17,26 +17,6 @@ const SETTINGS: [(&str, &str); 4] = [
     ("muc#roomconfig_whois", "anyone"),
     ("muc#roomconfig_enablearchiving", "true"),
 ];
-
-/// Refuses a name of this server that has no account: whoever registered it would get the subscription.
-/// An external service may have accounts of which this server has not heard yet.
-async fn check_exists(
-    modules: &Modules,
-    field: &'static str,
-    account: &BareJid,
-) -> ActionResult<()> {
-    if !modules.serves(account.domain())
-        || is_guest(account.as_str())
-        || modules.accounts.auth_service(account).is_some()
-    {
-        return Ok(());
-    }
-    modules.durable.load(account.as_str()).await?;
-    match modules.accounts.exists(account)? {
-        true => Ok(()),
-        false => Err(ActionError::argument(field, format!("there is no account {account}"))),
-    }
-}
 
 /// Checks the arguments. The room's home node takes the steps (`service::group_creation`).
 pub(super) async fn create(
@@ -69,11 +49,11 @@ pub(super) async fn create(
             Some(_) => {}
         }
     }
-    if let Some(owner) = &owner {
-        check_exists(modules, "owner", owner).await?;
-    }
-    for account in &accounts {
-        check_exists(modules, "members", account).await?;
+    // the room would refuse them only after its creation
+    let names = Vec::from_iter(owner.iter().chain(&accounts).cloned());
+    if let Some(name) = unregistered(modules, names).await?.first() {
+        let field = if Some(name) == owner.as_ref() { "owner" } else { "members" };
+        return Err(ActionError::argument(field, format!("there is no account {name}")));
     }
     let request = RoomRequest::CreateGroup(NewGroup { owner, members: accounts, fields });
     let mut answer = requests::send(modules, room, request.clone()).await;

@@ -49,6 +49,8 @@ pub struct RoomContext<'a> {
     pub is_nick_taken: bool,
     /// The accounts that the stanza names, and that its sender may not subscribe.
     pub unwilling: &'a [BareJid],
+    /// The other names that it may subscribe, if they are of this server and have no account.
+    pub unregistered: &'a [BareJid],
     /// Whether the room is archived.
     pub archive: RoomArchiveState,
     /// The archive setting that the room service has just stored: on (`true`) or off (`false`).

@@ -243,6 +243,36 @@ fn blocked_user_cannot_subscribe_the_account() {
 }
 
 #[test]
+fn name_without_an_account_gets_into_no_group() {
+    simulated!();
+    let nodes = start(2, &["ann", "bob"]);
+    let (room, at) = (room_at(0, &nodes), &nodes.list[1]);
+    create_group(&nodes, &room, &["bob"]);
+    let mut ann = online(at, "ann", "desk");
+    let item =
+        |word: &str| admin_query(&format!("<item jid='eve@localhost' affiliation='{word}'/>"));
+    ann.fail("set", &room, &item("member"), "not-acceptable");
+    let invite = "<x xmlns='http://jabber.org/protocol/muc#user'><invite to='eve@localhost'/></x>";
+    ann.send(&format!("<message to='{room}'>{invite}</message>"));
+    ann.read_until("<not-acceptable");
+    let assert_refused = |words: String| {
+        assert!(refusal(at, &words).contains("does not exist"), "{words}");
+    };
+    assert_refused(format!("room affiliate {room} admin eve@localhost"));
+    room_command(at, &format!("set {room} --members-only false"));
+    assert_refused(format!("room subscribe {room} eve@localhost"));
+    let request = subscribe("jid='eve@localhost' nick='Eve'", &["messages"]);
+    ann.fail("set", &room, &request, "not-acceptable");
+    assert!(!room_command(at, &format!("members {room}")).contains("eve@"));
+    assert_eq!(subscribers(at, &room), ["ann", "bob"]);
+
+    ann.succeed("set", &room, &item("outcast"));
+    nodes.account("eve", "secret");
+    ann.succeed("set", &room, &item("member"));
+    assert_eq!(subscribers(at, &room), ["ann", "bob", "eve"]);
+}
+
+#[test]
 fn subscriber_gets_nothing_of_a_blocked_occupant_or_room() {
     simulated!();
     let nodes = start(1, &["ann", "bob"]);

@@ -78,6 +78,9 @@ fn commands_of_version_3_have_addresses_in_parts() {
     simulated!();
     let nodes = Nodes::start(1);
     let node = &nodes.list[0];
+    for user in ["ann", "bob", "cyd", "d", "e"] {
+        nodes.account(user, "secret");
+    }
     let options = "subscribers:ann@localhost=Ann=messages=subject;bob@localhost=Bob=config";
     assert_eq!(ctl(node, &format!("create_room_with_opts team $C localhost {options}")), "");
     let nodes_of_cyd =
@@ -110,7 +113,7 @@ fn subscriptions_end_at_the_budget_of_the_account_that_makes_them() {
     wait_for("the budget ends", || {
         number += 1;
         let request = format!(
-            "<subscribe xmlns='urn:xmpp:mucsub:0' jid='{number:0900}@localhost' nick='{number}'/>"
+            "<subscribe xmlns='urn:xmpp:mucsub:0' jid='{number:0900}@a.invalid' nick='{number}'/>"
         );
         iq(&mut ann, &format!("type='set' to='{ROOM}'"), &request).contains("storage budget")
     });

@@ -77,6 +77,7 @@ fn handle(
         archive: RoomArchiveState::Unavailable,
         is_nick_taken: false,
         unwilling: &[],
+        unregistered: &[],
         nonce: None,
         stored_archive_choice: None,
         archived_message: None,

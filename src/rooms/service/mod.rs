@@ -613,10 +613,9 @@ impl MucService {
             }
             _ => is_entering && self.is_nick_of_another(name, &input.stanza).await?,
         };
-        let unwilling = match input.stanza.kind {
-            Kind::Message(MessageType::Groupchat) | Kind::Presence(_) => Vec::new(),
-            _ if origin == Origin::Operator => operator_requests::current_outsiders(),
-            _ => Box::pin(self.unwilling_subscribers(name, &input.stanza, is_admin)).await?,
+        let (unwilling, unregistered) = match input.stanza.kind {
+            Kind::Message(MessageType::Groupchat) | Kind::Presence(_) => (Vec::new(), Vec::new()),
+            _ => Box::pin(self.unfit_subscribers(name, &input.stanza, origin, is_admin)).await?,
         };
         let nonce = self.nonce_of_newcomer(name, &input.stanza).await?;
         let secret = self.occupant_id_key();
@@ -630,6 +629,7 @@ impl MucService {
             is_local: input.stanza.from.iter().all(|from| self.modules.serves(from.domain())),
             is_nick_taken,
             unwilling: &unwilling,
+            unregistered: &unregistered,
             archive: RoomArchiveState::Unavailable,
             stored_archive_choice: None,
             archived_message: archived_message.as_ref(),

@@ -20,14 +20,16 @@ use jabiru_xmpp::namespaces::{CLIENT, MUC_ADMIN, MUC_SUB, MUC_USER};
 use jabiru_xmpp::stanza::{ChildName, Stanza};
 use parking_lot::Mutex;
 
-use crate::account_rooms::{subscribed_rooms, subscriptions_of};
+use crate::account_rooms::{subscribed_rooms, subscriptions_of, unregistered};
 use crate::affiliation::Affiliation;
+use crate::handler::Origin;
 use crate::invitations::INVITED_MAX;
 use crate::limits::SUBSCRIPTIONS_MAX;
 use crate::room_parts::StoredRoom;
 use crate::row_access::RowAccess;
 use crate::row_cache::RowCache;
 use crate::service::MucService;
+use crate::service::operator_requests::current_outsiders;
 use crate::state::{Listener, RoomState};
 use crate::step::{RoomOutput, RoomRecipients, RoomStep};
 use crate::step_stanzas::SubscriberEvent;
@@ -210,9 +212,37 @@ impl MucService {
         Ok(self.is_nick_of_another(room, &entry).await?)
     }
 
+    /// `RoomContext::unwilling` and `RoomContext::unregistered` for a stanza.
+    pub(super) async fn unfit_subscribers(
+        &self,
+        room: &BareJid,
+        stanza: &Stanza,
+        origin: Origin,
+        is_admin: bool,
+    ) -> Result<(Vec<BareJid>, Vec<BareJid>), StoreError> {
+        let unwilling = if origin == Origin::Operator {
+            current_outsiders()
+        } else {
+            self.unwilling_subscribers(room, stanza, is_admin).await?
+        };
+        let read = |state: &RoomState| {
+            let options = &state.home.rows.options;
+            options.allows_subscription.then_some(options.subscribes_members)
+        };
+        let Some(subscribes_members) = self.read_room(room, read).flatten() else {
+            return Ok((unwilling, Vec::new()));
+        };
+        // the sender must not learn which of the unwilling exist
+        let skipped: HashSet<&BareJid> = unwilling.iter().collect();
+        let mut named = named_accounts(stanza, subscribes_members);
+        named.retain(|account| !skipped.contains(account));
+        let missing = unregistered(&self.modules, named).await?;
+        Ok((unwilling, missing))
+    }
+
     /// The accounts that `stanza` may subscribe, and that would not get an invitation of its sender to `room`,
     /// or to which the sender is a stranger.
-    pub(super) async fn unwilling_subscribers(
+    async fn unwilling_subscribers(
         &self,
         room: &BareJid,
         stanza: &Stanza,

@@ -90,6 +90,7 @@ impl RoomHandler<'_> {
             self.check_rate(Traffic::Request)?;
         }
         if before.is_none() {
+            self.check_registered(&account)?;
             self.admit_subscriber(&account, request)?;
         }
         if !after.nick.is_empty() && before.as_ref().is_none_or(|one| one.nick != after.nick) {

@@ -51,6 +51,15 @@ impl RoomHandler<'_> {
         changes.set((&SUBSCRIBERS, Counted::Subscribers), account, before.as_ref(), after.as_ref());
     }
 
+    /// Refuses to subscribe a name whose later owner would hear the room.
+    pub(super) fn check_registered(&self, account: &BareJid) -> Result<(), StanzaError> {
+        if self.context.unregistered.contains(account) {
+            return Err(StanzaError::from(StanzaCondition::NotAcceptable)
+                .with_text("an account of this server that does not exist cannot be added"));
+        }
+        Ok(())
+    }
+
     /// The nickname of a subscriber that has named none; empty if there is no obvious and free one.
     pub(super) fn default_nick(&self, account: &BareJid) -> Result<Box<str>, StanzaError> {
         let reserved = self.reserved_nick(account)?;
@@ -88,6 +97,7 @@ impl RoomHandler<'_> {
             {
                 continue;
             }
+            self.check_registered(account)?;
             let nick = if entry.nick.is_empty() {
                 self.default_nick(account)?
             } else {

@@ -134,6 +134,7 @@ impl RoomScenario {
         let context = RoomContext {
             is_nick_taken: false,
             unwilling: &[],
+            unregistered: &[],
             nonce: None,
             config,
             secret: b"secret",

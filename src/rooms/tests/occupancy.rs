@@ -72,6 +72,7 @@ fn sessions_of_a_lost_node_leave_once_and_others_stay() {
         archive,
         is_nick_taken: false,
         unwilling: &[],
+        unregistered: &[],
         nonce: None,
         stored_archive_choice: None,
         archived_message: None,
