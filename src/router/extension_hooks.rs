@@ -266,7 +266,13 @@ impl ExtensionHooks {
         I: Iterator<Item = Cow<'a, Stanza>>,
     {
         for hooks in self.router.local_router.offline_client_hooks() {
-            hooks.messages_waiting(&self.router.handle(), account, place, &mut messages(), receipt);
+            // a subscriber of a room on another server is woken for the same as an occupant
+            let mut waiting =
+                messages().map(|message| match room_events::foreign_message_in(&message) {
+                    Some(inner) => Cow::Owned(inner),
+                    None => message,
+                });
+            hooks.messages_waiting(&self.router.handle(), account, place, &mut waiting, receipt);
         }
     }
 

@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use jabiru_xml::element::Element;
-use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{Kind, MessageType};
-use jabiru_xmpp::namespaces::{CLIENT, MUC_USER, STANZA_ID};
+use jabiru_xmpp::namespaces::{CLIENT, MUC_USER, PUBSUB_EVENT, STANZA_ID};
 use jabiru_xmpp::stanza::Stanza;
 use memchr::memmem;
 
@@ -55,6 +55,30 @@ pub fn message_in(stanza: &Stanza) -> Option<Stanza> {
     Stanza::parse_bytes([b"<message", rest].concat().into()).ok()
 }
 
+/// The message to all occupants in an event that another server has written. `None` for any other stanza,
+/// for a message that is not of the event's sender, and for one that names the recipient as its author.
+pub(crate) fn foreign_message_in(stanza: &Stanza) -> Option<Stanza> {
+    let room = stanza.from.as_ref()?;
+    if stanza.kind != Kind::Message(MessageType::Normal) || room.resource().is_some() {
+        return None;
+    }
+    memmem::find(&stanza.payload, NODE_PREFIX.as_bytes())?;
+    let children = stanza.elements().ok()?;
+    let event = children.iter().find(|child| child.is("event", PUBSUB_EVENT))?;
+    let items = event.find("items", PUBSUB_EVENT)?;
+    let node = items.attribute("node")?.strip_prefix(NODE_PREFIX)?;
+    let inner = items.find("item", PUBSUB_EVENT)?.find("message", CLIENT)?;
+    let author = inner.find("x", MUC_USER).and_then(|x| x.find("item", MUC_USER)?.attribute("jid"));
+    let author = author.and_then(|author| Jid::parse(author).ok());
+    let recipient = stanza.to.as_ref().map(Jid::bare_str);
+    let message = Stanza::parse_bytes(inner.to_bytes(CLIENT)).ok()?;
+    let is_news = node == "messages"
+        && message.kind == Kind::Message(MessageType::Groupchat)
+        && message.from.as_ref().is_some_and(|from| from.bare_str() == room.as_str())
+        && author.is_none_or(|author| Some(author.bare_str()) != recipient);
+    is_news.then_some(message)
+}
+
 /// Gives an event, and the stanza inside it, the address of a subscriber.
 pub fn addressed(event: &Stanza, account: &BareJid) -> Stanza {
     let to = Element::new("a", CLIENT).attr("to", account.as_str()).to_bytes(CLIENT);
@@ -94,4 +118,27 @@ pub fn stanza_id<'a>(children: &'a [Element], room: &BareJid) -> Option<&'a str>
 pub fn is_subject(children: &[Element]) -> bool {
     let has = |name| children.iter().any(|child| child.is(name, CLIENT));
     has("subject") && !has("body") && !has("thread")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn foreign_event_counts_only_with_a_message_of_its_room() {
+        let has_message = |from: &str, kind: &str, author: &str| {
+            let text = format!(
+                "<message from='hall@far' to='bob@here/phone'><event xmlns='{PUBSUB_EVENT}'>\
+                 <items node='{NODE_PREFIX}messages'><item>\
+                 <message xmlns='{CLIENT}' from='{from}' type='{kind}'><body>one</body>\
+                 <x xmlns='{MUC_USER}'><item jid='{author}'/></x></message>\
+                 </item></items></event></message>"
+            );
+            foreign_message_in(&Stanza::parse_bytes(text.into()).expect("a stanza")).is_some()
+        };
+        assert!(has_message("hall@far/Ann", "groupchat", "ann@far/desk"));
+        assert!(!has_message("team@here/Ann", "groupchat", "ann@far/desk"));
+        assert!(!has_message("hall@far/Ann", "chat", "ann@far/desk"));
+        assert!(!has_message("hall@far/Bob", "groupchat", "bob@here/desk"));
+    }
 }

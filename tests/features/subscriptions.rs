@@ -579,3 +579,32 @@ fn unacknowledged_events_are_not_stored() {
     let got = phone.read_until_marker(&mut ann, "bob@localhost/phone");
     assert!(!got.contains("<event"), "{got}");
 }
+
+#[test]
+fn event_of_a_room_elsewhere_wakes_a_phone() {
+    simulated!();
+    let nodes = start(1, &["bob", "cyd"]);
+    let at = &nodes.list[0];
+    let mut service = Service::at(at);
+    let mut other = Component::online(at, "gw.localhost", "s3cret");
+    let [bob, mut cyd] = ["bob", "cyd"].map(|user| {
+        let mut phone = online(at, user, "phone");
+        phone.succeed("set", "", &enable(user));
+        phone
+    });
+    close(bob);
+    cyd.send("<enable xmlns='urn:xmpp:sm:3' resume='true'/>");
+    cyd.read_until("<enabled");
+    drop(cyd);
+    wait_for_sessions(&nodes, 1);
+    for user in ["bob", "cyd"] {
+        other.send(&format!(
+            "<message from='hall@gw.localhost' to='{user}@localhost' id='1'>\
+             <event xmlns=\"http://jabber.org/protocol/pubsub#event\">\
+             <items node=\"urn:xmpp:mucsub:nodes:messages\"><item id='1'>\
+             <message from='hall@gw.localhost/Ann' type='groupchat' id='m' xmlns='jabber:client'>\
+             <body>one</body></message></item></items></event></message>"
+        ));
+    }
+    service.wait_for_counts(&[("bob", 1), ("cyd", 1)]);
+}
