@@ -181,6 +181,21 @@ pub async fn subscriptions_of(
     Ok(found)
 }
 
+/// Whether any room has a subscriber.
+///
+/// # Errors
+/// [`StoreError`].
+pub async fn has_subscribers(modules: &Modules) -> Result<bool, StoreError> {
+    let mut from = Vec::new();
+    loop {
+        let page = modules.durable.scan_table(&SUBSCRIBERS, &from, READ_ROOMS).await?;
+        match page.next {
+            Some(next) if page.rows.is_empty() => from = next,
+            _ => return Ok(!page.rows.is_empty()),
+        }
+    }
+}
+
 /// Those of `names` that are of this server and have no account. A later owner of such a name would get its
 /// subscriptions. An external service may have accounts of which this server has not heard yet.
 pub(super) async fn unregistered(
