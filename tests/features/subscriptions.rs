@@ -1,5 +1,7 @@
 //! Groups without presence (MUC/Sub): subscribers hear a room and write to it without entering.
 
+use std::time::Duration;
+
 use jabiru_simulator::{network, seed, simulated};
 use serde_json::{Value, json};
 
@@ -65,6 +67,15 @@ fn event(client: &mut Client, node: &str) -> String {
 
 fn bodies(received: &str) -> Vec<&str> {
     received.split("<body>").skip(1).filter_map(|rest| rest.split('<').next()).collect()
+}
+
+/// Reads the message with this text, and returns its id in the archive of its room or account.
+#[track_caller]
+fn id_of(client: &mut Client, text: &str) -> String {
+    client.read_until(&format!("<body>{text}</body>"));
+    let rest = client.read_until("</message>");
+    let id = between(&rest, "<stanza-id ", "/>").and_then(|id| between(id, " id='", "'"));
+    id.expect("an id").to_owned()
 }
 
 /// Queries the client's own archive. Returns the results and the `<fin/>`.
@@ -496,10 +507,7 @@ fn own_archive_has_the_messages_of_subscribed_rooms() {
             Some(room) => say(&mut ann, room, text),
             None => ann.send_chat("bob@localhost", text),
         }
-        bob.read_until(&format!("<body>{text}</body>"));
-        let rest = bob.read_until("</message>");
-        let id = between(&rest, "<stanza-id ", "/>").and_then(|id| between(id, " id='", "'"));
-        ids.push(id.expect("an id").to_owned());
+        ids.push(id_of(&mut bob, text));
     }
     close(bob);
 
@@ -586,6 +594,36 @@ fn status_names_an_older_node_while_rooms_have_subscribers() {
     assert_eq!(alarm(&nodes.list[0]), Some(json!([nodes.list[1].name, false])));
     room_command(&nodes.list[0], &format!("close {room} --reason over"));
     wait_for("the alarm ends", || alarm(&nodes.list[0]).is_none());
+}
+
+#[test]
+fn page_before_an_event_has_the_messages_that_waited_with_it() {
+    simulated!();
+    let nodes = start(2, &["ann", "bob"]);
+    let room = room_at(0, &nodes);
+    let (home, far) = (&nodes.list[0], &nodes.list[1]);
+    room_command(home, &format!("create {room} --owner ann@localhost --allow-subscription true"));
+    room_command(home, &format!("subscribe {room} bob@localhost"));
+    let (mut ann, mut bob) = (online(far, "ann", "desk"), online(home, "bob", "desk"));
+    enter(&mut ann, &room, "Ann");
+    wait_for_sessions(&nodes, 2);
+    // the id of an event has the time of the sending, its place that of the arrival
+    network::set_delay(far.placement.host, home.placement.host, Duration::from_millis(200));
+    let texts = ["0", "1", "2"];
+    for text in texts {
+        ann.send(&format!("<message to='{room}' type='groupchat'><body>{text}</body></message>"));
+    }
+    let ids = texts.map(|text| id_of(&mut bob, text));
+    network::set_delay(far.placement.host, home.placement.host, Duration::ZERO);
+    for (at, id) in ids.iter().enumerate() {
+        let field = format!("<field var='before-id'><value>{id}</value></field>");
+        let form = format!("<x xmlns='jabber:x:data' type='submit'>{field}</x>");
+        for inside in [rsm(&format!("<before>{id}</before>")), form] {
+            let (page, end) = query(&mut bob, &inside);
+            assert_eq!(bodies(&page), texts[..at], "{inside}");
+            assert!(end.contains("complete='true'"), "{end}");
+        }
+    }
 }
 
 #[test]

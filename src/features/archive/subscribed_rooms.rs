@@ -15,9 +15,10 @@ use jabiru_host::thread::spawn_blocking;
 use jabiru_rooms::account_rooms::{standing, subscribed_rooms};
 use jabiru_rooms::subscriber::EventNode;
 use jabiru_router::archive::id::ArchiveId;
-use jabiru_router::archive::rooms::RoomReader;
+use jabiru_router::archive::rooms::{RoomReader, Sending};
 use jabiru_router::extension::Modules;
 use jabiru_router::{older_nodes, room_events};
+use jabiru_store::engine::StoreError;
 use jabiru_util::compact::CompactSort;
 use jabiru_util::debug;
 use jabiru_xml::element::Element;
@@ -34,7 +35,7 @@ use crate::archive::reader;
 use crate::archive::search;
 use crate::archive::store::ArchiveStore;
 use crate::archive::store::overlaps::PageCursor;
-use crate::archive::store::paging::{ArchivePage, ArchiveQuery, RsmPosition};
+use crate::archive::store::paging::{ArchiveEntries, ArchivePage, ArchiveQuery, RsmPosition};
 use crate::archive::store::record::{ArchiveEntry, ArchiveRecord};
 
 /// Asks the home node of a room, the first address, for the events of a subscriber. The answer is `None` if
@@ -50,6 +51,9 @@ const READING_MAX: usize = 16;
 
 /// The same for a search, which keeps a thread busy for each. Unmeasured default.
 const SEARCHING_MAX: usize = 2;
+
+/// Number of messages that are read at a time to find the place of one.
+const READ_MAX: usize = 64;
 
 /// Approximate maximum size of a merged page: that of any other.
 const PAGE_BYTES: usize = 256 << 10;
@@ -96,6 +100,8 @@ struct Part {
     count: Option<u64>,
     /// Whether a query from the id of one of these messages would return earlier ones again.
     is_repeating: bool,
+    /// The places of the messages that the query names as upper bounds, if this archive has them.
+    upper_bounds: Vec<Place>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -152,7 +158,25 @@ pub(super) async fn read_page(
     let (request, mut selection) = parse(store, account, element.clone()).await?;
     texts.dedup();
     selection.words = texts.join(" ");
-    let reading_max = if texts.is_empty() { READING_MAX } else { SEARCHING_MAX };
+    let archives = (account, rooms.as_slice());
+    let mut merged = read_merged(modules, store, archives, with.clone(), &selection).await?;
+    // the id of an event is before its place if the message has waited, and only its room can tell
+    if selection.move_upper_bounds(&merged.upper_bounds) {
+        merged = read_merged(modules, store, archives, with, &selection).await?;
+    }
+    Ok(Some((request, merged.into_page(&selection))))
+}
+
+/// Reads one page from the archives of an account and of its rooms.
+async fn read_merged(
+    modules: &Modules,
+    store: &Arc<ArchiveStore>,
+    (account, rooms): (&BareJid, &[BareJid]),
+    with: Option<Jid>,
+    selection: &Selection,
+) -> Result<Part, StanzaError> {
+    let reading_max = if selection.words.is_empty() { READING_MAX } else { SEARCHING_MAX };
+    let rooms = rooms.to_vec();
     let own = (account, RoomReader::ANY, with);
     let mut merged =
         read_part(store, own, selection.clone(), |entry| Some(entry.record.message.clone()))
@@ -171,10 +195,10 @@ pub(super) async fn read_page(
         })?;
         let limits = limit.into_iter().chain(part.limit(selection.is_backward));
         limit = if selection.is_backward { limits.max() } else { limits.min() };
-        merged.add(part, limit, &selection);
+        merged.add(part, limit, selection);
         limit = merged.limit(selection.is_backward);
     }
-    Ok(Some((request, merged.into_page(&selection))))
+    Ok(merged)
 }
 
 /// The rooms to which `account` has subscribed, without those that it blocks.
@@ -284,6 +308,43 @@ async fn read_room(
     Ok(part)
 }
 
+/// The place of the message with the id or the place `id`, if it is one of `messages`.
+fn find_place(messages: &impl ArchiveEntries, id: Place) -> Result<Option<Place>, StoreError> {
+    let (micros, dedup_id) = id;
+    let end = micros.saturating_add(Sending::WAIT_MICROS_MAX);
+    let (mut after, mut limit) = (id_at(id).previous(), 1);
+    loop {
+        let entries = messages.after(after, limit)?;
+        let found = entries.iter().find(|entry| entry.id.dedup_id == dedup_id);
+        after = entries.last().map(|last| last.id).filter(|last| last.micros <= end);
+        if found.is_some() || after.is_none() {
+            return Ok(found.map(|entry| place_of(entry.id)));
+        }
+        limit = READ_MAX;
+    }
+}
+
+/// Looks up the messages that a query names in one archive. Returns [`Part::upper_bounds`].
+async fn locate(
+    store: &Arc<ArchiveStore>,
+    owner: &BareJid,
+    selection: &Selection,
+) -> Result<Vec<Place>, StanzaError> {
+    if selection.named.is_empty() {
+        return Ok(Vec::new());
+    }
+    store.wait_until_complete(owner).await?;
+    let mut selection = selection.clone();
+    let located = store.storage.page(owner.as_str(), move |messages| {
+        let mut places = Vec::new();
+        for bound in selection.upper_bounds() {
+            places.extend(find_place(messages, *bound)?);
+        }
+        Ok(places)
+    });
+    Ok(located.await?)
+}
+
 /// Reads pages of one archive until one has a message that `convert` keeps.
 async fn read_part(
     store: &Arc<ArchiveStore>,
@@ -291,6 +352,7 @@ async fn read_part(
     selection: Selection,
     convert: impl Fn(&ArchiveEntry) -> Option<Bytes>,
 ) -> Result<Part, StanzaError> {
+    let upper_bounds = locate(store, owner, &selection).await?;
     let Selection { start, end, after, before, from, is_backward, max, .. } = selection;
     let edge = if is_backward { (u64::MAX, u64::MAX) } else { (0, 0) };
     // a cursor need not be the place of a message
@@ -330,9 +392,29 @@ async fn read_part(
         let given = if is_backward { page.earlier_cursor.clone() } else { page.cursor.clone() };
         let next = given.or_else(|| furthest.map(|entry| PageCursor::at(entry.id).to_string()));
         let Some(next) = next.filter(|_| messages.is_empty() && !page.is_last) else {
-            return Ok(Part { messages, is_last: page.is_last, count: page.count, is_repeating });
+            let ArchivePage { is_last, count, .. } = page;
+            return Ok(Part { messages, is_last, count, is_repeating, upper_bounds });
         };
         cursor = next;
+    }
+}
+
+impl Selection {
+    fn upper_bounds(&mut self) -> impl Iterator<Item = &mut Place> {
+        let from = self.from.as_mut().filter(|_| self.is_backward);
+        self.before.iter_mut().chain(from)
+    }
+
+    /// Replaces ids by the `places` of their messages. Returns whether that has changed a bound.
+    fn move_upper_bounds(&mut self, places: &[Place]) -> bool {
+        let mut has_moved = false;
+        for bound in self.upper_bounds() {
+            if let Some(place) = places.iter().find(|place| place.1 == bound.1) {
+                has_moved |= *place != *bound;
+                *bound = *place;
+            }
+        }
+        has_moved
     }
 }
 
@@ -368,6 +450,7 @@ impl Part {
         }
         self.count = self.count.zip(other.count).map(|(own, other)| own + other);
         self.is_repeating |= other.is_repeating;
+        self.upper_bounds.extend(other.upper_bounds);
     }
 
     fn into_page(self, selection: &Selection) -> ArchivePage {
@@ -413,8 +496,13 @@ mod tests {
         };
         let message =
             PartMessage { place: (1, 2), id: "a".into(), stamp_millis: 3, message: "m".into() };
-        let part =
-            Part { messages: vec![message], is_last: true, count: Some(4), is_repeating: false };
+        let part = Part {
+            messages: vec![message],
+            is_last: true,
+            count: Some(4),
+            is_repeating: false,
+            upper_bounds: vec![(5, 6)],
+        };
         wire_format.check_encoding("selection", &postcard::to_stdvec(&selection).expect("plain"));
         wire_format.check_encoding("part", &postcard::to_stdvec(&part).expect("plain"));
         wire_format.finish();
