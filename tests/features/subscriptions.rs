@@ -627,6 +627,98 @@ fn page_before_an_event_has_the_messages_that_waited_with_it() {
 }
 
 #[test]
+fn catching_up_returns_what_other_archives_had_just_before() {
+    simulated!();
+    let nodes = start(2, &["ann", "bob"]);
+    let rooms = [0, 1].map(|at| room_at(at, &nodes));
+    let at = &nodes.list[0];
+    let mut ann = online(at, "ann", "desk");
+    for room in &rooms {
+        room_command(at, &format!("create {room} --owner ann@localhost --allow-subscription true"));
+        enter(&mut ann, room, "Ann");
+        room_command(at, &format!("subscribe {room} bob@localhost"));
+    }
+    let mut bob = online(&nodes.list[1], "bob", "desk");
+    wait_for_sessions(&nodes, 2);
+    let mut ids = Vec::new();
+    for (text, place) in [("had", 1), ("0", 0), ("1", 2), ("2", 0), ("last", 1), ("3", 1)] {
+        match rooms.get(place) {
+            Some(room) => say(&mut ann, room, text),
+            None => ann.send_chat("bob@localhost", text),
+        }
+        ids.push(id_of(&mut bob, text));
+    }
+    close(bob);
+
+    // this device has lost its connection when it had only the second room's messages, up to "last"
+    let (last, missed) = (&ids[4], ["0", "1", "2", "3"]);
+    let mut phone = log_in(at, "bob", "phone");
+    let field = format!("<field var='after-id'><value>{last}</value></field>");
+    let form = format!("<x xmlns='jabber:x:data' type='submit'>{field}</x>");
+    let after = rsm(&format!("<after>{last}</after>"));
+    for inside in [&after, &after, &form] {
+        let (page, end) = query(&mut phone, inside);
+        assert_eq!(bodies(&page), missed, "{inside}");
+        assert!(end.contains("complete='true'"), "{end}");
+    }
+    // some clients go on from the id of the last result, and until a page is empty
+    for is_by_result in [false, true] {
+        let (mut all, mut from) = (String::new(), last.clone());
+        let mut is_complete = false;
+        loop {
+            let (page, end) =
+                query(&mut phone, &rsm(&format!("<max>1</max><after>{from}</after>")));
+            assert_eq!(bodies(&page).len(), usize::from(!is_complete), "{all}{page}");
+            let Some(result) = between(&page, "<result ", ">") else { break };
+            let next = if is_by_result {
+                between(result, "id='", "'")
+            } else {
+                between(&end, "<last>", "<")
+            };
+            from = next.expect("an id").to_owned();
+            is_complete = end.contains("complete='true'");
+            all += &page;
+            assert!(bodies(&all).len() <= ids.len(), "{all}");
+        }
+        let mut paged = bodies(&all);
+        paged.retain(|text| *text != "last");
+        assert_eq!(paged, missed);
+    }
+}
+
+#[test]
+fn catching_up_returns_what_another_room_had_beyond_a_split() {
+    simulated!();
+    let nodes = start(3, &["ann", "bob"]);
+    let rooms = [0, 1].map(|at| room_at(at, &nodes));
+    for room in &rooms {
+        create_group(&nodes, room, &["bob"]);
+    }
+    let (near, far) = (&nodes.list[0], &nodes.list[1]);
+    let (mut ann, mut bob) = (online(near, "ann", "desk"), online(far, "bob", "desk"));
+    wait_for_sessions(&nodes, 2);
+    for other in &nodes.list[1..] {
+        network::cut(near.placement.host, other.placement.host);
+        network::cut(other.placement.host, near.placement.host);
+    }
+    nodes.wait_until_those_agree(&[0]);
+    nodes.wait_until_those_agree(&[1, 2]);
+    // in simulated time: the message is close neither to the beginning of the split nor to bob's last one
+    std::thread::sleep(Duration::from_secs(3));
+    say(&mut ann, &rooms[0], "near");
+    std::thread::sleep(Duration::from_secs(12));
+    bob.send(&format!("<message to='{}' type='groupchat'><body>far</body></message>", rooms[1]));
+    let last = id_of(&mut bob, "far");
+    close(bob);
+    network::heal_all();
+    nodes.wait_until_all_agree();
+
+    let mut bob = log_in(far, "bob", "desk");
+    let (page, _) = query(&mut bob, &rsm(&format!("<after>{last}</after>")));
+    assert!(bodies(&page).contains(&"near"), "{page}");
+}
+
+#[test]
 fn event_wakes_a_phone_that_sleeps() {
     simulated!();
     let nodes = start(2, &["ann", "bob"]);

@@ -278,8 +278,8 @@ async fn answer_query(
         let found = entry.map(|entry| SessionRef { owner: entry.owner, number: entry.number });
         found.ok_or(StanzaCondition::ServiceUnavailable)
     };
-    find_session()?;
-    let merged = Box::pin(subscribed_rooms::read_page(cx.modules, store, account, &element));
+    let asking = (account, find_session()?);
+    let merged = Box::pin(subscribed_rooms::read_page(cx.modules, store, asking, &element));
     let (MamQuery { id, is_flipped, .. }, page) = match reader::in_time(account, merged).await? {
         Some(merged) => merged,
         None => reader::read_page(store, account, RoomReader::ANY, element, Ok).await?,

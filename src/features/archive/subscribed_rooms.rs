@@ -3,6 +3,9 @@
 //!
 //! The merged order is that of the messages' places, which are times. Each archive is read at its home
 //! node from the place that the query names, whichever archive that place is of.
+//!
+//! Archives deliver their messages independently, so a device that has one message may lack earlier ones of
+//! the other archives. These are therefore read from an earlier place, unless the client is paging.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,6 +21,7 @@ use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::rooms::{RoomReader, Sending};
 use jabiru_router::extension::Modules;
 use jabiru_router::{older_nodes, room_events};
+use jabiru_session_manager::session::SessionRef;
 use jabiru_store::engine::StoreError;
 use jabiru_util::compact::CompactSort;
 use jabiru_util::debug;
@@ -34,6 +38,7 @@ use crate::archive::mam_request::{self, MamQuery, NamedAs};
 use crate::archive::reader;
 use crate::archive::search;
 use crate::archive::store::ArchiveStore;
+use crate::archive::store::last_pages::{LastPage, PageReader};
 use crate::archive::store::overlaps::PageCursor;
 use crate::archive::store::paging::{ArchiveEntries, ArchivePage, ArchiveQuery, RsmPosition};
 use crate::archive::store::record::{ArchiveEntry, ArchiveRecord};
@@ -90,6 +95,8 @@ struct Selection {
     max: usize,
     /// The words of a search, or empty.
     words: String,
+    /// The lower bounds before which the client may lack messages, except in the archive that has the bound.
+    loose_bounds: Vec<Place>,
 }
 
 /// The first matching messages of one archive, the oldest first. Part of the protocol between nodes.
@@ -129,7 +136,7 @@ pub(super) fn serve(modules: &Arc<Modules>, store: &Arc<ArchiveStore>) {
 pub(super) async fn read_page(
     modules: &Modules,
     store: &Arc<ArchiveStore>,
-    account: &BareJid,
+    (account, session): (&BareJid, SessionRef),
     element: &Element,
 ) -> Result<Option<(MamQuery, ArchivePage)>, StanzaError> {
     let mut with = None;
@@ -158,11 +165,21 @@ pub(super) async fn read_page(
     let (request, mut selection) = parse(store, account, element.clone()).await?;
     texts.dedup();
     selection.words = texts.join(" ");
+    let page_reader = PageReader { session, with: with.clone(), start: selection.start };
+    // a client does not catch up by a search, and would show a repeated result twice
+    let is_search = request.query.search.is_some();
+    if !is_search {
+        let last_page = store.last_pages.lock().get(&page_reader);
+        selection.follow(last_page);
+    }
     let archives = (account, rooms.as_slice());
     let mut merged = read_merged(modules, store, archives, with.clone(), &selection).await?;
     // the id of an event is before its place if the message has waited, and only its room can tell
     if selection.move_upper_bounds(&merged.upper_bounds) {
         merged = read_merged(modules, store, archives, with, &selection).await?;
+    }
+    if let Some(page) = merged.last_page(&selection).filter(|_| !is_search) {
+        store.last_pages.lock().insert(page_reader, page);
     }
     Ok(Some((request, merged.into_page(&selection))))
 }
@@ -260,7 +277,7 @@ async fn parse(
             is_continued: from.is_some() && from == continued,
             named,
             max: query.max,
-            words: String::new(),
+            ..Selection::default()
         };
         Ok((request, selection))
     });
@@ -324,23 +341,32 @@ fn find_place(messages: &impl ArchiveEntries, id: Place) -> Result<Option<Place>
     }
 }
 
-/// Looks up the messages that a query names in one archive. Returns [`Part::upper_bounds`].
+/// Looks up the messages that a query names in one archive. Returns the selection for this archive, and
+/// [`Part::upper_bounds`].
 async fn locate(
     store: &Arc<ArchiveStore>,
     owner: &BareJid,
-    selection: &Selection,
-) -> Result<Vec<Place>, StanzaError> {
-    if selection.named.is_empty() {
-        return Ok(Vec::new());
+    mut selection: Selection,
+) -> Result<(Selection, Vec<Place>), StanzaError> {
+    if selection.loose_bounds.is_empty()
+        && (selection.named.is_empty() || selection.upper_bounds().next().is_none())
+    {
+        return Ok((selection, Vec::new()));
     }
     store.wait_until_complete(owner).await?;
-    let mut selection = selection.clone();
+    let archives = Arc::clone(store);
     let located = store.storage.page(owner.as_str(), move |messages| {
         let mut places = Vec::new();
         for bound in selection.upper_bounds() {
             places.extend(find_place(messages, *bound)?);
         }
-        Ok(places)
+        let loose = std::mem::take(&mut selection.loose_bounds);
+        for bound in selection.lower_bounds() {
+            if loose.contains(bound) && find_place(messages, *bound)?.is_none() {
+                *bound = place_of(archives.place_before_foreign(id_at(*bound)));
+            }
+        }
+        Ok((selection, places))
     });
     Ok(located.await?)
 }
@@ -352,7 +378,7 @@ async fn read_part(
     selection: Selection,
     convert: impl Fn(&ArchiveEntry) -> Option<Bytes>,
 ) -> Result<Part, StanzaError> {
-    let upper_bounds = locate(store, owner, &selection).await?;
+    let (selection, upper_bounds) = locate(store, owner, selection).await?;
     let Selection { start, end, after, before, from, is_backward, max, .. } = selection;
     let edge = if is_backward { (u64::MAX, u64::MAX) } else { (0, 0) };
     // a cursor need not be the place of a message
@@ -400,6 +426,29 @@ async fn read_part(
 }
 
 impl Selection {
+    fn lower_bounds(&mut self) -> impl Iterator<Item = &mut Place> {
+        let from = self.from.as_mut().filter(|_| !self.is_backward);
+        self.after.iter_mut().chain(from)
+    }
+
+    /// Decides which lower bounds are loose: those that are neither cursors nor from the session's last page.
+    fn follow(&mut self, page: Option<LastPage>) {
+        let cursor = self.from.filter(|_| self.is_continued);
+        let from = self.from.filter(|_| !self.is_backward).map(id_at);
+        self.is_continued |=
+            page.zip(from).is_some_and(|(page, from)| page.is_paging && page.ends_with(from));
+        let mut loose = Vec::new();
+        for bound in self.lower_bounds().filter(|bound| Some(**bound) != cursor) {
+            let id = id_at(*bound);
+            match page.filter(|page| page.reaches(id)) {
+                Some(page) if page.ends_with(id) => *bound = place_of(page.last),
+                Some(_) => {}
+                None => loose.push(*bound),
+            }
+        }
+        self.loose_bounds = loose;
+    }
+
     fn upper_bounds(&mut self) -> impl Iterator<Item = &mut Place> {
         let from = self.from.as_mut().filter(|_| self.is_backward);
         self.before.iter_mut().chain(from)
@@ -453,13 +502,21 @@ impl Part {
         self.upper_bounds.extend(other.upper_bounds);
     }
 
+    /// `None` if the page is empty or was read backwards.
+    fn last_page(&self, selection: &Selection) -> Option<LastPage> {
+        let last = id_at(self.messages.last().filter(|_| !selection.is_backward)?.place);
+        let after = selection.after.max(selection.from).map(id_at);
+        let is_behind = selection.is_continued || Some(last) <= after;
+        Some(LastPage { after, last, is_paging: self.is_repeating || is_behind && !self.is_last })
+    }
+
     fn into_page(self, selection: &Selection) -> ArchivePage {
         let exact = |one: &PartMessage| PageCursor::at(id_at(one.place)).to_string();
         let has_moved = |one: &&PartMessage| one.id != id_at(one.place).to_string();
         let earlier_cursor = self.messages.first().filter(has_moved).map(exact);
-        // a client catches up from the id of a message, with which it gets what a split has delayed
-        let is_paging = self.is_repeating || selection.is_continued && !self.is_last;
-        let last = self.messages.last().filter(|_| !selection.is_backward);
+        let is_paging = self.last_page(selection).is_some_and(|page| page.is_paging);
+        // the last page ends with an id: from a cursor, a client would not get what has been delayed
+        let last = self.messages.last().filter(|_| !selection.is_backward && !self.is_last);
         let cursor = last.filter(|last| is_paging || has_moved(last)).map(exact);
         let to_entry = |one: PartMessage| {
             let mut record = ArchiveRecord::new(0, one.stamp_millis, Box::default(), one.message);
@@ -493,6 +550,7 @@ mod tests {
             named: vec!["a".into()],
             max: 7,
             words: "w".into(),
+            loose_bounds: vec![(3, 4)],
         };
         let message =
             PartMessage { place: (1, 2), id: "a".into(), stamp_millis: 3, message: "m".into() };

@@ -321,6 +321,16 @@ impl ArchiveStore {
         }
     }
 
+    /// Returns the place from which a client catches up if its last message, `id`, is of another archive. It
+    /// may lack messages that were on their way then, or on the other side of a separation.
+    pub(in crate::archive) fn place_before_foreign(&self, id: ArchiveId) -> ArchiveId {
+        let delayed =
+            ArchiveId { micros: id.micros.saturating_sub(HANDOVER_MICROS_MAX), dedup_id: 0 };
+        let separations = self.late_messages.separations.lock().overlaps();
+        let unfinished = separations.iter().filter(|overlap| id <= overlap.until);
+        unfinished.map(|overlap| overlap.first).fold(delayed, Ord::min)
+    }
+
     /// Returns the place from which a client catches up if its last message has the id `id`, and
     /// is not in the archive. Returns `None` unless a lost node may have given that id.
     ///

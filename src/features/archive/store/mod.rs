@@ -14,6 +14,7 @@
 mod account_data;
 pub(super) mod displaced_runs;
 pub mod imported_ids;
+pub(super) mod last_pages;
 pub(super) mod late_messages;
 mod message_removal;
 mod online_accounts;
@@ -68,6 +69,7 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use crate::archive::metrics;
+use crate::archive::store::last_pages::LastPages;
 use crate::archive::store::late_messages::LateMessages;
 use crate::archive::store::record::{ArchiveRecord, RESENT_MICROS_MAX, message_time};
 use crate::archive::store::sender_times::SenderTimes;
@@ -121,6 +123,7 @@ pub struct ArchiveStore {
     durable: Arc<DurableTables>,
     pub(super) storage: Arc<ArchiveStorage>,
     late_messages: LateMessages,
+    pub(super) last_pages: Mutex<LastPages>,
     /// Cache of the settings of accounts and rooms. `AccountRowCache` holds a list for each owner;
     /// here each list has one entry.
     settings: AccountRowCache<OwnerSettings>,
@@ -201,6 +204,7 @@ impl ArchiveStore {
             durable: Arc::clone(&modules.durable),
             storage,
             late_messages: LateMessages::new(received),
+            last_pages: Mutex::default(),
             settings: AccountRowCache::new(CACHED_SETTINGS_MAX),
             contacts: Arc::clone(&modules.contacts),
             offline: Arc::clone(&modules.offline),
