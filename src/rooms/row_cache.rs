@@ -56,6 +56,9 @@ pub(super) struct HomeState {
     pub(super) affiliations_mark: Option<u64>,
     /// When the room's use was last recorded, in seconds since 1970.
     pub(super) use_recorded_at: u64,
+    /// No message gets an earlier position, because accounts may have joined until then. In microseconds
+    /// since 1970.
+    pub(super) position_micros_min: u64,
     /// Whether a change waits for the store while other stanzas pass it.
     pub(super) awaits_store: bool,
     /// The account that has created the room at this node, or is creating it.

@@ -407,7 +407,6 @@ fn rooms_are_conversations_of_those_who_may_read_them() {
         |inner: &str| format!("<conference xmlns='urn:xmpp:bookmarks:1'>{inner}</conference>");
     juliet.publish("urn:xmpp:bookmarks:1", HALL, &bookmark(""));
     site.assert_list(1, &[]);
-    std::thread::sleep(Duration::from_secs(1));
     site.affiliate("juliet", "member");
     site.wait_for_list(1, &["hall 0 before her time"]);
 
@@ -461,7 +460,6 @@ fn a_room_is_a_conversation_of_its_subscribers_from_their_subscription_on() {
     let site = Site::start(3, "");
     site.create_hall(json!({ "allow_subscription": true, "password": "key" }), &[]);
     site.send(0, ("romeo", HALL), "before");
-    std::thread::sleep(Duration::from_secs(1));
     let subscription = format!("/rooms/{HALL}/subscribers/juliet@localhost");
     site.call(1, &format!("PUT {subscription}"), Some(json!({})), 204);
     site.wait_for_list(2, &["hall 0 before"]);

@@ -226,7 +226,7 @@ impl Conversations {
         let mut questions = Vec::new();
         for (room, link) in links.into_iter().filter(|(room, _)| is_wanted(room.as_str())) {
             let mut reading = reading(room.as_str(), &room);
-            reading.since_micros = reading.since_micros.max(link.joined_micros);
+            reading.since_micros = reading.since_micros.max(link.first_micros());
             let stanza_bytes_max = if search.wants_messages { EAGER_STANZA_BYTES_MAX } else { 0 };
             let account = account.clone();
             let question =

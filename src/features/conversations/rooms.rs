@@ -11,7 +11,6 @@ use jabiru_pubsub::pep::bookmarks;
 use jabiru_pubsub::pep::store::PepStore;
 use jabiru_rooms::account_rooms::{is_kept_out, rooms_naming, subscribed_rooms};
 use jabiru_rooms::tables::ACCOUNT_ROOMS;
-use jabiru_router::archive::rooms::Sending;
 use jabiru_router::extension::Modules;
 use jabiru_store::engine::StoreError;
 use jabiru_store::row::millis_from_hlc;
@@ -69,6 +68,14 @@ pub(super) struct RoomLink {
     pub(super) joined_micros: u64,
 }
 
+impl RoomLink {
+    /// Where the member's messages begin in the room's archive. The time of a row has only milliseconds, so
+    /// the room places none of them in that of the join.
+    pub(super) fn first_micros(&self) -> u64 {
+        self.joined_micros + 1_000
+    }
+}
+
 pub(super) fn serve(node: &Arc<Conversations>) {
     node.modules().cluster.serve_async(SUMMARY, node, async |node, question| {
         Ok(summarize_here(&node, question).await?)
@@ -101,8 +108,7 @@ pub(super) async fn links_of(
         {
             let joined = rows.stored_row(&ACCOUNT_ROOMS, &room)?.filter(|row| row.value.is_some());
             let joined_micros = joined.map_or(0, |row| millis_from_hlc(row.stamp.time) * 1_000);
-            links
-                .insert(room, RoomLink { bookmark, joined_micros: before_handling(joined_micros) });
+            links.insert(room, RoomLink { bookmark, joined_micros });
         }
     }
     Ok(links)
@@ -124,11 +130,6 @@ pub(super) async fn is_left(
     Ok(blocks_room(&rows, &room)? || is_kept_out(modules, &room, account).await?)
 }
 
-/// The earliest time of a message that a room handles at `micros`.
-fn before_handling(micros: u64) -> u64 {
-    micros.saturating_sub(Sending::PROMPT_MICROS_MAX)
-}
-
 pub(super) async fn ask(
     modules: &Modules,
     question: &RoomQuestion,
@@ -148,7 +149,7 @@ async fn summarize_here(
     let Some(right) = right.filter(|right| right.belongs || bookmark.is_some()) else {
         return Ok(None);
     };
-    let subscribed_micros = before_handling(right.subscribed_micros);
+    let subscribed_micros = right.subscribed_micros;
     reading.since_micros = reading.since_micros.max(subscribed_micros);
     let archive = node.router.archive();
     let outline = archive.outline(&room, Some(right.reader), UNREAD_MAX as usize).await?;

@@ -127,9 +127,13 @@ pub(super) fn summarize<'a>(
     let read_count = transcript.read_count.max(position_count.unwrap_or(0));
     // the message at the position may be deleted, or on the other side of a split
     let lost = position.filter(|_| position_count.is_none()).and_then(ReadPosition::micros_in_id);
-    let since_micros = lost.map_or(0, |micros| micros + 1).max(reading.since_micros);
+    let since_micros = lost.map_or(0, |micros| micros + 1);
     let is_unread = |shown: &&ShownMessage<'_>| {
-        !shown.is_retracted && !shown.is_answered_call && shown.original.micros >= since_micros
+        let is_new = shown.original.placed_micros() >= reading.since_micros;
+        is_new
+            && !shown.is_retracted
+            && !shown.is_answered_call
+            && shown.original.micros >= since_micros
     };
     let unread = transcript.shown.iter().skip(read_count).filter(is_unread).count();
     let unread = u32::try_from(unread).unwrap_or(u32::MAX).min(UNREAD_MAX);

@@ -183,8 +183,9 @@ impl MucService {
                 space = Err(error);
                 return None;
             }
-            let context = RoomContext { archive, ..room_context };
             step = self.update_room(name, |state| {
+                let archive = archive.not_before(state.home.position_micros_min);
+                let context = RoomContext { archive, ..room_context };
                 handler::handle_with_rows(state, input, context, (access, origin))
             });
             step.as_ref()?.archived_message().map(|message| message.position)
@@ -194,6 +195,13 @@ impl MucService {
             warn!(room = %name, "stanza for a room refused: the room was removed in the meantime");
             unavailable()
         })
+    }
+
+    /// Places all further messages behind the rows that are written so far, also those that were sent
+    /// earlier. A new member or subscriber has the messages from the time of its row on.
+    pub(super) fn place_messages_after_rows(&self, name: &BareJid) {
+        let micros = (self.modules.durable.cluster_time_millis() + 1) * 1_000;
+        self.update_room(name, |state| state.home.position_micros_min = micros);
     }
 
     /// Looks up the archived message `id`, which a moderator or its author asks to retract. The

@@ -183,6 +183,7 @@ impl MucService {
             drop(done);
         });
         let _ = timeout(INDEX_TIME_MAX, is_done).await;
+        self.place_messages_after_rows(name);
     }
 
     /// Records that a persistent room is in use, unless that was done in the last hour.

@@ -33,6 +33,7 @@ impl MucService {
             .inspect_err(|error| warn!(%error, room = %name, "cannot store a change of a room"))?;
         let context = RoomContext { stored_archive_choice: planned.archive_choice, ..context };
         let mut step = self.compute_room_step(name, input, context, (origin, true)).await?;
+        self.place_messages_after_rows(name);
         step.admitted.append(&mut planned.admitted);
         step.is_row_stored = planned
             .planned_room

@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use jabiru_accounts::guests::is_guest;
-use jabiru_util::unix_time::micros;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::{BareJid, Jid};
@@ -84,7 +83,8 @@ impl RoomHandler<'_> {
                 address.ok_or(invalid)?.resource().into()
             }
         };
-        let since_micros = before.as_ref().map_or(micros(self.context.now), |one| one.since_micros);
+        let since_micros =
+            before.as_ref().map_or(self.subscription_start(), |one| one.since_micros);
         let after = Subscriber { nick, nodes: read_nodes(request), since_micros };
         if before.as_ref() != Some(&after) {
             self.check_rate(Traffic::Request)?;

@@ -5,6 +5,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use jabiru_accounts::guests::is_guest;
+use jabiru_router::archive::rooms::{RoomArchiveState, Sending};
 use jabiru_util::unix_time::micros;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
@@ -60,6 +61,16 @@ impl RoomHandler<'_> {
         Ok(())
     }
 
+    /// [`Subscriber::since_micros`] for a new subscriber: the position of the room's next message.
+    pub(super) fn subscription_start(&self) -> u64 {
+        let now = micros(self.context.now);
+        match self.context.archive {
+            // after a wrong clock, positions lie in the future
+            RoomArchiveState::On(next) => next.micros.min(now + Sending::PROMPT_MICROS_MAX),
+            RoomArchiveState::Off | RoomArchiveState::Unavailable => now,
+        }
+    }
+
     /// The nickname of a subscriber that has named none; empty if there is no obvious and free one.
     pub(super) fn default_nick(&self, account: &BareJid) -> Result<Box<str>, StanzaError> {
         let reserved = self.reserved_nick(account)?;
@@ -106,7 +117,7 @@ impl RoomHandler<'_> {
             let subscriber = Subscriber {
                 nick: if nicks.insert(FoldedNick::of(&nick)) { nick } else { Box::default() },
                 nodes: EventNode::USUAL.into_iter().collect(),
-                since_micros: micros(self.context.now),
+                since_micros: self.subscription_start(),
             };
             self.set_subscriber_row(changes, account, Some(&subscriber));
             planned.begun.push((account.clone(), subscriber));

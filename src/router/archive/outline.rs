@@ -13,6 +13,7 @@ use jabiru_xmpp::namespaces::{
 use crate::archive::chat_retraction::CORRECTION;
 use crate::archive::content::{exchanges_keys, is_about_call, is_user_content, retraction};
 use crate::archive::id::ArchiveId;
+use crate::archive::rooms::Sending;
 
 /// The hash of an id by which one message names another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -64,6 +65,16 @@ pub struct Outline {
     pub parts: Vec<Arc<[OutlinedMessage]>>,
     /// Messages at earlier places have expired.
     pub first: Option<ArchiveId>,
+}
+
+impl OutlinedMessage {
+    /// When the message got its place, which may be after its sending. A place that lies further ahead
+    /// than a message can wait follows from a wrong clock, and says nothing.
+    pub fn placed_micros(&self) -> u64 {
+        // the time of a message that has waited is cut to milliseconds
+        let latest = self.micros.saturating_add(Sending::WAIT_MICROS_MAX + 1_000);
+        if self.place.micros <= latest { self.place.micros } else { self.micros }
+    }
 }
 
 impl MessageName {

@@ -30,6 +30,18 @@ impl RoomArchiveState {
             Self::On(_) => Some(true),
         }
     }
+
+    /// With a position that is not before `micros`, unless that is so far ahead that a clock was wrong.
+    #[must_use]
+    pub fn not_before(self, micros: u64) -> Self {
+        let Self::On(position) = self else { return self };
+        let is_near = micros.saturating_sub(position.micros) <= Sending::WAIT_MICROS_MAX;
+        if is_near && micros > position.micros {
+            Self::On(ArchivePosition { micros, ..position })
+        } else {
+            self
+        }
+    }
 }
 
 /// A message for the archive of a chat room. Part of the protocol between nodes.
@@ -167,6 +179,13 @@ impl Founder {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_position_moves_only_forwards_and_not_to_the_time_of_a_wrong_clock() {
+        let on = |micros| RoomArchiveState::On(ArchivePosition { micros, number: 1 });
+        let moved = [0, 2_000, 60_000_000].map(|micros| on(1_000).not_before(micros));
+        assert_eq!(moved, [on(1_000), on(2_000), on(1_000)]);
+    }
 
     #[test]
     fn messages_that_a_room_handles_at_once_keep_their_order_however_long_they_have_waited() {
