@@ -1,6 +1,7 @@
 //! The parts of a messenger together, under seeded faults: conversations, a group, devices, the filter,
 //! search and removal. An application repeats each request until it is confirmed, and keeps a model
 //! that all nodes must show at the end. Each step is printed, so a failure has those of its seed.
+//! `docs/simulation.md` lists the invariants.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,20 +15,34 @@ use serde_json::{Value, json};
 
 use crate::chat_api::{send_with_key, text};
 use crate::conversations::{Site, lines};
-use crate::domains::{iq, log_in};
+use crate::domains::{exchange, has, iq, log_in};
 use crate::filter::{CLEAN, FilterService, REPLACEMENT, bodies};
 use crate::http_api::answer;
 use crate::support::deadline::pause;
-use crate::support::{Node, Nodes, STEP_TIME_MAX, wait_for};
+use crate::support::raw::Raw;
+use crate::support::{Nodes, STEP_TIME_MAX, wait_for};
 use crate::webhooks::Receiver;
 
 const ACCOUNTS: [&str; 3] = ["juliet@localhost", "romeo@localhost", "nurse@localhost"];
 const ROOM: &str = "hall@conference.localhost";
+
+/// A member of the group that only listens, at a device that stays connected through a fault.
+const LISTENER: &str = "friar@localhost";
+
+/// A member of the group that is removed amid the first fault.
+const LEAVER: &str = "tybalt@localhost";
+
+/// Has the username of a member, and writes only to [`LEAVER`].
+const NAMESAKE: &str = "juliet@other.localhost";
+
 const EVENTS: &str =
     r#"events = ["message.sent", "message.offline", "room.message", "device.wake"]"#;
 
 /// Each message has a word of its own, which is this and a number.
 const STEM: &str = "verse";
+
+/// A search that finds the messages 10 to 19.
+const WORDS: &str = "VERSE1 verse";
 
 const FAULTS: [Fault; 4] = [Fault::Kill, Fault::Freeze, Fault::Split, Fault::Stop];
 
@@ -53,6 +68,8 @@ struct Message {
     archive_id: String,
     is_removed: bool,
     read_by: BTreeSet<&'static str>,
+    /// Its recipients that had not muted the conversation.
+    may_wake: Vec<&'static str>,
 }
 
 /// The back end of a messenger, with its model of the cluster.
@@ -65,7 +82,7 @@ struct Messenger {
     faulty_node: Option<usize>,
     sent_count: usize,
     messages: Vec<Message>,
-    /// The words of the messages that the filter has rejected or replaced.
+    /// The words of the messages that the filter has rejected, dropped or replaced.
     filtered: Vec<String>,
     /// Accounts, each with the address that it has muted.
     mutes: BTreeSet<(&'static str, &'static str)>,
@@ -81,13 +98,17 @@ impl Message {
         }
     }
 
+    fn has_words(&self, words: &str) -> bool {
+        words.split(' ').all(|word| self.text.contains(&word.to_lowercase()))
+    }
+
     fn is_archived_by(&self, owner: &str) -> bool {
         self.to == owner || (self.from == owner && self.to != ROOM)
     }
 }
 
 impl Messenger {
-    /// Creates the group, and registers a device for each account.
+    /// Creates the group, registers the devices, and gives [`LEAVER`] something to leave behind.
     fn start(ports: Vec<u16>, token: String, receiver: Arc<Receiver>) -> Self {
         let this = Self {
             ports,
@@ -101,12 +122,17 @@ impl Messenger {
             mutes: BTreeSet::new(),
         };
         let [owner, first, second] = ACCOUNTS;
-        let group = json!({ "room": ROOM, "owner": owner, "members": [first, second] });
+        let members = [first, second, LISTENER, LEAVER];
+        let group = json!({ "room": ROOM, "owner": owner, "members": members });
         this.call(0, "POST /rooms", Some(group), 201);
-        for account in ACCOUNTS {
+        for account in ACCOUNTS.into_iter().chain([LEAVER, NAMESAKE]) {
             let line = format!("PUT /accounts/{account}/devices/phone");
             this.call(0, &line, Some(json!({ "service": "other" })), 200);
         }
+        let aside = json!({ "from": NAMESAKE, "to": LEAVER, "body": "aside" });
+        this.call(0, "POST /messages", Some(aside), 201);
+        let mute = format!("PUT /accounts/{LEAVER}/conversations/{NAMESAKE}/mute");
+        this.call(0, &mute, Some(json!({})), 204);
         this
     }
 
@@ -125,18 +151,24 @@ impl Messenger {
         self.pick(&nodes)
     }
 
-    /// Takes steps while one node has this fault, and then waits for the whole cluster.
+    /// Takes steps while one node has this fault, and some more when the cluster is whole again.
     fn go_through(&mut self, fault: Fault, nodes: &mut Nodes) {
         let at: usize = self.rng.random_range(0..3);
         println!("{fault:?} of n{at}");
         self.faulty_node = Some(at);
+        let healthy = (at + 1) % 3;
+        let mut listener = log_in(&nodes.list[healthy], LISTENER, "desk");
+        listener.send(b"<presence/>");
+        let received = listener.read_until("<presence");
+        nodes.wait_until_all_agree();
+        let first_heard = self.messages.len();
         match fault {
             Fault::Kill | Fault::Stop => {
                 // so that the fault strikes amid a request
                 let delay = Duration::from_micros(self.rng.random_range(0..20_000));
                 let node = &mut nodes.list[at];
                 thread::scope(|scope| {
-                    scope.spawn(|| self.take_steps(STEP_COUNT));
+                    scope.spawn(|| self.take_steps_amid_fault(healthy));
                     thread::sleep(delay);
                     if fault == Fault::Kill {
                         node.kill();
@@ -149,7 +181,7 @@ impl Messenger {
             }
             Fault::Freeze => {
                 nodes.list[at].signal("-STOP");
-                self.take_steps(STEP_COUNT);
+                self.take_steps_amid_fault(healthy);
                 nodes.list[at].signal("-CONT");
             }
             Fault::Split => {
@@ -159,13 +191,26 @@ impl Messenger {
                     network::cut(alone, other);
                     network::cut(other, alone);
                 }
-                self.take_steps(STEP_COUNT);
+                self.take_steps_amid_fault(healthy);
                 network::heal_all();
             }
         }
         println!("n{at} is back");
         nodes.wait_until_all_agree();
         self.faulty_node = None;
+        self.take_steps(STEP_COUNT / 2);
+        self.check_listener(listener, received, first_heard);
+    }
+
+    fn take_steps_amid_fault(&mut self, healthy: usize) {
+        self.take_steps(STEP_COUNT / 2);
+        println!("n{healthy}: {LEAVER} is removed");
+        let line = format!("DELETE /accounts/{LEAVER}");
+        // an earlier request may have removed it
+        wait_for(&line, || {
+            matches!(answer(self.ports[healthy], &line, &self.token, None).0, 204 | 404)
+        });
+        self.take_steps(STEP_COUNT / 2);
     }
 
     fn take_steps(&mut self, count: usize) {
@@ -190,11 +235,12 @@ impl Messenger {
     fn send(&mut self, node: usize, from: &'static str, to: &'static str) {
         self.sent_count += 1;
         let word = format!("{STEM}{:02}", self.sent_count);
-        let prefix = self.pick(&["REJECT ", "BAD ", "", "", "", ""]);
+        let refused = if self.sent_count.is_multiple_of(2) { "REJECT " } else { "DROP " };
+        let prefix = self.pick(&[refused, "BAD ", "", "", "", ""]);
         let body = format!("{prefix}{word}");
         println!("n{node}: {from} sends {body:?} to {to}");
         let request = text(from, to, &body);
-        let status = if prefix == "REJECT " { 409 } else { 201 };
+        let status = if prefix == refused { 409 } else { 201 };
         let post = |port: u16, token: &str| {
             confirmed(&request, status, || send_with_key(port, token, &word, &request))
         };
@@ -209,6 +255,12 @@ impl Messenger {
             self.filtered.push(word.clone());
         }
         if status == 201 {
+            let with = if to == ROOM { ROOM } else { from };
+            let may_wake = ACCOUNTS
+                .into_iter()
+                .filter(|account| *account != from && (to == ROOM || to == *account))
+                .filter(|account| !self.mutes.contains(&(*account, with)))
+                .collect();
             self.messages.push(Message {
                 from,
                 to,
@@ -217,6 +269,7 @@ impl Messenger {
                 archive_id: sent["archive_id"].as_str().expect("an archive id").to_owned(),
                 is_removed: false,
                 read_by: BTreeSet::new(),
+                may_wake,
             });
             self.note_read(from, to, self.messages.len() - 1);
         }
@@ -290,6 +343,34 @@ impl Messenger {
         });
     }
 
+    /// A connected member gets each message of the group from `first` on once, and no other text.
+    fn check_listener(&self, mut listener: Raw, mut received: String, first: usize) {
+        let count_in = |received: &str, text: &str| {
+            let texts = bodies(received).into_iter();
+            texts.filter(|body| body.replace(CLEAN, REPLACEMENT) == text).count()
+        };
+        // a removal may overtake a message that is late
+        let due: Vec<&Message> =
+            self.messages[first..].iter().filter(|one| one.to == ROOM && !one.is_removed).collect();
+        for message in &due {
+            let count = due.iter().filter(|one| one.text == message.text).count();
+            wait_for(&format!("{LISTENER} hears {}", message.word), || {
+                received += &exchange(&mut listener, "");
+                count_in(&received, &message.text) >= count
+            });
+        }
+        received += &exchange(&mut listener, "");
+        for message in &self.messages {
+            let said = self.messages.iter().filter(|one| one.to == ROOM);
+            let count = said.filter(|one| one.text == message.text).count();
+            let heard = count_in(&received, &message.text);
+            assert!(heard <= count, "{LISTENER} hears {} {heard} times: {received}", message.word);
+        }
+        for word in &self.filtered {
+            assert!(!received.contains(word.as_str()), "{LISTENER} hears {word}: {received}");
+        }
+    }
+
     fn check_events(&self) {
         for account in ACCOUNTS {
             for with in partners(account) {
@@ -314,6 +395,10 @@ impl Messenger {
                 let mut own = self.messages.iter().filter(|one| one.from == account);
                 let is_own = wake["sender"] == account || own.any(|one| wake["text"] == one.word);
                 assert!(!is_own, "{account} is woken for its own message: {wake}");
+                let mut due = self.messages.iter().filter(|one| one.may_wake.contains(&account));
+                let is_due = !wake["text"].as_str().is_some_and(is_of_a_step)
+                    || due.any(|one| wake["text"] == one.text);
+                assert!(is_due, "{account} is woken for a muted or foreign conversation: {wake}");
             }
         }
     }
@@ -346,13 +431,42 @@ impl Messenger {
             found.extend(self.leaks(&page.to_string()));
             found
         });
+        let badge = &self.call(node, &line, None, 200)["unread"];
+        assert_eq!(*badge, self.unread_count(account), "n{node}: {line}");
     }
 
-    /// Searches an archive by the API. An empty `word` reads all of it.
-    fn check_archive(&self, node: usize, owner: &str, word: &str) {
-        let query = if word.is_empty() { "" } else { "?search=" };
-        let line = format!("GET {}{query}{word}", archive_path(owner));
-        let wanted = self.kept().filter(|one| one.is_archived_by(owner) && one.text.contains(word));
+    fn unread_count(&self, account: &str) -> usize {
+        let own = self.kept().filter(|one| one.conversation_of(account).is_some());
+        own.filter(|one| !one.read_by.contains(account)).count()
+    }
+
+    /// A client's inbox has the same newest messages and the same badge as the list.
+    fn check_inbox(&self, client: &mut Raw, account: &'static str) {
+        let newest = partners(account).into_iter().filter_map(|with| {
+            self.kept().filter(|one| one.conversation_of(account) == Some(with)).last()
+        });
+        let mut wanted: Vec<String> = newest.map(|one| one.text.clone()).collect();
+        wanted.sort();
+        let inbox = iq(client, "type='set'", "<inbox xmlns='erlang-solutions.com:xmpp:inbox:0'/>");
+        assert_eq!(self.texts_in(&inbox), wanted, "the inbox of {account}: {inbox}");
+        has(&inbox, &[format!("<unread-messages>{}<", self.unread_count(account)).as_str()], &[]);
+    }
+
+    /// The sorted texts of steps in what a client has received, and then its [`Self::leaks`].
+    fn texts_in(&self, received: &str) -> Vec<String> {
+        let texts = bodies(received).into_iter();
+        let mut found: Vec<String> = texts.map(|body| body.replace(CLEAN, REPLACEMENT)).collect();
+        found.retain(|body| is_of_a_step(body));
+        found.sort();
+        found.extend(self.leaks(received));
+        found
+    }
+
+    /// Searches an archive by the API. Without `words`, it reads all of it.
+    fn check_archive(&self, node: usize, owner: &str, words: &str) {
+        let query = if words.is_empty() { "" } else { "?search=" };
+        let line = format!("GET {}{query}{}", archive_path(owner), words.replace(' ', "+"));
+        let wanted = self.kept().filter(|one| one.is_archived_by(owner) && one.has_words(words));
         let wanted: Vec<String> = wanted.map(|one| one.text.clone()).collect();
         wait_until_equal(&format!("n{node}: {line}"), &wanted, || {
             let page = self.call(node, &line, None, 200);
@@ -365,24 +479,64 @@ impl Messenger {
         });
     }
 
-    /// A client's query of its own archive has each message of its chats and of the group once.
-    fn check_query(&self, node: &Node, account: &str) {
-        let wanted = self.kept().filter(|one| one.conversation_of(account).is_some());
-        let mut wanted: Vec<String> = wanted.map(|one| one.text.clone()).collect();
+    /// A client's query of its own archive has each message of its chats and of the group once, if it
+    /// has the `words`.
+    fn check_query(&self, client: &mut Raw, account: &str, words: &str) {
+        let own = self.kept().filter(|one| one.conversation_of(account).is_some());
+        let mut wanted: Vec<String> =
+            own.filter(|one| one.has_words(words)).map(|one| one.text.clone()).collect();
         wanted.sort();
-        let mut client = log_in(node, account, "desk");
-        let query = "<query xmlns='urn:xmpp:mam:2'>\
-                     <set xmlns='http://jabber.org/protocol/rsm'><max>100</max></set></query>";
-        wait_until_equal(&format!("{}: the query of {account}", node.name), &wanted, || {
-            let results = iq(&mut client, "type='set'", query);
-            let texts = bodies(&results).into_iter();
-            let mut found: Vec<String> =
-                texts.map(|body| body.replace(CLEAN, REPLACEMENT)).collect();
-            found.retain(|body| is_of_a_step(body));
-            found.sort();
-            found.extend(self.leaks(&results));
-            found
+        let search = format!(
+            "<x xmlns='jabber:x:data' type='submit'>\
+             <field var='FORM_TYPE'><value>urn:xmpp:mam:2</value></field>\
+             <field var='{{urn:xmpp:fulltext:0}}fulltext'><value>{words}</value></field></x>"
+        );
+        let form = if words.is_empty() { "" } else { search.as_str() };
+        let query = format!(
+            "<query xmlns='urn:xmpp:mam:2'>{form}\
+             <set xmlns='http://jabber.org/protocol/rsm'><max>100</max></set></query>"
+        );
+        wait_until_equal(&format!("the query of {account} for {words:?}"), &wanted, || {
+            self.texts_in(&iq(client, "type='set'", &query))
         });
+    }
+
+    /// Creates an account, as soon as its name is free.
+    fn create_account(&self, account: &str) {
+        let body = json!({ "account": account, "password": "secret" }).to_string();
+        wait_for(&format!("{account} is created"), || {
+            answer(self.ports[0], "POST /accounts", &self.token, Some(&body)).0 == 201
+        });
+    }
+
+    /// A new account with the name of the removed one has nothing of it.
+    fn check_successor(&self, node: usize) {
+        for list in ["conversations", "subscriptions", "devices", "messages"] {
+            let line = format!("GET /accounts/{LEAVER}/{list}");
+            wait_until_equal(&format!("n{node}: {line}"), &[], || {
+                let page = self.call(node, &line, None, 200);
+                page[list].as_array().expect("a list").iter().map(Value::to_string).collect()
+            });
+        }
+    }
+
+    /// The mute of the removed account would show only with a new message.
+    fn check_no_mute_is_inherited(&self) {
+        let again = json!({ "from": NAMESAKE, "to": LEAVER, "body": "again" });
+        self.call(0, "POST /messages", Some(again), 201);
+        let line = format!("GET /accounts/{LEAVER}/conversations");
+        let wanted = [format!("{NAMESAKE} 1 again")];
+        wait_until_equal(&line, &wanted, || lines(&self.call(0, &line, None, 200)));
+    }
+
+    /// An account of another domain has nothing of the member with its username.
+    fn check_namesake(&self, node: usize) {
+        let mut shown = Value::from(self.receiver.events_of(NAMESAKE)).to_string();
+        for list in ["conversations", "subscriptions", "messages", "messages?search=verse"] {
+            let line = format!("GET /accounts/{NAMESAKE}/{list}");
+            shown += &self.call(node, &line, None, 200).to_string();
+        }
+        has(&shown, &["aside"], &[STEM, REPLACEMENT, ROOM]);
     }
 }
 
@@ -449,6 +603,10 @@ fn run_schedule() {
     let (receiver, webhook, _secret) = Receiver::listen(EVENTS);
     let sections = format!("{}{webhook}", filter.section(""));
     let Site { mut nodes, ports, token } = Site::start(3, &sections);
+    for account in [LISTENER, LEAVER, NAMESAKE] {
+        let added = nodes.list[0].jabiru(&["user", "add", account], "secret");
+        nodes.wait_for_account(account, &added);
+    }
     let mut messenger = Messenger::start(ports, token, receiver);
     nodes.wait_until_all_agree();
 
@@ -460,22 +618,32 @@ fn run_schedule() {
     messenger.take_steps(STEP_COUNT);
     for fault in faults {
         messenger.go_through(fault, &mut nodes);
-        messenger.take_steps(STEP_COUNT / 2);
     }
+    messenger.create_account(LEAVER);
+    nodes.wait_until_all_agree();
 
-    // first, while no account has a client
+    // first, while no account with a device has a client
     messenger.check_events();
     for (at, node) in nodes.list.iter().enumerate() {
         for account in ACCOUNTS {
             messenger.check_list(at, account);
         }
         for owner in ACCOUNTS.into_iter().chain([ROOM]) {
-            for word in ["", STEM, "clean"] {
-                messenger.check_archive(at, owner, word);
+            for words in ["", STEM, WORDS, "clean"] {
+                messenger.check_archive(at, owner, words);
             }
         }
-        messenger.check_query(node, ACCOUNTS[at]);
+        let account = ACCOUNTS[at];
+        println!("n{at}: a client of {account} asks");
+        let mut client = log_in(node, account, "desk");
+        for words in ["", WORDS] {
+            messenger.check_query(&mut client, account, words);
+        }
+        messenger.check_inbox(&mut client, account);
+        messenger.check_successor(at);
+        messenger.check_namesake(at);
     }
+    messenger.check_no_mute_is_inherited();
     for (at, message) in messenger.messages.iter().enumerate() {
         messenger.check_archive(at % 3, message.to, &message.word);
     }
