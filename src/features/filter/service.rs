@@ -12,6 +12,7 @@ use jabiru_util::warn;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::date::utc_millis;
 use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::namespaces::CLIENT;
 use jabiru_xmpp::stanza::Stanza;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -133,7 +134,7 @@ impl FilterService {
             Answer::Allow => Verdict::Allow,
             Answer::Drop => Verdict::Refuse(Refusal::Dropped),
             Answer::Reject { text } => Verdict::Refuse(Refusal::Rejected(rejection_text(&text))),
-            Answer::Replace { body } => Verdict::Replace(Box::new(replace(message, &body)?)),
+            Answer::Replace { body } => replace(message, &body)?,
         })
     }
 
@@ -208,11 +209,17 @@ fn rejection_text(text: &Value) -> String {
     text.filter(|text| check_text_within(text, TEXT_BYTES_MAX).is_ok()).unwrap_or(REJECTED).into()
 }
 
-fn replace(message: &Stanza, body: &str) -> Result<Stanza, String> {
+fn replace(message: &Stanza, body: &str) -> Result<Verdict, String> {
     if check_text_within(body, usize::MAX).is_err() {
         return Err("its `body` is empty, or has characters that XML forbids".into());
     }
     let bytes_max = REPLACED_BYTES_MAX.max(message.payload.len());
-    content::replaced(message, &children(message), body, bytes_max)
-        .ok_or_else(|| format!("with its `body`, the message has more than {bytes_max} bytes"))
+    if Element::new("body", CLIENT).text(body).to_bytes(CLIENT).len() > bytes_max {
+        return Err(format!("its `body` has more than {bytes_max} bytes"));
+    }
+    Ok(match content::replaced(message, &children(message), body, bytes_max) {
+        Some(replacement) => Verdict::Replace(Box::new(replacement)),
+        // the sender has chosen the rest, and a failure may allow the message
+        None => Verdict::Refuse(Refusal::Rejected(REJECTED.into())),
+    })
 }

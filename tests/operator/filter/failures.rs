@@ -62,6 +62,20 @@ fn on_failure_applies_within_the_time_limit() {
 }
 
 #[test]
+fn a_message_without_room_for_its_new_text_is_no_failure_that_lets_it_pass() {
+    simulated!();
+    let filter = FilterService::start();
+    let nodes = filter.nodes(1, "on_failure = 'allow'");
+    let node = &nodes.list[0];
+    let (mut romeo, mut juliet) = (online(node, "romeo"), online(node, "juliet"));
+    let padding = format!("</body><thread>{}</thread>", "x".repeat(70_000));
+    romeo.send(chat("juliet@localhost", "BAD").replace("</body>", &padding).as_bytes());
+    say(&mut romeo, "juliet", "well");
+    assert_eq!(bodies(&read_through(&mut juliet, "well")), ["well"]);
+    romeo.read_until("policy-violation");
+}
+
+#[test]
 fn a_reload_turns_it_on_for_one_domain_and_off() {
     simulated!();
     let filter = FilterService::start();
