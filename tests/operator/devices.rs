@@ -644,6 +644,61 @@ fn wake_up_that_a_vendor_has_not_answered_outlives_its_node() {
 }
 
 #[test]
+fn failed_wake_up_is_not_repeated_after_a_newer_one() {
+    simulated!();
+    let mocks = PushMocks::start();
+    let app = App::start(1, &format!("[push]\ncontent = 'text'\n{}", mocks.config()));
+    let apple = mocks.token(Service::Apns);
+    app.register(JULIET, "apple", &json!({ "service": "apns", "token": apple }));
+    mocks.fail_next(Service::Apns, Fault::Hang);
+    app.send(ROMEO, JULIET, "older");
+    wait_for("the request hangs", || mocks.requests(Service::Apns) == 1);
+    app.send(ROMEO, JULIET, "newer");
+    assert_eq!(mocks.next(&apple).payload["aps"]["alert"]["body"], "newer");
+    wait_for("the first request has failed", || {
+        app.nodes.list[0].metric("jabiru_device_wakes_total{reason=\"postponed\"}") > 0.0
+    });
+    app.send("localhost", JULIET, "notice");
+    assert_eq!(mocks.next(&apple).payload["aps"]["alert"]["body"], "notice");
+}
+
+#[test]
+fn home_node_that_returns_sends_no_older_text_than_its_substitute() {
+    simulated!(0..2);
+    let mocks = PushMocks::start();
+    let app = App::start(3, &format!("[push]\ncontent = 'text'\n{}", mocks.config()));
+    let (nodes, home) = (&app.nodes.list, app.home_of_juliet());
+    let google = mocks.token(Service::Fcm);
+    app.register(JULIET, "google", &fcm(&google));
+    app.nodes.wait_until_all_agree();
+    let next_text = || {
+        let mut push = None;
+        wait_within(Duration::from_secs(300), "the device is woken", || {
+            push = mocks.take(&google);
+            push.is_some()
+        });
+        push.expect("it has come").payload["message"]["notification"]["body"].clone()
+    };
+    let mut romeo = online(&nodes[(home + 1) % 3], "romeo");
+    // the home node keeps this wake-up for a minute
+    mocks.fail_next(Service::Fcm, Fault::Status(429));
+    app.send(ROMEO, JULIET, "older");
+    wait_for("FCM has refused", || mocks.requests(Service::Fcm) == 1);
+    let alone = nodes[home].placement.host;
+    for other in nodes.iter().map(|node| node.placement.host).filter(|host| *host != alone) {
+        network::cut(alone, other);
+        network::cut(other, alone);
+    }
+    assert_eq!(next_text(), "older");
+    say(&mut romeo, "chat", JULIET, "<body>newer</body>");
+    assert_eq!(next_text(), "newer");
+    network::heal_all();
+    app.nodes.wait_until_all_agree();
+    app.send("localhost", JULIET, "notice");
+    assert_eq!(next_text(), "notice");
+}
+
+#[test]
 fn new_password_removes_the_devices_of_other_clients() {
     simulated!();
     let app = App::start(1, "[push]\ntrusted_services = [\"own.example.net\"]\n");

@@ -104,6 +104,7 @@ mod tests {
     use jabiru_util::wire_format::WireFormatTest;
 
     use super::*;
+    use crate::push::owed_wakes::WakeMark;
     use crate::push::rate_limiter::CountingNode;
 
     #[test]
@@ -113,7 +114,9 @@ mod tests {
         let key = PushKey { service: account.clone().into(), node: "n".into() };
         let node = CountingNode::OfSession("r".into());
         let (latest, previews) = (vec![9], Vec::new());
-        let count = PushCount { series: 7, messages: 3, is_due: true, node, latest, previews };
+        let marks = vec![WakeMark { subject: 5, micros: 6 }];
+        let count =
+            PushCount { series: 7, messages: 3, is_due: true, node, latest, previews, marks };
         let changes = vec![
             CountChange::Copy(account.clone(), Vec::new()),
             CountChange::Handover(account, vec![(key, count)]),

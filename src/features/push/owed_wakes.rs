@@ -2,12 +2,31 @@
 
 use std::sync::Arc;
 
+use jabiru_cluster::hash::stable_hash;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::preview::{Preview, WakeReason};
+use serde::{Deserialize, Serialize};
 
 /// Maximum number of wake-ups that wait for a device. A further one replaces the oldest message,
 /// which the badge still counts. This is an unmeasured default: a lock screen shows fewer.
 const WAITING_MAX: usize = 8;
+
+/// Maximum number of conversations whose newest message is remembered. A further one replaces the least
+/// recent. This is an unmeasured default.
+const MARKS_MAX: usize = 16;
+
+/// Archive ids that are further apart than a day are not compared: a room of another server may have
+/// random ids of the same form.
+const AGE_MICROS_MAX: u64 = 24 * 60 * 60 * 1_000_000;
+
+/// Where a message stands in its conversation. Part of the protocol between nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct WakeMark {
+    /// A hash of the conversation and the reason.
+    pub(super) subject: u64,
+    /// The time in its archive id.
+    pub(super) micros: u64,
+}
 
 /// A wake-up, and what is done of it.
 #[derive(Debug, Clone)]
@@ -25,6 +44,8 @@ pub(super) struct OwedWakes {
     waiting: Vec<OwedWake>,
     /// Those that a task is sending.
     under_way: Vec<Arc<Preview>>,
+    /// The newest message of each conversation, also if its wake-up is done. No older one may follow it.
+    marks: Vec<WakeMark>,
 }
 
 impl From<Arc<Preview>> for OwedWake {
@@ -37,17 +58,42 @@ fn is_same_subject(one: &Preview, other: &Preview) -> bool {
     one.reason == other.reason && one.conversation() == other.conversation()
 }
 
-/// Whether `one` is about an earlier message of the same conversation than `other`.
-fn is_before(one: &Preview, other: &Preview) -> bool {
-    let place = |preview: &Preview| preview.archive_id.as_ref()?.parse::<ArchiveId>().ok();
-    is_same_subject(one, other)
-        && place(one).zip(place(other)).is_some_and(|(one, other)| one < other)
+impl WakeMark {
+    fn of(preview: &Preview) -> Option<Self> {
+        let id: ArchiveId = preview.archive_id.as_ref()?.parse().ok()?;
+        let subject = stable_hash(preview.conversation()?.as_bytes()) ^ preview.reason as u64;
+        Some(Self { subject, micros: id.micros })
+    }
+
+    fn is_before_any(self, marks: &[Self]) -> bool {
+        marks.iter().any(|other| {
+            let age_micros = other.micros.saturating_sub(self.micros);
+            other.subject == self.subject && (1..=AGE_MICROS_MAX).contains(&age_micros)
+        })
+    }
+}
+
+fn is_outdated(preview: &Preview, marks: &[WakeMark]) -> bool {
+    WakeMark::of(preview).is_some_and(|mark| mark.is_before_any(marks))
 }
 
 impl OwedWakes {
+    /// Remembers a message. Returns `false` if its conversation has a newer one: the former home node of
+    /// a room may report its last message after the next one.
+    fn note_newest(&mut self, mark: WakeMark) -> bool {
+        if mark.is_before_any(&self.marks) {
+            return false;
+        }
+        self.marks.retain(|older| older.subject != mark.subject);
+        if self.marks.len() >= MARKS_MAX {
+            self.marks.remove(0);
+        }
+        self.marks.push(mark);
+        true
+    }
+
     pub(super) fn add(&mut self, preview: Arc<Preview>) {
-        // the former home node of a room may report its last message after the next one
-        if self.waiting.iter().any(|newer| is_before(&preview, &newer.preview)) {
+        if WakeMark::of(&preview).is_some_and(|mark| !self.note_newest(mark)) {
             return;
         }
         self.waiting.retain(|older| !is_same_subject(&older.preview, &preview));
@@ -59,10 +105,13 @@ impl OwedWakes {
     }
 
     /// Adds wake-ups that are older than those that wait, as far as there is room.
-    pub(super) fn add_older(&mut self, older: Vec<OwedWake>) {
+    fn add_older(&mut self, older: Vec<OwedWake>) {
         for one in older.into_iter().rev() {
-            let is_outdated = |newer: &OwedWake| is_same_subject(&newer.preview, &one.preview);
-            if self.waiting.len() < WAITING_MAX && !self.waiting.iter().any(is_outdated) {
+            let replaces = |newer: &OwedWake| is_same_subject(&newer.preview, &one.preview);
+            if self.waiting.len() < WAITING_MAX
+                && !self.waiting.iter().any(replaces)
+                && !is_outdated(&one.preview, &self.marks)
+            {
                 self.waiting.insert(0, one);
             }
         }
@@ -70,15 +119,23 @@ impl OwedWakes {
 
     /// Adds the wake-ups of another node. After a split or a freeze, either node may have the newer
     /// message of a conversation.
-    pub(super) fn merge(&mut self, others: Vec<OwedWake>) {
-        self.waiting
-            .retain(|own| !others.iter().any(|other| is_before(&own.preview, &other.preview)));
+    pub(super) fn merge(&mut self, others: Vec<OwedWake>, marks: &[WakeMark]) {
+        self.waiting.retain(|own| !is_outdated(&own.preview, marks));
+        for mark in marks {
+            self.note_newest(*mark);
+        }
         self.add_older(others);
     }
 
     /// Keeps only `preview`, for a push service that is told the last message.
     pub(super) fn replace(&mut self, preview: Arc<Preview>) {
-        self.waiting = vec![preview.into()];
+        if WakeMark::of(&preview).is_none_or(|mark| self.note_newest(mark)) {
+            self.waiting = vec![preview.into()];
+        }
+    }
+
+    pub(super) fn marks(&self) -> Vec<WakeMark> {
+        self.marks.clone()
     }
 
     pub(super) fn latest(&self) -> Option<Arc<Preview>> {
@@ -126,5 +183,48 @@ impl OwedWakes {
     pub(super) fn previews(&self) -> Vec<Arc<Preview>> {
         let recent = self.under_way.iter().rev().take(WAITING_MAX).rev();
         recent.chain(self.waiting.iter().map(|one| &one.preview)).cloned().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use jabiru_xmpp::jid::Jid;
+
+    use super::*;
+
+    fn preview(from: &str, micros: u64) -> Arc<Preview> {
+        Arc::new(Preview {
+            id: micros,
+            from: Some(Jid::parse(from).expect("an address")),
+            archive_id: Some(ArchiveId { micros, dedup_id: 1 }.to_string().into()),
+            ..Preview::default()
+        })
+    }
+
+    #[test]
+    fn late_report_is_dropped_after_the_newer_wake_up_has_left() {
+        let mut owed = OwedWakes::default();
+        owed.add(preview("a@b", 5));
+        owed.start();
+        owed.add(preview("a@b", 4));
+        owed.add(preview("c@b", 3));
+        assert_eq!(Vec::from_iter(owed.start().iter().map(|one| one.preview.id)), [3]);
+    }
+
+    #[test]
+    fn trusted_service_is_told_no_older_text_of_a_conversation() {
+        let mut owed = OwedWakes::default();
+        for (from, micros) in [("a@b", 5), ("c@b", 3), ("a@b", 4)] {
+            owed.replace(preview(from, micros));
+        }
+        assert_eq!(owed.latest().map(|latest| latest.id), Some(3));
+    }
+
+    #[test]
+    fn random_ids_count_in_the_order_of_their_arrival() {
+        let mut owed = OwedWakes::default();
+        owed.add(preview("a@b", u64::MAX / 2));
+        owed.add(preview("a@b", 4));
+        assert_eq!(owed.latest().map(|latest| latest.id), Some(4));
     }
 }

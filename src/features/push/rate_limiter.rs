@@ -9,7 +9,7 @@ use jabiru_router::preview::{Preview, WakeReason};
 use jabiru_util::backoff::Backoff;
 use serde::{Deserialize, Serialize};
 
-use crate::push::owed_wakes::{OwedWake, OwedWakes};
+use crate::push::owed_wakes::{OwedWake, OwedWakes, WakeMark};
 
 /// Pause between the first notification and the second. All messages that arrive during the pause
 /// share the second notification. Prosody uses the same value.
@@ -68,6 +68,8 @@ pub(super) struct PushCount {
     pub(super) latest: Vec<u32>,
     /// What a device is owed, or what a trusted push service is told.
     pub(super) previews: Vec<Arc<Preview>>,
+    /// The newest messages of its conversations, which no older wake-up may follow.
+    pub(super) marks: Vec<WakeMark>,
 }
 
 /// Rate limiter for one client's notifications.
@@ -273,6 +275,7 @@ impl PushRateLimiter {
             node,
             latest: if is_reported { Vec::new() } else { self.latest.clone() },
             previews: self.owed.previews(),
+            marks: self.owed.marks(),
         })
     }
 
@@ -280,7 +283,7 @@ impl PushRateLimiter {
     pub(super) fn inherit(&mut self, now: Instant, count: PushCount) -> Option<Duration> {
         let own = self.messages;
         let unseen = count.previews.into_iter().filter(|it| !self.latest.contains(&(it.id as u32)));
-        self.owed.merge(unseen.map(OwedWake::from).collect());
+        self.owed.merge(unseen.map(OwedWake::from).collect(), &count.marks);
         let (repeated, others): (Vec<u32>, Vec<u32>) =
             count.latest.into_iter().partition(|hash| self.latest.contains(hash));
         self.inherited = others;
