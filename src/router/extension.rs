@@ -766,6 +766,13 @@ pub trait OfflineClientHooks {
         false
     }
 
+    /// Reports, on any node, that `reader` may have read a conversation of its account. It is a client, or
+    /// the account if the client is not known. The router calls this for every `message` that an account
+    /// sends, because an answer or a marker moves the read position. The archive gets that message later.
+    fn conversation_read(&self, modules: &Modules, reader: &Jid, message: Option<&Stanza>) {
+        let _ = (modules, reader, message);
+    }
+
     /// Tells the extension that the client with this resource was online just now. For example, the
     /// push extension pauses between notifications to an absent client, and this hook resets the
     /// pause.

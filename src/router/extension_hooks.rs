@@ -16,6 +16,7 @@ use jabiru_session_manager::server_events::{EventKind, ServerEvent};
 use jabiru_session_manager::session::{BoundSession, DISCONNECTED, SessionRef};
 use jabiru_xmpp::error::StanzaError;
 use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
+use jabiru_xmpp::namespaces::DISPLAYED;
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::archive::config::Config as ArchiveConfig;
@@ -225,6 +226,9 @@ impl ExtensionHooks {
         transit: &Transit,
     ) {
         self.router.presence.note_event();
+        if let Some(account) = event.from.as_ref().filter(|_| &*node == DISPLAYED) {
+            self.report_reading(account, None);
+        }
         self.deliver_pep_event((&node, &access), event, true);
         let envelope =
             EnvelopeHeader::new(EnvelopeCommand::PepEvent { node, access }, 1).pack(&event.write());
@@ -306,6 +310,14 @@ impl ExtensionHooks {
     ) {
         for hooks in self.router.local_router.offline_client_hooks() {
             hooks.room_messages_waiting(&self.router.handle(), account, present, messages, latest);
+        }
+    }
+
+    /// Tells the extensions that `reader`, a client or an account, may have read a conversation, for example
+    /// by sending `message`.
+    pub fn report_reading(&self, reader: &Jid, message: Option<&Stanza>) {
+        for hooks in self.router.local_router.offline_client_hooks() {
+            hooks.conversation_read(&self.modules, reader, message);
         }
     }
 

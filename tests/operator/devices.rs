@@ -699,6 +699,39 @@ fn home_node_that_returns_sends_no_older_text_than_its_substitute() {
 }
 
 #[test]
+fn reading_at_another_device_lowers_the_badge_of_an_iphone() {
+    simulated!(0..2);
+    let mocks = PushMocks::start();
+    let mut app = App::start(3, &mocks.config());
+    let home = app.home_of_juliet();
+    let (apple, silent) = (mocks.token(Service::Apns), mocks.token(Service::Apns));
+    let google = mocks.token(Service::Fcm);
+    app.register(JULIET, "apple", &json!({ "service": "apns", "token": apple }));
+    app.register(JULIET, "silent", &json!({ "service": "apns", "token": silent, "silent": true }));
+    app.register(JULIET, "google", &fcm(&google));
+    app.nodes.wait_until_all_agree();
+    let mut archive_ids = Vec::new();
+    for (badge, body) in [(1, "one"), (2, "two")] {
+        archive_ids.push(app.send(ROMEO, JULIET, body));
+        assert_eq!(mocks.next(&apple).payload["aps"]["badge"], badge);
+        mocks.next(&silent);
+        mocks.next(&google);
+    }
+    let read = format!("PUT /accounts/{JULIET}/conversations/{ROMEO}/read");
+    app.call(&read, &json!({ "archive_id": archive_ids[0] }), 204);
+    assert_eq!(mocks.next(&apple).payload["aps"], json!({ "badge": 1 }));
+    assert_eq!(app.texts(JULIET, "apple"), ["one", "two"]);
+
+    if seed() % 2 == 1 {
+        app.nodes.list[home].kill();
+    }
+    let mut desk = online(&app.nodes.list[(home + 1) % 3], "juliet");
+    say(&mut desk, "chat", ROMEO, "<body>her answer</body>");
+    assert_eq!(mocks.next(&apple).payload["aps"], json!({ "badge": 0 }));
+    assert!(mocks.take(&silent).is_none() && mocks.take(&google).is_none());
+}
+
+#[test]
 fn new_password_removes_the_devices_of_other_clients() {
     simulated!();
     let app = App::start(1, "[push]\ntrusted_services = [\"own.example.net\"]\n");

@@ -18,6 +18,7 @@ use serde_json::json;
 use tokio::time::sleep;
 
 use crate::push::answers::remove_registration;
+use crate::push::badge_updates::note_shown;
 use crate::push::badges::Badges;
 use crate::push::device::Device;
 use crate::push::device_view::DeviceView;
@@ -235,7 +236,13 @@ impl Waker<'_> {
             let wake = self.for_vendor(preview);
             if let Some(target) = target.filter(|target| target.takes(&wake)) {
                 match vendors.send(target, &wake).await {
-                    Outcome::Sent => self.note_push(true),
+                    Outcome::Sent => {
+                        self.note_push(true);
+                        let is_shown = target.shows_badge() && wake.reason == WakeReason::Message;
+                        if let Some(badge) = wake.badge.filter(|_| is_shown) {
+                            note_shown(self.modules, self.account, &self.registration.key, badge);
+                        }
+                    }
                     Outcome::Refused => {}
                     Outcome::Gone(Some(since_millis)) if registered_millis > since_millis => {}
                     Outcome::Gone(_) => return Attempt::Gone("dead token"),
@@ -268,6 +275,7 @@ impl Waker<'_> {
             text: preview.text.as_deref().filter(|_| content == Content::Text).map(String::from),
             archive_id: preview.archive_id.as_deref().map(String::from),
             badge: self.badge,
+            is_badge_only: false,
             call_id: preview.call_id.as_deref().map(String::from),
             reason: preview.reason,
         }

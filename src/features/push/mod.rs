@@ -6,6 +6,7 @@
 mod actions;
 mod answers;
 mod arrivals;
+mod badge_updates;
 mod badges;
 mod count_copies;
 mod device;
@@ -50,6 +51,7 @@ use jabiru_xmpp::stanza::{ChildName, Stanza};
 use crate::config::limit;
 use crate::feature::Feature;
 use crate::push::answers::ID_PREFIX;
+use crate::push::badge_updates::BadgeUpdates;
 use crate::push::device::Device;
 use crate::push::enrolment::enrol;
 use crate::push::notifier::PushNotifier;
@@ -155,6 +157,7 @@ impl Extension for Push {
 
     fn start(&self, router: &Arc<dyn RouterHandle>) {
         self.notifier.start_copies(router);
+        BadgeUpdates::start(&self.notifier, router);
         let wake = Arc::clone(&self.notifier).watch_sleepers(Arc::clone(router));
         jabiru_util::supervision::spawn(wake);
     }
@@ -193,6 +196,10 @@ impl OfflineClientHooks for Push {
 
     fn wants_archived_messages(&self, modules: &Modules, account: &BareJid) -> bool {
         self.notifier.has_push_services(modules, account)
+    }
+
+    fn conversation_read(&self, modules: &Modules, reader: &Jid, message: Option<&Stanza>) {
+        badge_updates::note_read(&self.notifier, modules, reader, message);
     }
 
     fn client_connected(&self, modules: &Modules, account: &BareJid, resource: &str) {

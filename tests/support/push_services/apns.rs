@@ -93,6 +93,7 @@ fn is_understood(aps: &Value, push_type: &str) -> bool {
     };
     fields.iter().all(is_known)
         && match push_type {
+            "alert" if fields.len() == 1 && fields.contains_key("badge") => true,
             "alert" => aps["alert"]["body"].as_str().is_some_and(|body| !body.is_empty()),
             "background" => *aps == json!({ "content-available": 1 }),
             _ => true,

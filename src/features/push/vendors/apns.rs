@@ -172,6 +172,10 @@ impl Apns {
     fn payload(&self, style: ApnsStyle, wake: &Wake) -> Value {
         let mut fields = wake.fields();
         let aps = match style {
+            ApnsStyle::Alert if wake.is_badge_only => {
+                fields.insert("reason".into(), "badge".into());
+                json!({ "badge": wake.badge })
+            }
             ApnsStyle::Alert => {
                 fields.remove("text");
                 let body = wake.body(&self.config.text, &self.config.call_text);

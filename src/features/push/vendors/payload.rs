@@ -38,6 +38,8 @@ pub struct Wake {
     pub archive_id: Option<String>,
     /// The number on the app's icon.
     pub badge: Option<u32>,
+    /// Whether the device is only to show `badge`. It must be one that shows badges by itself.
+    pub is_badge_only: bool,
     /// Why the device is woken.
     pub reason: WakeReason,
     /// The id of a call (XEP-0353).

@@ -117,6 +117,12 @@ impl Target {
         }
     }
 
+    /// Whether the device sets the number on the app's icon by itself, and takes one without a message.
+    /// A token of FCM may be that of a browser, which would show a notification for it.
+    pub fn shows_badge(&self) -> bool {
+        matches!(self, Self::Apns { style: ApnsStyle::Alert, .. })
+    }
+
     /// Whether the device may get this wake-up. iOS ends an app that reports no call after a
     /// notification of PushKit, and browsers end a subscription whose wake-ups show nothing.
     pub fn takes(&self, wake: &Wake) -> bool {
