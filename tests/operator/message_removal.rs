@@ -288,6 +288,46 @@ fn party_outside_the_server_is_told_only_as_a_recipient() {
 }
 
 #[test]
+fn occupants_of_a_room_outside_the_server_are_different_authors() {
+    simulated!();
+    let (nodes, ports) =
+        nodes(1, &format!("{SETTINGS}[component.domains.gw]\nsecret = 's3cret'\n"));
+    let (api, node) = (Api::new(&nodes, ports[0]), &nodes.list[0]);
+    nodes.account("juliet", "secret");
+    let mut gateway = Component::online(node, "gw", "s3cret");
+    let mut juliet = online(node, "juliet");
+    let x = "<x xmlns='http://jabber.org/protocol/muc#user'/>";
+    let occupant = |id: &str| format!("{x}<occupant-id xmlns='urn:xmpp:occupant-id:0' id='{id}'/>");
+    for (from, id, text, more) in [
+        ("old@gw/Nurse", "a", "kept 1", x.to_owned()),
+        ("old@gw/Cat", "b", "insult 1", corrects("a") + x),
+        ("old@gw/Cat", "c", "insult 2", x.to_owned()),
+        ("old@gw/Nurse", "c", "kept 2", x.to_owned()),
+        // a nickname changes hands
+        ("new@gw/Cat", "d", "insult 3", occupant("cat")),
+        ("new@gw/Prince", "e", "insult 4", corrects("d") + occupant("cat").as_str()),
+        ("new@gw/Cat", "f", "kept 3", corrects("d") + occupant("nurse").as_str()),
+        // an account that adds the marks to its correction
+        ("far@gw/phone", "g", "insult 5", String::new()),
+        ("far@gw/desk", "h", "insult 6", corrects("g") + occupant("other").as_str()),
+    ] {
+        gateway.send(&format!(
+            "<message from='{from}' to='juliet@localhost' type='chat' id='{id}'>\
+             <body>{text}</body>{more}</message>"
+        ));
+        api.id(JULIET, text);
+    }
+    let path = |text: &str| format!("{JULIET}/messages/{}", api.id(JULIET, text));
+    api.delete(&format!("{}?author=old@gw/Cat", path("kept 2")), 404);
+    api.delete(&format!("{}?author=old@gw/Cat", path("insult 1")), 204);
+    for text in ["insult 2", "insult 3", "insult 5"] {
+        api.delete(&path(text), 204);
+    }
+    has(&juliet.read_until(&retract("g")), &[&retract("c")], &[]);
+    assert_eq!(api.texts(JULIET), "kept 1, kept 2, kept 3");
+}
+
+#[test]
 fn subject_and_private_message_of_an_occupant_are_removed() {
     simulated!();
     let (nodes, ports) = nodes(1, SETTINGS);
@@ -298,7 +338,9 @@ fn subject_and_private_message_of_an_occupant_are_removed() {
     juliet.send(enter(&format!("{ROOM}/Jule")).as_bytes());
     juliet.read_until("<subject");
     say(&mut tybalt, &format!("{ROOM}/Jule"), "p", "insult", "");
-    api.delete(&format!("{JULIET}/messages/{}", api.id(JULIET, "insult")), 204);
+    let path = format!("{JULIET}/messages/{}", api.id(JULIET, "insult"));
+    api.delete(&format!("{path}?author={ROOM}/Other"), 404);
+    api.delete(&format!("{path}?author={ROOM}/Cat"), 204);
     let told = juliet.read_until(&retract("p"));
     let told = told.rsplit("<message ").next().expect("a message");
     has(told, &[&format!("from='{ROOM}/Cat'"), "<occupant-id ", "muc#user"], &[]);

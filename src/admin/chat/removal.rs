@@ -191,17 +191,23 @@ pub(super) async fn find(
     let request = (owner.clone(), id.to_owned());
     let answer = admin.cluster.call_home(FIND, owner.as_str(), &request).await;
     let found = answer.map_err(|error| ActionError::Unable(error.to_string()))??;
-    Ok(found.filter(|found| author.is_none_or(|author| is_from(&found.message, author))))
+    Ok(found.filter(|found| author.is_none_or(|author| is_from(admin, &found.message, author))))
 }
 
-/// Whether a message is from an account, a domain, or an occupant of its room.
-fn is_from(message: &QueriedMessage, author: &Jid) -> bool {
-    let Ok(head) = Stanza::parse_start_tag(&message.message) else { return false };
-    let is_in_room = head.kind == Kind::Message(MessageType::Groupchat);
-    let sender = if is_in_room { Jid::parse(&message.with).ok() } else { head.from.clone() };
-    head.from.as_ref() == Some(author)
+/// Whether a message is from an account, a domain, or an occupant of a room.
+fn is_from(admin: &Admin, message: &QueriedMessage, author: &Jid) -> bool {
+    let Ok(stanza) = Stanza::parse_bytes(message.message.clone()) else { return false };
+    let is_in_room = stanza.kind == Kind::Message(MessageType::Groupchat);
+    let sender = if is_in_room { Jid::parse(&message.with).ok() } else { stanza.from.clone() };
+    // the other resources of a room are other persons
+    let names_occupant = !is_in_room
+        && author.resource().is_some()
+        && !admin.modules.serves(author.domain())
+        && !occupant_marks(&stanza).is_empty();
+    let address = if names_occupant { author.as_str() } else { author.bare_str() };
+    stanza.from.as_ref() == Some(author)
         || sender.is_some_and(|sender| {
-            sender.bare_str() == author.bare_str() || sender.domain() == author.as_str()
+            sender.bare_str() == address || sender.domain() == author.as_str()
         })
 }
 

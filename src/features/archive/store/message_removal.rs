@@ -41,7 +41,7 @@ impl ArchiveStore {
             let mut finder = self.finder(&owner)?;
             let Some(entry) = finder.find(&id)? else { return Ok(None) };
             let Versions { mut all, names, .. } =
-                Versions::read(&finder.messages, &entry, &self.muc_domains)?;
+                Versions::read(&finder.messages, &entry, &self.occupants)?;
             all.retain(|other| other.place != entry.id && !other.is_tombstone);
             let others = all.into_iter().rev().map(|other| other.public_id).collect();
             Ok(Some(MessageVersions { message: entry.queried(), others, names }))
@@ -62,7 +62,7 @@ impl ArchiveStore {
             let mut finder = store.finder(&name)?;
             let Some(copy) = find_copy(&mut finder, &message)? else { return Ok(None) };
             let mut entries = Vec::new();
-            let versions = Versions::read(&finder.messages, &copy, &store.muc_domains)?;
+            let versions = Versions::read(&finder.messages, &copy, &store.occupants)?;
             for version in &versions.all {
                 entries.extend(find_entry(&finder.messages, version.place)?);
             }
@@ -80,8 +80,7 @@ impl ArchiveStore {
         let mut is_later = true;
         let is_meant = |id, stored| {
             is_later &= Some(id) != original;
-            dedup_ids.contains(&id)
-                || is_later && versions.is_corrected_by(stored, &self.muc_domains)
+            dedup_ids.contains(&id) || is_later && versions.is_corrected_by(stored, &self.occupants)
         };
         self.offline.remove_where(account, is_meant).await?;
         let now = SystemTime::now();

@@ -17,6 +17,7 @@ pub mod imported_ids;
 pub(super) mod last_pages;
 pub(super) mod late_messages;
 mod message_removal;
+mod occupants;
 mod online_accounts;
 pub mod overlaps;
 pub mod paging;
@@ -54,7 +55,7 @@ use jabiru_router::extension::Modules;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::offline::OfflineStore;
-use jabiru_session_manager::per_domain::{DomainSet, PerDomain};
+use jabiru_session_manager::per_domain::PerDomain;
 use jabiru_store::DurableTables;
 use jabiru_store::change::{ChangeConfirmation, ChangeError};
 use jabiru_store::copies::absent_nodes;
@@ -71,6 +72,7 @@ use tokio::time::timeout;
 use crate::archive::metrics;
 use crate::archive::store::last_pages::LastPages;
 use crate::archive::store::late_messages::LateMessages;
+use crate::archive::store::occupants::OccupantRule;
 use crate::archive::store::record::{ArchiveRecord, RESENT_MICROS_MAX, message_time};
 use crate::archive::store::sender_times::SenderTimes;
 use crate::archive::store::sequence::{HANDOVER_MICROS_MAX, may_lack_messages};
@@ -129,7 +131,7 @@ pub struct ArchiveStore {
     settings: AccountRowCache<OwnerSettings>,
     contacts: Arc<ContactStore>,
     offline: Arc<OfflineStore>,
-    muc_domains: DomainSet,
+    occupants: OccupantRule,
     tails: DashMap<Box<str>, Arc<Mutex<Tail>>>,
     /// When `tails` has this many entries, the entries that were not used recently are removed.
     tails_max: AtomicUsize,
@@ -208,7 +210,7 @@ impl ArchiveStore {
             settings: AccountRowCache::new(CACHED_SETTINGS_MAX),
             contacts: Arc::clone(&modules.contacts),
             offline: Arc::clone(&modules.offline),
-            muc_domains: modules.muc_domains.clone(),
+            occupants: OccupantRule::new(modules),
             tails: DashMap::new(),
             tails_max: AtomicUsize::new(TAILS_MAX),
             write_queue: ArchiveWriteQueue::default(),

@@ -6,13 +6,13 @@ use std::collections::HashSet;
 use bytes::Bytes;
 use jabiru_router::archive::chat_retraction::{CORRECTION, ID_BYTES_MAX};
 use jabiru_router::archive::id::ArchiveId;
-use jabiru_session_manager::per_domain::DomainSet;
 use jabiru_store::engine::StoreError;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::kind::{Kind, MessageType};
 use jabiru_xmpp::namespaces::{OCCUPANT_ID, STANZA_ID};
 use jabiru_xmpp::stanza::Stanza;
 
+use crate::archive::store::occupants::OccupantRule;
 use crate::archive::store::paging::ArchiveEntries;
 use crate::archive::store::record::ArchiveEntry;
 
@@ -23,14 +23,28 @@ const NEIGHBOURS_MAX: usize = 11_000;
 /// Number of messages that are read at a time.
 const READ_MAX: usize = 64;
 
+/// The sender of a message. All devices of an account are one author.
+#[derive(Debug, Clone, Default)]
+struct Author {
+    /// The bare address.
+    address: String,
+    occupant: Option<Occupant>,
+}
+
+#[derive(Debug, Clone)]
+struct Occupant {
+    nickname: String,
+    /// The id of XEP-0421, which stays when the nickname changes.
+    id: Option<String>,
+}
+
 /// A message of the author whose message is wanted.
 #[derive(Debug)]
 pub(super) struct Version {
     pub(super) place: ArchiveId,
     pub(super) public_id: String,
     pub(super) is_tombstone: bool,
-    /// See [`author_of`].
-    author: String,
+    author: Author,
     /// Its `id` and its `<origin-id/>`.
     ids: Vec<String>,
     /// The id of the message that it corrects.
@@ -44,8 +58,7 @@ pub(super) struct Versions {
     pub(super) all: Vec<Version>,
     /// See `MessageVersions::names`.
     pub(super) names: Vec<String>,
-    /// See [`author_of`].
-    author: String,
+    author: Author,
     /// The ids by which a further correction would mean this message.
     ids: HashSet<String>,
 }
@@ -54,15 +67,29 @@ fn child_id<'a>(children: &'a [Element], name: &str, ns: &str) -> Option<&'a str
     children.iter().find(|child| child.is(name, ns))?.attribute("id")
 }
 
-/// The sender's bare address; for an occupant of a room of this server, also which. Any other sender
-/// chooses its resource and the marks of an occupant itself, so they do not count.
-fn author_of(message: &Stanza, children: &[Element], muc_domains: &DomainSet) -> String {
-    let Some(from) = &message.from else { return String::new() };
-    let is_in_room = message.kind == Kind::Message(MessageType::Groupchat)
-        || muc_domains.contains(from.domain());
-    let id = child_id(children, "occupant-id", OCCUPANT_ID).filter(|id| is_short(id));
-    let occupant = id.or(from.resource()).filter(|_| is_in_room);
-    format!("{} {}", from.bare_str(), occupant.unwrap_or_default())
+impl Author {
+    fn read(message: &Stanza, children: &[Element], occupants: &OccupantRule) -> Self {
+        let Some(from) = &message.from else { return Self::default() };
+        let is_in_room = message.kind == Kind::Message(MessageType::Groupchat)
+            || occupants.is_occupant(from.domain(), children);
+        let id = child_id(children, "occupant-id", OCCUPANT_ID).filter(|id| is_short(id));
+        let occupant = is_in_room.then(|| Occupant {
+            nickname: from.resource().unwrap_or_default().to_owned(),
+            id: id.map(str::to_owned),
+        });
+        Self { address: from.bare_str().to_owned(), occupant }
+    }
+
+    /// Only two occupants can differ at one address. So an account on another server does not get its
+    /// correction apart from the original by adding the marks of an occupant to it.
+    fn matches(&self, other: &Self) -> bool {
+        let both = self.occupant.as_ref().zip(other.occupant.as_ref());
+        self.address == other.address
+            && both.is_none_or(|(one, other)| match (&one.id, &other.id) {
+                (Some(id), Some(other_id)) => id == other_id,
+                _ => one.nickname == other.nickname,
+            })
+    }
 }
 
 fn is_short(id: &str) -> bool {
@@ -70,7 +97,7 @@ fn is_short(id: &str) -> bool {
 }
 
 impl Version {
-    fn read(entry: &ArchiveEntry, muc_domains: &DomainSet) -> Option<Self> {
+    fn read(entry: &ArchiveEntry, occupants: &OccupantRule) -> Option<Self> {
         let message = Stanza::parse_bytes(entry.record.message.clone()).ok()?;
         let children = message.elements().ok()?;
         let ids = [message.id.as_deref(), child_id(&children, "origin-id", STANZA_ID)];
@@ -80,7 +107,7 @@ impl Version {
             public_id: entry.public_id(),
             is_tombstone: children.iter().any(|child| child.name == "retracted")
                 && entry.record.is_tombstone(),
-            author: author_of(&message, &children, muc_domains),
+            author: Author::read(&message, &children, occupants),
             ids: ids.into_iter().flatten().filter(|id| is_short(id)).map(str::to_owned).collect(),
             corrected: corrected.filter(|id| is_short(id)).map(str::to_owned),
         })
@@ -92,16 +119,16 @@ impl Versions {
     pub(super) fn read(
         messages: &impl ArchiveEntries,
         entry: &ArchiveEntry,
-        muc_domains: &DomainSet,
+        occupants: &OccupantRule,
     ) -> Result<Self, StoreError> {
-        let Some(own) = Version::read(entry, muc_domains) else { return Ok(Self::default()) };
+        let Some(own) = Version::read(entry, occupants) else { return Ok(Self::default()) };
         let mut of_author = Vec::new();
         if own.corrected.is_some() {
             of_author =
-                neighbours(entry, &own, muc_domains, |id| messages.before(Some(id), READ_MAX))?;
+                neighbours(entry, &own, occupants, |id| messages.before(Some(id), READ_MAX))?;
             of_author.reverse();
         }
-        let later = neighbours(entry, &own, muc_domains, |id| messages.after(Some(id), READ_MAX))?;
+        let later = neighbours(entry, &own, occupants, |id| messages.after(Some(id), READ_MAX))?;
         let index = of_author.len();
         of_author.push(own);
         of_author.extend(later);
@@ -109,11 +136,11 @@ impl Versions {
     }
 
     /// Whether `message`, which is later than the original, corrects one of these versions.
-    pub(super) fn is_corrected_by(&self, message: Bytes, muc_domains: &DomainSet) -> bool {
+    pub(super) fn is_corrected_by(&self, message: Bytes, occupants: &OccupantRule) -> bool {
         let Ok(message) = Stanza::parse_bytes(message) else { return false };
         let children = message.elements().unwrap_or_default();
         child_id(&children, "replace", CORRECTION).is_some_and(|id| self.ids.contains(id))
-            && author_of(&message, &children, muc_domains) == self.author
+            && Author::read(&message, &children, occupants).matches(&self.author)
     }
 
     /// Selects the versions of the message at `index`. Some clients use an id again, so a correction means
@@ -160,7 +187,7 @@ impl Versions {
 fn neighbours(
     entry: &ArchiveEntry,
     own: &Version,
-    muc_domains: &DomainSet,
+    occupants: &OccupantRule,
     read_from: impl Fn(ArchiveId) -> Result<Vec<ArchiveEntry>, StoreError>,
 ) -> Result<Vec<Version>, StoreError> {
     let with = entry.record.with.split('/').next();
@@ -173,8 +200,8 @@ fn neighbours(
         place = last.id;
         count += entries.len();
         let related = entries.iter().filter(|other| other.record.with.split('/').next() == with);
-        let versions = related.filter_map(|other| Version::read(other, muc_domains));
-        found.extend(versions.filter(|other| other.author == own.author));
+        let versions = related.filter_map(|other| Version::read(other, occupants));
+        found.extend(versions.filter(|other| other.author.matches(&own.author)));
     }
     Ok(found)
 }

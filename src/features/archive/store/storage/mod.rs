@@ -119,7 +119,7 @@ impl ArchiveStorage {
             tidied: RecentDeletions::default(),
             erased: RecentDeletions::default(),
             mover: RowMover::default(),
-            outlines: OutlineCache::new(modules.domains.clone(), modules.muc_domains.clone()),
+            outlines: OutlineCache::new(modules),
         });
         if storage.log.is_none() {
             refuse_requests(&ARCHIVES, &modules.cluster, &storage);

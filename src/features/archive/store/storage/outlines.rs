@@ -14,20 +14,21 @@ use jabiru_router::archive::QueriedMessage;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::outline::{Meaning, MessageName, Outline, OutlinedMessage};
 use jabiru_router::archive::rooms::RoomReader;
-use jabiru_session_manager::per_domain::DomainSet;
+use jabiru_router::extension::Modules;
 use jabiru_store::database::Records;
 use jabiru_store::engine::StoreError;
 use jabiru_store::log::record::{LogRecord, RecordId};
 use jabiru_util::compact::CompactSort;
 use jabiru_xml::view::{Inspect, View, inspect};
 use jabiru_xmpp::jid::BareJid;
-use jabiru_xmpp::namespaces::{CLIENT, MUC_USER};
+use jabiru_xmpp::namespaces::CLIENT;
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 
 use super::deletions::ArchiveView;
 use super::{ArchiveReader, ArchiveStorage};
 use crate::archive::store::ArchiveStore;
+use crate::archive::store::occupants::OccupantRule;
 use crate::archive::store::paging::find_entry;
 use crate::archive::store::record::{ArchiveEntry, archive_id};
 
@@ -53,8 +54,7 @@ const READING_MAX: usize = 8;
 /// The outlines that were used last on this node.
 #[derive(Debug)]
 pub(super) struct OutlineCache {
-    domains: DomainSet,
-    muc_domains: DomainSet,
+    occupants: OccupantRule,
     archives: Mutex<CachedArchives>,
     reading: Semaphore,
 }
@@ -102,8 +102,7 @@ struct Addresses {
 /// Reads the parts of one archive. Its methods block.
 struct PartReader<'a> {
     records: &'a Records,
-    domains: &'a DomainSet,
-    muc_domains: &'a DomainSet,
+    occupants: &'a OccupantRule,
     owner: &'a str,
     is_room: bool,
     view: ArchiveView,
@@ -162,10 +161,9 @@ impl ArchiveStore {
 }
 
 impl OutlineCache {
-    pub(super) fn new(domains: DomainSet, muc_domains: DomainSet) -> Self {
+    pub(super) fn new(modules: &Modules) -> Self {
         Self {
-            domains,
-            muc_domains,
+            occupants: OccupantRule::new(modules),
             archives: Mutex::default(),
             reading: Semaphore::new(READING_MAX),
         }
@@ -318,8 +316,7 @@ impl<'a> PartReader<'a> {
         }
         Ok(Self {
             records: storage.records()?,
-            domains: &storage.outlines.domains,
-            muc_domains: &storage.outlines.muc_domains,
+            occupants: &storage.outlines.occupants,
             owner,
             is_room: room.is_some(),
             first_id: view.first_id().max(storage.deletions.first_unexpired_of(owner)),
@@ -391,12 +388,7 @@ impl<'a> PartReader<'a> {
     fn party<'w>(&self, with: &'w str, children: &[View<'_>]) -> &'w str {
         let bare = without_resource(with);
         let domain = bare.split_once('@').map_or(bare, |(_, domain)| domain);
-        let is_private =
-            |child: &View<'_>| child.is("x", MUC_USER) && child.elements().next().is_none();
-        // any sender can add the mark, so it counts only where the address may be that of a room
-        let is_occupant = self.muc_domains.contains(domain)
-            || !self.domains.contains(domain) && children.iter().any(is_private);
-        if is_occupant && !self.is_room { with } else { bare }
+        if !self.is_room && self.occupants.is_occupant(domain, children) { with } else { bare }
     }
 }
 
