@@ -486,6 +486,40 @@ fn conversations_are_cleared_for_one_account() {
 }
 
 #[test]
+fn all_devices_are_told_of_cleared_conversations() {
+    simulated!();
+    let (nodes, ports) = nodes(2, SETTINGS);
+    let api = Api::new(&nodes, ports[0]);
+    ["juliet", "tybalt", "nurse"].iter().for_each(|user| nodes.account(user, "secret"));
+    let juliet = "juliet@localhost";
+    let room = json!({ "room": ROOM, "owner": juliet });
+    check(api.port, "POST /rooms", &api.token, Some(&room.to_string()), 201);
+    for (from, to) in [("tybalt", juliet), ("nurse", juliet), ("juliet", ROOM)] {
+        let message = json!({ "from": format!("{from}@localhost"), "to": to, "body": "news" });
+        check(api.port, "POST /messages", &api.token, Some(&message.to_string()), 201);
+    }
+    let mute = format!("PUT {JULIET}/conversations/tybalt@localhost/mute");
+    check(api.port, &mute, &api.token, Some("{}"), 204);
+    let mut devices =
+        [(0, "phone"), (1, "desk")].map(|(at, resource)| log_in(&nodes.list[at], juliet, resource));
+    wait_for("all nodes know both", || nodes.list.iter().all(|node| node.sessions().len() == 2));
+    let cleared = "<cleared xmlns='urn:jabiru:conversations:0'";
+    let binned = |with: &str| format!("jid='{with}'><read>true</read><box>bin</box>");
+
+    api.delete(&format!("{JULIET}/conversations/tybalt@localhost"), 204);
+    for device in &mut devices {
+        let told = device.read_until(&format!("{cleared} jid='tybalt@localhost'/>"));
+        has(&told, &[&binned("tybalt@localhost"), "<mute>9999-"], &["jid='nurse@"]);
+    }
+    api.delete(&format!("{JULIET}/messages"), 204);
+    for device in &mut devices {
+        let told = device.read_until(&binned(ROOM));
+        let told = device.read_more_until(told, &format!("{cleared}/>"));
+        has(&told, &[&binned("nurse@localhost")], &["jid='tybalt@", "<box>inbox"]);
+    }
+}
+
+#[test]
 fn cleared_messages_do_not_come_back_from_a_sleeping_session() {
     simulated!(0..2);
     let (nodes, ports) = nodes(1, SETTINGS);

@@ -1,7 +1,7 @@
 // The messenger of a person who is signed in: the list of conversations, and the one that is open.
 import { Refusal, call, callAgain } from "./api.js";
 import { Connection } from "./connection.js";
-import { bare, earlierPage, isFromArchive, isGroup, queryArchive, read } from "./stanzas.js";
+import { bare, clears, earlierPage, isFromArchive, isGroup, queryArchive, read } from "./stanzas.js";
 import { Timeline } from "./timeline.js";
 import { avatar, bubble, byId, element, listRow, nameOf } from "./view.js";
 
@@ -122,6 +122,7 @@ function openConversation() {
 
 /** @param {XmlElement} stanza */
 function receive(stanza) {
+  if (clears(me, stanza, open.address)) return openConversation();
   const message = read(me, stanza);
   if (stanza.attrs.type === "error") {
     const refusal = stanza.getChild("error")?.getChildText("text") ?? "The server has refused it.";
@@ -133,7 +134,7 @@ function receive(stanza) {
   if (isFromArchive(stanza)) return;
   showMessages();
   markRead();
-  // also after an invitation to a group, and when another device has read or muted a conversation
+  // also after an invitation to a group, and when another device has read, muted or cleared a conversation
   refreshList();
 }
 

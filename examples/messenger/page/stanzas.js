@@ -54,6 +54,15 @@ export function earlierPage(result) {
 export const isFromArchive = (stanza) => stanza.getChild("result", MAM) !== undefined;
 
 /**
+ * Whether the account says that its chat with `address` has been cleared.
+ * @param {import("./api.js").Identity} me @param {XmlElement} stanza @param {string} address
+ */
+export function clears(me, stanza, address) {
+  const cleared = stanza.getChild("cleared", "urn:jabiru:conversations:0");
+  return !!cleared && stanza.attrs.from === me.account && (cleared.attrs.jid ?? address) === address;
+}
+
+/**
  * Reads a message in any of its four forms: as it is, as a copy from another device, from an archive,
  * or as an event of a group. Any account can send such wrappers, so their sender is checked.
  * @param {import("./api.js").Identity} me @param {XmlElement} stanza @returns {Message | undefined}

@@ -1,5 +1,5 @@
-//! Actions that clear one conversation of an account, or all. The other party keeps its copies, and devices
-//! are not told: XMPP has no way to.
+//! Actions that clear one conversation of an account, or all, and tell its connected devices. The other
+//! party keeps its copies.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use bytes::Bytes;
 use clap::Args;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
-use jabiru_features::conversations::clear_rooms;
+use jabiru_features::conversations::{clear_rooms, clearing_notices};
 use jabiru_features::operator::catalog::Catalog;
 use jabiru_features::operator::scope::Scope;
 use jabiru_features::operator::{ActionError, ActionResult, OfAccount, done};
@@ -105,6 +105,7 @@ async fn clear_here(
     admin.router.wait_for_lost_node_changes().await;
     wait_for_offline_store(admin, account).await?;
     let _rows = admin.durable.load(account.as_str()).await?;
+    let notices = Box::pin(clearing_notices(&admin.router, account, with)).await?;
     let is_meant = |_, message: Bytes| {
         let from = Stanza::parse_start_tag(&message).ok().and_then(|head| head.from);
         with.is_none_or(|with| from.is_some_and(|from| from.bare_str() == with.as_str()))
@@ -112,8 +113,10 @@ async fn clear_here(
     admin.modules.offline.remove_where(account, is_meant).await?;
     let archive = Arc::clone(admin.router.archive());
     match with {
-        _ if !has_archives(admin, account) => Ok(()),
-        Some(with) => archive.remove_conversation(account, with).await,
-        None => archive.remove_before(account, ID_MICROS_MAX).await.map(drop),
+        _ if !has_archives(admin, account) => {}
+        Some(with) => archive.remove_conversation(account, with).await?,
+        None => archive.remove_before(account, ID_MICROS_MAX).await.map(drop)?,
     }
+    notices.send(&admin.router, account);
+    Ok(())
 }

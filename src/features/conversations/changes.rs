@@ -106,6 +106,26 @@ pub(super) fn properties(conversation: &Conversation, ns: &str) -> [Element; 4] 
     .map(|(name, text)| Element::new(name, ns).text(text))
 }
 
+/// What tells a device that follows the inbox of the new properties of a conversation.
+pub(super) fn update_of(conversation: &Conversation) -> Element {
+    let x = Element::new("x", INBOX_CONVERSATION).attr("jid", conversation.with.as_str());
+    properties(conversation, INBOX_CONVERSATION).into_iter().fold(x, Element::child)
+}
+
+/// A message with `child` from an account to all its sessions.
+pub(super) fn to_devices(
+    modules: &Modules,
+    account: &BareJid,
+    child: &Element,
+    id: Option<&str>,
+) -> Effect {
+    let own = Some(Jid::from(account.clone()));
+    let kind = Kind::Message(MessageType::Normal);
+    let message = Stanza::new(kind, own.clone(), own, child.to_bytes(CLIENT));
+    let sessions = modules.sessions.of(account.as_str()).iter().map(session_ref).collect();
+    Effect::Write(sessions, Stanza { id: id.map(Into::into), ..message })
+}
+
 impl Conversations {
     /// Returns what the devices get. `query_id` is that of a client's request. Must run in the account's
     /// queue.
@@ -116,12 +136,15 @@ impl Conversations {
         change: Change,
         query_id: Option<&str>,
     ) -> Result<Vec<Effect>, ConversationError> {
+        // the inbox has no other way to take a conversation out of a device's list
+        let is_hidden = change.destination == Some(Destination::Nowhere);
+        let folder = if is_hidden { Folder::Bin } else { Folder::Inbox };
         let Changed { with: address, mut events } = self.change_here(account, with, change).await?;
         let modules = self.modules();
         if modules.sessions.of(account.as_str()).is_empty() {
             return Ok(events);
         }
-        let conversation = match self.present_state(account, with, address).await {
+        let conversation = match self.present_state(account, with, address, folder).await {
             Ok(conversation) => conversation,
             Err(error) => {
                 // a repeated request would find the position stored, and have no events
@@ -129,14 +152,8 @@ impl Conversations {
                 return Err(error);
             }
         };
-        let x = Element::new("x", INBOX_CONVERSATION).attr("jid", conversation.with.as_str());
-        let x = query_id.into_iter().fold(x, |x, id| x.attr("queryid", id));
-        let x = properties(&conversation, INBOX_CONVERSATION).into_iter().fold(x, Element::child);
-        let own = Some(Jid::from(account.clone()));
-        let kind = Kind::Message(MessageType::Normal);
-        let message = Stanza::new(kind, own.clone(), own, x.to_bytes(CLIENT));
-        let sessions = modules.sessions.of(account.as_str()).iter().map(session_ref).collect();
-        events.push(Effect::Write(sessions, Stanza { id: query_id.map(Into::into), ..message }));
+        let x = query_id.into_iter().fold(update_of(&conversation), |x, id| x.attr("queryid", id));
+        events.push(to_devices(modules, account, &x, query_id));
         Ok(events)
     }
 
@@ -249,12 +266,14 @@ impl Conversations {
         Ok(archive_id.map(|archive_id| (owner, archive_id)))
     }
 
-    /// An address can be muted before there is a conversation with it.
+    /// An address can be muted before there is a conversation with it. One that is not listed counts as
+    /// in `folder`.
     async fn present_state(
         &self,
         account: &BareJid,
         with: &Jid,
         address: String,
+        folder: Folder,
     ) -> Result<Conversation, ConversationError> {
         let search = Search { with: Some(with), ..Search::default() };
         if let Some(draft) = self.drafts(account, search).await?.pop() {
@@ -262,14 +281,7 @@ impl Conversations {
         }
         let durable = &self.modules().durable;
         let until = durable.load(account.as_str()).await?.get(&MUTES, address.as_str())?;
-        Ok(Conversation {
-            with: address,
-            room_name: None,
-            micros: 0,
-            unread: 0,
-            muted_until_millis: until.filter(|until| *until > durable.cluster_time_millis()),
-            folder: Folder::Inbox,
-            newest: None,
-        })
+        let until = until.filter(|until| *until > durable.cluster_time_millis());
+        Ok(Conversation::empty(address, folder, until))
     }
 }

@@ -31,7 +31,7 @@ use jabiru_router::archive::config::Config as ArchiveConfig;
 use jabiru_router::extension::Modules;
 use jabiru_session_manager::per_domain::PerDomain;
 
-pub use self::clearing::clear_rooms;
+pub use self::clearing::{ClearingNotices, clear_rooms, clearing_notices};
 pub use self::listing::unread_total;
 pub use self::model::ConversationError;
 pub use self::settings::{is_muted, is_muted_now};

@@ -106,6 +106,19 @@ pub(super) fn format_millis(millis: u64) -> String {
 }
 
 impl Conversation {
+    /// One without messages.
+    pub(super) fn empty(with: String, folder: Folder, muted_until_millis: Option<u64>) -> Self {
+        Self {
+            with,
+            room_name: None,
+            micros: 0,
+            unread: 0,
+            muted_until_millis,
+            folder,
+            newest: None,
+        }
+    }
+
     pub(super) fn place(&self) -> ListPlace {
         ListPlace { micros: self.micros, with_hash: stable_hash(self.with.as_bytes()) }
     }
