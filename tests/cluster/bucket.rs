@@ -3,6 +3,9 @@
 use std::fs;
 use std::process::{Command, Stdio};
 
+use miniz_oxide::inflate::decompress_to_vec;
+use rawzip::ZipArchive;
+
 use crate::copies::{expect_files, log_in, replace, slot, stored, upload};
 use crate::drain::run_command;
 use crate::support::files::{get, put, send_request};
@@ -99,6 +102,45 @@ fn files_move_to_the_bucket_and_its_failure_is_not_a_missing_file() {
     let (code, printed) = run_command(node, &["status"]);
     assert!(code == 1 && printed.contains("files cannot be stored"), "{printed}");
     assert!(nodes.list.iter().all(|node| !node.log().contains(SECRET_KEY)));
+}
+
+/// The uploads in the download of a person's data, sorted.
+fn files_in(zip: &[u8]) -> Vec<Vec<u8>> {
+    let archive = ZipArchive::from_slice(zip).expect("a ZIP file");
+    let mut entries = archive.entries();
+    let mut files = Vec::new();
+    while let Some(entry) = entries.next_entry().expect("an entry") {
+        if String::from_utf8_lossy(entry.file_path().as_ref()).starts_with("files/") {
+            let stored = archive.get_entry(entry.wayfinder()).expect("its data");
+            files.push(decompress_to_vec(stored.data()).expect("DEFLATE"));
+        }
+    }
+    files.sort();
+    files
+}
+
+#[test]
+fn download_of_a_person_has_the_files_in_the_bucket_or_fails() {
+    let Some(mut s3) = S3Server::start() else { return };
+    let nodes = Nodes::start_with(1, &s3.section());
+    let node = &nodes.list[0];
+    ["romeo", "juliet"].iter().for_each(|user| nodes.account(user, "secret"));
+    let uploads = upload(node, "romeo", &[1, 1_000_000]);
+    upload(node, "juliet", &[2]);
+    slot(&mut log_in(node, "romeo"), 5);
+    assert!(stored(node, "uploads").is_empty());
+    let path = nodes.folder.path().join("romeo.zip");
+    let export = ["export", "--person", "romeo@localhost", "-o", path.to_str().expect("text")];
+    node.jabiru(&export, "");
+    let mut expected = Vec::from_iter(uploads.into_iter().map(|(_, content)| content));
+    expected.sort();
+    assert!(files_in(&fs::read(&path).expect("a file")) == expected);
+
+    fs::remove_file(&path).expect("a file");
+    s3.kill();
+    let (code, printed) = run_command(node, &export);
+    assert!(code != 0 && printed.contains("does not answer"), "{printed}");
+    assert!(!path.exists());
 }
 
 #[test]
