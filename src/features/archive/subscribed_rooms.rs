@@ -13,14 +13,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::stream::{self, StreamExt};
 use jabiru_cluster::protocol::Protocol;
-use jabiru_cluster::services::{Codec, Service};
+use jabiru_cluster::services::{CallError, Codec, Service};
 use jabiru_host::thread::spawn_blocking;
 use jabiru_rooms::account_rooms::{standing, subscribed_rooms};
 use jabiru_rooms::subscriber::EventNode;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::rooms::{RoomReader, Sending};
 use jabiru_router::extension::Modules;
-use jabiru_router::{older_nodes, room_events};
+use jabiru_router::room_events;
 use jabiru_session_manager::session::SessionRef;
 use jabiru_store::engine::StoreError;
 use jabiru_util::compact::CompactSort;
@@ -152,9 +152,7 @@ pub(super) async fn read_page(
             with = Jid::parse(&value).ok();
         }
     }
-    if with.iter().any(|with| !modules.muc_domains.contains(with.domain()))
-        || older_nodes::are_among(&modules.cluster.members())
-    {
+    if with.iter().any(|with| !modules.muc_domains.contains(with.domain())) {
         return Ok(None);
     }
     let mut rooms = heard_rooms(modules, account).await?;
@@ -201,11 +199,19 @@ async fn read_merged(
     let mut limit = merged.limit(selection.is_backward);
     let read = |room: BareJid| {
         let request = (room, account.clone(), selection.clone());
-        async move { modules.cluster.call_home(READ, request.0.as_str(), &request).await }
+        async move {
+            let answer = modules.cluster.call_home(READ, request.0.as_str(), &request).await;
+            if !matches!(answer, Err(CallError::OlderVersion)) {
+                return answer.ok().flatten();
+            }
+            // a home node of 0.2.0 knows no subscribers, but this node can fetch the archive
+            let (room, account, selection) = request;
+            Box::pin(read_room(modules, store, (&room, &account), selection)).await.ok()
+        }
     };
     let mut parts = stream::iter(rooms).map(read).buffer_unordered(reading_max);
     while let Some(answer) = parts.next().await {
-        let part = answer.ok().flatten().ok_or_else(|| {
+        let part = answer.ok_or_else(|| {
             StanzaError::from(StanzaCondition::InternalServerError)
                 .with_type(ErrorType::Wait)
                 .with_text("the archive of a room cannot be read")
@@ -284,7 +290,7 @@ async fn parse(
     parsed.await.map_err(|_| StanzaCondition::InternalServerError)?
 }
 
-/// Runs on the room's home node, whose rows say whether the account may still hear it.
+/// Runs on the room's home node unless that is one of 0.2.0. Its rows say whether the account may still hear it.
 async fn read_room(
     modules: &Modules,
     store: &Arc<ArchiveStore>,
