@@ -258,7 +258,7 @@ impl Conversations {
                 continue;
             }
             let (summary, places) =
-                summarize(messages.into_iter(), Reader::Owner, &reading(with, account));
+                summarize(messages.iter().copied(), Reader::Owner, &reading(with, account));
             let source = places.map(Source::Chat);
             drafts.extend(source.and_then(|source| Draft::new(&settings, with, summary, source)));
         }

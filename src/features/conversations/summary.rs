@@ -1,6 +1,6 @@
 //! Finds the newest message of one conversation, and counts the unread ones. No I/O.
 
-use jabiru_host::hash::HashMap;
+use jabiru_host::hash::{HashMap, HashSet};
 use jabiru_router::archive::QueriedMessage;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::outline::{Meaning, MessageName, OutlinedMessage};
@@ -90,6 +90,8 @@ struct Found {
 struct Transcript<'a> {
     reader: Reader<'a>,
     shown: Vec<ShownMessage<'a>>,
+    /// The ids that a message of the conversation refers to. Others are not remembered.
+    mentioned: HashSet<MessageName>,
     /// By author, which is empty for the reader, and by the id that the author has chosen. Clients may use
     /// an id again: it then means the latest message.
     by_name: HashMap<(&'a str, MessageName), Found>,
@@ -105,14 +107,14 @@ struct Transcript<'a> {
 
 /// `messages` are those of one conversation, the oldest first.
 pub(super) fn summarize<'a>(
-    messages: impl Iterator<Item = &'a OutlinedMessage>,
+    messages: impl Iterator<Item = &'a OutlinedMessage> + Clone,
     reader: Reader<'a>,
     reading: &Reading,
 ) -> (Summary, Option<NewestPlaces>) {
     let position = reading.position.as_ref();
     let position_name = position.map(|position| MessageName::of(&position.archive_id));
     let wanted_name = reading.named.as_deref().map(MessageName::of);
-    let mut transcript = Transcript::new(reader);
+    let mut transcript = Transcript::new(reader, messages.clone());
     let mut position_count = None;
     let mut named_count = None;
     for message in messages {
@@ -201,10 +203,19 @@ impl Reader<'_> {
 }
 
 impl<'a> Transcript<'a> {
-    fn new(reader: Reader<'a>) -> Self {
+    fn new(reader: Reader<'a>, messages: impl Iterator<Item = &'a OutlinedMessage>) -> Self {
+        let shown = Vec::with_capacity(messages.size_hint().0);
+        let mention = |message: &OutlinedMessage| match message.meaning {
+            Meaning::Correction(name) | Meaning::Retraction(name) => Some(name),
+            Meaning::Displayed(name) | Meaning::CallAnswer(name) => {
+                reader.has_sent(message).then_some(name)
+            }
+            Meaning::Content | Meaning::Tombstone | Meaning::Other => None,
+        };
         Self {
             reader,
-            shown: Vec::new(),
+            shown,
+            mentioned: messages.filter_map(mention).collect(),
             by_name: HashMap::default(),
             by_archive_id: HashMap::default(),
             by_given_id: HashMap::default(),
@@ -249,7 +260,7 @@ impl<'a> Transcript<'a> {
             }
             _ => {}
         }
-        if is_room {
+        if is_room && !self.mentioned.is_empty() {
             self.by_archive_id.insert(message.archive_id, self.shown.len());
             if matches!(message.meaning, Meaning::Content | Meaning::Correction(_)) {
                 for name in message.names.into_iter().flatten() {
@@ -274,7 +285,7 @@ impl<'a> Transcript<'a> {
     }
 
     fn name(&mut self, message: &OutlinedMessage, author: &'a str, shown: usize) {
-        for name in message.names.into_iter().flatten() {
+        for name in message.names.into_iter().flatten().filter(|one| self.mentioned.contains(one)) {
             self.by_name.insert((author, name), Found { shown, count: self.shown.len() });
         }
     }

@@ -128,7 +128,7 @@ impl Meaning {
 
 impl Outline {
     /// The messages, the oldest first.
-    pub fn messages(&self) -> impl Iterator<Item = &OutlinedMessage> {
+    pub fn messages(&self) -> impl Iterator<Item = &OutlinedMessage> + Clone {
         let all = self.parts.iter().flat_map(|part| part.iter());
         all.skip_while(|message| Some(message.place) < self.first)
     }
