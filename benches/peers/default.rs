@@ -15,7 +15,7 @@ use crate::ours::{self, Ours};
 use crate::server::Service;
 use crate::table::Table;
 use crate::with_postgres::Database;
-use crate::{CHAT_USERS, Setup};
+use crate::{CHAT_USERS, Setup, run_load};
 
 pub const NODES: usize = 3;
 
@@ -79,33 +79,34 @@ pub fn default(_: &Setup, table: &mut Table) {
     }
 }
 
-/// Runs the part `default-before`: this build and that of `JABIRU_BEFORE` in turn, and the ratio
-/// of their costs in each run.
+/// Runs the part `default-before`: this build and that of `JABIRU_BEFORE` at the same time on one core,
+/// and the ratio of their costs. In turn, a shared machine changes the cost by more than most commits do.
 pub fn before(setup: &Setup, table: &mut Table) {
-    if std::env::var_os("JABIRU_BEFORE").is_none() {
-        return eprintln!("  no figure, because JABIRU_BEFORE names no other build");
-    }
-    for run in 0..setup.runs {
+    for _ in 0..setup.runs {
         for load @ (name, subcommand, options) in [SATURATED, CALM] {
-            // new nodes each time, so that no build rewrites its files while the other is measured
-            let mut measure = |is_before: bool| {
-                let placements = setup.placements(NODES);
-                let nodes = if is_before {
-                    Ours::start_before(placements, ours::ARCHIVES).expect("the variable is set")
-                } else {
-                    Ours::start_with(placements, ours::ARCHIVES)
-                };
-                let args = [&["--managed", "--warm", "1", "--seconds", "6"], options].concat();
-                let results = setup.load_with_accounts(0, subcommand, &nodes, &args);
-                add(table, load, nodes.name(), &results);
-                results["messages_a_cpu_second"].as_f64().expect("a figure")
+            // new nodes each time, so that no work is left from another load
+            let Some(before) = Ours::start_before(setup.placements(NODES), ours::ARCHIVES) else {
+                return eprintln!("  no figure, because JABIRU_BEFORE names no other build");
             };
-            let is_before_first = run % 2 == 0;
-            let first = measure(is_before_first);
-            let second = measure(!is_before_first);
-            let ratio = if is_before_first { first / second } else { second / first };
+            let builds = [Ours::start_with(setup.placements(NODES), ours::ARCHIVES), before];
+            let users = ["--users", &CHAT_USERS.to_string()];
+            let loads = builds.each_ref().map(|build| {
+                setup.load("register", build, false, &users);
+                let mut command = setup.load_command(subcommand, build, false);
+                command.args(users).args(["--managed", "--warm", "1", "--seconds", "6"]);
+                command.args(options);
+                (command, build.name())
+            });
+            let running =
+                loads.map(|(mut load, name)| thread::spawn(move || run_load(&mut load, name)));
+            let results = running.map(|load| load.join().expect("the load has run"));
+            for (build, results) in builds.iter().zip(&results) {
+                add(table, load, build.name(), results);
+            }
+            let [own, former] =
+                results.map(|one| one["messages_a_cpu_second"].as_f64().expect("a figure"));
             let row = format!("{name}, cost in percent of the build before");
-            table.add(&row, "Jabiru", &(100.0 * ratio).into());
+            table.add(&row, "Jabiru", &(100.0 * former / own).into());
         }
     }
 }

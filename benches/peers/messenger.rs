@@ -39,6 +39,7 @@ pub fn conversations(setup: &Setup, table: &mut Table) {
                 (format!("{list}, repeated"), "repeated_list_cpu_milliseconds"),
                 (format!("{list}, after a new message"), "changed_list_cpu_milliseconds"),
                 (format!("a search through {messages} messages"), "search_cpu_milliseconds"),
+                (format!("only reading {messages} records"), "scan_cpu_milliseconds"),
             ] {
                 table.add(&format!("{row}, CPU ms"), column, &results[figure]);
             }

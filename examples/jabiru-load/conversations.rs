@@ -25,6 +25,9 @@ const WORDS: [&str; 12] = [
 const RARE_WORDS: &str = "Haystack and Needle";
 const SEARCH: &str = "messages?newest_first=true&search=needle%20haystack";
 
+/// No message is with this address, so the server reads all records, and looks into none.
+const SCAN: &str = "messages?with=nobody@example.org";
+
 /// Longer than a server needs to sync a message, whose cost is not to count.
 const STORING_TIME: Duration = Duration::from_millis(200);
 
@@ -91,9 +94,10 @@ impl Reader<'_> {
         Ok(cost)
     }
 
-    async fn search(&mut self) -> anyhow::Result<f64> {
-        let (hits, cost) = self.read(SEARCH, "messages").await?;
-        ensure!(hits.len() == 1, "the search finds {} messages instead of one", hits.len());
+    /// The cost of a query that must find `count` messages.
+    async fn find(&mut self, query: &str, count: usize) -> anyhow::Result<f64> {
+        let (hits, cost) = self.read(query, "messages").await?;
+        ensure!(hits.len() == count, "{query} finds {} messages instead of {count}", hits.len());
         Ok(cost)
     }
 }
@@ -126,10 +130,11 @@ pub async fn measure(target: &Target, options: &Conversations) -> anyhow::Result
     let mut reader = Reader { connection, options, account, pids: &target.pid };
     let mut report = Report::default();
     report.figure("first_list_cpu_milliseconds", reader.list(count, None).await?);
-    let [mut repeated, mut searches, mut changed] = [const { Vec::new() }; 3];
+    let [mut repeated, mut searches, mut scans, mut changed] = [const { Vec::new() }; 4];
     for _ in 0..options.rounds {
         repeated.push(reader.list(count, None).await?);
-        searches.push(reader.search().await?);
+        searches.push(reader.find(SEARCH, 1).await?);
+        scans.push(reader.find(SCAN, 0).await?);
     }
     // last, because a full archive drops its oldest message for each new one
     for number in options.messages..options.messages + options.rounds {
@@ -141,6 +146,7 @@ pub async fn measure(target: &Target, options: &Conversations) -> anyhow::Result
         ("repeated_list_cpu_milliseconds", repeated),
         ("changed_list_cpu_milliseconds", changed),
         ("search_cpu_milliseconds", searches),
+        ("scan_cpu_milliseconds", scans),
     ] {
         costs.sort_by(f64::total_cmp);
         report.figure(name, *costs.get(costs.len() / 2).context("--rounds is 0")?);
