@@ -11,7 +11,8 @@
 //! `room`, `publish` and `members` measure groups, with archives.
 //! `conversations` measures their list, and a search, in an archive of `JABIRU_MESSAGES` messages.
 //! `failover`, `mirroring` and `sleeping` measure the backups of sessions.
-//! `phones` measures messages to phones that sleep or acknowledge late.
+//! `phones` is the load of current clients, and takes 90 minutes. `phone-costs` measures single messages
+//! to phones that sleep or acknowledge late.
 //! With archives, for applications: `api`, `webhooks`, `filter`, `unused`.
 //! `JABIRU_RUNS` is the number of runs of each measurement, 5 by default. Medians and ranges are
 //! printed as in `benches/README.md`, and all figures are written to `target/bench-peers.json`.
@@ -20,7 +21,7 @@
 //! `database-file`. They all have message archives.
 //!
 //! If `JABIRU_BEFORE` is the path of another optimized build of Jabiru, that build is measured in
-//! turn with the other servers. `default-before` and `phones` compare only the two builds.
+//! turn with the other servers. `default-before` and `phone-costs` compare only the two builds.
 //! `JABIRU_PROGRAM` names a program that takes the place of this build.
 //!
 //! All servers have message archives, unless `JABIRU_ARCHIVES` is `off`; `default` and `quiet`
@@ -62,6 +63,8 @@ mod growth;
 mod messenger;
 #[path = "peers/ours.rs"]
 mod ours;
+#[path = "peers/phone_costs.rs"]
+mod phone_costs;
 #[path = "peers/phones.rs"]
 mod phones;
 #[path = "peers/prosody.rs"]
@@ -360,6 +363,7 @@ fn main() {
         ("mirroring", backups::mirroring),
         ("sleeping", backups::sleeping),
         ("phones", phones::phones),
+        ("phone-costs", phone_costs::phone_costs),
         ("both-cores", growth::both_cores),
         ("growth", growth::growth),
         ("archive", archive::archive),

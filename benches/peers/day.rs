@@ -17,9 +17,9 @@ use crate::{KillOnDrop, SOURCES, Setup, cap_to_file_limit};
 const NODES: usize = 3;
 
 /// Number of sessions of each account.
-const DEVICES: usize = 2;
+pub const DEVICES: usize = 2;
 
-const CONTACTS: usize = 50;
+pub const CONTACTS: usize = 50;
 
 const EJABBERD_MODULES: &str =
     "  mod_carboncopy: {}\n  mod_muc: { default_room_options: { mam: true } }\n";
@@ -34,18 +34,8 @@ struct Crowd {
 pub fn day(setup: &Setup, table: &mut Table) {
     let sessions = cap_to_file_limit(size("JABIRU_SESSIONS", 15_000));
     let (accounts, minutes) = (sessions / DEVICES, size("JABIRU_MINUTES", 30));
-    let ours = Ours::start_with(setup.placements(NODES), ARCHIVES);
-    let theirs = Database::start(setup).ejabberd_with(setup, NODES, EJABBERD_MODULES);
-    theirs.add_accounts(setup, NODES * accounts);
-    (0..NODES).for_each(|at| theirs.add_contacts(at * accounts, accounts, CONTACTS, 1));
-    let node = &ours.nodes.list[0];
-    let mut import = Command::new(&node.placement.program);
-    import.args(["import", "--domain", DOMAIN, "--socket", &node.socket()]).arg(theirs.dump(setup));
-    assert!(import.stdout(std::io::stderr()).status().expect("it starts").success());
-    theirs.settle();
-
     // each service ends with its turn, so that its logouts do not disturb the next one
-    for service in [Box::new(ours) as Box<dyn Service>, Box::new(theirs)] {
+    for service in services_with_contacts(setup, NODES, accounts, "") {
         // a process cannot open the connections of all nodes, so there are as many as nodes
         let start = |at| Crowd::log_in(setup, &*service, at * accounts, sessions, minutes);
         let mut crowds: Vec<Crowd> = (0..NODES).map(start).collect();
@@ -55,6 +45,33 @@ pub fn day(setup: &Setup, table: &mut Table) {
             None => eprintln!("  {}: no figures, because its load has failed", service.name()),
         }
     }
+}
+
+/// Starts this build, that of `JABIRU_BEFORE`, and ejabberd with further `modules`. All have the same
+/// `rings` of accounts, in which neighbours are contacts.
+pub fn services_with_contacts(
+    setup: &Setup,
+    rings: usize,
+    accounts: usize,
+    modules: &str,
+) -> Vec<Box<dyn Service>> {
+    let modules = format!("{EJABBERD_MODULES}{modules}");
+    let theirs = Database::start(setup).ejabberd_with(setup, NODES, &modules);
+    theirs.add_accounts(setup, rings * accounts);
+    (0..rings).for_each(|at| theirs.add_contacts(at * accounts, accounts, CONTACTS, 1));
+    let dump = theirs.dump(setup);
+    let before = Ours::start_before(setup.placements(NODES), ARCHIVES);
+    let mut services: Vec<Box<dyn Service>> = Vec::new();
+    for ours in [Ours::start_with(setup.placements(NODES), ARCHIVES)].into_iter().chain(before) {
+        let node = &ours.nodes.list[0];
+        let mut import = Command::new(&node.placement.program);
+        import.args(["import", "--domain", DOMAIN, "--socket", &node.socket()]).arg(&dump);
+        assert!(import.stdout(std::io::stderr()).status().expect("it starts").success());
+        services.push(Box::new(ours));
+    }
+    theirs.settle();
+    services.push(Box::new(theirs));
+    services
 }
 
 /// Each of the `results` has the CPU time and the memory of the whole service.

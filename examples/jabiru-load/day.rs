@@ -25,7 +25,7 @@ use crate::report::Report;
 
 /// What a session does.
 #[derive(Clone, Copy, Debug)]
-enum Action {
+pub enum Action {
     Chat,
     WriteInRoom,
     ChangePresence,
@@ -41,8 +41,12 @@ const PER_HOUR: [(Action, f64); 4] = [
     (Action::LogInAnew, 0.25),
 ];
 
+/// The names of the counts of the actions in a report.
+pub const ACTION_NAMES: [&str; PER_HOUR.len()] =
+    ["chat_messages", "room_messages", "changes_of_presence", "logins"];
+
 /// Number of sessions in each room.
-const OCCUPANTS: usize = 20;
+pub const OCCUPANTS: usize = 20;
 
 /// Length of the text of a message, as in the command `chat`.
 const BODY_BYTES: usize = 300;
@@ -162,8 +166,9 @@ async fn measure(target: &Target, crowd: &Crowd) -> anyhow::Result<()> {
         sleep(Duration::from_millis(100)).await;
     }
     let mut report = Report::default();
-    let names = ["chat_messages", "room_messages", "changes_of_presence", "logins"];
-    names.into_iter().zip(&crowd.actions).for_each(|(name, count)| report.count(name, count.get()));
+    for (name, count) in ACTION_NAMES.into_iter().zip(&crowd.actions) {
+        report.count(name, count.get());
+    }
     report.count("received", crowd.received.get() - received);
     report.count("lost", crowd.under_way.borrow().len() as u64);
     report.count("bounced", crowd.bounced.get());
@@ -181,6 +186,30 @@ async fn measure(target: &Target, crowd: &Crowd) -> anyhow::Result<()> {
         read_line().await?;
     }
     Ok(())
+}
+
+/// Each kind of action is a Poisson process. Returns the first action after `last`.
+pub fn next_action(random: &mut StdRng, speed: u32, last: Instant) -> (Action, Instant) {
+    let draws = PER_HOUR.map(|(action, rate)| {
+        let hours = -(1.0 - random.random::<f64>()).ln() / (rate * f64::from(speed));
+        (action, last + Duration::from_secs_f64(hours * 3_600.0))
+    });
+    draws.into_iter().min_by_key(|(_, due)| *due).unwrap_or(draws[0])
+}
+
+/// The number and the address of one of a session's neighbours in the ring of all accounts.
+pub fn random_contact(
+    random: &mut StdRng,
+    dialer: &Dialer,
+    session: usize,
+    contacts: usize,
+) -> (usize, String) {
+    let resources = dialer.target.resources.max(1);
+    let accounts = dialer.target.users.div_ceil(resources);
+    let step = random.random_range(1..=contacts / 2);
+    let step = if random.random() { step } else { accounts - step };
+    let contact = (session / resources + step) % accounts;
+    (contact, format!("{}@{}", dialer.user(contact * resources), dialer.target.domain))
 }
 
 /// Waits for a line of input, or for its end.
@@ -251,14 +280,8 @@ impl Session {
         }
     }
 
-    /// Each kind of action is a Poisson process. Returns the first action after `last`.
     fn next_action(&mut self, last: Instant) -> (Action, Instant) {
-        let draws = PER_HOUR.map(|(action, rate)| {
-            let rate = rate * f64::from(self.crowd.options.speed);
-            let hours = -(1.0 - self.random.random::<f64>()).ln() / rate;
-            (action, last + Duration::from_secs_f64(hours * 3_600.0))
-        });
-        draws.into_iter().min_by_key(|(_, due)| *due).unwrap_or(draws[0])
+        next_action(&mut self.random, self.crowd.options.speed, last)
     }
 
     async fn act(
@@ -272,7 +295,9 @@ impl Session {
         let id = format!("{action:?}-{}", count.get());
         let stanza = match action {
             Action::Chat => {
-                let contact = self.random_contact();
+                let Crowd { dialer, options, .. } = &*self.crowd;
+                let (_, contact) =
+                    random_contact(&mut self.random, dialer, self.number, options.contacts);
                 self.message("chat", &contact, id, due)
             }
             Action::WriteInRoom => self.message("groupchat", &self.room, id, due),
@@ -287,17 +312,6 @@ impl Session {
             }
         };
         client.client.send(&format!("{stanza}<r xmlns='urn:xmpp:sm:3'/>")).await
-    }
-
-    /// One of the account's neighbours in the ring of all accounts.
-    fn random_contact(&mut self) -> String {
-        let (dialer, target) = (&self.crowd.dialer, &self.crowd.dialer.target);
-        let resources = target.resources.max(1);
-        let accounts = target.users.div_ceil(resources);
-        let step = self.random.random_range(1..=self.crowd.options.contacts / 2);
-        let step = if self.random.random() { step } else { accounts - step };
-        let contact = (self.number / resources + step) % accounts;
-        format!("{}@{}", dialer.user(contact * resources), target.domain)
     }
 
     fn message(&self, kind: &str, to: &str, id: String, due: Instant) -> String {

@@ -34,6 +34,7 @@ mod fanout;
 mod groups;
 mod machine;
 mod managed;
+mod phones;
 mod relay;
 mod report;
 mod roster;
@@ -306,6 +307,15 @@ enum Command {
         #[command(flatten)]
         options: day::Day,
     },
+    /// The actions of `day` by current clients: texts with OMEMO, receipts and markers, late
+    /// acknowledgements, and phones that sleep. Checks each device for loss and order. Give each
+    /// account two `--resources`, and contacts by `befriend`.
+    Phones {
+        #[command(flatten)]
+        target: Target,
+        #[command(flatten)]
+        options: phones::Phones,
+    },
     /// Phones register for push at the first server and lose their connections. Measures the memory
     /// of their sessions.
     Sleep {
@@ -384,6 +394,7 @@ fn main() -> ExitCode {
                     broadcast::broadcast(&target, &options).await
                 }
                 Command::Day { target, options } => day::day(&target, &options).await,
+                Command::Phones { target, options } => phones::run(&target, &options).await,
                 Command::Sleep { target } => sleep::sleep(&target).await,
                 Command::Relay { listen } => relay::serve(listen).await,
                 Command::BareNode { options } => bare_node::serve(options).await,

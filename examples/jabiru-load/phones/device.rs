@@ -1,0 +1,266 @@
+//! One device of a person: the phone, which sleeps half of the time, or the computer, which reads each text.
+
+use std::ops::Range;
+use std::rc::Rc;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
+use tokio::time::{Instant, sleep_until};
+
+use crate::client::RESPONSE_TIME_MAX;
+use crate::day::{Action, OCCUPANTS, next_action, random_contact};
+use crate::managed::attribute;
+use crate::phones::ledger::{Entry, Recipient, Way, id_in};
+use crate::phones::stream::Stream;
+use crate::phones::{Crowd, DEVICES, Phase, stanzas};
+use crate::scan;
+
+/// How long a phone sleeps, and then stays awake, in seconds at speed 1. This is an assumption, below the
+/// five minutes for which servers keep a session.
+const SLEEP_SECONDS: Range<f64> = 120.0..280.0;
+
+/// How long a device is away before it logs in anew, in seconds at speed 1.
+const AWAY_SECONDS: Range<f64> = 30.0..90.0;
+
+/// How often a device looks whether the phase has changed.
+const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+
+pub struct Device {
+    crowd: Rc<Crowd>,
+    number: usize,
+    random: StdRng,
+    stream: Stream,
+    /// The id of the latest message that the device has from its account's archive.
+    archive_id: Option<String>,
+    /// When the present connection was ready for live messages. `None` during a login.
+    ready_at: Option<Instant>,
+}
+
+impl Device {
+    /// The first login. The first device of a room creates it, and that of an account publishes its devices.
+    pub async fn start(crowd: Rc<Crowd>, number: usize) -> anyhow::Result<Self> {
+        let stream = Stream::enable(crowd.dialer.login(number).await?).await?;
+        let random = StdRng::seed_from_u64(number as u64);
+        let mut device = Self { crowd, number, random, stream, archive_id: None, ready_at: None };
+        device.go_online().await?;
+        if number.is_multiple_of(OCCUPANTS) {
+            device.ask(stanzas::room_opening(&device.room())).await?;
+        }
+        if device.is_phone() {
+            device.ask(stanzas::device_list()).await?;
+        }
+        Ok(device)
+    }
+
+    /// Ends only by an error.
+    pub async fn live(&mut self) -> anyhow::Result<()> {
+        self.receive_during(Phase::Starting).await?;
+        self.act().await?;
+        self.receive_during(Phase::Finishing).await?;
+        if self.number < self.crowd.options.logins {
+            let crowd = Rc::clone(&self.crowd);
+            let _permit = crowd.logins.acquire().await?;
+            self.stream.close().await?;
+            self.log_in_anew().await?;
+        }
+        self.receive_during(Phase::LoggingIn).await
+    }
+
+    fn is_phone(&self) -> bool {
+        self.number.is_multiple_of(DEVICES)
+    }
+
+    fn room(&self) -> String {
+        self.crowd.room(self.number / OCCUPANTS)
+    }
+
+    fn draw_time(&mut self, seconds: Range<f64>) -> Duration {
+        Duration::from_secs_f64(self.random.random_range(seconds)) / self.crowd.options.speed
+    }
+
+    /// The server that a balancer chooses, as the number of servers to skip.
+    fn draw_server(&mut self) -> usize {
+        self.random.random_range(0..self.crowd.dialer.target.server.len())
+    }
+
+    async fn receive_during(&mut self, phase: Phase) -> anyhow::Result<()> {
+        while self.crowd.phase.get() == phase {
+            self.receive_until(Instant::now() + LOOK_INTERVAL).await?;
+        }
+        Ok(())
+    }
+
+    async fn receive_until(&mut self, until: Instant) -> anyhow::Result<()> {
+        while let Some(stanza) = self.stream.next(until).await? {
+            self.handle(&stanza);
+        }
+        Ok(())
+    }
+
+    /// Acts at random times while the measurement runs.
+    async fn act(&mut self) -> anyhow::Result<()> {
+        let Phase::Acting { end } = self.crowd.phase.get() else { return Ok(()) };
+        // each phone begins somewhere in its cycle
+        let part = self.draw_time(SLEEP_SECONDS).mul_f64(self.random.random());
+        let mut bedtime = if self.is_phone() { Instant::now() + part } else { end };
+        if self.is_phone() && self.random.random() {
+            bedtime = self.sleep(bedtime.min(end)).await?;
+        }
+        while Instant::now() < end {
+            let speed = self.crowd.options.speed;
+            let (action, due) = next_action(&mut self.random, speed, Instant::now());
+            self.receive_until(due.min(bedtime).min(end)).await?;
+            if due < bedtime.min(end) {
+                // boxed, because a login needs far more memory than the rest of this task
+                Box::pin(self.take_action(action, due)).await?;
+            } else if bedtime < end {
+                let morning = Instant::now() + self.draw_time(SLEEP_SECONDS);
+                bedtime = self.sleep(morning).await?;
+            }
+        }
+        self.receive_during(Phase::Acting { end }).await
+    }
+
+    /// Loses the connection, and resumes at `morning`. Returns the time of the next sleep.
+    async fn sleep(&mut self, morning: Instant) -> anyhow::Result<Instant> {
+        self.stream.lose_connection();
+        sleep_until(morning).await;
+        let server = self.draw_server();
+        let client = Box::pin(self.crowd.dialer.authenticate(self.number, server)).await?;
+        self.stream.resume(client).await?;
+        self.ready_at = Some(Instant::now());
+        self.crowd.counts.borrow_mut().resumptions += 1;
+        Ok(Instant::now() + self.draw_time(SLEEP_SECONDS))
+    }
+
+    async fn take_action(&mut self, action: Action, due: Instant) -> anyhow::Result<()> {
+        self.crowd.counts.borrow_mut().actions[action as usize] += 1;
+        let (recipient, to) = match action {
+            Action::Chat => {
+                let Crowd { dialer, options, .. } = &*self.crowd;
+                let (account, address) =
+                    random_contact(&mut self.random, dialer, self.number, options.contacts);
+                (Recipient::Account(account), address)
+            }
+            Action::WriteInRoom => (Recipient::Room(self.number / OCCUPANTS), self.room()),
+            Action::ChangePresence => {
+                self.stream.send(stanzas::presence(&self.random.random::<u32>().to_string()));
+                return Ok(());
+            }
+            Action::LogInAnew => {
+                self.stream.close().await?;
+                sleep_until(Instant::now() + self.draw_time(AWAY_SECONDS)).await;
+                return self.log_in_anew().await;
+            }
+        };
+        let id = self.new_id(recipient, Some(due));
+        let is_for_room = matches!(recipient, Recipient::Room(_));
+        self.stream.send(stanzas::text(is_for_room, &to, &id, &mut self.random));
+        Ok(())
+    }
+
+    fn new_id(&self, recipient: Recipient, due: Option<Instant>) -> String {
+        self.crowd.ledger.borrow_mut().add(Entry { sender: self.number, recipient, due })
+    }
+
+    async fn log_in_anew(&mut self) -> anyhow::Result<()> {
+        let server = self.draw_server();
+        let client = self.crowd.dialer.login_after(self.number, server).await?;
+        self.stream = Stream::enable(client).await?;
+        self.go_online().await?;
+        self.crowd.counts.borrow_mut().finished_logins += 1;
+        Ok(())
+    }
+
+    /// Gets the roster and the keys, becomes available, enters the room, and catches up.
+    async fn go_online(&mut self) -> anyhow::Result<()> {
+        self.ready_at = None;
+        // live messages change the id meanwhile
+        let mut after = self.archive_id.clone();
+        for request in stanzas::first_requests() {
+            self.stream.send(request);
+        }
+        self.wait_for(|stanza| attribute(stanza, "id") == Some("roster")).await?;
+        self.stream.send(stanzas::presence(""));
+        self.stream.send(stanzas::room_entry(&format!("{}/{}", self.room(), self.number)));
+        self.wait_for(|stanza| stanza.contains("<subject")).await?;
+        loop {
+            let end = self.ask(stanzas::archive_query(after.as_deref())).await?;
+            let last = end.split_once("<last>").and_then(|(_, rest)| rest.split_once('<'));
+            let Some((last, _)) = last else { break };
+            after = Some(last.to_owned());
+            if inner_attribute(&end, "<fin ", "complete") == Some("true") {
+                break;
+            }
+        }
+        self.ready_at = Some(Instant::now());
+        Ok(())
+    }
+
+    /// Returns the result of a request.
+    async fn ask(&mut self, request: String) -> anyhow::Result<String> {
+        let id = attribute(&request, "id").map(str::to_owned);
+        self.stream.send(request);
+        let answer = self.wait_for(|stanza| attribute(stanza, "id") == id.as_deref()).await?;
+        ensure!(attribute(&answer, "type") == Some("result"), "{answer}");
+        Ok(answer)
+    }
+
+    async fn wait_for(&mut self, is_wanted: impl Fn(&str) -> bool) -> anyhow::Result<String> {
+        let deadline = Instant::now() + RESPONSE_TIME_MAX;
+        loop {
+            let stanza = self.stream.next(deadline).await?.context("the server does not answer")?;
+            self.handle(&stanza);
+            if is_wanted(&stanza) {
+                return Ok(stanza);
+            }
+        }
+    }
+
+    fn handle(&mut self, stanza: &str) {
+        let crowd = Rc::clone(&self.crowd);
+        crowd.received.set(crowd.received.get() + 1);
+        match (stanza.starts_with("<message"), attribute(stanza, "type")) {
+            (true, Some("error")) => crowd.counts.borrow_mut().bounced += 1,
+            (true, Some("headline")) => crowd.counts.borrow_mut().device_lists += 1,
+            (true, kind) => self.handle_message(stanza, kind == Some("groupchat")),
+            (false, Some("get" | "set")) => {
+                let id = attribute(stanza, "id").unwrap_or_default();
+                self.stream.send(stanzas::result(stanza, id, attribute(stanza, "from")));
+            }
+            (false, _) => {}
+        }
+    }
+
+    fn handle_message(&mut self, message: &str, is_of_room: bool) {
+        let Some(id) = id_in(message) else { return };
+        let archive_id = inner_attribute(message, "<result ", "id")
+            .or_else(|| inner_attribute(message, "<stanza-id ", "id"));
+        if let Some(archive_id) = archive_id.filter(|_| !is_of_room) {
+            self.archive_id = Some(archive_id.to_owned());
+        }
+        let way = if self.ready_at.is_some() { Way::Live } else { Way::CatchingUp };
+        let new = self.crowd.ledger.borrow_mut().note_arrival(id, self.number, way);
+        let Some(Entry { sender, recipient, due: Some(due) }) = new else { return };
+        if self.ready_at.is_some_and(|ready_at| ready_at <= due) {
+            let micros = u64::try_from(due.elapsed().as_micros()).unwrap_or(u64::MAX);
+            self.crowd.delays.borrow_mut().saturating_record(micros);
+        }
+        if recipient == Recipient::Account(self.number / DEVICES) {
+            let author = Recipient::Account(sender / DEVICES);
+            let to = self.crowd.dialer.jid(sender);
+            self.stream.send(stanzas::receipt(&to, &self.new_id(author, None), id));
+            if !self.is_phone() {
+                self.stream.send(stanzas::marker(&to, &self.new_id(author, None), id));
+            }
+        }
+    }
+}
+
+/// An attribute of the first element in `xml` whose tag has this beginning.
+fn inner_attribute<'a>(xml: &'a str, beginning: &str, name: &str) -> Option<&'a str> {
+    let text = xml.as_bytes().get(memchr::memmem::find(xml.as_bytes(), beginning.as_bytes())?..)?;
+    scan::Element { text, name: &[] }.attribute(name)
+}

@@ -1,0 +1,121 @@
+//! Knows which devices must get each message, and counts what is lost, doubled or out of order. No I/O.
+
+use std::collections::HashMap;
+
+use tokio::time::Instant;
+
+use crate::day::OCCUPANTS;
+use crate::phones::DEVICES;
+
+/// Begins each id. With the number that follows, an id is as long as a UUID.
+const ID_PREFIX: &str = "5eed0000-10ad-4000-8000-";
+const ID_DIGITS: usize = 12;
+
+/// Whom a message is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Recipient {
+    Account(usize),
+    Room(usize),
+}
+
+/// A message that was sent.
+#[derive(Clone, Copy, Debug)]
+pub struct Entry {
+    /// The device that has sent it.
+    pub sender: usize,
+    pub recipient: Recipient,
+    /// When a text was due. `None` for a receipt or a marker.
+    pub due: Option<Instant>,
+}
+
+/// How a message has reached a device.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Way {
+    Live,
+    /// From an archive or the history of a room. That may repeat messages, and be behind live ones.
+    CatchingUp,
+}
+
+#[derive(Debug, Default)]
+pub struct Ledger {
+    /// Each with a bit for each of its [`Entry::readers`] that lacks it.
+    entries: Vec<(Entry, u32)>,
+    /// The latest live message of each sender and recipient at each device.
+    latest: HashMap<(usize, usize, Recipient), usize>,
+    /// The number of deliveries that have not happened yet.
+    pub missing: u64,
+    pub doubled: u64,
+    pub overtaken: u64,
+}
+
+impl Entry {
+    /// The devices that must show the message.
+    fn readers(&self) -> impl Iterator<Item = usize> + use<> {
+        let (first, count, own) = match self.recipient {
+            Recipient::Account(account) => (account * DEVICES, DEVICES, Some(self.sender ^ 1)),
+            Recipient::Room(room) => (room * OCCUPANTS, OCCUPANTS, None),
+        };
+        (first..first + count).chain(own)
+    }
+}
+
+/// The id of the message in a stanza, also if that is a carbon or a result from an archive.
+pub fn id_in(stanza: &str) -> Option<&str> {
+    let start = memchr::memmem::find(stanza.as_bytes(), ID_PREFIX.as_bytes())?;
+    stanza.get(start..start + ID_PREFIX.len() + ID_DIGITS)
+}
+
+impl Ledger {
+    /// Returns the id for the message.
+    pub fn add(&mut self, entry: Entry) -> String {
+        let readers = entry.readers().count();
+        self.missing += readers as u64;
+        self.entries.push((entry, (1 << readers) - 1));
+        format!("{ID_PREFIX}{:0ID_DIGITS$}", self.entries.len() - 1)
+    }
+
+    /// Returns the message if it is new to the device.
+    pub fn note_arrival(&mut self, id: &str, device: usize, way: Way) -> Option<Entry> {
+        let number: usize = id.strip_prefix(ID_PREFIX)?.parse().ok()?;
+        let (entry, lacking) = self.entries.get_mut(number)?;
+        let bit = 1 << entry.readers().position(|reader| reader == device)?;
+        if *lacking & bit == 0 {
+            self.doubled += u64::from(way == Way::Live);
+            return None;
+        }
+        *lacking &= !bit;
+        self.missing -= 1;
+        if way == Way::Live {
+            let latest = self.latest.entry((device, entry.sender, entry.recipient)).or_default();
+            self.overtaken += u64::from(number < *latest);
+            *latest = number.max(*latest);
+        }
+        Some(*entry)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ledger_counts_each_kind_of_fault() {
+        let mut ledger = Ledger::default();
+        let entry = Entry { sender: 4, recipient: Recipient::Account(0), due: None };
+        let [first, second] = [ledger.add(entry), ledger.add(entry)];
+        assert_eq!(id_in(&format!("<a id='x'><b id='{second}' of='{first}'/>")), Some(&*second));
+        for (id, device, way, is_new) in [
+            (&second, 0, Way::Live, true),
+            (&first, 0, Way::Live, true),
+            (&second, 1, Way::Live, true),
+            (&first, 1, Way::CatchingUp, true),
+            (&first, 5, Way::Live, true),
+            (&first, 5, Way::CatchingUp, false),
+            (&first, 5, Way::Live, false),
+            (&second, 4, Way::CatchingUp, false),
+        ] {
+            assert_eq!(ledger.note_arrival(id, device, way).is_some(), is_new, "{id} {device}");
+        }
+        assert_eq!((ledger.missing, ledger.doubled, ledger.overtaken), (1, 1, 1));
+    }
+}

@@ -1,0 +1,216 @@
+//! What a service pays for: each person has a phone and a computer, which act as current clients do.
+
+mod device;
+mod ledger;
+mod stanzas;
+mod stream;
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use clap::Args;
+use hdrhistogram::Histogram;
+use tokio::sync::Semaphore;
+use tokio::task::{JoinSet, LocalSet};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use self::device::Device;
+use self::ledger::Ledger;
+use crate::Target;
+use crate::client::{Dialer, RESPONSE_TIME_MAX};
+use crate::day::{ACTION_NAMES, OCCUPANTS};
+use crate::machine::{own_cpu_time, usage};
+use crate::managed::wait_until_quiet;
+use crate::report::Report;
+
+/// Number of devices of each account. The first is the phone.
+const DEVICES: usize = 2;
+
+/// All devices act after this time, and the measurement begins.
+const WARM_UP: Duration = Duration::from_secs(2);
+
+/// Options of the measurement.
+#[derive(Args, Clone, Debug)]
+#[group(skip)]
+pub struct Phones {
+    /// Duration of the measurement, in seconds.
+    #[arg(long, default_value_t = 420)]
+    seconds: u64,
+    /// The domain of the server's rooms.
+    #[arg(long, default_value = "conference.localhost")]
+    rooms: String,
+    /// Number of contacts that `befriend` has given each account.
+    #[arg(long, default_value_t = 50)]
+    contacts: usize,
+    /// The day passes this many times as fast, so that few devices make the traffic of many.
+    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..))]
+    speed: u32,
+    /// Afterwards, so many devices log out and in again, and the CPU time of that is measured.
+    #[arg(long, default_value_t = 200)]
+    logins: usize,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    /// Devices log in for the first time.
+    Starting,
+    Acting {
+        end: Instant,
+    },
+    /// Phones wake for the last time, and get what they lack.
+    Finishing,
+    /// See [`Phones::logins`].
+    LoggingIn,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Counts {
+    actions: [u64; ACTION_NAMES.len()],
+    resumptions: u64,
+    finished_logins: u64,
+    /// Events of PEP.
+    device_lists: u64,
+    bounced: u64,
+}
+
+/// What all devices share.
+struct Crowd {
+    dialer: Dialer,
+    options: Phones,
+    /// Part of the names of the rooms.
+    name: u32,
+    phase: Cell<Phase>,
+    /// Limits the logins outside [`Phase::Acting`].
+    logins: Semaphore,
+    ledger: RefCell<Ledger>,
+    /// Of texts to devices that are connected, in microseconds.
+    delays: RefCell<Histogram<u64>>,
+    counts: RefCell<Counts>,
+    received: Cell<u64>,
+}
+
+impl Crowd {
+    fn room(&self, number: usize) -> String {
+        format!("{}-{number}@{}", self.name, self.options.rooms)
+    }
+
+    /// Waits for a state, but no longer than `limit`.
+    async fn wait_for(&self, limit: Duration, is_reached: impl Fn(&Self) -> bool) -> bool {
+        let deadline = Instant::now() + limit;
+        while !is_reached(self) && Instant::now() < deadline {
+            sleep(Duration::from_millis(100)).await;
+        }
+        is_reached(self)
+    }
+}
+
+/// Runs the command `phones`.
+pub async fn run(target: &Target, options: &Phones) -> anyhow::Result<()> {
+    ensure!(target.resources == DEVICES, "this needs --resources {DEVICES}");
+    ensure!(target.users.is_multiple_of(OCCUPANTS), "--users must be a multiple of {OCCUPANTS}");
+    let accounts = target.users / DEVICES;
+    ensure!((2..accounts).contains(&options.contacts), "--contacts is too low or too high");
+    let crowd = Rc::new(Crowd {
+        dialer: Dialer::new(target)?,
+        options: Phones { logins: options.logins.min(target.users), ..options.clone() },
+        name: rand::random(),
+        phase: Cell::new(Phase::Starting),
+        logins: Semaphore::new(target.at_once.max(1)),
+        ledger: RefCell::default(),
+        delays: RefCell::new(Histogram::new_with_max(60_000_000, 3)?),
+        counts: RefCell::default(),
+        received: Cell::new(0),
+    });
+    let run = async {
+        let mut lives = JoinSet::new();
+        // the first device of each room creates it
+        for are_first in [true, false] {
+            let mut starts = JoinSet::new();
+            for number in (0..target.users).filter(|at| at.is_multiple_of(OCCUPANTS) == are_first) {
+                let crowd = Rc::clone(&crowd);
+                starts.spawn_local(async move {
+                    let _permit = crowd.logins.acquire().await?;
+                    let jid = crowd.dialer.jid(number);
+                    let device = Device::start(Rc::clone(&crowd), number).await;
+                    anyhow::Ok((device.with_context(|| jid.clone())?, jid))
+                });
+            }
+            while let Some(started) = starts.join_next().await {
+                let (mut device, jid) = started??;
+                lives.spawn_local(async move { device.live().await.context(jid) });
+            }
+        }
+        tokio::select! {
+            measured = measure(target, &crowd) => measured,
+            Some(ended) = lives.join_next() => ended?,
+        }
+    };
+    LocalSet::new().run_until(run).await
+}
+
+async fn measure(target: &Target, crowd: &Crowd) -> anyhow::Result<()> {
+    wait_until_quiet(&crowd.received).await;
+    let mut report = Report::default();
+    measure_actions(target, crowd, &mut report).await;
+    crowd.phase.set(Phase::Finishing);
+    // a phone that has just fallen asleep wakes within five minutes of the day
+    let limit = RESPONSE_TIME_MAX + Duration::from_secs(300) / crowd.options.speed;
+    crowd.wait_for(limit, |crowd| crowd.ledger.borrow().missing == 0).await;
+    wait_until_quiet(&crowd.received).await;
+    let (missing, doubled, overtaken) = {
+        let ledger = crowd.ledger.borrow();
+        (ledger.missing, ledger.doubled, ledger.overtaken)
+    };
+    report.count("lost", missing);
+    report.count("doubled", doubled);
+    report.count("overtaken", overtaken);
+    report.count("bounced", crowd.counts.borrow().bounced);
+    if crowd.options.logins > 0 {
+        measure_logins(target, crowd, &mut report).await?;
+    }
+    report.print(target.json);
+    Ok(())
+}
+
+async fn measure_actions(target: &Target, crowd: &Crowd, report: &mut Report) {
+    let duration = Duration::from_secs(crowd.options.seconds);
+    let end = Instant::now() + WARM_UP + duration;
+    crowd.phase.set(Phase::Acting { end });
+    sleep(WARM_UP).await;
+    let (received, first) = (crowd.received.get(), *crowd.counts.borrow());
+    let (before, own_before) = (usage(&target.pid), own_cpu_time());
+    sleep_until(end).await;
+    let (after, last) = (usage(&target.pid), *crowd.counts.borrow());
+    for (at, name) in ACTION_NAMES.into_iter().enumerate() {
+        report.count(name, last.actions[at] - first.actions[at]);
+    }
+    report.count("resumptions", last.resumptions - first.resumptions);
+    report.count("received", crowd.received.get() - received);
+    for (name, quantile) in [("p50_milliseconds", 0.5), ("p99_milliseconds", 0.99)] {
+        report.figure(name, crowd.delays.borrow().value_at_quantile(quantile) as f64 / 1_000.0);
+    }
+    if !target.pid.is_empty() {
+        report.figure("cpu_seconds", after.cpu - before.cpu);
+        report.figure("mebibytes", after.memory as f64 / f64::from(1 << 20));
+    }
+    report.figure("own_cpu_share", (own_cpu_time() - own_before) / duration.as_secs_f64());
+}
+
+async fn measure_logins(target: &Target, crowd: &Crowd, report: &mut Report) -> anyhow::Result<()> {
+    let logins = crowd.options.logins as u64;
+    let (before, first) = (usage(&target.pid), *crowd.counts.borrow());
+    crowd.phase.set(Phase::LoggingIn);
+    let is_done =
+        |crowd: &Crowd| crowd.counts.borrow().finished_logins >= first.finished_logins + logins;
+    ensure!(crowd.wait_for(10 * RESPONSE_TIME_MAX, is_done).await, "the logins take too long");
+    wait_until_quiet(&crowd.received).await;
+    let lists = crowd.counts.borrow().device_lists - first.device_lists;
+    report.figure("device_lists_for_a_login", lists as f64 / logins as f64);
+    if !target.pid.is_empty() {
+        let seconds = usage(&target.pid).cpu - before.cpu;
+        report.figure("login_cpu_milliseconds", 1_000.0 * seconds / logins as f64);
+    }
+    Ok(())
+}
