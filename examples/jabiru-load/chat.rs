@@ -18,6 +18,8 @@ use tokio::task::{JoinSet, LocalSet, yield_now};
 use crate::account::Received;
 use crate::client::{Client, Dialer};
 use crate::machine::{own_cpu_time, usage};
+use crate::managed::ManagedClient;
+use crate::phones::stanzas::{ENABLE_CARBONS, STORE, beside_body};
 use crate::report::Report;
 use crate::sessions::log_all_in;
 use crate::{Target, scan};
@@ -53,6 +55,13 @@ pub struct Chat {
     /// of current clients.
     #[arg(long, default_value_t = 300)]
     pub body: usize,
+    /// Messages have the further elements that current clients send: a request for a receipt, a
+    /// marker, an id, a chat state and a hint.
+    #[arg(long, conflicts_with = "bare")]
+    pub real: bool,
+    /// Each account has a second device, which gets carbons.
+    #[arg(long, conflicts_with = "bare")]
+    pub second_devices: bool,
     /// Number of additional idle sessions, 20 for each account. Their accounts follow those that
     /// chat.
     #[arg(long, default_value_t = 0)]
@@ -73,6 +82,8 @@ pub struct Shared {
     pub started: Instant,
     pub is_measuring: Cell<bool>,
     pub is_over: Cell<bool>,
+    /// See [`Chat::real`].
+    is_real: Cell<bool>,
     /// Number of messages received during the measurement.
     pub received: Cell<u64>,
     /// Number of messages that a server has returned as errors.
@@ -141,6 +152,7 @@ impl Shared {
             started: Instant::now(),
             is_measuring: Cell::new(false),
             is_over: Cell::new(false),
+            is_real: Cell::new(false),
             received: Cell::new(0),
             bounced: Cell::new(0),
             sent: Cell::new(0),
@@ -205,8 +217,13 @@ impl ChatClient {
         // writing to a String cannot fail
         let _ = write!(
             self.out,
-            "<message type='chat' id='{number}.{due}' to='{to}'><body>{body}</body></message>"
+            "<message type='chat' id='{number}.{due}' to='{to}'><body>{body}</body>"
         );
+        if self.shared.is_real.get() {
+            self.out += &beside_body(&format!("{number}.{due}"), true);
+            self.out += STORE;
+        }
+        self.out += "</message>";
     }
 
     async fn write(&mut self) -> anyhow::Result<()> {
@@ -391,6 +408,27 @@ async fn log_in_idle(target: &Target, count: usize) -> anyhow::Result<Vec<Client
     log_all_in(&others, count).await
 }
 
+/// Logs in a further device of each account, at another server than the first.
+async fn log_in_second_devices(target: &Target) -> anyhow::Result<Vec<ManagedClient>> {
+    let dialer = Dialer::new(target)?;
+    let mut devices = Vec::new();
+    for number in 0..target.users {
+        let mut client = dialer.authenticate(number, 1).await?;
+        dialer.bind(&mut client, target.users + number).await?;
+        let mut device = ManagedClient::enable(client, true).await?;
+        device.client.send(&format!("{ENABLE_CARBONS}<presence/>")).await?;
+        device.wait_for(|stanza| stanza.starts_with("<presence")).await?;
+        devices.push(device);
+    }
+    Ok(devices)
+}
+
+async fn read_all(mut device: ManagedClient) -> anyhow::Result<()> {
+    loop {
+        device.next().await?;
+    }
+}
+
 pub fn body(chat: &Chat) -> Rc<str> {
     "x".repeat(chat.body).into()
 }
@@ -454,6 +492,12 @@ where
 {
     let local = LocalSet::new();
     let mut running = JoinSet::new();
+    shared.is_real.set(chat.real);
+    if chat.second_devices {
+        for device in log_in_second_devices(target).await? {
+            running.spawn_local_on(read_all(device), &local);
+        }
+    }
     tasks.for_each(|task| drop(running.spawn_local_on(task, &local)));
     let (seconds, server_cpu, own_cpu) = local
         .run_until(async {

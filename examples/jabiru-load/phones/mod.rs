@@ -2,7 +2,7 @@
 
 mod device;
 mod ledger;
-mod stanzas;
+pub mod stanzas;
 mod stream;
 
 use std::cell::{Cell, RefCell};

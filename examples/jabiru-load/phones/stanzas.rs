@@ -11,7 +11,9 @@ use rand::rngs::StdRng;
 const OMEMO: &str = "eu.siacs.conversations.axolotl";
 const PUBSUB: &str = "http://jabber.org/protocol/pubsub";
 const DISCO_INFO: &str = "http://jabber.org/protocol/disco#info";
-const STORE: &str = "<store xmlns='urn:xmpp:hints'/>";
+pub const STORE: &str = "<store xmlns='urn:xmpp:hints'/>";
+pub const ENABLE_CARBONS: &str =
+    "<iq type='set' id='carbons'><enable xmlns='urn:xmpp:carbons:2'/></iq>";
 
 /// In the order in which XEP-0115 hashes them.
 const FEATURES: [&str; 5] = [
@@ -49,13 +51,18 @@ pub fn text(is_for_room: bool, to: &str, id: &str, random: &mut StdRng) -> Strin
         let text: String = "See you at nine, café Zürich. ".chars().cycle().take(length).collect();
         format!("<body>{text}</body>")
     };
-    let request = if is_for_room { "" } else { "<request xmlns='urn:xmpp:receipts'/>" };
-    let content = format!(
-        "{body}{request}<markable xmlns='urn:xmpp:chat-markers:0'/>\
+    let content = body + &beside_body(id, !is_for_room);
+    message(if is_for_room { "groupchat" } else { "chat" }, to, id, &content)
+}
+
+/// The elements that accompany each text.
+pub fn beside_body(id: &str, wants_receipt: bool) -> String {
+    let request = if wants_receipt { "<request xmlns='urn:xmpp:receipts'/>" } else { "" };
+    format!(
+        "{request}<markable xmlns='urn:xmpp:chat-markers:0'/>\
          <origin-id xmlns='urn:xmpp:sid:0' id='{id}'/>\
          <active xmlns='http://jabber.org/protocol/chatstates'/>"
-    );
-    message(if is_for_room { "groupchat" } else { "chat" }, to, id, &content)
+    )
 }
 
 fn encrypted(length: usize, random: &mut StdRng) -> String {
@@ -124,7 +131,7 @@ pub fn result(request: &str, id: &str, to: Option<&str>) -> String {
 /// What a device asks before it becomes available.
 pub fn first_requests() -> [String; 3] {
     [
-        "<iq type='set' id='carbons'><enable xmlns='urn:xmpp:carbons:2'/></iq>".into(),
+        ENABLE_CARBONS.into(),
         "<iq type='get' id='roster'><query xmlns='jabber:iq:roster'/></iq>".into(),
         format!(
             "<iq type='get' id='devices'><pubsub xmlns='{PUBSUB}'>\
