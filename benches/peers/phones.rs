@@ -11,7 +11,7 @@ use crate::table::Table;
 
 const SESSIONS: usize = 2_000;
 
-/// The load is that of so many devices. It takes about half a core of ejabberd.
+/// The load is that of so many devices. ejabberd and PostgreSQL then take about one core.
 const SIMULATED_SESSIONS: usize = 20_000;
 
 /// Each node fills a journal of its archives in this time, and rewrites it.
