@@ -14,10 +14,10 @@ use jabiru_router::extension::{
     MessageHooks, Modules, SessionFlagChange, StanzaHooks,
 };
 use jabiru_session_manager::session::{self, SessionRef};
-use jabiru_xml::element::Element;
 use jabiru_xml::escape::may_hold;
 use jabiru_xml::head::Raw;
 use jabiru_xml::pieces::pieces;
+use jabiru_xml::view::{Inspect, View};
 use jabiru_xmpp::error::StanzaCondition;
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{IqType, Kind, MessageType};
@@ -187,26 +187,29 @@ fn contains_copy(stanza: &Stanza) -> bool {
         return false;
     }
     [&stanza.payload, &stanza.extra].into_iter().any(|bytes| may_hold(bytes, &NAMESPACE))
-        && stanza.elements().is_ok_and(|elements| elements.iter().any(is_copy_element))
+        && stanza.inspect(|children| children.iter().any(is_copy_element)) == Ok(true)
 }
 
-fn is_copy_element(element: &Element) -> bool {
+fn is_copy_element(element: &View<'_>) -> bool {
     element.is("sent", CARBONS) || element.is("received", CARBONS)
 }
 
 /// Whether a message is eligible for carbon copies (XEP-0280 §6.1, §8, §9). `side` says whether the
 /// copies are for the sender's or the recipient's other sessions.
 fn is_eligible(message: &Stanza, side: CopySide<'_>) -> bool {
-    let Ok(elements) = message.elements() else { return false };
+    message.inspect(|children| is_eligible_with(message.kind, children, side)) == Ok(true)
+}
+
+fn is_eligible_with(kind: Kind, elements: &[View<'_>], side: CopySide<'_>) -> bool {
     let has = |name: &str, ns: &str| elements.iter().any(|element| element.is(name, ns));
     if has("private", CARBONS) || has("no-copy", HINTS) || elements.iter().any(is_copy_element) {
         return false;
     }
-    match message.kind {
+    match kind {
         Kind::Message(MessageType::Chat) => {
             // a chat room sends private messages to each joined session itself
             let is_from_room =
-                |element: &Element| element.is("x", MUC_USER) && !is_invitation(element);
+                |element: &View<'_>| element.is("x", MUC_USER) && !is_invitation(element);
             side == CopySide::Sent || !elements.iter().any(is_from_room)
         }
         // an error is copied if the message that it returns would be copied
@@ -219,24 +222,27 @@ fn is_eligible(message: &Stanza, side: CopySide<'_>) -> bool {
 
 /// Whether `element`, a child of a message, marks the message as part of a conversation. Such
 /// messages get carbon copies.
-fn is_conversation(element: &Element) -> bool {
+fn is_conversation(element: &View<'_>) -> bool {
     element.is("body", CLIENT)
-        || [RECEIPTS, CHAT_MARKERS, CHAT_STATES, CONFERENCE].contains(&element.ns.as_str())
+        || [RECEIPTS, CHAT_MARKERS, CHAT_STATES, CONFERENCE].contains(&element.ns())
         || is_invitation(element)
         || amends_earlier_message(element)
 }
 
-fn is_invitation(element: &Element) -> bool {
+fn is_invitation(element: &View<'_>) -> bool {
     element.is("x", MUC_USER)
-        && ["invite", "decline"].iter().any(|name| element.find(name, MUC_USER).is_some())
+        && element.elements().any(|one| one.is("invite", MUC_USER) || one.is("decline", MUC_USER))
 }
 
 fn forwarded_payload(message: &Stanza, name: &str) -> Bytes {
     let original = message.write();
     let rest = original.strip_prefix(b"<message").unwrap_or(&original);
-    let open =
-        format!("<{name} xmlns='{CARBONS}'><forwarded xmlns='{FORWARD}'><message xmlns='{CLIENT}'");
-    [open.as_bytes(), rest, b"</forwarded></", name.as_bytes(), b">"].concat().into()
+    let open = ["<", name, " xmlns='", CARBONS, "'><forwarded xmlns='", FORWARD, "'>"];
+    let open = open.into_iter().chain(["<message xmlns='", CLIENT, "'"]).map(str::as_bytes);
+    let parts = open.chain([rest, b"</forwarded></", name.as_bytes(), b">"]);
+    let mut payload = Vec::with_capacity(parts.clone().map(<[u8]>::len).sum());
+    parts.for_each(|part| payload.extend_from_slice(part));
+    payload.into()
 }
 
 fn copy(message: &Stanza, account: BareJid, to: Jid, payload: Bytes) -> Stanza {

@@ -33,7 +33,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use crate::csi::carbon_original;
+use crate::csi::CarbonOriginal;
 use crate::per_domain::DomainSet;
 use crate::session::{SessionNumber, SessionRef};
 
@@ -489,9 +489,8 @@ pub fn is_from_own_account(stanza: &Stanza) -> bool {
 
 /// The sender of the message in a carbon copy. `None` if `copy` is no valid carbon copy.
 fn original_sender(copy: &Stanza) -> Option<Jid> {
-    let elements = copy.elements().ok()?;
-    let (_, original) = elements.iter().find_map(carbon_original)?;
-    Jid::parse(original.attribute("from")?).ok()
+    let original = copy.inspect(|children| children.iter().find_map(CarbonOriginal::of)).ok()??;
+    Jid::parse(&original.from).ok()
 }
 
 #[cfg(test)]

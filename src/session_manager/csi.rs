@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use jabiru_util::compact::CompactSort;
-use jabiru_xml::element::Element;
+use jabiru_xml::view::{Inspect, View, inspect};
 use jabiru_xmpp::kind::{Kind, PresenceType};
 use jabiru_xmpp::namespaces::{CARBONS, CHAT_STATES, CLIENT, FORWARD, HINTS};
 use jabiru_xmpp::stanza::Stanza;
@@ -90,27 +90,27 @@ impl CsiBuffer {
         {
             return Some(bytes);
         }
-        let stanza = match may_be_chat_state {
-            true => Stanza::parse_bytes(bytes.clone()),
-            false => Stanza::parse_start_tag(&bytes),
-        };
-        let Ok(stanza) = stanza else { return Some(bytes) };
-        let key = match stanza.kind {
-            Kind::Presence(PresenceType::Available | PresenceType::Unavailable) => {
-                let Some(from) = stanza.from else { return Some(bytes) };
-                (from.as_str().into(), HeldBackKind::Presence)
+        let key = if may_be_chat_state {
+            let Ok(Some((author, is_chat_state))) = inspect(&bytes, CLIENT, author) else {
+                return Some(bytes);
+            };
+            let key = (author, HeldBackKind::ChatState);
+            if !is_chat_state {
+                // a sender who has sent a text is no longer typing
+                self.remove(&key, &report);
+                return Some(bytes);
             }
-            Kind::Message(_) => {
-                let Some((author, is_chat_state)) = author(&stanza) else { return Some(bytes) };
-                let key = (author, HeldBackKind::ChatState);
-                if !is_chat_state {
-                    // a sender who has sent a text is no longer typing
-                    self.remove(&key, &report);
-                    return Some(bytes);
-                }
-                key
-            }
-            _ => return Some(bytes),
+            key
+        } else {
+            let Ok(Stanza {
+                kind: Kind::Presence(PresenceType::Available | PresenceType::Unavailable),
+                from: Some(from),
+                ..
+            }) = Stanza::parse_start_tag(&bytes)
+            else {
+                return Some(bytes);
+            };
+            (from.as_str().into(), HeldBackKind::Presence)
         };
         self.remove(&key, &report);
         report(&bytes, true);
@@ -147,31 +147,46 @@ impl CsiBuffer {
 /// - For a `received` carbon copy: the inner message's `from`.
 /// - For a `sent` carbon copy: the inner message's `from` and `to`, because each conversation has
 ///   its own chat state.
-fn author(message: &Stanza) -> Option<(Box<str>, bool)> {
-    let from = message.from.as_ref()?.as_str();
-    let contains = |ns: &str| memmem::find(&message.payload, ns.as_bytes()).is_some();
-    if !contains(CHAT_STATES) && !contains(CARBONS) {
-        return Some((from.into(), false));
-    }
-    let elements = message.elements().unwrap_or_default();
-    let Some((name, original)) = elements.iter().find_map(carbon_original) else {
-        return Some((from.into(), elements.iter().all(is_chat_state)));
+fn author(message: View<'_>, children: &[View<'_>]) -> Option<(Box<str>, bool)> {
+    let Some(original) = children.iter().find_map(CarbonOriginal::of) else {
+        let has_state = children.iter().any(|child| child.ns() == CHAT_STATES);
+        let is_only_state = has_state && children.iter().all(is_chat_state);
+        return Some((message.attribute("from")?.into(), is_only_state));
     };
-    let (author, to) = (original.attribute("from")?, original.attribute("to")?);
     // another client of the same user may be typing to several people
-    let author = if name == "sent" { format!("{author} {to}").into() } else { author.into() };
-    Some((author, original.elements().all(is_chat_state)))
+    let author = match original.sent_to {
+        Some(to) => format!("{} {to}", original.from).into(),
+        None => original.from,
+    };
+    Some((author, original.is_chat_state))
 }
 
-/// The direction of a carbon copy (`sent` or `received`), and the message in it. `None` if `copy`
-/// is not a carbon copy.
-pub(super) fn carbon_original(copy: &Element) -> Option<(&str, &Element)> {
-    let forwarded = Some(copy).filter(|copy| copy.ns == CARBONS)?.find("forwarded", FORWARD)?;
-    Some((&copy.name, forwarded.find("message", CLIENT)?))
+/// The message in a carbon copy.
+pub(super) struct CarbonOriginal {
+    pub(super) from: Box<str>,
+    /// Its recipient, if the account has sent it.
+    sent_to: Option<Box<str>>,
+    is_chat_state: bool,
 }
 
-fn is_chat_state(element: &Element) -> bool {
-    [CHAT_STATES, HINTS].contains(&element.ns.as_str()) || element.is("thread", CLIENT)
+impl CarbonOriginal {
+    /// `None` if `copy`, a child of a message, is not a carbon copy.
+    pub(super) fn of(copy: &View<'_>) -> Option<Self> {
+        if copy.ns() != CARBONS {
+            return None;
+        }
+        let forwarded = copy.elements().find(|child| child.is("forwarded", FORWARD))?;
+        let original = forwarded.elements().find(|child| child.is("message", CLIENT))?;
+        Some(Self {
+            from: original.attribute("from")?.into(),
+            sent_to: original.attribute("to").filter(|_| copy.name() == "sent").map(Into::into),
+            is_chat_state: original.elements().all(|child| is_chat_state(&child)),
+        })
+    }
+}
+
+fn is_chat_state(element: &impl Inspect) -> bool {
+    [CHAT_STATES, HINTS].contains(&element.ns()) || element.is("thread", CLIENT)
 }
 
 #[cfg(test)]

@@ -1,12 +1,13 @@
 //! The `<stanza-id/>` elements of messages (XEP-0359): removes forged ones that claim to be from an
 //! account's own archive, and adds genuine ones.
 
+use std::io::Write as _;
 use std::sync::LazyLock;
 
-use jabiru_xml::element::Element;
 use jabiru_xml::escape::{may_hold, write_attribute};
 use jabiru_xml::head::Raw;
 use jabiru_xml::pieces::pieces;
+use jabiru_xml::view::{Inspect, View};
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::namespaces::{CLIENT, STANZA_ID};
 use jabiru_xmpp::stanza::Stanza;
@@ -17,6 +18,10 @@ use crate::archive::id::ArchiveId;
 /// Searches messages for the namespace of `<stanza-id/>`. Built once, because every message is
 /// searched.
 static NAMESPACE: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(STANZA_ID));
+
+/// The size of a `<stanza-id/>` without its address. A list that is exactly full becomes `Bytes` without
+/// another allocation.
+const ELEMENT_BYTES: usize = "<stanza-id xmlns='' by='' id=''/>".len() + STANZA_ID.len() + 32;
 
 /// Error: the message has a forged `<stanza-id/>` that cannot be removed. Contains the unchanged
 /// message.
@@ -38,14 +43,18 @@ pub fn without_forged_ids(message: Stanza, account: &BareJid) -> Result<Stanza, 
     let is_of_account = |by: Option<&str>| {
         by.and_then(|by| Jid::parse(by).ok()).is_some_and(|by| by.as_str() == account.as_str())
     };
+    // most messages have the namespace only for their `<origin-id/>`
+    let is_forged_id = |child: &View<'_>| {
+        child.is("stanza-id", STANZA_ID) && is_of_account(child.attribute("by").as_deref())
+    };
+    let has_forged = message.inspect(|children| children.iter().any(is_forged_id));
+    if has_forged == Ok(false) {
+        return Ok(message);
+    }
     let Ok(pieces) = pieces(&message.payload) else {
-        let elements = message.elements().unwrap_or_default();
-        let is_forged = |element: &Element| {
-            element.is("stanza-id", STANZA_ID) && is_of_account(element.attribute("by"))
-        };
-        return match elements.iter().any(is_forged) {
-            true => Err(ForgedStanzaId(Box::new(message))),
-            false => Ok(message),
+        return match has_forged {
+            Ok(_) => Err(ForgedStanzaId(Box::new(message))),
+            Err(_) => Ok(message),
         };
     };
     let is_forged = |piece: &Raw| {
@@ -66,23 +75,23 @@ pub(crate) fn has_stanza_id(message: &Stanza, account: &BareJid) -> bool {
 
 /// The id that [`with_stanza_id`] has added.
 pub(crate) fn stanza_id_of(message: &Stanza, account: &BareJid) -> Option<ArchiveId> {
-    let children = message.elements().ok()?;
-    let own = children.iter().find(|child| {
-        child.is("stanza-id", STANZA_ID) && child.attribute("by") == Some(account.as_str())
-    });
-    own?.attribute("id")?.parse().ok()
+    let is_own = |child: &&View<'_>| {
+        child.is("stanza-id", STANZA_ID)
+            && child.attribute("by").as_deref() == Some(account.as_str())
+    };
+    message.inspect(|children| children.iter().find(is_own)?.attribute("id")?.parse().ok()).ok()?
 }
 
 /// Adds the id that the message has in the account's archive.
 pub fn with_stanza_id(message: Stanza, account: &BareJid, id: ArchiveId) -> Stanza {
     // nearly every message gets one: an `Element` would cost several allocations
-    let mut payload = Vec::with_capacity(message.payload.len() + account.as_str().len() + 96);
+    let bytes = message.payload.len() + account.as_str().len() + ELEMENT_BYTES;
+    let mut payload = Vec::with_capacity(bytes);
     payload.extend_from_slice(&message.payload);
     payload.extend_from_slice(b"<stanza-id");
     write_attribute("xmlns", STANZA_ID, &mut payload);
     write_attribute("by", account.as_str(), &mut payload);
-    write_attribute("id", id.to_string().as_str(), &mut payload);
-    payload.extend_from_slice(b"/>");
+    write!(payload, " id='{id}'/>").expect("a list takes all bytes");
     Stanza { payload: payload.into(), ..message }
 }
 
