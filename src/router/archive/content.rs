@@ -111,8 +111,18 @@ pub fn text_without_quote<'a, E: Inspect + 'a>(
     body: &'a E,
     children: impl Iterator<Item = &'a E>,
 ) -> Cow<'a, str> {
-    let text = body.own_text();
-    let Some(quote) = quote_of_reply(children) else { return text };
+    without_quote(body.own_text(), quote_of_reply(children).as_ref())
+}
+
+/// As [`text_without_quote`] for all bodies. There may be thousands, so the quote is sought once.
+pub fn texts_without_quote<E: Inspect>(children: &[E]) -> impl Iterator<Item = Cow<'_, str>> {
+    let quote = quote_of_reply(children.iter());
+    let bodies = children.iter().filter(|child| child.is("body", CLIENT));
+    bodies.map(move |body| without_quote(body.own_text(), quote.as_ref()))
+}
+
+fn without_quote<'a>(text: Cow<'a, str>, quote: Option<&Range<usize>>) -> Cow<'a, str> {
+    let Some(quote) = quote else { return text };
     let own = text.chars().enumerate().filter(|(at, _)| !quote.contains(at));
     own.map(|(_, character)| character).collect()
 }

@@ -3,9 +3,9 @@
 
 use std::borrow::Cow;
 
-use jabiru_router::archive::content::{amends_earlier_message, text_without_quote};
+use jabiru_router::archive::content::{amends_earlier_message, texts_without_quote};
 use jabiru_xml::view::{Inspect, View};
-use jabiru_xmpp::namespaces::{CLIENT, OLD_OPENPGP};
+use jabiru_xmpp::namespaces::OLD_OPENPGP;
 
 /// The children that make the body a notice about encryption: XEP-0380, OMEMO and XEP-0373.
 const ENCRYPTING: [&str; 3] = ["encryption", "encrypted", "openpgp"];
@@ -23,7 +23,6 @@ pub(super) fn shown_text<'a>(children: &'a [View<'_>]) -> Option<Cow<'a, str>> {
     if children.iter().any(replaces_body) {
         return None;
     }
-    let bodies = children.iter().filter(|child| child.is("body", CLIENT));
-    let texts = bodies.map(|body| text_without_quote(body, children.iter()));
+    let texts = texts_without_quote(children);
     texts.reduce(|all, text| all + " " + text).filter(|text| !text.starts_with(OTR))
 }
