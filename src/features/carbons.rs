@@ -319,6 +319,8 @@ mod tests {
         assert!(is("<body/><c:sent xmlns:c='urn:xmpp:carbons:2'/>"));
         assert!(is("<sent xmlns='urn:xmpp:carbons&#58;2'/>"));
         assert!(is("<sent xmlns='urn:xmpp:carbons&#x3a;2'/>"));
+        let xml_prefix = "xmlns:xml='http://www.w3.org/XML/1998/namespac&#101;'";
+        assert!(is(&format!("<sent xmlns='urn:xmpp:carbons:2' {xml_prefix}/>")));
         assert!(!is("<body>urn:xmpp:carbons:2 &#60;</body>"));
         assert!(!is("<private xmlns='urn:xmpp:carbons:2'/>"));
         let extra = Bytes::from_static(b" xmlns:c='urn:xmpp:carbons:2'");

@@ -89,7 +89,7 @@ impl Bindings {
         let position = self.all.len();
         let hidden = match (prefix, raw) {
             ("", _) => self.default.replace(position),
-            ("xml", _) => return raw == XML_URI,
+            ("xml", _) => return attribute_value(raw) == XML_URI,
             ("xmlns", _) | (_, XML_URI | XMLNS_URI) => return false,
             _ => self.prefixes.insert(prefix.to_owned(), position),
         };

@@ -316,6 +316,12 @@ mod tests {
     }
 
     #[test]
+    fn declaration_of_the_prefix_xml_may_have_references() {
+        let text = b"<a xmlns:xml='http://www.w3.org/XML/1998/namespac&#101;'/>";
+        assert_eq!(Element::parse(text, "c"), Ok(Element::new("a", "c")));
+    }
+
+    #[test]
     fn long_namespace_is_cut() {
         let long = "\u{e9}".repeat(100_000);
         let text = format!("<a xmlns='{long}' xmlns:p='{long}' p:c='1'><b/></a>");
