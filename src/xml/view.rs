@@ -9,7 +9,7 @@ use std::borrow::Cow;
 use smallvec::SmallVec;
 
 use crate::element::{Element, NotAnElement};
-use crate::escape::{attribute_value, unescape};
+use crate::escape::{attribute_value, escape_text, unescape, write_attribute};
 use crate::tag::EndOfTag;
 
 /// What rules ask of an element. With it, a rule is written once for trees and views.
@@ -17,7 +17,7 @@ pub trait Inspect {
     /// The local name.
     fn name(&self) -> &str;
 
-    /// The namespace. In a view, characters of markup are still escaped.
+    /// The namespace. In a view, characters of markup may be escaped or replaced.
     fn ns(&self) -> &str;
 
     /// The value of an attribute without a prefix.
@@ -100,9 +100,35 @@ pub fn inspect<T>(
 fn rewritten(xml: &[u8], default_ns: &str) -> Result<Vec<u8>, NotAnElement> {
     let mut plain = Vec::new();
     for element in Element::parse_all(xml, default_ns)? {
-        element.write(default_ns, &mut plain);
+        write_plain(&element, default_ns, &mut plain);
     }
     Ok(plain)
+}
+
+/// Writes only what a view shows. [`Element::write`] repeats an escaped namespace for each use of a
+/// prefix, which can make a stanza a hundred times as large.
+fn write_plain(element: &Element, outer_ns: &str, out: &mut Vec<u8>) {
+    out.push(b'<');
+    out.extend_from_slice(element.name.as_bytes());
+    if element.ns != outer_ns {
+        let harmless = |byte: u8| if matches!(byte, b'\'' | b'<' | b'&') { b' ' } else { byte };
+        out.extend_from_slice(b" xmlns='");
+        out.extend(element.ns.bytes().map(harmless));
+        out.push(b'\'');
+    }
+    for (name, value) in element.attributes() {
+        if !name.contains(':') || name.starts_with("xml:") {
+            write_attribute(name, value, out);
+        }
+    }
+    out.push(b'>');
+    escape_text(&element.own_text(), out);
+    for child in element.elements() {
+        write_plain(child, &element.ns, out);
+    }
+    out.extend_from_slice(b"</");
+    out.extend_from_slice(element.name.as_bytes());
+    out.push(b'>');
 }
 
 impl<'a> Scanner<'a> {
@@ -369,6 +395,15 @@ mod tests {
     fn view_of_a_usual_message_needs_no_tree() {
         let payload = b"<body>a: &#10; b</body><x xmlns='urn:x' url='a&amp;b' xml:lang='en'/>";
         assert!(Scanner::new(payload, "outer").all().1);
+    }
+
+    #[test]
+    fn rewrite_has_one_unescaped_namespace_for_each_element() {
+        let ns = "'".repeat(100);
+        let xml = format!("<a xmlns:p=\"{ns}\">{}</a>", "<p:b p:c=''/>".repeat(10));
+        let plain = rewritten(xml.as_bytes(), "outer").expect("a tree");
+        assert!(plain.len() < 10 * (ns.len() + 20), "{}", plain.len());
+        assert_eq!(inspect(xml.as_bytes(), "outer", |_, children| children.len()), Ok(10));
     }
 
     #[test]
