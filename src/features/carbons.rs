@@ -187,7 +187,7 @@ fn contains_copy(stanza: &Stanza) -> bool {
         return false;
     }
     [&stanza.payload, &stanza.extra].into_iter().any(|bytes| may_hold(bytes, &NAMESPACE))
-        && stanza.inspect(|children| children.iter().any(is_copy_element)) == Ok(true)
+        && stanza.inspect(|children| children.iter().any(is_copy_element)) != Ok(false)
 }
 
 fn is_copy_element(element: &View<'_>) -> bool {

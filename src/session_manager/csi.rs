@@ -172,7 +172,7 @@ pub(super) struct CarbonOriginal {
 impl CarbonOriginal {
     /// `None` if `copy`, a child of a message, is not a carbon copy.
     pub(super) fn of(copy: &View<'_>) -> Option<Self> {
-        if copy.ns() != CARBONS {
+        if !copy.is("sent", CARBONS) && !copy.is("received", CARBONS) {
             return None;
         }
         let forwarded = copy.elements().find(|child| child.is("forwarded", FORWARD))?;

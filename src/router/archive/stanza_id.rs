@@ -47,15 +47,11 @@ pub fn without_forged_ids(message: Stanza, account: &BareJid) -> Result<Stanza, 
     let is_forged_id = |child: &View<'_>| {
         child.is("stanza-id", STANZA_ID) && is_of_account(child.attribute("by").as_deref())
     };
-    let has_forged = message.inspect(|children| children.iter().any(is_forged_id));
-    if has_forged == Ok(false) {
+    if message.inspect(|children| children.iter().any(is_forged_id)) == Ok(false) {
         return Ok(message);
     }
     let Ok(pieces) = pieces(&message.payload) else {
-        return match has_forged {
-            Ok(_) => Err(ForgedStanzaId(Box::new(message))),
-            Err(_) => Ok(message),
-        };
+        return Err(ForgedStanzaId(Box::new(message)));
     };
     let is_forged = |piece: &Raw| {
         piece.is("stanza-id", STANZA_ID, CLIENT) && is_of_account(piece.attribute("by").as_deref())
