@@ -249,6 +249,8 @@ impl Drop for Node {
 /// measurement, which are traffic shapers, the sessions of an account, a queue of 5 new
 /// connections, and time limits that an overloaded node exceeds itself. Passwords are stored as SCRAM keys, as in Jabiru; otherwise each login takes
 /// ejabberd 10 ms. The settings of components equal those in `benches/components.rs`.
+///
+/// `ack_timeout` must be finite. Only its timer keeps ejabberd from sending `<r/>` after each stanza.
 fn config(plain: u16, direct: u16, component: u16, certificate_file: &Path) -> String {
     format!(
         "hosts:\n  - {DOMAIN}\nloglevel: error\ncertfiles:\n  - {certificate_file:?}\nlisten:\n\
@@ -264,6 +266,6 @@ fn config(plain: u16, direct: u16, component: u16, certificate_file: &Path) -> S
          registration_timeout: infinity\nnegotiation_timeout: 600\n\
          shaper_rules:\n  max_user_sessions: infinity\n  max_user_offline_messages: 5000\n\
          modules:\n  mod_roster: {{}}\n  mod_offline: {{}}\n  mod_ping: {{}}\n\
-         \x20 mod_stream_mgmt: {{ ack_timeout: infinity }}\n  mod_register: {{ ip_access: all }}\n"
+         \x20 mod_stream_mgmt: {{ ack_timeout: 3600 }}\n  mod_register: {{ ip_access: all }}\n"
     )
 }
