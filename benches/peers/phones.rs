@@ -42,12 +42,14 @@ pub fn phones(setup: &Setup, table: &mut Table) {
             let share = 100.0 * cpu_seconds / seconds as f64;
             table.add("phones, percent of a core", service.name(), &share.into());
             for (row, key) in [
-                ("memory at the end, MiB", "mebibytes"),
+                ("memory, mean MiB", "mebibytes"),
+                ("memory, highest MiB", "mebibytes_max"),
                 ("delivery, p50 ms", "p50_milliseconds"),
                 ("delivery, p99 ms", "p99_milliseconds"),
                 ("texts in chats", "chat_messages"),
                 ("resumptions", "resumptions"),
                 ("stanzas to devices", "received"),
+                ("device lists for a login", "device_lists_for_a_login"),
                 ("a logout and a whole login, CPU ms", "login_cpu_milliseconds"),
             ] {
                 table.add(&format!("phones, {row}"), service.name(), &results[key]);

@@ -19,7 +19,7 @@ use crate::Target;
 use crate::broadcast::enter;
 use crate::chat::add;
 use crate::client::{Dialer, RESPONSE_TIME_MAX};
-use crate::machine::{own_cpu_time, usage};
+use crate::machine::{mebibytes_together, own_cpu_time, usage};
 use crate::managed::{ManagedClient, attribute, wait_until_quiet};
 use crate::report::Report;
 
@@ -157,7 +157,7 @@ async fn measure(target: &Target, crowd: &Crowd) -> anyhow::Result<()> {
     let mut memory = Vec::new();
     for part in 0..=PARTS {
         sleep_until(begin + duration * part / PARTS).await;
-        memory.push(usage(&target.pid).memory as f64 / f64::from(1 << 20));
+        memory.push(mebibytes_together(&target.pid));
     }
     crowd.is_running.send_replace(false);
     let (cpu, own_cpu) = (usage(&target.pid).cpu - before.cpu, own_cpu_time() - own_before);

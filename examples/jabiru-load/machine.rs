@@ -24,9 +24,19 @@ pub fn usage(pids: &[u32]) -> Usage {
         sum.cpu += ended_children_cpu_time(*pid).unwrap_or(0.0);
         sum.memory += resident_bytes(*pid).unwrap_or(0);
     }
-    let all: BTreeSet<u32> = pids.iter().flat_map(children).chain(pids.iter().copied()).collect();
-    sum.cpu += all.into_iter().filter_map(cpu_time).sum::<f64>();
+    sum.cpu += with_children(pids).into_iter().filter_map(cpu_time).sum::<f64>();
     sum
+}
+
+/// The memory of these processes and their children together, in MiB. A page that several of them
+/// share, such as program code or the buffers of a database, counts once.
+pub fn mebibytes_together(pids: &[u32]) -> f64 {
+    let bytes = with_children(pids).into_iter().filter_map(proportional_bytes).sum::<u64>();
+    bytes as f64 / f64::from(1 << 20)
+}
+
+fn with_children(pids: &[u32]) -> BTreeSet<u32> {
+    pids.iter().flat_map(children).chain(pids.iter().copied()).collect()
 }
 
 /// The exact CPU time of each thread of some processes, for work that is shorter than a clock tick.
@@ -89,7 +99,18 @@ fn thread_cpu_time(folder: &Path) -> Option<f64> {
 }
 
 fn resident_bytes(pid: u32) -> Option<u64> {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let line = status.lines().find(|line| line.starts_with("VmRSS:"))?;
+    size_in(pid, "status", "VmRSS:")
+}
+
+/// A process's share of the pages that it uses. Of another user's process, only the size of its heap and
+/// its stacks may be readable.
+fn proportional_bytes(pid: u32) -> Option<u64> {
+    size_in(pid, "smaps_rollup", "Pss:").or_else(|| size_in(pid, "status", "RssAnon:"))
+}
+
+/// The size behind `label` in a file of a process in `/proc`, in bytes.
+fn size_in(pid: u32, file: &str, label: &str) -> Option<u64> {
+    let text = fs::read_to_string(format!("/proc/{pid}/{file}")).ok()?;
+    let line = text.lines().find(|line| line.starts_with(label))?;
     Some(line.split_whitespace().nth(1)?.parse::<u64>().ok()? * 1024)
 }

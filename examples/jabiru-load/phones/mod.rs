@@ -21,7 +21,7 @@ use self::ledger::Ledger;
 use crate::Target;
 use crate::client::{Dialer, RESPONSE_TIME_MAX};
 use crate::day::{ACTION_NAMES, OCCUPANTS};
-use crate::machine::{own_cpu_time, usage};
+use crate::machine::{mebibytes_together, own_cpu_time, usage};
 use crate::managed::wait_until_quiet;
 use crate::report::Report;
 
@@ -30,6 +30,9 @@ const DEVICES: usize = 2;
 
 /// All devices act after this time, and the measurement begins.
 const WARM_UP: Duration = Duration::from_secs(2);
+
+/// How often the server's memory is read during the measurement. It rises while a journal is rewritten.
+const MEMORY_SAMPLES: u32 = 30;
 
 /// Options of the measurement.
 #[derive(Args, Clone, Debug)]
@@ -181,7 +184,11 @@ async fn measure_actions(target: &Target, crowd: &Crowd, report: &mut Report) {
     sleep(WARM_UP).await;
     let (received, first) = (crowd.received.get(), *crowd.counts.borrow());
     let (before, own_before) = (usage(&target.pid), own_cpu_time());
-    sleep_until(end).await;
+    let mut memory = Vec::new();
+    for left in (0..MEMORY_SAMPLES).rev() {
+        sleep_until(end - duration * left / MEMORY_SAMPLES).await;
+        memory.push(mebibytes_together(&target.pid));
+    }
     let (after, last) = (usage(&target.pid), *crowd.counts.borrow());
     for (at, name) in ACTION_NAMES.into_iter().enumerate() {
         report.count(name, last.actions[at] - first.actions[at]);
@@ -193,7 +200,8 @@ async fn measure_actions(target: &Target, crowd: &Crowd, report: &mut Report) {
     }
     if !target.pid.is_empty() {
         report.figure("cpu_seconds", after.cpu - before.cpu);
-        report.figure("mebibytes", after.memory as f64 / f64::from(1 << 20));
+        report.figure("mebibytes", memory.iter().sum::<f64>() / f64::from(MEMORY_SAMPLES));
+        report.figure("mebibytes_max", memory.into_iter().fold(0.0, f64::max));
     }
     report.figure("own_cpu_share", (own_cpu_time() - own_before) / duration.as_secs_f64());
 }
