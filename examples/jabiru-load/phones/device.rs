@@ -58,6 +58,7 @@ impl Device {
     pub async fn live(&mut self) -> anyhow::Result<()> {
         self.receive_during(Phase::Starting).await?;
         self.act().await?;
+        self.crowd.counts.borrow_mut().finished_devices += 1;
         self.receive_during(Phase::Finishing).await?;
         if self.number < self.crowd.options.logins {
             let crowd = Rc::clone(&self.crowd);
@@ -236,12 +237,15 @@ impl Device {
 
     fn handle_message(&mut self, message: &str, is_of_room: bool) {
         let Some(id) = id_in(message) else { return };
-        let archive_id = inner_attribute(message, "<result ", "id")
-            .or_else(|| inner_attribute(message, "<stanza-id ", "id"));
+        let result_id = inner_attribute(message, "<result ", "id");
+        let archive_id = result_id.or_else(|| inner_attribute(message, "<stanza-id ", "id"));
         if let Some(archive_id) = archive_id.filter(|_| !is_of_room) {
             self.archive_id = Some(archive_id.to_owned());
         }
-        let way = if self.ready_at.is_some() { Way::Live } else { Way::CatchingUp };
+        // what a resumed stream repeats may have a delay too, but must be in order and come once
+        let is_old =
+            result_id.is_some() || (self.ready_at.is_none() && message.contains("<delay "));
+        let way = if is_old { Way::CatchingUp } else { Way::Live };
         let new = self.crowd.ledger.borrow_mut().note_arrival(id, self.number, way);
         let Some(Entry { sender, recipient, due: Some(due) }) = new else { return };
         if self.ready_at.is_some_and(|ready_at| ready_at <= due) {

@@ -32,14 +32,21 @@ pub struct Entry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Way {
     Live,
-    /// From an archive or the history of a room. That may repeat messages, and be behind live ones.
+    /// From an archive, offline storage or the history of a room. The same message may also come live,
+    /// before or afterwards.
     CatchingUp,
+}
+
+/// Which devices have a message, with a bit for each of its [`Entry::readers`].
+#[derive(Debug, Default)]
+struct Arrivals {
+    any: u32,
+    live: u32,
 }
 
 #[derive(Debug, Default)]
 pub struct Ledger {
-    /// Each with a bit for each of its [`Entry::readers`] that lacks it.
-    entries: Vec<(Entry, u32)>,
+    entries: Vec<(Entry, Arrivals)>,
     /// The latest live message of each sender and recipient at each device.
     latest: HashMap<(usize, usize, Recipient), usize>,
     /// The number of deliveries that have not happened yet.
@@ -68,22 +75,24 @@ pub fn id_in(stanza: &str) -> Option<&str> {
 impl Ledger {
     /// Returns the id for the message.
     pub fn add(&mut self, entry: Entry) -> String {
-        let readers = entry.readers().count();
-        self.missing += readers as u64;
-        self.entries.push((entry, (1 << readers) - 1));
+        self.missing += entry.readers().count() as u64;
+        self.entries.push((entry, Arrivals::default()));
         format!("{ID_PREFIX}{:0ID_DIGITS$}", self.entries.len() - 1)
     }
 
     /// Returns the message if it is new to the device.
     pub fn note_arrival(&mut self, id: &str, device: usize, way: Way) -> Option<Entry> {
         let number: usize = id.strip_prefix(ID_PREFIX)?.parse().ok()?;
-        let (entry, lacking) = self.entries.get_mut(number)?;
-        let bit = 1 << entry.readers().position(|reader| reader == device)?;
-        if *lacking & bit == 0 {
-            self.doubled += u64::from(way == Way::Live);
+        let (entry, arrivals) = self.entries.get_mut(number)?;
+        let bit = 1_u32 << entry.readers().position(|reader| reader == device)?;
+        if way == Way::Live {
+            self.doubled += u64::from(arrivals.live & bit != 0);
+            arrivals.live |= bit;
+        }
+        if arrivals.any & bit != 0 {
             return None;
         }
-        *lacking &= !bit;
+        arrivals.any |= bit;
         self.missing -= 1;
         if way == Way::Live {
             let latest = self.latest.entry((device, entry.sender, entry.recipient)).or_default();
@@ -109,6 +118,7 @@ mod tests {
             (&first, 0, Way::Live, true),
             (&second, 1, Way::Live, true),
             (&first, 1, Way::CatchingUp, true),
+            (&first, 1, Way::Live, false),
             (&first, 5, Way::Live, true),
             (&first, 5, Way::CatchingUp, false),
             (&first, 5, Way::Live, false),

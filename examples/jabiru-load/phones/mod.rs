@@ -73,6 +73,8 @@ struct Counts {
     actions: [u64; ACTION_NAMES.len()],
     resumptions: u64,
     finished_logins: u64,
+    /// Devices that are connected again after [`Phase::Acting`].
+    finished_devices: usize,
     /// Events of PEP.
     device_lists: u64,
     bounced: u64,
@@ -160,7 +162,9 @@ async fn measure(target: &Target, crowd: &Crowd) -> anyhow::Result<()> {
     crowd.phase.set(Phase::Finishing);
     // a phone that has just fallen asleep wakes within five minutes of the day
     let limit = RESPONSE_TIME_MAX + Duration::from_secs(300) / crowd.options.speed;
-    crowd.wait_for(limit, |crowd| crowd.ledger.borrow().missing == 0).await;
+    let are_all_back = |crowd: &Crowd| crowd.counts.borrow().finished_devices == target.users;
+    ensure!(crowd.wait_for(limit, are_all_back).await, "some devices do not come back");
+    crowd.wait_for(RESPONSE_TIME_MAX, |crowd| crowd.ledger.borrow().missing == 0).await;
     wait_until_quiet(&crowd.received).await;
     let (missing, doubled, overtaken) = {
         let ledger = crowd.ledger.borrow();
