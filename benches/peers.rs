@@ -7,6 +7,7 @@
 //! `across`, `presence`, `storm`, `resumption`, `both-cores`, `growth`, `archive`, `quiet`.
 //! `default-nodes` compares three nodes with nine, `default-calls` counts system calls with `perf`, and
 //! `default-tasks` gives the CPU time of single threads and tasks.
+//! `real` compares a message as current clients write it with a bare body, with one device and with two.
 //! `day` is a mixed load. It takes hours and up to 16 GB of memory, and runs only if it is named.
 //! `room`, `publish` and `members` measure groups, with archives.
 //! `conversations` measures their list, and a search, in an archive of `JABIRU_MESSAGES` messages.
@@ -343,6 +344,7 @@ fn main() {
         ("memory-tls", |setup, table| memory(setup, true, table)),
         ("default", default::default),
         ("default-before", default::before),
+        ("real", default::real),
         ("default-nodes", default::nodes),
         ("default-calls", default::calls),
         ("default-tasks", single_tasks::shares),

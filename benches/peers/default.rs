@@ -34,6 +34,15 @@ const NO_TEXT: Load = ("saturated, texts of one character", "chat", &["--body", 
 const BUSY: Load = ("2,000 a second", "rate", &["--rate", "2000"]);
 const CALM: Load = ("500 a second", "rate", &["--rate", "500"]);
 
+/// Both loads of a pair have the same devices.
+const REAL_AND_BARE: [[Load; 2]; 2] = [
+    [("real messages", "chat", &["--real"]), ("bare bodies", "chat", &[])],
+    [
+        ("real messages, two devices", "chat", &["--real", "--second-devices"]),
+        ("bare bodies, two devices", "chat", &["--second-devices"]),
+    ],
+];
+
 /// The options of all loads.
 const OPTIONS: &[&str] = &["--managed", "--warm", "1", "--seconds", "3"];
 
@@ -79,36 +88,50 @@ pub fn default(_: &Setup, table: &mut Table) {
     }
 }
 
-/// Runs the part `default-before`: this build and that of `JABIRU_BEFORE` at the same time on one core,
-/// and the ratio of their costs. In turn, a shared machine changes the cost by more than most commits do.
+/// Runs the part `default-before`: the cost of this build beside that of `JABIRU_BEFORE`.
 pub fn before(setup: &Setup, table: &mut Table) {
     for _ in 0..setup.runs {
-        for load @ (name, subcommand, options) in [SATURATED, CALM] {
+        for load @ (name, ..) in [SATURATED, CALM] {
             // new nodes each time, so that no work is left from another load
             let Some(before) = Ours::start_before(setup.placements(NODES), ours::ARCHIVES) else {
                 return eprintln!("  no figure, because JABIRU_BEFORE names no other build");
             };
-            let builds = [Ours::start_with(setup.placements(NODES), ours::ARCHIVES), before];
-            let users = ["--users", &CHAT_USERS.to_string()];
-            let loads = builds.each_ref().map(|build| {
-                setup.load("register", build, false, &users);
-                let mut command = setup.load_command(subcommand, build, false);
-                command.args(users).args(["--managed", "--warm", "1", "--seconds", "6"]);
-                command.args(options);
-                (command, build.name())
-            });
-            let running =
-                loads.map(|(mut load, name)| thread::spawn(move || run_load(&mut load, name)));
-            let results = running.map(|load| load.join().expect("the load has run"));
-            for (build, results) in builds.iter().zip(&results) {
-                add(table, load, build.name(), results);
-            }
-            let [own, former] =
-                results.map(|one| one["messages_a_cpu_second"].as_f64().expect("a figure"));
+            let own = Ours::start_with(setup.placements(NODES), ours::ARCHIVES);
             let row = format!("{name}, cost in percent of the build before");
-            table.add(&row, "Jabiru", &(100.0 * former / own).into());
+            compare_at_once(setup, table, &row, [(&own, load), (&before, load)]);
         }
     }
+}
+
+/// Runs the part `real`: the cost of a message as current clients write it, beside that of a bare body.
+pub fn real(setup: &Setup, table: &mut Table) {
+    for _ in 0..setup.runs {
+        for [real @ (name, ..), bare] in REAL_AND_BARE {
+            let start = || Ours::start_with(setup.placements(NODES), ours::ARCHIVES);
+            let row = format!("{name}, cost in percent of a bare body");
+            compare_at_once(setup, table, &row, [(&start(), real), (&start(), bare)]);
+        }
+    }
+}
+
+/// Runs two clusters with their loads at the same time on one core. `row` gets the cost of the first in
+/// percent of the second. In turn, a shared machine changes the cost by more than most commits do.
+fn compare_at_once(setup: &Setup, table: &mut Table, row: &str, sides: [(&Ours, Load); 2]) {
+    let users = ["--users", &CHAT_USERS.to_string()];
+    let commands = sides.map(|(cluster, (_, subcommand, options))| {
+        setup.load("register", cluster, false, &users);
+        let mut command = setup.load_command(subcommand, cluster, false);
+        command.args(users).args(["--managed", "--warm", "1", "--seconds", "6"]).args(options);
+        (command, cluster.name())
+    });
+    let running = commands.map(|(mut load, name)| thread::spawn(move || run_load(&mut load, name)));
+    let results = running.map(|load| load.join().expect("the load has run"));
+    for ((cluster, load), results) in sides.into_iter().zip(&results) {
+        add(table, load, cluster.name(), results);
+    }
+    let [first, second] =
+        results.map(|one| one["messages_a_cpu_second"].as_f64().expect("a figure"));
+    table.add(row, "Jabiru", &(100.0 * second / first).into());
 }
 
 /// Runs the part `default-nodes`: three nodes and nine, with as many people on each.
@@ -167,7 +190,7 @@ fn calls_in_a_second(pids: &[u32]) -> Result<f64, String> {
     count.ok_or_else(|| report.into_owned())
 }
 
-fn add(table: &mut Table, (load, subcommand, _): Load, service: &str, results: &Value) {
+fn add(table: &mut Table, (load, subcommand, options): Load, service: &str, results: &Value) {
     let cost = 1e6 / results["messages_a_cpu_second"].as_f64().expect("a figure");
     table.add(&format!("{load}, CPU seconds for a million messages"), service, &cost.into());
     if subcommand == "rate" {
@@ -176,6 +199,11 @@ fn add(table: &mut Table, (load, subcommand, _): Load, service: &str, results: &
         table.add(&row, service, &results["ack_p99_milliseconds"]);
     } else {
         table.add(&format!("{load}, messages a second"), service, &results["messages_a_second"]);
+    }
+    if options.contains(&"--second-devices") {
+        let [carbons, messages] =
+            ["carbons", "messages"].map(|key| results[key].as_f64().expect("a figure"));
+        table.add(&format!("{load}, carbons for a message"), service, &(carbons / messages).into());
     }
     table.check_delivery(service, results);
 }

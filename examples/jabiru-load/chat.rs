@@ -89,6 +89,8 @@ pub struct Shared {
     /// Number of messages that a server has returned as errors.
     pub bounced: Cell<u64>,
     pub sent: Cell<u64>,
+    /// Number of messages to second devices during the measurement.
+    carbons: Cell<u64>,
     /// Number of messages received since the start, without duplicates.
     arrived: Cell<u64>,
     doubled: Cell<u64>,
@@ -156,6 +158,7 @@ impl Shared {
             received: Cell::new(0),
             bounced: Cell::new(0),
             sent: Cell::new(0),
+            carbons: Cell::new(0),
             arrived: Cell::new(0),
             doubled: Cell::new(0),
             overtaken: Cell::new(0),
@@ -423,9 +426,10 @@ async fn log_in_second_devices(target: &Target) -> anyhow::Result<Vec<ManagedCli
     Ok(devices)
 }
 
-async fn read_all(mut device: ManagedClient) -> anyhow::Result<()> {
+async fn count_carbons(mut device: ManagedClient, shared: Rc<Shared>) -> anyhow::Result<()> {
     loop {
-        device.next().await?;
+        let is_message = device.next().await?.starts_with("<message");
+        add(&shared.carbons, u64::from(is_message && shared.is_measuring.get()));
     }
 }
 
@@ -495,7 +499,7 @@ where
     shared.is_real.set(chat.real);
     if chat.second_devices {
         for device in log_in_second_devices(target).await? {
-            running.spawn_local_on(read_all(device), &local);
+            running.spawn_local_on(count_carbons(device, Rc::clone(shared)), &local);
         }
     }
     tasks.for_each(|task| drop(running.spawn_local_on(task, &local)));
@@ -546,6 +550,7 @@ fn print_report(target: &Target, shared: &Shared, seconds: f64, server_cpu: f64,
     let messages = shared.received.get();
     let mut report = Report::default();
     report.count("messages", messages);
+    report.count("carbons", shared.carbons.get());
     report.figure("messages_a_second", messages as f64 / seconds);
     if !target.pid.is_empty() {
         report.figure("cpu_seconds", server_cpu);
