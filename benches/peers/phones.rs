@@ -15,7 +15,7 @@ const SESSIONS: usize = 2_000;
 const SIMULATED_SESSIONS: usize = 20_000;
 
 /// Each node fills a journal of its archives in this time, and rewrites it.
-const SECONDS: usize = 420;
+const SECONDS: usize = 480;
 
 const PEP: &str = "  mod_disco: {}\n  mod_caps: {}\n  mod_pubsub: { plugins: [flat, pep] }\n";
 

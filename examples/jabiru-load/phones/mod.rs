@@ -39,7 +39,7 @@ const MEMORY_SAMPLES: u32 = 30;
 #[group(skip)]
 pub struct Phones {
     /// Duration of the measurement, in seconds.
-    #[arg(long, default_value_t = 420)]
+    #[arg(long, default_value_t = 480)]
     seconds: u64,
     /// The domain of the server's rooms.
     #[arg(long, default_value = "conference.localhost")]
