@@ -274,7 +274,10 @@ impl Replicated for MucService {
         if step.is_replicated() || step.has_room_ended {
             self.carry_out_step(&name, RoomStep { is_one_sided: true, ..step }).await;
         }
-        self.call_roll(&name, self.unconfirmed_sessions(&name));
+        let mut unconfirmed = self.unconfirmed_sessions(&name);
+        // the next check may find them lost, and a roll call would end them before as if they had left
+        unconfirmed.retain(|jid| !has_awaited || !self.sessions_with(jid).is_empty());
+        self.call_roll(&name, unconfirmed);
         // the report of a copy may have loaded a room that is not in use
         if self.read_room(&name, is_unused) == Some(true) {
             self.replicas.unload(room).await;
