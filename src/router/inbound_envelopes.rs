@@ -70,8 +70,14 @@ impl Router {
                 });
             }
             EnvelopeCommand::HomeNode { time, is_repeated } => {
-                let context =
-                    RouteContext { time, is_repeated, has_missed_session: true, ..context };
+                let context = RouteContext {
+                    time,
+                    is_repeated,
+                    has_missed_session: true,
+                    // if this node takes another for the home node, it has passed the change on
+                    follows_account_change: true,
+                    ..context
+                };
                 self.parse_for_routing(stanza, context, |stanza, context| {
                     match sleepers::must_pass_store(self, &stanza) {
                         true => self.offline.store_or_return(stanza, context),
@@ -275,7 +281,9 @@ impl Router {
             // of them.
             EnvelopeCommand::HomeNode { time, is_repeated: was_repeated } => {
                 let is_repeated = is_repeated || was_repeated || time != 0;
-                self.reroute(stanza, RouteContext { time, is_repeated, ..context });
+                let context =
+                    RouteContext { time, is_repeated, follows_account_change: true, ..context };
+                self.reroute(stanza, context);
             }
             command @ (EnvelopeCommand::SenderHomeNode
             | EnvelopeCommand::SenderHomeNodeRepeated) => {
