@@ -227,6 +227,7 @@ impl Node {
         erl.args(["-noinput", "-hidden", "-start_epmd", "false", "-name", &name])
             .args(["-setcookie", COOKIE, "-eval", &script])
             .env("ERL_EPMD_PORT", EPMD_PORT.to_string())
+            .env("ERL_CRASH_DUMP", self.folder.join("dump"))
             .env("HOME", &self.folder);
         let output = erl.stdout(Stdio::piped()).output().expect("Erlang is installed");
         String::from_utf8_lossy(&output.stdout).into_owned()
