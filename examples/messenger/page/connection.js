@@ -57,7 +57,12 @@ export class Connection {
       setOnline(true);
       listener.newSession();
     });
-    xmpp.on("stanza", (stanza) => stanza.is("message") && listener.message(stanza));
+    xmpp.on("stanza", (stanza) => {
+      if (!stanza.is("message")) return;
+      // a refused message needs no confirmation, and is not sent again
+      if (stanza.attrs.type === "error") this.#outbox.delete(stanza.attrs.id ?? "");
+      listener.message(stanza);
+    });
     xmpp.on("error", console.warn);
 
     // Stream management (XEP-0198) resumes the session at any node, and repeats what either side has missed.

@@ -151,6 +151,8 @@ for (const page of [romeo, juliet]) await showsMessages(page, chat);
 await say(romeo, "See http://ladders.example");
 await shows(romeo, ".refused .state", ["Not sent: Links must use HTTPS."]);
 await look(romeo, "chat");
+// otherwise the page asks whether to leave
+await allSent(romeo);
 await romeo.reload();
 for (const page of [romeo, juliet]) await showsMessages(page, chat);
 
