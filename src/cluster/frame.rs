@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use super::ephemeral_rows::{EphemeralRow, EphemeralTableKind};
 use super::node::{NodeId, NodeState, ZoneName};
 use super::protocol::Protocol;
+use super::shared_bytes;
 
 /// Maximum size of an encoded frame in bytes, not counting the length before it. The largest stanza
 /// (512 KiB) and the largest part of a snapshot fit. A node that receives a longer frame closes the
@@ -148,6 +149,7 @@ pub enum FramePayload {
         /// defined in `services`.
         channel: u8,
         /// Content of the request or answer.
+        #[serde(deserialize_with = "shared_bytes::deserialize")]
         body: Bytes,
     },
     /// Changes of the sender's own ephemeral rows.
@@ -188,6 +190,7 @@ pub struct Envelope {
     ///
     /// A placeholder replaces a message that already had a number when it proved too large for a
     /// frame. The receiver would not accept a gap in the numbers.
+    #[serde(deserialize_with = "shared_bytes::deserialize")]
     pub body: Bytes,
 }
 

@@ -26,6 +26,7 @@ pub use self::registry::Reply;
 pub use self::transport::MESSAGE_BYTES_MAX;
 use crate::handle::Cluster;
 use crate::protocol::Protocol;
+use crate::shared_bytes;
 
 /// How long a node may take to answer, unless the service says otherwise. Unmeasured default.
 const DEADLINE: Duration = Duration::from_secs(2);
@@ -150,7 +151,7 @@ impl<T: Serialize + DeserializeOwned> Codec<T> {
     /// postcard, the encoding for new services. Bytes behind the value are ignored, so a later
     /// version can append more. `()` takes no bytes.
     pub const POSTCARD: Self = Self {
-        encode: |value| postcard::to_stdvec(value).expect("postcard knows all fields").into(),
+        encode: shared_bytes::encode::<T>,
         decode: |bytes| postcard::from_bytes(&bytes).ok(),
     };
 

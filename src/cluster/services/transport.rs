@@ -24,6 +24,7 @@ use crate::events::{ClusterEvent, ClusterJob};
 use crate::handle::Cluster;
 use crate::members::ClusterMembers;
 use crate::node::NodeId;
+use crate::shared_bytes;
 
 /// Message type of a request. The type is sent in the `channel` field of
 /// [`CoreEvent::SendUnacked`].
@@ -86,11 +87,11 @@ pub(crate) struct Extras {
 impl Message {
     pub(crate) fn encode(&self) -> Bytes {
         let Self { number, topic, body, extras } = self;
-        let encoded = match *extras == Extras::default() {
-            true => postcard::to_stdvec(&(number, topic, body)),
-            false => postcard::to_stdvec(&(number, topic, body, extras)),
-        };
-        encoded.expect("postcard can encode all fields").into()
+        if *extras == Extras::default() {
+            shared_bytes::encode(&(number, topic, body))
+        } else {
+            shared_bytes::encode(&(number, topic, body, extras))
+        }
     }
 
     /// The body is not copied.
