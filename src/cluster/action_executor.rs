@@ -47,7 +47,9 @@ impl Cluster {
         match action {
             CoreAction::SendFrame { link, frame } => {
                 let Some(handle) = state.links.get(&link) else { return };
-                state.unwritten.insert(link);
+                if let Err(place) = state.unwritten.binary_search(&link) {
+                    state.unwritten.insert(place, link);
+                }
                 if handle.frames.try_send(frame).is_err() {
                     warn!(link = link.0, "closed the connection to a node that reads too slowly");
                     state.links.remove(&link).iter().for_each(LinkHandle::abort);

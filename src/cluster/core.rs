@@ -379,11 +379,17 @@ impl ClusterCore {
 
     /// Sends the queued envelopes to `to`. Returns `false`, and sends nothing, if there is no path
     /// to that node.
-    fn send_due_envelopes(&mut self, now: Moment, to: NodeId, out: &mut Vec<CoreAction>) -> bool {
+    pub(super) fn send_due_envelopes(
+        &mut self,
+        now: Moment,
+        to: NodeId,
+        out: &mut Vec<CoreAction>,
+    ) -> bool {
         let has_path = self.has_path_to(to);
-        if has_path {
-            let due = self.reliable_delivery.due(now, to);
-            self.send_envelopes(to, due, out);
+        if has_path && let Some(due) = self.reliable_delivery.due(now, to) {
+            for envelope in due {
+                let _ = send_on_path(&self.membership, to, FramePayload::Envelope(envelope), out);
+            }
         }
         has_path
     }
@@ -684,17 +690,27 @@ impl ClusterCore {
         payload: FramePayload,
         out: &mut Vec<CoreAction>,
     ) -> Result<(), FramePayload> {
-        let echo = |link: LinkId| self.membership.links.get(link).map_or(0, |link| link.peer_stamp);
-        let (link, frame) = match self.membership.path(to) {
-            LinkPath::None => return Err(payload),
-            LinkPath::Direct(link) => (link, MeshFrame::Direct { echo: echo(link), payload }),
-            LinkPath::Relay { link, .. } => {
-                (link, MeshFrame::Relay { echo: echo(link), from: self.me, to, payload })
-            }
-        };
-        out.push(CoreAction::SendFrame { link, frame });
-        Ok(())
+        send_on_path(&self.membership, to, payload, out)
     }
+}
+
+/// [`ClusterCore::send`], for a caller that has borrowed another part of the core.
+fn send_on_path(
+    membership: &Membership,
+    to: NodeId,
+    payload: FramePayload,
+    out: &mut Vec<CoreAction>,
+) -> Result<(), FramePayload> {
+    let echo = |link: LinkId| membership.links.get(link).map_or(0, |link| link.peer_stamp);
+    let (link, frame) = match membership.path(to) {
+        LinkPath::None => return Err(payload),
+        LinkPath::Direct(link) => (link, MeshFrame::Direct { echo: echo(link), payload }),
+        LinkPath::Relay { link, .. } => {
+            (link, MeshFrame::Relay { echo: echo(link), from: membership.me.id, to, payload })
+        }
+    };
+    out.push(CoreAction::SendFrame { link, frame });
+    Ok(())
 }
 
 #[cfg(test)]

@@ -202,8 +202,7 @@ impl ClusterCore {
                     out.push(CoreAction::Processed(processed));
                 }
                 self.send_envelopes(from, repeated, out);
-                let due = self.reliable_delivery.due(now, from);
-                self.send_envelopes(from, due, out);
+                self.send_due_envelopes(now, from, out);
             }
             FramePayload::UnackedMessage { channel, body } => {
                 out.push(CoreAction::UnackedMessage { from, channel, body, is_fresh: fresh })

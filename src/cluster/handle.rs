@@ -26,6 +26,7 @@ use bytes::Bytes;
 use jabiru_util::compact::CompactCollect;
 use jabiru_util::log_rate_limiter::LogRateLimiter;
 use parking_lot::{Mutex, MutexGuard};
+use smallvec::SmallVec;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::AbortHandle;
 
@@ -60,6 +61,9 @@ use crate::too_old_nodes::TooOldNodes;
 /// This node's envelopes for one node fill at most half of the queue, because the core limits how
 /// many it sends before that node confirms receipt. Relayed envelopes can still fill the rest.
 pub(super) const FRAMES_MAX: usize = 16_384;
+
+/// Capacity that a list of processed deliveries keeps after a flush. Unmeasured default.
+const PROCESSED_KEPT: usize = 1_024;
 
 /// The cluster as seen from this node.
 pub struct Cluster {
@@ -153,8 +157,8 @@ impl LinkHandle {
 pub(super) struct State {
     pub(super) core: ClusterCore,
     pub(super) links: HashMap<LinkId, LinkHandle>,
-    /// Connections whose send queues have new frames.
-    pub(super) unwritten: BTreeSet<LinkId>,
+    /// Connections whose send queues have new frames, sorted.
+    pub(super) unwritten: Vec<LinkId>,
     pub(super) addresses: HashMap<NodeId, SocketAddr>,
     next_link: u64,
     /// When the cluster thread is scheduled to wake next, to run the core and flush. If the core
@@ -166,6 +170,8 @@ pub(super) struct State {
     catch_ups: Vec<(NodeId, Progress, oneshot::Sender<()>)>,
     /// Buffer for the core's actions, kept to save allocations.
     pub(super) out: Vec<CoreAction>,
+    /// Empty list that replaces [`ProcessedDeliveries::list`] at the next flush.
+    spare_list: Vec<ProcessedDelivery>,
 }
 
 impl std::fmt::Debug for Cluster {
@@ -189,13 +195,14 @@ impl Cluster {
         let state = State {
             core,
             links: HashMap::new(),
-            unwritten: BTreeSet::new(),
+            unwritten: Vec::new(),
             addresses: HashMap::new(),
             next_link: 1,
             next_flush: Moment::START,
             too_large_warning: LogRateLimiter::default(),
             catch_ups: Vec::new(),
             out: Vec::new(),
+            spare_list: Vec::new(),
         };
         let cluster = Self {
             me,
@@ -457,11 +464,12 @@ impl Cluster {
 
     /// Unlocks the state, and returns for each connection with new frames how many are queued, and
     /// what writes them.
-    fn take_unwritten(&self, mut state: MutexGuard<'_, State>) -> Vec<(usize, LinkIo)> {
+    fn take_unwritten(&self, mut state: MutexGuard<'_, State>) -> SmallVec<[(usize, LinkIo); 8]> {
         self.check_plan(&state);
         self.check_catch_ups(&mut state);
-        let unwritten = std::mem::take(&mut state.unwritten);
-        let links = unwritten.iter().filter_map(|link| state.links.get(link));
+        let State { unwritten, links, .. } = &mut *state;
+        let links = &*links;
+        let links = unwritten.drain(..).filter_map(|link| links.get(&link));
         links.map(|link| (FRAMES_MAX - link.frames.capacity(), Arc::clone(&link.write))).collect()
     }
 
@@ -530,7 +538,7 @@ impl Cluster {
     /// the deadline for the cluster thread's next call of this function.
     pub(super) fn run_due_work(self: &Arc<Self>) -> Instant {
         // first, so that no node counts as silent whose frames wait in a socket
-        let readers: Vec<LinkIo> =
+        let readers: SmallVec<[LinkIo; 8]> =
             self.state.lock().links.values().map(|link| Arc::clone(&link.read)).collect();
         readers.iter().for_each(|read| read(self));
         let mut state = self.state.lock();
@@ -564,18 +572,16 @@ impl Cluster {
     /// Tells the core which received deliveries the upper modules have processed since the last
     /// flush. Then passes `event` to the core.
     fn flush_core(self: &Arc<Self>, state: &mut State, now: Moment, event: CoreEvent) {
-        let processed = {
-            let mut processed = self.processed.lock();
-            // the next list will be about as long
-            let next = Vec::with_capacity(processed.list.len());
-            std::mem::replace(&mut processed.list, next)
-        };
-        for ProcessedDelivery { from, number, is_awaited } in processed {
+        let spare_list = std::mem::take(&mut state.spare_list);
+        let mut processed = std::mem::replace(&mut self.processed.lock().list, spare_list);
+        for ProcessedDelivery { from, number, is_awaited } in processed.drain(..) {
             self.process_event(state, now, CoreEvent::DeliveryProcessed { from, number });
             if is_awaited {
                 self.process_event(state, now, CoreEvent::AckAwaited { by: from });
             }
         }
+        processed.shrink_to(PROCESSED_KEPT);
+        state.spare_list = processed;
         self.process_event(state, now, event);
     }
 

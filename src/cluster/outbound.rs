@@ -181,24 +181,21 @@ impl OutboundEnvelopes {
     }
 
     /// Returns the envelopes to write now on the current path, and marks them as written.
-    pub(super) fn due(&mut self, now: Moment) -> Vec<Envelope> {
+    pub(super) fn due(&mut self, now: Moment) -> Option<impl Iterator<Item = Envelope>> {
         if !self.has_due() {
-            return Vec::new();
+            return None;
         }
+        let first = self.written.saturating_add(1);
         let last = self.last_in_window();
         let base = self.base();
-        let unwritten = self.envelopes.range(self.written.saturating_add(1)..=last);
-        let to_wire = |(number, envelope): (&u64, &QueuedEnvelope)| Envelope {
-            number: *number,
-            base,
-            body: envelope.body.clone(),
-        };
-        let mut due = Vec::with_capacity(usize::try_from(last - self.written).unwrap_or_default());
-        due.extend(unwritten.map(to_wire));
         self.written = last;
         self.ever_written = self.ever_written.max(last);
         self.progress_at = now;
-        due
+        Some(self.envelopes.range(first..=last).map(move |(number, envelope)| Envelope {
+            number: *number,
+            base,
+            body: envelope.body.clone(),
+        }))
     }
 
     /// Restarts sending on a new path. Envelopes that were written on the old path may have been

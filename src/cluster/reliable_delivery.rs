@@ -37,6 +37,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 
 use super::core_events::ReturnReason;
 use super::core_settings::CoreSettings;
@@ -83,15 +84,19 @@ impl ReliableDelivery {
     }
 
     /// The nodes for which [`Self::due`] has envelopes.
-    pub(super) fn nodes_with_due_envelopes(&self) -> Vec<NodeId> {
+    pub(super) fn nodes_with_due_envelopes(&self) -> SmallVec<[NodeId; 8]> {
         let has_due = self.outbound.iter().filter(|(_, outbound)| outbound.has_due());
         has_due.map(|(to, _)| *to).collect()
     }
 
     /// Returns the envelopes to write to `to` now, and marks them as written. To be called only if
     /// there is a path to `to`.
-    pub(super) fn due(&mut self, now: Moment, to: NodeId) -> Vec<Envelope> {
-        self.outbound.get_mut(&to).map(|outbound| outbound.due(now)).unwrap_or_default()
+    pub(super) fn due(
+        &mut self,
+        now: Moment,
+        to: NodeId,
+    ) -> Option<impl Iterator<Item = Envelope>> {
+        self.outbound.get_mut(&to)?.due(now)
     }
 
     /// Checks whether the node `to` needs a probe. The result is the envelope to resend. `lossy`
@@ -271,9 +276,9 @@ impl ReliableDelivery {
 
     /// Removes and returns the acknowledgements that are due, each with the node to which it is to
     /// be sent.
-    pub(super) fn take_due_acks(&mut self, now: Moment) -> Vec<(NodeId, EnvelopeAck)> {
+    pub(super) fn take_due_acks(&mut self, now: Moment) -> SmallVec<[(NodeId, EnvelopeAck); 2]> {
         if self.next_ack.is_none_or(|time| time > now) {
-            return Vec::new();
+            return SmallVec::new();
         }
         let due = |(from, inbound): (&NodeId, &mut InboundEnvelopes)| {
             Some((*from, inbound.take_ack(now, false)?))
