@@ -23,6 +23,9 @@ use super::moment::Moment;
 /// frame holds this many numbers of seven bytes, which last for 17 years.
 const UNPROCESSED_MAX: usize = 280_000;
 
+/// Most entries that are allocated in advance for that list. Unmeasured default.
+const RESERVED_MAX: usize = 1_024;
+
 /// Pause after an acknowledgement for each full thousand of envelopes that it lists. It bounds the
 /// work for long lists. This is an unmeasured default.
 const PAUSE_PER_THOUSAND: Duration = Duration::from_millis(2);
@@ -192,8 +195,11 @@ impl InboundEnvelopes {
         // Envelopes after the last processed one need not be listed: the peer keeps them anyway.
         // Those before it are listed each time, so it does not matter if an acknowledgement is
         // lost.
-        let unprocessed = self.unprocessed.range(..self.processed_max);
-        let unprocessed: Vec<u64> = unprocessed.take(UNPROCESSED_MAX).copied().collect();
+        let mut unprocessed: Vec<u64> = Vec::new();
+        if self.unprocessed.first().is_some_and(|first| *first < self.processed_max) {
+            unprocessed.reserve(self.unprocessed.len().min(RESERVED_MAX));
+            unprocessed.extend(self.unprocessed.range(..self.processed_max).take(UNPROCESSED_MAX));
+        }
         let thousands = u32::try_from(unprocessed.len() / 1_000).unwrap_or(u32::MAX);
         self.paused_until = now.after(PAUSE_PER_THOUSAND * thousands);
         let known_until = match unprocessed.last() {

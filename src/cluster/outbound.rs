@@ -22,6 +22,10 @@ use super::moment::Moment;
 /// ms, so this limit allows about 320,000 envelopes a second.
 const WINDOW: u64 = 8_192;
 
+/// Most entries that are allocated in advance for the envelopes that one acknowledgement ends.
+/// Unmeasured default.
+const RESERVED_MAX: usize = 128;
+
 /// Queue of the envelopes that a peer has not yet acknowledged as processed. It also records which
 /// of them were sent and received. A restarted peer gets a new queue.
 #[derive(Debug)]
@@ -291,7 +295,11 @@ impl OutboundEnvelopes {
     fn take_processed(&mut self, ack: &EnvelopeAck, processed: &mut Vec<(Bytes, EnvelopeToken)>) {
         let is_processed =
             |number: &u64, _: &mut QueuedEnvelope| ack.unprocessed.binary_search(number).is_err();
+        let expected = self.envelopes.len().saturating_sub(ack.unprocessed.len()).min(RESERVED_MAX);
         for (_, envelope) in self.envelopes.extract_if(..=ack.known_until, is_processed) {
+            if processed.is_empty() {
+                processed.reserve(expected);
+            }
             self.bytes -= envelope.body.len();
             processed.push((envelope.body, envelope.token));
         }
