@@ -6,6 +6,8 @@
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
+use smallvec::SmallVec;
+
 /// Stable sorts that share one copy of the algorithm. They cost an index for each item, and an
 /// indirect call for each comparison.
 pub trait CompactSort<T> {
@@ -28,19 +30,25 @@ pub trait CompactSort<T> {
 
 impl<T> CompactSort<T> for [T] {
     fn compact_sort_by(&mut self, compare: impl Fn(&T, &T) -> Ordering) {
+        if self.len() < 2 {
+            return;
+        }
         let order = sorted_indices(self.len(), &|one, other| compare(&self[one], &self[other]));
         permute(order, &mut |one, other| self.swap(one, other));
     }
 }
 
-fn sorted_indices(count: usize, compare: &dyn Fn(usize, usize) -> Ordering) -> Vec<usize> {
-    let mut indices: Vec<usize> = (0..count).collect();
+/// A short list needs no allocation.
+type Indices = SmallVec<[usize; 16]>;
+
+fn sorted_indices(count: usize, compare: &dyn Fn(usize, usize) -> Ordering) -> Indices {
+    let mut indices: Indices = (0..count).collect();
     indices.sort_by(|one, other| compare(*one, *other));
     indices
 }
 
 /// Moves the item at `order[i]` to `i`, one cycle of the permutation at a time.
-fn permute(mut order: Vec<usize>, swap: &mut dyn FnMut(usize, usize)) {
+fn permute(mut order: Indices, swap: &mut dyn FnMut(usize, usize)) {
     for start in 0..order.len() {
         let mut to = start;
         loop {
