@@ -20,10 +20,11 @@ pub(crate) fn measured<T>(
     name: &'static str,
     mut task: Pin<&mut impl Future<Output = T>>,
 ) -> impl Future<Output = T> {
+    let mut choice = PollChoice::default();
     // the number of polls that the next sample stands for
     let mut weight = 0;
     poll_fn(move |context| {
-        let before = begin_sample(&mut weight);
+        let before = if choice.is_next_chosen() { begin_sample(&mut weight) } else { None };
         let polled = task.as_mut().poll(context);
         if let Some(before) = before {
             add_sample(name, before, std::mem::take(&mut weight));
@@ -32,11 +33,32 @@ pub(crate) fn measured<T>(
     })
 }
 
-/// Returns the thread's CPU time if the next poll is to be measured.
-fn begin_sample(weight: &mut u32) -> Option<Duration> {
-    if !rand::random_ratio(1, SAMPLE) {
-        return None;
+/// Chooses one of each [`SAMPLE`] consecutive polls, with one random number for all of them.
+#[derive(Default)]
+struct PollChoice {
+    left: u32,
+    chosen: u32,
+}
+
+impl PollChoice {
+    #[inline]
+    fn is_next_chosen(&mut self) -> bool {
+        if self.left == 0 {
+            self.choose();
+        }
+        self.left -= 1;
+        self.left == self.chosen
     }
+
+    #[cold]
+    fn choose(&mut self) {
+        self.left = SAMPLE;
+        self.chosen = rand::random_range(0..SAMPLE);
+    }
+}
+
+/// Returns the thread's CPU time, unless the next poll is unfit as a sample.
+fn begin_sample(weight: &mut u32) -> Option<Duration> {
     *weight = weight.saturating_add(SAMPLE);
     // The call makes Linux notice that the thread has had its share of a busy core. The threads that
     // then run give the task more work than its other polls find, so such a poll is no sample.
@@ -47,4 +69,17 @@ fn begin_sample(weight: &mut u32) -> Option<Duration> {
 fn add_sample(name: &'static str, before: Duration, weight: u32) {
     let estimate = thread_cpu_time().saturating_sub(before) * weight;
     ::metrics::gauge!(metrics::TASK_CPU, "task" => name).increment(estimate);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_poll_of_each_group_is_chosen() {
+        let mut choice = PollChoice::default();
+        for _ in 0..100 {
+            assert_eq!((0..SAMPLE).filter(|_| choice.is_next_chosen()).count(), 1);
+        }
+    }
 }
