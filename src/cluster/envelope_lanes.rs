@@ -1,9 +1,9 @@
 //! Handles envelopes on several tasks, the lanes, when one task does not keep up.
 //!
-//! Each flow has one lane, so its envelopes keep their order. Any other event, and an envelope
-//! without a flow, is handled after everything before it and before everything behind it. While few
-//! events wait, the calling task handles the envelopes itself, because waking another thread would
-//! cost more than it saves.
+//! Each flow has one lane of a batch, and a batch ends before the next one begins, so the envelopes
+//! of a flow keep their order. Any other event, and an envelope without a flow, is handled after
+//! everything before it and before everything behind it. While few events wait, the calling task
+//! handles the envelopes itself, because waking another thread would cost more than it saves.
 
 use std::sync::Arc;
 
@@ -16,7 +16,11 @@ use crate::events::{ClusterEvent, ClusterEvents};
 
 /// Fewest envelopes that are shared among the lanes. Unmeasured default: handling that many takes
 /// several times as long as waking a thread.
-const BATCH_MIN: usize = 32;
+const BATCH_MIN: usize = 16;
+
+/// A batch uses one lane for this many envelopes, so that few threads are woken for a single one.
+/// Unmeasured default.
+const LANE_BATCH_MIN: usize = 4;
 
 /// Most envelopes of one batch, for each lane. A lane does not yield, so this bounds how long other
 /// tasks wait. The runtime lets a task take as many items from a channel.
@@ -80,9 +84,10 @@ impl<F: Fn(Bytes, AckDuty) + Send + Sync + 'static> EnvelopeLanes<F> {
             handle_all(&*self.handle, batch.into_iter().map(|(_, envelope)| envelope));
             return next;
         }
-        let mut lanes: Vec<Vec<Envelope>> = (0..self.count).map(|_| Vec::new()).collect();
+        let count = self.count.min(batch.len() / LANE_BATCH_MIN);
+        let mut lanes: Vec<Vec<Envelope>> = (0..count).map(|_| Vec::new()).collect();
         for (flow, envelope) in batch {
-            lanes[(flow % self.count as u64) as usize].push(envelope);
+            lanes[(flow % count as u64) as usize].push(envelope);
         }
         // This task takes no lane: the task that was spawned last runs on this thread, where other
         // threads cannot take it, as soon as this one waits.
