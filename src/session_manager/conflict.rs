@@ -8,7 +8,6 @@ use std::cmp::Reverse;
 
 use jabiru_cluster::ephemeral_rows::SessionRow;
 use jabiru_cluster::ephemeral_table::TableEntry;
-use jabiru_util::compact::CompactSort;
 use jabiru_xmpp::error::{StreamCondition, StreamError};
 
 /// A session that must be closed, and why.
@@ -47,7 +46,7 @@ impl SessionCloseReason {
 /// Sorts sessions by the time when they were bound, the latest first. Sessions with equal times are
 /// sorted by node and number, so that all nodes agree.
 pub fn sort_latest_first(entries: &mut [TableEntry<SessionRow>]) {
-    entries.compact_sort_by_key(|entry| Reverse((entry.row.bound, entry.owner, entry.number)));
+    entries.sort_unstable_by_key(|entry| Reverse((entry.row.bound, entry.owner, entry.number)));
 }
 
 /// Returns the sessions that must be closed. `entries` are all sessions of one account, sorted by

@@ -395,12 +395,11 @@ impl SessionRegistry {
             return entries;
         }
         conflict::sort_latest_first(&mut entries);
-        let mut seen: SmallVec<[Box<str>; 2]> = SmallVec::new();
-        entries.retain(|entry| {
-            let is_first = !seen.contains(&entry.row.jid);
-            seen.push(entry.row.jid.clone());
-            is_first
-        });
+        for index in (1..entries.len()).rev() {
+            if entries[..index].iter().any(|later| later.row.jid == entries[index].row.jid) {
+                entries.remove(index);
+            }
+        }
         entries
     }
 
