@@ -290,6 +290,19 @@ impl EphemeralTable<SessionRow> {
         found.map(|row| self.unpack_entry(row, self.owners.id(row.slot))).collect()
     }
 
+    /// Whether `is_wanted` accepts the owner and the number of a [`RESUMABLE`] row that
+    /// [`Self::find_reachable`] would return. Copies no row. The shard is locked during the calls.
+    pub fn has_resumable(&self, account: &str, is_wanted: impl Fn(NodeId, u64) -> bool) -> bool {
+        let position = self.position_of(stable_hash(account.as_bytes()));
+        let shard = self.read(position);
+        shard.candidates(shard_hash(position)).any(|row| {
+            SessionRow::packed_flags(row.small) & RESUMABLE != 0
+                && row.has_key(account)
+                && self.is_reachable(row)
+                && is_wanted(self.owners.id(row.slot), row.number)
+        })
+    }
+
     /// Hides the rows of a lost node that linger.
     pub fn end_lingering(&self, owner: NodeId) {
         self.owners.end_lingering(owner);

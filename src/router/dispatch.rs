@@ -15,7 +15,7 @@ use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
 use jabiru_session_manager::offline_rules::is_query_result;
 use jabiru_session_manager::session::{
-    BoundSession, RESUMABLE, SessionRef, SessionWriteError, SessionWriteOutcome,
+    BoundSession, SessionRef, SessionWriteError, SessionWriteOutcome,
 };
 use jabiru_session_manager::written_stanza::written_attribute;
 use jabiru_store::engine::StoreError;
@@ -147,15 +147,10 @@ impl Router {
     /// From when a message is safe, which goes to those of the sessions of `account` that are on `node`.
     /// The sender waits for their copies, unless a node of 0.2.0 is a member, which does not report them.
     fn safe_when(&self, account: &str, node: NodeId, session_refs: &[SessionRef]) -> SafeWhen {
-        let entries = self.modules.cluster.tables().sessions.find_reachable(account);
-        let has_copy = |session: &SessionRef| {
-            entries.iter().any(|entry| {
-                entry.owner == node
-                    && entry.number == session.number
-                    && entry.row.flags & RESUMABLE != 0
-            })
+        let is_recipient = |owner: NodeId, number: u64| {
+            owner == node && session_refs.contains(&SessionRef { owner, number })
         };
-        if session_refs.iter().filter(|session| session.owner == node).any(has_copy)
+        if self.modules.cluster.tables().sessions.has_resumable(account, is_recipient)
             && !older_nodes::are_among(&self.modules.cluster.members())
         {
             SafeWhen::Mirrored
@@ -677,11 +672,8 @@ pub(crate) fn dedup_id(stanza: &Stanza, context: &RouteContext) -> DedupId {
 }
 
 /// The nodes of these sessions, each once.
-pub(crate) fn owner_nodes(session_refs: &SessionRefs) -> SmallVec<[NodeId; 1]> {
-    if let [session_ref] = session_refs.as_slice() {
-        return SmallVec::from([session_ref.owner]);
-    }
-    let mut owners: SmallVec<[NodeId; 1]> =
+pub(crate) fn owner_nodes(session_refs: &SessionRefs) -> SmallVec<[NodeId; 2]> {
+    let mut owners: SmallVec<[NodeId; 2]> =
         session_refs.iter().map(|session_ref| session_ref.owner).collect();
     owners.sort_unstable();
     owners.dedup();
