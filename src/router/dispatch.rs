@@ -199,7 +199,7 @@ impl Router {
             && context.token.is_awaited()
         {
             let delay = Transit::delaying_ack(&context.token);
-            context.receipt = Transit::of((std::mem::take(&mut context.receipt), delay));
+            context.receipt = std::mem::take(&mut context.receipt).and(delay);
         }
         let receipt = context.receipt.clone();
         self.deliver(stanza, session_refs, context);
@@ -222,7 +222,7 @@ impl Router {
         if copies.is_empty() {
             return token.forwarded();
         }
-        let receipt = Transit::of((Transit::delaying(&token), receipt.clone()));
+        let receipt = Transit::delaying(&token).and(receipt.clone());
         for copy in copies {
             match copy {
                 Effect::Write(session_refs, copy) if dedup_id != 0 => {

@@ -150,6 +150,17 @@ impl Transit {
         Self::of(Share(token.share()))
     }
 
+    /// Keeps both values until the stanza has arrived.
+    pub fn and(self, other: Self) -> Self {
+        if self.is_empty() {
+            other
+        } else if other.is_empty() {
+            self
+        } else {
+            Self::of((self, other))
+        }
+    }
+
     /// Whether this value stands for nothing.
     pub fn is_empty(&self) -> bool {
         self.0.is_none()
@@ -274,14 +285,12 @@ impl DeliveryToken {
     }
 
     /// Returns a value that ends this token as forwarded when its last clone is dropped.
-    pub fn into_held(self) -> Arc<dyn Any + Send + Sync> {
-        struct Share(DeliveryToken);
-        impl Drop for Share {
-            fn drop(&mut self) {
-                std::mem::take(&mut self.0).forwarded();
-            }
+    pub fn into_held(mut self) -> Arc<dyn Any + Send + Sync> {
+        // the bare reference records no outcome when it is dropped, just as `forwarded` does
+        match self.0.take() {
+            Some(shared) => shared,
+            None => Arc::new(()),
         }
-        Arc::new(Share(self))
     }
 
     /// Returns an object that tells whether all holders have ended the token. It does not count as
@@ -840,6 +849,19 @@ mod tests {
         archive.stored();
         assert!(client.is_acknowledged(), "although its delivery has not ended");
         recipient.delivered();
+    }
+
+    #[test]
+    fn transit_ends_its_tokens_as_forwarded_with_its_last_clone() {
+        let mut client = Client::new();
+        let tokens = [client.send_message(), client.send_message()];
+        let both = Transit::delaying(&tokens[0]).and(Transit::delaying(&tokens[1]));
+        let transit = Transit::default().and(both).and(Transit::default());
+        tokens.into_iter().for_each(DeliveryToken::delivered);
+        drop(transit.clone());
+        assert!(!client.is_acknowledged());
+        drop(transit);
+        assert!(client.is_acknowledged() && client.recovered_message().is_none());
     }
 
     #[test]
