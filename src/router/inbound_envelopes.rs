@@ -46,6 +46,10 @@ impl Router {
         if ack_duty.tries() >= TRIES_MAX {
             return self.give_up_envelope(&header, stanza, ack_duty);
         }
+        if matches!(header.command, EnvelopeCommand::SessionCopies) {
+            self.adoption.backups.receive(from, &stanza);
+            return ack_duty.acknowledge();
+        }
         let token = DeliveryToken::new(Duty::Ack(ack_duty, header.dedup_id));
         let context = RouteContext {
             hops: header.hops,
@@ -109,10 +113,6 @@ impl Router {
                     let context = RouteContext { time, is_repeated, hops: 0, transit, ..context };
                     self.receive_for_archive(stanza, party, context);
                 });
-            }
-            EnvelopeCommand::SessionCopies => {
-                self.adoption.backups.receive(from, &stanza);
-                context.token.delivered();
             }
             EnvelopeCommand::ForAdopted(lost) => {
                 self.adoption.receive_missed(lost, &stanza, context.token);

@@ -16,6 +16,7 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_host::hash::DefaultHashBuilder;
 use jabiru_util::supervision::is_fault_wanted;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
@@ -200,7 +201,9 @@ impl<S: MirroredState> MirrorLink<S> {
 
     /// Takes the keys that were passed to [`Self::touch`].
     pub fn take_touched(&self) -> Vec<u64> {
-        std::mem::take(&mut self.queue.lock().touched)
+        let mut queue = self.queue.lock();
+        let next = Vec::with_capacity(queue.touched.len());
+        std::mem::replace(&mut queue.touched, next)
     }
 
     /// Keeps a clone of `held` until all steps so far are confirmed, or the link is closed.
@@ -258,13 +261,14 @@ impl<S: MirroredState> MirrorLink<S> {
 
     /// Returns the next batch, behind `prefix`, and its number. Only one task may call this.
     pub fn next_batch(&self, prefix: &[u8]) -> Option<(u64, Bytes)> {
-        let (number, steps) = {
+        let (number, steps, bytes) = {
             let mut queue = self.queue.lock();
             let unconfirmed: usize = queue.unconfirmed.iter().map(|(.., bytes)| bytes).sum();
             if queue.steps.is_empty() || queue.has_failed || unconfirmed > UNCONFIRMED_BYTES_MAX {
                 return None;
             }
-            let (mut steps, mut bytes) = (Vec::new(), 0);
+            let mut steps = Vec::with_capacity(queue.steps.len().min(BATCH_BYTES / STEP_BYTES));
+            let mut bytes = 0;
             while bytes < BATCH_BYTES
                 && let Some(step) = queue.steps.pop_front()
             {
@@ -280,9 +284,12 @@ impl<S: MirroredState> MirrorLink<S> {
             queue.batch_count += 1;
             let (number, count) = (queue.batch_count, queue.sent_count);
             queue.unconfirmed.push_back((number, count, bytes));
-            (number, steps)
+            (number, steps, bytes)
         };
-        let mut batch = append(prefix.to_vec(), &(self.epoch, number));
+        // `STEP_BYTES` leaves room for the headers
+        let mut batch = Vec::with_capacity(prefix.len() + bytes);
+        batch.extend_from_slice(prefix);
+        batch = append(batch, &(self.epoch, number));
         let mut previous = Bytes::new();
         for (key, change, payload) in steps {
             let (start, end) = common_parts(&previous, &payload);
@@ -382,7 +389,7 @@ pub struct MirrorCopies<S>(Mutex<HashMap<NodeId, NodeCopies<S>>>);
 struct NodeCopies<S> {
     last_batch: BatchHeader,
     /// Each copy, and whether it is complete.
-    by_key: HashMap<u64, (Box<S>, bool)>,
+    by_key: HashMap<u64, (Box<S>, bool), DefaultHashBuilder>,
     /// The complete copies that incomplete ones are about to replace.
     former: HashMap<u64, Box<S>>,
 }
@@ -427,15 +434,19 @@ impl<S: MirroredState> MirrorCopies<S> {
 impl<S: MirroredState> NodeCopies<S> {
     /// Returns `None` if the steps are malformed.
     fn apply(&mut self, mut steps: &[u8]) -> Option<()> {
-        let mut previous = Bytes::new();
+        // a clone of a payload would allocate a reference count, which stays with the copy
+        let mut previous: Vec<u8> = Vec::new();
         while !steps.is_empty() {
             let ((key, change, start, end, middle), rest): (BatchEntry<'_, S::Step>, _) =
                 postcard::take_from_bytes(steps).ok()?;
             steps = rest;
             let last = previous.get(previous.len().checked_sub(end)?..)?;
             let payload = Bytes::from([previous.get(..start)?, middle, last].concat());
-            if !payload.is_empty() {
-                previous = payload.clone();
+            if !payload.is_empty() && !steps.is_empty() {
+                previous.clear();
+                // enough for all later payloads
+                previous.reserve(payload.len() + steps.len());
+                previous.extend_from_slice(&payload);
             }
             if matches!(change, CopyChange::Complete | CopyChange::End) {
                 self.former.remove(&key);
