@@ -22,6 +22,7 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use jabiru_cluster::ack_duty::AckDuty;
 use jabiru_cluster::node::NodeId;
+use jabiru_cluster::replicated::mirror::MirrorObserver;
 use jabiru_net::ack_tracker::OutboxToken;
 use jabiru_util::flow_order::FlowGuard;
 use jabiru_xmpp::jid::BareJid;
@@ -59,11 +60,15 @@ impl TokenWatch {
         }
     }
 
-    /// Notes that a backup node has the message: see [`DeliveryToken::until_mirrored`].
-    pub fn note_mirrored(&self) {
-        if let Some(token) = self.0.upgrade()
-            && let Duty::Mirrored(duty) = &token.duty
-        {
+    /// What learns that a backup node has the message: see [`DeliveryToken::until_mirrored`].
+    pub(crate) fn into_observer(self) -> Weak<dyn MirrorObserver> {
+        self.0
+    }
+}
+
+impl MirrorObserver for SharedToken {
+    fn on_mirrored(&self) {
+        if let Duty::Mirrored(duty) = &self.duty {
             duty.take_sender().forwarded();
         }
     }
@@ -406,7 +411,7 @@ impl DeliveryToken {
     }
 
     /// Returns the token for `message` in the queue of a resumable session. `self` ends with it, or
-    /// earlier at [`TokenWatch::note_mirrored`], so that no sender waits for the client.
+    /// earlier when the backup node has the message, so that no sender waits for the client.
     pub fn until_mirrored(self, recovery: &RecoverySender, message: &Bytes) -> Self {
         Self::new(Duty::Mirrored(MirroredDuty {
             dedup_id: self.dedup_id(),

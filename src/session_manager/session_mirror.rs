@@ -112,17 +112,6 @@ impl Drop for MirroredCount {
     }
 }
 
-/// Reports a message as mirrored when it is dropped, unless the link has failed.
-struct MirroredMessage(TokenWatch, Weak<BackupLink>);
-
-impl Drop for MirroredMessage {
-    fn drop(&mut self) {
-        if self.1.upgrade().is_some_and(|link| !link.has_failed()) {
-            self.0.note_mirrored();
-        }
-    }
-}
-
 impl SessionMirror {
     /// Creates a mirror without a backup node. `copy` has the stanzas that are not in the outbox.
     pub fn new(
@@ -343,12 +332,7 @@ impl SessionMirror {
         let state = self.state.lock();
         let Some(link) = state.link.clone().filter(|_| state.phase.is_complete()) else { return };
         drop(state);
-        // a failed link reports nothing, and would keep an entry for each message, whether or not its sender waits
-        if link.has_failed() {
-            return;
-        }
-        let mirrored: Held = Arc::new(MirroredMessage(message, Arc::downgrade(&link)));
-        link.hold(&mirrored);
+        link.report(message.into_observer());
     }
 
     /// Makes the backup node get a new description.

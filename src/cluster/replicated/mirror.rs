@@ -13,7 +13,7 @@
 use std::any::Any;
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::fmt::Debug;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use jabiru_host::hash::DefaultHashBuilder;
@@ -67,6 +67,37 @@ pub enum CopyChange<T> {
 /// Something that happens when its last clone is dropped.
 pub type Held = Arc<dyn Any + Send + Sync>;
 
+/// Learns that the backup node has some steps: see [`MirrorLink::report`].
+pub trait MirrorObserver: Send + Sync {
+    /// Called without the lock of the link.
+    fn on_mirrored(&self);
+}
+
+/// What waits for steps to be confirmed.
+#[derive(Debug)]
+enum Waiter {
+    Held(Held),
+    Observer(Weak<dyn MirrorObserver>),
+}
+
+impl Waiter {
+    /// Runs code of the caller, so the link must not be locked.
+    fn release(self) {
+        if let Self::Observer(observer) = self
+            && let Some(observer) = observer.upgrade()
+        {
+            observer.on_mirrored();
+        }
+    }
+
+    fn into_held(self) -> Option<Held> {
+        match self {
+            Self::Held(held) => Some(held),
+            Self::Observer(_) => None,
+        }
+    }
+}
+
 /// Begins a batch: the epoch of the link, and the number of the batch.
 type BatchHeader = (u64, u64);
 
@@ -95,7 +126,7 @@ struct LinkQueue<T> {
     /// States that have changed without a step.
     touched: Vec<u64>,
     /// What waits for the steps up to a count.
-    held: VecDeque<(u64, Held)>,
+    held: VecDeque<(u64, Waiter)>,
     /// What waits for steps that are yet to be made, for this link or, after its failure, for others.
     /// `None` when the link is closed.
     postponed: Option<Vec<Held>>,
@@ -111,7 +142,7 @@ struct Overflow {
     /// The states whose steps are dropped.
     behind: BTreeSet<u64>,
     /// What waits for their new copies.
-    held: Vec<Held>,
+    held: Vec<Waiter>,
 }
 
 impl<T> LinkQueue<T> {
@@ -185,8 +216,8 @@ impl<S: MirroredState> MirrorLink<S> {
     /// To be called when the copies that were begun for [`Self::next_behind`] are complete.
     pub fn note_caught_up(&self) {
         let overflow = self.queue.lock().overflow.take_if(|overflow| overflow.behind.is_empty());
-        for held in overflow.into_iter().flat_map(|overflow| overflow.held) {
-            self.hold(&held);
+        for waiter in overflow.into_iter().flat_map(|overflow| overflow.held) {
+            self.add_waiter(waiter);
         }
     }
 
@@ -208,16 +239,32 @@ impl<S: MirroredState> MirrorLink<S> {
 
     /// Keeps a clone of `held` until all steps so far are confirmed, or the link is closed.
     pub fn hold(&self, held: &Held) {
+        self.add_waiter(Waiter::Held(Arc::clone(held)));
+    }
+
+    /// Tells `observer`, if it still exists, when all steps so far are confirmed. A link that fails
+    /// before that tells it nothing.
+    pub fn report(&self, observer: Weak<dyn MirrorObserver>) {
+        self.add_waiter(Waiter::Observer(observer));
+    }
+
+    fn add_waiter(&self, waiter: Waiter) {
         let mut queue = self.queue.lock();
         if queue.has_failed {
             if let Some(postponed) = &mut queue.postponed {
-                postponed.push(Arc::clone(held));
+                postponed.extend(waiter.into_held());
+            } else {
+                drop(queue);
+                drop(waiter);
             }
         } else if let Some(overflow) = &mut queue.overflow {
-            overflow.held.push(Arc::clone(held));
-        } else if !queue.is_idle() {
+            overflow.held.push(waiter);
+        } else if queue.is_idle() {
+            drop(queue);
+            waiter.release();
+        } else {
             let count = queue.pushed_count;
-            queue.held.push_back((count, Arc::clone(held)));
+            queue.held.push_back((count, waiter));
         }
     }
 
@@ -318,9 +365,10 @@ impl<S: MirroredState> MirrorLink<S> {
         if !queue.steps.is_empty() || queue.overflow.is_some() {
             self.due.notify_one();
         }
-        // dropping them runs code of the caller
         drop(queue);
-        drop(released);
+        for (_, waiter) in released {
+            waiter.release();
+        }
     }
 
     /// Ends the stream, because a batch has not arrived. What is held waits for [`Self::close`].
@@ -332,7 +380,7 @@ impl<S: MirroredState> MirrorLink<S> {
         let held = std::mem::take(&mut queue.held).into_iter().map(|(_, held)| held);
         let behind = queue.overflow.take().unwrap_or_default().held;
         if let Some(postponed) = &mut queue.postponed {
-            postponed.extend(held.chain(behind));
+            postponed.extend(held.chain(behind).filter_map(Waiter::into_held));
         }
         drop(queue);
         drop(steps);
@@ -517,6 +565,31 @@ mod tests {
         assert_eq!(Arc::strong_count(&held), 2);
         link.confirm(link.next_batch(&[]).expect("a batch").0);
         assert!(Arc::strong_count(&held) == 1 && link.is_idle());
+    }
+
+    #[test]
+    fn mirror_reports_confirmed_steps_unless_it_has_failed() {
+        struct Reports(Mutex<u32>);
+        impl MirrorObserver for Reports {
+            fn on_mirrored(&self) {
+                *self.0.lock() += 1;
+            }
+        }
+        let link = MirrorLink::<Texts>::new(NODE, 1);
+        let reports = Arc::new(Reports(Mutex::new(0)));
+        let report = || link.report(Arc::<Reports>::downgrade(&reports));
+        report();
+        fill(&link, 1, "one");
+        report();
+        assert_eq!(*reports.0.lock(), 1, "only the first had nothing to wait for");
+        link.confirm(link.next_batch(&[]).expect("a batch").0);
+        assert_eq!(*reports.0.lock(), 2);
+        fill(&link, 2, "two");
+        report();
+        link.fail();
+        report();
+        assert!(link.close().is_empty());
+        assert_eq!(*reports.0.lock(), 2);
     }
 
     #[test]
