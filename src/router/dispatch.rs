@@ -440,7 +440,7 @@ impl Router {
     /// know its id and not catch up on it. An error could remove the client from the room as it enters.
     fn is_from_room_not_entered(&self, session_ref: SessionRef, bytes: &[u8]) -> bool {
         if written_attribute(bytes, b" type='") != b"groupchat"
-            || memchr::memmem::rfind(bytes, b"<stanza-id ").is_none()
+            || !memchr::memrchr_iter(b'<', bytes).any(|at| bytes[at..].starts_with(b"<stanza-id "))
         {
             return false;
         }

@@ -41,7 +41,9 @@ static NAMESPACE: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(DELAY
 /// The archive that has the message `dedup_id`, and the time in its id there. `xml` is the message, its
 /// content or its carbon copy. Ids from other servers do not end with the deduplication id.
 fn archive_entry(xml: &[u8], dedup_id: DedupId) -> Option<(&[u8], SystemTime)> {
-    let tag = xml.get(memmem::rfind(xml, b"<stanza-id ")?..)?;
+    // `memmem::rfind` would prepare a searcher for each message
+    let mut tags = memchr::memrchr_iter(b'<', xml).map(|at| &xml[at..]);
+    let tag = tags.find(|tag| tag.starts_with(b"<stanza-id "))?;
     let id = str::from_utf8(written_attribute(tag, b" id='")).ok()?;
     let (micros, own) = id.split_at_checked(16)?;
     let time = system_time(Duration::from_micros(u64::from_str_radix(micros, 16).ok()?));
