@@ -1,11 +1,12 @@
 //! Writes queued messages in batches. A batch starts without waiting for the previous batch to
 //! reach the disks, because that takes a long time if the nodes are far apart.
 
+use std::hash::BuildHasher;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use jabiru_host::hash::HashMap;
+use jabiru_host::hash::DefaultHashBuilder;
 use jabiru_host::thread::spawn_blocking;
 use jabiru_store::DurableTables;
 use jabiru_store::log::driver::UnsentRecords;
@@ -41,9 +42,6 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// sequence numbers. Clients would then get wrong message counts, which are computed from those
 /// numbers.
 const COMPLETION_TIME_MAX: Duration = Duration::from_secs(2);
-
-/// A map from an archive's owner (an account or a room) to the messages to write, oldest first.
-type WritesByOwner = HashMap<BareJid, Vec<ArchiveWrite>>;
 
 /// Messages that are being written.
 #[derive(Debug)]
@@ -106,13 +104,13 @@ impl ArchiveStore {
             if !is_behind {
                 pace.wait().await;
             }
-            let writes;
+            let mut writes;
             (writes, is_behind) = self.write_queue.take(APPEND_BYTES_MAX);
             let (count, bytes) = (writes.len(), writes.iter().map(ArchiveWrite::bytes).sum());
             metrics::ARCHIVE_STORED.add(count);
-            let mut owners = by_owner(writes);
-            self.number_messages(&mut owners).await;
-            let logging = spawn(self.append(owners));
+            group_by_owner(&mut writes);
+            self.number_messages(&mut writes).await;
+            let logging = spawn(self.append(writes));
             // fails only if the other task has panicked, which ends the process
             let _ = begun.send(RunningBatch { logging, count, bytes, place });
             sent_count += count as u64;
@@ -121,20 +119,19 @@ impl ArchiveStore {
     }
 
     /// Starts to append messages. The future returns all of them if that has failed.
-    fn append(&self, owners: WritesByOwner) -> impl Future<Output = Vec<ArchiveWrite>> + use<> {
-        let stored = self.storage.append(to_logged(owners.values().flatten()));
+    fn append(&self, writes: Vec<ArchiveWrite>) -> impl Future<Output = Vec<ArchiveWrite>> + use<> {
+        let stored = self.storage.append(to_logged(writes.iter()));
         let durable = Arc::clone(&self.durable);
         async move {
-            let writes = owners.into_values().flatten();
             if let Err(error) = stored.await {
                 debug!(
                     %error,
                     "the archive log did not accept messages: writing them to the durable table"
                 );
-                return writes.collect();
+                return writes;
             }
             durable.wait_for_noted_absences().await;
-            writes.for_each(|write| write.token.stored());
+            writes.into_iter().for_each(|write| write.token.stored());
             Vec::new()
         }
     }
@@ -157,22 +154,23 @@ impl ArchiveStore {
     }
 
     /// Assigns sequence numbers to messages, and notes which archives have too many messages or
-    /// bytes.
-    async fn number_messages(self: &Arc<Self>, owners: &mut WritesByOwner) {
+    /// bytes. `writes` are [grouped by owner](group_by_owner).
+    async fn number_messages(self: &Arc<Self>, writes: &mut [ArchiveWrite]) {
+        let mut owners = Vec::new();
         let mut unnumbered = Vec::new();
-        for (owner, writes) in owners.iter_mut() {
-            if !self.assign_numbers(owner, writes, false) {
-                unnumbered.push(owner.clone());
+        for group in writes.chunk_by_mut(|write, next| write.owner == next.owner) {
+            let Some(owner) = group.first().map(|write| write.owner.clone()) else { continue };
+            if !self.assign_numbers(&owner, group, false) {
+                owners.push(owner);
+                unnumbered.push(group);
             }
         }
-        if unnumbered.is_empty() {
+        if owners.is_empty() {
             return;
         }
-        self.read_ends(unnumbered.clone()).await;
-        for owner in unnumbered {
-            if let Some(writes) = owners.get_mut(&owner) {
-                self.assign_numbers(&owner, writes, true);
-            }
+        self.read_ends(owners.clone()).await;
+        for (owner, group) in owners.iter().zip(unnumbered) {
+            self.assign_numbers(owner, group, true);
         }
     }
 
@@ -243,16 +241,11 @@ impl ArchiveStore {
     }
 }
 
-/// Groups messages by owner.
-fn by_owner(writes: Vec<ArchiveWrite>) -> WritesByOwner {
-    let mut owners = WritesByOwner::default();
-    for write in writes {
-        match owners.get_mut(&write.owner) {
-            Some(writes) => writes.push(write),
-            None => drop(owners.insert(write.owner.clone(), vec![write])),
-        }
-    }
-    owners
+/// Brings the messages of each owner together, and keeps their order.
+fn group_by_owner(writes: &mut [ArchiveWrite]) {
+    // hashes are faster to compare than addresses
+    let hasher = DefaultHashBuilder::default();
+    writes.sort_by_cached_key(|write| hasher.hash_one(write.owner.as_str()));
 }
 
 /// Writes a message that no log has accepted as a row, which is moved into the log later.
@@ -273,9 +266,13 @@ mod tests {
 
     #[test]
     fn archive_writes_are_grouped_by_owner() {
-        let writes = ["a@b", "c@b", "a@b"].map(|owner| test_write(owner, 1)).into();
-        let mut counts: Vec<usize> = by_owner(writes).values().map(Vec::len).collect();
-        counts.sort_unstable();
-        assert_eq!(counts, [1, 2]);
+        let owners = ["a@b", "c@b", "d@b"];
+        let mut writes: Vec<_> = (0..99).map(|at| test_write(owners[at % 3], at)).collect();
+        group_by_owner(&mut writes);
+        let groups: Vec<_> = writes.chunk_by(|write, next| write.owner == next.owner).collect();
+        assert_eq!(groups.len(), owners.len());
+        for group in groups {
+            assert!(group.is_sorted_by_key(|write| write.record.message.len()));
+        }
     }
 }
