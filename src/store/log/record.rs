@@ -8,6 +8,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_host::hash::HashSet;
 use serde::{Deserialize, Serialize};
 
 /// Maximum length of an owner's name in bytes; the longest bare JID has 2,047 (RFC 7622, 3.1).
@@ -23,6 +24,10 @@ pub(super) const REMOVED: u32 = u32::MAX;
 /// the name's length (u16), the number of records (u32), the id (two u64), and the value's size
 /// (u32).
 const GROUP_BYTES: usize = 2 + 4 + 8 + 8 + 4;
+
+/// Maximum number of names in [`OwnerNames`]. When it is full, it forgets all of them. This is an
+/// unmeasured default.
+const NAMES_MAX: usize = 1_024;
 
 /// The id of a record. The upper half is a time in microseconds since 1970, and the lower half is
 /// normally random. Ids are never used twice, and sort in the order of the archive.
@@ -58,6 +63,25 @@ pub(super) struct EncodedRecord<'a> {
     /// The offset of the value in the encoded bytes, and its size. `None` if the record is a
     /// removal.
     pub(super) value: Option<(usize, usize)>,
+}
+
+/// The names of recent owners, which their further records share.
+#[derive(Debug, Default)]
+pub(super) struct OwnerNames(HashSet<Arc<str>>);
+
+impl OwnerNames {
+    /// Returns `name`, without an allocation if it is known.
+    pub(super) fn share(&mut self, name: &str) -> Arc<str> {
+        if let Some(known) = self.0.get(name) {
+            return Arc::clone(known);
+        }
+        if self.0.len() >= NAMES_MAX {
+            self.0.clear();
+        }
+        let name: Arc<str> = name.into();
+        self.0.insert(Arc::clone(&name));
+        name
+    }
 }
 
 impl RecordId {
@@ -218,12 +242,21 @@ pub(super) fn encode_records<'a>(
 /// Decodes the records in a message from another node, without copying their values. Returns `None`
 /// if the message is malformed, or if an owner's name or a value has an invalid size.
 pub(super) fn decode_records(encoded: &Bytes) -> Option<Vec<OwnedRecord>> {
-    let mut records: Vec<OwnedRecord> = Vec::new();
+    decode_records_with(encoded, |owner| owner.into())
+}
+
+/// Like [`decode_records`], and takes the names of the owners from `share`.
+pub(super) fn decode_records_with(
+    encoded: &Bytes,
+    mut share: impl FnMut(&str) -> Arc<str>,
+) -> Option<Vec<OwnedRecord>> {
+    // a guess: few messages take less than 256 bytes
+    let mut records: Vec<OwnedRecord> = Vec::with_capacity((encoded.len() / 256).min(256));
     for_each_record(encoded, |EncodedRecord { owner, id, value }| {
         let value = value.map(|(offset, size)| encoded.slice(offset..offset + size));
         // records of one owner mostly follow each other, and share the name
         let known = records.last().map(|last| &last.owner).filter(|known| ***known == *owner);
-        let owner = known.map_or_else(|| owner.into(), Arc::clone);
+        let owner = known.map_or_else(|| share(owner), Arc::clone);
         records.push(OwnedRecord { owner, record: LogRecord { id, value } });
     })?;
     records.iter().all(OwnedRecord::is_valid).then_some(records)
@@ -255,6 +288,16 @@ mod tests {
         for cut in 1..encoded.len() {
             let shorter = decode_records(&encoded.slice(..cut));
             assert!(shorter.is_none_or(|found| found.len() < 3), "{cut} bytes");
+        }
+    }
+
+    #[test]
+    fn archive_log_shares_a_limited_number_of_names() {
+        let mut names = OwnerNames::default();
+        assert!(Arc::ptr_eq(&names.share("a@b"), &names.share("a@b")));
+        for name in (0..3 * NAMES_MAX).map(|number| format!("u{number}@b")) {
+            assert_eq!(&*names.share(&name), name.as_str());
+            assert!(names.0.len() <= NAMES_MAX);
         }
     }
 

@@ -12,7 +12,7 @@ use crate::engine::StoreError;
 use crate::log::comparison_state::ComparisonState;
 use crate::log::events::{ReadAction, ReplicationAction, ReplicationEvent};
 use crate::log::keepers::{COPIES, KeeperNodes};
-use crate::log::record::{OwnedRecord, decode_records};
+use crate::log::record::{OwnedRecord, OwnerNames, decode_records_with};
 use crate::log::requests::{
     FetchedRecords, ListAnswer, LogRequest, NOT_STORED, STORED, WANTED_OWNERS, WantedRecords,
     remaining,
@@ -85,6 +85,7 @@ pub struct ReplicationCore {
     /// until the next tick.
     paused_fetch: Option<u64>,
     completions: BTreeMap<u64, PendingCompletion>,
+    owner_names: OwnerNames,
     pub(super) comparison: ComparisonState,
 }
 
@@ -230,6 +231,7 @@ impl ReplicationCore {
             copied_bytes: 0,
             paused_fetch: None,
             completions: BTreeMap::new(),
+            owner_names: OwnerNames::default(),
             comparison: ComparisonState::new(marks),
         }
     }
@@ -273,10 +275,13 @@ impl ReplicationCore {
             }
             ReplicationEvent::Append { number, records } => self.append(number, records, out),
             ReplicationEvent::Complete { number, owner } => self.complete(number, owner, out),
-            ReplicationEvent::StoreRequest { number, records } => match decode_records(&records) {
-                Some(records) => self.write(PendingWrite::StoreRequest(number), records, out),
-                None => out.push(ReplicationAction::Reply { number, body: NOT_STORED }),
-            },
+            ReplicationEvent::StoreRequest { number, records } => {
+                let records = decode_records_with(&records, |owner| self.owner_names.share(owner));
+                match records {
+                    Some(records) => self.write(PendingWrite::StoreRequest(number), records, out),
+                    None => out.push(ReplicationAction::Reply { number, body: NOT_STORED }),
+                }
+            }
             ReplicationEvent::Answer { request, answer } => match self.requests.remove(&request) {
                 Some(PendingRequest::Store { append, node }) => {
                     self.handle_stored(append, node, answer == Some(STORED), out);
