@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use jabiru_cluster::members::{ClusterMember, ClusterMembers};
 use jabiru_cluster::node::{NodeId, NodeName, NodeState};
+use jabiru_util::compact::CompactCollect;
 
 use crate::engine::StoreError;
 use crate::log::comparison_state::ComparisonState;
@@ -383,34 +384,8 @@ impl ReplicationCore {
     // --- new records
 
     fn append(&mut self, number: u64, records: Vec<OwnedRecord>, out: &mut Vec<ReplicationAction>) {
-        let mut groups: BTreeMap<BTreeSet<NodeId>, Vec<usize>> = BTreeMap::new();
-        let staying = self.nodes(is_staying);
-        let mut settled = self.nodes(is_settled);
-        if staying == settled {
-            settled = KeeperNodes::default();
-        }
-        let others = || self.members.others().filter(|member| is_staying(member));
-        let all_others = || others().map(|member| member.node.id).collect();
-        if staying.names.len() <= COPIES {
-            groups.insert(all_others(), (0..records.len()).collect());
-        }
-        let divided = records.iter().enumerate().filter(|_| staying.names.len() > COPIES);
-        for (at, OwnedRecord { owner, .. }) in divided {
-            // a node that is not ready yet, or whose disk fails, gets the records in addition
-            let targets = staying.keepers(owner).into_iter().chain(settled.keepers(owner));
-            let targets = targets.filter_map(|name| self.members.named(name));
-            let others = targets.map(|member| member.node.id).filter(|id| *id != self.members.me());
-            groups.entry(others.collect()).or_default().push(at);
-        }
+        let (groups, requests) = self.divide(&records);
         let append = self.next_number();
-        let new_group = |records| RecordGroup {
-            records,
-            asked: BTreeSet::new(),
-            unanswered: BTreeSet::new(),
-            holders: Vec::new(),
-        };
-        let (targets, groups): (Vec<BTreeSet<NodeId>>, Vec<RecordGroup>) =
-            groups.into_iter().map(|(targets, records)| (targets, new_group(records))).unzip();
         let pending = PendingAppend {
             number,
             records: records.clone(),
@@ -421,12 +396,42 @@ impl ReplicationCore {
         };
         self.appends.insert(append, pending);
         self.write(PendingWrite::Append(append), records, out);
-        let mut requests: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
-        for (at, targets) in targets.iter().enumerate() {
-            targets.iter().for_each(|node| requests.entry(*node).or_default().push(at));
-        }
         self.send_groups(append, requests, out);
         self.finish_append(append, out);
+    }
+
+    /// Groups new records by the other nodes that get them. Also returns the indices of each node's
+    /// groups.
+    fn divide(&self, records: &[OwnedRecord]) -> (Vec<RecordGroup>, BTreeMap<NodeId, Vec<usize>>) {
+        let new_group = |records: Vec<usize>| RecordGroup {
+            records,
+            asked: BTreeSet::new(),
+            unanswered: BTreeSet::new(),
+            holders: Vec::new(),
+        };
+        let others = || self.members.others().filter(|member| is_staying(member));
+        if others().count() < COPIES {
+            let requests = others().map(|member| (member.node.id, vec![0])).collect_map();
+            return (vec![new_group((0..records.len()).collect())], requests);
+        }
+        let staying = self.nodes(is_staying);
+        let mut settled = self.nodes(is_settled);
+        if staying == settled {
+            settled = KeeperNodes::default();
+        }
+        let mut groups: BTreeMap<BTreeSet<NodeId>, Vec<usize>> = BTreeMap::new();
+        for (at, OwnedRecord { owner, .. }) in records.iter().enumerate() {
+            // a node that is not ready yet, or whose disk fails, gets the records in addition
+            let targets = staying.keepers(owner).into_iter().chain(settled.keepers(owner));
+            let targets = targets.filter_map(|name| self.members.named(name));
+            let others = targets.map(|member| member.node.id).filter(|id| *id != self.members.me());
+            groups.entry(others.collect_set()).or_default().push(at);
+        }
+        let mut requests: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
+        for (at, targets) in groups.keys().enumerate() {
+            targets.iter().for_each(|node| requests.entry(*node).or_default().push(at));
+        }
+        (groups.into_values().map(new_group).collect(), requests)
     }
 
     /// This node, and those other members for which `is_wanted` returns `true`.
@@ -463,6 +468,9 @@ impl ReplicationCore {
             }
             let same = last.take().filter(|(last_groups, _)| *last_groups == groups);
             let (groups, body) = same.unwrap_or_else(|| {
+                if groups.len() == pending.groups.len() {
+                    return (groups, LogRequest::store(&pending.records));
+                }
                 let sent = groups.iter().filter_map(|group| pending.groups.get(*group));
                 let mut indices: Vec<usize> =
                     sent.flat_map(|group| group.records.iter().copied()).collect();
@@ -521,7 +529,7 @@ impl ReplicationCore {
     fn homes_of(&self, records: &[OwnedRecord]) -> BTreeSet<NodeId> {
         let owners = records.chunk_by(|record, next| record.owner == next.owner);
         let owners = owners.filter_map(|records| Some(&records.first()?.owner));
-        owners.map(|owner| self.members.home_node(owner.as_bytes())).collect()
+        owners.map(|owner| self.members.home_node(owner.as_bytes())).collect_set()
     }
 
     /// Recomputes the home nodes for the records of an unfinished append, after a membership
@@ -546,8 +554,8 @@ impl ReplicationCore {
         let mut further: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
         for (at, group) in pending.groups.iter().enumerate() {
             let mut nodes = self.substitutes(group, pending.is_unwritten);
-            nodes.extend(pending.homes.difference(&group.asked));
-            nodes.remove(&self.members.me());
+            let homes = pending.homes.difference(&group.asked);
+            nodes.extend(homes.filter(|home| **home != self.members.me()));
             // it is asked last, so that it never has the only copy
             let is_decided = nodes.is_empty() && group.unanswered.is_empty();
             if is_decided && !pending.is_unwritten && group.holders.len() == 1 {
