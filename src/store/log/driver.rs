@@ -900,21 +900,22 @@ impl ReplicatedLog {
 
     /// Appends all records in `batch` to the log, with a single sync. Then reports the result to
     /// the state machine, once for each entry of `batch`.
-    fn write_batch(&self, batch: Vec<QueuedWrite>) {
+    fn write_batch(&self, mut batch: Vec<QueuedWrite>) {
         let count = batch.iter().map(|write| write.records.len()).sum();
-        let (mut records, mut received) = (Vec::with_capacity(count), ReceivedRecords::new());
-        let (mut writes, mut flushed, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let foreign = batch.iter().filter(|write| write.is_foreign);
+        let foreign_count = foreign.map(|write| write.records.len()).sum();
+        let mut records: Vec<OwnedRecord> = Vec::with_capacity(count);
+        let mut received = ReceivedRecords::with_capacity(foreign_count);
+        let mut bytes = 0;
         let accepted_max = self.policy.now().saturating_add(micros(AHEAD_MAX));
-        for queued_write in batch {
+        for queued_write in &mut batch {
             if queued_write.is_foreign {
                 let values =
                     queued_write.records.iter().filter(|record| record.record.value.is_some());
                 received.extend(values.map(|record| (Arc::clone(&record.owner), record.record.id)));
             }
-            writes.push(queued_write.write);
-            flushed.extend(queued_write.flushed);
             bytes += queued_write.bytes;
-            records.extend(queued_write.records);
+            records.append(&mut queued_write.records);
         }
         self.health.begin_commit(Instant::now());
         let result = self.log.append(&records);
@@ -934,11 +935,11 @@ impl ReplicatedLog {
             Ok(()) => drop(self.received.try_send(received)),
             Err(error) => self.record_failure(error.clone()),
         }
-        for write in writes {
+        for write in batch.iter().map(|queued_write| queued_write.write) {
             let result = result.clone();
             self.handle_event(ReplicationEvent::Written { write, result });
         }
-        for caller in flushed {
+        for caller in batch.into_iter().filter_map(|queued_write| queued_write.flushed) {
             // the caller may have stopped waiting
             let _ = caller.send(());
         }
