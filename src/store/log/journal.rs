@@ -83,10 +83,19 @@ pub(super) struct JournalFile {
 
 #[derive(Debug, Default)]
 struct JournalIndex {
-    owners: HashMap<Box<str>, Vec<RecordPlace>>,
+    owners: HashMap<Box<str>, OwnerPlaces>,
     count: usize,
     /// The lowest and the highest record id, or `None` if there are no records.
     bounds: Option<(RecordId, RecordId)>,
+}
+
+/// The records of one owner, in ascending order.
+#[derive(Debug, Default)]
+struct OwnerPlaces {
+    places: Vec<RecordPlace>,
+    /// The time of the last record. A later one is added without reading `places`, whose end is
+    /// seldom in the processor's cache.
+    last_micros: u64,
 }
 
 /// An entry of the in-memory index, which says where a record's value is in the file. An index has
@@ -146,11 +155,12 @@ impl JournalIndex {
         let id = place.id;
         let (first, last) = self.bounds.unwrap_or((id, id));
         self.bounds = Some((first.min(id), last.max(id)));
-        let places = match self.owners.get_mut(owner) {
-            Some(places) => places,
+        let OwnerPlaces { places, last_micros } = match self.owners.get_mut(owner) {
+            Some(known) => known,
             None => self.owners.entry(owner.into()).or_default(),
         };
-        if places.last().is_none_or(|last| last.id < id) {
+        if *last_micros < id.micros() || places.last().is_none_or(|last| last.id < id) {
+            *last_micros = id.micros();
             places.push(place);
             self.count += 1;
             return;
@@ -378,8 +388,9 @@ impl JournalFile {
     pub(super) fn owners_after(&self, after: &str, limit: usize) -> Vec<(Box<str>, RecordId)> {
         self.read_index(|index| {
             let later = index.owners.iter().filter(|(owner, _)| &***owner > after);
-            let mut later: Vec<(&Box<str>, RecordId)> =
-                later.filter_map(|(owner, places)| Some((owner, places.first()?.id))).collect();
+            let mut later: Vec<(&Box<str>, RecordId)> = later
+                .filter_map(|(owner, known)| Some((owner, known.places.first()?.id)))
+                .collect();
             if later.len() > limit {
                 later.select_nth_unstable(limit);
                 later.truncate(limit);
@@ -401,7 +412,7 @@ impl JournalFile {
     }
 
     fn read_places<T: Default>(&self, owner: &str, read: impl FnOnce(&[RecordPlace]) -> T) -> T {
-        self.read_index(|index| index.owners.get(owner).map(|places| read(places)))
+        self.read_index(|index| index.owners.get(owner).map(|known| read(&known.places)))
             .unwrap_or_default()
     }
 
@@ -539,6 +550,17 @@ fn add_padding(batch: &mut Vec<u8>, salt: u32, end: u64, file_bytes: u64) -> u64
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn index_sorts_records_and_drops_second_copies() {
+        let mut index = JournalIndex::default();
+        for (micros, random) in [(0, 1), (5, 5), (3, 1), (4, 1), (5, 2), (5, 7), (5, 7), (6, 1)] {
+            index.insert("a@b", RecordPlace::new(RecordId::new(micros, random), None));
+        }
+        let places = &index.owners.get("a@b").expect("an owner").places;
+        assert!(places.is_sorted_by_key(|place| place.id));
+        assert_eq!((places.len(), index.count), (7, 7));
+    }
 
     #[test]
     fn content_of_several_pieces_is_that_of_the_file() {
