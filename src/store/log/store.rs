@@ -172,12 +172,22 @@ pub struct LocalLog {
 }
 
 /// A reusable buffer that holds a journal's content during a rewrite. The buffer is freed when it
-/// has not been used for [`JOURNAL_MEMORY_MICROS`].
+/// has not been used for [`JOURNAL_MEMORY_MICROS`], and at once if journals take longer to fill.
 #[derive(Debug, Default)]
 struct JournalMemory {
     buffer: BytesMut,
     /// When `buffer` was last used to rewrite a journal, in microseconds since 1970.
     used_at: u64,
+}
+
+impl JournalMemory {
+    /// Whether another rewrite is likely soon after that of a journal with these first and last ids.
+    fn is_needed_again(&self, bounds: Option<(RecordId, RecordId)>, now: u64) -> bool {
+        let span = bounds.map(|(first, last)| last.micros().abs_diff(first.micros()));
+        // imports and repairs fill journals quickly with old records
+        span.is_some_and(|span| span <= JOURNAL_MEMORY_MICROS)
+            || self.used_at.abs_diff(now) <= JOURNAL_MEMORY_MICROS
+    }
 }
 
 /// State that prevents outdated marks from being saved. Marks say that this node has certain
@@ -810,6 +820,8 @@ impl LocalLog {
             let content =
                 journal.read_content(std::mem::take(&mut memory.buffer), self.rewrite_threads);
             let rewritten = self.rewrite(retention, Some((journal, content.clone())), &[]);
+            let content =
+                content.filter(|_| memory.is_needed_again(journal.bounds(), retention.now));
             // no record refers to the content any more
             let buffer = content.and_then(|content| content.try_into_mut().ok());
             *memory = JournalMemory { buffer: buffer.unwrap_or_default(), used_at: retention.now };
@@ -1430,6 +1442,16 @@ mod tests {
                 "{from:?} {to:?}"
             );
         }
+    }
+
+    #[test]
+    fn archive_log_keeps_the_buffer_of_a_rewrite_only_while_journals_fill_quickly() {
+        let long = 2 * JOURNAL_MEMORY_MICROS;
+        let memory = JournalMemory::default();
+        let bounds = |span| Some((RecordId::MIN, RecordId::first_at(span)));
+        assert!(memory.is_needed_again(bounds(1), long));
+        assert!(memory.is_needed_again(bounds(long), 1));
+        assert!(!memory.is_needed_again(bounds(long), long));
     }
 
     #[test]
