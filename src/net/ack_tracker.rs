@@ -246,14 +246,14 @@ impl<T> AckTracker<T> {
     /// are unacknowledged stanzas and `h` covers none of them. The request then stays pending, and
     /// the peer gets no additional time.
     pub(super) fn acknowledge(&mut self, h: u32) -> Result<bool, AckTooHigh> {
-        let delivered = self.window.acknowledge(h)?;
-        if delivered.is_empty() && !self.window.is_empty() {
+        let delivered = self.delivered;
+        let count = self.window.acknowledge_each(h, |item| delivered(item.token))?;
+        if count == 0 && !self.window.is_empty() {
             if let Some(request) = &mut self.pending_request {
                 request.is_answered = true;
             }
             return Ok(false);
         }
-        delivered.into_iter().for_each(|item| (self.delivered)(item.token));
         self.pending_request = None;
         self.timer.note_answer();
         Ok(true)

@@ -74,24 +74,31 @@ impl<I> AckWindow<I> {
     /// # Errors
     /// [`AckTooHigh`].
     pub fn acknowledge(&mut self, h: u32) -> Result<Vec<I>, AckTooHigh> {
+        let mut items = Vec::new();
+        self.acknowledge_each(h, |item| items.push(item))?;
+        Ok(items)
+    }
+
+    /// As [`Self::acknowledge`], but passes each stanza to `take`, and returns their number.
+    pub(super) fn acknowledge_each(
+        &mut self,
+        h: u32,
+        mut take: impl FnMut(I),
+    ) -> Result<usize, AckTooHigh> {
         if !self.is_valid_ack(h) {
             return Err(AckTooHigh);
         }
         let count = usize::try_from(h.wrapping_sub(self.acknowledged)).map_err(|_| AckTooHigh)?;
         self.acknowledged = h;
-        let acknowledged = self.items.drain(..count);
-        let mut bytes = 0;
-        let items = acknowledged.map(|(item, length)| {
-            bytes += length;
-            item
-        });
-        let items = items.collect();
-        self.bytes = self.bytes.saturating_sub(bytes);
+        for (item, length) in self.items.drain(..count) {
+            self.bytes = self.bytes.saturating_sub(length);
+            take(item);
+        }
         if self.items.is_empty() {
             // an idle stream needs no memory
             self.items = VecDeque::new();
         }
-        Ok(items)
+        Ok(count)
     }
 
     /// Takes all stanzas that the peer has not acknowledged, in the order in which they were sent.
