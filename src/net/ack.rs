@@ -1,6 +1,8 @@
 //! The elements of stream management (XEP-0198), for streams of clients and servers. Unacknowledged
 //! stanzas are kept in `net/ack_window`.
 
+use std::fmt::Write as _;
+
 use bytes::Bytes;
 use jabiru_xml::escape::write_attribute;
 use jabiru_xmpp::namespaces::STREAM_MANAGEMENT;
@@ -120,5 +122,26 @@ pub fn request() -> Bytes {
 
 /// `<a/>`: acknowledges `h` stanzas.
 pub fn answer(h: u32) -> Bytes {
-    format!("<a xmlns='{STREAM_MANAGEMENT}' h='{h}'/>").into()
+    const START: &str = "<a xmlns='urn:xmpp:sm:3' h='";
+    const END: &str = "'/>";
+    let digits = h.checked_ilog10().map_or(1, |log| log as usize + 1);
+    // with spare capacity, `Bytes` would allocate a second time
+    let mut answer = String::with_capacity(START.len() + digits + END.len());
+    answer.push_str(START);
+    // writing to a string cannot fail
+    let _ = write!(answer, "{h}");
+    answer.push_str(END);
+    answer.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn answer_has_the_namespace_and_the_count() {
+        for h in [0, 9, 10, u32::MAX] {
+            assert_eq!(answer(h), format!("<a xmlns='{STREAM_MANAGEMENT}' h='{h}'/>"));
+        }
+    }
 }
