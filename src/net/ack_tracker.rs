@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use crate::ack_window::{AckTooHigh, AckWindow};
 use crate::answer_timer::AnswerTimer;
 use crate::outbox::OutboxItem;
+use crate::spares;
 
 /// How an item of the outbox affects the peer's count of received stanzas. The peer reports this
 /// count in its acknowledgements.
@@ -32,7 +33,7 @@ pub enum AckRole {
 
 /// A token that is kept with an item of the outbox until the peer has received the item. An example
 /// is the delivery token of a message, which stands for the responsibility to deliver it.
-pub trait OutboxToken: Default {
+pub trait OutboxToken: Default + 'static {
     /// Called when the item is written and waits for an acknowledgement.
     fn note_written(&self) {}
 
@@ -155,7 +156,7 @@ impl PendingAckRequest {
     }
 }
 
-impl<T> AckTracker<T> {
+impl<T: 'static> AckTracker<T> {
     /// Creates the tracker for a stream. For a resumed stream, `acknowledged` is the number of
     /// stanzas that the peer has already acknowledged. For a new stream, it is `None`.
     pub(super) fn new(settings: AckSettings, acknowledged: Option<u32>) -> Self
@@ -199,7 +200,7 @@ impl<T> AckTracker<T> {
             AckRole::Counted if self.is_counting => {
                 (self.note_written)(&item.token);
                 let bytes = item.bytes.len();
-                self.window.push(item, bytes);
+                self.window.push_reusing(item, bytes);
                 if let Some(request) = &mut self.pending_request {
                     request.has_newer_stanzas = true;
                 }
@@ -232,10 +233,8 @@ impl<T> AckTracker<T> {
         });
         if is_counted || !self.window.is_empty() {
             self.pending_request.get_or_insert_with(PendingAckRequest::new).is_answered = false;
-            next.push_back(OutboxItem {
-                bytes: self.settings.request.clone(),
-                token: (self.empty_token)(),
-            });
+            let bytes = self.settings.request.clone();
+            spares::push_back(next, OutboxItem { bytes, token: (self.empty_token)() });
         }
     }
 

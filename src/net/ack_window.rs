@@ -4,6 +4,8 @@
 
 use std::collections::VecDeque;
 
+use crate::spares;
+
 /// Stanzas that were sent and that the peer has not acknowledged yet. `I` is the type of a stanza.
 #[derive(Debug)]
 pub struct AckWindow<I> {
@@ -68,12 +70,24 @@ impl<I> AckWindow<I> {
         self.items.push_back((item, bytes));
     }
 
+    /// As [`Self::push`], but an empty window gets the memory of a [spare](spares).
+    pub(super) fn push_reusing(&mut self, item: I, bytes: usize)
+    where
+        I: 'static,
+    {
+        self.bytes = self.bytes.saturating_add(bytes);
+        spares::push_back(&mut self.items, (item, bytes));
+    }
+
     /// Handles an acknowledgement of the first `h` stanzas of the stream. Removes the newly
     /// acknowledged stanzas from the window and returns them.
     ///
     /// # Errors
     /// [`AckTooHigh`].
-    pub fn acknowledge(&mut self, h: u32) -> Result<Vec<I>, AckTooHigh> {
+    pub fn acknowledge(&mut self, h: u32) -> Result<Vec<I>, AckTooHigh>
+    where
+        I: 'static,
+    {
         let mut items = Vec::new();
         self.acknowledge_each(h, |item| items.push(item))?;
         Ok(items)
@@ -84,7 +98,10 @@ impl<I> AckWindow<I> {
         &mut self,
         h: u32,
         mut take: impl FnMut(I),
-    ) -> Result<usize, AckTooHigh> {
+    ) -> Result<usize, AckTooHigh>
+    where
+        I: 'static,
+    {
         if !self.is_valid_ack(h) {
             return Err(AckTooHigh);
         }
@@ -94,10 +111,8 @@ impl<I> AckWindow<I> {
             self.bytes = self.bytes.saturating_sub(length);
             take(item);
         }
-        if self.items.is_empty() {
-            // an idle stream needs no memory
-            self.items = VecDeque::new();
-        }
+        // an idle stream needs no memory
+        spares::release_if_empty(&mut self.items);
         Ok(count)
     }
 

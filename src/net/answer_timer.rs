@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, Sleep, sleep_until};
 
+use crate::spares;
+
 /// Longest interval between two answers for which a connection still counts as busy. This is an
 /// unmeasured default.
 ///
@@ -15,6 +17,9 @@ use tokio::time::{Instant, Sleep, sleep_until};
 /// removing a timer takes a lock that all connections share. A quiet connection removes the timer
 /// after each answer, so that the timer does not wake an idle process.
 const BUSY_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Memory for a Tokio timer. It is empty only while it is one of the [`spares`].
+type SleepSlot = Pin<Box<Option<Sleep>>>;
 
 /// Tells when the answer of a peer is overdue.
 #[derive(Debug, Default)]
@@ -24,7 +29,7 @@ pub struct AnswerTimer {
     /// On a busy connection, resetting the timer for each answer would be slow. So the timer may
     /// still be set for an earlier answer, and fire too early. `poll` then sets it for the answer
     /// that is awaited.
-    sleep: Option<Pin<Box<Sleep>>>,
+    sleep: Option<SleepSlot>,
     /// When the last answer arrived.
     answered_at: Option<Instant>,
 }
@@ -33,11 +38,16 @@ impl AnswerTimer {
     /// Ready at `deadline`, when the answer becomes overdue.
     pub fn poll(&mut self, cx: &mut Context<'_>, deadline: Instant) -> Poll<()> {
         loop {
-            let sleep = self.sleep.take().filter(|sleep| sleep.deadline() <= deadline);
-            let sleep = self.sleep.insert(sleep.unwrap_or_else(|| Box::pin(sleep_until(deadline))));
+            let new_slot = || spares::take::<SleepSlot>().unwrap_or_else(|| Box::pin(None));
+            let slot = self.sleep.get_or_insert_with(new_slot);
+            let running = slot.as_mut().as_pin_mut().filter(|sleep| sleep.deadline() <= deadline);
+            let Some(mut sleep) = running else {
+                slot.set(Some(sleep_until(deadline)));
+                continue;
+            };
             ready!(sleep.as_mut().poll(cx));
             let is_overdue = sleep.deadline() == deadline;
-            self.sleep = None;
+            self.remove_sleep();
             if is_overdue {
                 return Poll::Ready(());
             }
@@ -51,7 +61,14 @@ impl AnswerTimer {
         let now = Instant::now();
         let last = self.answered_at.replace(now);
         if last.is_none_or(|last| now.duration_since(last) > BUSY_INTERVAL) {
-            self.sleep = None;
+            self.remove_sleep();
+        }
+    }
+
+    fn remove_sleep(&mut self) {
+        if let Some(mut slot) = self.sleep.take() {
+            slot.set(None);
+            spares::keep(slot);
         }
     }
 }

@@ -24,10 +24,15 @@ use crate::ack_tracker::{AckSettings, AckTimeout, AckTracker, OutboxToken};
 use crate::ack_window::{AckTooHigh, AckWindow};
 use crate::outbox::{Outbox, OutboxAction, OutboxItem};
 use crate::socket::Socket;
+use crate::spares;
 
 /// Maximum number of bytes that are read at once. A TLS record holds up to 16 KiB of plain text,
 /// but chat stanzas are far smaller; a larger stanza takes several reads.
 const READ_BYTES: usize = 8 * 1024;
+
+/// Size of the read buffers that are [reused](spares). It is enough for `<a/>` and `<r/>`, which
+/// most reads consist of. A longer read gets a buffer of its own size, which its stanzas then keep.
+const SPARE_BUFFER_BYTES: usize = 128;
 
 /// How long the server waits for the peer to close the connection after the last bytes of the
 /// stream were written. This is an unmeasured default.
@@ -58,7 +63,7 @@ pub struct StreamConnection<T> {
     /// Bytes read and not yet parsed. The buffer is empty and has no memory allocated while the
     /// peer is silent.
     pub buffer: BytesMut,
-    /// Items taken from the outbox and not yet written completely. The list frees its memory when
+    /// Items taken from the outbox and not yet written completely. The list gives up its memory when
     /// it is empty, so an idle connection keeps none.
     unwritten_items: VecDeque<OutboxItem<T>>,
     /// How many bytes of the first item in `unwritten_items` are written already. The item is kept
@@ -416,7 +421,7 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
             self.needs_flush = false;
             self.write_timer = None;
             std::mem::take(&mut self.unflushed_tokens).into_iter().for_each(T::delivered);
-            self.unwritten_items = VecDeque::new();
+            spares::release_if_empty(&mut self.unwritten_items);
         }
         Poll::Ready(Ok(()))
     }
@@ -461,11 +466,26 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
         let mut chunk = [const { MaybeUninit::uninit() }; READ_BYTES];
         let mut read = ReadBuf::uninit(&mut chunk);
         if self.buffer.is_empty() {
-            self.buffer = BytesMut::new();
+            release_buffer(std::mem::take(&mut self.buffer));
         }
         ready!(self.socket.pin().poll_read(cx, &mut read))?;
+        if self.buffer.is_empty() && (1..=SPARE_BUFFER_BYTES).contains(&read.filled().len()) {
+            self.buffer = spares::take::<BytesMut>()
+                .unwrap_or_else(|| BytesMut::with_capacity(SPARE_BUFFER_BYTES));
+        }
         self.buffer.extend_from_slice(read.filled());
         Poll::Ready(Ok(read.filled().len()))
+    }
+}
+
+/// Keeps an empty read buffer as a spare if it has the size of one, and no stanza refers to it.
+fn release_buffer(mut buffer: BytesMut) {
+    // only a buffer that had to be reclaimed shows the size of its whole allocation
+    if buffer.capacity() < SPARE_BUFFER_BYTES
+        && buffer.try_reclaim(SPARE_BUFFER_BYTES)
+        && buffer.capacity() == SPARE_BUFFER_BYTES
+    {
+        spares::keep(buffer);
     }
 }
 
@@ -561,6 +581,24 @@ pub(super) mod tests {
         tokio::select! {
             read = read => assert_eq!(read.expect("all bytes arrive").expect("it is open"), sent),
             error = write => panic!("{error}"),
+        }
+    }
+
+    #[test]
+    fn only_small_unshared_read_buffers_are_reused() {
+        std::iter::from_fn(spares::take::<BytesMut>).for_each(drop);
+        let small = SPARE_BUFFER_BYTES;
+        for (size, is_shared, is_reused) in [
+            (small, false, true),
+            (small, true, false),
+            (small + 4, false, false),
+            (small + 1, false, false),
+        ] {
+            let mut buffer = BytesMut::with_capacity(size);
+            buffer.extend_from_slice(b"<r/>");
+            let _element = is_shared.then_some(buffer.split_to(4).freeze());
+            release_buffer(buffer);
+            assert_eq!(spares::take::<BytesMut>().is_some(), is_reused, "{size} bytes");
         }
     }
 

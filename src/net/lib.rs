@@ -30,6 +30,7 @@ pub mod read_pause;
 pub mod secret_file;
 pub mod service_tls;
 pub mod socket;
+mod spares;
 pub mod stanza_limit;
 pub mod throttled_domains;
 pub mod tls;

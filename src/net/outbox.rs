@@ -23,6 +23,8 @@ use jabiru_util::beat::BeatWakes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use crate::spares;
+
 /// Whether an item waits while the outbox holds items back. The number names the item's flow:
 /// items that must stay in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -293,7 +295,10 @@ impl<T> Outbox<T> {
     ///
     /// # Errors
     /// [`OutboxError`] if the outbox is full or closed. The error contains the item.
-    pub fn push(&self, bytes: Bytes, token: T) -> Result<(), OutboxError<T>> {
+    pub fn push(&self, bytes: Bytes, token: T) -> Result<(), OutboxError<T>>
+    where
+        T: 'static,
+    {
         self.push_or_hold(bytes, token, |_| HoldRule::Never)
     }
 
@@ -338,7 +343,10 @@ impl<T> Outbox<T> {
         bytes: Bytes,
         token: T,
         rule: impl FnOnce(&[u8]) -> HoldRule,
-    ) -> Result<(), OutboxError<T>> {
+    ) -> Result<(), OutboxError<T>>
+    where
+        T: 'static,
+    {
         self.push_tagged(OutboxItem { bytes, token }, 0, rule)
     }
 
@@ -351,7 +359,10 @@ impl<T> Outbox<T> {
         item: OutboxItem<T>,
         tag: u64,
         rule: impl FnOnce(&[u8]) -> HoldRule,
-    ) -> Result<(), OutboxError<T>> {
+    ) -> Result<(), OutboxError<T>>
+    where
+        T: 'static,
+    {
         let mut queue = self.queue.lock();
         if !matches!(queue.state, OutboxState::Open) {
             return Err(OutboxError::Closed(item));
@@ -376,7 +387,7 @@ impl<T> Outbox<T> {
         let is_held_back = queue.hold_count > 0 && queue.holds(rule(&item.bytes));
         queue.tap.iter().for_each(|tap| tap.queued(&item, tag, is_held_back));
         let items = if is_held_back { &mut queue.held_back } else { &mut queue.items };
-        items.push_back(item);
+        spares::push_back(items, item);
         queue.wake_reader();
         if let Some(overrun) = queue.overrun_notify.as_ref().filter(|_| is_overrun) {
             overrun.notify_one();
