@@ -44,6 +44,10 @@ const CLOSE_READ_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum number of items in one vectored write.
 const SLICES_MAX: usize = 64;
 
+/// Up to this total size, items are copied together and written as one slice. A vectored write
+/// passes the kernel's layer for files, which a plain one skips. This is an unmeasured default.
+const JOINED_BYTES_MAX: usize = 2048;
+
 /// Event on a connection.
 #[derive(Debug, PartialEq, Eq)]
 pub enum ConnectionEvent {
@@ -436,7 +440,23 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
 
+    /// See [`JOINED_BYTES_MAX`]. The transports of web clients need the bounds between items.
+    fn should_join_items(&self) -> bool {
+        let lengths = self.unwritten_items.iter().map(|item| item.bytes.len());
+        self.unwritten_items.len() > 1
+            && matches!(self.socket, Socket::Plain(_) | Socket::Tls(_))
+            && lengths.sum::<usize>() <= JOINED_BYTES_MAX
+    }
+
     fn poll_write_some(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        if self.should_join_items() {
+            let mut joined = SmallVec::<[u8; JOINED_BYTES_MAX]>::new();
+            for item in &self.unwritten_items {
+                joined.extend_from_slice(&item.bytes);
+            }
+            let rest = joined.get(self.first_item_written_bytes..).unwrap_or_default();
+            return self.socket.pin().poll_write(cx, rest);
+        }
         if self.unwritten_items.len() > 1 && self.socket.is_write_vectored() {
             let mut slices = [IoSlice::new(&[]); SLICES_MAX];
             let mut written = self.first_item_written_bytes;
@@ -600,6 +620,21 @@ pub(super) mod tests {
             release_buffer(buffer);
             assert_eq!(spares::take::<BytesMut>().is_some(), is_reused, "{size} bytes");
         }
+    }
+
+    #[tokio::test]
+    async fn joined_items_continue_behind_the_written_bytes() {
+        let (tcp, mut peer) = connect().await;
+        let mut connection =
+            StreamConnection::<u8>::new(Socket::Plain(tcp), Duration::from_secs(60));
+        let items = ["abc", "de"].map(|text| OutboxItem { bytes: Bytes::from(text), token: 0 });
+        connection.unwritten_items.extend(items);
+        connection.first_item_written_bytes = 1;
+        connection.flush(&Outbox::new(0)).await.expect("it is open");
+        assert!(connection.abandon().is_empty());
+        let mut received = Vec::new();
+        peer.read_to_end(&mut received).await.expect("it was closed");
+        assert_eq!(received, b"bcde");
     }
 
     #[tokio::test]
