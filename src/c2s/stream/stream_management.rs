@@ -194,13 +194,15 @@ impl C2sStream<'_> {
         let Some(items) = connection.take_overdue() else { return };
         let items: Vec<_> = items.collect();
         let router = &self.listener.router;
-        if let Some(state) = &mut self.stream_management
-            && router.hooks.can_wake(&self.session.jid)
-        {
+        if let Some(state) = &mut self.stream_management {
             let waking = items.iter().map(|item| &item.bytes).filter(|bytes| may_wake(bytes));
-            let messages: Vec<Bytes> = waking.skip(state.reported_count).cloned().collect();
-            state.reported_count += messages.len();
-            router.hooks.report_messages_of_session(&self.session, &messages);
+            let mut unreported = waking.skip(state.reported_count).peekable();
+            // `can_wake` reads a table, and most windows have only presence
+            if unreported.peek().is_some() && router.hooks.can_wake(&self.session.jid) {
+                let messages: Vec<Bytes> = unreported.cloned().collect();
+                state.reported_count += messages.len();
+                router.hooks.report_messages_of_session(&self.session, &messages);
+            }
         }
         if !router.offline.copy_unacknowledged(&self.session, items.into_iter()) {
             connection.repeat_overdue();
