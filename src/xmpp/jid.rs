@@ -14,10 +14,17 @@ pub use crate::prep::JidError;
 /// different version, because the two nodes could normalise the same user's address differently.
 pub const NORMALISER: u16 = 1;
 
+/// Maximum length of a resource that a bare address keeps in memory by sharing the text of a full
+/// one, in bytes. This is an unmeasured default, above what clients choose.
+const SHARED_RESOURCE_BYTES_MAX: usize = 64;
+
 /// Any address: `domain`, `local@domain`, `domain/resource` or `local@domain/resource`.
 #[derive(Clone)]
 pub struct Jid {
+    /// Begins with the address. A bare address may share the text of a full one.
     text: Arc<str>,
+    /// Length of the address in bytes.
+    length: u16,
     /// Length of the local part in bytes; 0 if there is none.
     local: u16,
     /// Length of everything before the `/` in bytes.
@@ -44,10 +51,17 @@ impl Jid {
     /// [`JidError`] for the invalid part.
     pub fn parse(text: &str) -> Result<Self, JidError> {
         match plain::parts(text) {
-            Some(PlainJidParts { local, bare }) => {
-                Ok(Self { text: text.into(), local: small(local), bare: small(bare) })
-            }
+            Some(PlainJidParts { local, bare }) => Ok(Self::new(text, local, bare)),
             None => Self::prepare(text),
+        }
+    }
+
+    fn new(text: &str, local: usize, bare: usize) -> Self {
+        Self {
+            text: text.into(),
+            length: small(text.len()),
+            local: small(local),
+            bare: small(bare),
         }
     }
 
@@ -76,12 +90,12 @@ impl Jid {
 
     /// The part after the `/`.
     pub fn resource(&self) -> Option<&str> {
-        self.text.get(usize::from(self.bare) + 1..)
+        self.text.get(usize::from(self.bare) + 1..usize::from(self.length))
     }
 
     /// The whole address as text.
     pub fn as_str(&self) -> &str {
-        &self.text
+        self.text.get(..usize::from(self.length)).unwrap_or_default()
     }
 
     /// The address without its resource, as text.
@@ -91,10 +105,9 @@ impl Jid {
 
     /// The address without its resource.
     pub fn bare(&self) -> BareJid {
-        if self.resource().is_none() {
-            return BareJid(self.clone());
-        }
-        BareJid(Self { text: Arc::from(self.bare_str()), local: self.local, bare: self.bare })
+        let is_shared = self.resource().map_or(0, str::len) <= SHARED_RESOURCE_BYTES_MAX;
+        let text = if is_shared { Arc::clone(&self.text) } else { Arc::from(self.bare_str()) };
+        BareJid(Self { text, length: self.bare, local: self.local, bare: self.bare })
     }
 
     /// Returns the same address as a [`FullJid`], or `None` if it has no resource.
@@ -116,7 +129,7 @@ impl Jid {
             text.push('/');
             text.push_str(resource);
         }
-        Self { text: text.into(), local: small(local.map_or(0, str::len)), bare: small(bare) }
+        Self::new(&text, local.map_or(0, str::len), bare)
     }
 }
 
@@ -260,7 +273,7 @@ impl TryFrom<Jid> for FullJid {
 
 impl PartialEq for Jid {
     fn eq(&self, other: &Self) -> bool {
-        self.text == other.text
+        self.as_str() == other.as_str()
     }
 }
 
@@ -274,13 +287,13 @@ impl PartialOrd for Jid {
 
 impl Ord for Jid {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        self.text.cmp(&other.text)
+        self.as_str().cmp(other.as_str())
     }
 }
 
 impl Hash for Jid {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        self.text.hash(state);
+        self.as_str().hash(state);
     }
 }
 
@@ -422,6 +435,23 @@ mod tests {
         assert_eq!(full.as_jid().local(), Some("a"));
         assert_eq!(full.domain(), "example.org");
         assert_eq!(full.resource(), "r");
+    }
+
+    #[test]
+    fn bare_address_shows_nothing_of_the_resource() {
+        let parsed = BareJid::parse("a@example.org").expect("an address");
+        let hasher = std::hash::BuildHasherDefault::<std::hash::DefaultHasher>::default();
+        let hash = |jid: &BareJid| std::hash::BuildHasher::hash_one(&hasher, jid);
+        for length in [1, SHARED_RESOURCE_BYTES_MAX + 1] {
+            let full = parsed.with_resource(&"r".repeat(length)).expect("an address");
+            let bare = full.bare();
+            assert_eq!(bare, parsed);
+            assert_eq!(bare.cmp(&parsed), std::cmp::Ordering::Equal);
+            assert_eq!(hash(&bare), hash(&parsed));
+            assert_eq!(bare.as_jid().resource(), None);
+            assert_ne!(bare.as_jid(), full.as_jid());
+            assert_eq!(Arc::ptr_eq(&bare.0.text, &full.0.text), length == 1);
+        }
     }
 
     proptest! {
