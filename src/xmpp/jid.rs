@@ -297,6 +297,21 @@ impl Hash for Jid {
     }
 }
 
+/// Parses a deserialised text without copying it first.
+struct Parser<T>(fn(&str) -> Result<T, JidError>);
+
+impl<T> de::Visitor<'_> for Parser<T> {
+    type Value = Result<T, JidError>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a string")
+    }
+
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<Self::Value, E> {
+        Ok((self.0)(text))
+    }
+}
+
 /// Implements the conversion of address types to text and back, also by serde. Deserialised
 /// addresses are validated and normalised like any other.
 macro_rules! as_text {
@@ -331,8 +346,7 @@ macro_rules! as_text {
 
         impl<'de> Deserialize<'de> for $form {
             fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-                let text = <std::borrow::Cow<'de, str>>::deserialize(deserializer)?;
-                Self::parse(&text).map_err(de::Error::custom)
+                deserializer.deserialize_string(Parser(Self::parse))?.map_err(de::Error::custom)
             }
         }
     )* };
