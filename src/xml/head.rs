@@ -26,16 +26,19 @@ impl Span {
     }
 
     /// The positions as a range of `usize`.
+    #[inline]
     pub fn range(self) -> Range<usize> {
         self.start as usize..self.end as usize
     }
 
     /// This part of `bytes` as text; the framer has checked that it is UTF-8.
+    #[inline]
     pub fn of(self, bytes: &[u8]) -> &str {
         std::str::from_utf8(self.bytes(bytes)).unwrap_or_default()
     }
 
     /// This part of `bytes` without conversion to text, for comparisons.
+    #[inline]
     pub fn bytes(self, bytes: &[u8]) -> &[u8] {
         bytes.get(self.range()).unwrap_or_default()
     }
@@ -128,6 +131,7 @@ pub struct Header {
 
 impl Raw {
     /// The local name.
+    #[inline]
     pub fn name(&self) -> &str {
         self.head.name.of(&self.bytes)
     }

@@ -78,27 +78,32 @@ impl Jid {
     }
 
     /// The part before the `@`.
+    #[inline]
     pub fn local(&self) -> Option<&str> {
         self.text.get(..usize::from(self.local)).filter(|local| !local.is_empty())
     }
 
     /// The domain.
+    #[inline]
     pub fn domain(&self) -> &str {
         let start = if self.local == 0 { 0 } else { usize::from(self.local) + 1 };
         self.text.get(start..usize::from(self.bare)).unwrap_or_default()
     }
 
     /// The part after the `/`.
+    #[inline]
     pub fn resource(&self) -> Option<&str> {
         self.text.get(usize::from(self.bare) + 1..usize::from(self.length))
     }
 
     /// The whole address as text.
+    #[inline]
     pub fn as_str(&self) -> &str {
         self.text.get(..usize::from(self.length)).unwrap_or_default()
     }
 
     /// The address without its resource, as text.
+    #[inline]
     pub fn bare_str(&self) -> &str {
         self.text.get(..usize::from(self.bare)).unwrap_or_default()
     }
@@ -165,21 +170,25 @@ impl BareJid {
     }
 
     /// The part before the `@`.
+    #[inline]
     pub fn local(&self) -> Option<&str> {
         self.0.local()
     }
 
     /// The domain.
+    #[inline]
     pub fn domain(&self) -> &str {
         self.0.domain()
     }
 
     /// The address as text.
+    #[inline]
     pub fn as_str(&self) -> &str {
         self.0.as_str()
     }
 
     /// The address as a [`Jid`].
+    #[inline]
     pub fn as_jid(&self) -> &Jid {
         &self.0
     }
@@ -200,21 +209,25 @@ impl FullJid {
     }
 
     /// The part after the `/`.
+    #[inline]
     pub fn resource(&self) -> &str {
         self.0.resource().unwrap_or_default()
     }
 
     /// The domain.
+    #[inline]
     pub fn domain(&self) -> &str {
         self.0.domain()
     }
 
     /// The address as text.
+    #[inline]
     pub fn as_str(&self) -> &str {
         self.0.as_str()
     }
 
     /// The address as a [`Jid`].
+    #[inline]
     pub fn as_jid(&self) -> &Jid {
         &self.0
     }
@@ -232,6 +245,7 @@ impl Domain {
     }
 
     /// The domain as text.
+    #[inline]
     pub fn as_str(&self) -> &str {
         self.0.as_str()
     }
@@ -272,6 +286,7 @@ impl TryFrom<Jid> for FullJid {
 }
 
 impl PartialEq for Jid {
+    #[inline]
     fn eq(&self, other: &Self) -> bool {
         self.as_str() == other.as_str()
     }
@@ -286,6 +301,7 @@ impl PartialOrd for Jid {
 }
 
 impl Ord for Jid {
+    #[inline]
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         self.as_str().cmp(other.as_str())
     }

@@ -153,16 +153,19 @@ impl Kind {
 
     /// Whether the stanza is an answer (an error, or the result of an IQ), which must not be
     /// answered (RFC 6120 §8.3.1).
+    #[inline]
     pub fn is_answer(self) -> bool {
         self == self.to_error() || self == Self::Iq(IqType::Result)
     }
 
     /// Whether the stanza is an IQ that requires an answer.
+    #[inline]
     pub fn is_request(self) -> bool {
         matches!(self, Self::Iq(IqType::Get | IqType::Set))
     }
 
     /// Whether the stanza is a presence stanza that manages a subscription (RFC 6121 §3).
+    #[inline]
     pub fn is_subscription(self) -> bool {
         matches!(
             self,

@@ -383,6 +383,7 @@ pub(super) fn attribute(opening: &str, value: Option<&str>, out: &mut Vec<u8>) {
 ///
 /// The function only checks whether the XML begins with `<message`, `<presence` or `<iq`. So it
 /// does not recognise a stanza with a namespace prefix.
+#[inline]
 pub fn is_stanza(piece: &[u8]) -> bool {
     [&b"<message"[..], b"<presence", b"<iq"].iter().any(|name| piece.starts_with(name))
 }
