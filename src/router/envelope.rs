@@ -10,6 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use jabiru_accounts::access_model::AccessModel;
 use jabiru_cluster::envelope_token::{EnvelopeObserver, EnvelopeToken};
+use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::node::NodeId;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
@@ -368,6 +369,20 @@ impl EnvelopeHeader {
         [&header, &stanza[..]].concat().into()
     }
 
+    /// As [`Self::pack`], but serialises the stanza straight into the envelope.
+    pub fn pack_stanza(&self, stanza: &Stanza) -> Bytes {
+        match postcard::to_slice(self, &mut [0; SMALL_HEADER_BYTES]) {
+            Ok(header) => stanza.write_behind(header),
+            Err(_) => self.pack(&stanza.write()),
+        }
+    }
+
+    /// Sends a stanza with this header to the node `to`. `token` is kept until that node acknowledges it.
+    pub fn send(&self, cluster: &Arc<Cluster>, to: NodeId, stanza: &Stanza, token: DeliveryToken) {
+        let token = StanzaEnvelopeToken::envelope_token(token);
+        cluster.deliver_with_token(to, self.pack_stanza(stanza), token);
+    }
+
     /// Decodes the header. The stanza is returned without copying it.
     ///
     /// # Errors
@@ -395,6 +410,17 @@ mod tests {
         let stanza = Bytes::from_static(b"<message/>");
         let unpacked = EnvelopeHeader::unpack(&header.pack(&stanza)).expect("it was packed here");
         assert_eq!(unpacked, (header, stanza));
+    }
+
+    #[test]
+    fn stanza_is_packed_like_its_bytes() {
+        let stanza = Stanza::parse_bytes(Bytes::from_static(b"<message id='1'><a/></message>"));
+        let stanza = stanza.expect("a stanza");
+        for count in [0, SMALL_HEADER_BYTES] {
+            let addresses = vec![Jid::parse("a@b").expect("an address"); count];
+            let header = EnvelopeHeader::new(EnvelopeCommand::Presence(addresses), 1);
+            assert_eq!(header.pack_stanza(&stanza), header.pack(&stanza.write()));
+        }
     }
 
     #[test]

@@ -209,7 +209,14 @@ impl Stanza {
     /// Serialises the stanza. The result does not declare a default namespace in its outer tag, so
     /// it can be sent on any stream.
     pub fn write(&self) -> Bytes {
-        let mut out = Vec::with_capacity(self.written_bytes());
+        self.write_behind(&[])
+    }
+
+    /// As [`Self::write`], with `header` before the stanza.
+    #[doc(hidden)]
+    pub fn write_behind(&self, header: &[u8]) -> Bytes {
+        let mut out = Vec::with_capacity(header.len() + self.written_bytes());
+        out.extend_from_slice(header);
         self.write_before_to(&mut out);
         attribute(" to=", self.to.as_ref().map(Jid::as_str), &mut out);
         self.write_after_to(&mut out);

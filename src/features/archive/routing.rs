@@ -505,7 +505,7 @@ impl ArchiveRouter {
             is_repeated: context.is_repeated,
         };
         let header = EnvelopeHeader { command, hops: context.hops + 1, dedup_id: context.dedup_id };
-        router.send_envelope(home, &header, &stanza.write(), context.token);
+        header.send(&router.modules.cluster, home, &stanza, context.token);
     }
 
     /// Archives and delivers the messages that nodes have resent for the archive of `account`. No
