@@ -19,11 +19,12 @@ use jabiru_xml::head::Raw;
 use jabiru_xml::pieces::pieces;
 use jabiru_xml::view::{Inspect, View};
 use jabiru_xmpp::error::StanzaCondition;
+use jabiru_xmpp::forwarded::forwarded;
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{IqType, Kind, MessageType};
 use jabiru_xmpp::namespaces::{
-    CARBONS, CARBONS_RULES, CHAT_MARKERS, CHAT_STATES, CLIENT, CONFERENCE, FORWARD, HINTS,
-    MUC_USER, RECEIPTS,
+    CARBONS, CARBONS_RULES, CHAT_MARKERS, CHAT_STATES, CLIENT, CONFERENCE, HINTS, MUC_USER,
+    RECEIPTS,
 };
 use jabiru_xmpp::stanza::{ChildName, Stanza};
 use memchr::memmem::Finder;
@@ -143,17 +144,21 @@ impl MessageHooks for Carbons {
                 && !has_original
                 && *entry.row.jid != *from.as_str()
         };
-        let readers: Vec<&TableEntry<SessionRow>> = entries.iter().filter(wants).collect();
-        if readers.is_empty() || !is_eligible(message, side) {
+        let mut readers = entries.iter().filter(wants).peekable();
+        if readers.peek().is_none() || !is_eligible(message, side) {
             return Vec::new();
         }
-        let payload = forwarded_payload(message, name);
-        let copy = |entry: &&TableEntry<SessionRow>| {
-            let to = Jid::parse(&entry.row.jid).ok()?;
-            let copy = copy(message, account.bare(), to, payload.clone());
-            Some(Effect::Write(vec![session_ref(entry)], copy))
-        };
-        readers.iter().filter_map(copy).collect()
+        let mut payload = forwarded(message, name, CARBONS);
+        let mut copies = Vec::with_capacity(1);
+        while let Some(entry) = readers.next() {
+            let Ok(to) = Jid::parse(&entry.row.jid) else { continue };
+            // the first clone of `Bytes` allocates, and most messages have one copy
+            let is_last = readers.peek().is_none();
+            let payload = if is_last { std::mem::take(&mut payload) } else { payload.clone() };
+            let copy = copy(message, account.bare(), to, payload);
+            copies.push(Effect::Write(vec![session_ref(entry)], copy));
+        }
+        copies
     }
 }
 
@@ -232,17 +237,6 @@ fn is_conversation(element: &View<'_>) -> bool {
 fn is_invitation(element: &View<'_>) -> bool {
     element.is("x", MUC_USER)
         && element.elements().any(|one| one.is("invite", MUC_USER) || one.is("decline", MUC_USER))
-}
-
-fn forwarded_payload(message: &Stanza, name: &str) -> Bytes {
-    let original = message.write();
-    let rest = original.strip_prefix(b"<message").unwrap_or(&original);
-    let open = ["<", name, " xmlns='", CARBONS, "'><forwarded xmlns='", FORWARD, "'>"];
-    let open = open.into_iter().chain(["<message xmlns='", CLIENT, "'"]).map(str::as_bytes);
-    let parts = open.chain([rest, b"</forwarded></", name.as_bytes(), b">"]);
-    let mut payload = Vec::with_capacity(parts.clone().map(<[u8]>::len).sum());
-    parts.for_each(|part| payload.extend_from_slice(part));
-    payload.into()
 }
 
 fn copy(message: &Stanza, account: BareJid, to: Jid, payload: Bytes) -> Stanza {
@@ -345,7 +339,7 @@ mod tests {
         let message = message(Chat, "<body>x</body>");
         let account = BareJid::parse("a@b").expect("an address");
         let to = Jid::parse("a@b/d").expect("an address");
-        let copy = copy(&message, account, to, forwarded_payload(&message, "sent"));
+        let copy = copy(&message, account, to, forwarded(&message, "sent", CARBONS));
         assert_eq!(
             String::from_utf8_lossy(&copy.write()),
             "<message from='a@b' to='a@b/d' type='chat'><sent xmlns='urn:xmpp:carbons:2'>\

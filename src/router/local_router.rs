@@ -241,7 +241,13 @@ impl LocalRouter {
     pub fn copies_for_sessions(&self, message: &Stanza, side: CopySide<'_>) -> Vec<Effect> {
         let copies =
             |hooks: &Arc<dyn MessageHooks>| hooks.copies_for_sessions(&self.modules, message, side);
-        self.message_hooks.iter().flat_map(copies).collect()
+        // the list of the first hook with copies is reused
+        let lists = self.message_hooks.iter().map(copies).filter(|list| !list.is_empty());
+        let joined = lists.reduce(|mut all, more| {
+            all.extend(more);
+            all
+        });
+        joined.unwrap_or_default()
     }
 
     /// The extensions' hooks that run when messages wait for disconnected clients.

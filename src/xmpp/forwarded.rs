@@ -2,20 +2,29 @@
 
 use bytes::Bytes;
 
+use crate::jid::Jid;
 use crate::namespaces::{CLIENT, FORWARD};
-use crate::stanza::Stanza;
+use crate::stanza::{Stanza, attribute};
 
 /// Wraps `stanza` so that it can be sent as the payload of another stanza. The result has the form
 /// `<NAME xmlns='NS'><forwarded>STANZA</forwarded></NAME>`.
 pub fn forwarded(stanza: &Stanza, name: &str, ns: &str) -> Bytes {
-    let written = stanza.write();
+    let before = ["<", name, " xmlns='", ns, "'><forwarded xmlns='", FORWARD, "'>"];
     // within other elements the stanza must declare its namespace
-    let name_end = 1 + stanza.kind.name().len();
-    let (begin, rest) = written.split_at(name_end.min(written.len()));
-    let before = format!("<{name} xmlns='{ns}'><forwarded xmlns='{FORWARD}'>");
-    let declared = format!(" xmlns='{CLIENT}'");
-    let after = format!("</forwarded></{name}>");
-    [before.as_bytes(), begin, declared.as_bytes(), rest, after.as_bytes()].concat().into()
+    let declared = [" xmlns='", CLIENT, "'"];
+    let after = ["</forwarded></", name, ">"];
+    let added: usize = before.iter().chain(&declared).chain(&after).map(|part| part.len()).sum();
+    let mut out = Vec::with_capacity(added + stanza.written_bytes());
+    for part in before.into_iter().chain(["<", stanza.kind.name()]).chain(declared) {
+        out.extend_from_slice(part.as_bytes());
+    }
+    attribute(" from=", stanza.from.as_ref().map(Jid::as_str), &mut out);
+    attribute(" to=", stanza.to.as_ref().map(Jid::as_str), &mut out);
+    stanza.write_after_to(&mut out);
+    for part in after {
+        out.extend_from_slice(part.as_bytes());
+    }
+    out.into()
 }
 
 /// Extracts the stanza that is forwarded inside `stanza`. `name` and `ns` identify the wrapper, a

@@ -226,7 +226,7 @@ impl Stanza {
     /// Estimates the length of the serialised stanza. The estimate is exact unless an attribute
     /// needs escaping, which is rare. It is used as the capacity of the output buffer, because a
     /// `Vec` that is exactly full converts to `Bytes` without another allocation.
-    fn written_bytes(&self) -> usize {
+    pub(super) fn written_bytes(&self) -> usize {
         let length = |opening: &str, value: Option<&str>| {
             value.map_or(0, |value| opening.len() + value.len() + 1)
         };
