@@ -33,6 +33,10 @@ use memchr::memmem::Finder;
 /// message is searched several times.
 static NAMESPACE: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(CARBONS));
 
+/// Finders for what else can keep a `chat` message from being copied.
+static ROOM_NAMESPACE: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(MUC_USER));
+static NO_COPY: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new("no-copy"));
+
 /// Sends copies of messages to the other sessions of an account.
 #[derive(Debug)]
 pub struct Carbons;
@@ -202,7 +206,14 @@ fn is_copy_element(element: &View<'_>) -> bool {
 /// Whether a message is eligible for carbon copies (XEP-0280 §6.1, §8, §9). `side` says whether the
 /// copies are for the sender's or the recipient's other sessions.
 fn is_eligible(message: &Stanza, side: CopySide<'_>) -> bool {
-    message.inspect(|children| is_eligible_with(message.kind, children, side)) == Ok(true)
+    // most messages have none of the exceptions, which is faster to see than their elements
+    let is_plain_chat = message.kind == Kind::Message(MessageType::Chat)
+        && message.extra.is_empty()
+        && NO_COPY.find(&message.payload).is_none()
+        && !may_hold(&message.payload, &NAMESPACE)
+        && !may_hold(&message.payload, &ROOM_NAMESPACE);
+    is_plain_chat
+        || message.inspect(|children| is_eligible_with(message.kind, children, side)) == Ok(true)
 }
 
 fn is_eligible_with(kind: Kind, elements: &[View<'_>], side: CopySide<'_>) -> bool {
@@ -298,7 +309,9 @@ mod tests {
     fn messages_marked_private_are_not_copied() {
         for element in [
             "<private xmlns='urn:xmpp:carbons:2'/>",
+            "<private xmlns='urn:xmpp:carbons&#58;2'/>",
             "<no-copy xmlns='urn:xmpp:hints'/>",
+            "<h:no-copy xmlns:h='urn:xmpp&#58;hints'/>",
             "<sent xmlns='urn:xmpp:carbons:2'/>",
             "<received xmlns='urn:xmpp:carbons:2'/>",
         ] {

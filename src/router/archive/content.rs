@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::ops::Range;
+use std::sync::LazyLock;
 
 use jabiru_xml::element::Element;
 use jabiru_xml::view::{Inspect, View};
@@ -11,6 +12,7 @@ use jabiru_xmpp::namespaces::{
     OLD_RETRACTION, OPENPGP, REACTIONS, RECEIPTS, RETRACTION,
 };
 use jabiru_xmpp::stanza::Stanza;
+use memchr::memmem::Finder;
 
 /// Fallback indications (XEP-0428).
 const FALLBACK: &str = "urn:xmpp:fallback:0";
@@ -22,7 +24,17 @@ const REPLY: &str = "urn:xmpp:reply:0";
 /// (encrypted or not), invitations, calls, retractions, reactions, receipts and read markers, but
 /// not for typing notifications.
 pub fn is_archivable(message: &Stanza) -> bool {
-    is_conversation(message.kind) && message.inspect(has_archivable_content) == Ok(true)
+    is_conversation(message.kind)
+        && (is_plain_text(message) || message.inspect(has_archivable_content) == Ok(true))
+}
+
+/// Whether a message begins with a body and cannot have a hint that forbids archives. That is faster
+/// to see than its elements, whose names cannot be written with character references.
+fn is_plain_text(message: &Stanza) -> bool {
+    static NEGATIVE_HINT: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new("no-"));
+    message.extra.is_empty()
+        && message.payload.starts_with(b"<body>")
+        && NEGATIVE_HINT.find(&message.payload).is_none()
 }
 
 /// Whether a message to all occupants of a room is worth archiving. The rules are those for

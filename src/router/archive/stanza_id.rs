@@ -15,8 +15,9 @@ use memchr::memmem::Finder;
 
 use crate::archive::id::ArchiveId;
 
-/// Searches messages for the namespace of `<stanza-id/>`. Built once, because every message is
-/// searched.
+/// Search messages for the name and the namespace of `<stanza-id/>`. Built once, because every
+/// message is searched.
+static NAME: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new("stanza-id"));
 static NAMESPACE: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(STANZA_ID));
 
 /// The size of a `<stanza-id/>` without its address. A list that is exactly full becomes `Bytes` without
@@ -37,13 +38,16 @@ pub struct ForgedStanzaId(pub Box<Stanza>);
 /// [`ForgedStanzaId`] if a forged element cannot be removed, for example because there is text
 /// between the message's child elements.
 pub fn without_forged_ids(message: Stanza, account: &BareJid) -> Result<Stanza, ForgedStanzaId> {
-    if ![&message.payload, &message.extra].iter().any(|bytes| may_hold(bytes, &NAMESPACE)) {
+    // Most messages have the namespace for their `<origin-id/>`. Unlike a namespace, a name cannot
+    // be written with character references.
+    if NAME.find(&message.payload).is_none()
+        || ![&message.payload, &message.extra].iter().any(|bytes| may_hold(bytes, &NAMESPACE))
+    {
         return Ok(message);
     }
     let is_of_account = |by: Option<&str>| {
         by.and_then(|by| Jid::parse(by).ok()).is_some_and(|by| by.as_str() == account.as_str())
     };
-    // most messages have the namespace only for their `<origin-id/>`
     let is_forged_id = |child: &View<'_>| {
         child.is("stanza-id", STANZA_ID) && is_of_account(child.attribute("by").as_deref())
     };
