@@ -34,6 +34,15 @@ impl ArchiveId {
         [self.micros.to_be_bytes(), self.dedup_id.to_be_bytes()].concat()
     }
 
+    /// The text of the id.
+    pub(crate) fn digits(self) -> [u8; 2 * DIGITS] {
+        std::array::from_fn(|at| {
+            let half = if at < DIGITS { self.micros } else { self.dedup_id };
+            let digit = (half >> (4 * (DIGITS - 1 - at % DIGITS))) & 0xF;
+            b"0123456789abcdef"[digit as usize]
+        })
+    }
+
     /// Returns the greatest id that is less than this one, or `None` if there is none. The returned
     /// id need not belong to a message.
     pub fn previous(self) -> Option<Self> {
@@ -70,8 +79,7 @@ impl RowKey for ArchiveId {
 
 impl fmt::Display for ArchiveId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let number = u128::from(self.micros) << u64::BITS | u128::from(self.dedup_id);
-        write!(f, "{number:032x}")
+        f.write_str(str::from_utf8(&self.digits()).map_err(|_| fmt::Error)?)
     }
 }
 

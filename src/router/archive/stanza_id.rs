@@ -1,7 +1,6 @@
 //! The `<stanza-id/>` elements of messages (XEP-0359): removes forged ones that claim to be from an
 //! account's own archive, and adds genuine ones.
 
-use std::io::Write as _;
 use std::sync::LazyLock;
 
 use jabiru_xml::escape::{may_hold, write_attribute};
@@ -91,7 +90,9 @@ pub fn with_stanza_id(message: Stanza, account: &BareJid, id: ArchiveId) -> Stan
     payload.extend_from_slice(b"<stanza-id");
     write_attribute("xmlns", STANZA_ID, &mut payload);
     write_attribute("by", account.as_str(), &mut payload);
-    write!(payload, " id='{id}'/>").expect("a list takes all bytes");
+    payload.extend_from_slice(b" id='");
+    payload.extend_from_slice(&id.digits());
+    payload.extend_from_slice(b"'/>");
     Stanza { payload: payload.into(), ..message }
 }
 
