@@ -45,6 +45,7 @@ use std::time::Duration;
 use dashmap::{DashMap, DashSet};
 use jabiru_accounts::contacts::ContactStore;
 use jabiru_accounts::row_cache::AccountRowCache;
+use jabiru_host::hash::DefaultHashBuilder;
 use jabiru_router::archive::config::Config;
 use jabiru_router::archive::content::is_archivable;
 use jabiru_router::archive::id::ArchiveId;
@@ -132,7 +133,7 @@ pub struct ArchiveStore {
     contacts: Arc<ContactStore>,
     offline: Arc<OfflineStore>,
     occupants: OccupantRule,
-    tails: DashMap<Box<str>, Arc<Mutex<Tail>>>,
+    tails: DashMap<Box<str>, Arc<Mutex<Tail>>, DefaultHashBuilder>,
     /// When `tails` has this many entries, the entries that were not used recently are removed.
     tails_max: AtomicUsize,
     pub(super) write_queue: ArchiveWriteQueue,
@@ -211,7 +212,7 @@ impl ArchiveStore {
             contacts: Arc::clone(&modules.contacts),
             offline: Arc::clone(&modules.offline),
             occupants: OccupantRule::new(modules),
-            tails: DashMap::new(),
+            tails: DashMap::default(),
             tails_max: AtomicUsize::new(TAILS_MAX),
             write_queue: ArchiveWriteQueue::default(),
             oversized: DashSet::new(),
