@@ -540,7 +540,7 @@ impl Router {
         context: RouteContext,
         then: impl FnOnce(Stanza, RouteContext),
     ) {
-        match Stanza::parse_bytes(bytes) {
+        match Stanza::parse_checked(bytes) {
             Ok(stanza) => then(stanza, context),
             Err(error) => {
                 warn!(%error, "cannot parse a stanza from a node of this cluster");

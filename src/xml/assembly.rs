@@ -1,7 +1,7 @@
 //! Reads one first-level element (a child of the stream's root, such as a stanza) as it arrives,
 //! tag by tag, and validates its content. The stream around it is read by `framer`.
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use smallvec::SmallVec;
 
 use crate::characters::{self, Step, is_space};
@@ -381,6 +381,15 @@ impl Assembly {
         if let (Some(head), 1) = (&mut self.head, self.open.len()) {
             head.has_text |= text.iter().any(|byte| !is_space(*byte));
         }
+    }
+
+    /// Returns the element that `bytes` consist of, when only its start tag was read. Returns `None`
+    /// if they do not end with its end tag.
+    pub(super) fn skip_content(&mut self, bytes: &Bytes) -> Option<Raw> {
+        let name = self.open.last()?.name.bytes(bytes);
+        let end = bytes.strip_suffix(b">")?.strip_suffix(name)?.strip_suffix(b"</")?.len();
+        let head = Head { content: Span::new(self.read_bytes..end), ..self.head.take()? };
+        (self.read_bytes <= end).then(|| Raw { bytes: bytes.clone(), head })
     }
 
     /// Takes the element out of the buffer and returns it. Resets the state for the next element.

@@ -6,7 +6,7 @@
 //! the stream header have to be added to it. The framer's memory does not grow with the stream. The
 //! content of an element is read by `assembly`.
 
-use bytes::{Buf, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 
 use crate::assembly::{Assembly, ElementProgress};
 use crate::characters::is_space;
@@ -59,6 +59,15 @@ enum State {
     Ended,
     /// An error was found. All further calls return it again.
     Broken(XmlError),
+}
+
+/// Reads only the outer tags of an element that a framer has accepted before. The result knows
+/// nothing of children and text. Returns `None` if `bytes` are not between a start tag and its end tag.
+#[doc(hidden)]
+pub fn skim(bytes: &Bytes) -> Option<Raw> {
+    let mut assembly = Assembly::default();
+    assembly.step(bytes, &Limits::passed(), &header::Root::default()).ok()?;
+    assembly.skip_content(bytes)
 }
 
 impl Framer {

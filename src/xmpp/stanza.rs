@@ -9,7 +9,7 @@ use bytes::{Bytes, BytesMut};
 use jabiru_xml::element::{Element, NotAnElement};
 use jabiru_xml::error::XmlError;
 use jabiru_xml::escape::{attribute_value, write_quoted};
-use jabiru_xml::framer::{Frame, Framer};
+use jabiru_xml::framer::{Frame, Framer, skim};
 use jabiru_xml::head::Raw;
 use jabiru_xml::limits::Limits;
 use jabiru_xml::pieces::children;
@@ -170,6 +170,21 @@ impl Stanza {
             }
             _ => Err(XmlError::NotWellFormed),
         }
+    }
+
+    /// As [`Stanza::parse_bytes`], but the payload of a message is not checked again.
+    /// Only for a stanza that a node of this cluster has accepted and serialised.
+    #[doc(hidden)]
+    pub fn parse_checked(bytes: Bytes) -> Result<Self, XmlError> {
+        if bytes.starts_with(b"<message ")
+            && let Some(raw) = skim(&bytes)
+            && raw.attributes().all(|(name, _)| !name.starts_with("xmlns"))
+        {
+            let read = Self::read(&raw, namespaces::CLIENT).map_err(|_| XmlError::NotWellFormed)?;
+            // `bytes` may be a part of a large buffer, which a waiting message must not keep alive
+            return Ok(Self { payload: Bytes::copy_from_slice(&read.payload), ..read });
+        }
+        Self::parse_bytes(bytes)
     }
 
     /// As [`Stanza::parse_bytes`] for a message or presence, but reads only the start tag. The
@@ -465,6 +480,25 @@ mod tests {
             let bytes = Bytes::from(text);
             let stanza = Stanza::parse_bytes(bytes.clone()).expect("it is one");
             assert_eq!(stanza.write(), bytes);
+        }
+    }
+
+    #[test]
+    fn checked_stanza_is_read_like_any_other() {
+        for text in [
+            "<message to='a@b' id='&lt;>' type='chat' xml:lang='de' x='1'><body>hi</body></message>",
+            "<message to='a@b'></message>",
+            "<message to='a@b'/>",
+            "<message to='a@b'><a/></message >",
+            "<message xmlns:q='u'><q:a/></message>",
+            "<message xmlns='u'><a/></message>",
+            "<message to='@'><a/></message>",
+            "<message to='a@b'><a/>",
+            "<message to='a@b",
+            "<iq id='1' type='get'><a/></iq>",
+        ] {
+            let bytes = Bytes::from(text);
+            assert_eq!(Stanza::parse_checked(bytes.clone()), Stanza::parse_bytes(bytes), "{text}");
         }
     }
 
