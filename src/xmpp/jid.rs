@@ -144,6 +144,13 @@ fn small(length: usize) -> u16 {
 }
 
 impl BareJid {
+    /// The address as text, without a copy if possible.
+    #[inline]
+    pub fn shared_str(&self) -> Arc<str> {
+        let text = self.as_str();
+        if text.len() == self.0.text.len() { Arc::clone(&self.0.text) } else { text.into() }
+    }
+
     /// Parses an address that must not have a resource.
     ///
     /// # Errors

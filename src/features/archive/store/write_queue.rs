@@ -5,7 +5,6 @@
 //! the responsibility for the message. The token ends once the message is on disk.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
@@ -68,13 +67,12 @@ impl ArchiveWrite {
     }
 }
 
-/// Converts messages to records of the log, whose values share one allocation. The messages of an
-/// archive should follow each other, so that they share its name.
+/// Converts messages to records of the log, whose values share one allocation.
 pub(super) fn to_logged<'a>(
     writes: impl Iterator<Item = &'a ArchiveWrite> + Clone,
 ) -> Vec<OwnedRecord> {
     let mut values = Vec::with_capacity(writes.clone().map(ArchiveWrite::bytes).sum());
-    let mut ends = Vec::new();
+    let mut ends = Vec::with_capacity(writes.size_hint().0);
     for write in writes.clone() {
         values = append_logged(values, write.incarnation, &write.record);
         ends.push(values.len());
@@ -82,9 +80,7 @@ pub(super) fn to_logged<'a>(
     let (values, mut start) = (Bytes::from(values), 0);
     let mut records: Vec<OwnedRecord> = Vec::with_capacity(ends.len());
     for (write, end) in writes.zip(ends) {
-        let name = write.owner.as_str();
-        let known = records.last().map(|last| &last.owner).filter(|known| ***known == *name);
-        let owner = known.map_or_else(|| name.into(), Arc::clone);
+        let owner = write.owner.shared_str();
         let value = Some(values.slice(std::mem::replace(&mut start, end)..end));
         records.push(OwnedRecord { owner, record: LogRecord { id: record_id(write.id), value } });
     }
