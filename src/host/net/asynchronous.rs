@@ -302,6 +302,8 @@ macro_rules! stream {
                 slices: &[IoSlice<'_>],
             ) -> Poll<io::Result<usize>> {
                 match &mut self.0 {
+                    // `writev` passes the kernel's layer for files, which `send` skips
+                    Real(real) if slices.len() == 1 => Pin::new(real).poll_write(context, &slices[0]),
                     Real(real) => Pin::new(real).poll_write_vectored(context, slices),
                     Simulated(socket) => poll(context, |wait| socket.write(wait, slices)),
                 }
