@@ -25,9 +25,12 @@ use crate::engine::{Store, StoreError, StoreReader, StoreWrite, StoredRows, key_
 /// The only table in the file. Modules that use the store separate their rows by key prefixes.
 const ROWS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("rows");
 
-/// Size of redb's page cache in bytes. The cache is meant to hold only the rows of the active
-/// accounts, not the whole store (400 MB for a million accounts). This is an unmeasured default.
-const CACHE_BYTES: usize = 64 << 20;
+/// Smallest size of redb's page cache, in bytes: see [`cache_bytes`]. With it, each of three nodes
+/// with 600 busy devices reads about 125 pages a second from its file.
+const CACHE_BYTES_MIN: u64 = 2 << 20;
+
+/// Largest size of redb's page cache, in bytes. This is an unmeasured default.
+const CACHE_BYTES_MAX: u64 = 64 << 20;
 
 /// Minimum number of consecutive new rows for which a redb cursor is used. Shorter runs are
 /// inserted one by one, because opening a cursor costs as much as several inserts. This is an
@@ -253,12 +256,23 @@ fn open_read_only(medium: &Arc<dyn StoreMedium>) -> Result<OpenDatabase, redb::E
 }
 
 fn open_database(backend: SyncTrackingBackend, is_checked: bool) -> Result<Database, redb::Error> {
+    let file_bytes = redb::StorageBackend::len(&backend).map_err(redb::Error::Io)?;
     let mut builder = Database::builder();
-    builder.set_cache_size(CACHE_BYTES).set_check_integrity_on_open(is_checked);
+    builder.set_cache_size(cache_bytes(file_bytes)).set_check_integrity_on_open(is_checked);
     builder.create_with_backend(backend).map_err(|error| match error {
         DatabaseError::DatabaseAlreadyOpen => redb::Error::DatabaseAlreadyOpen,
         other => other.into(),
     })
+}
+
+/// The size of redb's page cache for a file. It is chosen whenever the file is opened, so also after
+/// each erasure.
+///
+/// The cache is for the inner pages of the tree and the rows that are read most. The operating
+/// system caches the rest. redb keeps each page that it reads or writes until its cache is full, so
+/// a larger cache would fill with pages that only an import or a scrub has used.
+fn cache_bytes(file_bytes: u64) -> usize {
+    (file_bytes / 8).clamp(CACHE_BYTES_MIN, CACHE_BYTES_MAX) as usize
 }
 
 /// Applies the writes in `batch` in order. Returns whether a value was deleted or has shrunk, as it
@@ -509,6 +523,13 @@ mod tests {
         check_store_contract(&MemoryStore::default());
         let folder = tempfile::tempdir().expect("a folder");
         check_store_contract(&EmbeddedStore::open(&folder.path().join("rows")).expect("a store"));
+    }
+
+    #[test]
+    fn cache_grows_with_the_file() {
+        assert_eq!(cache_bytes(0), 2 << 20);
+        assert_eq!(cache_bytes(80 << 20), 10 << 20);
+        assert_eq!(cache_bytes(u64::MAX), 64 << 20);
     }
 
     #[test]
