@@ -223,7 +223,8 @@ pub struct ReplicatedLog {
     cluster: Arc<Cluster>,
     log: LocalLog,
     core: Mutex<ReplicationCore>,
-    writes: SyncSender<QueuedWrite>,
+    /// Boxed, because the channel allocates all its slots at the start.
+    writes: SyncSender<Box<QueuedWrite>>,
     /// The size of the records that wait for the disk.
     queued_bytes: AtomicUsize,
     appends: Mutex<HashMap<u64, oneshot::Sender<Result<u32, StoreError>>>>,
@@ -510,8 +511,13 @@ impl ReplicatedLog {
         let (sender, flushed) = oneshot::channel();
         let (records, flushed_sender) = (Vec::new(), Some(sender));
         // the state machine does not know the number 0
-        let mut queued_write =
-            QueuedWrite { write: 0, records, bytes: 0, is_foreign: false, flushed: flushed_sender };
+        let mut queued_write = Box::new(QueuedWrite {
+            write: 0,
+            records,
+            bytes: 0,
+            is_foreign: false,
+            flushed: flushed_sender,
+        });
         while let Err(error) = self.writes.try_send(queued_write) {
             queued_write = match error {
                 TrySendError::Full(refused) => refused,
@@ -889,7 +895,8 @@ impl ReplicatedLog {
         let bytes: usize = records.iter().map(OwnedRecord::encoded_bytes).sum();
         let queued_bytes = self.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
         let has_capacity = queued_bytes == 0 || queued_bytes + bytes <= QUEUED_BYTES_MAX;
-        let queued_write = QueuedWrite { write, records, bytes, is_foreign, flushed: None };
+        let queued_write =
+            Box::new(QueuedWrite { write, records, bytes, is_foreign, flushed: None });
         if !has_capacity || self.writes.try_send(queued_write).is_err() {
             self.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
             let reason = "the write queue is full".into();
@@ -973,17 +980,17 @@ impl ReplicatedLog {
 
 /// Writes queued records to this node's disk until the log is dropped. Records that arrive during a
 /// sync are written as one batch afterwards.
-fn write_queued_records(queue: &Receiver<QueuedWrite>, replicated_log: &Weak<ReplicatedLog>) {
+fn write_queued_records(queue: &Receiver<Box<QueuedWrite>>, replicated_log: &Weak<ReplicatedLog>) {
     let mut syncs = SYNCS;
     while let Ok(first) = queue.recv() {
         std::thread::sleep(syncs.pause());
         let mut bytes = first.bytes;
-        let mut batch = vec![first];
+        let mut batch = vec![*first];
         while bytes < WRITE_BYTES
             && let Ok(further) = queue.try_recv()
         {
             bytes += further.bytes;
-            batch.push(further);
+            batch.push(*further);
         }
         let Some(replicated_log) = replicated_log.upgrade() else { return };
         replicated_log.write_batch(batch);
