@@ -140,8 +140,7 @@ impl PresenceContacts {
     }
 
     fn has_own(&self, jid: &BareJid, has: fn(&Contact) -> bool) -> bool {
-        let index = self.own.binary_search_by(|contact| contact.jid.cmp(jid));
-        index.is_ok_and(|index| self.own.get(index).is_some_and(has))
+        find(&self.own, jid).is_some_and(has)
     }
 }
 
@@ -299,7 +298,31 @@ impl ContactStore {
         // comes online, this function is called for all other members.
         let is_shared =
             self.shared.of_account(account).is_some_and(|view| view.is_seen_by(contact));
-        Ok(is_shared || self.own_contact(account, contact)?.is_subscriber())
+        Ok(is_shared
+            || self.is_cached_as(account, contact, Contact::is_subscriber)?
+            || self.own_contact(account, contact)?.is_subscriber())
+    }
+
+    /// Whether `account` is subscribed to the presence of `contact`, also through a shared group.
+    ///
+    /// # Errors
+    /// [`StoreError`] if the store cannot be read.
+    pub fn watches(&self, account: &BareJid, contact: &BareJid) -> Result<bool, StoreError> {
+        Ok(self.is_cached_as(account, contact, Contact::is_subscribed_to)?
+            || self.contact(account, contact)?.is_subscribed_to())
+    }
+
+    /// Whether the cache of [`Self::try_presence_contacts`] is current, and `has` holds for the contact
+    /// in it. `false` proves nothing: the cache is not filled here, and lacks damaged rows.
+    fn is_cached_as(
+        &self,
+        account: &BareJid,
+        contact: &BareJid,
+        has: fn(&Contact) -> bool,
+    ) -> Result<bool, StoreError> {
+        let changes = self.durable.loaded(account.as_str())?.write_count(&SUBSCRIPTIONS);
+        let own = self.presence_contacts.current(account.as_str(), changes);
+        Ok(own.is_some_and(|own| find(&own, contact).is_some_and(has)))
     }
 
     /// One contact of an account, without the data of shared groups. If the account has no such
@@ -466,6 +489,11 @@ fn replace_contact(rows: &[Contact], changed: &Contact) -> Vec<Contact> {
     let has_subscription = changed.subscription != ContactSubscription::default();
     let changed = has_subscription.then(|| Contact { item: None, ..changed.clone() });
     before.iter().cloned().chain(changed).chain(rest).collect()
+}
+
+/// Looks for a contact in `contacts`, which are ordered by address.
+fn find<'a>(contacts: &'a [Contact], jid: &BareJid) -> Option<&'a Contact> {
+    contacts.get(contacts.binary_search_by(|contact| contact.jid.cmp(jid)).ok()?)
 }
 
 fn entry(all: &mut BTreeMap<BareJid, Contact>, jid: BareJid) -> &mut Contact {

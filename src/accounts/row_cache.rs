@@ -58,16 +58,21 @@ impl<T> AccountRowCache<T> {
         changes: u64,
         read: impl FnOnce() -> Result<Vec<T>, StoreError>,
     ) -> Result<Arc<[T]>, StoreError> {
-        if let Some(cached) = self.accounts.get(account).filter(|cached| cached.changes == changes)
-        {
-            if !cached.was_used.load(Ordering::Relaxed) {
-                cached.was_used.store(true, Ordering::Relaxed);
-            }
-            return Ok(Arc::clone(&cached.rows));
+        if let Some(rows) = self.current(account, changes) {
+            return Ok(rows);
         }
         let rows = Arc::from(read()?);
         self.insert(account, changes, &rows);
         Ok(rows)
+    }
+
+    /// The rows of an account, if they are cached for the counter value `changes`.
+    pub(crate) fn current(&self, account: &str, changes: u64) -> Option<Arc<[T]>> {
+        let cached = self.accounts.get(account).filter(|cached| cached.changes == changes)?;
+        if !cached.was_used.load(Ordering::Relaxed) {
+            cached.was_used.store(true, Ordering::Relaxed);
+        }
+        Some(Arc::clone(&cached.rows))
     }
 
     /// The rows of an account as they were last read, even if they are outdated.
@@ -144,6 +149,15 @@ mod tests {
     /// the cached ones are not valid for `changes`.
     fn get(cache: &AccountRowCache<u8>, account: &str, changes: u64, stored: &[u8]) -> Vec<u8> {
         cache.get(account, changes, || Ok(stored.to_vec())).expect("read").to_vec()
+    }
+
+    #[test]
+    fn row_cache_has_no_current_rows_after_a_change() {
+        let cache = AccountRowCache::new(10);
+        assert!(cache.current("a", 1).is_none());
+        get(&cache, "a", 1, &[7]);
+        assert_eq!(cache.current("a", 1).map(|rows| rows.to_vec()), Some(vec![7]));
+        assert!(cache.current("a", 2).is_none());
     }
 
     #[test]

@@ -323,9 +323,8 @@ impl Presence {
                 }
                 self.note_presence_received(session_ref.number, &from);
                 let (account, sender) = (session.jid.bare(), from.bare());
-                let contact = self.modules.contacts.contact(&account, &sender);
-                let is_watched =
-                    sender == account || contact.is_ok_and(|contact| contact.is_subscribed_to());
+                let is_watched = sender == account
+                    || self.modules.contacts.watches(&account, &sender) == Ok(true);
                 let mut directed_from = session.directed_from();
                 // above the limit, the session is not told when this sender is lost
                 if !is_watched
