@@ -152,7 +152,7 @@ impl Presence {
             sent_presence.last = Some(Stanza { extra, payload, ..stanza.clone() });
             sent_presence.shown_at = Some(Instant::now());
             if is_first {
-                self.schedule_presence_repair(session);
+                self.schedule_presence_repair(session, contacts.clone());
                 self.note_first_viewers(&mut sent_presence, stanza, &contacts);
             }
             self.modules.sessions.set_priority(session, Some(priority));

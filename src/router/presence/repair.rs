@@ -18,7 +18,6 @@ use std::time::Duration;
 use jabiru_accounts::contacts::PresenceContacts;
 use jabiru_cluster::node::NodeId;
 use jabiru_host::hash::HashSet;
-use jabiru_host::thread::spawn_blocking;
 use jabiru_session_manager::session::{BoundSession, CONTINUED, SessionNumber};
 use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::supervision::spawn;
@@ -68,17 +67,15 @@ fn still_missing(
 impl Presence {
     /// Starts to record with whom a session exchanges presence, and schedules the repair of missing
     /// presence. Called when the session becomes available.
-    pub(super) fn schedule_presence_repair(&self, session: &BoundSession) {
+    pub(super) fn schedule_presence_repair(
+        &self,
+        session: &BoundSession,
+        mut contacts: PresenceContacts,
+    ) {
         let this = Arc::clone(&self.router.presence);
         let (number, account) = (session.number, session.jid.bare());
         self.presence_exchanges.insert(number, PresenceExchange::default());
         spawn(async move {
-            // reading the rosters blocks
-            let reader = Arc::clone(&this);
-            let name = account.clone();
-            let read = move || reader.contacts(&name);
-            // an error means a panic, which is logged, or the end of the process
-            let Ok(mut contacts) = spawn_blocking(read).await else { return };
             let mut checked_groups = None;
             for pause in [Duration::ZERO, RECORD_TIME] {
                 tokio::time::sleep(pause).await;
