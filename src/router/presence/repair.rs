@@ -157,21 +157,25 @@ impl Presence {
         let is_due = |(_, jid): &(NodeId, FullJid)| {
             *jid != session.jid && moved_at.is_none_or(|moved_at| !is_later(jid, moved_at))
         };
-        let others = |accounts: Vec<BareJid>| {
-            let rows =
-                accounts.into_iter().flat_map(move |account| self.rows_that_may_miss(&account));
-            rows.filter_map(|(owner, jid)| Some((owner, FullJid::parse(&jid).ok()?))).filter(is_due)
+        let missing = |accounts: Vec<BareJid>, is_done: &dyn Fn(&str) -> bool| {
+            let mut sessions = BTreeSet::new();
+            for account in &accounts {
+                let rows = self.rows_that_may_miss(account).filter(|(_, jid)| !is_done(jid));
+                let rows =
+                    rows.filter_map(|(owner, jid)| Some((owner, FullJid::parse(&jid).ok()?)));
+                sessions.extend(rows.filter(is_due));
+            }
+            sessions
         };
-        let has_received = |jid: &FullJid| {
+        let has_sent = |jid: &str| self.has_sent_presence_to(number, jid);
+        let has_received = |jid: &str| {
             let exchange = self.presence_exchanges.get(&number);
-            exchange.is_some_and(|exchange| exchange.received_from.contains(jid.as_str()))
+            exchange.is_some_and(|exchange| exchange.received_from.contains(jid))
         };
         let watched = contacts.watched(account, |jid| self.modules.is_online(jid));
         Some(MissingPresence {
-            not_received: others(watched).filter(|(_, jid)| !has_received(jid)).collect(),
-            not_sent: others(self.watchers(account, contacts))
-                .filter(|(_, jid)| !self.has_sent_presence_to(number, jid))
-                .collect(),
+            not_received: missing(watched, &has_received),
+            not_sent: missing(self.watchers(account, contacts), &has_sent),
         })
     }
 
@@ -269,12 +273,12 @@ impl Presence {
         let sessions = self.sessions_on_other_nodes(account);
         !sessions.is_empty()
             && self.modules.sessions.local_sessions(account).is_empty()
-            && sessions.iter().all(|(_, jid)| self.has_sent_presence_to(number, jid))
+            && sessions.iter().all(|(_, jid)| self.has_sent_presence_to(number, jid.as_str()))
     }
 
-    fn has_sent_presence_to(&self, number: SessionNumber, viewer: &FullJid) -> bool {
+    fn has_sent_presence_to(&self, number: SessionNumber, viewer: &str) -> bool {
         self.presence_exchanges
             .get(&number)
-            .is_some_and(|exchange| exchange.sent_to.contains(viewer.as_str()))
+            .is_some_and(|exchange| exchange.sent_to.contains(viewer))
     }
 }
