@@ -61,9 +61,11 @@ pub async fn presence(target: &Target, changes: usize, pause: Duration) -> anyho
             tokio::time::sleep(pause).await;
         }
     }
+    // they stay connected, because their logouts would count as the cost of presence
+    let mut contacts = Vec::new();
     let all = async {
         while let Some(joined) = watching.join_next().await {
-            drop(joined??);
+            contacts.push(joined??);
         }
         anyhow::Ok(())
     };
