@@ -551,9 +551,10 @@ fn presence(setup: &Setup, table: &mut Table) {
             for (pace, changes, pause) in [("", "100", "0"), (", one at a time", "30", "120")] {
                 let args = ["--users", "1001", "--changes", changes, "--pause", pause];
                 let results = setup.load("presence", service.as_ref(), false, &args);
-                let row =
-                    format!("presence to 1,000 contacts on three nodes{pace}, seen a CPU second");
+                let load = format!("presence to 1,000 contacts on three nodes{pace}");
+                let row = format!("{load}, seen a CPU second");
                 table.add(&row, service.name(), &results["seen_a_cpu_second"]);
+                table.add_kernel_share(&load, service.name(), &results);
             }
         }
     }

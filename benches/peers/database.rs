@@ -4,6 +4,7 @@
 use serde_json::Value;
 
 use crate::Setup;
+use crate::ejabberd::Ejabberd;
 use crate::ours::{self, Ours};
 use crate::server::{DOMAIN, Service};
 use crate::support::Node;
@@ -89,20 +90,36 @@ pub fn login(setup: &Setup, table: &mut Table) {
     ours.service.nodes.list[0].jabiru(&["import", &dump, "--domain", DOMAIN], "");
     for _ in 0..setup.runs {
         for (what, extra) in [("roster", &[][..]), ("roster and presence", &["--presence"])] {
-            let row = format!("cold logins with {CONTACTS} contacts, {what}, a CPU second");
+            let row = format!("cold logins with {CONTACTS} contacts, {what}");
             let args = [&["--users", &accounts], extra].concat();
-            let mut measure = |service: &dyn Service| {
+            measure_cold(table, &row, &mut ours, &ejabberd, |service| {
                 let results = setup.load("roster", service, true, &args);
                 assert_eq!(results["contacts"], ACCOUNTS * CONTACTS, "{}", service.name());
-                table.add(&row, service.name(), &results["logins_a_cpu_second"]);
-            };
-            ours.service.nodes.list.iter_mut().for_each(Node::kill);
-            ours.settle();
-            ejabberd.settle();
-            ejabberd.service.empty_caches();
-            measure(&ejabberd);
-            ours.service.heal();
-            measure(&ours);
+                results
+            });
         }
     }
+}
+
+/// Measures the logins of `load` at both services, whose nodes have nothing in their caches.
+fn measure_cold(
+    table: &mut Table,
+    row: &str,
+    ours: &mut WithPostgres<Ours>,
+    ejabberd: &WithPostgres<Ejabberd>,
+    load: impl Fn(&dyn Service) -> Value,
+) {
+    let mut measure = |service: &dyn Service| {
+        let (name, results) = (service.name(), load(service));
+        table.add(&format!("{row}, a CPU second"), name, &results["logins_a_cpu_second"]);
+        table.add_kernel_share(row, name, &results);
+        table.add(&format!("{row}, percent in PostgreSQL"), name, &results["postgres_percent"]);
+    };
+    ours.service.nodes.list.iter_mut().for_each(Node::kill);
+    ours.settle();
+    ejabberd.settle();
+    ejabberd.service.empty_caches();
+    measure(ejabberd);
+    ours.service.heal();
+    measure(&*ours);
 }

@@ -128,6 +128,7 @@ fn compare_at_once(setup: &Setup, table: &mut Table, row: &str, sides: [(&Ours, 
     let results = running.map(|load| load.join().expect("the load has run"));
     for ((cluster, load), results) in sides.into_iter().zip(&results) {
         add(table, load, cluster.name(), results);
+        table.add_kernel_share(load.0, cluster.name(), results);
     }
     let [first, second] =
         results.map(|one| one["messages_a_cpu_second"].as_f64().expect("a figure"));

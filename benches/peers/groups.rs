@@ -67,16 +67,11 @@ fn load(setup: &Setup, service: &dyn Service, users: usize, command: &str) -> Va
     setup.load(words[0], service, false, &words[1..])
 }
 
-fn add_runs(table: &mut Table, row: &str, service: &dyn Service, figures: &Value) {
-    for figure in figures.as_array().expect("a figure for each run") {
-        table.add(row, service.name(), figure);
-    }
-}
-
 fn add_deliveries(table: &mut Table, to: &str, service: &dyn Service, results: &Value) {
     let row = format!("deliveries to {to} a CPU second");
-    add_runs(table, &format!("{row}, singly"), service, &results["deliveries_a_cpu_second"]);
-    add_runs(table, &format!("{row}, 20 at once"), service, &results["in_bursts"]);
+    table.add(&format!("{row}, singly"), service.name(), &results["deliveries_a_cpu_second"]);
+    table.add(&format!("{row}, 20 at once"), service.name(), &results["in_bursts"]);
+    table.add_kernel_share(&format!("single deliveries to {to}"), service.name(), results);
 }
 
 /// Runs the part `room`.
@@ -86,7 +81,7 @@ pub fn room(_: &Setup, table: &mut Table) {
         let results = load(&setup, &*service, OCCUPANTS, &format!("room --service {ROOMS}"));
         let room = format!("a room of {OCCUPANTS}");
         let row = format!("entering {room}, ms of CPU");
-        add_runs(table, &row, &*service, &results["entry_cpu_milliseconds"]);
+        table.add(&row, service.name(), &results["entry_cpu_milliseconds"]);
         add_deliveries(table, &room, &*service, &results);
     }
 }
@@ -112,7 +107,7 @@ pub fn members(_: &Setup, table: &mut Table) {
             let command = format!("members --service {ROOMS} --name {name} --members {added}");
             let results = load(&setup, &*service, 2, &command);
             let row = format!("changing one of {count} members, ms of CPU");
-            add_runs(table, &row, &*service, &results["change_cpu_milliseconds"]);
+            table.add(&row, service.name(), &results["change_cpu_milliseconds"]);
         }
     }
 }

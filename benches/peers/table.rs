@@ -33,8 +33,12 @@ pub struct Table {
 }
 
 impl Table {
-    /// Adds a figure of a service to a row, which is created if it does not exist.
+    /// Adds a figure of a service, or a list with one for each run, to a row. The row is created if it
+    /// does not exist.
     pub fn add(&mut self, row: &str, service: &str, figure: &Value) {
+        if let Some(figures) = figure.as_array() {
+            return figures.iter().for_each(|figure| self.add(row, service, figure));
+        }
         let figure = figure.as_f64().expect("a figure");
         let at = self.rows.iter().position(|(name, _)| name == row).unwrap_or_else(|| {
             self.rows.push((row.to_owned(), Vec::new()));
@@ -45,6 +49,11 @@ impl Table {
             Some((_, figures)) => figures.push(figure),
             None => columns.push((service.to_owned(), vec![figure])),
         }
+    }
+
+    /// Adds the kernel's share of the CPU time in the `results` of a load.
+    pub fn add_kernel_share(&mut self, load: &str, service: &str, results: &Value) {
+        self.add(&format!("{load}, percent in the kernel"), service, &results["kernel_percent"]);
     }
 
     /// Adds a row with the figures of one row divided by those of another, run by run.

@@ -10,7 +10,7 @@ use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
 
 use crate::client::{Client, RESPONSE_TIME_MAX};
-use crate::machine::usage;
+use crate::machine::{Usage, usage};
 use crate::sessions::log_all_in;
 use crate::{Target, scan};
 
@@ -108,14 +108,14 @@ impl Audience {
     }
 
     /// The first client sends texts for `time`, `burst` at once, and waits until all clients have
-    /// them before it sends more. `stanza` wraps a text. Returns the deliveries per second of the
-    /// server's CPU time.
+    /// them before it sends more. `stanza` wraps a text. Returns the number of deliveries, and
+    /// what the server has used for them.
     pub async fn spread_texts(
         &mut self,
         target: &Target,
         (time, burst): (Duration, usize),
         stanza: impl Fn(&str) -> String,
-    ) -> anyhow::Result<f64> {
+    ) -> anyhow::Result<(usize, Usage)> {
         let (before, begin, mut count) = (usage(&target.pid), Instant::now(), 0);
         while begin.elapsed() < time {
             let mut xml = String::new();
@@ -127,7 +127,7 @@ impl Audience {
             self.send((0, xml), (Counted::Text, deliveries), 0).await?;
             count += deliveries;
         }
-        Ok(count as f64 / (usage(&target.pid).cpu - before.cpu).max(0.01))
+        Ok((count, usage(&target.pid).since(before)))
     }
 }
 

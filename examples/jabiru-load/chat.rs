@@ -17,7 +17,7 @@ use tokio::task::{JoinSet, LocalSet, yield_now};
 
 use crate::account::Received;
 use crate::client::{Client, Dialer};
-use crate::machine::{own_cpu_time, usage};
+use crate::machine::{Usage, own_cpu_time, usage};
 use crate::managed::ManagedClient;
 use crate::phones::stanzas::{ENABLE_CARBONS, STORE, beside_body};
 use crate::report::Report;
@@ -503,7 +503,7 @@ where
         }
     }
     tasks.for_each(|task| drop(running.spawn_local_on(task, &local)));
-    let (seconds, server_cpu, own_cpu) = local
+    let (seconds, used, own_cpu) = local
         .run_until(async {
             let sleep = |seconds: u64| tokio::time::sleep(Duration::from_secs(seconds));
             wait_while_running(&mut running, sleep(chat.warm)).await?;
@@ -513,8 +513,7 @@ where
             wait_while_running(&mut running, sleep(chat.seconds)).await?;
             shared.is_measuring.set(false);
             let seconds = begin.elapsed().as_secs_f64();
-            let (server_cpu, own_cpu) =
-                (usage(&target.pid).cpu - before.cpu, own_cpu_time() - own_before);
+            let (used, own_cpu) = (usage(&target.pid).since(before), own_cpu_time() - own_before);
             shared.is_over.set(true);
             let drain = async {
                 while shared.arrived.get() + shared.bounced.get() < shared.sent.get() {
@@ -525,10 +524,10 @@ where
             };
             let _ =
                 tokio::time::timeout(DRAIN_TIME_MAX, wait_while_running(&mut running, drain)).await;
-            anyhow::Ok((seconds, server_cpu, own_cpu))
+            anyhow::Ok((seconds, used, own_cpu))
         })
         .await?;
-    print_report(target, shared, seconds, server_cpu, own_cpu);
+    print_report(target, shared, seconds, used, own_cpu);
     Ok(())
 }
 
@@ -546,15 +545,16 @@ async fn wait_while_running(
     }
 }
 
-fn print_report(target: &Target, shared: &Shared, seconds: f64, server_cpu: f64, own_cpu: f64) {
+fn print_report(target: &Target, shared: &Shared, seconds: f64, used: Usage, own_cpu: f64) {
     let messages = shared.received.get();
     let mut report = Report::default();
     report.count("messages", messages);
     report.count("carbons", shared.carbons.get());
     report.figure("messages_a_second", messages as f64 / seconds);
     if !target.pid.is_empty() {
-        report.figure("cpu_seconds", server_cpu);
-        report.figure("messages_a_cpu_second", messages as f64 / server_cpu.max(0.01));
+        report.figure("cpu_seconds", used.cpu);
+        report.figure("messages_a_cpu_second", messages as f64 / used.cpu.max(0.01));
+        report.figure("kernel_percent", used.kernel_percent());
     }
     report.figure("own_cpu_share", own_cpu / seconds);
     let latency = shared.latency.borrow();

@@ -76,8 +76,9 @@ pub async fn presence(target: &Target, changes: usize, pause: Duration) -> anyho
     report.count("contacts", count as u64);
     report.figure("seen_a_second", seen / seconds);
     if !target.pid.is_empty() {
-        let server_cpu = usage(&target.pid).cpu - before.cpu;
-        report.figure("seen_a_cpu_second", seen / server_cpu.max(0.01));
+        let used = usage(&target.pid).since(before);
+        report.figure("seen_a_cpu_second", seen / used.cpu.max(0.01));
+        report.figure("kernel_percent", used.kernel_percent());
     }
     report.figure("own_cpu_share", (own_cpu_time() - own_before) / seconds);
     report.print(target.json);

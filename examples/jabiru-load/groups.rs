@@ -71,11 +71,13 @@ impl Group {
     ) -> anyhow::Result<()> {
         let time = Duration::from_secs(self.seconds);
         for (name, burst) in [("deliveries_a_cpu_second", 1), ("in_bursts", self.burst)] {
-            let mut figures = Vec::new();
             for _ in 0..self.rounds {
-                figures.push(audience.spread_texts(target, (time, burst), &stanza).await?);
+                let (count, used) = audience.spread_texts(target, (time, burst), &stanza).await?;
+                report.push(name, count as f64 / used.cpu.max(0.01));
+                if burst == 1 {
+                    report.push("kernel_percent", used.kernel_percent());
+                }
             }
-            report.figures(name, &figures);
         }
         Ok(())
     }

@@ -12,19 +12,49 @@ const TICKS_PER_SECOND: f64 = 100.0;
 pub struct Usage {
     /// CPU time in seconds, of all cores, in user and kernel mode.
     pub cpu: f64,
+    /// The part of it in kernel mode.
+    kernel: f64,
+    /// The part of it in processes of PostgreSQL.
+    postgres: f64,
     /// Resident memory in bytes.
     pub memory: u64,
+}
+
+impl Usage {
+    /// The CPU time between two readings, with the memory of this one.
+    pub fn since(self, before: Usage) -> Usage {
+        Usage {
+            cpu: self.cpu - before.cpu,
+            kernel: self.kernel - before.kernel,
+            postgres: self.postgres - before.postgres,
+            memory: self.memory,
+        }
+    }
+
+    /// The share that remains if the server's own code costs nothing, and its system calls stay the same.
+    pub fn kernel_percent(self) -> f64 {
+        100.0 * self.kernel / self.cpu.max(1.0 / TICKS_PER_SECOND)
+    }
+
+    pub fn postgres_percent(self) -> f64 {
+        100.0 * self.postgres / self.cpu.max(1.0 / TICKS_PER_SECOND)
+    }
 }
 
 /// Adds up the CPU time and the memory of these processes, and the CPU time of their children, such
 /// as those of a database. Processes that have ended count as 0.
 pub fn usage(pids: &[u32]) -> Usage {
-    let mut sum = Usage::default();
-    for pid in pids {
-        sum.cpu += ended_children_cpu_time(*pid).unwrap_or(0.0);
-        sum.memory += resident_bytes(*pid).unwrap_or(0);
+    let memory = pids.iter().copied().filter_map(resident_bytes).sum();
+    let mut sum = Usage { memory, ..Usage::default() };
+    for pid in with_children(pids) {
+        let [_, kernel, ended_user, ended_kernel] = times_in_stat(pid).unwrap_or_default();
+        let cpu = cpu_time(pid).unwrap_or(0.0) + ended_user + ended_kernel;
+        sum.cpu += cpu;
+        sum.kernel += kernel + ended_kernel;
+        if fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name == "postgres\n") {
+            sum.postgres += cpu;
+        }
     }
-    sum.cpu += with_children(pids).into_iter().filter_map(cpu_time).sum::<f64>();
     sum
 }
 
@@ -61,19 +91,13 @@ fn children(pid: &u32) -> Vec<u32> {
     list.split_whitespace().filter_map(|child| child.parse().ok()).collect()
 }
 
-fn ended_children_cpu_time(pid: u32) -> Option<f64> {
-    time_in_stat(pid, 13)
-}
-
-/// The sum of a time in user mode and the next field, the time in kernel mode, in seconds. `field`
-/// counts from the one behind the name.
-fn time_in_stat(pid: u32, field: usize) -> Option<f64> {
+/// The seconds of a process in user mode and in kernel mode, and the same two of its ended children.
+fn times_in_stat(pid: u32) -> Option<[f64; 4]> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // the name of the process is in brackets, and may contain spaces
-    let mut fields = stat.rsplit_once(')')?.1.split_whitespace().skip(field);
-    let user: f64 = fields.next()?.parse().ok()?;
-    let system: f64 = fields.next()?.parse().ok()?;
-    Some((user + system) / TICKS_PER_SECOND)
+    let mut fields = stat.rsplit_once(')')?.1.split_whitespace().skip(11);
+    let mut next = || Some(fields.next()?.parse::<f64>().ok()? / TICKS_PER_SECOND);
+    Some([next()?, next()?, next()?, next()?])
 }
 
 /// CPU time of this process in seconds. If it grows by almost a second per second, the load
@@ -84,7 +108,8 @@ pub fn own_cpu_time() -> f64 {
 
 /// CPU time of a process in seconds.
 fn cpu_time(pid: u32) -> Option<f64> {
-    let rounded = time_in_stat(pid, 11)?;
+    let [user, kernel, ..] = times_in_stat(pid)?;
+    let rounded = user + kernel;
     // The kernel rounds both times of a process down, but not those of its threads. If the first
     // thread has used all of the time, as in the relay, its exact time is that of the process.
     let exact = thread_cpu_time(Path::new(&format!("/proc/{pid}")))

@@ -19,6 +19,14 @@ impl Report {
         self.lines.push((name, figures.iter().copied().map(round).collect()));
     }
 
+    /// Adds the figure of a further round to those of this name.
+    pub fn push(&mut self, name: &'static str, figure: f64) {
+        match self.lines.iter_mut().find(|(known, _)| *known == name) {
+            Some((_, Value::Array(figures))) => figures.push(Value::from(round(figure))),
+            _ => self.figures(name, &[figure]),
+        }
+    }
+
     /// Adds a count.
     pub fn count(&mut self, name: &'static str, count: u64) {
         self.lines.push((name, Value::from(count)));
@@ -47,4 +55,21 @@ fn round(figure: f64) -> f64 {
     };
     let scale = 10f64.powi(digits);
     (figure * scale).round() / scale
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn report_collects_the_figures_of_rounds() {
+        let mut report = Report::default();
+        for (name, figure) in [("a", 1.0), ("b", 2.0), ("a", 3.0)] {
+            report.push(name, figure);
+        }
+        assert_eq!(
+            report.lines,
+            [("a", Value::from(vec![1.0, 3.0])), ("b", Value::from(vec![2.0]))]
+        );
+    }
 }

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use crate::Target;
 use crate::client::Dialer;
-use crate::machine::{own_cpu_time, usage};
+use crate::machine::{Usage, own_cpu_time, usage};
 use crate::report::Report;
 use crate::sessions::run_concurrently;
 
@@ -21,7 +21,7 @@ const SETTLE_LOOKS_MAX: usize = 100;
 /// server takes until it is idle again.
 pub async fn log_in(target: &Target, sends_presence: bool) -> anyhow::Result<()> {
     let dialer = Dialer::new(target)?;
-    let (before, own_before, begin) = (usage(&target.pid).cpu, own_cpu_time(), Instant::now());
+    let (before, own_before, begin) = (usage(&target.pid), own_cpu_time(), Instant::now());
     let clients = run_concurrently(target.users, target.at_once, |number| {
         let dialer = dialer.clone();
         async move {
@@ -42,20 +42,22 @@ pub async fn log_in(target: &Target, sends_presence: bool) -> anyhow::Result<()>
     report.count("contacts", clients.iter().map(|(_, contacts)| contacts).sum());
     report.figure("logins_a_second", clients.len() as f64 / seconds);
     if !target.pid.is_empty() {
-        let server_cpu = cpu_time_when_idle(target).await - before;
-        report.figure("logins_a_cpu_second", clients.len() as f64 / server_cpu.max(0.01));
+        let used = usage_when_idle(target).await.since(before);
+        report.figure("logins_a_cpu_second", clients.len() as f64 / used.cpu.max(0.01));
+        report.figure("kernel_percent", used.kernel_percent());
+        report.figure("postgres_percent", used.postgres_percent());
     }
     report.figure("own_cpu_share", own_cpu / seconds);
     report.print(target.json);
     Ok(())
 }
 
-async fn cpu_time_when_idle(target: &Target) -> f64 {
-    let mut last = usage(&target.pid).cpu;
+async fn usage_when_idle(target: &Target) -> Usage {
+    let mut last = usage(&target.pid);
     for _ in 0..SETTLE_LOOKS_MAX {
         tokio::time::sleep(SETTLE_INTERVAL).await;
-        let before = std::mem::replace(&mut last, usage(&target.pid).cpu);
-        if last - before < IDLE_SHARE * SETTLE_INTERVAL.as_secs_f64() {
+        let before = std::mem::replace(&mut last, usage(&target.pid));
+        if last.cpu - before.cpu < IDLE_SHARE * SETTLE_INTERVAL.as_secs_f64() {
             break;
         }
     }
