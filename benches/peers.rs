@@ -12,7 +12,7 @@
 //! `room`, `publish` and `members` measure groups, with archives.
 //! `conversations` measures their list, and a search, in an archive of `JABIRU_MESSAGES` messages.
 //! `failover`, `mirroring` and `sleeping` measure the backups of sessions.
-//! `phones` is the load of current clients, and takes two hours. `phone-costs` measures single messages
+//! `phones` is the load of current clients, and takes half an hour. `phone-costs` measures single messages
 //! to phones that sleep or acknowledge late.
 //! With archives, for applications: `api`, `webhooks`, `filter`, `unused`.
 //! `JABIRU_RUNS` is the number of runs of each measurement, 5 by default. Medians and ranges are

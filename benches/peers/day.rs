@@ -1,6 +1,7 @@
 //! Measures a day in the life of three nodes (`examples/jabiru-load/day.rs`), beside ejabberd with
-//! PostgreSQL. They run in turn, and once. `JABIRU_SESSIONS` is the number of sessions on
-//! each node, and `JABIRU_MINUTES` the duration. With `JABIRU_SPEED`, each acts so many times as often.
+//! PostgreSQL. They run in turn, and the runs of each are periods of one load. `JABIRU_SESSIONS` is the
+//! number of sessions on each node, and `JABIRU_MINUTES` the duration of all runs together. With `JABIRU_SPEED`,
+//! each session acts so many times as often. `JABIRU_SINGLE_NODE=1` adds one node with the same load.
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Stdio};
@@ -21,7 +22,7 @@ pub const DEVICES: usize = 2;
 
 pub const CONTACTS: usize = 50;
 
-const EJABBERD_MODULES: &str =
+pub const EJABBERD_MODULES: &str =
     "  mod_carboncopy: {}\n  mod_muc: { default_room_options: { mam: true } }\n";
 
 /// A load generator whose clients are online.
@@ -34,59 +35,78 @@ struct Crowd {
 pub fn day(setup: &Setup, table: &mut Table) {
     let sessions = cap_to_file_limit(size("JABIRU_SESSIONS", 15_000));
     let (accounts, minutes) = (sessions / DEVICES, size("JABIRU_MINUTES", 30));
-    // each service ends with its turn, so that its logouts do not disturb the next one
-    for service in services_with_contacts(setup, NODES, accounts, "") {
+    for_each_service(setup, NODES, accounts, "", |service| {
         // a process cannot open the connections of all nodes, so there are as many as nodes
-        let start = |at| Crowd::log_in(setup, &*service, at * accounts, sessions, minutes);
+        let start = |at| Crowd::log_in(setup, service, at * accounts, sessions, minutes);
         let mut crowds: Vec<Crowd> = (0..NODES).map(start).collect();
         crowds.iter_mut().for_each(Crowd::begin);
         match crowds.iter_mut().map(Crowd::results).collect::<Option<Vec<_>>>() {
-            Some(results) => add(table, service.name(), &results, minutes),
+            Some(results) => add(table, service.name(), &results),
             None => eprintln!("  {}: no figures, because its load has failed", service.name()),
         }
-    }
+    });
 }
 
-/// Starts this build, that of `JABIRU_BEFORE`, and ejabberd with further `modules`. All have the same
-/// `rings` of accounts, in which neighbours are contacts.
-pub fn services_with_contacts(
+/// Measures this build, that of `JABIRU_BEFORE`, a single node if it is wanted, and ejabberd with further
+/// `modules`. All have the same `rings` of accounts, in which neighbours are contacts.
+///
+/// Nodes of Jabiru run only during their turn. Otherwise their logouts would disturb the next service, and
+/// two services would divide the memory of their program between them.
+pub fn for_each_service(
     setup: &Setup,
     rings: usize,
     accounts: usize,
     modules: &str,
-) -> Vec<Box<dyn Service>> {
+    mut measure: impl FnMut(&dyn Service),
+) {
     let modules = format!("{EJABBERD_MODULES}{modules}");
     let theirs = Database::start(setup).ejabberd_with(setup, NODES, &modules);
     theirs.add_accounts(setup, rings * accounts);
     (0..rings).for_each(|at| theirs.add_contacts(at * accounts, accounts, CONTACTS, 1));
     let dump = theirs.dump(setup);
-    let before = Ours::start_before(setup.placements(NODES), ARCHIVES);
-    let mut services: Vec<Box<dyn Service>> = Vec::new();
-    for ours in [Ours::start_with(setup.placements(NODES), ARCHIVES)].into_iter().chain(before) {
+    theirs.settle();
+    let mut import_and_measure = |ours: Ours| {
         let node = &ours.nodes.list[0];
         let mut import = Command::new(&node.placement.program);
         import.args(["import", "--domain", DOMAIN, "--socket", &node.socket()]).arg(&dump);
         assert!(import.stdout(std::io::stderr()).status().expect("it starts").success());
-        services.push(Box::new(ours));
+        measure(&ours);
+    };
+    import_and_measure(Ours::start_with(setup.placements(NODES), ARCHIVES));
+    if let Some(before) = Ours::start_before(setup.placements(NODES), ARCHIVES) {
+        import_and_measure(before);
     }
-    theirs.settle();
-    services.push(Box::new(theirs));
-    services
+    if std::env::var_os("JABIRU_SINGLE_NODE").is_some() {
+        let mut single = Ours::start_with(setup.placements(1), ARCHIVES);
+        single.name = "one node of Jabiru";
+        import_and_measure(single);
+    }
+    measure(&theirs);
+}
+
+/// Adds the CPU time and the memory of a `load` that was measured in periods.
+pub fn add_usage(table: &mut Table, load: &str, service: &str, results: &Value) {
+    for (row, key) in [
+        ("percent of a core", "percent_of_a_core"),
+        ("CPU seconds of all runs", "cpu_seconds"),
+        ("memory, MiB", "mebibytes"),
+        ("memory, highest MiB", "mebibytes_max"),
+        ("memory before the first login, MiB", "mebibytes_before"),
+    ] {
+        table.add(&format!("{load}, {row}"), service, &results[key]);
+    }
+    table.add_kernel_share(load, service, results);
 }
 
 /// Each of the `results` has the CPU time and the memory of the whole service.
-fn add(table: &mut Table, service: &str, results: &[Value], minutes: usize) {
+fn add(table: &mut Table, service: &str, results: &[Value]) {
+    add_usage(table, "day", service, &results[0]);
     let figures = |key| results.iter().map(move |one| one[key].as_f64().expect("a figure"));
     let mut add = |row: &str, figure: &Value| table.add(&format!("day, {row}"), service, figure);
-    add("CPU seconds", &results[0]["cpu_seconds"]);
     for key in ["chat_messages", "room_messages", "changes_of_presence", "logins", "received"] {
         add(&key.replace('_', " "), &figures(key).sum::<f64>().into());
     }
     add("delivery, p99 ms", &figures("p99_milliseconds").fold(0.0, f64::max).into());
-    let memory = results[0]["mebibytes"].as_array().expect("a list");
-    for (at, figure) in memory.iter().enumerate() {
-        add(&format!("MiB after {} s", 60 * minutes * at / (memory.len() - 1)), figure);
-    }
     for one in results {
         eprintln!("  {service}: {one}");
         table.check_delivery(service, one);
@@ -109,6 +129,7 @@ impl Crowd {
             ("--resources", DEVICES),
             ("--contacts", CONTACTS),
             ("--seconds", 60 * minutes),
+            ("--rounds", setup.runs),
             ("--speed", size("JABIRU_SPEED", 1)),
         ] {
             load.args([option, &number.to_string()]);

@@ -9,7 +9,7 @@ use crate::support::{self, Nodes, Placement};
 /// A cluster of Jabiru, or a single node.
 pub struct Ours {
     pub nodes: Nodes,
-    name: &'static str,
+    pub name: &'static str,
 }
 
 /// Configuration for the load: high limits that no operator should set. Traffic is still counted.

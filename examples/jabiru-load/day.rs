@@ -13,14 +13,15 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::{JoinSet, LocalSet, spawn_blocking};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 
 use crate::Target;
 use crate::broadcast::enter;
 use crate::chat::add;
-use crate::client::{Dialer, RESPONSE_TIME_MAX};
-use crate::machine::{mebibytes_together, own_cpu_time, usage};
-use crate::managed::{ManagedClient, attribute, wait_until_quiet};
+use crate::client::Dialer;
+use crate::machine::{mebibytes_together, own_cpu_time};
+use crate::managed::{ManagedClient, attribute, wait_for_missing, wait_until_quiet};
+use crate::periods::measure_periods;
 use crate::report::Report;
 
 /// What a session does.
@@ -51,9 +52,6 @@ pub const OCCUPANTS: usize = 20;
 /// Length of the text of a message, as in the command `chat`.
 const BODY_BYTES: usize = 300;
 
-/// Number of equal parts of the measurement. The server's memory is read between them.
-const PARTS: u32 = 6;
-
 /// Options of the measurement.
 #[derive(Args, Clone, Debug)]
 #[group(skip)]
@@ -61,6 +59,9 @@ pub struct Day {
     /// Duration of the measurement, in seconds.
     #[arg(long, default_value_t = 1_800)]
     seconds: u64,
+    /// Number of equal periods of the measurement, each with figures of its own.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    rounds: u32,
     /// The domain of the server's rooms.
     #[arg(long, default_value = "conference.localhost")]
     rooms: String,
@@ -116,6 +117,8 @@ pub async fn day(target: &Target, options: &Day) -> anyhow::Result<()> {
         received: Cell::new(0),
         bounced: Cell::new(0),
     });
+    let mut report = Report::default();
+    report.figure("mebibytes_before", mebibytes_together(&target.pid));
     let run = async {
         let (mut sessions, name) = (JoinSet::new(), rand::random::<u32>());
         // the first session of each room creates it
@@ -138,34 +141,27 @@ pub async fn day(target: &Target, options: &Day) -> anyhow::Result<()> {
             }
         }
         tokio::select! {
-            measured = measure(target, &crowd) => measured,
+            measured = measure(target, &crowd, report) => measured,
             Some(ended) = sessions.join_next() => ended?,
         }
     };
     LocalSet::new().run_until(run).await
 }
 
-async fn measure(target: &Target, crowd: &Crowd) -> anyhow::Result<()> {
+async fn measure(target: &Target, crowd: &Crowd, mut report: Report) -> anyhow::Result<()> {
     wait_until_quiet(&crowd.received).await;
     if crowd.options.wait {
         println!("ready");
         read_line().await?;
     }
-    let (received, before, own_before) = (crowd.received.get(), usage(&target.pid), own_cpu_time());
-    let (begin, duration) = (Instant::now(), Duration::from_secs(crowd.options.seconds));
+    let (received, own_before) = (crowd.received.get(), own_cpu_time());
+    let duration = Duration::from_secs(crowd.options.seconds);
     crowd.is_running.send_replace(true);
-    let mut memory = Vec::new();
-    for part in 0..=PARTS {
-        sleep_until(begin + duration * part / PARTS).await;
-        memory.push(mebibytes_together(&target.pid));
-    }
+    // one reading of the memory in each period: that of many sessions holds up the clients
+    measure_periods(&target.pid, duration, crowd.options.rounds, 1, &mut report).await;
     crowd.is_running.send_replace(false);
-    let (cpu, own_cpu) = (usage(&target.pid).cpu - before.cpu, own_cpu_time() - own_before);
-    let end = Instant::now() + RESPONSE_TIME_MAX;
-    while !crowd.under_way.borrow().is_empty() && Instant::now() < end {
-        sleep(Duration::from_millis(100)).await;
-    }
-    let mut report = Report::default();
+    let own_cpu = own_cpu_time() - own_before;
+    wait_for_missing(|| crowd.under_way.borrow().len() as u64).await;
     for (name, count) in ACTION_NAMES.into_iter().zip(&crowd.actions) {
         report.count(name, count.get());
     }
@@ -174,10 +170,6 @@ async fn measure(target: &Target, crowd: &Crowd) -> anyhow::Result<()> {
     report.count("bounced", crowd.bounced.get());
     for (name, quantile) in [("p50_milliseconds", 0.5), ("p99_milliseconds", 0.99)] {
         report.figure(name, crowd.delays.borrow().value_at_quantile(quantile) as f64 / 1_000.0);
-    }
-    if !target.pid.is_empty() {
-        report.figure("cpu_seconds", cpu);
-        report.figures("mebibytes", &memory);
     }
     report.figure("own_cpu_share", own_cpu / duration.as_secs_f64());
     report.print(target.json);

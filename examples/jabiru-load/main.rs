@@ -34,6 +34,7 @@ mod fanout;
 mod groups;
 mod machine;
 mod managed;
+mod periods;
 mod phones;
 mod relay;
 mod report;

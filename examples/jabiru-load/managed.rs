@@ -14,6 +14,9 @@ const SM: &str = "urn:xmpp:sm:3";
 /// Clients are taken to have received everything when no stanza has arrived for this long.
 const QUIET_TIME: Duration = Duration::from_secs(1);
 
+/// Messages count as lost when none of them has arrived for this long.
+const LOSS_TIME: Duration = Duration::from_secs(10);
+
 /// See the top of this file.
 #[derive(Debug)]
 pub struct ManagedClient {
@@ -35,6 +38,19 @@ pub async fn wait_until_quiet(count: &Cell<u64>) {
         sleep(QUIET_TIME).await;
         if count.get() == before {
             return;
+        }
+    }
+}
+
+/// Waits until no message is `missing`, or the rest is lost.
+pub async fn wait_for_missing(missing: impl Fn() -> u64) {
+    let mut count = missing();
+    let mut changed_at = Instant::now();
+    while count > 0 && changed_at.elapsed() < LOSS_TIME {
+        sleep(Duration::from_millis(100)).await;
+        let before = std::mem::replace(&mut count, missing());
+        if count != before {
+            changed_at = Instant::now();
         }
     }
 }

@@ -56,17 +56,18 @@ impl Device {
 
     /// Ends only by an error.
     pub async fn live(&mut self) -> anyhow::Result<()> {
-        self.receive_during(Phase::Starting).await?;
+        self.receive_while(|phase| phase == Phase::Starting).await?;
         self.act().await?;
         self.crowd.counts.borrow_mut().finished_devices += 1;
-        self.receive_during(Phase::Finishing).await?;
-        if self.number < self.crowd.options.logins {
-            let crowd = Rc::clone(&self.crowd);
-            let _permit = crowd.logins.acquire().await?;
-            self.stream.close().await?;
-            self.log_in_anew().await?;
-        }
-        self.receive_during(Phase::LoggingIn).await
+        let number = self.number;
+        self.receive_while(|phase| !matches!(phase, Phase::LoggingIn { below } if number < below))
+            .await?;
+        let crowd = Rc::clone(&self.crowd);
+        let permit = crowd.logins.acquire().await?;
+        self.stream.close().await?;
+        self.log_in_anew().await?;
+        drop(permit);
+        self.receive_while(|_| true).await
     }
 
     fn is_phone(&self) -> bool {
@@ -86,8 +87,8 @@ impl Device {
         self.random.random_range(0..self.crowd.dialer.target.server.len())
     }
 
-    async fn receive_during(&mut self, phase: Phase) -> anyhow::Result<()> {
-        while self.crowd.phase.get() == phase {
+    async fn receive_while(&mut self, goes_on: impl Fn(Phase) -> bool) -> anyhow::Result<()> {
+        while goes_on(self.crowd.phase.get()) {
             self.receive_until(Instant::now() + LOOK_INTERVAL).await?;
         }
         Ok(())
@@ -118,10 +119,11 @@ impl Device {
                 Box::pin(self.take_action(action, due)).await?;
             } else if bedtime < end {
                 let morning = Instant::now() + self.draw_time(SLEEP_SECONDS);
-                bedtime = self.sleep(morning).await?;
+                // all phones wake soon after the measurement
+                bedtime = self.sleep(morning.min(end + LOOK_INTERVAL)).await?;
             }
         }
-        self.receive_during(Phase::Acting { end }).await
+        self.receive_while(|phase| phase == Phase::Acting { end }).await
     }
 
     /// Loses the connection, and resumes at `morning`. Returns the time of the next sleep.

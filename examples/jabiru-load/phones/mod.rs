@@ -14,7 +14,7 @@ use clap::Args;
 use hdrhistogram::Histogram;
 use tokio::sync::Semaphore;
 use tokio::task::{JoinSet, LocalSet};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep};
 
 use self::device::Device;
 use self::ledger::Ledger;
@@ -22,7 +22,8 @@ use crate::Target;
 use crate::client::{Dialer, RESPONSE_TIME_MAX};
 use crate::day::{ACTION_NAMES, OCCUPANTS};
 use crate::machine::{mebibytes_together, own_cpu_time, usage};
-use crate::managed::wait_until_quiet;
+use crate::managed::{wait_for_missing, wait_until_quiet};
+use crate::periods::measure_periods;
 use crate::report::Report;
 
 /// Number of devices of each account. The first is the phone.
@@ -31,8 +32,8 @@ const DEVICES: usize = 2;
 /// All devices act after this time, and the measurement begins.
 const WARM_UP: Duration = Duration::from_secs(2);
 
-/// How often the server's memory is read during the measurement. It rises while a journal is rewritten.
-const MEMORY_SAMPLES: u32 = 30;
+/// How often the server's memory is read in each period. It rises while a journal is rewritten.
+const MEMORY_SAMPLES: u32 = 6;
 
 /// Options of the measurement.
 #[derive(Args, Clone, Debug)]
@@ -41,6 +42,9 @@ pub struct Phones {
     /// Duration of the measurement, in seconds.
     #[arg(long, default_value_t = 480)]
     seconds: u64,
+    /// Number of equal periods of the measurement, each with figures of its own.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    rounds: u32,
     /// The domain of the server's rooms.
     #[arg(long, default_value = "conference.localhost")]
     rooms: String,
@@ -51,6 +55,7 @@ pub struct Phones {
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..))]
     speed: u32,
     /// Afterwards, so many devices log out and in again, and the CPU time of that is measured.
+    /// They are divided among the rounds.
     #[arg(long, default_value_t = 200)]
     logins: usize,
 }
@@ -64,8 +69,10 @@ enum Phase {
     },
     /// Phones wake for the last time, and get what they lack.
     Finishing,
-    /// See [`Phones::logins`].
-    LoggingIn,
+    /// The devices with lower numbers log in anew, once. See [`Phones::logins`].
+    LoggingIn {
+        below: usize,
+    },
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -128,6 +135,8 @@ pub async fn run(target: &Target, options: &Phones) -> anyhow::Result<()> {
         counts: RefCell::default(),
         received: Cell::new(0),
     });
+    let mut report = Report::default();
+    report.figure("mebibytes_before", mebibytes_together(&target.pid));
     let run = async {
         let mut lives = JoinSet::new();
         // the first device of each room creates it
@@ -148,23 +157,22 @@ pub async fn run(target: &Target, options: &Phones) -> anyhow::Result<()> {
             }
         }
         tokio::select! {
-            measured = measure(target, &crowd) => measured,
+            measured = measure(target, &crowd, report) => measured,
             Some(ended) = lives.join_next() => ended?,
         }
     };
     LocalSet::new().run_until(run).await
 }
 
-async fn measure(target: &Target, crowd: &Crowd) -> anyhow::Result<()> {
+async fn measure(target: &Target, crowd: &Crowd, mut report: Report) -> anyhow::Result<()> {
     wait_until_quiet(&crowd.received).await;
-    let mut report = Report::default();
     measure_actions(target, crowd, &mut report).await;
     crowd.phase.set(Phase::Finishing);
-    // a phone that has just fallen asleep wakes within five minutes of the day
+    // a device that has just logged out is back within five minutes of the day
     let limit = RESPONSE_TIME_MAX + Duration::from_secs(300) / crowd.options.speed;
     let are_all_back = |crowd: &Crowd| crowd.counts.borrow().finished_devices == target.users;
     ensure!(crowd.wait_for(limit, are_all_back).await, "some devices do not come back");
-    crowd.wait_for(RESPONSE_TIME_MAX, |crowd| crowd.ledger.borrow().missing == 0).await;
+    wait_for_missing(|| crowd.ledger.borrow().missing).await;
     wait_until_quiet(&crowd.received).await;
     let (missing, doubled, overtaken) = {
         let ledger = crowd.ledger.borrow();
@@ -174,8 +182,13 @@ async fn measure(target: &Target, crowd: &Crowd) -> anyhow::Result<()> {
     report.count("doubled", doubled);
     report.count("overtaken", overtaken);
     report.count("bounced", crowd.counts.borrow().bounced);
-    if crowd.options.logins > 0 {
-        measure_logins(target, crowd, &mut report).await?;
+    let rounds = crowd.options.rounds as usize;
+    let each = crowd.options.logins / rounds;
+    if each > 0 {
+        for round in 0..rounds {
+            crowd.phase.set(Phase::LoggingIn { below: (round + 1) * each });
+            measure_logins(target, crowd, each as u64, &mut report).await?;
+        }
     }
     report.print(target.json);
     Ok(())
@@ -187,13 +200,9 @@ async fn measure_actions(target: &Target, crowd: &Crowd, report: &mut Report) {
     crowd.phase.set(Phase::Acting { end });
     sleep(WARM_UP).await;
     let (received, first) = (crowd.received.get(), *crowd.counts.borrow());
-    let (before, own_before) = (usage(&target.pid), own_cpu_time());
-    let mut memory = Vec::new();
-    for left in (0..MEMORY_SAMPLES).rev() {
-        sleep_until(end - duration * left / MEMORY_SAMPLES).await;
-        memory.push(mebibytes_together(&target.pid));
-    }
-    let (after, last) = (usage(&target.pid), *crowd.counts.borrow());
+    let own_before = own_cpu_time();
+    measure_periods(&target.pid, duration, crowd.options.rounds, MEMORY_SAMPLES, report).await;
+    let last = *crowd.counts.borrow();
     for (at, name) in ACTION_NAMES.into_iter().enumerate() {
         report.count(name, last.actions[at] - first.actions[at]);
     }
@@ -202,27 +211,25 @@ async fn measure_actions(target: &Target, crowd: &Crowd, report: &mut Report) {
     for (name, quantile) in [("p50_milliseconds", 0.5), ("p99_milliseconds", 0.99)] {
         report.figure(name, crowd.delays.borrow().value_at_quantile(quantile) as f64 / 1_000.0);
     }
-    if !target.pid.is_empty() {
-        report.figure("cpu_seconds", after.cpu - before.cpu);
-        report.figure("mebibytes", memory.iter().sum::<f64>() / f64::from(MEMORY_SAMPLES));
-        report.figure("mebibytes_max", memory.into_iter().fold(0.0, f64::max));
-    }
     report.figure("own_cpu_share", (own_cpu_time() - own_before) / duration.as_secs_f64());
 }
 
-async fn measure_logins(target: &Target, crowd: &Crowd, report: &mut Report) -> anyhow::Result<()> {
-    let logins = crowd.options.logins as u64;
+async fn measure_logins(
+    target: &Target,
+    crowd: &Crowd,
+    logins: u64,
+    report: &mut Report,
+) -> anyhow::Result<()> {
     let (before, first) = (usage(&target.pid), *crowd.counts.borrow());
-    crowd.phase.set(Phase::LoggingIn);
     let is_done =
         |crowd: &Crowd| crowd.counts.borrow().finished_logins >= first.finished_logins + logins;
     ensure!(crowd.wait_for(10 * RESPONSE_TIME_MAX, is_done).await, "the logins take too long");
     wait_until_quiet(&crowd.received).await;
     let lists = crowd.counts.borrow().device_lists - first.device_lists;
-    report.figure("device_lists_for_a_login", lists as f64 / logins as f64);
+    report.push("device_lists_for_a_login", lists as f64 / logins as f64);
     if !target.pid.is_empty() {
         let seconds = usage(&target.pid).cpu - before.cpu;
-        report.figure("login_cpu_milliseconds", 1_000.0 * seconds / logins as f64);
+        report.push("login_cpu_milliseconds", 1_000.0 * seconds / logins as f64);
     }
     Ok(())
 }
