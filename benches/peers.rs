@@ -18,8 +18,8 @@
 //! `JABIRU_RUNS` is the number of runs of each measurement, 5 by default. Medians and ranges are
 //! printed as in `benches/README.md`, and all figures are written to `target/bench-peers.json`.
 //!
-//! With PostgreSQL and S3: `database-chat`, `database-login`, `database-accounts`, `database-page`,
-//! `database-file`. They all have message archives.
+//! With PostgreSQL and S3: `database-chat`, `database-login`, `database-whole-login`, `database-accounts`,
+//! `database-page`, `database-file`. They all have message archives.
 //!
 //! If `JABIRU_BEFORE` is the path of another optimized build of Jabiru, that build is measured in
 //! turn with the other servers. `default-before` and `phone-costs` compare only the two builds.
@@ -371,6 +371,7 @@ fn main() {
         ("archive", archive::archive),
         ("database-chat", database::chat),
         ("database-login", database::login),
+        ("database-whole-login", database::whole_login),
         ("database-accounts", database_sizes::accounts),
         ("database-page", database_sizes::page),
         ("database-file", database_sizes::file),

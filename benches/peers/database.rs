@@ -4,10 +4,13 @@
 use serde_json::Value;
 
 use crate::Setup;
+use crate::day::{self, DEVICES, EJABBERD_MODULES};
 use crate::ejabberd::Ejabberd;
 use crate::ours::{self, Ours};
+use crate::phones::{self, PEP};
 use crate::server::{DOMAIN, Service};
 use crate::support::Node;
+use crate::support::crowds::size;
 use crate::table::Table;
 use crate::with_postgres::{Database, WithPostgres};
 
@@ -22,6 +25,9 @@ const TRIES_MAX: usize = 3;
 /// Number of accounts that log in, and of the contacts that each has among them.
 const ACCOUNTS: usize = 1_000;
 const CONTACTS: usize = 50;
+
+/// Number of devices that make a whole login, if `JABIRU_SESSIONS` is not set.
+const SESSIONS: usize = 200;
 
 /// Runs the part `database-chat`. Jabiru with its embedded store is measured in the same turns.
 pub fn chat(setup: &Setup, table: &mut Table) {
@@ -98,6 +104,27 @@ pub fn login(setup: &Setup, table: &mut Table) {
                 results
             });
         }
+    }
+}
+
+/// Runs the part `database-whole-login`: the login of `phones`, with roster, PEP, a room and catching up.
+pub fn whole_login(setup: &Setup, table: &mut Table) {
+    let sessions = size("JABIRU_SESSIONS", SESSIONS);
+    let database = Database::start(setup);
+    let mut ours = database.ours(setup, NODES, "");
+    let ejabberd = database.ejabberd_with(setup, NODES, &format!("{EJABBERD_MODULES}{PEP}"));
+    ejabberd.add_accounts(setup, sessions / DEVICES);
+    ejabberd.add_contacts(0, sessions / DEVICES, day::CONTACTS, 1);
+    let dump = ejabberd.dump(setup).display().to_string();
+    ours.service.nodes.list[0].jabiru(&["import", &dump, "--domain", DOMAIN], "");
+    // publishes the lists of devices, and writes about half a page to each archive
+    let filling = format!("--seconds={} --logins=0 --log-out", sessions.div_ceil(25));
+    phones::load(setup, &ejabberd, sessions, &filling);
+    table.check_delivery(ours.name(), &phones::load(setup, &ours, sessions, &filling));
+    for _ in 0..setup.runs {
+        measure_cold(table, "whole cold logins", &mut ours, &ejabberd, |service| {
+            phones::load(setup, service, sessions, "--only-logins --log-out")
+        });
     }
 }
 

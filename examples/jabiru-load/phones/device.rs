@@ -48,7 +48,7 @@ impl Device {
         if number.is_multiple_of(OCCUPANTS) {
             device.ask(stanzas::room_opening(&device.room())).await?;
         }
-        if device.is_phone() {
+        if device.is_phone() && !device.crowd.options.only_logins {
             device.ask(stanzas::device_list()).await?;
         }
         Ok(device)
@@ -60,14 +60,18 @@ impl Device {
         self.act().await?;
         self.crowd.counts.borrow_mut().finished_devices += 1;
         let number = self.number;
-        self.receive_while(|phase| !matches!(phase, Phase::LoggingIn { below } if number < below))
-            .await?;
-        let crowd = Rc::clone(&self.crowd);
-        let permit = crowd.logins.acquire().await?;
+        let is_its_turn = |phase| matches!(phase, Phase::LoggingIn { below } if number < below);
+        self.receive_while(|phase| !is_its_turn(phase) && phase != Phase::LoggingOut).await?;
+        if is_its_turn(self.crowd.phase.get()) {
+            let crowd = Rc::clone(&self.crowd);
+            let _permit = crowd.logins.acquire().await?;
+            self.stream.close().await?;
+            self.log_in_anew().await?;
+        }
+        self.receive_while(|phase| phase != Phase::LoggingOut).await?;
         self.stream.close().await?;
-        self.log_in_anew().await?;
-        drop(permit);
-        self.receive_while(|_| true).await
+        self.crowd.counts.borrow_mut().logouts += 1;
+        std::future::pending().await
     }
 
     fn is_phone(&self) -> bool {

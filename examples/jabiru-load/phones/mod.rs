@@ -21,7 +21,7 @@ use self::ledger::Ledger;
 use crate::Target;
 use crate::client::{Dialer, RESPONSE_TIME_MAX};
 use crate::day::{ACTION_NAMES, OCCUPANTS};
-use crate::machine::{mebibytes_together, own_cpu_time, usage};
+use crate::machine::{Usage, mebibytes_together, own_cpu_time, usage};
 use crate::managed::{wait_for_missing, wait_until_quiet};
 use crate::periods::measure_periods;
 use crate::report::Report;
@@ -58,6 +58,13 @@ pub struct Phones {
     /// They are divided among the rounds.
     #[arg(long, default_value_t = 200)]
     logins: usize,
+    /// Measure only the first logins. The devices have been here before: they publish nothing, and catch up
+    /// on their whole archives.
+    #[arg(long)]
+    only_logins: bool,
+    /// At the end, all devices log out, so that no sessions are left for a further measurement.
+    #[arg(long)]
+    log_out: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,6 +80,8 @@ enum Phase {
     LoggingIn {
         below: usize,
     },
+    /// See [`Phones::log_out`].
+    LoggingOut,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -82,6 +91,7 @@ struct Counts {
     finished_logins: u64,
     /// Devices that are connected again after [`Phase::Acting`].
     finished_devices: usize,
+    logouts: usize,
     /// Events of PEP.
     device_lists: u64,
     bounced: u64,
@@ -137,6 +147,7 @@ pub async fn run(target: &Target, options: &Phones) -> anyhow::Result<()> {
     });
     let mut report = Report::default();
     report.figure("mebibytes_before", mebibytes_together(&target.pid));
+    let before = usage(&target.pid);
     let run = async {
         let mut lives = JoinSet::new();
         // the first device of each room creates it
@@ -157,16 +168,45 @@ pub async fn run(target: &Target, options: &Phones) -> anyhow::Result<()> {
             }
         }
         tokio::select! {
-            measured = measure(target, &crowd, report) => measured,
+            measured = measure(target, &crowd, before, report) => measured,
             Some(ended) = lives.join_next() => ended?,
         }
     };
     LocalSet::new().run_until(run).await
 }
 
-async fn measure(target: &Target, crowd: &Crowd, mut report: Report) -> anyhow::Result<()> {
+/// `before` was read before the first login.
+async fn measure(
+    target: &Target,
+    crowd: &Crowd,
+    before: Usage,
+    mut report: Report,
+) -> anyhow::Result<()> {
     wait_until_quiet(&crowd.received).await;
-    measure_actions(target, crowd, &mut report).await;
+    if crowd.options.only_logins {
+        let used = usage(&target.pid).since(before);
+        let logins = target.users as f64;
+        report.figure("logins_a_cpu_second", logins / used.cpu.max(0.01));
+        report.figure("kernel_percent", used.kernel_percent());
+        report.figure("postgres_percent", used.postgres_percent());
+        report.figure("received_for_a_login", crowd.received.get() as f64 / logins);
+    } else {
+        measure_load(target, crowd, &mut report).await?;
+    }
+    if crowd.options.log_out {
+        crowd.phase.set(Phase::LoggingOut);
+        let have_all_left = |crowd: &Crowd| crowd.counts.borrow().logouts == target.users;
+        ensure!(
+            crowd.wait_for(RESPONSE_TIME_MAX, have_all_left).await,
+            "the logouts take too long"
+        );
+    }
+    report.print(target.json);
+    Ok(())
+}
+
+async fn measure_load(target: &Target, crowd: &Crowd, report: &mut Report) -> anyhow::Result<()> {
+    measure_actions(target, crowd, report).await;
     crowd.phase.set(Phase::Finishing);
     // a device that has just logged out is back within five minutes of the day
     let limit = RESPONSE_TIME_MAX + Duration::from_secs(300) / crowd.options.speed;
@@ -187,10 +227,9 @@ async fn measure(target: &Target, crowd: &Crowd, mut report: Report) -> anyhow::
     if each > 0 {
         for round in 0..rounds {
             crowd.phase.set(Phase::LoggingIn { below: (round + 1) * each });
-            measure_logins(target, crowd, each as u64, &mut report).await?;
+            measure_logins(target, crowd, each as u64, report).await?;
         }
     }
-    report.print(target.json);
     Ok(())
 }
 
