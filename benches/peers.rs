@@ -5,8 +5,8 @@
 //! `scripts/bench peers` builds what is needed and runs all parts. Arguments select some of them:
 //! `default`, `chat`, `chat-managed`, `chat-tls`, `latency`, `login`, `component`, `memory`, `memory-tls`,
 //! `across`, `presence`, `storm`, `resumption`, `both-cores`, `growth`, `archive`, `quiet`.
-//! `default-nodes` compares three nodes with nine, `default-calls` counts system calls with `perf`, and
-//! `default-tasks` gives the CPU time of single threads and tasks.
+//! `default-nodes` compares three nodes with nine, `default-calls` counts system calls with `perf`,
+//! `default-allocations` allocations, and `default-tasks` gives the CPU time of single threads and tasks.
 //! `real` compares a message as current clients write it with a bare body, with one device and with two.
 //! `day` is a mixed load. It takes hours and up to 16 GB of memory, and runs only if it is named.
 //! `room`, `publish` and `members` measure groups, with archives.
@@ -36,6 +36,8 @@
 #[path = "../tests/support/mod.rs"]
 mod support;
 
+#[path = "peers/allocations.rs"]
+mod allocations;
 #[path = "peers/applications.rs"]
 mod applications;
 #[path = "peers/archive.rs"]
@@ -347,6 +349,7 @@ fn main() {
         ("real", default::real),
         ("default-nodes", default::nodes),
         ("default-calls", default::calls),
+        ("default-allocations", allocations::allocations),
         ("default-tasks", single_tasks::shares),
         ("day", day::day),
         ("across", across),

@@ -35,7 +35,7 @@ const BUSY: Load = ("2,000 a second", "rate", &["--rate", "2000"]);
 const CALM: Load = ("500 a second", "rate", &["--rate", "500"]);
 
 /// Both loads of a pair have the same devices.
-const REAL_AND_BARE: [[Load; 2]; 2] = [
+pub const REAL_AND_BARE: [[Load; 2]; 2] = [
     [("real messages", "chat", &["--real"]), ("bare bodies", "chat", &[])],
     [
         ("real messages, two devices", "chat", &["--real", "--second-devices"]),
