@@ -9,7 +9,8 @@
 //! `default-allocations` allocations, and `default-tasks` gives the CPU time of single threads and tasks.
 //! `real` compares a message as current clients write it with a bare body, with one device and with two.
 //! `day` is a mixed load. It takes hours and up to 16 GB of memory, and runs only if it is named.
-//! `room`, `publish` and `members` measure groups, with archives.
+//! `room`, `publish` and `members` measure groups, with archives. Prosody takes most of their time, unless
+//! `JABIRU_WITHOUT_PROSODY` is set.
 //! `conversations` measures their list, and a search, in an archive of `JABIRU_MESSAGES` messages.
 //! `failover`, `mirroring` and `sleeping` measure the backups of sessions.
 //! `phones` is the load of current clients, and takes half an hour. `phone-costs` measures single messages

@@ -51,6 +51,9 @@ fn start() -> (Vec<Box<dyn Service>>, Setup) {
     write(&folder.join("prosody/mod_storage_forgetful.lua"), PROSODY_STORAGE);
     let prosody = Prosody::start(setup.wrapper(), folder, &chain, &key, &extra);
     let mut services = vec![setup.ours(1), Box::new(ejabberd), Box::new(prosody)];
+    if std::env::var_os("JABIRU_WITHOUT_PROSODY").is_some() {
+        services.pop();
+    }
     services.extend(setup.previous_build(1));
     (services, setup)
 }
