@@ -92,6 +92,9 @@ const SWEEPS: [(Phase, usize, bool); 12] = [
     (Phase::Expiring, BACKUP, true),
 ];
 
+const LAST_PAGE: &str = "<iq type='set' id='page'><query xmlns='urn:xmpp:mam:2'>\
+    <set xmlns='http://jabber.org/protocol/rsm'><max>10</max><before/></set></query></iq>";
+
 /// A client that resumes its stream if it can. Otherwise it logs in, enters the room, and sends again
 /// what was not acknowledged.
 #[derive(Default)]
@@ -102,6 +105,9 @@ struct Party {
     addresses: Vec<SocketAddr>,
     /// The attribute with which it asks for a shorter time to resume, if it does.
     time_max: &'static str,
+    /// Whether it reads its archive at a further login. Only that has its unacknowledged messages if both
+    /// nodes of its session are lost.
+    reads_archive: bool,
     wire: Option<Wire>,
     id: Option<String>,
     logins: usize,
@@ -148,7 +154,8 @@ impl Party {
             self.note_count(&answer);
             self.id.take_if(|_| !answer.starts_with("<resumed"));
         }
-        if self.id.is_none() {
+        let is_login = self.id.is_none();
+        if is_login {
             wire.bind("r").await?;
             wire.send(&format!("<enable xmlns='{SM}' resume='true'{}/>", self.time_max)).await?;
             self.id = attribute(&wire.expect("<enabled").await?, "id").map(str::to_owned);
@@ -159,14 +166,27 @@ impl Party {
             self.unacknowledged.push_front("<presence/>".to_owned());
         }
         let again: String = self.unacknowledged.iter().map(String::as_str).collect();
+        if is_login && self.logins > 1 && self.reads_archive {
+            self.unacknowledged.push_front(LAST_PAGE.to_owned());
+            wire.send(LAST_PAGE).await?;
+            while !self.received[self.first_received..].iter().any(|one| one.contains("<fin ")) {
+                self.read(&mut wire).await?;
+            }
+        }
         wire.send(&format!("{again}<r xmlns='{SM}'/>")).await?;
         self.wire = Some(wire);
         Ok(())
     }
 
     async fn step(&mut self) -> io::Result<()> {
+        let Some(mut wire) = self.wire.take() else { return self.connect().await };
+        self.read(&mut wire).await?;
+        self.wire = Some(wire);
+        Ok(())
+    }
+
+    async fn read(&mut self, wire: &mut Wire) -> io::Result<()> {
         let count = self.count();
-        let Some(wire) = &mut self.wire else { return self.connect().await };
         let element = wire.next().await?.ok_or(io::ErrorKind::UnexpectedEof)?;
         if element.starts_with("<r ") {
             wire.send(&format!("<a xmlns='{SM}' h='{count}'/>")).await?;
@@ -305,6 +325,7 @@ async fn run(
     let juliet = party(&users[0], &[stays]);
     let (mut run, countdown) =
         (Run { romeo, juliet, name, sent: [0; 2] }, Countdown::of(&nodes.list[victim]));
+    run.romeo.reads_archive = loses_two && may_end;
     run.romeo.time_max = if phase == Phase::Expiring { " max='1'" } else { "" };
     run.juliet.wait_for("<subject").await;
     run.juliet.send(open_room(&room)).await;
