@@ -165,7 +165,10 @@ fn replicated_state_delivers_each_step_once_if_its_home_node_is_killed() {
 
 #[test]
 fn replicated_state_survives_faults_with_steps_under_way() {
-    simulate("replicas", |seed| in_simulated_time(replicated::run_faults(seed)));
+    let play = |seed| in_simulated_time(replicated::run_faults(seed));
+    simulate("replicas", play);
+    // the home node is killed between a refused step and the snapshot that replaces it
+    play(477);
 }
 
 #[test]

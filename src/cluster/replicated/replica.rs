@@ -193,12 +193,15 @@ impl<S: ReplicatedState> BackupReplica<S> {
         }
     }
 
-    /// Adds a step, and applies those up to `finished_up_to`. Returns `false`, and does nothing, if
-    /// `number` is not the next in the sequence.
+    /// Adds a step, and applies those up to `finished_up_to`. Returns `false` if the copy is outdated.
+    ///
+    /// A step behind a gap is ignored. The home node gets the missing step back, and holds back all
+    /// later effects until a snapshot is here. So the copy stays valid, unless they are finished anyway.
     pub(super) fn add_step(&mut self, number: u64, step: S::Step, finished_up_to: u64) -> bool {
         let latest = self.recent_steps.back().map_or(0, |(number, ..)| *number);
-        if number != latest.max(self.state.steps()) + 1 {
-            return false;
+        let latest = latest.max(self.state.steps());
+        if number != latest + 1 {
+            return number > latest && finished_up_to <= latest;
         }
         while self.recent_steps.front().is_some_and(|(oldest, ..)| *oldest <= finished_up_to)
             || self.recent_steps.len() >= RECENT_STEPS_MAX
