@@ -82,7 +82,10 @@ fn random_faults_lose_nothing_and_nodes_converge() {
 
 #[test]
 fn lost_link_or_short_stall_evicts_no_node() {
-    simulate("false alarms", |seed| Run::of_false_alarms(seed).run_and_check());
+    let play = |seed| Run::of_false_alarms(seed).run_and_check();
+    simulate("false alarms", play);
+    // this seed has failed before
+    play(673);
 }
 
 #[test]

@@ -324,6 +324,11 @@ impl Run {
         }
     }
 
+    fn is_frozen(&self, slot: Slot) -> bool {
+        let incarnation = self.world.incarnations[slot].as_ref();
+        incarnation.is_some_and(|incarnation| incarnation.frozen_until > self.world.now)
+    }
+
     /// Turns off the host, with all that runs there.
     fn power_off(&mut self, slot: Slot, until: Time) {
         self.world.powered_off[slot] = true;
@@ -396,7 +401,10 @@ impl Run {
                     // as on a busy machine, or while its host is paused
                     let until =
                         self.world.now + self.world.random.random_range(1..400) * MILLISECOND;
-                    self.freeze(one, until);
+                    // two stalls that overlap are one long freeze, which does lose the node
+                    if !self.is_frozen(one) {
+                        self.freeze(one, until);
+                    }
                 }
                 3 => self.cut_inbound_then_freeze(one),
                 4 if slots > 2 => self.reject_connections(one, other),
