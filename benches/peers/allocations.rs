@@ -24,7 +24,7 @@ pub fn allocations(setup: &Setup, table: &mut Table) {
     for _ in 0..setup.runs {
         for (name, subcommand, options) in [real_with_two_devices, bare] {
             // both loads have as many logins, so their difference is only messages
-            let [short, long] = ["1", "4"].map(|seconds| {
+            let [short, long] = ["2", "14"].map(|seconds| {
                 first += CHAT_USERS;
                 let users = ["--first", &first.to_string(), "--users", &CHAT_USERS.to_string()];
                 setup.load("register", &ours, false, &users);
