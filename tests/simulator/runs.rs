@@ -5,7 +5,7 @@ use std::io::{self, Read, Write};
 use std::net::Ipv4Addr;
 use std::ops::Range;
 use std::process::{Command, Stdio};
-use std::sync::Mutex;
+use std::sync::{Arc, Barrier, Mutex};
 use std::time::Duration;
 use std::{env, thread};
 
@@ -66,17 +66,21 @@ pub fn enter() -> Option<Simulation> {
 /// Ends this process with its parent, and after [`REAL_TIME_MAX`]. These threads are not simulated,
 /// and must have left the locks of the standard library before simulated threads use them.
 fn end_when_abandoned() {
+    // its first call takes a lock
+    let _ = io::stdin();
     let waits: [fn(); 2] = [|| drop(io::stdin().read(&mut [0])), || thread::sleep(REAL_TIME_MAX)];
     for wait in waits {
-        let (started, has_started) = std::sync::mpsc::channel();
+        // not a channel, whose sender may unpark this thread when that is simulated already
+        let has_started = Arc::new(Barrier::new(2));
+        let started = Arc::clone(&has_started);
         thread::spawn(move || {
-            started.send(()).expect("it waits");
+            started.wait();
             wait();
             // the parent's end has closed the pipe
             let _ = writeln!(io::stderr(), "the simulation has no end, at {:?}", clock::now());
             exit(1);
         });
-        has_started.recv().expect("it starts");
+        has_started.wait();
     }
 }
 

@@ -15,7 +15,8 @@ pub fn run(args: &[&str], input: &str) -> Output {
 pub fn run_program(program: &str, args: &[&str], input: &str) -> Output {
     if jabiru_simulator::is_active() && program == JABIRU {
         let child = program::start("command", Process::TEST.address(), args, &[], input);
-        assert!(child.wait_within(deadline::END_TIME_MAX).is_some(), "{args:?} did not end");
+        let has_ended = child.wait_within(deadline::END_TIME_MAX).is_some();
+        assert!(has_ended, "{args:?} did not end: {}", String::from_utf8_lossy(&child.stderr()));
         return child.wait_with_output();
     }
     deadline::output(Command::new(program).args(args), input)
