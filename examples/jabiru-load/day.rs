@@ -59,9 +59,10 @@ pub struct Day {
     /// Duration of the measurement, in seconds.
     #[arg(long, default_value_t = 1_800)]
     seconds: u64,
-    /// Number of equal periods of the measurement, each with figures of its own.
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
-    rounds: u32,
+    /// Number of equal periods of the measurement, each with figures of its own. By default there are
+    /// six, and the memory is also read before the first.
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
+    rounds: Option<u32>,
     /// The domain of the server's rooms.
     #[arg(long, default_value = "conference.localhost")]
     rooms: String,
@@ -157,8 +158,12 @@ async fn measure(target: &Target, crowd: &Crowd, mut report: Report) -> anyhow::
     let (received, own_before) = (crowd.received.get(), own_cpu_time());
     let duration = Duration::from_secs(crowd.options.seconds);
     crowd.is_running.send_replace(true);
+    if crowd.options.rounds.is_none() && !target.pid.is_empty() {
+        report.push("mebibytes", mebibytes_together(&target.pid));
+    }
+    let rounds = crowd.options.rounds.unwrap_or(6);
     // one reading of the memory in each period: that of many sessions holds up the clients
-    measure_periods(&target.pid, duration, crowd.options.rounds, 1, &mut report).await;
+    measure_periods(&target.pid, duration, rounds, 1, &mut report).await;
     crowd.is_running.send_replace(false);
     let own_cpu = own_cpu_time() - own_before;
     wait_for_missing(|| crowd.under_way.borrow().len() as u64).await;
