@@ -166,9 +166,6 @@ impl Router {
             Ok(id) => id,
             Err(error) => return self.return_to_sender(&stanza, context, error),
         };
-        if let Some(sender) = &stanza.from {
-            self.hooks.report_reading(sender, Some(&stanza));
-        }
         let archive = self.archive_routing();
         if !archive.is_some_and(|archive| archive.archive_for_sender(self, &stanza, &context, id)) {
             self.copy_to_senders_sessions(&stanza, context.token.dedup_id(), &context);

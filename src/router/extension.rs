@@ -767,10 +767,17 @@ pub trait OfflineClientHooks {
     }
 
     /// Reports, on any node, that `reader` may have read a conversation of its account. It is a client, or
-    /// the account if the client is not known. The router calls this for every `message` that an account
-    /// sends, because an answer or a marker moves the read position. The archive gets that message later.
-    fn conversation_read(&self, modules: &Modules, reader: &Jid, message: Option<&Stanza>) {
-        let _ = (modules, reader, message);
+    /// the account if the client is not known. An answer or a marker moves the read position, so this is
+    /// called for every message on its way into the archive of its sender or of a room; `is_reading` looks
+    /// at that message. The caller keeps the result until the reading is stored.
+    fn conversation_read(
+        &self,
+        modules: &Arc<Modules>,
+        reader: &Jid,
+        is_reading: &dyn Fn() -> bool,
+    ) -> Transit {
+        let _ = (modules, reader, is_reading);
+        Transit::default()
     }
 
     /// Tells the extension that the client with this resource was online just now. For example, the

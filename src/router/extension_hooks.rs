@@ -227,7 +227,7 @@ impl ExtensionHooks {
     ) {
         self.router.presence.note_event();
         if let Some(account) = event.from.as_ref().filter(|_| &*node == DISPLAYED) {
-            self.report_reading(account, None);
+            self.report_reading(account);
         }
         self.deliver_pep_event((&node, &access), event, true);
         let envelope =
@@ -313,12 +313,20 @@ impl ExtensionHooks {
         }
     }
 
-    /// Tells the extensions that `reader`, a client or an account, may have read a conversation, for example
-    /// by sending `message`.
-    pub fn report_reading(&self, reader: &Jid, message: Option<&Stanza>) {
+    /// Tells the extensions that `reader`, a client or an account, may have read a conversation. The
+    /// reading must be stored already.
+    pub fn report_reading(&self, reader: &Jid) {
+        drop(self.begin_reading(reader, &|| true));
+    }
+
+    /// Like [`Self::report_reading`], for a message of `reader` that an archive is about to get. The caller
+    /// keeps the result until the message is stored. `is_reading` is called only if an extension needs it.
+    pub fn begin_reading(&self, reader: &Jid, is_reading: &dyn Fn() -> bool) -> Transit {
+        let mut reading = Transit::default();
         for hooks in self.router.local_router.offline_client_hooks() {
-            hooks.conversation_read(&self.modules, reader, message);
+            reading = reading.and(hooks.conversation_read(&self.modules, reader, is_reading));
         }
+        reading
     }
 
     /// Whether an extension wants [`Self::report_archived_message`] to be called for this account.

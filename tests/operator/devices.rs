@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use jabiru::cluster::home_node::home_node;
 use jabiru::cluster::node::NodeName;
-use jabiru_simulator::{network, seed, simulated};
+use jabiru_simulator::{disk, network, seed, simulated};
 use serde_json::{Value, json};
 
 use crate::chat_api::{online, text};
@@ -729,6 +729,38 @@ fn reading_at_another_device_lowers_the_badge_of_an_iphone() {
     say(&mut desk, "chat", ROMEO, "<body>her answer</body>");
     assert_eq!(mocks.next(&apple).payload["aps"], json!({ "badge": 0 }));
     assert!(mocks.take(&silent).is_none() && mocks.take(&google).is_none());
+}
+
+#[test]
+fn badge_is_lowered_by_an_answer_that_the_disk_takes_late() {
+    simulated!(0..2);
+    let mocks = PushMocks::start();
+    let app = App::start(1, &mocks.config());
+    let node = &app.nodes.list[0];
+    node.jabiru(&["room", "create", ROOM, "--owner", ROMEO, "--members-only", "true"], "");
+    node.jabiru(&["room", "affiliate", ROOM, "member", JULIET], "");
+    let (mut desk, mut romeo) = (online(node, "juliet"), online(node, "romeo"));
+    enter(&mut desk, "J");
+    enter(&mut romeo, "R");
+    say(&mut romeo, "groupchat", ROOM, "<body>to all</body>");
+    desk.read_until("to all");
+    let apple = mocks.token(Service::Apns);
+    app.register(JULIET, "apple", &json!({ "service": "apns", "token": apple }));
+    let wait_for_badge = |badge: u32| {
+        wait_within(Duration::from_secs(30), &format!("the badge is {badge}"), || {
+            mocks.take(&apple).is_some_and(|push| push.payload["aps"]["badge"] == badge)
+        });
+    };
+    app.send(ROMEO, JULIET, "to her");
+    wait_for_badge(2);
+
+    let (kind, to) = if seed().is_multiple_of(2) { ("chat", ROMEO) } else { ("groupchat", ROOM) };
+    disk::hang(node.folder.join("data"), true);
+    say(&mut desk, kind, to, "<body>her answer</body>");
+    // the length of the fault: more than the pause of an update and the time for its count
+    std::thread::sleep(Duration::from_secs(8));
+    disk::hang(node.folder.join("data"), false);
+    wait_for_badge(1);
 }
 
 #[test]

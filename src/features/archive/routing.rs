@@ -34,6 +34,7 @@ use jabiru_router::archive::MessageOrigin;
 use jabiru_router::archive::chat_retraction::Retraction;
 use jabiru_router::archive::content::{is_archivable, is_conversation};
 use jabiru_router::archive::id::ArchiveId;
+use jabiru_router::archive::outline::is_reading;
 use jabiru_router::archive::routing::ArchiveRouting;
 use jabiru_router::archive::stanza_id::{ForgedStanzaId, with_stanza_id, without_forged_ids};
 use jabiru_router::dispatch::HOPS_MAX;
@@ -702,6 +703,12 @@ impl ArchiveRouter {
             .map(|read| (read, stanza.clone(), archive_token.share()));
         if let Some(notice) = &notice {
             archive_token = notice.until_stored(archive_token);
+        }
+        if let Some(sender) = stanza.from.as_ref().filter(|_| party == ArchiveParty::Sender) {
+            let reading = router.hooks.begin_reading(sender, &|| is_reading(&stanza));
+            if !reading.is_empty() {
+                archive_token = archive_token.with_transit(reading);
+            }
         }
         let archive_token = Cell::new(archive_token);
         let origin =

@@ -229,7 +229,7 @@ impl Conversations {
         }
         if !changes.is_empty() {
             modules.durable.change(changes).await?;
-            self.router.hooks.report_reading(account.as_jid(), None);
+            self.router.hooks.report_reading(account.as_jid());
         }
         let events = match position {
             Some((owner, archive_id)) => {

@@ -1,5 +1,5 @@
 //! Lowers the badge of a device when its account reads elsewhere. The account's home node, and the next
-//! one, remember the last badge of each device. After a reading, the home node counts again.
+//! one, remember the last badge of each device. When a reading is stored, the home node counts again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,15 +9,15 @@ use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
-use jabiru_router::archive::outline::Meaning;
 use jabiru_router::extension::{Modules, RouterHandle};
+use jabiru_session_manager::delivery_token::Transit;
 use jabiru_store::engine::StoreError;
 use jabiru_util::debug;
 use jabiru_util::supervision::spawn;
 use jabiru_xmpp::jid::{BareJid, Jid};
-use jabiru_xmpp::stanza::Stanza;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
 use tokio::time::sleep;
 
 use crate::push::device::Device;
@@ -88,28 +88,46 @@ pub(super) fn note_shown(modules: &Modules, account: &BareJid, key: &PushKey, ba
     }
 }
 
-/// Tells the home node of a reading, if the account has another device than the reader.
+/// Tells the home node of a reading when the result is dropped, which means that the reading is stored.
+/// Does nothing unless the account has another device than the reader.
 pub(super) fn note_read(
-    notifier: &PushNotifier,
-    modules: &Modules,
+    notifier: &Arc<PushNotifier>,
+    modules: &Arc<Modules>,
     reader: &Jid,
-    message: Option<&Stanza>,
-) {
-    if !Vendors::of(modules).has(Vendor::Apns) {
-        return;
+    is_reading: &dyn Fn() -> bool,
+) -> Transit {
+    // the home node of a room may not have the rows of the account
+    let is_wanted = Vendors::of(modules).has(Vendor::Apns)
+        && modules.serves(reader.domain())
+        && (!modules.durable.is_loaded(reader.bare_str())
+            || has_other_device(notifier, modules, reader))
+        && is_reading();
+    if !is_wanted {
+        return Transit::default();
     }
+    let (on_stored, stored) = oneshot::channel::<()>();
+    let (notifier, modules, reader) = (Arc::clone(notifier), Arc::clone(modules), reader.clone());
+    // the queue of the archives limits the number of these tasks
+    spawn(async move {
+        let _ = stored.await;
+        let account = reader.bare();
+        let is_loaded = modules.durable.load(account.as_str()).await.is_ok();
+        if is_loaded && has_other_device(&notifier, &modules, &reader) {
+            let home = modules.cluster.members().home_node(account.as_str().as_bytes());
+            let changes = vec![BadgeChange::Read(account)];
+            modules.cluster.send_notice(BADGES, home, &changes);
+        }
+    });
+    Transit::of(on_stored)
+}
+
+fn has_other_device(notifier: &PushNotifier, modules: &Modules, reader: &Jid) -> bool {
     let account = reader.bare();
-    let Some(registrations) = notifier.registrations.of(&modules.durable, &account) else { return };
     let is_other_device = |one: &PushRegistration| {
         reader.resource() != Some(&*one.stored.client) && is_device(modules, &account, &one.key)
     };
-    let is_reading =
-        |message: &Stanza| message.inspect(Meaning::of).is_ok_and(|it| it != Meaning::Other);
-    if registrations.iter().any(is_other_device) && message.is_none_or(is_reading) {
-        let home = modules.cluster.members().home_node(account.as_str().as_bytes());
-        let changes = vec![BadgeChange::Read(account)];
-        modules.cluster.send_notice(BADGES, home, &changes);
-    }
+    let registrations = notifier.registrations.of(&modules.durable, &account);
+    registrations.is_some_and(|all| all.iter().any(is_other_device))
 }
 
 impl AccountBadges {

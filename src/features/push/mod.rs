@@ -198,8 +198,13 @@ impl OfflineClientHooks for Push {
         self.notifier.has_push_services(modules, account)
     }
 
-    fn conversation_read(&self, modules: &Modules, reader: &Jid, message: Option<&Stanza>) {
-        badge_updates::note_read(&self.notifier, modules, reader, message);
+    fn conversation_read(
+        &self,
+        modules: &Arc<Modules>,
+        reader: &Jid,
+        is_reading: &dyn Fn() -> bool,
+    ) -> Transit {
+        badge_updates::note_read(&self.notifier, modules, reader, is_reading)
     }
 
     fn client_connected(&self, modules: &Modules, account: &BareJid, resource: &str) {

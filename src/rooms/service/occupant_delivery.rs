@@ -16,6 +16,7 @@ use jabiru_cluster::envelope_token::{EnvelopeObserver, EnvelopeToken};
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::replicated::Unfinished;
 use jabiru_net::outbox::OutboxItem;
+use jabiru_router::archive::outline::is_reading;
 use jabiru_router::archive::rooms::{ArchivedRoomMessage, Founder, RoomReader, SenderVisibility};
 use jabiru_router::domain_service::Adopted;
 use jabiru_router::envelope::{EnvelopeCommand, EnvelopeHeader};
@@ -268,7 +269,11 @@ impl MucService {
         let kept = if effect.is_token_kept { token.share() } else { DeliveryToken::default() };
         let mut delivery_token = kept.with_transit(Transit::of(unfinished));
         if let Some(message) = &effect.archived_message {
-            let token = delivery_token.share().with_transit(Transit::of(effect.on_done));
+            let reading = self.router.hooks.begin_reading(&message.sender, &|| {
+                Stanza::parse_bytes(message.message.clone()).is_ok_and(|one| is_reading(&one))
+            });
+            let token =
+                delivery_token.share().with_transit(Transit::of(effect.on_done).and(reading));
             // open rooms are merged with their messages
             let tag = if effect.reader.is_open { Founder::ANY } else { effect.reader.tag };
             let identity = (dedup_id, effect.is_repeated);

@@ -9,6 +9,7 @@ use jabiru_xml::view::{Inspect, View};
 use jabiru_xmpp::namespaces::{
     CALL_INVITES, CALLS, CHAT_MARKERS, REACTIONS, RETRACTION, STANZA_ID,
 };
+use jabiru_xmpp::stanza::Stanza;
 
 use crate::archive::chat_retraction::CORRECTION;
 use crate::archive::content::{exchanges_keys, is_about_call, is_user_content, retraction};
@@ -94,6 +95,11 @@ impl MessageName {
     fn within(element: &View<'_>) -> Option<Self> {
         element.attribute("id").map(|id| Self::of(&id))
     }
+}
+
+/// Whether a message can lower the number of its sender's unread messages.
+pub fn is_reading(message: &Stanza) -> bool {
+    message.inspect(Meaning::of).is_ok_and(|meaning| meaning != Meaning::Other)
 }
 
 impl Meaning {
