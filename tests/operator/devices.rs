@@ -764,6 +764,32 @@ fn badge_is_lowered_by_an_answer_that_the_disk_takes_late() {
 }
 
 #[test]
+fn later_account_of_the_same_name_inherits_no_badge() {
+    simulated!();
+    let mocks = PushMocks::start();
+    let app = App::start(1, &mocks.config());
+    let register = |device: &str| {
+        let token = mocks.token(Service::Apns);
+        app.register(JULIET, device, &json!({ "service": "apns", "token": token }));
+        token
+    };
+    let former = register("a");
+    app.send(ROMEO, JULIET, "to the former");
+    assert_eq!(mocks.next(&former).payload["aps"]["badge"], 1);
+    app.call(&format!("DELETE /accounts/{JULIET}"), &Value::Null, 204);
+    app.nodes.account("juliet", "secret");
+
+    let woken = register("b");
+    app.send(ROMEO, JULIET, "to the later");
+    assert_eq!(mocks.next(&woken).payload["aps"]["badge"], 1);
+    let never_woken = register("a");
+    app.call(&format!("PUT /accounts/{JULIET}/conversations/{ROMEO}/read"), &json!({}), 204);
+    // devices are updated in the order of their ids
+    assert_eq!(mocks.next(&woken).payload["aps"], json!({ "badge": 0 }));
+    assert!(mocks.take(&never_woken).is_none());
+}
+
+#[test]
 fn new_password_removes_the_devices_of_other_clients() {
     simulated!();
     let app = App::start(1, "[push]\ntrusted_services = [\"own.example.net\"]\n");

@@ -152,8 +152,12 @@ impl AccountBadges {
 }
 
 impl BadgeUpdates {
-    pub(super) fn start(notifier: &Arc<PushNotifier>, router: &Arc<dyn RouterHandle>) {
-        let this = Arc::new(Self { notifier: Arc::clone(notifier), accounts: Mutex::default() });
+    pub(super) fn new(notifier: &Arc<PushNotifier>) -> Arc<Self> {
+        Arc::new(Self { notifier: Arc::clone(notifier), accounts: Mutex::default() })
+    }
+
+    pub(super) fn start(self: &Arc<Self>, router: &Arc<dyn RouterHandle>) {
+        let this = Arc::clone(self);
         spawn(Arc::clone(&this).follow_members(Arc::clone(router)));
         router.modules().cluster.serve(BADGES, router, move |router, changes, reply| {
             for change in changes {
@@ -161,6 +165,10 @@ impl BadgeUpdates {
             }
             reply.send(&());
         });
+    }
+
+    pub(super) fn forget(&self, account: &BareJid) {
+        self.accounts.lock().remove(account);
     }
 
     fn receive(self: &Arc<Self>, router: &Arc<dyn RouterHandle>, change: BadgeChange) {

@@ -95,11 +95,12 @@ const NODE_BYTES_MAX: usize = 1_023;
 const OPTIONS_BYTES_MAX: usize = 4 << 10;
 
 /// Manages push registrations and sends notifications.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Push {
     /// Maximum number of registrations of an account.
     registrations_max: usize,
     notifier: Arc<PushNotifier>,
+    badge_updates: Arc<BadgeUpdates>,
 }
 
 impl Extension for Push {
@@ -157,13 +158,13 @@ impl Extension for Push {
 
     fn start(&self, router: &Arc<dyn RouterHandle>) {
         self.notifier.start_copies(router);
-        BadgeUpdates::start(&self.notifier, router);
+        self.badge_updates.start(router);
         let wake = Arc::clone(&self.notifier).watch_sleepers(Arc::clone(router));
         jabiru_util::supervision::spawn(wake);
     }
 
     fn account_end_listener(&self) -> Option<Arc<dyn AccountEndListener>> {
-        Some(Arc::<PushNotifier>::clone(&self.notifier))
+        Some(Arc::new(self.clone()))
     }
 
     fn offline_client_hooks(&self) -> Option<&dyn OfflineClientHooks> {
@@ -236,7 +237,9 @@ impl OfflineClientHooks for Push {
 impl Push {
     /// Creates the extension, which allows `registrations_max` registrations per account.
     pub fn new(registrations_max: PushMax) -> Self {
-        Self { registrations_max: registrations_max.0, notifier: Arc::default() }
+        let notifier = Arc::<PushNotifier>::default();
+        let badge_updates = BadgeUpdates::new(&notifier);
+        Self { registrations_max: registrations_max.0, notifier, badge_updates }
     }
 
     async fn enable(
@@ -281,8 +284,8 @@ fn check_device(
     Ok(())
 }
 
-/// A later account of the same name must not get the texts that wait here.
-impl AccountEndListener for PushNotifier {
+/// A later account of the same name must not get the texts that wait here, nor the badges.
+impl AccountEndListener for Push {
     fn on_each_node(
         self: Arc<Self>,
         _: Arc<dyn RouterHandle>,
@@ -290,10 +293,12 @@ impl AccountEndListener for PushNotifier {
         _: Vec<BareJid>,
     ) -> AccountEndFuture {
         for account in ended.0.keys() {
-            if self.rate_limiters.remove(account).is_some() {
-                self.copies.note_change(account);
+            if self.notifier.rate_limiters.remove(account).is_some() {
+                self.notifier.copies.note_change(account);
             }
+            self.badge_updates.forget(account);
         }
+        self.notifier.waking.forget(&ended);
         Box::pin(std::future::ready(Ok(())))
     }
 }

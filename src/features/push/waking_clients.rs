@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use jabiru_router::extension::StreamEnd;
+use jabiru_router::extension::{EndedAccounts, StreamEnd};
 use jabiru_xmpp::jid::{BareJid, FullJid};
 use parking_lot::Mutex;
 
@@ -27,6 +27,10 @@ impl WakingClients {
         }
         let before = all.insert(client.clone(), Instant::now());
         end != StreamEnd::Lost || before.is_none_or(|since| since.elapsed() > SAME_LOSS_TIME)
+    }
+
+    pub(super) fn forget(&self, ended: &EndedAccounts) {
+        self.0.lock().retain(|client, _| !ended.contains(&client.bare()));
     }
 
     pub(super) fn remove(&self, account: &BareJid, resource: &str) -> Option<FullJid> {
