@@ -184,11 +184,12 @@ impl Node {
 
     /// Runs until the server has to stop, and then shuts it down. While running, it reloads the
     /// configuration on request. It also reloads the certificates and the cluster's shared secrets
-    /// (cookies) when their files change.
+    /// (cookies) when their files change. Calls `before_close` when the node has left the cluster and
+    /// is about to close its store.
     ///
     /// # Errors
     /// Why the node had to stop, if neither a signal nor the operator has asked for it.
-    pub async fn run(mut self) -> Result<(), ServerStartError> {
+    pub async fn run(mut self, before_close: impl FnOnce()) -> Result<(), ServerStartError> {
         let mut terminate = signal(SignalKind::terminate()).map_err(ServerStartError::Signal)?;
         let mut interrupt = signal(SignalKind::interrupt()).map_err(ServerStartError::Signal)?;
         let mut last_cookie_error = String::new();
@@ -224,7 +225,7 @@ impl Node {
         let admin = Arc::clone(&self.admin);
         // a node that is still in the cluster can finish its pending work
         let is_well = matches!(end, None | Some(ProcessExitReason::TaskFailed(_)));
-        let message = shutdown::stop(self, is_well).await;
+        let message = shutdown::stop(self, is_well, before_close).await;
         // a socket file without a server would mislead operators, and the next start creates a new
         // one
         let _ = fs::remove_file(socket);

@@ -120,7 +120,7 @@ pub(super) fn serve(config: Config, origin: ConfigOrigin) -> Exit {
     // programs that collect a log in JSON often read both outputs
     let addresses = (config.log.format == LogFormat::Text).then(|| addresses(&config));
     let result = runtime.block_on(async {
-        spawn_critical("log", log_limiter.run());
+        spawn_critical("log", log_limiter.clone().run());
         let started = server::Node::start(config, origin, metrics, set_log_level).await?;
         let Some(node) = started else { return Ok(()) };
         if let Some(addresses) = addresses {
@@ -128,7 +128,7 @@ pub(super) fn serve(config: Config, origin: ConfigOrigin) -> Exit {
             // unlike a command, a node goes on without its standard output
             let _ = process::stdout().write_all(multi_line(&text).as_bytes());
         }
-        node.run().await
+        node.run(|| log_limiter.mute_tasks()).await
     });
     // a thread that waits for a disk must not keep the process alive
     runtime.shutdown_timeout(THREADS_TIME_MAX);

@@ -52,8 +52,8 @@ const IDLE_INTERVAL: Duration = Duration::from_millis(5);
 /// Returns a summary for the operator.
 ///
 /// `is_well` is false if this node is no longer part of the cluster. The node then cannot deliver
-/// stanzas, and skips that step.
-pub(super) async fn stop(server: Node, is_well: bool) -> String {
+/// stanzas, and skips that step. `before_close` is called just before the store is closed.
+pub(super) async fn stop(server: Node, is_well: bool, before_close: impl FnOnce()) -> String {
     info!(sessions = server.sessions.count(), "stopping");
     server.admin.draining.leave();
     let limit = match is_well {
@@ -107,10 +107,12 @@ pub(super) async fn stop(server: Node, is_well: bool) -> String {
     let (admin, cluster) = (Arc::clone(&server.admin), Arc::clone(&server.cluster));
     let data_dir = server.config.server.data_dir.clone();
     // a disk that hangs must not delay the stop beyond its limit
-    let closed = spawn_blocking(move || {
-        saved_state::write_events(&cluster.history, &data_dir);
-        admin.durable.close();
-    });
+    let closed = async {
+        let _ =
+            spawn_blocking(move || saved_state::write_events(&cluster.history, &data_dir)).await;
+        before_close();
+        let _ = spawn_blocking(move || admin.durable.close()).await;
+    };
     if timeout_at(deadline, closed).await.is_err() {
         warn!("the disk did not accept the last events in time; the database is intact");
     }

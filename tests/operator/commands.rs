@@ -295,6 +295,20 @@ fn control_socket_is_private() {
 }
 
 #[test]
+fn clean_stop_reports_no_failure_of_the_store() {
+    simulated!();
+    let mut nodes = Nodes::start(1);
+    let node = &mut nodes.list[0];
+    // the process waits a second for this command, in which the first background jobs are due
+    let _unfinished = UnixStream::connect(node.socket()).expect("the node listens");
+    node.stop();
+    let log = node.log();
+    let (_, stop) = log.split_once("shutdown: stopping").expect("a line");
+    assert!(stop.contains("shutdown: stopped"), "{log}");
+    assert!(!stop.contains("WARN") && !stop.contains("ERROR"), "{log}");
+}
+
+#[test]
 fn different_cookie_is_reported_on_both_nodes() {
     simulated!();
     let mut nodes = Nodes::prepare(2, "");
