@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use jabiru_host::fs;
 use jabiru_simulator::{network, seed, simulated};
 use serde_json::{Value, json};
 
@@ -686,10 +687,19 @@ fn catching_up_returns_what_other_archives_had_just_before() {
     }
 }
 
+/// The query comes before the nodes have stored the split, after which any query returns all of it.
 #[test]
 fn catching_up_returns_what_another_room_had_beyond_a_split() {
     simulated!();
-    let nodes = start(3, &["ann", "bob"]);
+    let mut nodes = Nodes::prepare_at(Placement::separate(3), CONFIG);
+    let rule = nodes.folder.path().join("fault");
+    for node in &mut nodes.list {
+        node.placement.set("JABIRU_FAULT", &format!("change:@{}", rule.display()));
+        node.start();
+    }
+    nodes.wait_until_all_agree();
+    nodes.account("ann", "secret");
+    nodes.account("bob", "secret");
     let rooms = [0, 1].map(|at| room_at(at, &nodes));
     for room in &rooms {
         create_group(&nodes, room, &["bob"]);
@@ -703,19 +713,33 @@ fn catching_up_returns_what_another_room_had_beyond_a_split() {
     }
     nodes.wait_until_those_agree(&[0]);
     nodes.wait_until_those_agree(&[1, 2]);
-    // in simulated time: the message is close neither to the beginning of the split nor to bob's last one
-    std::thread::sleep(Duration::from_secs(3));
-    say(&mut ann, &rooms[0], "near");
-    std::thread::sleep(Duration::from_secs(12));
-    bob.send(&format!("<message to='{}' type='groupchat'><body>far</body></message>", rooms[1]));
-    let last = id_of(&mut bob, "far");
+    let post = |client: &mut Client, room: &str, text: &str| {
+        client
+            .send(&format!("<message to='{room}' type='groupchat'><body>{text}</body></message>"));
+        id_of(client, text)
+    };
+    let micros = |id: &str| u64::from_str_radix(&id[..16], 16).expect("a time");
+    // a query returns the beginning of a split in any case, and the 10 s before its id
+    wait_for("the loss is reported", || near.log().contains("a node of the cluster is gone"));
+    let missed = post(&mut ann, &rooms[0], "near");
+    let mut last = String::new();
+    wait_for("bob has a message from 10 s later", || {
+        last = post(&mut bob, &rooms[1], "far");
+        micros(&last) > micros(&missed) + 10_000_000
+    });
     close(bob);
+    // the key of a separation has ids whose random half is zero
+    fs::write(&rule, format!("{}:1000000", "\0".repeat(8))).expect("writable");
     network::heal_all();
     nodes.wait_until_all_agree();
+    wait_for("the split cannot be stored", || {
+        nodes.list.iter().any(|node| node.log().contains("a test makes a change fail"))
+    });
 
     let mut bob = log_in(far, "bob", "desk");
     let (page, _) = query(&mut bob, &rsm(&format!("<after>{last}</after>")));
-    assert!(bodies(&page).contains(&"near"), "{page}");
+    let mut results = page.split("<result ").skip(1).filter_map(|it| it.split("</result>").next());
+    assert!(results.any(|result| bodies(result) == ["near"]), "{page}");
 }
 
 #[test]
