@@ -12,7 +12,7 @@ pub mod node;
 
 pub mod hash;
 pub mod home_node;
-pub mod shared_bytes;
+mod shared_bytes;
 pub mod zones;
 
 pub mod core_settings;

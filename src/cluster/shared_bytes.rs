@@ -15,7 +15,7 @@ thread_local! {
 }
 
 /// Copies `bytes`. Cloning or slicing a small result allocates nothing.
-pub fn copy(bytes: &[u8]) -> Bytes {
+fn copy(bytes: &[u8]) -> Bytes {
     // with the 8 bytes of the count, these are size classes of jemalloc
     match bytes.len() {
         0 => Bytes::new(),
@@ -54,7 +54,7 @@ fn copy_to_array<const N: usize>(bytes: &[u8]) -> Bytes {
 ///
 /// # Panics
 /// If postcard cannot encode the type.
-pub fn encode<T: Serialize>(value: &T) -> Bytes {
+pub(crate) fn encode<T: Serialize>(value: &T) -> Bytes {
     let mut buffer = take_buffer();
     postcard::to_io(value, &mut buffer).expect("postcard can encode all fields");
     finish(buffer)
