@@ -166,7 +166,11 @@ impl ComponentService {
                 hops: context.hops + 1,
                 dedup_id,
             };
-            self.router.send_envelope(instance_ref.owner, &header, &stanza.write(), context.token);
+            self.router.send_envelope(
+                instance_ref.owner,
+                header.pack_stanza(&stanza),
+                context.token,
+            );
         }
         None
     }

@@ -222,7 +222,7 @@ impl Router {
                 false => EnvelopeCommand::SenderHomeNode,
             };
             let header = EnvelopeHeader::new(command, context.hops + 1);
-            self.send_envelope(home, &header, &stanza.write(), context.token);
+            self.send_envelope(home, header.pack_stanza(&stanza), context.token);
             return None;
         }
         Some((account, stanza, context))
@@ -486,7 +486,7 @@ impl Router {
                     if let Some(node) = cause.entry_node.filter(|_| is_leaving) {
                         // earlier stanzas of the pair may still wait there
                         let header = EnvelopeHeader::new(EnvelopeCommand::AccountQueue, 0);
-                        self.send_envelope(node, &header, &routed.write(), context.token);
+                        self.send_envelope(node, header.pack_stanza(&routed), context.token);
                         self.modules.cluster.barrier_with(node).await;
                     } else {
                         self.route_with(routed, context);

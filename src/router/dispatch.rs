@@ -637,17 +637,11 @@ impl Router {
         self.modules.cluster.members().home_node(account.as_str().as_bytes())
     }
 
-    /// Sends a stanza to another node in an envelope. `header` says what that node must do with the
-    /// stanza.
-    pub fn send_envelope(
-        &self,
-        to: NodeId,
-        header: &EnvelopeHeader,
-        stanza: &Bytes,
-        token: DeliveryToken,
-    ) {
-        let envelope_token = StanzaEnvelopeToken::envelope_token(token);
-        self.modules.cluster.deliver_with_token(to, header.pack(stanza), envelope_token);
+    /// Sends what an [`EnvelopeHeader`] has packed to another node. `token` is kept until that node
+    /// acknowledges it.
+    pub fn send_envelope(&self, to: NodeId, envelope: Bytes, token: DeliveryToken) {
+        let token = StanzaEnvelopeToken::envelope_token(token);
+        self.modules.cluster.deliver_with_token(to, envelope, token);
     }
 
     /// Whether the recipient of the stanza still has this session, as far as this node knows.

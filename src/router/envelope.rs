@@ -10,7 +10,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use jabiru_accounts::access_model::AccessModel;
 use jabiru_cluster::envelope_token::{EnvelopeObserver, EnvelopeToken};
-use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::node::NodeId;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
@@ -375,12 +374,6 @@ impl EnvelopeHeader {
             Ok(header) => stanza.write_behind(header),
             Err(_) => self.pack(&stanza.write()),
         }
-    }
-
-    /// Sends a stanza with this header to the node `to`. `token` is kept until that node acknowledges it.
-    pub fn send(&self, cluster: &Arc<Cluster>, to: NodeId, stanza: &Stanza, token: DeliveryToken) {
-        let token = StanzaEnvelopeToken::envelope_token(token);
-        cluster.deliver_with_token(to, self.pack_stanza(stanza), token);
     }
 
     /// Decodes the header. The stanza is returned without copying it.

@@ -459,7 +459,7 @@ impl Resumption {
                     hops: HOPS_MAX,
                     dedup_id,
                 };
-                self.router.send_envelope(to.owner, &header, &bytes, token);
+                self.router.send_envelope(to.owner, header.pack(&bytes), token);
             }
         }
     }

@@ -506,7 +506,7 @@ impl ArchiveRouter {
             is_repeated: context.is_repeated,
         };
         let header = EnvelopeHeader { command, hops: context.hops + 1, dedup_id: context.dedup_id };
-        header.send(&router.modules.cluster, home, &stanza, context.token);
+        router.send_envelope(home, header.pack_stanza(&stanza), context.token);
     }
 
     /// Archives and delivers the messages that nodes have resent for the archive of `account`. No

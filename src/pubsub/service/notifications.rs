@@ -73,7 +73,7 @@ pub(super) async fn send(
                 } else {
                     let content = postcard::to_stdvec(&content).expect("postcard knows its fields");
                     let header = EnvelopeHeader::new(EnvelopeCommand::Notifications, 1);
-                    router.send_envelope(node, &header, &content.into(), token.share());
+                    router.send_envelope(node, header.pack(&content.into()), token.share());
                 }
             }
         });
