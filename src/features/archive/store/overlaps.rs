@@ -254,12 +254,27 @@ pub(crate) fn select_unseen(
     let is_forward = matches!(query.page, RsmPosition::First | RsmPosition::After(_));
     if let Some(last) = page.entries.last().filter(|_| is_forward) {
         let seen = paged.map_or(last.id, |paged| paged.max(last.id));
-        if seen > last.id || is_affected(seen) || last.record.is_resent() {
+        if seen > last.id || is_affected(seen) || id_leads_back(rows, last, is_affected)? {
             page.cursor =
                 Some(PageCursor { place: last.id, seen, digest: digest(overlaps) }.to_string());
         }
     }
     Ok(page)
+}
+
+/// Whether a query after the id of `entry` returns earlier messages. The id of a resent message stands
+/// for the place that a former home node may have given it.
+fn id_leads_back(
+    rows: &impl ArchiveEntries,
+    entry: &ArchiveEntry,
+    is_affected: impl Fn(ArchiveId) -> bool,
+) -> Result<bool, StoreError> {
+    if !entry.record.is_resent() {
+        return Ok(false);
+    }
+    let Some(first_place) = entry.own_id().filter(|own| *own < entry.id) else { return Ok(true) };
+    let earlier = rows.before(Some(entry.id), 1)?;
+    Ok(is_affected(first_place) || earlier.first().is_some_and(|other| other.id >= first_place))
 }
 
 impl PageCursor {

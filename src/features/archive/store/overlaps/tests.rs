@@ -139,6 +139,21 @@ fn page_within_an_overlap_counts_the_earlier_pages_too() {
 }
 
 #[test]
+fn id_of_a_resent_message_leads_back_only_across_other_messages() {
+    let id = |micros| ArchiveId { micros, dedup_id: micros };
+    let side = Side([(id(3), 1), (id(6), 2)].into());
+    let leads_back = |sent, is_in_overlap| {
+        let mut resent = entry((&id(6), &2));
+        resent.record.set_known_id(id(sent), true);
+        id_leads_back(&side, &resent, |_| is_in_overlap).expect("in memory")
+    };
+    assert!(!leads_back(4, false));
+    assert!(leads_back(4, true), "it was sent in an overlap");
+    assert!(leads_back(2, false), "another message has passed it");
+    assert!(leads_back(7, false), "a clock was wrong");
+}
+
+#[test]
 fn page_across_a_missing_number_has_a_hole() {
     let has_hole_after = |numbers: &[u64], after: u64| {
         let ids = (1..).map(|micros| ArchiveId { micros, dedup_id: 0 });
