@@ -132,6 +132,12 @@ fn sample_goes_unnoticed() {
 }
 
 #[test]
+fn archive_is_paged_around_a_fault() {
+    let is_paging = |case: &HomeFault| case.scenario.title.starts_with("A new device pages");
+    cases::check(1, || home_faults().into_iter().filter(is_paging).collect());
+}
+
+#[test]
 #[ignore = "starts a cluster for each scenario and fault"]
 fn all_go_unnoticed() {
     cases::check(1, home_faults);

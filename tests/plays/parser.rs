@@ -31,6 +31,22 @@ pub struct Line {
     /// Number of the line in the file, beginning with 1.
     pub number: usize,
     pub step: Step,
+    pub alternative: Option<Alternative>,
+}
+
+/// What a client may hear instead of the last stanza of a line, because of a fault.
+#[derive(Debug, Clone)]
+pub struct Alternative {
+    pub phases: &'static [FaultPhase],
+    pub stanza: Tree,
+}
+
+/// Where a run is in relation to the fault of a home node. A run without one stays before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FaultPhase {
+    Before,
+    During,
+    After,
 }
 
 /// Index of a client in the scenario.
@@ -177,6 +193,9 @@ impl Scenario {
             self.config.push((section.to_owned(), line.to_owned()));
             return Ok(());
         }
+        if let Some(alternative) = text.strip_prefix("or ") {
+            return self.parse_alternative(alternative);
+        }
         if let Some((name, jid)) = text.split_once(" is ").filter(|(_, jid)| jid.contains('@')) {
             if !jid.contains('/')
                 || self.participants.iter().any(|participant| participant.name == name)
@@ -187,7 +206,21 @@ impl Scenario {
             return Ok(());
         }
         let step = self.parse_step(text)?;
-        self.lines.push(Line { number, step });
+        self.lines.push(Line { number, step, alternative: None });
+        Ok(())
+    }
+
+    fn parse_alternative(&mut self, text: &str) -> Result<(), String> {
+        let (when, xml) = text.split_once(':').ok_or("expected: or WHEN: STANZA")?;
+        let phases: &'static [FaultPhase] = match when {
+            "during a fault" => &[FaultPhase::During],
+            "after a fault" => &[FaultPhase::After],
+            "during or after a fault" => &[FaultPhase::During, FaultPhase::After],
+            _ => return Err(format!("when is {when:?}?")),
+        };
+        let line = self.lines.last_mut().filter(|line| matches!(line.step, Step::Expect { .. }));
+        let line = line.ok_or("an alternative must follow what a client hears")?;
+        line.alternative = Some(Alternative { phases, stanza: trees(xml)?.remove(0) });
         Ok(())
     }
 

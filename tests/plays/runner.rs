@@ -1,12 +1,12 @@
 //! Runs one scenario with one placement of its clients.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::{Duration, Instant};
 
 use super::client::{Client, StepError, Transport, condition};
 use super::matching::{Bindings, compare, compare_skipping_id};
-use super::parser::{Line, Participant, ParticipantIndex, Scenario, Step};
+use super::parser::{FaultPhase, Line, Participant, ParticipantIndex, Scenario, Step};
 use super::service::{Fault, PASSWORD, Rounds, Service};
 use super::tree::Tree;
 
@@ -48,6 +48,9 @@ pub struct ScenarioRun<'a> {
     last_sender: Option<ParticipantIndex>,
     /// Whether a subscription stanza may still be on its way to the roster of its recipient.
     has_pending_subscription: bool,
+    fault_phase: FaultPhase,
+    /// The ids of the messages that each client has got from archives.
+    archive_results: BTreeSet<(ParticipantIndex, String)>,
 }
 
 /// Runs a scenario.
@@ -82,6 +85,8 @@ impl<'a> ScenarioRun<'a> {
             known: Bindings::new(),
             last_sender: None,
             has_pending_subscription: false,
+            fault_phase: FaultPhase::Before,
+            archive_results: BTreeSet::new(),
         };
         run.create_accounts().map_err(|why| format!("preparation: {why}"))?;
         Ok(run)
@@ -176,7 +181,9 @@ impl<'a> ScenarioRun<'a> {
             }
             Step::Send { who, xml, at_once } => self.send_stanzas(*who, xml, *at_once),
             Step::Expect { who, stanzas, in_order } => {
-                self.expect_stanzas(*who, stanzas, *in_order)
+                let alternative =
+                    line.alternative.as_ref().filter(|it| it.phases.contains(&self.fault_phase));
+                self.expect_stanzas(*who, stanzas, *in_order, alternative.map(|it| &it.stanza))
             }
             Step::ExpectNothing(who) => self.expect_nothing(*who),
             Step::ExpectFeature { who, feature, is_offered } => {
@@ -283,6 +290,7 @@ impl<'a> ScenarioRun<'a> {
         who: ParticipantIndex,
         stanzas: &[Tree],
         in_order: bool,
+        alternative: Option<&Tree>,
     ) -> Result<(), StepError> {
         let me = self.scenario.participants[who].jid.clone();
         let mut awaited: Vec<&Tree> = stanzas.iter().collect();
@@ -300,13 +308,20 @@ impl<'a> ScenarioRun<'a> {
             let candidates = if in_order { 1 } else { awaited.len() };
             let mut reasons = Vec::new();
             let index = awaited.iter().take(candidates).position(|expected| {
-                compare(expected, &next, &me, &mut self.known)
-                    .map_err(|why| reasons.push(why))
-                    .is_ok()
+                let other = alternative.filter(|_| stanzas.last() == Some(*expected));
+                std::iter::once(*expected).chain(other).any(|wanted| {
+                    compare(wanted, &next, &me, &mut self.known)
+                        .map_err(|why| reasons.push(why))
+                        .is_ok()
+                })
             });
             received.push(next.to_string());
+            let result = next.child("urn:xmpp:mam:2").and_then(|result| result.attribute("id"));
+            let is_repeated =
+                result.is_some_and(|id| !self.archive_results.insert((who, id.to_owned())));
             match index {
                 Some(index) => drop(awaited.remove(index)),
+                None if is_repeated && alternative.is_some() => {}
                 None => return Err(report(&reasons.join("; "), &received, &awaited)),
             }
         }
@@ -405,6 +420,7 @@ impl<'a> ScenarioRun<'a> {
     pub fn set_fault(&mut self, fault: Fault, is_on: bool) -> Result<(), StepError> {
         self.wait_for_effects()?;
         self.service.set_fault(fault, is_on);
+        self.fault_phase = if is_on { FaultPhase::During } else { FaultPhase::After };
         match is_on {
             true => self.rounds.forget(self.service.count()),
             false => *self.rounds = Rounds::start(self.service, "later")?,
