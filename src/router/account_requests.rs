@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use jabiru_accounts::guests::is_guest;
+use jabiru_accounts::unfinished_changes::UNFINISHED;
 use jabiru_cluster::events::{ClusterEvent, ClusterJob};
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::standstill::as_request;
@@ -16,6 +17,7 @@ use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
 use jabiru_session_manager::recovery::ReplyDuty;
 use jabiru_session_manager::session::{BoundSession, INTERESTED};
 use jabiru_store::budget::{Payer, Purpose};
+use jabiru_store::engine::StoreError;
 use jabiru_util::supervision::spawn;
 use jabiru_util::{debug, warn};
 use jabiru_xmpp::error::{StanzaCondition, StanzaError, StreamCondition, StreamError};
@@ -74,6 +76,23 @@ pub(crate) async fn wait_for_received_rows(modules: &Modules) {
     modules.durable.flush().await;
 }
 
+/// Whether a lost node may have stored a change for a repeated subscription stanza, and not announced
+/// it. The sender's account has a row in [`UNFINISHED`] until both sides have announced the change.
+async fn may_be_unfinished(modules: &Modules, stanza: &Stanza) -> Result<bool, StoreError> {
+    let (Some(from), Some(to)) = (&stanza.from, &stanza.to) else { return Ok(false) };
+    // other servers, nodes of 0.2.0 and the removal of an account write no such row
+    if !modules.serves(from.domain()) || older_nodes::are_among(&modules.cluster.members()) {
+        return Ok(true);
+    }
+    let sender = from.bare();
+    let recipient = to.bare();
+    wait_for_received_rows(modules).await;
+    modules.durable.refresh(sender.as_str()).await?;
+    let changes = modules.durable.load(sender.as_str()).await?.all(&UNFINISHED)?;
+    let has_row = changes.iter().any(|(_, change)| change.contact == recipient);
+    Ok(has_row || !modules.accounts.exists(&sender)?)
+}
+
 /// What the effects of a change take over from the stanza that has asked for it.
 #[derive(Debug, Clone, Default)]
 struct Cause {
@@ -101,11 +120,12 @@ impl Cause {
         }
     }
 
-    fn attempt(&self) -> SubscriptionAttempt {
-        match self.is_repeated {
-            true => SubscriptionAttempt::Repeated,
-            false => SubscriptionAttempt::First,
+    /// A subscription stanza that has left no unfinished change counts as new, and so do its effects.
+    async fn attempt(&mut self, modules: &Modules, stanza: &Stanza) -> SubscriptionAttempt {
+        if self.is_repeated {
+            self.is_repeated = Box::pin(may_be_unfinished(modules, stanza)).await.unwrap_or(true);
         }
+        if self.is_repeated { SubscriptionAttempt::Repeated } else { SubscriptionAttempt::First }
     }
 
     fn context_for(&self, effect: &Stanza) -> RouteContext {
@@ -291,20 +311,16 @@ impl Router {
             }
             kind if kind.is_subscription() => {
                 context.token = context.token.with_transit(std::mem::take(&mut context.transit));
-                let cause = Cause::of(&context);
+                let mut cause = Cause::of(&context);
                 self.run_in_account_queue(
                     to.as_str(),
                     stanza,
                     context,
                     |router, stanza| async move {
                         let (modules, config) = (&router.modules, &router.config);
-                        let result = subscriptions::receive_request(
-                            modules,
-                            config,
-                            &stanza,
-                            cause.attempt(),
-                        )
-                        .await;
+                        let attempt = cause.attempt(modules, &stanza).await;
+                        let result =
+                            subscriptions::receive_request(modules, config, &stanza, attempt).await;
                         router.finish_subscription_change(&stanza, result, &cause).await;
                     },
                 );
@@ -322,14 +338,14 @@ impl Router {
         let Some((account, stanza, context)) = self.forward_to_senders_home(stanza, context) else {
             return;
         };
-        let cause = Cause::of(&context);
+        let mut cause = Cause::of(&context);
         self.run_in_account_queue(
             account.as_str(),
             stanza,
             context,
             move |router, stanza| async move {
-                let result =
-                    subscriptions::send_request(&router.modules, &stanza, cause.attempt()).await;
+                let attempt = cause.attempt(&router.modules, &stanza).await;
+                let result = subscriptions::send_request(&router.modules, &stanza, attempt).await;
                 router.finish_subscription_change(&stanza, result, &cause).await;
             },
         );

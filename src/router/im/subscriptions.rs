@@ -224,11 +224,15 @@ pub async fn receive_request(
     if received.is_delivered || (asks_again && new.is_pending_in()) {
         effects.push(Effect::Write(recipient_sessions(modules, &account, request), stanza.clone()));
     }
-    effects.extend(push_for_attempt(modules, &account, (&before, &after), attempt));
+    // a `subscribe` changes the item only if it is granted, and then has a row of its own
+    let push_attempt = if asks_again { SubscriptionAttempt::First } else { attempt };
+    effects.extend(push_for_attempt(modules, &account, (&before, &after), push_attempt));
+    // each subscriber has an item, which outlasts the subscription
+    let may_owe_farewell = repeats(SubscriptionStanza::Unsubscribe) && after.item.is_some();
     let (before, after) = merged(modules, &account, before, after);
     if before.is_subscriber() && !after.is_subscriber() {
         effects.extend(farewells);
-    } else if repeats(SubscriptionStanza::Unsubscribe) && !after.is_subscriber() {
+    } else if may_owe_farewell && !after.is_subscriber() {
         effects.push(presence::of_account(PresenceType::Unavailable, &account, &contact));
     }
     effects.extend(answers.into_iter().map(Effect::Route));

@@ -1,4 +1,5 @@
-//! A home node is killed when it has stored a change of a subscription, and has told nobody.
+//! A home node is killed when it has stored a change of a subscription, and has told nobody. Or it
+//! is frozen before it gets the request.
 
 use std::time::Duration;
 
@@ -80,16 +81,22 @@ fn check(nodes: &mut Nodes, victim: Victim, change: &str, pushed: [&str; 2]) {
     nodes.list[0].kill();
     set_sync_time(nodes, Duration::ZERO);
 
+    let mut early = [String::new(), String::new()];
     if resumes {
         sender = Raw::direct(&nodes.list[2]);
         sender.authenticate(&user, "secret");
         sender.send(format!("<resume xmlns='{SM}' previd='{id}' h='0'/>").as_bytes());
-        assert_eq!(attribute(&sender.read_until("<resumed"), " h"), "0");
+        let resumed = sender.read_until("<resumed");
+        assert_eq!(attribute(&resumed, " h"), "0");
+        // the push may have waited in the adopted session; a repeated removal gets another one
+        if change != "remove" {
+            early[0] = resumed;
+        }
         sender.send(stanza.as_bytes());
     }
     for (at, client) in [&mut sender, &mut contact].into_iter().enumerate() {
         let item = format!("<item jid='{}' subscription='{}'/>", jids[1 - at], pushed[at]);
-        let received = client.read_until(&item);
+        let received = client.read_more_until(std::mem::take(&mut early[at]), &item);
         assert!(received.contains(&item) && !received.contains("item-not-found"), "{received}");
     }
     nodes.list[0].start();
@@ -119,4 +126,46 @@ fn both_get_pushes_if_the_sender_resumes_after_the_kill() {
 fn both_get_pushes_if_the_contacts_home_node_is_killed() {
     simulated!();
     check_each_change(Victim::ContactsHome);
+}
+
+fn send_request(client: &mut Raw, kind: &str, user: &str) {
+    client.send(format!("<presence to='{user}@localhost' type='{kind}'/>").as_bytes());
+}
+
+/// Adds a contact. Returns what the client has received until its home node has answered.
+fn add_contact(client: &mut Raw, user: &str) -> String {
+    let query = format!("<query xmlns='jabber:iq:roster'><item jid='{user}@localhost'/></query>");
+    client.send(format!("<iq type='set' id='add'>{query}</iq>").as_bytes());
+    client.read_until("id='add'")
+}
+
+#[test]
+fn refusal_that_a_frozen_home_node_has_missed_sends_no_unavailable_presence() {
+    simulated!();
+    let nodes = Nodes::start(3);
+    let (juliet, mut balcony) = log_in(&nodes, "juliet", 0, 2);
+    let (romeo, mut garden) = log_in(&nodes, "romeo", 1, 2);
+    send_request(&mut garden, "subscribe", &juliet);
+    garden.read_until("ask='subscribe'");
+    balcony.read_until("type='subscribe'");
+    nodes.list[0].signal("-STOP");
+    send_request(&mut balcony, "unsubscribed", &romeo);
+    let received = garden.read_until("type='unsubscribed'");
+    assert!(received.contains("unsubscribed") && !received.contains("unavailable"), "{received}");
+}
+
+#[test]
+fn request_that_a_frozen_home_node_has_missed_causes_no_push() {
+    simulated!();
+    let nodes = Nodes::start(3);
+    let (juliet, mut balcony) = log_in(&nodes, "juliet", 0, 2);
+    let (romeo, mut garden) = log_in(&nodes, "romeo", 1, 2);
+    add_contact(&mut balcony, &romeo);
+    // the last request before the freeze may be repeated, with its push
+    add_contact(&mut balcony, "friar");
+    nodes.list[0].signal("-STOP");
+    send_request(&mut garden, "subscribe", &juliet);
+    let received = balcony.read_until("type='subscribe'") + &add_contact(&mut balcony, "nurse");
+    assert!(received.contains("type='subscribe'"), "{received}");
+    assert!(!received.contains(&format!("<item jid='{romeo}@")), "{received}");
 }
