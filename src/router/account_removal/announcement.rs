@@ -127,6 +127,11 @@ impl AccountRemoval {
         request: AccountEndRequest,
         reply: Reply<Bytes>,
     ) {
+        // The holders may have had another home node since, and this one would announce changes of
+        // their outdated rows. The caller repeats a request that is refused.
+        if reply.is_outdated() {
+            return;
+        }
         let this = Arc::clone(self);
         spawn(async move {
             let result = this.call_listeners(Arc::new(request.ended), request.holders).await;

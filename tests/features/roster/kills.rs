@@ -169,3 +169,22 @@ fn request_that_a_frozen_home_node_has_missed_causes_no_push() {
     assert!(received.contains("type='subscribe'"), "{received}");
     assert!(!received.contains(&format!("<item jid='{romeo}@")), "{received}");
 }
+
+#[test]
+fn thawed_home_node_does_not_end_the_subscription_to_a_removed_account_again() {
+    simulated!();
+    let nodes = Nodes::start(3);
+    let (romeo, mut garden) = log_in(&nodes, "romeo", 0, 2);
+    let (juliet, mut balcony) = log_in(&nodes, "juliet", 1, 2);
+    send_request(&mut garden, "subscribe", &juliet);
+    balcony.read_until("type='subscribe'");
+    send_request(&mut balcony, "subscribed", &romeo);
+    garden.read_until("subscription='to'");
+    nodes.list[0].signal("-STOP");
+    nodes.list[1].run(&["user", "remove", &format!("{juliet}@localhost")], "");
+    garden.read_until("subscription='none'");
+    nodes.list[0].signal("-CONT");
+    nodes.wait_until_all_agree();
+    let received = add_contact(&mut garden, "nurse");
+    assert!(!received.contains("type='unsubscribed'"), "{received}");
+}
