@@ -40,6 +40,8 @@ pub struct Client {
     request_count: u64,
     /// Whether it has bound a resource, so that it can send requests.
     pub is_bound: bool,
+    /// Whether it has said that it is inactive (XEP-0352). An answer would bring what is held back.
+    pub is_inactive: bool,
     unmap: Unmap,
 }
 
@@ -71,6 +73,7 @@ impl Client {
             is_closed: false,
             request_count: 0,
             is_bound: false,
+            is_inactive: false,
             unmap,
         };
         client.open_stream()?;

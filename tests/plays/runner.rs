@@ -279,7 +279,11 @@ impl<'a> ScenarioRun<'a> {
         for (name, value) in &self.known {
             xml = xml.replace(&format!("{{{name}}}"), &map(value, self.number));
         }
-        self.client(who)?.send(&xml);
+        let client = self.client(who)?;
+        client.send(&xml);
+        if xml.contains("urn:xmpp:csi:0") {
+            client.is_inactive = xml.contains("<inactive");
+        }
         self.has_pending_subscription |= xml.contains("<presence") && xml.contains("subscribe");
         self.last_sender = Some(who);
         Ok(())
@@ -498,7 +502,7 @@ impl<'a> ScenarioRun<'a> {
     fn query_home_nodes(&mut self) -> Result<(), StepError> {
         let mut asked = Vec::new();
         for (who, client) in &mut self.clients {
-            if client.is_bound && !client.is_closed {
+            if client.is_bound && !client.is_closed && !client.is_inactive {
                 client.query_home_node()?;
                 asked.push(&self.scenario.participants[*who]);
             }

@@ -188,7 +188,7 @@ impl Service {
         }
     }
 
-    /// As [`Client::query_home_node`], for an account without a session.
+    /// As [`Client::query_home_node`], for an account without an active session.
     pub fn query_home_node(&self, jid: &str) -> Result<(), StepError> {
         let node = *self.running().first().ok_or("no node runs")?;
         let contact = "nobody@play.invalid";
@@ -240,7 +240,7 @@ impl Service {
 /// the home nodes are asked three times, with two rounds after each, before the test concludes that
 /// no more stanzas arrive.
 ///
-/// For an account without a session, the operator asks. Stanzas that arrive after all these rounds
+/// For an account without an active session, the operator asks. Stanzas that arrive after all these rounds
 /// are unexpected at a later step, or at the end of the scenario. So a scenario can pass wrongly
 /// only if the server sends too much, and later than that.
 pub struct Rounds {
