@@ -20,6 +20,7 @@ use jabiru_xmpp::stanza::Stanza;
 
 use super::Presence;
 use super::recent::{Notes, were_clients_together};
+use super::viewers::forget_told_viewers;
 use crate::archive::period::Period;
 use crate::extension::{HookVerdict, Separation};
 use crate::im::presence::empty_presence;
@@ -198,7 +199,8 @@ impl Presence {
         let merged = former.iter().filter(|(jid, senders)| senders.contains(*jid));
         let merged: BTreeSet<Jid> = merged.map(|(jid, _)| jid.clone()).collect();
         let time = self.time_since(period);
-        if were_clients_together(&answers) {
+        let were_together = were_clients_together(&answers);
+        if were_together {
             // it may come from the node that was away, or have moved ahead of that node's rows
             let has_moved = |it: &BoundSession| it.row().flags & CONTINUED != 0 && it.age() <= time;
             sessions.retain(|session| merged.contains(session.jid.as_jid()) || has_moved(session));
@@ -217,8 +219,12 @@ impl Presence {
         let shared = Arc::clone(&separation);
         let latest = self.fetch_foreign_presence(self.time_since(period)).await?;
         self.correct_each(&all_sessions, move |this, session| {
+            let is_merged = merged.contains(session.jid.as_jid());
             this.correct_other_domains(session, &shared, &foreign);
-            this.deliver_foreign_presence(session, &latest, merged.contains(session.jid.as_jid()));
+            this.deliver_foreign_presence(session, &latest, is_merged);
+            if were_together && !is_merged {
+                forget_told_viewers(session);
+            }
         })
         .await?;
         // for the sessions whose rows could not be read

@@ -36,6 +36,24 @@ fn key_of(viewer: &Jid) -> u64 {
     stable_hash(viewer.bare_str().as_bytes())
 }
 
+/// Stands beside [`key_of`] among the viewers, if a home node has sent that viewer the session's farewell.
+/// The key itself stays, because a split may have kept the farewell from the viewer.
+fn farewell_mark(key: u64) -> u64 {
+    !key
+}
+
+/// Forgets the viewers to which a home node has sent the farewell of `session`. To be called when no split
+/// has separated clients.
+pub(super) fn forget_told_viewers(session: &BoundSession) {
+    let mut sent = session.sent_presence();
+    let is_told = |key: &u64| sent.viewers.contains(&farewell_mark(*key));
+    // the mark of a mark is its key, so both are found
+    let told: Vec<u64> = sent.viewers.iter().copied().filter(is_told).collect();
+    for key in told {
+        sent.viewers.remove(&key);
+    }
+}
+
 impl Presence {
     /// Notes who gets the first broadcast of a session.
     pub(super) fn note_first_viewers(
@@ -55,6 +73,7 @@ impl Presence {
 
     /// Notes that a session of `account` answers the probe of `viewer`.
     pub(super) fn note_viewer(&self, sent: &mut SentPresence, account: &BareJid, viewer: &Jid) {
+        sent.viewers.remove(&farewell_mark(key_of(viewer)));
         if viewer.bare_str() != account.as_str() && !self.is_shared_viewer(account, viewer) {
             sent.viewers.insert(key_of(viewer));
             sent.shown_at = Some(Instant::now());
@@ -127,6 +146,11 @@ impl Presence {
                 // it has had a farewell, which its later presence may have followed
                 let mut sent = session.sent_presence();
                 if sent.shown_at.is_none_or(|at| at.elapsed() > age) {
+                    let key = key_of(&end.viewer);
+                    if !has_moved && end.viewer.resource().is_none() && sent.viewers.contains(&key)
+                    {
+                        sent.viewers.insert(farewell_mark(key));
+                    }
                     continue;
                 }
                 let from = session.jid.clone().into();

@@ -107,6 +107,17 @@ impl Site {
         let others = &self.nodes.list[..2];
         wait_for("n2 is given up", || others.iter().all(|it| serving_node_count(it) == Some(2)));
     }
+
+    /// Lets the frozen node run again, and waits for the round that follows.
+    fn thaw_last(&self) {
+        let rounds = || {
+            let nodes = self.nodes.list.iter();
+            nodes.map(|node| node.log().matches("have caught up").count()).sum::<usize>()
+        };
+        let before = rounds();
+        self.nodes.list[2].signal("-CONT");
+        wait_for("a round ends", || rounds() > before);
+    }
 }
 
 impl Client {
@@ -242,6 +253,24 @@ fn account_that_is_removed_while_its_node_is_frozen_becomes_unavailable() {
         ann.wait_for("</stream:stream>");
         site.nodes.wait_until_all_agree();
         wait_for("no contact shows ann", || contacts.iter_mut().all(|it| !it.shows("ann")));
+    });
+}
+
+#[test]
+fn blocked_contact_gets_no_second_farewell_because_of_a_node_without_clients() {
+    simulated!();
+    run_alone(async {
+        let site = Site::start();
+        let mut ann = site.log_in("ann", 0, &[]);
+        let mut bob = site.log_in("bob", 0, &[]);
+        bob.watch("bob", ("ann", &mut ann));
+        site.freeze_last();
+        ann.ask("ann@localhost", "set", BLOCK_BOB);
+        wait_for("ann is hidden", || !bob.shows("ann"));
+        let before = bob.presence_of("ann@localhost/pc");
+        site.thaw_last();
+        assert!(!bob.shows("ann"));
+        assert_eq!(bob.presence_of("ann@localhost/pc"), before);
     });
 }
 
