@@ -19,7 +19,7 @@ use jabiru_xmpp::kind::{Kind, PresenceType};
 use jabiru_xmpp::stanza::Stanza;
 
 use super::Presence;
-use super::recent::{Notes, were_clients_together};
+use super::recent::{ChangeTimes, Notes, were_clients_together};
 use super::viewers::forget_told_viewers;
 use crate::archive::period::Period;
 use crate::extension::{HookVerdict, Separation};
@@ -55,6 +55,11 @@ fn has_client_with_state(session: &BoundSession) -> bool {
 fn may_be_misreported(session: &BoundSession, separation: &Separation) -> bool {
     !separation.is_complete
         || separation.changed.get(&session.jid.bare()).is_some_and(|all| all.contains(&session.jid))
+}
+
+/// Whether the client of `session` has logged in after `at`. The age of a session that has moved does not tell.
+fn has_logged_in_after(session: &BoundSession, at: Instant) -> bool {
+    session.row().flags & CONTINUED == 0 && at.elapsed() > session.age()
 }
 
 impl Presence {
@@ -161,19 +166,27 @@ impl Presence {
             let notes = or_assume(answer, Notes { had_clients: true, ..Notes::default() }).ok()?;
             answers.push((node.id, notes));
         }
-        self.correct_by(period, sessions, answers).await
+        let mut own_changes = self.recent.lock().change_times();
+        for (_, notes) in answers.iter().filter(|(node, _)| *node != self.router.me()) {
+            for (from, _) in notes.all.iter().filter(|(_, to)| to.is_none()) {
+                own_changes.remove(from);
+            }
+        }
+        self.correct_by(period, sessions, answers, own_changes).await
     }
 
     fn time_since(&self, period: Period) -> Duration {
         Duration::from_micros(self.modules.cluster_micros().saturating_sub(period.first))
     }
 
-    /// Like [`Self::correct`], by the notes of these nodes.
+    /// Like [`Self::correct`], by the notes of these nodes. `own_changes` has the addresses that no other
+    /// node has noted.
     pub(super) async fn correct_by(
         self: &Arc<Self>,
         period: Period,
         mut sessions: Vec<Arc<BoundSession>>,
         answers: Vec<(NodeId, Notes)>,
+        own_changes: ChangeTimes,
     ) -> Option<Arc<Separation>> {
         let mut is_complete = !self.router.adoption.absences.is_recording();
         let mut changed = BTreeMap::<BareJid, BTreeSet<FullJid>>::new();
@@ -209,7 +222,7 @@ impl Presence {
         let shared = Arc::clone(&separation);
         self.correct_each(&separation.sessions, move |this, session| {
             if session.is_available() {
-                this.correct_contacts(session, &shared);
+                this.correct_contacts(session, &shared, &own_changes);
                 this.withdraw_former_contacts(session, &shared, &former);
             }
             this.direct_again(session, &shared, withdrawn.get(session.jid.as_jid()));
@@ -323,7 +336,12 @@ impl Presence {
         }
     }
 
-    fn correct_contacts(&self, session: &BoundSession, separation: &Separation) {
+    fn correct_contacts(
+        &self,
+        session: &BoundSession,
+        separation: &Separation,
+        own_changes: &ChangeTimes,
+    ) {
         let account = session.jid.bare();
         let viewer = session.jid.as_jid();
         let is_doubtful = |contact: &BareJid| {
@@ -338,7 +356,10 @@ impl Presence {
             // the lock keeps presence that is just arriving behind the farewell
             let _order = session.directed_from();
             for jid in separation.changed.get(&contact).into_iter().flatten() {
-                if !self.is_available(jid) && self.is_entitled(jid, viewer) {
+                let is_before_login = own_changes
+                    .get(jid.as_jid())
+                    .is_some_and(|at| has_logged_in_after(session, *at));
+                if !is_before_login && !self.is_available(jid) && self.is_entitled(jid, viewer) {
                     self.write_farewell(session, jid);
                 }
             }

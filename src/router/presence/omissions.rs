@@ -16,7 +16,7 @@ use jabiru_xmpp::kind::PresenceType;
 use tokio::time::sleep;
 
 use super::Presence;
-use super::recent::Notes;
+use super::recent::{ChangeTimes, Notes};
 use crate::archive::period::Period;
 use crate::extension::VisibleAccounts;
 use crate::im::presence::empty_presence;
@@ -190,7 +190,7 @@ impl Presence {
             let notes = Notes { all: farewells.into_iter().collect(), ..Notes::default() };
             let period = Period { last: self.modules.cluster_micros(), ..period };
             let answers = vec![(self.router.me(), notes)];
-            let separation = self.correct_by(period, sessions, answers).await?;
+            let separation = self.correct_by(period, sessions, answers, ChangeTimes::new()).await?;
             for session in separation.sessions.iter().filter(|session| session.is_available()) {
                 self.send_requests(session, &self.contacts(&session.jid.bare()));
                 self.router.hooks.report_visible_accounts(session, &VisibleAccounts::All);

@@ -1,7 +1,7 @@
 //! The addresses whose presence has changed lately, as far as this node knows: sessions of this server,
 //! and occupants of its rooms. After nodes were apart, only these can be wrong on a client. Does no I/O.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use jabiru_cluster::node::NodeId;
@@ -22,6 +22,9 @@ const LOSSES_MAX: usize = 1_024;
 /// is its own recipient was merged with another one. A sender of another domain always has its recipient, and
 /// has its resource only if that has become unavailable.
 pub(super) type Note = (Jid, Option<Jid>);
+
+/// When this node has last noted a change of each address.
+pub(super) type ChangeTimes = BTreeMap<Jid, Instant>;
 
 /// The notes since some time.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -114,6 +117,11 @@ impl RecentPresence {
         self.notes.shrink_to_fit();
         self.bytes = self.notes.keys().map(bytes_of).sum();
         self.complete_since = self.complete_since.max(oldest);
+    }
+
+    pub(super) fn change_times(&self) -> ChangeTimes {
+        let changes = self.notes.iter().filter(|((_, to), _)| to.is_none());
+        changes.map(|((from, _), at)| (from.clone(), *at)).collect()
     }
 
     /// The notes of the last `time`.

@@ -236,6 +236,25 @@ fn presence_that_has_not_changed_during_a_freeze_is_not_sent_again() {
 }
 
 #[test]
+fn round_reports_no_session_that_has_ended_before_the_login() {
+    simulated!();
+    run_alone(async {
+        let site = Site::start();
+        let mut earlier = site.bind("ann", "earlier", 0);
+        earlier.raw.send(b"<presence/>");
+        earlier.wait_for("from='ann@localhost/earlier'");
+        earlier.raw.send(b"</stream:stream>");
+        earlier.wait_for("</stream:stream>");
+        let _cyd = site.log_in("cyd", 2, &[]);
+        let mut ann = site.log_in("ann", 0, &[]);
+        site.freeze_last();
+        site.thaw_last();
+        ann.ask("localhost", "get", "<ping xmlns='urn:xmpp:ping'/>");
+        assert!(!ann.received.contains("/earlier"), "{}", ann.received);
+    });
+}
+
+#[test]
 fn account_that_is_removed_while_its_node_is_frozen_becomes_unavailable() {
     simulated!(0..3);
     run_alone(async {
