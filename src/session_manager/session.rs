@@ -20,6 +20,7 @@ use jabiru_accounts::guests::{is_guest, stream_id};
 use jabiru_cluster::ephemeral_rows::SessionRow;
 pub use jabiru_cluster::ephemeral_table::RESUMABLE;
 use jabiru_cluster::hash::stable_hash;
+use jabiru_cluster::node::NodeId;
 use jabiru_net::ack_tracker::OutboxToken;
 use jabiru_net::outbox::{HoldRule, Outbox, OutboxError, OutboxItem};
 use jabiru_store::DurableTables;
@@ -104,6 +105,9 @@ pub struct SentPresence {
     pub directed_content: BTreeMap<Jid, Bytes>,
     /// The hashes of the subscribers that may have got `last`. Known only to this node.
     pub viewers: BTreeSet<u64>,
+    /// Those of them to which a home node has sent the farewell, with that node. They stay viewers,
+    /// because its farewell may be lost. Known only to this node.
+    pub told_viewers: BTreeMap<u64, NodeId>,
     /// When `last` was last broadcast, or sent to one of them. Known only to this node.
     pub shown_at: Option<Instant>,
 }
@@ -1363,7 +1367,6 @@ fn slow_client_error() -> StreamError {
 
 #[cfg(test)]
 mod tests {
-    use jabiru_cluster::node::NodeId;
     use jabiru_cluster::replicated::mirror::{CopyChange, MirrorCopies};
 
     use super::*;

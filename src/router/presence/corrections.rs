@@ -19,7 +19,7 @@ use jabiru_xmpp::kind::{Kind, PresenceType};
 use jabiru_xmpp::stanza::Stanza;
 
 use super::Presence;
-use super::recent::{ChangeTimes, Notes, were_clients_together};
+use super::recent::{ChangeTimes, Notes, side_of_all_clients};
 use super::viewers::forget_told_viewers;
 use crate::archive::period::Period;
 use crate::extension::{HookVerdict, Separation};
@@ -212,8 +212,8 @@ impl Presence {
         let merged = former.iter().filter(|(jid, senders)| senders.contains(*jid));
         let merged: BTreeSet<Jid> = merged.map(|(jid, _)| jid.clone()).collect();
         let time = self.time_since(period);
-        let were_together = were_clients_together(&answers);
-        if were_together {
+        let side = side_of_all_clients(&answers);
+        if side.is_some() {
             // it may come from the node that was away, or have moved ahead of that node's rows
             let has_moved = |it: &BoundSession| it.row().flags & CONTINUED != 0 && it.age() <= time;
             sessions.retain(|session| merged.contains(session.jid.as_jid()) || has_moved(session));
@@ -235,8 +235,8 @@ impl Presence {
             let is_merged = merged.contains(session.jid.as_jid());
             this.correct_other_domains(session, &shared, &foreign);
             this.deliver_foreign_presence(session, &latest, is_merged);
-            if were_together && !is_merged {
-                forget_told_viewers(session);
+            if let Some(side) = side.as_ref().filter(|_| !is_merged) {
+                forget_told_viewers(session, side);
             }
         })
         .await?;

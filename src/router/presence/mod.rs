@@ -252,6 +252,7 @@ impl Presence {
             sent_presence.entering.clear();
             sent_presence.directed_content.clear();
             sent_presence.viewers.clear();
+            sent_presence.told_viewers.clear();
             let was_available = sent_presence.last.take().is_some();
             let successor = self.modules.sessions.successor_of(session);
             if was_available

@@ -49,16 +49,18 @@ pub(super) struct RecentPresence {
     pub(super) client_left_at: Option<Instant>,
 }
 
-/// Whether, by the notes of all members, a single node without clients was away, and is back. All clients
-/// were then on one side, and that side had a copy of each room.
-pub(super) fn were_clients_together(all: &[(NodeId, Notes)]) -> bool {
+/// If, by the notes of all members, a single node without clients was away and is back, returns the others.
+/// All clients were then on their side, and that side had a copy of each room.
+pub(super) fn side_of_all_clients(all: &[(NodeId, Notes)]) -> Option<Vec<NodeId>> {
     let losses =
         || all.iter().flat_map(|(node, notes)| notes.lost.iter().map(move |lost| [*node, *lost]));
-    losses().next().is_some()
-        && losses().all(|[_, lost]| all.iter().any(|(node, _)| *node == lost))
-        && all
-            .iter()
-            .any(|(node, notes)| !notes.had_clients && losses().all(|pair| pair.contains(node)))
+    let are_back = losses().all(|[_, lost]| all.iter().any(|(node, _)| *node == lost));
+    let may_be_away = |(node, notes): &&(NodeId, Notes)| {
+        !notes.had_clients && losses().all(|pair| pair.contains(node))
+    };
+    let side: Vec<NodeId> =
+        all.iter().filter(|it| !may_be_away(it)).map(|(node, _)| *node).collect();
+    (losses().next().is_some() && are_back && side.len() < all.len()).then_some(side)
 }
 
 fn bytes_of((from, to): &Note) -> usize {

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use jabiru_accounts::contacts::PresenceContacts;
 use jabiru_cluster::hash::stable_hash;
+use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_session_manager::session::{BoundSession, CONTINUED, SentPresence};
@@ -36,21 +37,14 @@ fn key_of(viewer: &Jid) -> u64 {
     stable_hash(viewer.bare_str().as_bytes())
 }
 
-/// Stands beside [`key_of`] among the viewers, if a home node has sent that viewer the session's farewell.
-/// The key itself stays, because a split may have kept the farewell from the viewer.
-fn farewell_mark(key: u64) -> u64 {
-    !key
-}
-
-/// Forgets the viewers to which a home node has sent the farewell of `session`. To be called when no split
-/// has separated clients.
-pub(super) fn forget_told_viewers(session: &BoundSession) {
+/// Forgets the viewers to which one of `nodes` has sent the farewell of `session`. These nodes must have
+/// reached all clients.
+pub(super) fn forget_told_viewers(session: &BoundSession, nodes: &[NodeId]) {
     let mut sent = session.sent_presence();
-    let is_told = |key: &u64| sent.viewers.contains(&farewell_mark(*key));
-    // the mark of a mark is its key, so both are found
-    let told: Vec<u64> = sent.viewers.iter().copied().filter(is_told).collect();
-    for key in told {
-        sent.viewers.remove(&key);
+    for (key, sender) in std::mem::take(&mut sent.told_viewers) {
+        if nodes.contains(&sender) {
+            sent.viewers.remove(&key);
+        }
     }
 }
 
@@ -73,7 +67,7 @@ impl Presence {
 
     /// Notes that a session of `account` answers the probe of `viewer`.
     pub(super) fn note_viewer(&self, sent: &mut SentPresence, account: &BareJid, viewer: &Jid) {
-        sent.viewers.remove(&farewell_mark(key_of(viewer)));
+        sent.told_viewers.remove(&key_of(viewer));
         if viewer.bare_str() != account.as_str() && !self.is_shared_viewer(account, viewer) {
             sent.viewers.insert(key_of(viewer));
             sent.shown_at = Some(Instant::now());
@@ -120,24 +114,25 @@ impl Presence {
     pub(super) fn serve_viewers(self: &Arc<Self>) {
         let warning = Mutex::new(LogRateLimiter::default());
         self.modules.cluster.serve(HIDE, self, move |this, end, reply| {
+            let home = reply.from();
             reply.send(&());
             if let Ok(permit) = Arc::clone(&this.waiting_probes).try_acquire_owned() {
                 spawn(async move {
                     // two disks confirm a change, so this node may not read it yet
                     wait_for_received_rows(&this.modules).await;
                     drop(permit);
-                    this.hide_here(&end);
+                    this.hide_here(&end, home);
                 });
             } else {
                 if let Some(changes) = warning.lock().record_event() {
                     warn!(changes, "too many changes wait: former contacts may keep presence");
                 }
-                this.hide_here(&end);
+                this.hide_here(&end, home);
             }
         });
     }
 
-    fn hide_here(&self, end: &EndOfRight) {
+    fn hide_here(&self, end: &EndOfRight, home: NodeId) {
         let now = self.modules.durable.cluster_time_micros();
         let age = Duration::from_micros(now.saturating_sub(end.micros));
         for session in self.router.resumption.sessions_here(end.account.as_str()) {
@@ -147,9 +142,11 @@ impl Presence {
                 let mut sent = session.sent_presence();
                 if sent.shown_at.is_none_or(|at| at.elapsed() > age) {
                     let key = key_of(&end.viewer);
-                    if !has_moved && end.viewer.resource().is_none() && sent.viewers.contains(&key)
-                    {
-                        sent.viewers.insert(farewell_mark(key));
+                    // the way to another server may lead through any node
+                    let is_account =
+                        end.viewer.resource().is_none() && self.modules.serves(end.viewer.domain());
+                    if !has_moved && is_account && sent.viewers.contains(&key) {
+                        sent.told_viewers.insert(key, home);
                     }
                     continue;
                 }
