@@ -117,6 +117,21 @@ pub struct NodeOptions {
     /// Items that had expired when [`Self::item_seconds`] was raised, and are still stored.
     #[serde(skip)]
     pub lapse: Option<Lapse>,
+    /// The request to create the node, if one has made it.
+    #[serde(skip)]
+    pub creation: Option<RequestMark>,
+}
+
+/// Stands for a request and its repetitions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RequestMark([u8; 7]);
+
+impl RequestMark {
+    /// The mark of the request that has this seed.
+    pub(crate) fn of(seed: u128) -> Self {
+        let bytes = seed.to_le_bytes();
+        Self(std::array::from_fn(|index| bytes[index]))
+    }
 }
 
 /// An end of some items, whatever their lifetime. Times are in microseconds since 1970.
@@ -219,6 +234,7 @@ impl Default for NodeOptions {
             origin: None,
             creator: None,
             lapse: None,
+            creation: None,
         }
     }
 }
@@ -396,9 +412,10 @@ impl NodeOptions {
             (self.item_seconds, self.names_publisher, self.notify_sub, self.description.clone());
         let sharing: SharingOptions =
             (self.needs_approval, self.publish_model, self.delivery, self.origin.clone());
+        let has_tail = self.lapse.is_some() || self.creation.is_some();
         match (
             later == LaterOptions::default(),
-            omits_defaults && sharing == SharingOptions::default() && self.lapse.is_none(),
+            omits_defaults && sharing == SharingOptions::default() && !has_tail,
         ) {
             (true, true) => encode(self),
             (false, true) => encode(&(self, later)),
@@ -407,6 +424,7 @@ impl NodeOptions {
                 row.extend(self.creator.iter().flat_map(|mark| mark.0));
                 let times = self.lapse.iter().flat_map(|lapse| [lapse.before, lapse.at]);
                 row.extend(times.flat_map(u64::to_le_bytes));
+                row.extend(self.creation.iter().flat_map(|mark| mark.0));
                 row
             }
         }
@@ -415,11 +433,13 @@ impl NodeOptions {
     /// Decodes the value of a row; `None` if it is invalid.
     pub fn decode(row: &[u8]) -> Option<Self> {
         let (options, rest) = Self::decode_start(without_field_times(row))?;
-        let (words, _) = rest.as_chunks::<8>();
-        // one word for the creator, and two for the lapse
+        let (words, remainder) = rest.as_chunks::<8>();
+        // one word for the creator, two for the lapse, and less than one for the creation
         let creator = words.first().copied().filter(|_| words.len() != 2).map(CreatorMark);
         let times = words.last_chunk::<2>().map(|times| times.map(u64::from_le_bytes));
-        Some(Self { creator, lapse: times.map(|[before, at]| Lapse { before, at }), ..options })
+        let lapse = times.map(|[before, at]| Lapse { before, at });
+        let creation = <[u8; 7]>::try_from(remainder).ok().map(RequestMark);
+        Some(Self { creator, lapse, creation, ..options })
     }
 
     /// Also returns the bytes from [`Self::creator`] on, which all versions merge as one part.

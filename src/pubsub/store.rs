@@ -737,7 +737,7 @@ mod tests {
     use jabiru_util::wire_format::WireFormatTest;
 
     use super::*;
-    use crate::options::{Delivery, Lapse, Origin, PublishModel, SendLastItem};
+    use crate::options::{Delivery, Lapse, Origin, PublishModel, RequestMark, SendLastItem};
 
     #[test]
     fn pubsub_row_format() {
@@ -815,6 +815,9 @@ mod tests {
             NodeOptions::encode,
             NodeOptions::decode,
         );
+        let node = NodeOptions { creation: Some(RequestMark::of(9)), ..node };
+        let name = "a node with a lapse and its creation";
+        wire_format.check_codec(name, &node, NodeOptions::encode, NodeOptions::decode);
         let (write, read) = (
             |item: &Item| item.to_row().to_vec(),
             |bytes: &[u8]| Item::from_row(bytes.to_vec().into()),

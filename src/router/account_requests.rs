@@ -274,6 +274,10 @@ impl Router {
         {
             return self.return_to_sender(&stanza, context, StanzaCondition::NotAllowed.into());
         }
+        // this node repeats the request if the home node is lost
+        if stanza.kind == Kind::Iq(IqType::Set) && context.dedup_id == 0 {
+            context.dedup_id = rand::random::<DedupId>().max(1);
+        }
         if changes_account || context.follows_account_change {
             let home = self.home_node_of(to);
             if home != self.me() && context.hops < HOPS_MAX {

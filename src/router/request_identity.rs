@@ -1,4 +1,5 @@
-//! The identity of a client's request. After the loss of its node, the client may send it again.
+//! The identity of a request. A client may send it again after the loss of its node, and a node
+//! after the loss of a home node.
 
 use jabiru_cluster::hash::stable_hash;
 use jabiru_session_manager::dedup::DedupId;

@@ -138,6 +138,14 @@ fn archive_is_paged_around_a_fault() {
 }
 
 #[test]
+fn second_creation_of_a_node_gets_a_conflict_around_a_fault() {
+    let titles = ["slidge: a member of the node for read markers", "The service is listed, and"];
+    let creates_twice =
+        |case: &HomeFault| titles.iter().any(|title| case.scenario.title.starts_with(*title));
+    cases::check(1, || home_faults().into_iter().filter(creates_twice).collect());
+}
+
+#[test]
 #[ignore = "starts a cluster for each scenario and fault"]
 fn all_go_unnoticed() {
     cases::check(1, home_faults);

@@ -28,7 +28,7 @@ use crate::affiliation::Affiliation;
 use crate::expiry::ItemKeeper;
 pub(crate) use crate::node::affiliations::own_affiliations;
 pub(crate) use crate::node::subscriptions::own_subscriptions;
-use crate::options::NodeOptions;
+use crate::options::{NodeOptions, RequestMark};
 use crate::pages::PageRequest;
 use crate::request::PubsubRequest;
 use crate::store::{Item, NodeStore};
@@ -98,8 +98,9 @@ pub(crate) struct NodeContext<'a> {
     pub(crate) actor: BareJid,
     /// Whether the actor has the rights of an owner without being one.
     pub(crate) is_privileged: bool,
-    /// Whether a lost node may have carried out the request. It then succeeds if it finds its result.
+    /// Whether a lost node may have carried out the request. A removal then succeeds if it finds its result.
     pub(crate) is_repeated: bool,
+    pub(crate) request_mark: RequestMark,
     pub(crate) now: SystemTime,
 }
 

@@ -1,6 +1,7 @@
 //! Creates, configures and deletes nodes (XEP-0060 §8.1 to §8.4).
 
 use jabiru_accounts::access_model::AccessModel;
+use jabiru_router::older_nodes;
 use jabiru_store::change::DurableChange;
 use jabiru_store::engine::StoreError;
 use jabiru_util::unix_time::micros;
@@ -25,16 +26,20 @@ impl NodeContext<'_> {
         }
         let defaults = self.rules.default_options(node);
         match store.node(node)? {
-            // this very request, which was repeated because the home node was lost
+            // this very request, which was repeated because a node was lost
+            Some(existing) if existing.creation == Some(self.request_mark) => {}
+            // 0.2.0 stores no mark: a service's node has the time of the call, an account's nothing
             Some(existing) if existing.origin.is_some() && existing.origin == defaults.origin => {}
             Some(existing)
                 if self.is_repeated
+                    && older_nodes::are_among(&self.modules.cluster.members())
                     && self.affiliation()? == Affiliation::Owner
                     && self.apply_form(&existing, form)? == existing
                     && self.apply_form(&defaults, form)?.access == existing.access => {}
             Some(_) => return Err(StanzaCondition::Conflict.into()),
             None => {
-                let options = self.apply_form(&defaults, form)?;
+                let mut options = self.apply_form(&defaults, form)?;
+                options.creation = Some(self.request_mark);
                 self.prepare_new_node().await?;
                 store.apply_changes(Vec::new(), node, &self.stored_ids()?).await?;
                 let mut changes = vec![store.put_node(node, &options)];

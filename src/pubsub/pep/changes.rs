@@ -17,7 +17,7 @@ use jabiru_xmpp::stanza::Stanza;
 
 use crate::errors::{precondition_error, pubsub_error};
 use crate::node::{NodeContext, NodeLimits, NodeRules, Outcome};
-use crate::options::{InvalidOptions, NodeOptions};
+use crate::options::{InvalidOptions, NodeOptions, RequestMark};
 use crate::pep::late_events::{ItemChange, in_cluster_time};
 use crate::pep::store::PepStore;
 use crate::pep::{Pep, avatar, bookmarks, displayed_sync, notifier};
@@ -96,6 +96,7 @@ impl Pep {
             actor: actor.clone(),
             is_privileged: false,
             is_repeated: request_identity::is_repeated(),
+            request_mark: RequestMark::of(request_identity::current_seed()),
             now: cx.now,
         }
     }

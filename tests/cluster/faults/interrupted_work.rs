@@ -369,19 +369,24 @@ fn resent_creation_of_a_node_gets_no_conflict() {
 fn request_counts_as_resent_until_the_client_answers_the_ping() {
     simulated!();
     let create = |id: &str| pubsub_set(id, ROMEO, "<create node='diary'/>");
+    let retract =
+        |id: &str| pubsub_set(id, ROMEO, "<retract node='diary'><item id='gone'/></retract>");
     // the status comes at once, and the rest over a slow connection
     send_twice("", Duration::ZERO, |_, mut phone| {
         phone.raw.send(create("first").as_bytes());
         expect(&mut phone, "id='first'");
         sleep(Duration::from_secs(8));
-        phone.raw.send(create("slow").as_bytes());
+        phone.raw.send(retract("slow").as_bytes());
         expect(&mut phone, "id='slow'");
-        assert!(!phone.received.contains("<conflict"), "{}", phone.received);
+        assert!(!phone.received.contains("<item-not-found"), "{}", phone.received);
+        // a node tells which request has made it
+        phone.raw.send(create("second").as_bytes());
+        expect(&mut phone, "<conflict");
         let (_, ping) = phone.received.split_once("id='resumed-").expect("a ping");
         let (id, _) = ping.split_once('\'').expect("an id");
         let answer = format!("<iq type='result' id='resumed-{id}' to='localhost'/>");
-        phone.raw.send((answer + &create("new")).as_bytes());
-        expect(&mut phone, "<conflict");
+        phone.raw.send((answer + &retract("new")).as_bytes());
+        expect(&mut phone, "<item-not-found");
     });
 }
 
