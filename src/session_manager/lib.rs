@@ -39,6 +39,7 @@ pub mod session_handover;
 pub mod session_mirror;
 mod session_ref;
 pub mod sessions;
+pub mod shown_roster;
 pub mod stanza_numbering;
 pub mod stream_life;
 pub mod stream_orders;

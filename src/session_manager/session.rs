@@ -45,6 +45,7 @@ use crate::pep_interests::PepInterests;
 use crate::session_copy::{QueuePart, SessionCopy, SessionStep};
 use crate::session_mirror::SessionMirror;
 pub use crate::session_ref::{SessionNumber, SessionRef};
+use crate::shown_roster::ShownRoster;
 use crate::stream_life::{
     AdoptedFrom, Change, Epoch, InheritedPart, Role, StreamEvent, StreamFacts, StreamLife,
     Successor, Suspension,
@@ -150,6 +151,8 @@ pub struct BoundSession {
     /// The PEP nodes whose events the client wants. While this lock is held, no other lock is
     /// taken, except to write to the session.
     pep_interests: Mutex<PepInterests>,
+    /// No other lock is taken while this one is held.
+    shown_roster: Mutex<ShownRoster>,
     csi_buffer: Mutex<CsiBuffer>,
     unmanaged_tokens: OnceLock<Arc<ClientTokens>>,
     bound: Instant,
@@ -275,6 +278,7 @@ impl BoundSession {
             lost_sessions: Mutex::default(),
             dedup_window: Mutex::default(),
             pep_interests: Mutex::default(),
+            shown_roster: Mutex::default(),
             csi_buffer: Mutex::default(),
             unmanaged_tokens: OnceLock::new(),
             bound: Instant::now(),
@@ -621,6 +625,15 @@ impl BoundSession {
         self.described(&self.lost_sessions)
     }
 
+    /// What the client was shown of its roster. Empty if another session may have served its stream.
+    pub fn shown_roster(&self) -> ShownRoster {
+        let is_shared = self.row.lock().flags & CONTINUED != 0;
+        if is_shared || self.is_handed_over() {
+            return ShownRoster::default();
+        }
+        self.shown_roster.lock().clone()
+    }
+
     /// Deduplication ids of the messages that this session has received.
     pub fn dedup_window(&self) -> MutexGuard<'_, DedupWindow> {
         self.dedup_window.lock()
@@ -727,6 +740,10 @@ impl BoundSession {
                 self.forward_when_mirrored(token);
             }
             return Ok(SessionWriteOutcome::Duplicate);
+        }
+        if ShownRoster::is_changed_by(&bytes) {
+            let may_wait = self.is_in_handover();
+            self.shown_roster.lock().note(&bytes, self.jid.as_jid().bare_str(), may_wait);
         }
         let may_catch_up = self.dedup_window().extra_count() > 0;
         if let Some((fetched, millis)) = fetched_id_in(&bytes)

@@ -1,0 +1,111 @@
+//! What a session's client was shown of its roster, as hashes of what was written to it. A round of catching
+//! up pushes only the contacts that may differ from that.
+
+use jabiru_cluster::hash::stable_hash;
+
+use crate::written_stanza::written_attribute;
+
+/// Number of contacts whose latest push is remembered. Earlier ones may be pushed again. This is an
+/// unmeasured default.
+const PUSHES_MAX: usize = 16;
+
+/// See the top of this file. Known only to the session's node.
+#[derive(Debug, Clone, Default)]
+pub struct ShownRoster {
+    /// The hash of the items of the latest roster, unless a push has followed it.
+    whole: Option<u64>,
+    /// The hashes of the address and the item of each contact that was pushed since, oldest first.
+    pushed: Vec<(u64, u64)>,
+    /// Set for good if the client may have got roster stanzas in another order, or ignored one.
+    is_unknown: bool,
+}
+
+impl ShownRoster {
+    /// Whether [`Self::note`] must be called for a stanza that this server has written.
+    pub(super) fn is_changed_by(stanza: &[u8]) -> bool {
+        stanza.starts_with(b"<iq")
+            && behind_tag(stanza).starts_with(b"<query xmlns='jabber:iq:roster'")
+    }
+
+    /// Notes an IQ for a session of `account`. `may_wait` says whether later ones can overtake it.
+    pub(super) fn note(&mut self, iq: &[u8], account: &str, may_wait: bool) {
+        let from = written_attribute(iq, b" from='");
+        let is_certain = !may_wait && (from.is_empty() || from == account.as_bytes());
+        let items = items_of(behind_tag(iq));
+        match written_attribute(iq, b" type='") {
+            b"result" if is_certain => {
+                self.whole = Some(stable_hash(items));
+                self.pushed.clear();
+            }
+            b"set" if is_certain => {
+                let contact = stable_hash(written_attribute(items, b" jid='"));
+                self.whole = None;
+                self.pushed.retain(|(known, _)| *known != contact);
+                if self.pushed.len() == PUSHES_MAX {
+                    self.pushed.remove(0);
+                }
+                self.pushed.push((contact, stable_hash(items)));
+            }
+            _ => self.is_unknown = true,
+        }
+    }
+
+    /// Whether the client has the roster in the `<query/>` of a result. `query` is called only if it may.
+    pub fn has_roster<Q: AsRef<[u8]>>(&self, query: impl FnOnce() -> Option<Q>) -> bool {
+        !self.is_unknown
+            && self.whole.is_some()
+            && self.whole == query().map(|query| stable_hash(items_of(query.as_ref())))
+    }
+
+    /// Whether the latest push of a contact had the same item as this `<query/>`.
+    pub fn has_push(&self, query: &[u8]) -> bool {
+        let item = stable_hash(items_of(query));
+        !self.is_unknown && self.pushed.iter().any(|(_, known)| *known == item)
+    }
+}
+
+fn behind_tag(xml: &[u8]) -> &[u8] {
+    memchr::memchr(b'>', xml).and_then(|end| xml.get(end + 1..)).unwrap_or_default()
+}
+
+/// The content of a `<query/>`, which the end tag of its IQ may follow.
+fn items_of(query: &[u8]) -> &[u8] {
+    let content = behind_tag(query);
+    let content = content.strip_suffix(b"</iq>").unwrap_or(content);
+    content.strip_suffix(b"</query>").unwrap_or(content)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OLD: &str = "<query xmlns='jabber:iq:roster'><item jid='b@d' name='1'/></query>";
+    const NEW: &str = "<query xmlns='jabber:iq:roster'><item jid='b@d' name='2'/></query>";
+
+    fn show(shown: &mut ShownRoster, from: &str, kind: &str, query: &str) {
+        let query = query.replace("roster'", "roster' ver='v'");
+        let iq = format!("<iq from='{from}' id='1' type='{kind}'>{query}</iq>");
+        assert!(ShownRoster::is_changed_by(iq.as_bytes()));
+        shown.note(iq.as_bytes(), "a@d", false);
+    }
+
+    #[test]
+    fn only_the_latest_state_counts() {
+        let mut shown = ShownRoster::default();
+        show(&mut shown, "a@d", "result", OLD);
+        assert!(shown.has_roster(|| Some(OLD)) && !shown.has_roster(|| Some(NEW)));
+        show(&mut shown, "a@d", "set", NEW);
+        assert!(shown.has_push(NEW.as_bytes()) && !shown.has_roster(|| Some(OLD)));
+        show(&mut shown, "a@d", "set", OLD);
+        assert!(shown.has_push(OLD.as_bytes()) && !shown.has_push(NEW.as_bytes()));
+        show(&mut shown, "a@d", "result", NEW);
+        assert!(!shown.has_push(OLD.as_bytes()));
+    }
+
+    #[test]
+    fn push_from_another_account_replaces_none() {
+        let mut shown = ShownRoster::default();
+        show(&mut shown, "b@d", "set", NEW);
+        assert!(!shown.has_push(NEW.as_bytes()));
+    }
+}
