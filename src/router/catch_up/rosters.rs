@@ -11,7 +11,7 @@ use jabiru_accounts::contacts::{ROSTER, SUBSCRIPTIONS};
 use jabiru_accounts::roster_summary::RosterSummary;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
-use jabiru_session_manager::session::INTERESTED;
+use jabiru_session_manager::session::{BoundSession, INTERESTED};
 use jabiru_store::engine::StoreError;
 use jabiru_util::backoff::Backoff;
 use jabiru_util::supervision::spawn;
@@ -21,8 +21,8 @@ use tokio::time::sleep;
 
 use super::pushes::ask_home_node;
 use crate::archive::period::Period;
-use crate::extension::Effect;
-use crate::im::roster::{interested_sessions, push_query, push_stanza};
+use crate::extension::{Effect, Modules};
+use crate::im::roster::{self, interested_sessions, push_query, push_stanza};
 use crate::{Router, older_nodes};
 
 /// Asks the home node of an account to push contacts. The text is the version of a roster that has just
@@ -106,15 +106,22 @@ fn push_arrived(router: Arc<Router>, keys: &[Vec<u8>], is_item: bool) {
     });
 }
 
-/// Pushes the contacts of `account` that were changed in `period`. Returns whether that is done.
-pub(super) async fn push_changed(router: &Router, account: &BareJid, period: Period) -> bool {
-    let Ok(late) = changed_in(router, account, period).await else { return false };
+/// Pushes the contacts of `account` that were changed in `period`, unless all of `sessions` were shown them
+/// as they are. Returns whether that is done.
+pub(super) async fn push_changed(
+    router: &Router,
+    account: &BareJid,
+    sessions: &[Arc<BoundSession>],
+    period: Period,
+) -> bool {
+    let Ok(late) = missed_in(router, account, sessions, period).await else { return false };
     late.contacts.is_empty() || request_push(router, &late).await
 }
 
-async fn changed_in(
+async fn missed_in(
     router: &Router,
     account: &BareJid,
+    sessions: &[Arc<BoundSession>],
     period: Period,
 ) -> Result<LateContacts, StoreError> {
     let durable = &router.modules.durable;
@@ -124,7 +131,28 @@ async fn changed_in(
     let mut contacts = BTreeMap::new();
     contacts.extend(rows.changed_in(&SUBSCRIPTIONS, &millis)?.into_iter().map(|jid| (jid, false)));
     contacts.extend(rows.changed_in(&ROSTER, &millis)?.into_iter().map(|jid| (jid, true)));
+    if !contacts.is_empty() {
+        remove_shown(&router.modules, account, sessions, &mut contacts);
+    }
     Ok(LateContacts { account: account.clone(), contacts })
+}
+
+/// Removes the contacts that none of `sessions` lacks. One that cannot be read stays.
+fn remove_shown(
+    modules: &Modules,
+    account: &BareJid,
+    sessions: &[Arc<BoundSession>],
+    contacts: &mut BTreeMap<BareJid, bool>,
+) {
+    let whole = || roster::get(modules, account, None).ok().map(|reply| reply.payload);
+    let interested = sessions.iter().filter(|session| session.row().flags & INTERESTED != 0);
+    let mut outdated = Vec::from_iter(interested.map(|session| session.shown_roster()));
+    outdated.retain(|shown| !shown.has_roster(whole));
+    contacts.retain(|jid, _| {
+        let Ok(contact) = modules.contacts.own_contact(account, jid) else { return true };
+        let query = push_query(&modules.contacts.merge_shared(account, contact), None);
+        outdated.iter().any(|shown| !shown.has_push(&query))
+    });
 }
 
 /// Returns whether the sessions of this node get the pushes.

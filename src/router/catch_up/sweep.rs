@@ -223,7 +223,8 @@ async fn push_changes(
                 if lacks(CONTINUED) { period } else { Period { last: u64::MAX, ..period } };
             pushing.spawn(async move {
                 settings::hide_sessions(&router, &account, &sessions, period).await.is_ok()
-                    && (has_roster || rosters::push_changed(&router, &account, changed).await)
+                    && (has_roster
+                        || rosters::push_changed(&router, &account, &sessions, changed).await)
                     && (has_settings || settings::push_changed(&router, &account, changed).await)
             });
         }

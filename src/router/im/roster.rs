@@ -88,7 +88,7 @@ impl Extension for Roster {
 
 /// Answers a request for the whole roster. `known` is the version that the client has. If this
 /// version is current, the result is empty (RFC 6121 §2.6).
-fn get(modules: &Modules, account: &BareJid, known: Option<&str>) -> IqResult {
+pub(crate) fn get(modules: &Modules, account: &BareJid, known: Option<&str>) -> IqResult {
     if known.is_some_and(|known| {
         modules.contacts.version(account).is_ok_and(|version| version == known)
     }) {

@@ -255,6 +255,32 @@ fn round_reports_no_session_that_has_ended_before_the_login() {
 }
 
 #[test]
+fn round_pushes_no_contact_that_the_client_was_shown() {
+    simulated!();
+    run_alone(async {
+        let site = Site::start();
+        let _cyd = site.log_in("cyd", 2, &[]);
+        let roster = "<query xmlns='jabber:iq:roster'/>";
+        let change = "<query xmlns='jabber:iq:roster'><item jid='dan@localhost'/></query>";
+        let mut clients =
+            [("ann", ["set", "get"]), ("bob", ["get", "set"])].map(|(user, kinds)| {
+                let mut client = site.log_in(user, 0, &[]);
+                for kind in kinds {
+                    let query = if kind == "get" { roster } else { change };
+                    client.ask(&format!("{user}@localhost"), kind, query);
+                }
+                client
+            });
+        site.freeze_last();
+        site.thaw_last();
+        for client in &mut clients {
+            client.ask("localhost", "get", "<ping xmlns='urn:xmpp:ping'/>");
+            assert_eq!(client.received.matches("dan@localhost").count(), 1, "{}", client.received);
+        }
+    });
+}
+
+#[test]
 fn account_that_is_removed_while_its_node_is_frozen_becomes_unavailable() {
     simulated!(0..3);
     run_alone(async {
