@@ -165,9 +165,10 @@ pub struct MucService {
 ///
 /// The first field is the stanza's delivery token. The second is a guard that keeps the
 /// room's stanzas in order: while it exists, later stanzas follow this stanza's route
-/// ([`MucService::routes`]).
+/// ([`MucService::routes`]). The third is the time of a message, which the envelope lacks if that
+/// route leads to a node that is already lost.
 #[derive(Debug)]
-struct RoomEnvelopeToken(DeliveryToken, RouteGuard);
+struct RoomEnvelopeToken(DeliveryToken, RouteGuard, Option<Sending>);
 
 impl EnvelopeObserver for RoomEnvelopeToken {
     fn subject(&self) -> Option<&dyn std::any::Any> {
@@ -385,7 +386,8 @@ impl MucService {
             // the room acknowledges the message when its archive and its webhooks have stored it
             context.token.expect_disk();
         }
-        let envelope_token = EnvelopeToken::of(RoomEnvelopeToken(context.token, route_guard));
+        let envelope_token =
+            EnvelopeToken::of(RoomEnvelopeToken(context.token, route_guard, input.sending));
         self.modules.cluster.deliver_with_token(
             to,
             header.pack(&input.stanza.write()),
@@ -401,18 +403,18 @@ impl MucService {
         stanza: Stanza,
         envelope_token: EnvelopeToken,
     ) {
-        let (session_ref, sending) = match header.command {
+        let (session_ref, time) = match header.command {
             EnvelopeCommand::Room(session_ref) => (session_ref, None),
-            EnvelopeCommand::Groupchat { time, .. } => {
-                (None, Some(Sending { micros: time, is_repeated: true }))
-            }
+            EnvelopeCommand::Groupchat { time, .. } => (None, Some(time)),
             _ => return,
         };
         // later stanzas may take another route only when this one is on its way again
-        let (token, _route_guard) = envelope_token
+        let (token, _route_guard, kept) = envelope_token
             .into_inner::<RoomEnvelopeToken>()
-            .map(|RoomEnvelopeToken(token, route_guard)| (token, route_guard))
+            .map(|RoomEnvelopeToken(token, route_guard, sending)| (token, route_guard, sending))
             .unwrap_or_default();
+        let time = time.or(kept.map(|sending| sending.micros));
+        let sending = time.map(|micros| Sending { micros, is_repeated: true });
         let context = RouteContext {
             hops: header.hops.saturating_sub(1),
             dedup_id: header.dedup_id,
