@@ -7,8 +7,8 @@
 //! `JABIRU_SEEDS=0..300` chooses the schedules of `random_schedules`, `JABIRU_FAULTS=Freeze,Split`
 //! the faults of these and of `each_fault_alone`, and `JABIRU_PROGRAM` another build of the server.
 //! Only a debug build can be made to erase deleted texts within seconds.
-//! `JABIRU_KEEP=FOLDER` saves the history and the logs of the last run, and in folders of their own
-//! those of runs that fail.
+//! A real run with a violation saves its timeline, history and logs in a folder of its own, below
+//! `target/tmp/checker`. `JABIRU_KEEP=FOLDER` chooses another place, and saves the last run too.
 
 mod crowd;
 mod database;

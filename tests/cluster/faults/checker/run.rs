@@ -117,6 +117,7 @@ pub struct Visitor {
 
 /// Runs a schedule. Returns once `invariants` hold, or the cluster has had time enough for that.
 pub async fn run(schedule: &Schedule, invariants: &[Invariant]) -> History {
+    let recording = timeline::Recording::begin();
     let mut run = Run::start(schedule).await;
     let mut tasks = run.start_devices().await;
     if is_simulated() && schedule.do_laptops_sleep() {
@@ -181,16 +182,22 @@ pub async fn run(schedule: &Schedule, invariants: &[Invariant]) -> History {
         assert!(!node.log().contains("panicked"), "{} has panicked", node.name);
     }
     assert!(history.sent().any(|(_, sent)| sent.is_acknowledged), "the devices have done nothing");
-    if let Some(folder) = std::env::var_os("JABIRU_KEEP").map(PathBuf::from) {
-        save(&history, &run.nodes, &folder);
-        if !judge(&history, invariants).is_empty() {
-            let faults = schedule.faults().map(|fault| format!("-{fault:?}"));
-            save(
-                &history,
-                &run.nodes,
-                &folder.join(format!("{}{}", schedule.seed, String::from_iter(faults))),
-            );
-        }
+    let keep = |folder: &Path| {
+        save(&history, &run.nodes, folder);
+        std::fs::write(folder.join("timeline"), recording.text()).expect("writable");
+    };
+    let chosen = std::env::var_os("JABIRU_KEEP").map(PathBuf::from);
+    if let Some(folder) = &chosen {
+        keep(folder);
+    }
+    // no seed repeats a run with real processes
+    if (chosen.is_some() || !is_simulated()) && !judge(&history, invariants).is_empty() {
+        let parent =
+            chosen.unwrap_or_else(|| Path::new(env!("CARGO_TARGET_TMPDIR")).join("checker"));
+        let faults = schedule.faults().map(|fault| format!("-{fault:?}"));
+        let folder = parent.join(format!("{}{}", schedule.seed, String::from_iter(faults)));
+        keep(&folder);
+        eprintln!("the timeline, the history and the logs of this run are in {}", folder.display());
     }
     run.heal(false);
     history

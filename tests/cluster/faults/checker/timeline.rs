@@ -1,9 +1,11 @@
-//! What happens in a simulated run, line by line. The run prints all of it, and a report has an
-//! excerpt.
+//! What happens in a run, line by line. A simulated run prints all of it, and a report has an
+//! excerpt. A run with real processes records it.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::LazyLock;
+use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
+use std::time::SystemTime;
 
+use jabiru::xmpp::date::utc_millis;
 use jabiru_simulator::{is_active, now, trace};
 
 use super::history::DeviceHistory;
@@ -14,9 +16,40 @@ const EVENT: &str = "* ";
 /// Begins a line whose last word names a message, an item or an occupant.
 const STANZA: &str = "- ";
 
+fn recorded() -> MutexGuard<'static, Option<String>> {
+    static LINES: Mutex<Option<String>> = Mutex::new(None);
+    LINES.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Keeps the timeline of real processes while it exists, with the times of day that their logs have.
+/// A panic prints its events.
+pub struct Recording;
+
+impl Recording {
+    pub fn begin() -> Self {
+        *recorded() = (!is_active()).then(String::new);
+        Self
+    }
+
+    pub fn text(&self) -> String {
+        recorded().as_deref().unwrap_or_default().to_owned()
+    }
+}
+
+impl Drop for Recording {
+    fn drop(&mut self) {
+        let text = recorded().take();
+        if let Some(text) = text.filter(|_| std::thread::panicking()) {
+            eprintln!("--- timeline\n{}", excerpt(&text, ""));
+        }
+    }
+}
+
 fn print(mark: &str, who: &str, what: &str) {
     if is_active() {
         println!("{mark}{:9.4} {who:10} {what}", now().as_secs_f64());
+    } else if let Some(text) = recorded().as_mut() {
+        *text += &format!("{mark}{} {who:10} {what}\n", utc_millis(SystemTime::now()));
     }
 }
 
