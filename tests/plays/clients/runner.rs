@@ -182,7 +182,9 @@ impl ScenarioRun<'_> {
         section.lines.iter().try_for_each(|line| {
             self.run_step(line).map_err(|why| format!("line {}: {why}", line.number))
         })?;
-        if section.title == "log in" && self.open_connections.contains_key(&0) {
+        // a real client has its own connection: the scenario's only prepared its account
+        let is_scripted = self.open_connections.contains_key(&0) && !self.programs.contains_key(&0);
+        if section.title == "log in" && is_scripted {
             self.wait_until_routable(0)?;
         }
         Ok(())
