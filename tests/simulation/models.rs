@@ -119,6 +119,11 @@ fn blocked_deliveries_are_reported() {
 }
 
 #[test]
+fn lost_pulls_are_repeated() {
+    simulate_one_in(10, "lost rows", |seed| Run::of_lost_rows(seed).run_and_check());
+}
+
+#[test]
 fn nodes_stay_members_after_a_common_standstill() {
     simulate_one_in(10, "standstills", |seed| Run::of_a_standstill(seed).run_and_check());
 }

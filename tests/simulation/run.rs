@@ -27,6 +27,7 @@ enum Kind {
     FaultsOnSlowPaths,
     LongFreeze,
     LostEnvelopes,
+    LostRows,
     Standstill,
     ResetBeforeRest,
     Many,
@@ -63,6 +64,10 @@ impl Run {
 
     pub fn of_lost_envelopes(seed: u64) -> Run {
         Run::new(seed, Kind::LostEnvelopes, 2)
+    }
+
+    pub fn of_lost_rows(seed: u64) -> Run {
+        Run::new(seed, Kind::LostRows, 2)
     }
 
     pub fn of_a_standstill(seed: u64) -> Run {
@@ -127,6 +132,7 @@ impl Run {
                 self.world.run_until(until + SECOND);
             }
             Kind::LostEnvelopes => self.lost_envelopes(),
+            Kind::LostRows => self.lost_rows(),
             Kind::Standstill => self.standstill(),
             Kind::ResetBeforeRest => self.reset_before_a_rest(),
             Kind::Many => self.large_cluster_faults(),
@@ -138,7 +144,9 @@ impl Run {
         self.world.run_until(end);
         match self.kind {
             Kind::Any | Kind::FaultsOnSlowPaths | Kind::LongFreeze => {}
-            Kind::SlowPaths | Kind::LostEnvelopes => self.world.record.check_no_false_alarm(),
+            Kind::SlowPaths | Kind::LostEnvelopes | Kind::LostRows => {
+                self.world.record.check_no_false_alarm()
+            }
             Kind::Many => {
                 self.world.record.check_no_false_alarm();
                 self.world.record.check_detected_within(KILL_DETECTION_MAX);
@@ -184,6 +192,15 @@ impl Run {
         self.world.loses_envelopes = false;
         // later envelopes show the receivers that some are missing
         self.world.run_until(begin + 14 * SECOND);
+    }
+
+    /// Changes of rows and the requests for them are lost while all paths stay, as when a relay has
+    /// no link to the receiver for a moment. So no new path repeats a request.
+    fn lost_rows(&mut self) {
+        self.world.loses_rows = true;
+        let end = self.world.now + 2 * SECOND;
+        self.world.run_until(end);
+        self.world.loses_rows = false;
     }
 
     /// A node receives nothing for a moment. Then all stand still, as when their host is paused.

@@ -76,6 +76,8 @@ pub struct World {
     pub is_busy: bool,
     /// Whether connections lose envelopes, and nothing else.
     pub loses_envelopes: bool,
+    /// Whether connections lose changes of rows and the requests for them.
+    pub loses_rows: bool,
 }
 
 /// The body of the envelope in a frame; `None`: the frame has none.
@@ -87,6 +89,14 @@ fn envelope_in(frame: &MeshFrame) -> Option<&Bytes> {
         }
         _ => None,
     }
+}
+
+/// Whether a frame has changes of rows, or a request for them.
+fn is_delta_or_pull(frame: &MeshFrame) -> bool {
+    let (MeshFrame::Direct { payload, .. } | MeshFrame::Relay { payload, .. }) = frame else {
+        return false;
+    };
+    matches!(payload, FramePayload::Delta { .. } | FramePayload::Pull(_))
 }
 
 /// The number at the beginning of an envelope's body, which identifies the envelope.
@@ -136,6 +146,7 @@ impl World {
             delay: LAN_DELAY,
             is_busy: true,
             loses_envelopes: false,
+            loses_rows: false,
         }
     }
 
@@ -341,6 +352,9 @@ impl World {
     }
 
     fn send(&mut self, link: LinkId, frame: &MeshFrame) {
+        if self.loses_rows && is_delta_or_pull(frame) {
+            return;
+        }
         if let Some(body) = envelope_in(frame).filter(|body| !body.is_empty()) {
             if is_unwritable(number_of(body)) {
                 let (connection, end) = (link.0 / 2, (link.0 % 2) as usize);
