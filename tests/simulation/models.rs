@@ -154,6 +154,11 @@ fn durable_removals_hold_after_a_long_absence() {
 }
 
 #[test]
+fn superseded_durable_changes_are_made_again() {
+    simulate_one_in(10, "superseded changes", durable::superseded::run_and_check);
+}
+
+#[test]
 fn archive_log_copies_stay_and_end_equal() {
     let play = |seed| archives::ArchiveRun::new(seed).play();
     simulate_one_in(10, "archives", play);

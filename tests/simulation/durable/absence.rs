@@ -21,7 +21,7 @@ pub fn run_and_check(seed: u64) {
             } else {
                 DurableChange::put(UNKNOWN_TABLE, key, name.as_bytes().to_vec())
             };
-            world.change_row(slot, change);
+            world.change_rows(slot, vec![change]);
         }
     };
     world.run_for(2 * SECOND);

@@ -110,7 +110,7 @@ impl Record {
                         let done = other.and_then(|other| self.changes[&other].done.as_ref());
                         assert!(
                             done.is_none_or(|done| done.at >= begun),
-                            "{now}: change {number} was acknowledged without {}, which is of {other:?} (19)",
+                            "{now}: change {number} was acknowledged without {}, which is of {other:?} (14, 19)",
                             String::from_utf8_lossy(key)
                         );
                     }

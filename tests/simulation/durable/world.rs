@@ -113,6 +113,8 @@ pub struct World {
     pub slots: Vec<Host>,
     pub record: Record,
     pub is_busy: bool,
+    /// Whether requests that read a disk are lost, so that no node fetches rows that it has missed.
+    pub loses_reads: bool,
     /// If rows with fields are changed: how many nodes, from the first, do not know fields.
     pub old_nodes: Option<usize>,
     pub edits: Edits,
@@ -132,6 +134,7 @@ impl World {
             slots: Vec::new(),
             record: Record::default(),
             is_busy: true,
+            loses_reads: false,
             old_nodes: None,
             edits: Edits::default(),
             tombstones_kept,
@@ -438,6 +441,9 @@ impl World {
         body: Bytes,
     ) {
         if read_requests::is_read_request(topic) {
+            if self.loses_reads {
+                return;
+            }
             let read =
                 read_requests::answer(&self.slots[slot].disk, topic, &body).expect("readable");
             if let Some(body) = read {
@@ -510,10 +516,9 @@ impl World {
     }
 
     /// Makes one change at a node that runs.
-    pub fn change_row(&mut self, slot: Slot, change: DurableChange) {
+    pub fn change_rows(&mut self, slot: Slot, changes: Vec<DurableChange>) {
         let change_id = self.random.random();
         let number = self.record.next_change();
-        let changes = vec![change];
         self.record.begun(self.now, number, change_id, slot, &changes);
         self.step_core(slot, DurableEvent::Change { number, change_id, changes });
     }
