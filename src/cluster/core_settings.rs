@@ -107,8 +107,8 @@ pub struct CoreSettings {
     /// Maximum number of envelopes that one peer has not acknowledged. Further envelopes are not
     /// queued, but returned at once to the module that sent them.
     pub queue_envelopes_max: usize,
-    /// How many of the latest changes to this node's ephemeral rows are kept for peers that missed
-    /// some of them. A peer that missed more gets a snapshot of all rows.
+    /// How many of the latest changes to this node's ephemeral rows are kept at most, for peers that
+    /// missed some of them. A peer that missed more gets a snapshot of all rows.
     pub recent_changes_max: usize,
     /// Approximate number of bytes of ephemeral rows that are sent in one frame, before
     /// compression. The size is limited because envelopes have to wait while such a frame is being

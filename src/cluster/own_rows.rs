@@ -16,6 +16,9 @@ use super::frame::{
 use super::node::NodeId;
 use super::row_owners::OwnerSlot;
 
+/// So many changes are sent instead of a snapshot, however few the rows are. Unmeasured default.
+const FEW_CHANGES_MIN: u64 = 1_024;
+
 /// This node's own rows in the ephemeral tables, and their latest changes.
 #[derive(Debug)]
 pub(super) struct OwnRows {
@@ -144,8 +147,13 @@ impl OwnRows {
     /// snapshot of all rows.
     pub(super) fn few_changes_since(&self, since: u64) -> Option<Vec<FramePayload>> {
         let behind = self.version.saturating_sub(since);
-        let is_smaller = behind <= self.sum.count.saturating_mul(2).max(1_024);
+        let is_smaller = behind <= self.few_changes_max();
         is_smaller.then(|| self.changes_since(since)).flatten()
+    }
+
+    /// A node that lacks more changes than this gets a snapshot, so earlier ones are not kept.
+    fn few_changes_max(&self) -> u64 {
+        self.sum.count.saturating_mul(2).max(FEW_CHANGES_MIN)
     }
 
     /// Returns the changes made after version `since`, split into payloads of limited size. Returns
@@ -174,7 +182,9 @@ impl OwnRows {
         self.version += 1;
         self.unsent += 1;
         self.recent_changes.push_back(change);
-        if self.recent_changes.len() > self.recent_changes_max {
+        let useful = usize::try_from(self.few_changes_max()).unwrap_or(usize::MAX);
+        let kept = useful.max(self.unsent).min(self.recent_changes_max);
+        while self.recent_changes.len() > kept {
             self.recent_changes.pop_front();
         }
     }
@@ -191,5 +201,27 @@ fn wire_bytes_max(change: &EphemeralChange) -> usize {
     match change {
         EphemeralChange::Put { row, .. } => row.wire_bytes_max(),
         EphemeralChange::Remove { .. } => ROW_OVERHEAD_BYTES_MAX,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ephemeral_rows::SessionRow;
+
+    #[test]
+    fn only_changes_that_can_be_sent_are_kept() {
+        let tables = Arc::new(EphemeralTables::new(7));
+        let mut rows = OwnRows::new(NodeId::new(1, 1), tables, 100_000, 1 << 30);
+        let row = SessionRow { jid: "a@b/c".into(), priority: None, flags: 0, bound: 0 };
+        for number in 0..FEW_CHANGES_MIN {
+            assert!(rows.put(number, EphemeralRow::Session(row.clone())).is_some());
+            assert!(rows.remove(number).is_some());
+        }
+        assert!(matches!(rows.take_unsent_changes()[..], [FramePayload::Delta { after: 0, .. }]));
+
+        assert!(rows.put(FEW_CHANGES_MIN, EphemeralRow::Session(row)).is_some());
+        assert_eq!(rows.recent_changes.len() as u64, FEW_CHANGES_MIN);
+        assert!(rows.few_changes_since(rows.version() - FEW_CHANGES_MIN).is_some());
     }
 }
