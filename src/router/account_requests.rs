@@ -78,10 +78,11 @@ pub(crate) async fn wait_for_received_rows(modules: &Modules) {
 
 /// Whether a lost node may have stored a change for a repeated subscription stanza, and not announced
 /// it. The sender's account has a row in [`UNFINISHED`] until both sides have announced the change.
-async fn may_be_unfinished(modules: &Modules, stanza: &Stanza) -> Result<bool, StoreError> {
+async fn may_be_unfinished(router: &Router, stanza: &Stanza) -> Result<bool, StoreError> {
+    let modules = &router.modules;
     let (Some(from), Some(to)) = (&stanza.from, &stanza.to) else { return Ok(false) };
     // other servers, nodes of 0.2.0 and the removal of an account write no such row
-    if !modules.serves(from.domain()) || older_nodes::are_among(&modules.cluster.members()) {
+    if !modules.serves(from.domain()) || router.node_changes.has_met_older_nodes() {
         return Ok(true);
     }
     let sender = from.bare();
@@ -121,9 +122,9 @@ impl Cause {
     }
 
     /// A subscription stanza that has left no unfinished change counts as new, and so do its effects.
-    async fn attempt(&mut self, modules: &Modules, stanza: &Stanza) -> SubscriptionAttempt {
+    async fn attempt(&mut self, router: &Router, stanza: &Stanza) -> SubscriptionAttempt {
         if self.is_repeated {
-            self.is_repeated = Box::pin(may_be_unfinished(modules, stanza)).await.unwrap_or(true);
+            self.is_repeated = Box::pin(may_be_unfinished(router, stanza)).await.unwrap_or(true);
         }
         if self.is_repeated { SubscriptionAttempt::Repeated } else { SubscriptionAttempt::First }
     }
@@ -322,7 +323,7 @@ impl Router {
                     context,
                     |router, stanza| async move {
                         let (modules, config) = (&router.modules, &router.config);
-                        let attempt = cause.attempt(modules, &stanza).await;
+                        let attempt = cause.attempt(&router, &stanza).await;
                         let result =
                             subscriptions::receive_request(modules, config, &stanza, attempt).await;
                         router.finish_subscription_change(&stanza, result, &cause).await;
@@ -348,7 +349,7 @@ impl Router {
             stanza,
             context,
             move |router, stanza| async move {
-                let attempt = cause.attempt(&router.modules, &stanza).await;
+                let attempt = cause.attempt(&router, &stanza).await;
                 let result = subscriptions::send_request(&router.modules, &stanza, attempt).await;
                 router.finish_subscription_change(&stanza, result, &cause).await;
             },
