@@ -65,6 +65,7 @@ use crate::server::reload::SetLogLevel;
 use crate::server::resources::Resources;
 use crate::server::routing::Routing;
 use crate::server::secret_changes::KnownSecrets;
+pub use crate::server::shutdown::StoppedNode;
 
 /// How often the TLS certificate files and the cookie file are checked for changes. The cookie file
 /// holds the secrets that all nodes of the cluster share.
@@ -184,12 +185,11 @@ impl Node {
 
     /// Runs until the server has to stop, and then shuts it down. While running, it reloads the
     /// configuration on request. It also reloads the certificates and the cluster's shared secrets
-    /// (cookies) when their files change. Calls `before_close` when the node has left the cluster and
-    /// is about to close its store.
+    /// (cookies) when their files change. The store stays open: see [`StoppedNode::close`].
     ///
     /// # Errors
-    /// Why the node had to stop, if neither a signal nor the operator has asked for it.
-    pub async fn run(mut self, before_close: impl FnOnce()) -> Result<(), ServerStartError> {
+    /// The signal handlers cannot be installed.
+    pub async fn run(mut self) -> Result<StoppedNode, ServerStartError> {
         let mut terminate = signal(SignalKind::terminate()).map_err(ServerStartError::Signal)?;
         let mut interrupt = signal(SignalKind::interrupt()).map_err(ServerStartError::Signal)?;
         let mut last_cookie_error = String::new();
@@ -223,14 +223,12 @@ impl Node {
         };
         let socket = self.config.admin.socket.clone();
         let admin = Arc::clone(&self.admin);
-        // a node that is still in the cluster can finish its pending work
-        let is_well = matches!(end, None | Some(ProcessExitReason::TaskFailed(_)));
-        let message = shutdown::stop(self, is_well, before_close).await;
+        let (stopped, message) = shutdown::stop(self, end).await;
         // a socket file without a server would mislead operators, and the next start creates a new
         // one
         let _ = fs::remove_file(socket);
         admin.process_stop.report(message).await;
-        end.map_or(Ok(()), |end| Err(end.into()))
+        Ok(stopped)
     }
 }
 

@@ -22,8 +22,9 @@ use crate::cli::{Exit, LoadConfig};
 use crate::config::Config;
 
 /// How long `jabiru stop` and `jabiru leave` wait for the process of the stopped node to end.
-/// Longer than `THREADS_TIME_MAX`, which that process may spend waiting for its own threads.
-const END_TIME_MAX: Duration = Duration::from_secs(10);
+/// Longer than that process may take to end its tasks and close its store: the sum of
+/// `STOP_AFTER_CLIENTS_TIME_MAX` and `EXIT_TIME_MAX`.
+const END_TIME_MAX: Duration = Duration::from_secs(20);
 
 /// Time limit for the node's answer to a readiness check. This is an unmeasured default.
 const READY_TIME_MAX: Duration = Duration::from_secs(5);

@@ -1,13 +1,10 @@
 //! Limits how often each log statement in the source code can write to the log. If a disk or
 //! another node fails, each stanza may cause a warning. Without a limit, these warnings would bury
 //! the messages that name the cause, and the systemd journal would drop messages at random.
-//!
-//! Also leaves out the warnings of tasks that still run when a stopping node has closed its store.
 
 use std::collections::HashMap;
 use std::fmt::Debug;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -25,21 +22,13 @@ const LINES_MAX: u64 = 50;
 /// period, the log reports how many were left out, and the counts start again at 0.
 const PERIOD: Duration = Duration::from_secs(10);
 
-/// The targets whose warnings and errors [`LogLimitLayer::mute_tasks`] keeps: the stop itself,
-/// panics, and the counts of lines that were left out before.
-const UNMUTED_TARGETS: [&str; 3] =
-    ["jabiru::server::shutdown", "jabiru::util::supervision", module_path!()];
-
 /// A place in the source: file and line.
 type SourceLine = (Option<&'static str>, Option<u32>);
 
 /// Leaves out warnings and errors that are repeated too often, and counts them. All clones share
 /// the counts.
 #[derive(Debug, Clone, Default)]
-pub(super) struct LogLimitLayer {
-    lines: Arc<Mutex<HashMap<SourceLine, RepeatedLine>>>,
-    is_muted: Arc<AtomicBool>,
-}
+pub(super) struct LogLimitLayer(Arc<Mutex<HashMap<SourceLine, RepeatedLine>>>);
 
 /// Count of the warnings and errors that one log statement has produced in the current `PERIOD`.
 /// `count` includes those that were left out of the log.
@@ -60,12 +49,6 @@ impl LogLimitLayer {
         }
     }
 
-    /// Leaves out all further warnings and errors, except those of [`UNMUTED_TARGETS`]. Tasks run
-    /// until the process ends, and would report the closed store as a failed one.
-    pub(super) fn mute_tasks(&self) {
-        self.is_muted.store(true, Ordering::SeqCst);
-    }
-
     fn begin_period(&self) {
         // releases the lock at once, because logging the lines below needs it
         let lines = std::mem::take(&mut *self.lock());
@@ -76,7 +59,7 @@ impl LogLimitLayer {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<SourceLine, RepeatedLine>> {
-        self.lines.lock()
+        self.0.lock()
     }
 }
 
@@ -86,9 +69,6 @@ impl<S: Subscriber> Layer<S> for LogLimitLayer {
         // the more urgent a level is, the smaller its value
         if *metadata.level() > Level::WARN {
             return true;
-        }
-        if self.is_muted.load(Ordering::SeqCst) && !UNMUTED_TARGETS.contains(&metadata.target()) {
-            return false;
         }
         let mut lines = self.lock();
         let line = lines.entry((metadata.file(), metadata.line())).or_default();

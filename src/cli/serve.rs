@@ -24,9 +24,9 @@ use crate::cli::log_filter::log_filter;
 use crate::cli::log_limiter::LogLimitLayer;
 use crate::cli::log_output::{LogOutput, SingleLineFields, level_prefix};
 use crate::config::{Config, ConfigOrigin, LogFormat};
-use crate::server;
 use crate::server::errors::ServerStartError;
 use crate::server::reload::SetLogLevel;
+use crate::server::{self, StoppedNode};
 
 /// How long the exiting process waits for threads that are still reading or writing files.
 const THREADS_TIME_MAX: Duration = Duration::from_secs(1);
@@ -120,19 +120,19 @@ pub(super) fn serve(config: Config, origin: ConfigOrigin) -> Exit {
     // programs that collect a log in JSON often read both outputs
     let addresses = (config.log.format == LogFormat::Text).then(|| addresses(&config));
     let result = runtime.block_on(async {
-        spawn_critical("log", log_limiter.clone().run());
+        spawn_critical("log", log_limiter.run());
         let started = server::Node::start(config, origin, metrics, set_log_level).await?;
-        let Some(node) = started else { return Ok(()) };
+        let Some(node) = started else { return Ok(None) };
         if let Some(addresses) = addresses {
             let text = format!("node {} has started:\n{addresses}\n", node.name());
             // unlike a command, a node goes on without its standard output
             let _ = process::stdout().write_all(multi_line(&text).as_bytes());
         }
-        node.run(|| log_limiter.mute_tasks()).await
+        node.run().await.map(Some)
     });
     // a thread that waits for a disk must not keep the process alive
     runtime.shutdown_timeout(THREADS_TIME_MAX);
-    match result {
+    match result.and_then(|stopped| stopped.map_or(Ok(()), StoppedNode::close)) {
         Ok(()) => Exit::Done,
         Err(ServerStartError::Problems(problems)) => {
             for problem in problems {

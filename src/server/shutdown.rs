@@ -1,17 +1,24 @@
 //! Stops the node without losing the stanzas that only this node has. The node first hands its
 //! resumable sessions over, disconnects its other clients, and finishes its pending work. Then it
-//! closes its links (its connections to other servers) and leaves the cluster.
+//! closes its links (its connections to other servers) and leaves the cluster. The store is closed
+//! last, after the runtime has ended the tasks that use it.
 
 use std::sync::Arc;
+use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
 use jabiru_admin::Admin;
 use jabiru_host::thread::spawn_blocking;
 use jabiru_router::UnfinishedWork;
+use jabiru_session_manager::node_drain::MovedSessions;
+use jabiru_store::DurableTables;
 use jabiru_util::drain::ShutdownResult;
+use jabiru_util::supervision::spawn_critical_thread;
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::{info, warn};
 
+use crate::server::cluster_events::ProcessExitReason;
+use crate::server::errors::ServerStartError;
 use crate::server::{Node, saved_state, service_manager};
 
 /// Time limit for the part of the shutdown that follows the disconnection of clients. In this time,
@@ -31,7 +38,7 @@ const S2S_CLOSE_TIME_RESERVED: Duration = Duration::from_secs(4);
 /// the database.
 const LEAVE_TIME_RESERVED: Duration = Duration::from_secs(3);
 
-/// Time allowed at the very end of the shutdown for answering pending operator commands and
+/// Time allowed near the end of the shutdown for answering pending operator commands and
 /// stopping the Tokio runtime.
 const EXIT_TIME_MAX: Duration = Duration::from_secs(2);
 
@@ -48,12 +55,48 @@ const PARALLEL_CHARGES: usize = 64;
 /// How often a stopping node checks whether it still has work to finish.
 const IDLE_INTERVAL: Duration = Duration::from_millis(5);
 
+/// A node that has left the cluster, and whose store is still open.
+#[must_use = "a store that is not closed has to be repaired at the next start"]
+pub struct StoppedNode {
+    durable: Arc<DurableTables>,
+    /// What is left of [`STOP_AFTER_CLIENTS_TIME_MAX`].
+    close_time_max: Duration,
+    sessions: MovedSessions,
+    end: Option<ProcessExitReason>,
+}
+
+impl StoppedNode {
+    /// Closes the store. Call it after the runtime has shut down: a task that still ran would report
+    /// the closed store as a failed one.
+    ///
+    /// # Errors
+    /// Why the node had to stop, if neither a signal nor the operator has asked for it.
+    pub fn close(self) -> Result<(), ServerStartError> {
+        let Self { durable, close_time_max, sessions, end } = self;
+        let (closed_sender, closed) = sync_channel(1);
+        // a disk that hangs must not delay the stop beyond its limit
+        let closing = spawn_critical_thread("store closing", move || {
+            durable.close();
+            // fails if the time is over
+            let _ = closed_sender.send(());
+        });
+        if let Err(error) = closing {
+            warn!(%error, "cannot start a thread to close the store; the database is intact");
+        } else if closed.recv_timeout(close_time_max).is_err() {
+            warn!("the store was not closed in time; the database is intact");
+        }
+        info!(%sessions, "stopped");
+        end.map_or(Ok(()), |end| Err(end.into()))
+    }
+}
+
 /// Disconnects clients, delivers the stanzas that this node still has, and leaves the cluster.
-/// Returns a summary for the operator.
+/// Also returns a summary for the operator.
 ///
-/// `is_well` is false if this node is no longer part of the cluster. The node then cannot deliver
-/// stanzas, and skips that step. `before_close` is called just before the store is closed.
-pub(super) async fn stop(server: Node, is_well: bool, before_close: impl FnOnce()) -> String {
+/// `end` is why the node has to stop, if neither a signal nor the operator has asked for it.
+pub(super) async fn stop(server: Node, end: Option<ProcessExitReason>) -> (StoppedNode, String) {
+    // only a node that is still in the cluster can finish its pending work
+    let is_well = matches!(end, None | Some(ProcessExitReason::TaskFailed(_)));
     info!(sessions = server.sessions.count(), "stopping");
     server.admin.draining.leave();
     let limit = match is_well {
@@ -104,22 +147,19 @@ pub(super) async fn stop(server: Node, is_well: bool, before_close: impl FnOnce(
     // removed it waits until the port is closed
     let is_removed = server.admin.registry.is_removed(&server.cluster.me().name);
     server.cluster_thread.leave(is_removed).await;
-    let (admin, cluster) = (Arc::clone(&server.admin), Arc::clone(&server.cluster));
+    let cluster = Arc::clone(&server.cluster);
     let data_dir = server.config.server.data_dir.clone();
     // a disk that hangs must not delay the stop beyond its limit
-    let closed = async {
-        let _ =
-            spawn_blocking(move || saved_state::write_events(&cluster.history, &data_dir)).await;
-        before_close();
-        let _ = spawn_blocking(move || admin.durable.close()).await;
-    };
-    if timeout_at(deadline, closed).await.is_err() {
+    let written = spawn_blocking(move || saved_state::write_events(&cluster.history, &data_dir));
+    if timeout_at(deadline, written).await.is_err() {
         warn!("the disk did not accept the last events in time; the database is intact");
     }
-    info!(%sessions, "stopped");
     let name = &server.cluster.me().name;
     let late_text = if is_late { ", some of which did not disconnect in time" } else { "" };
-    format!("{name} has stopped: {sessions}{late_text}")
+    let message = format!("{name} has stopped: {sessions}{late_text}");
+    let durable = Arc::clone(&server.admin.durable);
+    let close_time_max = deadline.saturating_duration_since(Instant::now());
+    (StoppedNode { durable, close_time_max, sessions, end }, message)
 }
 
 /// Waits until this node has no work left that would be lost if it stopped.

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use jabiru_util::supervision;
 use jabiru_util::{debug, error, info};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::watch;
 
 use crate::checksums::BucketChecksums;
@@ -77,6 +77,8 @@ pub(super) struct CommitHandle {
     submitted: Mutex<u64>,
     /// How many of the submitted intents the thread has finished, successfully or not.
     finished: watch::Receiver<u64>,
+    /// The thread holds this lock during each batch, so that [`Self::stop`] waits for the batch.
+    is_stopped: Arc<Mutex<bool>>,
 }
 
 /// The state of the commit thread.
@@ -89,6 +91,7 @@ pub(super) struct CommitThread {
     health: Arc<StoreHealth>,
     write_counters: Arc<WriteCounters>,
     finished: watch::Sender<u64>,
+    is_stopped: Arc<Mutex<bool>>,
     /// Time of the next attempt to use the store, if the store is failing.
     retry_at: Instant,
     /// Whether the store has been reopened for reading since it failed.
@@ -107,6 +110,7 @@ impl CommitHandle {
         let (health, write_counters) = (Arc::new(health), Arc::<WriteCounters>::default());
         let (finished, finished_receiver) = watch::channel(0);
         let queued_bytes = Arc::<AtomicUsize>::default();
+        let is_stopped = Arc::<Mutex<bool>>::default();
         let handle = Self {
             intents: intent_sender,
             queued_bytes: Arc::clone(&queued_bytes),
@@ -114,6 +118,7 @@ impl CommitHandle {
             write_counters: Arc::clone(&write_counters),
             submitted: Mutex::default(),
             finished: finished_receiver,
+            is_stopped: Arc::clone(&is_stopped),
         };
         let thread = CommitThread {
             store,
@@ -124,6 +129,7 @@ impl CommitHandle {
             health,
             write_counters,
             finished,
+            is_stopped,
             retry_at: Instant::now(),
             is_readable: true,
         };
@@ -158,6 +164,11 @@ impl CommitHandle {
         let submitted = *self.submitted.lock();
         // an error means that the thread has ended: there is nothing to wait for
         let _ = self.finished.clone().wait_for(|finished| *finished >= submitted).await;
+    }
+
+    /// Waits for the running batch. The thread begins no further one.
+    pub(super) fn stop(&self) {
+        *self.is_stopped.lock() = true;
     }
 
     /// A channel with the number of finished intents. It changes after each commit, so a task can
@@ -202,7 +213,7 @@ impl CommitThread {
 
     /// Starts the thread. For each commit, the thread calls `send_event` with the changed rows
     /// before it writes them, and with the results afterwards. The thread ends when the
-    /// [`CommitHandle`] is dropped or `send_event` returns `false`.
+    /// [`CommitHandle`] is dropped or stopped, or `send_event` returns `false`.
     ///
     /// # Errors
     /// The thread cannot be started.
@@ -210,6 +221,7 @@ impl CommitThread {
         mut self,
         send_event: impl Fn(DurableEvent) -> bool + Send + 'static,
     ) -> std::io::Result<()> {
+        let stop_lock = Arc::clone(&self.is_stopped);
         let run = move || {
             loop {
                 let next = match self.health.error() {
@@ -217,6 +229,10 @@ impl CommitThread {
                     // a failing store is tried again even if no intent arrives
                     Some(_) => self.intents.recv_timeout(RETRY_INTERVAL),
                 };
+                let is_stopped = stop_lock.lock();
+                if *is_stopped {
+                    return;
+                }
                 match next {
                     Ok(first) => {
                         let results = self.run_batch(*first, &send_event);
@@ -229,6 +245,8 @@ impl CommitThread {
                     Err(RecvTimeoutError::Timeout) => {}
                     Err(RecvTimeoutError::Disconnected) => return,
                 }
+                // a stop does not wait for the next step, which can take seconds
+                MutexGuard::unlock_fair(is_stopped);
                 // a failing store is tried only after the waiting intents have their answers
                 self.retry_store();
             }
@@ -493,6 +511,25 @@ mod tests {
                 return results.iter().all(|(_, result)| result.is_ok());
             }
         }
+    }
+
+    #[test]
+    fn stopped_thread_ends_without_writing() {
+        let store = MemoryStore::default();
+        let (planner, checksums) = CommitPlanner::read(NodeId::new(1, 0), &store).expect("empty");
+        let health = StoreHealth::new(|_| {});
+        let checksums = Arc::new(RwLock::new(checksums));
+        let (handle, commit_thread) =
+            CommitHandle::new(Arc::new(store), planner, checksums, health);
+        let (event_sender, events) = channel();
+        commit_thread.start(move |event| event_sender.send(event).is_ok()).expect("a thread");
+        assert!(submit_change(&handle, &events, 1));
+        handle.stop();
+        let changes = vec![DurableChange::put(KeySpace(6), "u", "y")];
+        let intent = Intent::Change { change_id: 2, time_min: 1, changes };
+        handle.submit(2, intent).expect("there is room");
+        let next = events.recv_timeout(Duration::from_secs(60));
+        assert!(matches!(next, Err(RecvTimeoutError::Disconnected)));
     }
 
     #[test]

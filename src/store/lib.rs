@@ -488,8 +488,10 @@ impl DurableTables {
         self.commit_handle.flush().await;
     }
 
-    /// Closes the store cleanly. No row can be read or changed afterwards.
+    /// Waits for the running commit, and closes the store cleanly. No row can be read or changed
+    /// afterwards. Changes that still wait for the disk are neither written nor confirmed.
     pub fn close(&self) {
+        self.commit_handle.stop();
         self.store.close();
     }
 

@@ -309,6 +309,23 @@ fn clean_stop_reports_no_failure_of_the_store() {
 }
 
 #[test]
+fn store_stays_open_while_tasks_of_a_stopping_node_run() {
+    simulated!();
+    let mut nodes = Nodes::start(1);
+    let node = &mut nodes.list[0];
+    let mut late = UnixStream::connect(node.socket()).expect("the node listens");
+    late.set_read_timeout(Some(STEP_TIME_MAX)).expect("a timeout");
+    node.signal("-TERM");
+    wait_for("the node waits for its last commands", || fs::metadata(node.socket()).is_err());
+    // no cache has this account
+    late.write_all(b"{\"do\":\"export\",\"account\":\"nurse@localhost\"}\n").expect("sent");
+    let mut answer = String::new();
+    late.read_to_string(&mut answer).expect("an answer");
+    assert!(answer.contains("there is no such account"), "{answer}");
+    assert_eq!(node.wait(), Some(0), "{}", node.log());
+}
+
+#[test]
 fn different_cookie_is_reported_on_both_nodes() {
     simulated!();
     let mut nodes = Nodes::prepare(2, "");

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -112,7 +113,7 @@ fn write_copy(copy: &Database, batch: &[StoreWrite]) -> Result<(), redb::Error> 
 }
 
 impl EmbeddedStore {
-    /// Shares the store, and starts a thread that calls [`Self::erase`] as long as it exists.
+    /// Shares the store, and starts a thread that calls [`Self::erase`] until it is closed or dropped.
     pub fn erased_regularly(self) -> Arc<Self> {
         let tested = is_fault_wanted("erase", b"soon").then_some(Duration::from_secs(1));
         let store = Arc::new(self);
@@ -125,6 +126,10 @@ impl EmbeddedStore {
                 let begin = Instant::now();
                 // redb panics if it finds some kinds of damage
                 let result = catch_panic(|| store.erase());
+                // closing interrupts a copy, which is made again after the next start
+                if store.is_closed.load(Ordering::Relaxed) {
+                    return;
+                }
                 pause = INTERVAL.saturating_sub(begin.elapsed()).max(SHORT_PAUSE);
                 if let Some(Err(error)) = result {
                     warn!(%error, "cannot rewrite the store: removed data stays in its file");
