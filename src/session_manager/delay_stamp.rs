@@ -120,14 +120,14 @@ fn split_carbon_copy(open: &[u8]) -> Option<(&[u8], &[u8])> {
     is_copy.then(|| open.split_at(open.len() - end.len()))
 }
 
-/// Stamps an archived message that [is late](is_late).
-pub(super) fn stamp_if_late(stanza: &mut Bytes, dedup_id: DedupId, domain: &str) {
+/// Stamps an archived message that [is late](is_late). Returns whether it is.
+pub(super) fn stamp_if_late(stanza: &mut Bytes, dedup_id: DedupId, domain: &str) -> bool {
     let now = SystemTime::now();
-    if is_late(stanza, dedup_id, now)
-        && let Some(bytes) = stamped(stanza, dedup_id, domain, now)
-    {
+    let needs_stamp = is_late(stanza, dedup_id, now);
+    if needs_stamp && let Some(bytes) = stamped(stanza, dedup_id, domain, now) {
         *stanza = bytes;
     }
+    needs_stamp
 }
 
 /// A client's `message`, whose content is `payload`, without the `<delay/>` elements that the client

@@ -757,7 +757,7 @@ impl BoundSession {
                 || durable.cluster().standstill.is_unsettled()
         };
         if dedup_id != 0 && (may_catch_up || self.durable.as_deref().is_some_and(may_be_late)) {
-            stamp_if_late(&mut bytes, dedup_id, self.jid.domain());
+            self.stamp_with_earlier(&mut bytes, dedup_id);
         }
         let is_disconnected = csi_buffer.state == CsiState::Disconnected;
         // The client may stay disconnected for long, and the sender must not wait for it. Presence
@@ -771,6 +771,36 @@ impl BoundSession {
         let result = self.queue(&mut csi_buffer, OutboxItem { bytes, token }, dedup_id);
         self.forward_when_mirrored(sender);
         result
+    }
+
+    /// Stamps `message` if it is late, and then also those of its sender that have become late in the
+    /// outbox. A client would show these behind it, because it sorts them by their arrival.
+    fn stamp_with_earlier(&self, message: &mut Bytes, dedup_id: DedupId) {
+        fn sender(stanza: &[u8]) -> Option<&[u8]> {
+            written_attribute(stanza, b" from='").split(|byte| *byte == b'/').next()
+        }
+        let domain = self.jid.domain();
+        if !stamp_if_late(message, dedup_id, domain) {
+            return;
+        }
+        let own_sender = sender(message);
+        self.outbox.change_ready(|items| {
+            // those before a stamped one were handled with it
+            let mut earlier: Vec<&mut OutboxItem<DeliveryToken>> = items
+                .iter_mut()
+                .rev()
+                .filter(|item| {
+                    item.bytes.starts_with(b"<message") && sender(&item.bytes) == own_sender
+                })
+                .take_while(|item| !stampers(&item.bytes).any(|from| from == domain.as_bytes()))
+                .collect();
+            if let Some(mirror) = self.mirror().filter(|_| !earlier.is_empty()) {
+                mirror.add_dedup_ids(earlier.iter_mut().map(|item| &mut **item));
+            }
+            for item in earlier {
+                stamp_if_late(&mut item.bytes, item.token.dedup_id(), domain);
+            }
+        });
     }
 
     /// Whether the round after a loss that this node has yet to notice may read a message of this time.
@@ -1115,7 +1145,7 @@ impl BoundSession {
             item.token.stored();
             return Ok(());
         }
-        stamp_if_late(&mut item.bytes, dedup_id, self.jid.domain());
+        self.stamp_with_earlier(&mut item.bytes, dedup_id);
         let must_wait = self.awaited_round().is_some()
             && (dedup_id != 0 || archive_order::place_of(&item.bytes).is_some())
             && !is_archive_result(&item.bytes);

@@ -10,7 +10,7 @@ use super::occupants::{Client, Site};
 use super::run_alone;
 use super::scenario::serving_node_count;
 use crate::support::raw::Raw;
-use crate::support::resumption::{SM, message_numbers, send_numbered};
+use crate::support::resumption::{SM, message_numbers, send_numbered, stanzas};
 use crate::support::{STEP_TIME_MAX, wait_for};
 
 const RECIPIENTS: [&str; 5] = ["bob", "cyd", "dan", "eve", "fay"];
@@ -273,6 +273,16 @@ fn new_login_waits_for_a_round_from_its_first_query() {
     });
 }
 
+/// Delays the links of the first node by more than a second: gradually, so that no node is given up.
+async fn slow_down_first_node(site: &Site) {
+    let hosts = [0, 1, 2].map(|at| site.network.host(at).into());
+    for millis in (50..=1_200).step_by(50) {
+        network::set_delay(hosts[0], hosts[1], Duration::from_millis(millis));
+        network::set_delay(hosts[0], hosts[2], Duration::from_millis(millis));
+        sleep(Duration::from_secs(2)).await;
+    }
+}
+
 #[test]
 fn message_that_a_slow_link_has_delayed_is_stamped() {
     simulated!();
@@ -282,13 +292,7 @@ fn message_that_a_slow_link_has_delayed_is_stamped() {
         let mut clients = RECIPIENTS.map(|user| online(&site, user, 1, false));
         write_to_all(&mut ann, 1);
         check_order(&mut clients, 1);
-        // gradually, so that no node is given up
-        let hosts = [0, 1, 2].map(|at| site.network.host(at).into());
-        for millis in (50..=1_200).step_by(50) {
-            network::set_delay(hosts[0], hosts[1], Duration::from_millis(millis));
-            network::set_delay(hosts[0], hosts[2], Duration::from_millis(millis));
-            sleep(Duration::from_secs(2)).await;
-        }
+        slow_down_first_node(&site).await;
         write_to_all(&mut ann, 2);
         for client in &mut clients {
             assert!(!client.received.contains("<delay"), "{}", client.received);
@@ -297,6 +301,37 @@ fn message_that_a_slow_link_has_delayed_is_stamped() {
             assert!(client.received.contains("<delay"), "{}", client.received);
         }
         assert!(!site.nodes.list[1].log().contains("node gone"));
+    });
+}
+
+#[test]
+fn message_that_waits_in_the_outbox_is_stamped_with_a_late_one_of_its_sender() {
+    simulated!();
+    run_alone(async {
+        let site = Site::start_with_variable("JABIRU_C2S__ACKNOWLEDGEMENT_TIMEOUT", "600s");
+        let mut ann = online(&site, "ann", 0, false);
+        let mut bob = online(&site, "bob", 2, true);
+        site.nodes.wait_until_all_agree();
+        // beyond `outbox_bytes_max`, nothing is written until Bob acknowledges
+        let filler = "x".repeat(250_000);
+        for number in 0..5 {
+            let body = format!("<body>{filler} end {number}.</body>");
+            let message =
+                format!("<message to='bob@localhost/pc' type='headline'>{body}</message>");
+            ann.raw.send(message.as_bytes());
+            bob.wait_for(&format!("end {number}."));
+        }
+        send_numbered(&mut ann.raw, "bob@localhost", 1);
+        slow_down_first_node(&site).await;
+        ann.raw.send(format!("<enable xmlns='{SM}'/>").as_bytes());
+        ann.wait_for("<enabled");
+        send_numbered(&mut ann.raw, "bob@localhost", 2);
+        confirm(&mut ann, 1);
+        let count = stanzas(&std::mem::take(&mut bob.received));
+        bob.raw.send(format!("<a xmlns='{SM}' h='{count}'/>").as_bytes());
+        bob.ask("localhost", "get", "<ping xmlns='urn:xmpp:ping'/>");
+        assert_eq!(message_numbers(&bob.received), [1, 2]);
+        assert_eq!(bob.received.matches("<delay ").count(), 2, "{}", bob.received);
     });
 }
 

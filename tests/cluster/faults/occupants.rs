@@ -92,9 +92,14 @@ impl Site {
 
     /// The last node gets this value of `JABIRU_FAULT`.
     pub(super) fn start_with_fault(fault: &str) -> Self {
+        Self::start_with_variable("JABIRU_FAULT", fault)
+    }
+
+    /// The last node gets this environment variable.
+    pub(super) fn start_with_variable(name: &str, value: &str) -> Self {
         let network = TestNetwork::build(3);
         let mut nodes = Nodes::prepare_at(network.placements(), "");
-        nodes.list[2].placement.set("JABIRU_FAULT", fault);
+        nodes.list[2].placement.set(name, value);
         nodes.list.iter_mut().for_each(Node::spawn);
         nodes.list.iter_mut().for_each(Node::wait_until_serving);
         nodes.wait_until_all_agree();
