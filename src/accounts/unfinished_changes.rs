@@ -36,6 +36,8 @@ pub enum ChangeKind {
     Requested,
     /// An operator sets this state, and its mirror image in the contact's roster.
     Mutual(SubscriptionState),
+    /// The contact's request for a subscription, which the account's clients must be shown.
+    PendingIn,
 }
 
 /// See the top of this file. New fields may only be appended.
@@ -74,6 +76,7 @@ impl UnfinishedChange {
             ChangeKind::Removal => 2,
             ChangeKind::Requested => 3,
             ChangeKind::Mutual(_) => 4,
+            ChangeKind::PendingIn => 5,
         };
         format!("{kind}{:016x}", stable_hash(self.contact.as_str().as_bytes())).into_bytes()
     }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use jabiru_accounts::guests::is_guest;
-use jabiru_accounts::unfinished_changes::UNFINISHED;
+use jabiru_accounts::unfinished_changes::{ChangeKind, UNFINISHED};
 use jabiru_cluster::events::{ClusterEvent, ClusterJob};
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::standstill::as_request;
@@ -90,7 +90,9 @@ async fn may_be_unfinished(router: &Router, stanza: &Stanza) -> Result<bool, Sto
     wait_for_received_rows(modules).await;
     modules.durable.refresh(sender.as_str()).await?;
     let changes = modules.durable.load(sender.as_str()).await?.all(&UNFINISHED)?;
-    let has_row = changes.iter().any(|(_, change)| change.contact == recipient);
+    let has_row = changes
+        .iter()
+        .any(|(_, change)| change.contact == recipient && change.kind != ChangeKind::PendingIn);
     Ok(has_row || !modules.accounts.exists(&sender)?)
 }
 

@@ -4,13 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jabiru_accounts::account_commands::{self, AccountCommand, AccountCommandError};
-use jabiru_accounts::subscription::SubscriptionState;
+use jabiru_accounts::contact::Contact;
+use jabiru_accounts::subscription::{SubscriptionStanza, SubscriptionState};
 use jabiru_accounts::unfinished_changes::{ChangeKind, UNFINISHED, UnfinishedChange};
 use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
 use jabiru_store::budget::Payer;
 use jabiru_store::engine::StoreError;
 use jabiru_util::debug;
 use jabiru_util::supervision::spawn;
+use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::kind::{Kind, PresenceType};
 use jabiru_xmpp::stanza::Stanza;
 use parking_lot::Mutex;
@@ -18,9 +20,9 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::sleep;
 
 use crate::Router;
-use crate::extension::Effect;
+use crate::extension::{Effect, HookVerdict};
 use crate::im::roster_admin::mirrored;
-use crate::im::{presence, roster};
+use crate::im::{presence, roster, subscriptions};
 use crate::route_context::RouteContext;
 
 /// The pause before a search that has failed is repeated.
@@ -142,6 +144,10 @@ async fn announce(
     modules.durable.load(account.as_str()).await?;
     let contact = modules.contacts.own_contact(account, &change.contact)?;
     let state = contact.subscription.state;
+    if change.kind == ChangeKind::PendingIn {
+        show_request(router, account, &contact, transit);
+        return Ok(state);
+    }
     let sees_presence = modules.contacts.shows_presence(account, &contact.jid)?;
     if contact.item.is_some() || change.kind == ChangeKind::Removal {
         router.apply_effects(roster::push(modules, account, &contact));
@@ -174,4 +180,18 @@ async fn announce(
         }
     }
     Ok(state)
+}
+
+/// Delivers the request of `contact` to the available sessions, unless it was answered or is blocked.
+fn show_request(router: &Router, account: &BareJid, contact: &Contact, transit: &Transit) {
+    if let Some(stored) = &contact.subscription.request
+        && let Ok(request) = Stanza::parse_bytes(stored.clone())
+        && router.local_router.filter_arriving(&request) == HookVerdict::Pass
+    {
+        let kind = SubscriptionStanza::Subscribe;
+        let sessions = subscriptions::recipient_sessions(&router.modules, account, kind);
+        let token = DeliveryToken::default().with_transit(transit.clone());
+        let context = RouteContext { token, ..RouteContext::default() };
+        router.deliver(&request, sessions.into_iter().collect(), context);
+    }
 }

@@ -181,7 +181,8 @@ pub async fn receive_request(
         return Ok(Vec::new());
     }
     set_state(&mut after, received.state);
-    if is_new && !is_granted {
+    let awaits_answer = is_new && !is_granted;
+    if awaits_answer {
         after.subscription.request = Some(stored_request(stanza));
     }
     let (old, new) = (before.subscription.state, after.subscription.state);
@@ -196,16 +197,14 @@ pub async fn receive_request(
         let kind = presence::presence_type(answer);
         presence::empty_presence(kind, account.clone().into(), Some(contact.clone().into()))
     }));
-    // an account of this server has a row of its own, by which its request is repeated
+    // An account of this server has a row of its own, by which its request is repeated. A second
+    // `subscribe` has none, but is new here if the first one was ignored.
     let is_last_copy = is_granted || !modules.serves(contact.domain());
-    let unfinished = (is_last_copy && roster::looks_different(&before, &after)).then(|| {
+    let needs_row = awaits_answer || (is_last_copy && roster::looks_different(&before, &after));
+    let unfinished = needs_row.then(|| {
+        let kind = if awaits_answer { ChangeKind::PendingIn } else { ChangeKind::Requested };
         let stanzas = answers.iter().map(Stanza::write).collect();
-        UnfinishedChange::new(
-            &modules.durable,
-            (&account, &contact),
-            ChangeKind::Requested,
-            stanzas,
-        )
+        UnfinishedChange::new(&modules.durable, (&account, &contact), kind, stanzas)
     });
     let stated = ContactParts::NONE;
     let farewells = presence::unavailable_presence(modules, &account, (&before, &after));
@@ -347,7 +346,7 @@ fn stored_request(stanza: &Stanza) -> bytes::Bytes {
 /// The sessions of `account` to which a request from a contact is delivered. A `subscribe` request
 /// goes to all available sessions, and the other types go to all sessions that have requested the
 /// roster (§3.1.3, §3.1.6).
-fn recipient_sessions(
+pub(crate) fn recipient_sessions(
     modules: &Modules,
     account: &BareJid,
     request: SubscriptionStanza,

@@ -38,6 +38,11 @@ fn log_in(nodes: &Nodes, prefix: &str, home: usize, at: usize) -> (String, Raw) 
     (user, raw)
 }
 
+/// A home node tells no client of a change until a second disk has it.
+fn set_sync_time(nodes: &Nodes, time: Duration) {
+    nodes.list[1..].iter().for_each(|node| disk::set_sync_time(&node.folder, time));
+}
+
 /// The sender answers a request with the stanza `change`. `pushed` has the subscriptions that the
 /// sender and the contact must then get by pushes.
 fn check(nodes: &mut Nodes, victim: Victim, change: &str, pushed: [&str; 2]) {
@@ -60,10 +65,6 @@ fn check(nodes: &mut Nodes, victim: Victim, change: &str, pushed: [&str; 2]) {
     let id = attribute(&sender.read_until("/>"), " id");
     contact.read_available();
 
-    // the home node tells nobody until a second disk has the change
-    let set_sync_time = |nodes: &Nodes, time: Duration| {
-        nodes.list[1..].iter().for_each(|node| disk::set_sync_time(&node.folder, time));
-    };
     set_sync_time(nodes, Duration::from_millis(400));
     let stanza = match change {
         "remove" => format!(
@@ -137,6 +138,35 @@ fn add_contact(client: &mut Raw, user: &str) -> String {
     let query = format!("<query xmlns='jabber:iq:roster'><item jid='{user}@localhost'/></query>");
     client.send(format!("<iq type='set' id='add'>{query}</iq>").as_bytes());
     client.read_until("id='add'")
+}
+
+#[test]
+fn second_request_is_shown_if_the_first_was_ignored_and_the_home_node_is_killed() {
+    simulated!();
+    let mut nodes = Nodes::start_with(3, "[im]\nrequests_max = 1");
+    let (juliet, mut balcony) = log_in(&nodes, "juliet", 0, 2);
+    let (romeo, mut garden) = log_in(&nodes, "romeo", 1, 2);
+    let (paris, mut church) = log_in(&nodes, "paris", 1, 2);
+    send_request(&mut church, "subscribe", &juliet);
+    balcony.read_until("type='subscribe'");
+    send_request(&mut garden, "subscribe", &juliet);
+    wait_for("the first request is ignored", || {
+        nodes.list[0].metric("jabiru_im_requests_refused_total") > 0.0
+    });
+    send_request(&mut balcony, "unsubscribed", &paris);
+    church.read_until("type='unsubscribed'");
+
+    set_sync_time(&nodes, Duration::from_millis(400));
+    let jids = [&juliet, &romeo].map(|user| format!("{user}@localhost"));
+    let state = || nodes.list[0].subscription_state(&jids[0], &jids[1]);
+    let before = state();
+    send_request(&mut garden, "subscribe", &juliet);
+    wait_for("the second request is stored", || state() != before);
+    assert!(!balcony.read_available().contains(&jids[1]), "the kill comes too late");
+    nodes.list[0].kill();
+    set_sync_time(&nodes, Duration::ZERO);
+    let received = balcony.read_until("type='subscribe'");
+    assert!(received.contains("type='subscribe'"), "{received}");
 }
 
 #[test]
