@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use jabiru_accounts::access_model::AccessModel;
+use jabiru_cluster::hash::stable_hash;
 use jabiru_store::fields::creations::CreationRules;
 use jabiru_store::fields::{FieldValues, without_field_times};
 use jabiru_util::compact::CompactCollect;
@@ -122,15 +123,24 @@ pub struct NodeOptions {
     pub creation: Option<RequestMark>,
 }
 
-/// Stands for a request and its repetitions.
+/// Stands for a request to create a node: four bytes of its seed, and three of a hash of its content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RequestMark([u8; 7]);
+pub struct RequestMark(pub(crate) [u8; 7]);
 
 impl RequestMark {
-    /// The mark of the request that has this seed.
-    pub(crate) fn of(seed: u128) -> Self {
-        let bytes = seed.to_le_bytes();
+    /// The mark of the request with this seed, sender, `id` and configuration form.
+    pub(crate) fn of(seed: u128, sender: &BareJid, id: &str, form: Option<&Element>) -> Self {
+        let form = form.map(|form| form.to_bytes(DATA)).unwrap_or_default();
+        let content = [sender.as_str().as_bytes(), id.as_bytes(), &form[..]].join(&0_u8);
+        let bytes = (stable_hash(&content) << u32::BITS | u64::from(seed as u32)).to_le_bytes();
         Self(std::array::from_fn(|index| bytes[index]))
+    }
+
+    /// Whether both stand for the same request. A client that resumes may send new stanzas ahead of those
+    /// that it repeats, which then get other seeds. The content alone counts only if `is_repeated`,
+    /// because simple clients use an `id` again.
+    pub(crate) fn matches(self, other: Self, is_repeated: bool) -> bool {
+        self.0[..4] == other.0[..4] || is_repeated && self.0[4..] == other.0[4..]
     }
 }
 
@@ -768,6 +778,21 @@ mod tests {
         let row = [options.encode(), vec![1, 2, 3]].concat();
         assert_eq!(NodeOptions::decode(&row), Some(options));
         assert_eq!(NodeOptions::split(&row).and_then(|parts| NodeOptions::join(&parts)), Some(row));
+    }
+
+    #[test]
+    fn request_with_another_seed_matches_only_as_a_repetition_with_the_same_content() {
+        let mark = |seed, sender, id, words| {
+            let sender = BareJid::parse(sender).expect("an address");
+            RequestMark::of(seed, &sender, id, Some(&form(words)))
+        };
+        let first = mark(1, "a@b", "1", "title=T");
+        assert!(first.matches(first, false));
+        assert!(first.matches(mark(2, "a@b", "1", "title=T"), true));
+        assert!(!first.matches(mark(2, "a@b", "1", "title=T"), false));
+        assert!(!first.matches(mark(2, "c@b", "1", "title=T"), true));
+        assert!(!first.matches(mark(2, "a@b", "2", "title=T"), true));
+        assert!(!first.matches(mark(2, "a@b", "1", "title=U"), true));
     }
 
     #[test]

@@ -815,7 +815,7 @@ mod tests {
             NodeOptions::encode,
             NodeOptions::decode,
         );
-        let node = NodeOptions { creation: Some(RequestMark::of(9)), ..node };
+        let node = NodeOptions { creation: Some(RequestMark([9, 0, 0, 0, 0, 0, 0])), ..node };
         let name = "a node with a lapse and its creation";
         wire_format.check_codec(name, &node, NodeOptions::encode, NodeOptions::decode);
         let (write, read) = (

@@ -28,7 +28,7 @@ use crate::affiliation::Affiliation;
 use crate::expiry::ItemKeeper;
 pub(crate) use crate::node::affiliations::own_affiliations;
 pub(crate) use crate::node::subscriptions::own_subscriptions;
-use crate::options::{NodeOptions, RequestMark};
+use crate::options::NodeOptions;
 use crate::pages::PageRequest;
 use crate::request::PubsubRequest;
 use crate::store::{Item, NodeStore};
@@ -100,7 +100,9 @@ pub(crate) struct NodeContext<'a> {
     pub(crate) is_privileged: bool,
     /// Whether a lost node may have carried out the request. A removal then succeeds if it finds its result.
     pub(crate) is_repeated: bool,
-    pub(crate) request_mark: RequestMark,
+    /// The seed and the `id` of the request, by which a creation is recognised if it is repeated.
+    pub(crate) seed: u128,
+    pub(crate) request_id: &'a str,
     pub(crate) now: SystemTime,
 }
 

@@ -14,7 +14,7 @@ use jabiru_xmpp::stanza::Stanza;
 use crate::affiliation::Affiliation;
 use crate::errors::{pubsub_error, unsupported};
 use crate::node::{NodeContext, NodeResult, Outcome};
-use crate::options::{NODE_CONFIG, NodeOptions, UNSUPPORTED};
+use crate::options::{NODE_CONFIG, NodeOptions, RequestMark, UNSUPPORTED};
 use crate::xml::{self, NodeEvent};
 
 impl NodeContext<'_> {
@@ -25,9 +25,11 @@ impl NodeContext<'_> {
             return Err(StanzaCondition::Forbidden.into());
         }
         let defaults = self.rules.default_options(node);
+        let mark = RequestMark::of(self.seed, &self.actor, self.request_id, form);
         match store.node(node)? {
             // this very request, which was repeated because a node was lost
-            Some(existing) if existing.creation == Some(self.request_mark) => {}
+            Some(existing)
+                if existing.creation.is_some_and(|it| it.matches(mark, self.is_repeated)) => {}
             // 0.2.0 stores no mark: a service's node has the time of the call, an account's nothing
             Some(existing) if existing.origin.is_some() && existing.origin == defaults.origin => {}
             Some(existing)
@@ -39,7 +41,7 @@ impl NodeContext<'_> {
             Some(_) => return Err(StanzaCondition::Conflict.into()),
             None => {
                 let mut options = self.apply_form(&defaults, form)?;
-                options.creation = Some(self.request_mark);
+                options.creation = Some(mark);
                 self.prepare_new_node().await?;
                 store.apply_changes(Vec::new(), node, &self.stored_ids()?).await?;
                 let mut changes = vec![store.put_node(node, &options)];

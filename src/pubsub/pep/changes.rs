@@ -17,7 +17,7 @@ use jabiru_xmpp::stanza::Stanza;
 
 use crate::errors::{precondition_error, pubsub_error};
 use crate::node::{NodeContext, NodeLimits, NodeRules, Outcome};
-use crate::options::{InvalidOptions, NodeOptions, RequestMark};
+use crate::options::{InvalidOptions, NodeOptions};
 use crate::pep::late_events::{ItemChange, in_cluster_time};
 use crate::pep::store::PepStore;
 use crate::pep::{Pep, avatar, bookmarks, displayed_sync, notifier};
@@ -96,7 +96,8 @@ impl Pep {
             actor: actor.clone(),
             is_privileged: false,
             is_repeated: request_identity::is_repeated(),
-            request_mark: RequestMark::of(request_identity::current_seed()),
+            seed: request_identity::current_seed(),
+            request_id: "",
             now: cx.now,
         }
     }
@@ -108,7 +109,7 @@ impl Pep {
         account: &BareJid,
         request: PubsubRequest,
     ) -> IqResult {
-        self.run(cx, (account, account), request).await
+        self.run(cx, (account, account), "", request).await
     }
 
     /// Answers a request of `actor` to one node of `account`. Changes run at the account's home
@@ -117,6 +118,7 @@ impl Pep {
         &self,
         cx: &IqContext<'_>,
         (account, actor): (&BareJid, &BareJid),
+        request_id: &str,
         request: PubsubRequest,
     ) -> IqResult {
         use PubsubRequest as R;
@@ -151,7 +153,7 @@ impl Pep {
             }
             _ => {}
         }
-        let context = self.context(cx, (account, &node), actor);
+        let context = NodeContext { request_id, ..self.context(cx, (account, &node), actor) };
         context.check_newcomers(&request).await?;
         let mut change = ItemChange::of(&request, actor == account);
         if node == BOOKMARKS {

@@ -156,7 +156,10 @@ impl Extension for Pep {
                 PubsubRequest::Default if actor != account => {
                     Err(StanzaCondition::Forbidden.into())
                 }
-                other => self.run(cx, (&account, &actor), other).await,
+                other => {
+                    let id = request.id.as_deref().unwrap_or_default();
+                    self.run(cx, (&account, &actor), id, other).await
+                }
             }
         })
     }

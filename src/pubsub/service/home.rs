@@ -31,7 +31,7 @@ use crate::affiliation::Affiliation;
 use crate::config::Creation;
 use crate::creator_mark::CreatorMark;
 use crate::node::{NodeContext, NodeLimits, NodeResult, NodeRules, Outcome};
-use crate::options::{NodeOptions, Origin, RequestMark};
+use crate::options::{NodeOptions, Origin};
 use crate::request::{self, NODE_BYTES_MAX, PubsubRequest};
 use crate::service::bursts::QueuedStanza;
 use crate::service::event_copies::{self, CopyGuard};
@@ -355,7 +355,8 @@ async fn carry_out(
         actor,
         is_privileged,
         is_repeated: call.purpose == Purpose::UserAgain,
-        request_mark: RequestMark::of(call.seed),
+        seed: call.seed,
+        request_id: stanza.id.as_deref().unwrap_or_default(),
         // a round finds items by their times, and its period is in cluster time
         now: cluster_time(&modules.durable),
     };

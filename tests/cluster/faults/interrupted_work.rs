@@ -287,6 +287,16 @@ fn message_in_the_socket_of_a_thawed_node_is_not_archived_again() {
 /// `check` gets Juliet and the device, which has sent them again after `pause`. Returns the log of
 /// their node.
 fn send_twice(stanzas: &str, pause: Duration, check: impl FnOnce(Raw, ResumableClient)) -> String {
+    send_again_behind("", stanzas, pause, check)
+}
+
+/// As [`send_twice`], but the resumed device sends the stanzas `new` first.
+fn send_again_behind(
+    new: &str,
+    stanzas: &str,
+    pause: Duration,
+    check: impl FnOnce(Raw, ResumableClient),
+) -> String {
     // in this order, the cut spares the home node of invitations
     let (network, mut nodes, [home, other, killed]) = start(ROMEO, "");
     let juliet = juliet(&nodes, home);
@@ -302,7 +312,7 @@ fn send_twice(stanzas: &str, pause: Duration, check: impl FnOnce(Raw, ResumableC
     assert!(answer.starts_with("<resumed"), "{answer}");
     assert_eq!(attribute(&answer, " h"), LOGIN_STANZAS.to_string());
     sleep(pause);
-    phone.raw.send(stanzas.as_bytes());
+    phone.raw.send(format!("{new}{stanzas}").as_bytes());
     check(juliet, phone);
     nodes.list[home].log()
 }
@@ -360,6 +370,20 @@ fn resent_creation_of_a_node_gets_no_conflict() {
     let requests = pubsub_set("own", ROMEO, "<create node='diary'/>");
     send_twice(&requests, Duration::ZERO, |_, mut phone| {
         phone.raw.send(pubsub_set("last", ROMEO, "<create node='other'/>").as_bytes());
+        expect(&mut phone, "id='last'");
+        assert!(!phone.received.contains("<conflict"), "{}", phone.received);
+    });
+}
+
+/// slixmpp first sends what it was given while it had no connection.
+#[test]
+fn creation_of_a_node_that_is_resent_behind_a_new_stanza_gets_no_conflict() {
+    simulated!(0..2);
+    let to = if seed() % 2 == 1 { SERVICE } else { ROMEO };
+    let new = "<iq type='get' id='new' to='localhost'><ping xmlns='urn:xmpp:ping'/></iq>";
+    let request = pubsub_set("own", to, "<create node='diary'/>");
+    send_again_behind(new, &request, Duration::ZERO, |_, mut phone| {
+        phone.raw.send(pubsub_set("last", to, "<create node='other'/>").as_bytes());
         expect(&mut phone, "id='last'");
         assert!(!phone.received.contains("<conflict"), "{}", phone.received);
     });
