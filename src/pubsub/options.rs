@@ -118,7 +118,7 @@ pub struct NodeOptions {
     /// Items that had expired when [`Self::item_seconds`] was raised, and are still stored.
     #[serde(skip)]
     pub lapse: Option<Lapse>,
-    /// The request to create the node, if one has made it.
+    /// The request to create the node, if one has made it. From protocol 5 on.
     #[serde(skip)]
     pub creation: Option<RequestMark>,
 }

@@ -102,7 +102,7 @@ impl NodeChanges {
     }
 
     /// Whether a node of 0.2.0 is a member, or has been one since this node started.
-    pub(crate) fn has_met_older_nodes(&self) -> bool {
+    pub fn has_met_older_nodes(&self) -> bool {
         self.had_older_nodes.load(Ordering::SeqCst)
             || older_nodes::are_among(&self.modules.cluster.members())
     }

@@ -15,6 +15,7 @@ use crate::affiliation::Affiliation;
 use crate::errors::{pubsub_error, unsupported};
 use crate::node::{NodeContext, NodeResult, Outcome};
 use crate::options::{NODE_CONFIG, NodeOptions, RequestMark, UNSUPPORTED};
+use crate::service::Pubsub;
 use crate::xml::{self, NodeEvent};
 
 impl NodeContext<'_> {
@@ -34,14 +35,17 @@ impl NodeContext<'_> {
             Some(existing) if existing.origin.is_some() && existing.origin == defaults.origin => {}
             Some(existing)
                 if self.is_repeated
-                    && older_nodes::are_among(&self.modules.cluster.members())
+                    && existing.creation.is_none()
+                    && Pubsub::of(self.modules)
+                        .router()
+                        .is_some_and(|router| router.node_changes.has_met_older_nodes())
                     && self.affiliation()? == Affiliation::Owner
                     && self.apply_form(&existing, form)? == existing
                     && self.apply_form(&defaults, form)?.access == existing.access => {}
             Some(_) => return Err(StanzaCondition::Conflict.into()),
             None => {
                 let mut options = self.apply_form(&defaults, form)?;
-                options.creation = Some(mark);
+                options.creation = self.stores_marks().then_some(mark);
                 self.prepare_new_node().await?;
                 store.apply_changes(Vec::new(), node, &self.stored_ids()?).await?;
                 let mut changes = vec![store.put_node(node, &options)];
@@ -55,6 +59,12 @@ impl NodeContext<'_> {
             true => xml::answer(Element::new("create", PUBSUB).attr("node", node), None).into(),
             false => Outcome::default(),
         })
+    }
+
+    /// Whether this cluster node writes the format of protocol 5, which has the [`RequestMark`].
+    fn stores_marks(&self) -> bool {
+        let members = self.modules.cluster.members();
+        older_nodes::is_newer(&members, members.me())
     }
 
     /// Checks that one more node is allowed, and removes what a deleted node of this name has left.

@@ -10,6 +10,7 @@ use jabiru::cluster::node::NodeName;
 use jabiru_simulator::{disk, network, seed, simulated};
 
 use super::net::TestNetwork;
+use super::upgrade::restart_with;
 use crate::support::raw::Raw;
 use crate::support::resumption::{
     ResumableClient, SM, attribute, juliet, message_numbers, send_numbered,
@@ -387,6 +388,34 @@ fn creation_of_a_node_that_is_resent_behind_a_new_stanza_gets_no_conflict() {
         expect(&mut phone, "id='last'");
         assert!(!phone.received.contains("<conflict"), "{}", phone.received);
     });
+}
+
+#[test]
+fn creation_of_a_node_gets_no_conflict_after_the_loss_of_the_last_older_node() {
+    simulated!();
+    let (network, mut nodes, [home, mut next, mut other]) = start(ROMEO, "");
+    let names = [0, 1, 2].map(|at| nodes.list[at].name.parse::<NodeName>().expect("a name"));
+    if *rendezvous_order(ROMEO.as_bytes(), &names)[1] == names[other] {
+        std::mem::swap(&mut next, &mut other);
+    }
+    restart_with(&mut nodes, home, |node| {
+        node.configure("[cluster]\n", "[cluster]\nprotocol_max = 4\n")
+    });
+    let mut phone = Raw::direct(&nodes.list[other]);
+    phone.bind("romeo", "r0m30", "phone");
+    let mut laptop = device(&nodes, next, "laptop");
+    network.cut(home, other);
+    phone.send(pubsub_set("own", ROMEO, "<create node='diary'/>").as_bytes());
+    sleep(GAP);
+    // the next home node has the row, and the answer is lost
+    let items = format!("<pubsub xmlns='{PUBSUB}'><items node='diary'/></pubsub>");
+    laptop.raw.send(format!("<iq type='get' id='items'>{items}</iq>").as_bytes());
+    expect(&mut laptop, "<items ");
+    nodes.list[home].lose_power();
+    let received = phone.read_until("id='own'");
+    phone.send(pubsub_set("last", ROMEO, "<create node='other'/>").as_bytes());
+    let received = phone.read_more_until(received, "id='last'");
+    assert!(received.contains("id='last'") && !received.contains("<error"), "{received}");
 }
 
 #[test]
