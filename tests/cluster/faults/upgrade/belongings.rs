@@ -62,6 +62,11 @@ fn fetch_all(raw: &mut Raw) -> Vec<String> {
 /// Sends a request, and returns the answer.
 fn send_iq(raw: &mut Raw, kind: &str, request: &str) -> String {
     raw.send(format!("<iq type='{kind}' id='asked'>{request}</iq>").as_bytes());
+    read_answer(raw)
+}
+
+/// Returns the answer to the request with the id `asked`.
+pub(super) fn read_answer(raw: &mut Raw) -> String {
     let mut received = String::new();
     let begin = std::time::Instant::now();
     // a roster push may come before the answer, and the answer may be empty

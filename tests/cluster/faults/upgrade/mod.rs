@@ -8,6 +8,7 @@
 mod archives;
 mod belongings;
 mod phones;
+mod pubsub;
 
 use std::net::SocketAddr;
 use std::path::Path;
