@@ -15,7 +15,6 @@ use crate::affiliation::Affiliation;
 use crate::errors::{pubsub_error, unsupported};
 use crate::node::{NodeContext, NodeResult, Outcome};
 use crate::options::{NODE_CONFIG, NodeOptions, RequestMark, UNSUPPORTED};
-use crate::service::Pubsub;
 use crate::xml::{self, NodeEvent};
 
 impl NodeContext<'_> {
@@ -36,9 +35,7 @@ impl NodeContext<'_> {
             Some(existing)
                 if self.is_repeated
                     && existing.creation.is_none()
-                    && Pubsub::of(self.modules)
-                        .router()
-                        .is_some_and(|router| router.node_changes.has_met_older_nodes())
+                    && self.has_met_older_nodes
                     && self.affiliation()? == Affiliation::Owner
                     && self.apply_form(&existing, form)? == existing
                     && self.apply_form(&defaults, form)?.access == existing.access => {}

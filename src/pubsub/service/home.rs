@@ -355,6 +355,7 @@ async fn carry_out(
         actor,
         is_privileged,
         is_repeated: call.purpose == Purpose::UserAgain,
+        has_met_older_nodes: router.node_changes.has_met_older_nodes(),
         seed: call.seed,
         request_id: stanza.id.as_deref().unwrap_or_default(),
         // a round finds items by their times, and its period is in cluster time
