@@ -793,6 +793,8 @@ impl BoundSession {
                     item.bytes.starts_with(b"<message") && sender(&item.bytes) == own_sender
                 })
                 .take_while(|item| !stampers(&item.bytes).any(|from| from == domain.as_bytes()))
+                // only archived ones can be late, and finding their ids reads the whole copy
+                .filter(|item| memchr::memmem::find(&item.bytes, b"<stanza-id ").is_some())
                 .collect();
             if let Some(mirror) = self.mirror().filter(|_| !earlier.is_empty()) {
                 mirror.add_dedup_ids(earlier.iter_mut().map(|item| &mut **item));
