@@ -757,7 +757,7 @@ impl BoundSession {
                 || durable.cluster().standstill.is_unsettled()
         };
         if dedup_id != 0 && (may_catch_up || self.durable.as_deref().is_some_and(may_be_late)) {
-            self.stamp_with_earlier(&mut bytes, dedup_id);
+            self.stamp_with_earlier(&mut bytes, dedup_id, &csi_buffer);
         }
         let is_disconnected = csi_buffer.state == CsiState::Disconnected;
         // The client may stay disconnected for long, and the sender must not wait for it. Presence
@@ -775,12 +775,13 @@ impl BoundSession {
 
     /// Stamps `message` if it is late, and then also those of its sender that have become late in the
     /// outbox. A client would show these behind it, because it sorts them by their arrival.
-    fn stamp_with_earlier(&self, message: &mut Bytes, dedup_id: DedupId) {
+    fn stamp_with_earlier(&self, message: &mut Bytes, dedup_id: DedupId, csi_buffer: &CsiBuffer) {
         fn sender(stanza: &[u8]) -> Option<&[u8]> {
             written_attribute(stanza, b" from='").split(|byte| *byte == b'/').next()
         }
         let domain = self.jid.domain();
-        if !stamp_if_late(message, dedup_id, domain) {
+        // the queue of a sleeping client is stamped at its resumption; until then `withdraw` must recognise it
+        if !stamp_if_late(message, dedup_id, domain) || csi_buffer.state == CsiState::Disconnected {
             return;
         }
         let own_sender = sender(message);
@@ -1128,7 +1129,7 @@ impl BoundSession {
         dedup_id: DedupId,
         source: Option<Source>,
     ) -> Result<(), OutboxItem<DeliveryToken>> {
-        let _no_writes = self.csi_buffer.lock();
+        let csi_buffer = self.csi_buffer.lock();
         // an answer of a component has the id of its request
         let dedup_id = if item.bytes.starts_with(b"<message") { dedup_id } else { 0 };
         if self.dedup_window().contains(dedup_id) {
@@ -1147,7 +1148,7 @@ impl BoundSession {
             item.token.stored();
             return Ok(());
         }
-        self.stamp_with_earlier(&mut item.bytes, dedup_id);
+        self.stamp_with_earlier(&mut item.bytes, dedup_id, &csi_buffer);
         let must_wait = self.awaited_round().is_some()
             && (dedup_id != 0 || archive_order::place_of(&item.bytes).is_some())
             && !is_archive_result(&item.bytes);
