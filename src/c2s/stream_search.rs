@@ -504,6 +504,9 @@ impl C2sListener {
                     .for_each(|all| all.add_dedup_ids(described.iter_mut()));
             }
             Purpose::Merge => {
+                // It may have taken the queue of the session from whose copy it was made. The messages with
+                // ids were dropped as duplicates then, so only this session still has them.
+                let has_merged = session.has_merged();
                 session.apply(StreamEvent::Merge(Instant::now()));
                 // a node that is still lost may have died while it passed these to its successor
                 let is_back =
@@ -511,8 +514,11 @@ impl C2sListener {
                 let count = adoption.map_or(0, |adoption| adoption.known_count as usize);
                 let has_content_ids = !older_nodes::are_among(&self.cluster.members());
                 let is_known = |item: &mut OutboxItem<DeliveryToken>| {
+                    if item.bytes.starts_with(b"<message") {
+                        return is_back && (!has_merged || item.token.dedup_id() == 0);
+                    }
                     let has_id = has_content_ids && add_content_id(item);
-                    is_back || (!has_id && !item.bytes.starts_with(b"<message"))
+                    is_back || !has_id
                 };
                 let known = items.extract_if(..count.min(items.len()), is_known);
                 known.for_each(|item| item.token.stored());

@@ -362,6 +362,11 @@ impl BoundSession {
         self.life.lock().awaited_merge().is_some()
     }
 
+    /// See [`StreamLife::has_merged`].
+    pub fn has_merged(&self) -> bool {
+        self.life.lock().has_merged()
+    }
+
     /// The network address that the client has last connected from.
     pub fn address(&self) -> SocketAddr {
         *self.address.lock()

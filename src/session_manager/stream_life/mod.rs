@@ -179,6 +179,7 @@ pub struct StreamLife {
     is_being_adopted: bool,
     is_leaving: bool,
     merge: MergePhase,
+    has_merged: bool,
     inheritance: Option<Inheritance>,
     awaited_round: Option<Instant>,
 }
@@ -225,6 +226,11 @@ impl StreamLife {
             MergePhase::Awaited(since) => Some(since),
             MergePhase::None | MergePhase::Done(_) => None,
         }
+    }
+
+    /// Whether there has been a [`StreamEvent::Merge`], even if a further one was demanded since.
+    pub fn has_merged(&self) -> bool {
+        self.has_merged
     }
 
     /// The time of the latest [`StreamEvent::AwaitRound`], until its round has ended.
@@ -314,6 +320,7 @@ impl StreamLife {
             (E::EndFork, _, Some(facts)) => facts.fork = None,
             (E::Merge(now), ..) => {
                 self.merge = MergePhase::Done(now);
+                self.has_merged = true;
             }
             (E::ForgoMerge, ..) if matches!(self.merge, MergePhase::Awaited(_)) => {
                 self.merge = MergePhase::None

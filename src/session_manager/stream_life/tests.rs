@@ -155,6 +155,7 @@ fn stream_awaits_no_merge_that_has_come_before_its_demand() {
     for (seconds, awaited) in [(3, None), (1, Some(now))] {
         life.apply(E::DemandMerge(now, Duration::from_secs(seconds)));
         assert_eq!(life.awaited_merge(), awaited);
+        assert!(life.has_merged());
     }
 }
 
