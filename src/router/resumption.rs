@@ -842,15 +842,20 @@ impl Resumption {
         }
     }
 
-    /// Removes the row of a former session when its successor and the copy of that have all that was sent.
-    /// If this node is lost before, the row makes its backup node adopt the copy, which has the rest.
+    /// Removes the row of a former session when its successor and the copy of that have all that was sent,
+    /// or the adoption of a lost successor has. If this node is lost before, the row makes its backup node
+    /// adopt the copy, which has the rest.
     async fn remove_former_row(&self, session: &BoundSession, to: SessionRef) {
         let cluster = &self.modules.cluster;
         cluster.barrier_with(to.owner).await;
         let has_stanzas = |copy: &SessionCopy| copy.stanzas().next().is_some();
         if to.owner != self.router.me() && session.mirror().is_some_and(|it| it.copy(has_stanzas)) {
-            // a node that does not answer has been lost, or is one of 0.2.0
-            let _ = cluster.call(AWAIT_COPY, to.owner, &to.number).await;
+            let answer = cluster.call(AWAIT_COPY, to.owner, &to.number).await;
+            if !matches!(answer, Ok(()) | Err(CallError::OlderVersion)) {
+                // the envelopes that a lost node has returned are only here, until its adopter has them
+                self.router.adoption.wait_until_known(to.owner).await;
+                cluster.barrier().await;
+            }
         }
         cluster.remove_row(session.number);
         // while this row was there, no node reported the client as lost with the successor's node

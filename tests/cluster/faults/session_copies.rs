@@ -871,6 +871,31 @@ fn copy_of_a_former_session_stays_until_its_successor_has_the_last_stanzas() {
     assert_eq!(message_numbers(&phone.received), [1, 2]);
 }
 
+/// The copy of the successor lacks the queue. The former node has it back from the lost one, and is lost
+/// itself before it can pass it on.
+#[test]
+fn copy_of_a_former_session_stays_until_the_adoption_of_its_successor_has_the_queue() {
+    simulated!(0..4);
+    let (hosts, mut nodes, [home, own, other]) = start(ROMEO, "adoption:slow:1");
+    let mut juliet = juliet(&nodes, home);
+    let mut phone = device(&nodes, own, "phone");
+    let handled = phone.handled;
+    send_headline(&mut juliet, 1);
+    sleep(GAP);
+    resume(&mut phone, &nodes, other);
+    hosts.cut(other, home);
+    sleep(GAP);
+    nodes.list[other].lose_power();
+    wait_for("it is adopted", || nodes.list[home].log().contains("adopted sessions"));
+    sleep(GAP);
+    nodes.list[own].kill();
+    phone.handled = handled;
+    resume(&mut phone, &nodes, home);
+    send_headline(&mut juliet, 2);
+    phone.read_until("word 2.");
+    assert_eq!(message_numbers(&phone.received), [1, 2]);
+}
+
 /// The node adopts the first session of the stream at some step of taking the second.
 #[test]
 fn session_outlives_an_adoption_by_the_node_at_which_it_is_being_resumed() {
