@@ -40,8 +40,8 @@ use crate::ended_copies::EndedCopies;
 use crate::pep_interests::{PepInterests, PepNodeNames};
 use crate::server_events::ServerEvents;
 use crate::session::{
-    BoundSession, CONTINUED, DISCONNECTED, RESUMABLE, SessionNumber, SessionRef, SessionWriteError,
-    SessionWriteOutcome,
+    BoundSession, CARBONS, CONTINUED, DISCONNECTED, RESUMABLE, SessionNumber, SessionRef,
+    SessionWriteError, SessionWriteOutcome,
 };
 use crate::session_description::SessionDescription;
 use crate::session_handover::SessionHandover;
@@ -390,25 +390,37 @@ impl SessionRegistry {
     /// full JID, only the latest is returned, because the others are about to end. Resumable
     /// sessions of a lost node are included until it is known whether they were adopted.
     pub fn of(&self, account: &str) -> SessionEntries {
+        self.latest_and_hidden(account).0
+    }
+
+    /// The sessions of [`Self::of`], and those that it leaves out, the earliest first.
+    fn latest_and_hidden(&self, account: &str) -> (SessionEntries, Vec<TableEntry<SessionRow>>) {
         let mut entries = self.cluster.tables().sessions.find_reachable(account);
+        let mut hidden = Vec::new();
         if entries.len() < 2 {
-            return entries;
+            return (entries, hidden);
         }
         conflict::sort_latest_first(&mut entries);
         for index in (1..entries.len()).rev() {
             if entries[..index].iter().any(|later| later.row.jid == entries[index].row.jid) {
-                entries.remove(index);
+                hidden.push(entries.remove(index));
             }
         }
-        entries
+        (entries, hidden)
     }
 
     /// Like [`Self::of`], for choosing who gets a stanza. An unused adoption on a lost node does not hide
-    /// the session that this node still serves.
+    /// the session that this node still serves, and an outdated one hides no session of a member.
     pub fn candidates(&self, account: &str) -> SessionEntries {
-        let mut entries = self.of(account);
+        let (mut entries, hidden) = self.latest_and_hidden(account);
         for entry in &mut entries {
-            if entry.row.flags & CONTINUED != 0
+            let original = hidden.iter().find(|earlier| {
+                is_outdated_adoption(&entry.row, &earlier.row)
+                    && self.cluster.members().contains(earlier.owner)
+            });
+            if let Some(original) = original {
+                *entry = original.clone();
+            } else if entry.row.flags & CONTINUED != 0
                 && !self.cluster.members().contains(entry.owner)
                 && let Ok(jid) = Jid::parse(&entry.row.jid)
                 && let Some(served) = self.recipients(&jid, false).pop()
@@ -680,6 +692,16 @@ impl SessionRegistry {
 /// The result can therefore be later than the real time of binding.
 pub fn bound_at(stamp: u64) -> u64 {
     stamp >> STAMP_COUNTER_BITS
+}
+
+/// Whether `later` is an unused adoption of `original` that would be chosen for other messages. The client
+/// has then changed its priority or its carbons since the copy was made, and the merge cannot pass on a
+/// message that the adoption has never got.
+fn is_outdated_adoption(later: &SessionRow, original: &SessionRow) -> bool {
+    later.jid == original.jid
+        && later.flags & CONTINUED != 0
+        && later.bound.abs_diff(original.bound) < STAMP_STEP
+        && (later.priority != original.priority || (later.flags ^ original.flags) & CARBONS != 0)
 }
 
 fn random_resource(account: &BareJid) -> FullJid {

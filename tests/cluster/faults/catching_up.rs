@@ -107,6 +107,38 @@ fn new_messages_follow_the_missed_ones_while_the_nodes_meet_one_by_one() {
     });
 }
 
+/// The adoption of the session has no carbons. Its row outlasts the period of the round by some round trips.
+#[test]
+fn carbons_that_were_enabled_in_a_split_arrive_until_the_merge() {
+    simulated!(0..8);
+    run_alone(async {
+        let site = Site::start();
+        let _ann = online(&site, "ann", 0, false);
+        let mut laptop = online(&site, "bob", 2, true);
+        let mut phone = Raw::direct(&site.nodes.list[0]);
+        phone.bind("bob", "secret", "phone");
+        let has_logged = |text: &str| site.nodes.list[..2].iter().any(|it| it.log().contains(text));
+        site.cut_off();
+        wait_for("the session is adopted", || has_logged("adopted sessions of a lost node"));
+        laptop.ask("bob@localhost", "set", "<enable xmlns='urn:xmpp:carbons:2'/>");
+        end_cut(&site);
+        let hosts = [0, 1, 2].map(|at| site.network.host(at).into());
+        for other in [0, 1] {
+            network::set_delay(hosts[2], hosts[other], Duration::from_millis(40));
+            network::set_delay(hosts[other], hosts[2], Duration::from_millis(40));
+        }
+        let begin = Instant::now();
+        let mut last = 0;
+        while !has_logged("session released") {
+            assert!(begin.elapsed() < STEP_TIME_MAX, "the sessions are not merged");
+            last += 1;
+            send_numbered(&mut phone, "ann@localhost", last);
+            sleep(Duration::from_millis(20)).await;
+        }
+        (1..=last).for_each(|number| laptop.wait_for(&format!("word {number}.")));
+    });
+}
+
 #[test]
 fn last_message_of_a_lone_node_arrives_if_it_first_meets_a_node_without_clients() {
     simulated!();
