@@ -72,8 +72,8 @@ const SHARED_INTERESTS_MAX: usize = 256;
 /// the handover to a successor takes, and then the news that a node is lost.
 const REPLACED_MEMORY_TIME: Duration = Duration::from_secs(30);
 
-/// Resumable sessions of other nodes, with their bind stamps, that were seen beside a later session
-/// with the same full JID.
+/// Resumable sessions, with their bind stamps, that were seen beside a later session with the same
+/// full JID.
 #[derive(Debug)]
 struct ReplacedSessions {
     since: Instant,
@@ -253,8 +253,8 @@ impl SessionRegistry {
         self.publish(session);
     }
 
-    /// Whether a session of another node had a successor, which has ended since. Its client has left,
-    /// although its row is still there.
+    /// Whether a session had a successor, which has ended since. Its client has left, although its row
+    /// is still there.
     pub fn has_outlived_successor(&self, entry: &TableEntry<SessionRow>) -> bool {
         let account = entry.row.jid.split('/').next().unwrap_or_default();
         let is_later = |other: &TableEntry<SessionRow>| {
@@ -624,6 +624,10 @@ impl SessionRegistry {
                 && rival.owner != self.me()
             {
                 if session.apply(StreamEvent::Contest) {
+                    // it may have been made after the row of its rival had come
+                    if session.adoption().is_some() {
+                        self.replaced.lock().insert(to_close.entry);
+                    }
                     let rival = SessionRef { owner: rival.owner, number: rival.number };
                     self.orders.send(StreamOrder::Contest(session, rival));
                 }

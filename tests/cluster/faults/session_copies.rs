@@ -1090,6 +1090,37 @@ fn stream_is_not_resumed_without_the_stanzas_of_a_later_session_that_has_ended()
     }
 }
 
+/// Moves the phone to the third node in a slow handover, so that only the successor gets a carbon copy. The
+/// first node, which has the copies of both sessions, hears late from the third.
+fn start_with_carbon_copy_in_successor() -> (TestNetwork, Nodes, [usize; 3], ResumableClient) {
+    let (hosts, nodes, places @ [home, own, other]) = start(ROMEO, "handover:slow:3");
+    let _juliet = juliet(&nodes, home);
+    let mut desk = device(&nodes, home, "desk");
+    let mut phone = device(&nodes, own, "phone");
+    resume(&mut phone, &nodes, other);
+    sleep(GAP);
+    send_numbered(&mut desk.raw, "juliet@localhost", 1);
+    sleep(GAP);
+    network::set_delay(hosts.host(other).into(), hosts.host(home).into(), 10 * HOP);
+    (hosts, nodes, places, phone)
+}
+
+#[test]
+fn adopted_session_is_not_resumed_if_its_successor_ends_before_their_merge() {
+    simulated!(0..4);
+    let (_hosts, mut nodes, [home, own, other], mut phone) = start_with_carbon_copy_in_successor();
+    nodes.list[own].kill();
+    wait_for("it is adopted", || nodes.list[home].log().contains("adopted sessions"));
+    // a stream error ends the session
+    phone.raw.send(b"<message></iq>");
+    wait_for("it has ended", || nodes.list[other].log().contains("session released"));
+    let answer = phone.resume(&nodes, home);
+    if !answer.starts_with("<failed") {
+        phone.read_until("word 1.");
+        assert_eq!(message_numbers(&phone.received), [1]);
+    }
+}
+
 /// The first node of a handover has the copy of the successor, and only these two have the carbon copy. The
 /// seed chooses whether the successor's node is lost after the adoption of the former session, or before.
 #[test]
