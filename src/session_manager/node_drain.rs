@@ -501,7 +501,7 @@ impl NodeDrain {
             let report = |session: &BoundSession, is_handed_over| match is_handed_over {
                 true => moved.handed_over += 1,
                 // it is tried again, because the rest of its queue is on the way
-                false if session.awaits_predecessor() => {}
+                false if session.awaits_predecessor() || session.awaits_merge() => {}
                 false => {
                     self.sessions.move_away(session, &self.redirect_error());
                     moved.count_ended(session);

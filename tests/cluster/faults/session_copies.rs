@@ -1121,6 +1121,22 @@ fn adopted_session_is_not_resumed_if_its_successor_ends_before_their_merge() {
     }
 }
 
+#[test]
+fn session_outlives_a_drain_if_the_node_of_its_predecessor_is_killed_during_the_move() {
+    simulated!(0..4);
+    let (_hosts, mut nodes, [home, own, other], mut phone) = start_with_carbon_copy_in_successor();
+    let mut former = nodes.list[own].take_process();
+    std::thread::scope(|scope| {
+        scope.spawn(|| run_command(&nodes.list[other], &["drain", "--deadline", "0s"]));
+        // the search for the stream closes the connection
+        phone.raw.read_until_closed();
+        former.kill();
+    });
+    resume(&mut phone, &nodes, home);
+    phone.read_until("word 1.");
+    assert_eq!(message_numbers(&phone.received), [1]);
+}
+
 /// The first node of a handover has the copy of the successor, and only these two have the carbon copy. The
 /// seed chooses whether the successor's node is lost after the adoption of the former session, or before.
 #[test]
