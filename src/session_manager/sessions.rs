@@ -624,8 +624,9 @@ impl SessionRegistry {
                 && rival.owner != self.me()
             {
                 if session.apply(StreamEvent::Contest) {
-                    // it may have been made after the row of its rival had come
-                    if session.adoption().is_some() {
+                    // It may have been made after the row of its rival had come. A rival with the same
+                    // stamp is another adoption, and would pass for a successor that has ended.
+                    if session.adoption().is_some() && rival.row.bound > to_close.entry.row.bound {
                         self.replaced.lock().insert(to_close.entry);
                     }
                     let rival = SessionRef { owner: rival.owner, number: rival.number };
