@@ -414,11 +414,9 @@ impl SessionRegistry {
     pub fn candidates(&self, account: &str) -> SessionEntries {
         let (mut entries, hidden) = self.latest_and_hidden(account);
         for entry in &mut entries {
-            let original = hidden.iter().find(|earlier| {
-                is_outdated_adoption(&entry.row, &earlier.row)
-                    && self.cluster.members().contains(earlier.owner)
-            });
-            if let Some(original) = original {
+            let of_members =
+                hidden.iter().filter(|earlier| self.cluster.members().contains(earlier.owner));
+            if let Some(original) = changed_original(&entry.row, of_members) {
                 *entry = original.clone();
             } else if entry.row.flags & CONTINUED != 0
                 && !self.cluster.members().contains(entry.owner)
@@ -699,17 +697,43 @@ pub fn bound_at(stamp: u64) -> u64 {
     stamp >> STAMP_COUNTER_BITS
 }
 
-/// Whether `later` is an unused adoption of `original` that would be chosen for other messages. The client
-/// has then changed its priority or its carbons since the copy was made, and the merge cannot pass on a
-/// message that the adoption has never got.
-fn is_outdated_adoption(later: &SessionRow, original: &SessionRow) -> bool {
-    later.jid == original.jid
-        && later.flags & CONTINUED != 0
-        && later.bound.abs_diff(original.bound) < STAMP_STEP
-        && (later.priority != original.priority || (later.flags ^ original.flags) & CARBONS != 0)
+/// The session among `hidden`, the earliest first, of which `later` is an unused adoption, if it would be
+/// chosen for other messages. The client has then changed its priority or its carbons since the copy was
+/// made, and the merge cannot pass on a message that the adoption has never got.
+fn changed_original<'a>(
+    later: &SessionRow,
+    mut hidden: impl Iterator<Item = &'a TableEntry<SessionRow>>,
+) -> Option<&'a TableEntry<SessionRow>> {
+    // those behind the earliest are adoptions too
+    let original = hidden.find(|earlier| {
+        later.jid == earlier.row.jid
+            && later.flags & CONTINUED != 0
+            && later.bound.abs_diff(earlier.row.bound) < STAMP_STEP
+    })?;
+    let row = &original.row;
+    (later.priority != row.priority || (later.flags ^ row.flags) & CARBONS != 0).then_some(original)
 }
 
 fn random_resource(account: &BareJid) -> FullJid {
     let random = rand::rng().random::<u128>() >> (u128::BITS - RESOURCE_BITS);
     account.with_resource(&format!("{random:024x}")).expect("24 hexadecimal digits are a resource")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn outdated_adoption_is_not_taken_for_the_original_of_another_one() {
+        let entry = |number, flags, bound| TableEntry {
+            owner: NodeId::new(1, 0),
+            number,
+            row: SessionRow { jid: "juliet@im/phone".into(), priority: Some(0), flags, bound },
+        };
+        let original = entry(1, CARBONS, 5);
+        let (outdated, current) = (entry(2, CONTINUED, 6), entry(3, CONTINUED | CARBONS, 6));
+        let chosen = changed_original(&outdated.row, [&original, &current].into_iter());
+        assert_eq!(chosen, Some(&original));
+        assert_eq!(changed_original(&current.row, [&original, &outdated].into_iter()), None);
+    }
 }
