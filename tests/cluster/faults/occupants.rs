@@ -33,9 +33,11 @@ pub(super) struct Client {
 }
 
 impl Client {
+    #[track_caller]
     pub(super) fn wait_for(&mut self, text: &str) {
         if !self.received.contains(text) {
             self.received = self.raw.read_more_until(std::mem::take(&mut self.received), text);
+            assert!(self.received.contains(text), "closed before {text:?}: {}", self.received);
         }
     }
 

@@ -38,6 +38,7 @@ impl User {
     fn wait_for(&mut self, text: &str) {
         if !self.1.contains(text) {
             self.1 = self.0.read_more_until(std::mem::take(&mut self.1), text);
+            assert!(self.1.contains(text), "closed before {text:?}: {}", self.1);
         }
     }
 
