@@ -198,7 +198,9 @@ fn split_cluster() -> (TestNetwork, Nodes) {
 
 fn whole_cluster() -> (TestNetwork, Nodes) {
     let network = TestNetwork::build(2);
-    let mut nodes = Nodes::prepare_at(network.placements(), "[archive]\nenabled = true\n");
+    // a user has a session for each of up to twelve rooms
+    let config = "[archive]\nenabled = true\n[session_manager]\nsessions_per_user_max = 12\n";
+    let mut nodes = Nodes::prepare_at(network.placements(), config);
     nodes.list.iter_mut().for_each(Node::spawn);
     nodes.list.iter_mut().for_each(Node::wait_until_serving);
     nodes.wait_until_all_agree();
@@ -241,6 +243,7 @@ fn occupants_of_a_namesake_do_not_get_into_a_room_that_keeps_them_out() {
             let received = eve.read_until("type='unavailable'");
             eve.send(entry("eve", &room, "").as_bytes());
             let received = eve.read_more_until(received, &format!("<{refusal} "));
+            assert!(received.contains(&format!("<{refusal} ")), "{received}");
             assert!(!received.contains("of-ann"), "{received}");
             assert!(shows(&nodes.list[0], &room, "ann@"), "{room}");
         }
