@@ -173,6 +173,11 @@ impl OfflineCopy {
         self.state.lock().stage == CopyStage::Stored
     }
 
+    /// Whether the home node's answer is still awaited.
+    pub fn is_requested(&self) -> bool {
+        self.state.lock().stage == CopyStage::Requested
+    }
+
     /// Whether the home node has not told this node what became of the copy, and is not about to.
     pub fn is_unknown(&self) -> bool {
         let state = self.state.lock();

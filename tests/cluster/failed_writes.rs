@@ -131,13 +131,14 @@ fn hanging_disk_stops_a_flood_in_a_room_and_its_archive_misses_nothing() {
     heavy.send(format!("<iq type='set' id='u' to='{ROOM}'>{unlock}</iq>").as_bytes());
     heavy.read_until("type='result'");
     disk.set_hanging(true);
-    // no offline copy is made of a marker, so its sender does not wait for a silent recipient
+    // the recipient stays silent, so the sender waits for an offline copy, whose first request gets no answer
     light.send(b"<message to='light@localhost/n0' type='chat'><displayed xmlns='urn:xmpp:chat-markers:0' id='1'/></message>");
     assert_eq!(acknowledged(&mut light), "0");
     let taken = flood(&mut heavy, ROOM);
     disk.set_hanging(false);
     wait_for("the archive has all that was taken", || archived_count(&mut heavy, ROOM) == taken);
-    light.read_until("h='1'");
+    let received = light.read_until("h='1'");
+    assert!(received.contains("h='1'"), "{received}");
 }
 
 /// One of the two senders is at the recipient's home node.

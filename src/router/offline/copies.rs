@@ -46,7 +46,7 @@ pub(crate) type PendingOfflineCopies = Vec<(Arc<OfflineCopy>, MessageToCopy)>;
 
 impl OfflineMessages {
     /// Releases the clients and nodes that still wait for `items`, whose acknowledgement is overdue.
-    /// Returns `false` if some are left for a later call.
+    /// Returns `false` if some are left for a later call, which also repeats a request for copies that has failed.
     pub fn copy_unacknowledged<'a>(
         &self,
         session: &BoundSession,
@@ -64,10 +64,11 @@ impl OfflineMessages {
                 }
                 continue;
             }
+            let duty = item.token.duty();
+            is_done &= !matches!(duty, Some(Duty::OfflineCopy(copy)) if copy.is_requested());
             if !item.token.is_awaited() && !item.token.needs_ack() {
                 continue;
             }
-            let duty = item.token.duty();
             if has_backup && matches!(duty, Some(Duty::Mirrored(duty)) if duty.note_overdue() == 0)
             {
                 // it may have been written a moment ago
@@ -80,6 +81,7 @@ impl OfflineMessages {
                 item.token.release_sender();
             }
         }
+        is_done &= pending.is_empty();
         let holder = SessionRef { owner: self.router.me(), number: session.number };
         self.store_copies(session.jid.bare(), Some(holder), pending);
         is_done
