@@ -62,7 +62,7 @@ impl Component {
         let _ = self.tcp.write_all(text.as_bytes());
     }
 
-    /// Reads until `end` has arrived, or until the stream is closed. Returns all that was read.
+    /// Reads until `end` has arrived, and fails if the connection ends first. Returns all that was read.
     #[track_caller]
     pub fn read_until(&mut self, end: &str) -> String {
         let deadline = Deadline::after(STEP_TIME_MAX);
@@ -75,12 +75,14 @@ impl Component {
                 return std::mem::replace(&mut self.received, rest);
             }
             match deadline.limit(&self.tcp).and_then(|()| self.tcp.read(&mut buffer)) {
-                Ok(0) => return std::mem::take(&mut self.received),
+                Ok(0) => break,
                 Ok(count) => self.received.push_str(&String::from_utf8_lossy(&buffer[..count])),
-                Err(error) if is_closed(&error) => return std::mem::take(&mut self.received),
+                Err(error) if is_closed(&error) => break,
                 Err(error) => panic!("{error}; received {:?}, waited for {end:?}", self.received),
             }
         }
+        assert!(end.is_empty(), "closed; received {:?}, waited for {end:?}", self.received);
+        std::mem::take(&mut self.received)
     }
 
     /// Whether this text has arrived already.

@@ -191,7 +191,7 @@ impl Raw {
         };
     }
 
-    /// Reads until `end` has arrived, or until the stream is closed. Returns all that was read.
+    /// Reads until `end` has arrived, and fails if the connection ends first. Returns all that was read.
     #[track_caller]
     pub fn read_until(&mut self, end: &str) -> String {
         self.read_more_until(String::new(), end)
@@ -206,36 +206,52 @@ impl Raw {
     /// As [`Raw::read_more_until`], until one of `ends` has arrived.
     #[track_caller]
     pub fn read_more_until_any(&mut self, before: String, ends: &[&str]) -> String {
+        match self.try_read_until(before, ends) {
+            Ok(received) => received,
+            Err(received) => panic!("closed; received {received:?}, waited for {ends:?}"),
+        }
+    }
+
+    /// As [`Raw::read_until`], for a connection that the server may close first.
+    #[track_caller]
+    pub fn read_until_or_closed(&mut self, end: &str) -> String {
+        self.try_read_until(String::new(), &[end]).unwrap_or_else(|received| received)
+    }
+
+    /// Returns all that was read: as an error if the connection has ended first.
+    #[track_caller]
+    fn try_read_until(&mut self, before: String, ends: &[&str]) -> Result<String, String> {
         let timeout = self.tcp().read_timeout().expect("a timeout");
         let deadline = timeout.map(Deadline::after);
         let mut received = before.into_bytes();
         let mut buffer = [0; 16_384];
         // searching a large roster again after each read would take long
         let (mut searched, longest) = (0, ends.iter().map(|end| end.len()).max().unwrap_or(0));
-        loop {
+        let has_arrived = loop {
             let new = received.get(searched..).unwrap_or_default();
             let is_in_new =
                 |end: &&str| !end.is_empty() && memchr::memmem::find(new, end.as_bytes()).is_some();
             if ends.iter().any(is_in_new) {
-                break;
+                break true;
             }
             searched = (received.len() + 1).saturating_sub(longest.max(1));
             let limited = deadline.map_or(Ok(()), |deadline| deadline.limit(self.tcp()));
             let read = limited.and_then(|()| self.read(&mut buffer));
             match read {
-                Ok(0) => break,
+                Ok(0) => break false,
                 Ok(count) => received.extend_from_slice(&buffer[..count]),
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) if is_closed(&error) => break,
+                Err(error) if is_closed(&error) => break false,
                 Err(error) => {
                     let received = String::from_utf8_lossy(&received);
                     panic!("{error}; received {received:?}, waited for {ends:?}");
                 }
             }
-        }
+        };
         // fails if the server has closed the connection
         let _ = self.tcp().set_read_timeout(timeout);
-        String::from_utf8_lossy(&received).into_owned()
+        let received = String::from_utf8_lossy(&received).into_owned();
+        if has_arrived { Ok(received) } else { Err(received) }
     }
 
     /// Reads until nothing has arrived for 50 ms.
@@ -259,7 +275,7 @@ impl Raw {
     /// Reads until the server closes the connection.
     #[track_caller]
     pub fn read_until_closed(&mut self) -> String {
-        self.read_until("")
+        self.read_until_or_closed("")
     }
 
     /// Logs in by PLAIN and binds a resource.

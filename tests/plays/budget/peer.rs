@@ -140,7 +140,7 @@ impl Link {
         match self {
             Link::Stream(raw) => {
                 raw.send(text.as_bytes());
-                raw.read_until(end)
+                raw.read_until_or_closed(end)
             }
             Link::Bosh { port, sid, rid } => {
                 *rid += 1;
