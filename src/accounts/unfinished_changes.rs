@@ -117,6 +117,9 @@ mod tests {
             UnfinishedChange { process: NodeId::new(1, 2), account, contact, kind, stanzas };
         let mut test = WireFormatTest::load("accounts", "unfinished changes of contacts");
         test.check_encoding("value", &postcard::to_stdvec(&change).expect("encoded"));
+        let request =
+            UnfinishedChange { kind: ChangeKind::PendingIn, stanzas: Vec::new(), ..change };
+        test.check_encoding("request", &postcard::to_stdvec(&request).expect("encoded"));
         test.finish();
     }
 }
