@@ -142,6 +142,26 @@ pub fn send_request_with_file(
         .map_err(|error| report_no_answer(&path, time_max, &error))
 }
 
+/// Asks the node to stop. Returns its answer, and the connection, which ends when its store is closed.
+pub fn send_stop(
+    socket: &SocketArgs,
+    load: LoadSocket<'_, impl NamesSocket>,
+) -> Result<(ControlResponse, UnixStream), Exit> {
+    let path = socket.path(load)?;
+    let stop = || {
+        let stream = UnixStream::connect(&path)?;
+        let line = request_line(&ControlRequest::Stop)?;
+        Ok((exchange_on(&stream, &line, LONG_REQUEST_TIME_MAX, None)?, stream))
+    };
+    stop().map_err(|error| report_no_answer(&path, LONG_REQUEST_TIME_MAX, &error))
+}
+
+fn request_line(request: &impl Serialize) -> io::Result<Vec<u8>> {
+    let mut line = serde_json::to_vec(request)?;
+    line.push(b'\n');
+    Ok(line)
+}
+
 fn report_no_answer(path: &Path, time_max: Duration, error: &io::Error) -> Exit {
     let path = path.display();
     match error.kind() {
@@ -178,16 +198,23 @@ pub fn exchange<T: DeserializeOwned>(
     time_max: Duration,
     file: Option<&File>,
 ) -> io::Result<T> {
-    let mut line = serde_json::to_vec(request)?;
-    line.push(b'\n');
+    let line = request_line(request)?;
     // the node would close the connection before it has read the whole request
     if line.len() > LINE_BYTES_MAX {
         return Ok(serde_json::from_value(serde_json::to_value(failed(LINE_TOO_LONG))?)?);
     }
-    let mut stream = UnixStream::connect(path)?;
+    exchange_on(&UnixStream::connect(path)?, &line, time_max, file)
+}
+
+fn exchange_on<T: DeserializeOwned>(
+    mut stream: &UnixStream,
+    line: &[u8],
+    time_max: Duration,
+    file: Option<&File>,
+) -> io::Result<T> {
     stream.set_read_timeout(Some(time_max))?;
     stream.set_write_timeout(Some(ANSWER_TIME_MAX))?;
-    let sent = file.map_or(Ok(0), |file| stream.send_with_file(&line, file))?;
+    let sent = file.map_or(Ok(0), |file| stream.send_with_file(line, file))?;
     stream.write_all(line.get(sent..).unwrap_or_default())?;
     let mut answer = String::new();
     BufReader::new(stream.take(ANSWER_BYTES_MAX)).read_line(&mut answer)?;

@@ -93,6 +93,13 @@ async fn handle_connection(admin: &Arc<Admin>, stream: UnixStream) -> io::Result
         Ok(request) => request,
         Err(response) => return respond(&mut writing, &response).await,
     };
+    if matches!(request, ControlRequest::Stop) {
+        write_open_line(&mut writing, Box::pin(run(admin, request, file)).await).await?;
+        // The store is closed after the runtime has ended. So the connection ends only with the process,
+        // which a command in another container cannot see.
+        std::mem::forget(writing);
+        return Ok(());
+    }
     let standstill = &admin.cluster.standstill;
     let is_action = matches!(request, ControlRequest::Action { .. });
     if !is_action && !matches!(request, ControlRequest::Ctl { .. }) {
@@ -184,10 +191,15 @@ pub async fn respond(writing: &mut UnixStream, response: &ControlResponse) -> io
     write_line(writing, serde_json::to_vec(response)?).await
 }
 
-async fn write_line(writing: &mut UnixStream, mut text: Vec<u8>) -> io::Result<()> {
-    text.push(b'\n');
-    timeout(COMMAND_TIME_MAX, writing.write_all(&text)).await??;
+async fn write_line(writing: &mut UnixStream, text: Vec<u8>) -> io::Result<()> {
+    write_open_line(writing, text).await?;
     writing.shutdown().await
+}
+
+/// Writes a response, and leaves the connection open.
+async fn write_open_line(writing: &mut UnixStream, mut text: Vec<u8>) -> io::Result<()> {
+    text.push(b'\n');
+    timeout(COMMAND_TIME_MAX, writing.write_all(&text)).await?
 }
 
 /// Carries out a command, and returns the response as JSON.

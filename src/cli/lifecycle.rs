@@ -7,7 +7,7 @@ use clap::Args;
 use jabiru_admin::cluster_actions::{DRAIN_NODE, DrainQuery, OfNode, UNDRAIN_NODE};
 use jabiru_admin::cluster_reload::RELOAD_ALL;
 use jabiru_admin::control_client::{
-    LONG_REQUEST_TIME_MAX, SocketArgs, print_response, send_request, send_request_within,
+    LONG_REQUEST_TIME_MAX, SocketArgs, print_response, send_request, send_request_within, send_stop,
 };
 use jabiru_admin::control_protocol::{
     ControlRequest, ControlResponse, NO_SUCH_COMMAND, done, failed,
@@ -219,8 +219,20 @@ pub fn reload(args: &ReloadArgs, load: impl Fn() -> Result<Config, Exit>) -> Exi
 /// Stops the node.
 pub fn stop(args: &SocketArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit {
     let process = NodeProcess::find(args, &load);
-    let stopped = send_request_within(args, &load, &ControlRequest::Stop, LONG_REQUEST_TIME_MAX);
-    stopped.map_or_else(|exit| exit, |response| print_response_at_end(response, process))
+    let (response, mut connection) = match send_stop(args, &load) {
+        Ok(answer) => answer,
+        Err(exit) => return exit,
+    };
+    // the node is in another container, for example
+    if process.is_none()
+        && connection.set_read_timeout(Some(END_TIME_MAX)).is_ok()
+        && let Err(error) = io::copy(&mut connection, &mut io::sink())
+        && matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut)
+    {
+        eprintln!("jabiru: the node has stopped, but its process does not end");
+        return Exit::Failed;
+    }
+    print_response_at_end(response, process)
 }
 
 /// Process id of a node. Used to wait until the process has ended.

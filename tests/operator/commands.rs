@@ -3,11 +3,12 @@
 use std::io::{Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use jabiru::accounts::auth::config as auth;
 use jabiru_host::fs;
 use jabiru_host::net::blocking::{TcpStream, UnixStream};
-use jabiru_simulator::simulated;
+use jabiru_simulator::{disk, simulated};
 
 use crate::support::raw::Raw;
 use crate::support::{self, JABIRU, Nodes, STEP_TIME_MAX, succeed, tempdir, wait_for};
@@ -322,6 +323,23 @@ fn store_stays_open_while_tasks_of_a_stopping_node_run() {
     let mut answer = String::new();
     late.read_to_string(&mut answer).expect("an answer");
     assert!(answer.contains("there is no such account"), "{answer}");
+    assert_eq!(node.wait(), Some(0), "{}", node.log());
+}
+
+/// A command in another container cannot see the node's process.
+#[test]
+fn connection_of_a_stop_ends_only_when_the_store_is_closed() {
+    simulated!();
+    let mut nodes = Nodes::start(1);
+    let node = &mut nodes.list[0];
+    disk::set_sync_time(&node.folder, Duration::from_millis(200));
+    let mut stop = UnixStream::connect(node.socket()).expect("the node listens");
+    stop.set_read_timeout(Some(STEP_TIME_MAX)).expect("a timeout");
+    stop.write_all(b"{\"do\":\"stop\"}\n").expect("sent");
+    let mut answer = String::new();
+    stop.read_to_string(&mut answer).expect("an answer");
+    assert!(answer.contains("has stopped"), "{answer}");
+    assert!(node.log().contains("stopped sessions="), "{}", node.log());
     assert_eq!(node.wait(), Some(0), "{}", node.log());
 }
 
