@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use jabiru_accounts::guests::is_guest;
-use jabiru_accounts::unfinished_changes::{ChangeKind, UNFINISHED};
 use jabiru_cluster::events::{ClusterEvent, ClusterJob};
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::standstill::as_request;
@@ -77,23 +76,16 @@ pub(crate) async fn wait_for_received_rows(modules: &Modules) {
 }
 
 /// Whether a lost node may have stored a change for a repeated subscription stanza, and not announced
-/// it. The sender's account has a row in [`UNFINISHED`] until both sides have announced the change.
+/// it.
 async fn may_be_unfinished(router: &Router, stanza: &Stanza) -> Result<bool, StoreError> {
     let modules = &router.modules;
     let (Some(from), Some(to)) = (&stanza.from, &stanza.to) else { return Ok(false) };
-    // other servers, nodes of 0.2.0 and the removal of an account write no such row
+    // other servers and nodes of 0.2.0 write no row of an unfinished change
     if !modules.serves(from.domain()) || router.node_changes.has_met_older_nodes() {
         return Ok(true);
     }
-    let sender = from.bare();
-    let recipient = to.bare();
     wait_for_received_rows(modules).await;
-    modules.durable.refresh(sender.as_str()).await?;
-    let changes = modules.durable.load(sender.as_str()).await?.all(&UNFINISHED)?;
-    let has_row = changes
-        .iter()
-        .any(|(_, change)| change.contact == recipient && change.kind != ChangeKind::PendingIn);
-    Ok(has_row || !modules.accounts.exists(&sender)?)
+    subscriptions::is_unfinished_at_sender(modules, &from.bare(), &to.bare()).await
 }
 
 /// What the effects of a change take over from the stanza that has asked for it.

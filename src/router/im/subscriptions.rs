@@ -6,9 +6,10 @@
 use jabiru_accounts::contact::{Contact, ContactSubscription, RosterItem};
 use jabiru_accounts::contacts::ContactParts;
 use jabiru_accounts::subscription::{SubscriptionStanza, SubscriptionState};
-use jabiru_accounts::unfinished_changes::{ChangeKind, UnfinishedChange};
+use jabiru_accounts::unfinished_changes::{ChangeKind, UNFINISHED, UnfinishedChange};
 use jabiru_session_manager::session::SessionRef;
 use jabiru_store::change::ChangeError;
+use jabiru_store::engine::StoreError;
 use jabiru_util::{debug, trace};
 use jabiru_xmpp::error::StanzaError;
 use jabiru_xmpp::jid::BareJid;
@@ -198,8 +199,13 @@ pub async fn receive_request(
         presence::empty_presence(kind, account.clone().into(), Some(contact.clone().into()))
     }));
     // An account of this server has a row of its own, by which its request is repeated. A second
-    // `subscribe` has none, but is new here if the first one was ignored.
-    let is_last_copy = is_granted || !modules.serves(contact.domain());
+    // `subscribe` has none, but is new here if the first one was ignored. Nor has an `unsubscribe` that
+    // ends what only this roster has.
+    let is_one_sided = request == SubscriptionStanza::Unsubscribe
+        && old != new
+        && modules.serves(contact.domain())
+        && !is_unfinished_at_sender(modules, &contact, &account).await.unwrap_or(false);
+    let is_last_copy = is_granted || is_one_sided || !modules.serves(contact.domain());
     let needs_row = awaits_answer || (is_last_copy && roster::looks_different(&before, &after));
     let unfinished = needs_row.then(|| {
         let kind = if awaits_answer { ChangeKind::PendingIn } else { ChangeKind::Requested };
@@ -249,6 +255,24 @@ pub async fn receive_request(
         effects.push(Effect::SendPresence { account: contact, viewer: account.into() });
     }
     Ok(effects)
+}
+
+/// Whether `sender`, an account of this server, has a change about `recipient` that not both sides have
+/// announced. The removal of an account writes no row in [`UNFINISHED`], and always counts as one.
+///
+/// # Errors
+/// If the sender's rows cannot be read.
+pub(crate) async fn is_unfinished_at_sender(
+    modules: &Modules,
+    sender: &BareJid,
+    recipient: &BareJid,
+) -> Result<bool, StoreError> {
+    modules.durable.refresh(sender.as_str()).await?;
+    let changes = modules.durable.load(sender.as_str()).await?.all(&UNFINISHED)?;
+    let has_row = changes
+        .iter()
+        .any(|(_, change)| change.contact == *recipient && change.kind != ChangeKind::PendingIn);
+    Ok(has_row || !modules.accounts.exists(sender)?)
 }
 
 /// Whether a subscription request contains a valid invitation from its recipient (XEP-0379 §3.5).

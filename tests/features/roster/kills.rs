@@ -169,6 +169,34 @@ fn second_request_is_shown_if_the_first_was_ignored_and_the_home_node_is_killed(
     assert!(received.contains("type='subscribe'"), "{received}");
 }
 
+/// Only Juliet's roster has the subscription, so Romeo's stanza changes nothing in his own.
+#[test]
+fn end_of_a_one_sided_subscription_is_pushed_if_the_home_node_is_killed() {
+    simulated!();
+    let mut nodes = Nodes::start(3);
+    let (juliet, mut balcony) = log_in(&nodes, "juliet", 0, 2);
+    let (romeo, mut garden) = log_in(&nodes, "romeo", 1, 2);
+    let item = [juliet.as_str(), "localhost", &romeo, "localhost", "Romeo", "Friends", "from"];
+    nodes.list[0].jabiru(&[&["ctl", "add_rosteritem"][..], &item].concat(), "");
+    balcony.read_until("subscription='from'");
+    // the row of the operator's change is removed meanwhile
+    add_contact(&mut balcony, "friar");
+    add_contact(&mut balcony, "nurse");
+    balcony.read_available();
+
+    set_sync_time(&nodes, Duration::from_millis(400));
+    let jids = [&juliet, &romeo].map(|user| format!("{user}@localhost"));
+    let state = || nodes.list[0].subscription_state(&jids[0], &jids[1]);
+    let before = state();
+    send_request(&mut garden, "unsubscribe", &juliet);
+    wait_for("the change is stored", || state() != before);
+    assert!(!balcony.read_available().contains(&jids[1]), "the kill comes too late");
+    nodes.list[0].kill();
+    set_sync_time(&nodes, Duration::ZERO);
+    let received = balcony.read_until("<group>Friends</group>");
+    assert!(received.contains("subscription='none'"), "{received}");
+}
+
 #[test]
 fn refusal_that_a_frozen_home_node_has_missed_sends_no_unavailable_presence() {
     simulated!();
