@@ -552,12 +552,12 @@ impl BoundSession {
         let mirror = self.mirror().filter(|_| csi_buffer.state == CsiState::Disconnected);
         let Some(mirror) = mirror else { return 0 };
         // the copy must lose the same stanzas
-        let copied: HashSet<*const u8> = mirror.copy(|copy| {
-            let meant = copy.ready.iter().filter(|(_, dedup_id)| dedup_ids.contains(dedup_id));
-            meant.map(|(stanza, _)| stanza.as_ptr()).collect()
+        let copied: HashSet<DedupId> = mirror.copy(|copy| {
+            let queued = copy.ready.iter().map(|(_, dedup_id)| *dedup_id);
+            queued.filter(|dedup_id| dedup_ids.contains(dedup_id)).collect()
         });
         let items = self.outbox.remove_obsolete(|item| {
-            copied.contains(&item.bytes.as_ptr())
+            copied.contains(&item.token.dedup_id())
                 && matches!(item.token.duty(), Some(Duty::OfflineCopy(copy)) if copy.is_stored())
         });
         // a refused message may be sent again
@@ -785,7 +785,7 @@ impl BoundSession {
             written_attribute(stanza, b" from='").split(|byte| *byte == b'/').next()
         }
         let domain = self.jid.domain();
-        // the queue of a sleeping client is stamped at its resumption; until then `withdraw` must recognise it
+        // the queue of a sleeping client is stamped at its resumption
         if !stamp_if_late(message, dedup_id, domain) || csi_buffer.state == CsiState::Disconnected {
             return;
         }
@@ -827,7 +827,7 @@ impl BoundSession {
             Some(mirror) if is_held_back => {
                 mirror.record(SessionStep::Queue(QueuePart::Deferred, 0), stanza.clone());
             }
-            Some(mirror) => mirror.note_removed(QueuePart::Deferred, stanza),
+            Some(mirror) => mirror.note_removed(QueuePart::Deferred, stanza, 0),
             None => {}
         };
         let Some(bytes) = csi_buffer.hold_back_with(bytes, report) else {
@@ -1422,10 +1422,13 @@ fn slow_client_error() -> StreamError {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Weak;
+
     use jabiru_cluster::replicated::mirror::{CopyChange, MirrorCopies};
 
     use super::*;
     use crate::client_tokens::CountedClient;
+    use crate::offline_copies::OfflineCopy;
     use crate::recovery::recovery_channel;
     use crate::session_mirror::BackupLink;
 
@@ -1495,6 +1498,24 @@ mod tests {
         session.mirror.get_or_init(|| Arc::clone(&mirror));
         session.outbox.set_tap(Arc::<SessionMirror>::clone(&mirror), None);
         (session, mirror)
+    }
+
+    #[test]
+    fn message_that_was_stamped_in_the_outbox_is_withdrawn_from_it_and_from_the_copy() {
+        let (session, mirror) = mirrored_session();
+        for id in [7, 8] {
+            let message = format!("<message><stanza-id by='juliet@im' id='{id:032x}'/></message>");
+            let copy = OfflineCopy::from_offline_store(&Weak::new(), &session.jid, (id, 0));
+            let token = DeliveryToken::new(Duty::OfflineCopy(Arc::new(copy)));
+            session.write(message.into(), token, id).expect("space");
+        }
+        session.stamp_waiting();
+        session.set_csi_state(CsiState::Disconnected).expect("nothing to write");
+        assert_eq!(session.withdraw(&HashSet::from([7])), 1);
+        assert_eq!(mirror.copy(|copy| Vec::from_iter(copy.stanzas().map(|(_, id)| *id))), [8]);
+        let [left] = session.take_waiting().try_into().expect("one message");
+        assert_eq!((left.token.dedup_id(), stampers(&left.bytes).count()), (8, 1));
+        left.token.stored();
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! The side of a session's backup that is on the session's own node. It follows the outbox, and
 //! turns each change into a step for the backup node. Writes to the client do not wait for that.
 //!
-//! A stanza is recognised by the address of its bytes, which the outbox never copies.
+//! A stanza is recognised by the address of its bytes, which the outbox never copies. A message that
+//! was stamped there has new bytes, and is recognised by its deduplication id.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Weak};
@@ -21,7 +22,7 @@ use crate::client_tokens::{ClientTokens, CountMirror};
 use crate::dedup::DedupId;
 use crate::delay_stamp::{is_late, stamped, stampers};
 use crate::delivery_token::{DeliveryToken, TokenWatch, Transit};
-use crate::session_copy::{QueuePart, SessionCopy, SessionStep};
+use crate::session_copy::{CopiedStanza, QueuePart, SessionCopy, SessionStep};
 use crate::session_ref::SessionNumber;
 use crate::stream_life::CopyPhase;
 use crate::written_stanza::written_attribute;
@@ -379,9 +380,9 @@ impl SessionMirror {
     }
 
     /// Notes that a stanza was dropped from a part of the queue.
-    pub fn note_removed(&self, part: QueuePart, stanza: &Bytes) {
+    pub fn note_removed(&self, part: QueuePart, stanza: &Bytes, dedup_id: DedupId) {
         let mut state = self.state.lock();
-        let is_same = |(other, _): &(Bytes, DedupId)| other.as_ptr() == stanza.as_ptr();
+        let is_same = |copied: &CopiedStanza| is_copy_of(copied, stanza, dedup_id);
         if let Some(index) = state.copy.part(part).iter().rposition(is_same) {
             self.step(&mut state, SessionStep::Remove(part, index), Bytes::new());
         }
@@ -534,11 +535,8 @@ impl OutboxTap<DeliveryToken> for SessionMirror {
 
     fn released_first(&self, item: &OutboxItem<DeliveryToken>) {
         let mut state = self.state.lock();
-        // an item that was stamped meanwhile has its id
-        let is_same = |(stanza, dedup_id): &(Bytes, DedupId)| {
-            stanza.as_ptr() == item.bytes.as_ptr()
-                || (*dedup_id != 0 && *dedup_id == item.token.dedup_id())
-        };
+        let is_same =
+            |copied: &CopiedStanza| is_copy_of(copied, &item.bytes, item.token.dedup_id());
         let index = state.copy.held.iter().position(is_same).unwrap_or(0);
         let dedup_id = state.copy.held.get(index).map_or(0, |(_, dedup_id)| *dedup_id);
         self.step(&mut state, SessionStep::Queue(QueuePart::Ready, dedup_id), item.bytes.clone());
@@ -546,8 +544,15 @@ impl OutboxTap<DeliveryToken> for SessionMirror {
     }
 
     fn removed(&self, item: &OutboxItem<DeliveryToken>) {
-        self.note_removed(QueuePart::Ready, &item.bytes);
+        // presence of a room can have the id of the envelope that has also brought a message
+        let dedup_id = if item.bytes.starts_with(b"<message") { item.token.dedup_id() } else { 0 };
+        self.note_removed(QueuePart::Ready, &item.bytes, dedup_id);
     }
+}
+
+/// See the top of this file.
+fn is_copy_of((bytes, id): &CopiedStanza, stanza: &Bytes, dedup_id: DedupId) -> bool {
+    bytes.as_ptr() == stanza.as_ptr() || (*id != 0 && *id == dedup_id)
 }
 
 #[cfg(test)]
