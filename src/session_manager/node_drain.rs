@@ -108,6 +108,28 @@ impl fmt::Display for MovedSessions {
     }
 }
 
+/// The result of one attempt to hand a session over.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum HandoverOutcome {
+    Taken,
+    /// A part of its queue was on the way at some time of the attempt, so another one may succeed.
+    TooEarly,
+    Refused,
+}
+
+impl HandoverOutcome {
+    /// `mark` is the session's [`BoundSession::whole_queue_mark`] from before the attempt.
+    fn of(session: &BoundSession, mark: Option<u16>, is_taken: bool) -> Self {
+        if is_taken {
+            Self::Taken
+        } else if mark.is_some() && mark == session.whole_queue_mark() {
+            Self::Refused
+        } else {
+            Self::TooEarly
+        }
+    }
+}
+
 /// The sessions that a node had when it began to stop or to leave.
 #[derive(Debug)]
 pub struct Departure<'a> {
@@ -328,7 +350,7 @@ impl NodeDrain {
     async fn hand_over_each(
         &self,
         mut sessions: impl Iterator<Item = Arc<BoundSession>>,
-        mut report: impl FnMut(&BoundSession, bool),
+        mut report: impl FnMut(&BoundSession, HandoverOutcome),
     ) {
         let members = self.cluster.members();
         let has_taker = members
@@ -339,17 +361,20 @@ impl NodeDrain {
             while handovers.len() < HANDOVERS_MAX
                 && let Some(session) = sessions.next()
             {
+                let mark = session.whole_queue_mark();
                 if !has_taker || session.mirror().is_none() {
-                    report(&session, false);
+                    report(&session, HandoverOutcome::of(&session, mark, false));
                     continue;
                 }
                 let (answer, handover) = oneshot::channel();
                 let order = StreamOrder::Move(Arc::clone(&session), answer);
                 self.sessions.orders.send(order);
-                handovers.spawn(async move { (session, handover.await.unwrap_or(false)) });
+                handovers.spawn(async move { (session, mark, handover.await.unwrap_or(false)) });
             }
             match handovers.join_next().await {
-                Some(Ok((session, is_handed_over))) => report(&session, is_handed_over),
+                Some(Ok((session, mark, is_taken))) => {
+                    report(&session, HandoverOutcome::of(&session, mark, is_taken));
+                }
                 Some(Err(_)) => {}
                 None => return,
             }
@@ -498,11 +523,10 @@ impl NodeDrain {
                 !session.is_handed_over()
                     && (session.is_asleep() || connected_count <= MOVE_BATCH_MAX)
             });
-            let report = |session: &BoundSession, is_handed_over| match is_handed_over {
-                true => moved.handed_over += 1,
-                // it is tried again, because the rest of its queue is on the way
-                false if session.awaits_predecessor() || session.awaits_merge() => {}
-                false => {
+            let report = |session: &BoundSession, outcome| match outcome {
+                HandoverOutcome::Taken => moved.handed_over += 1,
+                HandoverOutcome::TooEarly => {}
+                HandoverOutcome::Refused => {
                     self.sessions.move_away(session, &self.redirect_error());
                     moved.count_ended(session);
                 }

@@ -367,6 +367,11 @@ impl BoundSession {
         self.life.lock().has_merged()
     }
 
+    /// See [`StreamLife::whole_queue_mark`].
+    pub(crate) fn whole_queue_mark(&self) -> Option<u16> {
+        self.life.lock().whole_queue_mark()
+    }
+
     /// The network address that the client has last connected from.
     pub fn address(&self) -> SocketAddr {
         *self.address.lock()

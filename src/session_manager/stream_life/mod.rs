@@ -181,6 +181,8 @@ pub struct StreamLife {
     merge: MergePhase,
     has_merged: bool,
     inheritance: Option<Inheritance>,
+    /// Number of the waits for a merge or a predecessor that have begun. It wraps around.
+    wait_count: u16,
     awaited_round: Option<Instant>,
 }
 
@@ -231,6 +233,12 @@ impl StreamLife {
     /// Whether there has been a [`StreamEvent::Merge`], even if a further one was demanded since.
     pub fn has_merged(&self) -> bool {
         self.has_merged
+    }
+
+    /// `None` while the session waits for the queue of a predecessor or a merge. Each such wait changes
+    /// the number.
+    pub fn whole_queue_mark(&self) -> Option<u16> {
+        (self.inheritance.is_none() && self.awaited_merge().is_none()).then_some(self.wait_count)
     }
 
     /// The time of the latest [`StreamEvent::AwaitRound`], until its round has ended.
@@ -315,7 +323,10 @@ impl StreamLife {
             (E::DemandMerge(now, time), _, Some(_)) => match self.merge {
                 MergePhase::Awaited(_) => return Change::Refused,
                 MergePhase::Done(at) if now.duration_since(at) <= time => return Change::Refused,
-                MergePhase::None | MergePhase::Done(_) => self.merge = MergePhase::Awaited(now),
+                MergePhase::None | MergePhase::Done(_) => {
+                    self.merge = MergePhase::Awaited(now);
+                    self.wait_count = self.wait_count.wrapping_add(1);
+                }
             },
             (E::EndFork, _, Some(facts)) => facts.fork = None,
             (E::Merge(now), ..) => {
@@ -348,6 +359,7 @@ impl StreamLife {
                 let is_demanded = matches!(self.merge, MergePhase::Awaited(_));
                 let part = if is_demanded { InheritedPart::Gap } else { InheritedPart::Next };
                 self.inheritance = Some(Inheritance { since, is_announced: false, part });
+                self.wait_count = self.wait_count.wrapping_add(1);
             }
             (E::SkipGap, ..) => match &mut self.inheritance {
                 Some(inheritance) => inheritance.part = InheritedPart::BehindGap,

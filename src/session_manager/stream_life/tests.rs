@@ -171,6 +171,26 @@ fn stream_awaits_the_round_for_its_latest_separation() {
 }
 
 #[test]
+fn stream_shows_a_wait_for_its_queue_that_has_begun_and_ended_since_a_mark() {
+    let now = Instant::now();
+    let demand = E::DemandMerge(now, Duration::ZERO);
+    for (begin, end) in [
+        (demand.clone(), E::Merge(now)),
+        (demand, E::ForgoMerge),
+        (E::Inherit(now), E::EndInheritance),
+    ] {
+        let mut life = life_with(new_facts());
+        let mark = life.whole_queue_mark().expect("it waits for nothing");
+        life.apply(E::Leave);
+        assert_eq!(life.whole_queue_mark(), Some(mark));
+        life.apply(begin);
+        assert_eq!(life.whole_queue_mark(), None);
+        life.apply(end);
+        assert_ne!(life.whole_queue_mark().expect("the wait has ended"), mark);
+    }
+}
+
+#[test]
 fn stream_copy_is_confirmed_only_when_complete_and_stays_ended() {
     use CopyPhase::{Begun, Complete, Confirmed, Ended, Missing};
     let mut phase = Missing;
