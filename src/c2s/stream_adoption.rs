@@ -129,6 +129,7 @@ impl C2sListener {
             absent,
             requests,
             numbering,
+            has_merged,
         } = *found;
         if !self.router.adoption.absences.are_absent(&absent).await {
             return false;
@@ -139,6 +140,7 @@ impl C2sListener {
             return false;
         }
         description.facts.may_repeat = may_repeat;
+        description.facts.set_merged(has_merged == Some(true));
         description.numbering = numbering.unwrap_or_default();
         let mut copy =
             SessionCopy::of_successor(handled, acknowledged, &description.state.dedup_ids);
@@ -228,7 +230,7 @@ impl C2sListener {
         let silence =
             if facts.suspension().is_none() { UNNOTICED_LOSS_TIME } else { Duration::ZERO };
         let is_silent = self.router.adoption.may_have_gone_on(lost);
-        let from = AdoptedFrom { node: lost, known_count: queued, is_silent };
+        let from = AdoptedFrom { node: lost, known_count: queued, is_silent, has_merged: false };
         description.facts = description.facts.adopted(from, copy.acknowledged, Since::now());
         if let Some(session) = outdated {
             // no client may resume it

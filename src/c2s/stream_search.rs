@@ -128,6 +128,9 @@ pub(super) struct FoundStream {
     /// For the stanzas behind the handled ones. Nodes of 0.2.0 do not send it.
     #[serde(deserialize_with = "appended")]
     pub(super) numbering: Option<StanzaNumbering>,
+    /// Belongs to the facts in the description. Nodes of 0.2.0 do not send it.
+    #[serde(deserialize_with = "appended")]
+    pub(super) has_merged: Option<bool>,
 }
 
 /// Why a stream is taken.
@@ -431,6 +434,7 @@ impl C2sListener {
         let from = SessionRef { owner: self.cluster.me().id, number };
         let found = FoundStream {
             from,
+            has_merged: Some(description.facts.has_merged()),
             description,
             handled,
             may_repeat,
@@ -506,7 +510,7 @@ impl C2sListener {
             Purpose::Merge => {
                 // It may have taken the queue of the session from whose copy it was made. The messages with
                 // ids were dropped as duplicates then, so only this session still has them.
-                let has_merged = session.has_merged();
+                let has_merged = adoption.is_some_and(|from| from.has_merged);
                 session.apply(StreamEvent::Merge(Instant::now()));
                 // a node that is still lost may have died while it passed these to its successor
                 let is_back =

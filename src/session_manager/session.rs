@@ -362,11 +362,6 @@ impl BoundSession {
         self.life.lock().awaited_merge().is_some()
     }
 
-    /// See [`StreamLife::has_merged`].
-    pub fn has_merged(&self) -> bool {
-        self.life.lock().has_merged()
-    }
-
     /// See [`StreamLife::whole_queue_mark`].
     pub(crate) fn whole_queue_mark(&self) -> Option<u16> {
         self.life.lock().whole_queue_mark()

@@ -17,6 +17,9 @@ use crate::stream_life::StreamFacts;
 /// exceeds it.
 const DESCRIPTION_BYTES_MAX: usize = 1 << 20;
 
+/// The byte behind the numbering that stands for [`StreamFacts::has_merged`].
+const MERGED: u8 = 1;
+
 /// See the top of this file.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SessionDescription {
@@ -61,8 +64,12 @@ impl SessionDescription {
     /// Encodes the description for a backup node. `None` if it is too large.
     pub fn encode(&self) -> Option<Bytes> {
         let mut bytes = postcard::to_stdvec(self).ok()?;
-        if self.numbering != StanzaNumbering::default() {
+        let has_merged = self.facts.has_merged();
+        if has_merged || self.numbering != StanzaNumbering::default() {
             bytes.extend(postcard::to_stdvec(&self.numbering).ok()?);
+        }
+        if has_merged {
+            bytes.push(MERGED);
         }
         (bytes.len() <= DESCRIPTION_BYTES_MAX).then(|| bytes.into())
     }
@@ -70,7 +77,9 @@ impl SessionDescription {
     /// The description in a copy, with the ids of all stanzas that the copy knows.
     pub fn in_copy(copy: &SessionCopy) -> Option<Self> {
         let (mut description, rest) = postcard::take_from_bytes::<Self>(&copy.description).ok()?;
-        description.numbering = postcard::from_bytes(rest).unwrap_or_default();
+        let (numbering, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
+        description.numbering = numbering;
+        description.facts.set_merged(rest.first() == Some(&MERGED));
         description.facts.add_age(copy.described_at?.elapsed());
         let queued = copy.stanzas().map(|(_, dedup_id)| dedup_id);
         let ids = copy.seen.iter().chain(queued).copied();

@@ -69,6 +69,10 @@ pub struct AdoptedFrom {
     pub known_count: u32,
     /// Whether that node fell silent or the adopting one stood still, so that it may have gone on serving the client.
     pub is_silent: bool,
+    /// Whether the adoption has since taken the queue of another session, which may be the one on that node.
+    /// Sent at the end of the message that has the facts, where nodes of 0.2.0 ignore it.
+    #[serde(skip)]
+    pub has_merged: bool,
 }
 
 /// A silent node may continue the stream too. If the client comes from there, its count is of other
@@ -207,6 +211,18 @@ impl StreamFacts {
         match self.attachment {
             Attachment::Adopted(_, from) => Some(from),
             Attachment::Connected | Attachment::Suspended(_) => None,
+        }
+    }
+
+    /// See [`AdoptedFrom::has_merged`].
+    pub fn has_merged(&self) -> bool {
+        self.adoption().is_some_and(|from| from.has_merged)
+    }
+
+    /// Sets [`AdoptedFrom::has_merged`], if the stream is adopted.
+    pub fn set_merged(&mut self, has_merged: bool) {
+        if let Attachment::Adopted(_, from) = &mut self.attachment {
+            from.has_merged = has_merged;
         }
     }
 

@@ -179,7 +179,6 @@ pub struct StreamLife {
     is_being_adopted: bool,
     is_leaving: bool,
     merge: MergePhase,
-    has_merged: bool,
     inheritance: Option<Inheritance>,
     /// Number of the waits for a merge or a predecessor that have begun. It wraps around.
     wait_count: u16,
@@ -228,11 +227,6 @@ impl StreamLife {
             MergePhase::Awaited(since) => Some(since),
             MergePhase::None | MergePhase::Done(_) => None,
         }
-    }
-
-    /// Whether there has been a [`StreamEvent::Merge`], even if a further one was demanded since.
-    pub fn has_merged(&self) -> bool {
-        self.has_merged
     }
 
     /// `None` while the session waits for the queue of a predecessor or a merge. Each such wait changes
@@ -329,9 +323,13 @@ impl StreamLife {
                 }
             },
             (E::EndFork, _, Some(facts)) => facts.fork = None,
-            (E::Merge(now), ..) => {
+            (E::Merge(now), role, facts) => {
                 self.merge = MergePhase::Done(now);
-                self.has_merged = true;
+                if let Some(facts) = facts.filter(|it| role.has_stream() && it.adoption().is_some())
+                {
+                    facts.set_merged(true);
+                    return Change::Facts;
+                }
             }
             (E::ForgoMerge, ..) if matches!(self.merge, MergePhase::Awaited(_)) => {
                 self.merge = MergePhase::None

@@ -27,7 +27,8 @@ fn suspend() -> StreamEvent {
 }
 
 fn adopted(facts: StreamFacts, is_silent: bool) -> StreamFacts {
-    facts.adopted(AdoptedFrom { node: LOST, known_count: 2, is_silent }, 1, Since::now())
+    let from = AdoptedFrom { node: LOST, known_count: 2, is_silent, has_merged: false };
+    facts.adopted(from, 1, Since::now())
 }
 
 fn events() -> impl Strategy<Value = Vec<StreamEvent>> {
@@ -155,8 +156,16 @@ fn stream_awaits_no_merge_that_has_come_before_its_demand() {
     for (seconds, awaited) in [(3, None), (1, Some(now))] {
         life.apply(E::DemandMerge(now, Duration::from_secs(seconds)));
         assert_eq!(life.awaited_merge(), awaited);
-        assert!(life.has_merged());
     }
+}
+
+#[test]
+fn stream_keeps_the_mark_of_a_merge_unless_its_node_may_still_have_the_queue() {
+    let mut life = life_with(adopted(new_facts(), true));
+    assert_eq!(life.apply(E::Merge(Instant::now())), Change::Facts);
+    life.apply(E::DemandMerge(Instant::now() + Duration::from_secs(1), Duration::ZERO));
+    let marks = [false, true].map(|is_silent| adopted(facts_of(&life), is_silent).has_merged());
+    assert_eq!(marks, [true, false]);
 }
 
 #[test]
