@@ -410,13 +410,14 @@ impl SessionRegistry {
     }
 
     /// Like [`Self::of`], for choosing who gets a stanza. An unused adoption on a lost node does not hide
-    /// the session that this node still serves, and an outdated one hides no session of a member.
+    /// the session that this node still serves, and an outdated one hides no session of a member. Any other
+    /// continuation of a stream also gets the messages for which the sessions that it hides would be chosen.
     pub fn candidates(&self, account: &str) -> SessionEntries {
         let (mut entries, hidden) = self.latest_and_hidden(account);
         for entry in &mut entries {
             let of_members =
                 hidden.iter().filter(|earlier| self.cluster.members().contains(earlier.owner));
-            if let Some(original) = changed_original(&entry.row, of_members) {
+            if let Some(original) = changed_original(&entry.row, of_members.clone()) {
                 *entry = original.clone();
             } else if entry.row.flags & CONTINUED != 0
                 && !self.cluster.members().contains(entry.owner)
@@ -424,6 +425,12 @@ impl SessionRegistry {
                 && let Some(served) = self.recipients(&jid, false).pop()
             {
                 *entry = served;
+            } else if entry.row.flags & CONTINUED != 0 {
+                // until their contest, the client may be using one of them
+                for earlier in of_members.filter(|earlier| earlier.row.jid == entry.row.jid) {
+                    entry.row.flags |= earlier.row.flags & CARBONS;
+                    entry.row.priority = entry.row.priority.max(earlier.row.priority);
+                }
             }
         }
         entries

@@ -30,6 +30,7 @@ mod occupants;
 mod order;
 mod partitions;
 mod pubsub;
+mod repeated_merges;
 mod resent_commands;
 mod resent_messages;
 mod rooms;

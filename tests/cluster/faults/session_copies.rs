@@ -22,16 +22,16 @@ use crate::support::resumption::{
 use crate::support::{Node, Nodes, wait_for};
 
 /// The time from one node to another. Each seed kills a node that much later.
-const HOP: Duration = Duration::from_millis(10);
+pub(super) const HOP: Duration = Duration::from_millis(10);
 
-fn slow_down(hosts: &TestNetwork) {
+pub(super) fn slow_down(hosts: &TestNetwork) {
     for (from, to) in [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)] {
         network::set_delay(hosts.host(from).into(), hosts.host(to).into(), HOP);
     }
 }
 
 #[track_caller]
-fn resume(client: &mut ResumableClient, nodes: &Nodes, at: usize) {
+pub(super) fn resume(client: &mut ResumableClient, nodes: &Nodes, at: usize) {
     let answer = client.resume(nodes, at);
     assert!(answer.starts_with("<resumed"), "{answer}");
 }
@@ -171,7 +171,7 @@ fn check_broken_handover(goes_to_home_node: bool) {
 }
 
 /// No archive has a headline, so only the queues know its place.
-fn send_headline(from: &mut Raw, number: usize) {
+pub(super) fn send_headline(from: &mut Raw, number: usize) {
     let body = format!("<body>word {number}.</body>");
     from.send(format!("<message to='{ROMEO}/phone' type='headline'>{body}</message>").as_bytes());
 }
@@ -1461,7 +1461,7 @@ fn adopted_session_knows_all_messages_that_it_has_got_during_a_split() {
 }
 
 /// Like [`start`], with the backup node of Romeo's sessions on his home node in the second place.
-fn start_in_backup_order() -> (TestNetwork, Nodes, [usize; 3]) {
+pub(super) fn start_in_backup_order() -> (TestNetwork, Nodes, [usize; 3]) {
     start_in_backup_order_with("", "")
 }
 
