@@ -56,6 +56,8 @@ pub struct Record {
     written: BTreeMap<Key, BTreeMap<RowTimestamp, bool>>,
     /// The number of the change that has written a row, by the change id in the row.
     numbers: BTreeMap<u64, u64>,
+    /// When each disk was last replaced by an older copy.
+    restored_at: BTreeMap<Slot, Time>,
     pub clocks_are_right: bool,
     acknowledged: u64,
     pub trace: Trace,
@@ -103,7 +105,11 @@ impl Record {
                 let is_full =
                     *confirmation == ChangeConfirmation { nodes: disks.len() as u32, late: 0 };
                 for (key, change_id, _) in change.rows.iter().filter(|_| is_full) {
-                    for row in disks.iter().filter_map(|disk| disk.rows.get(key)) {
+                    // a disk can be replaced after it has acknowledged the change
+                    let kept = disks.iter().enumerate().filter(|(slot, _)| {
+                        self.restored_at.get(slot).is_none_or(|at| *at < begun)
+                    });
+                    for row in kept.filter_map(|(_, disk)| disk.rows.get(key)) {
                         let row = DurableRow::decode(row).filter(|row| row.change_id != *change_id);
                         let other = row.and_then(|row| self.numbers.get(&row.change_id)).copied();
                         let other = other.filter(|other| *other != number);
@@ -224,7 +230,8 @@ impl Record {
     }
 
     /// Records that a disk was replaced by a copy from the time `when`.
-    pub fn restored(&mut self, slot: Slot, when: Time) {
+    pub fn restored(&mut self, now: Time, slot: Slot, when: Time) {
+        self.restored_at.insert(slot, now);
         for change in self.changes.values_mut() {
             if let Some(done) = change.done.as_mut().filter(|done| done.at >= when) {
                 done.rows.iter_mut().for_each(|(_, slots)| slots.retain(|other| *other != slot));

@@ -246,7 +246,7 @@ impl World {
     pub fn restore(&mut self, slot: Slot) {
         let (disk, when) = self.slots[slot].backup.take().expect("a backup");
         self.log(format_args!("n{slot} is restored from its backup of {when}"));
-        self.record.restored(slot, when);
+        self.record.restored(self.now, slot, when);
         self.edits.forget(slot, |done| done >= when);
         self.slots[slot].disk = disk;
     }
