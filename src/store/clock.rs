@@ -10,6 +10,7 @@
 //! sender's clock, which is taken to equal the local one until a bound says otherwise.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
 use jabiru_cluster::node::NodeId;
@@ -36,6 +37,10 @@ const LEAP_MILLIS_MIN: i64 = 1_000;
 /// clock has been set back. This is an unmeasured default, far above the round trip at which a link is
 /// replaced.
 const TRANSIT_MILLIS_MAX: i64 = 60_000;
+
+/// A node that has had no event for this many milliseconds has stood still, and requests have waited for
+/// it. A shorter pause fits into [`TRANSIT_MILLIS_MAX`].
+const STANDSTILL_MILLIS_MIN: i64 = TRANSIT_MILLIS_MAX / 2;
 
 /// How long a node that has lost all others goes on with their time, in milliseconds. Nothing tells it
 /// whether that time is still right. This is an unmeasured default.
@@ -105,6 +110,8 @@ pub struct ClusterClock {
     set_back_millis: u64,
     kept: Option<KeptTime>,
     last_reading: Option<ClockReading>,
+    /// This node's latest standstill, by [`ClockReading::steady`], while requests from before it may arrive.
+    standstill: Option<Range<u64>>,
 }
 
 impl ClusterClock {
@@ -121,6 +128,7 @@ impl ClusterClock {
             set_back_millis: 0,
             kept: None,
             last_reading: None,
+            standstill: None,
         }
     }
 
@@ -130,6 +138,10 @@ impl ClusterClock {
     /// clock has jumped since the last call, these offsets are corrected by the size of the jump.
     pub fn adjust_to_leap(&mut self, at: ClockReading) {
         if let Some(last) = self.last_reading {
+            if difference(at.steady, last.steady) > STANDSTILL_MILLIS_MIN {
+                self.standstill.get_or_insert(last.steady..at.steady).end = at.steady;
+            }
+            self.standstill.take_if(|time| difference(at.steady, time.end) > TRANSIT_MILLIS_MAX);
             let leap = difference(at.wall, last.wall) - difference(at.steady, last.steady);
             if leap.abs() > LEAP_MILLIS_MIN {
                 self.offsets_millis
@@ -171,10 +183,12 @@ impl ClusterClock {
         let least = difference(wall, at.wall);
         let offset = self.offsets_millis.entry(node).or_default();
         let transit = offset.saturating_sub(least);
-        if !(0..=TRANSIT_MILLIS_MAX).contains(&transit) {
+        let waited = self.standstill.as_ref().map_or(0, |time| difference(time.end, time.start));
+        let transit_max = TRANSIT_MILLIS_MAX.saturating_add(waited);
+        if !(0..=transit_max).contains(&transit) {
             *offset = least;
         }
-        self.note_bounds(node, least, if transit > TRANSIT_MILLIS_MAX { least } else { i64::MAX });
+        self.note_bounds(node, least, if transit > transit_max { least } else { i64::MAX });
     }
 
     /// Records the system time `wall` in an answer of `node`, which has read it after the request was
@@ -477,6 +491,23 @@ mod tests {
         assert_eq!(clock.offset_millis(), -2_989);
         clock.record_peer_time(now, node, 1_000_000);
         assert_eq!(clock.offset_millis(), 0, "it was corrected");
+    }
+
+    #[test]
+    fn requests_that_have_waited_for_a_frozen_node_do_not_set_its_time_back() {
+        let mut clock = ClusterClock::new(AHEAD_MAX * 12);
+        let mut offset_after_requests = |steady, age| {
+            let now = at(steady, 1_000_000 + steady);
+            clock.adjust_to_leap(now);
+            for generation in [1, 2] {
+                clock.record_peer_time(now, NodeId::new(generation, 0), now.wall - age);
+            }
+            clock.offset_millis()
+        };
+        for (steady, age) in [(0, 0), (200_000, 199_000), (225_000, 0), (250_000, 0)] {
+            assert_eq!(offset_after_requests(steady, age), 0, "{steady}");
+        }
+        assert_eq!(offset_after_requests(275_000, 199_000), -199_000, "both were set back");
     }
 
     #[test]

@@ -145,7 +145,11 @@ fn invariants_hold_with_many_nodes() {
 
 #[test]
 fn durable_rows_survive_and_converge() {
-    simulate("durable rows", |seed| durable::Run::new(seed).run_and_check());
+    let play = |seed| durable::Run::new(seed).run_and_check();
+    simulate("durable rows", play);
+    // these seeds have failed before
+    play(3269);
+    play(3360);
 }
 
 #[test]
