@@ -6,7 +6,7 @@
 
 use jabiru_cluster::node::NodeId;
 
-use crate::clock::{AHEAD_MAX, ClockReading, RESTAMP_AHEAD_MIN, hlc_after};
+use crate::clock::{ClockReading, RESTAMP_AHEAD_MIN, hlc_after};
 use crate::core::{ANSWER_TIME_MAX, DurableCore};
 use crate::engine::StoredRows;
 use crate::events::{DurableAction, DurableLogMessage};
@@ -79,9 +79,10 @@ impl DurableCore {
     /// timestamps are in the future. `by` is the refusing node, and `wall` is the time on its
     /// clock.
     ///
-    /// Rows that are more than [`RESTAMP_AHEAD_MIN`] in the future get new timestamps. Others
-    /// are refused by older versions, or while the nodes disagree on cluster time, and are accepted
-    /// later.
+    /// Rows that are more than [`RESTAMP_AHEAD_MIN`] in the future for both nodes get cluster time as
+    /// their timestamp. Others are refused by older versions, or while the nodes disagree on cluster
+    /// time, and are accepted later. With the time of a clock that is behind, they would lose to the
+    /// versions that they have replaced.
     pub(super) fn handle_refused_rows(
         &mut self,
         at: ClockReading,
@@ -90,12 +91,15 @@ impl DurableCore {
         mut rows: Vec<(Vec<u8>, RowTimestamp)>,
         out: &mut Vec<DurableAction>,
     ) {
+        if !self.clock.is_in_sync(at, wall) {
+            return;
+        }
         let now = self.clock.now(at);
-        let restamped_after = hlc_after(wall, RESTAMP_AHEAD_MIN).max(hlc_after(now, AHEAD_MAX));
+        let restamped_after = hlc_after(now.max(wall), RESTAMP_AHEAD_MIN);
         rows.retain(|(_, stamp)| stamp.time > restamped_after);
         if !rows.is_empty() {
             out.push(DurableAction::Log(DurableLogMessage::Restamped { by, rows: rows.len() }));
-            let time = hlc_from_millis(now.min(wall));
+            let time = hlc_from_millis(now);
             self.submit_intent(PendingIntent::Restamp, Intent::Restamp { rows, time }, out);
         }
     }

@@ -150,6 +150,7 @@ fn durable_rows_survive_and_converge() {
     // these seeds have failed before
     play(3269);
     play(3360);
+    play(4938);
 }
 
 #[test]
@@ -160,6 +161,11 @@ fn durable_removals_hold_after_a_long_absence() {
 #[test]
 fn superseded_durable_changes_are_made_again() {
     simulate_one_in(10, "superseded changes", durable::superseded::run_and_check);
+}
+
+#[test]
+fn rows_from_the_future_get_cluster_time() {
+    simulate_one_in(5, "future rows", durable::future::run_and_check);
 }
 
 #[test]

@@ -7,6 +7,7 @@ pub mod absence;
 mod checks;
 mod disk;
 mod edits;
+pub mod future;
 pub mod superseded;
 mod world;
 

@@ -102,7 +102,7 @@ pub struct Host {
     pub backup: Option<(Disk, Time)>,
     is_failing: bool,
     /// Error of its clock, in milliseconds.
-    clock_skew: i64,
+    pub clock_skew: i64,
     /// How far its clock is behind because it has stood still, in milliseconds.
     clock_lag: Time,
 }
