@@ -132,10 +132,8 @@ impl ClusterCore {
                 self.deliver(now, to, QueuedEnvelope { body, token }, out)
             }
             CoreEvent::SendUnacked { to, channel, body } => {
-                // row changes are sent first, so that the receiver has the rows that this node has
-                self.send_own_changes(out);
-                // queued envelopes wait for the next flush, but a later request must not overtake
-                // them
+                // row changes and envelopes wait for the next flush, but a later request must not
+                // overtake them
                 self.send_due_envelopes(now, to, out);
                 match self.send(to, FramePayload::UnackedMessage { channel, body }, out) {
                     Err(FramePayload::UnackedMessage { channel, body }) => {
@@ -377,14 +375,15 @@ impl ClusterCore {
         }
     }
 
-    /// Sends the queued envelopes to `to`. Returns `false`, and sends nothing, if there is no path
-    /// to that node.
+    /// Sends the collected row changes, and then the queued envelopes to `to`. Returns `false`, and
+    /// sends no envelope, if there is no path to that node.
     pub(super) fn send_due_envelopes(
         &mut self,
         now: Moment,
         to: NodeId,
         out: &mut Vec<CoreAction>,
     ) -> bool {
+        self.send_own_changes(out);
         let has_path = self.has_path_to(to);
         if has_path && let Some(due) = self.reliable_delivery.due(now, to) {
             for envelope in due {
@@ -631,6 +630,8 @@ impl ClusterCore {
         envelopes: impl IntoIterator<Item = Envelope>,
         out: &mut Vec<CoreAction>,
     ) {
+        // a probe may be the first transmission of its envelope
+        self.send_own_changes(out);
         for envelope in envelopes {
             // without a path, the envelope stays queued until there is one
             let _ = self.send(to, FramePayload::Envelope(envelope), out);
@@ -720,7 +721,7 @@ mod tests {
     use super::super::core_events::LinkOrigin;
     use super::super::envelope_token::EnvelopeToken;
     use super::super::ephemeral_rows::{EphemeralRow, EphemeralTableKind, SessionRow};
-    use super::super::frame::{Envelope, EphemeralChange, Hello};
+    use super::super::frame::{Envelope, EnvelopeAck, EphemeralChange, Hello};
     use super::super::node::LinkId;
     use super::super::progress::Progress;
     use super::*;
@@ -745,6 +746,14 @@ mod tests {
             core.handle(Moment::START, event, &mut Vec::new());
         }
         link
+    }
+
+    fn direct_payloads(out: &[CoreAction]) -> Vec<&FramePayload> {
+        let payloads = out.iter().filter_map(|action| match action {
+            CoreAction::SendFrame { frame: MeshFrame::Direct { payload, .. }, .. } => Some(payload),
+            _ => None,
+        });
+        payloads.collect()
     }
 
     #[test]
@@ -797,11 +806,7 @@ mod tests {
         ] {
             core.handle(Moment::START, event, &mut out);
         }
-        let payloads = out.iter().filter_map(|action| match action {
-            CoreAction::SendFrame { frame: MeshFrame::Direct { payload, .. }, .. } => Some(payload),
-            _ => None,
-        });
-        let payloads: Vec<&FramePayload> = payloads.collect();
+        let payloads = direct_payloads(&out);
         assert!(
             matches!(
                 payloads[..],
@@ -809,6 +814,31 @@ mod tests {
             ),
             "{payloads:?}"
         );
+    }
+
+    #[test]
+    fn envelope_does_not_overtake_rows_if_an_acknowledgement_arrives_before_the_flush() {
+        for missed in [false, true] {
+            let tables = Arc::new(EphemeralTables::new(1));
+            let mut core = ClusterCore::new(node(1, "a"), CoreSettings::default(), tables, 1);
+            let (to, link) = (node(2, "b").id, open_link(&mut core, &node(2, "b"), 1));
+            let row = SessionRow { jid: "a@b/c".into(), priority: Some(0), flags: 0, bound: 1 };
+            let payload = FramePayload::Ack(EnvelopeAck { missed, ..EnvelopeAck::default() });
+            let mut out = Vec::new();
+            for event in [
+                CoreEvent::PutRow { number: 1, row: EphemeralRow::Session(row) },
+                CoreEvent::Deliver { to, body: "text".into(), token: EnvelopeToken::default() },
+                CoreEvent::FrameReceived { link, frame: MeshFrame::Direct { echo: 0, payload } },
+                CoreEvent::Flush,
+            ] {
+                core.handle(Moment::START, event, &mut out);
+            }
+            let payloads = direct_payloads(&out);
+            assert!(
+                matches!(payloads[..], [FramePayload::Delta { .. }, FramePayload::Envelope(_)]),
+                "{payloads:?}"
+            );
+        }
     }
 
     #[test]
