@@ -109,7 +109,7 @@ impl Router {
             }
             EnvelopeCommand::Archive { party, time, is_repeated } => {
                 self.parse_for_routing(stanza, context, |stanza, context| {
-                    let transit = self.presence.check_passing_farewell(from, &stanza);
+                    let transit = self.presence.check_passing(from, &stanza);
                     let context = RouteContext { time, is_repeated, hops: 0, transit, ..context };
                     self.receive_for_archive(stanza, party, context);
                 });

@@ -20,6 +20,8 @@ use tokio::sync::oneshot;
 
 use super::Presence;
 use crate::im::presence::empty_presence;
+use crate::route_context::RouteContext;
+use crate::session_ref;
 
 /// Maximum number of probes that wait for a move. Further ones are dropped. Unmeasured default.
 pub(super) const WAITING_PROBES_MAX: usize = 100_000;
@@ -119,27 +121,48 @@ impl Presence {
 
     /// The home node's part of [`Self::check_on_arrival`], for a stanza that `node` has sent by it: that node
     /// may be lost before its own check. Presence of the present session is left alone, as it may be directed.
-    pub(crate) fn check_passing_farewell(&self, node: NodeId, stanza: &Stanza) -> Transit {
-        if stanza.kind != Kind::Presence(PresenceType::Unavailable) {
-            return Transit::default();
-        }
+    ///
+    /// `node` may also have answered the probes of sessions that this node does not know yet. They get the
+    /// change afterwards.
+    pub(crate) fn check_passing(&self, node: NodeId, stanza: &Stanza) -> Transit {
+        let farewell = match stanza.kind {
+            Kind::Presence(PresenceType::Unavailable) => Some(stanza.clone()),
+            Kind::Presence(PresenceType::Available) => None,
+            _ => return Transit::default(),
+        };
         let jid = stanza.from.as_ref().filter(|from| self.modules.serves(from.domain()));
         let to = stanza.to.clone().filter(|to| to.resource().is_none());
         let Some((jid, to)) = jid.and_then(Jid::to_full).zip(to) else { return Transit::default() };
+        let reached = Vec::from_iter(self.available_rows(&to).iter().map(session_ref));
         self.after_arrival(move |this| async move {
             this.modules.cluster.barrier().await;
-            if !this.is_superseded(node, &jid) {
-                return;
-            }
             // the farewell for an ended right comes from any node
             let shown =
                 empty_presence(PresenceType::Available, jid.clone().into(), Some(to.clone()));
-            if !(this.modules.durable.is_loaded(jid.as_jid().bare_str())
-                && this.is_withdrawn(&shown))
+            if farewell.is_some()
+                && this.is_superseded(node, &jid)
+                && !(this.modules.durable.is_loaded(jid.as_jid().bare_str())
+                    && this.is_withdrawn(&shown))
             {
-                this.probe_after_move(&jid, vec![to]);
+                return this.probe_after_move(&jid, vec![to]);
+            }
+            let rows = this.available_rows(&to);
+            let missed = rows.iter().filter(|entry| !reached.contains(&session_ref(entry)));
+            for viewer in missed.filter_map(|entry| Jid::parse(&entry.row.jid).ok()) {
+                if let Some(farewell) = farewell.clone() {
+                    let farewell = Stanza { to: Some(viewer.clone()), ..farewell };
+                    this.router.route_with(farewell, RouteContext::default());
+                }
+                // also after a farewell, which a new login may have overtaken
+                this.probe_after_move(&jid, vec![viewer]);
             }
         })
+    }
+
+    fn available_rows(&self, account: &Jid) -> SessionEntries {
+        let mut entries = self.modules.sessions.candidates(account.bare_str());
+        entries.retain(|entry| entry.row.priority.is_some());
+        entries
     }
 
     /// Runs `check` when the result is dropped. The node does not stop before it.

@@ -503,6 +503,33 @@ fn late_farewell_from_a_node_that_is_killed_does_not_hide_the_next_login() {
     });
 }
 
+/// Even seeds change the status, and odd ones end the presence.
+#[test]
+fn presence_behind_a_message_reaches_a_session_that_its_home_node_does_not_know_yet() {
+    simulated!(0..4);
+    run_alone(async {
+        let site = Site::start();
+        let user = site.account_at_home("viewer", 2);
+        let mut first = site.log_in(&user, 0, &[]);
+        let mut bob = site.log_in("bob", 0, &[]);
+        first.watch(&user, ("bob", &mut bob));
+        let mut viewer = site.bind(&user, "desk", 1);
+        site.nodes.wait_until_all_agree();
+        let [from, to] = [1, 2].map(|at| site.network.host(at).into());
+        network::set_delay(from, to, Duration::from_millis(100));
+        viewer.raw.send(b"<presence/>");
+        viewer.wait_for("from='bob@localhost/");
+        let is_shown = seed().is_multiple_of(2);
+        let kind = if is_shown { "" } else { " type='unavailable'" };
+        let message =
+            format!("<message to='{user}@localhost' type='chat'><body>bye</body></message>");
+        bob.raw
+            .send(format!("{message}<presence{kind}><status>out</status></presence>").as_bytes());
+        viewer.wait_for(">out<");
+        assert_eq!(viewer.shows("bob"), is_shown, "{}", viewer.received);
+    });
+}
+
 #[test]
 fn blocked_contact_learns_of_no_session_when_it_is_removed() {
     simulated!();
