@@ -251,9 +251,11 @@ impl DurableCore {
                 let Some(ChangeRequest { change_id, requested_at, changes }) = decode(body) else {
                     return out.push(DurableAction::DropRequest { number });
                 };
-                // the clock of the requesting node may be so far ahead that others would refuse the
-                // row
-                let time_min = requested_at.min(hlc_from_millis(self.clock.now(at)));
+                // A retry must be later than the attempt before it, also if cluster time has gone back
+                // with the loss of a node. So the time is kept unless others would refuse the row.
+                let now = hlc_from_millis(self.clock.now(at));
+                let is_accepted = requested_at <= self.clock.time_max(at);
+                let time_min = if is_accepted { requested_at } else { now };
                 self.submit_intent(
                     PendingIntent::Change(ChangeOrigin::NodeRequest(number)),
                     Intent::Change { change_id, time_min, changes },

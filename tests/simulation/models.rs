@@ -151,6 +151,7 @@ fn durable_rows_survive_and_converge() {
     play(3269);
     play(3360);
     play(4938);
+    play(7730);
 }
 
 #[test]
