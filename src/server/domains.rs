@@ -136,6 +136,8 @@ impl ServedDomains {
         settings.publish(|config| {
             config.section::<jabiru_s2s::manager::config::Config>().federation_rules()
         });
+        // the router also reads it in a build without archives
+        settings.publish_section::<jabiru_router::archive::config::Config>();
         let of_server = Vec::from_iter(admins(&layout.config.admin));
         let Administrators { by_domain, all } = settings.administrators;
         settings.fill(by_domain, &[], |_, config| {

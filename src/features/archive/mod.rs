@@ -58,7 +58,6 @@ pub(crate) const FEATURE: Feature = Feature {
     domain_keys: domain_keys!("archive", Config:
         enabled, rooms, default, keep, messages_max, sender_bytes_max, exempt, preference_changes,
     ),
-    publish: |settings| settings.publish_section::<Config>(),
     ..Feature::NONE
 };
 
