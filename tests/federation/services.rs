@@ -1,5 +1,7 @@
 //! Services of this build that exchange stanzas, each with its own domain, cookie and certificate.
 
+use std::time::{Duration, Instant};
+
 use jabiru_simulator::simulated;
 
 use crate::servers;
@@ -259,6 +261,7 @@ fn nodes_share_one_connection_and_replace_it_when_its_node_is_killed() {
     // some messages may arrive twice, but each is delivered or returned
     let total = 1_000;
     let mut received = String::new();
+    let mut stored = Vec::new();
     for number in 0..total {
         // the other server acknowledges what it has stored, so its disk sets the pace
         if number % 10 == 1 && number < total / 2 {
@@ -266,15 +269,23 @@ fn nodes_share_one_connection_and_replace_it_when_its_node_is_killed() {
             support::wait_for("the other server has stored all", || {
                 services[1].nodes.list.iter().all(|node| node.metric("jabiru_waiting{") == 0.0)
             });
+            stored.push((number, Instant::now()));
+            // without archives, more than 100 messages pass between two acknowledgements of nodes
+            wait_for("the link's node has acknowledged most", || {
+                services[0].nodes.list[1].metric("jabiru_waiting{") < 80.0
+            });
         }
         let (to, id) = (&romeo.jid, format!("m{number}"));
         juliet.send(&format!(
             "<message to='{to}' type='chat' id='{id}'><body>{number}.</body></message>"
         ));
         if number == total / 2 {
+            // nodes acknowledge to each other every 20 ms
+            stored.retain(|(_, at)| at.elapsed() > Duration::from_millis(40));
             services[0].nodes.list[0].kill();
         }
     }
+    let (acknowledged, _) = stored.pop().expect("some were stored long before the kill");
     juliet.send(&format!("<message to='{}' type='chat'><body>end</body></message>", romeo.jid));
     received += &romeo.read_until("<body>end</body>");
     let returned = juliet.read_until_ping();
@@ -285,7 +296,7 @@ fn nodes_share_one_connection_and_replace_it_when_its_node_is_killed() {
         let is_returned = returned.contains(&format!("id='m{number}' type='error'"));
         assert!(count > 0 || is_returned, "message {number} is lost");
         // what the other server had not stored at the kill was not acknowledged
-        let count_max = if number <= total / 2 { 2 } else { 1 };
+        let count_max = if (acknowledged..=total / 2).contains(&number) { 2 } else { 1 };
         assert!(count <= count_max, "message {number} arrived {count} times");
         duplicates += count.saturating_sub(1);
     }
