@@ -2,8 +2,8 @@
 //! (`examples/jabiru-load/phones`), beside ejabberd with PostgreSQL.
 //!
 //! `JABIRU_SESSIONS` is the number of devices, and `JABIRU_SECONDS` the duration of the load. The runs are
-//! its periods. Fewer devices act more often, so that the traffic stays the same. `JABIRU_SINGLE_NODE=1` adds
-//! one node with the same load, as the cost without hops and copies.
+//! its periods. Fewer devices act more often, so that the traffic stays the same, unless `JABIRU_SPEED` says
+//! how often. `JABIRU_SINGLE_NODE=1` adds one node with the same load, as the cost without hops and copies.
 
 use serde_json::Value;
 
@@ -48,7 +48,7 @@ pub fn phones(setup: &Setup, table: &mut Table) {
 
 /// Runs the load generator with so many devices, and further `options`.
 pub fn load(setup: &Setup, service: &dyn Service, sessions: usize, options: &str) -> Value {
-    let speed = SIMULATED_SESSIONS.div_ceil(sessions);
+    let speed = size("JABIRU_SPEED", SIMULATED_SESSIONS.div_ceil(sessions));
     let args = format!(
         "--users={sessions} --resources={DEVICES} --contacts={CONTACTS} --speed={speed} --at-once=8 {options}"
     );
