@@ -9,7 +9,7 @@ use crate::servers::authority::CertificateKind;
 use crate::servers::person::Person;
 use crate::servers::service::{Plan, start};
 use crate::support::component::Component;
-use crate::support::{self, Node, wait_for};
+use crate::support::{self, Node, wait_for, wait_within};
 
 pub(crate) const A: &str = "a.example";
 pub(crate) const B: &str = "b.example";
@@ -262,6 +262,8 @@ fn nodes_share_one_connection_and_replace_it_when_its_node_is_killed() {
     let total = 1_000;
     let mut received = String::new();
     let mut stored = Vec::new();
+    // nodes acknowledge to each other every 20 ms
+    let ack_time_max = Duration::from_millis(40);
     for number in 0..total {
         // the other server acknowledges what it has stored, so its disk sets the pace
         if number % 10 == 1 && number < total / 2 {
@@ -271,7 +273,7 @@ fn nodes_share_one_connection_and_replace_it_when_its_node_is_killed() {
             });
             stored.push((number, Instant::now()));
             // without archives, more than 100 messages pass between two acknowledgements of nodes
-            wait_for("the link's node has acknowledged most", || {
+            wait_within(ack_time_max, "the link's node has acknowledged most", || {
                 services[0].nodes.list[1].metric("jabiru_waiting{") < 80.0
             });
         }
@@ -280,8 +282,7 @@ fn nodes_share_one_connection_and_replace_it_when_its_node_is_killed() {
             "<message to='{to}' type='chat' id='{id}'><body>{number}.</body></message>"
         ));
         if number == total / 2 {
-            // nodes acknowledge to each other every 20 ms
-            stored.retain(|(_, at)| at.elapsed() > Duration::from_millis(40));
+            stored.retain(|(_, at)| at.elapsed() > ack_time_max);
             services[0].nodes.list[0].kill();
         }
     }
