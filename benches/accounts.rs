@@ -9,8 +9,6 @@
 
 #![allow(clippy::disallowed_methods, reason = "only the product must use `jabiru_host`")]
 
-#[path = "cluster/cpu_time.rs"]
-mod cpu_time;
 #[path = "../tests/support/mod.rs"]
 mod support;
 
@@ -19,7 +17,7 @@ use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use cpu_time::cpu_time;
+use jabiru_simulator::cpu_time;
 use support::population::{self, CIRCLE, jid, user};
 use support::postgres::{self, Postgres};
 use support::raw::Raw;
@@ -97,7 +95,8 @@ impl Service {
             sleep(Duration::from_millis(5));
         }
         let millis = begin.elapsed().as_secs_f64() * 1_000.0;
-        let start = Start { millis, cpu_millis: cpu_millis(node), mebibytes: peak_mebibytes(node) };
+        let cpu_millis = cpu_time(node.id()).as_secs_f64() * 1_000.0;
+        let start = Start { millis, cpu_millis, mebibytes: peak_mebibytes(node) };
         self.count_connections();
         self.nodes.wait_until_all_agree();
         start
@@ -134,16 +133,6 @@ fn peak_mebibytes(node: &Node) -> f64 {
     let status = fs::read_to_string(format!("/proc/{}/status", node.id())).expect("a process");
     let kibibytes = status.split_whitespace().skip_while(|word| *word != "VmHWM:").nth(1);
     kibibytes.and_then(|number| number.parse::<f64>().ok()).expect("a size") / 1_024.0
-}
-
-/// The CPU time of the threads that have not ended. A start is too short for [`cpu_time`].
-fn cpu_millis(node: &Node) -> f64 {
-    let threads = fs::read_dir(format!("/proc/{}/task", node.id())).expect("a process");
-    let nanos = |thread: fs::DirEntry| {
-        let times = fs::read_to_string(thread.path().join("schedstat")).ok()?;
-        times.split(' ').next()?.parse::<f64>().ok()
-    };
-    threads.flatten().filter_map(nanos).sum::<f64>() / 1e6
 }
 
 /// Prints a row of the table: the medians with their ranges, and the ratio of the medians.

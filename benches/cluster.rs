@@ -7,8 +7,6 @@
 
 #![allow(clippy::disallowed_methods, reason = "only the product must use `jabiru_host`")]
 
-#[path = "cluster/cpu_time.rs"]
-mod cpu_time;
 #[path = "cluster/join.rs"]
 mod join;
 #[path = "../tests/support/mod.rs"]

@@ -14,6 +14,7 @@ mod support;
 use std::fs;
 use std::time::{Duration, Instant};
 
+use jabiru_simulator::cpu_time;
 use servers::authority::CertificateKind;
 use servers::person::Person;
 use servers::service::{Plan, Service, start};
@@ -146,14 +147,4 @@ fn resident_kib(services: &[Service]) -> [i64; 2] {
         line.split_whitespace().nth(1).expect("a number").parse().expect("a number")
     };
     [of(&services[0]), of(&services[1])]
-}
-
-/// CPU time of a process.
-fn cpu_time(pid: u32) -> Duration {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).expect("the process is running");
-    let after = stat.rsplit_once(") ").expect("a name").1;
-    let ticks: u64 =
-        after.split(' ').skip(11).take(2).map(|n| n.parse::<u64>().expect("ticks")).sum();
-    // Linux counts 100 ticks a second
-    Duration::from_millis(ticks * 10)
 }

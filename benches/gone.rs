@@ -14,8 +14,6 @@
 #[path = "../tests/support/mod.rs"]
 mod support;
 
-#[path = "cluster/cpu_time.rs"]
-mod cpu_time;
 #[path = "peers/ejabberd.rs"]
 mod ejabberd;
 #[path = "gone/idle.rs"]

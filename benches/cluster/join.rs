@@ -17,8 +17,8 @@ use jabiru::store::engine::embedded::EmbeddedStore;
 use jabiru::store::engine::{Store as _, StoreReader as _, StoredRows};
 use jabiru::store::intent::{IncomingRows, Intent};
 use jabiru::store::layout::{KeySpace, row_key};
+use jabiru_simulator::cpu_time;
 
-use crate::cpu_time::cpu_time;
 use crate::quantile;
 use crate::support::raw::{HEADER, Raw};
 use crate::support::{DOMAIN, Node, Nodes};

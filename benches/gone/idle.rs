@@ -5,8 +5,9 @@ use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
+use jabiru_simulator::cpu_time;
+
 use crate::Cluster;
-use crate::cpu_time::cpu_time;
 use crate::ours::ARCHIVES;
 use crate::prosody::Prosody;
 use crate::server::Service;

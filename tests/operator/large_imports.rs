@@ -143,17 +143,12 @@ fn large_list_of_accounts_is_imported() {
     let socket = nodes.list[0].socket();
     let path = path.to_str().expect("text");
     let add = || run_command(&["user", "--socket", &socket, "add", "--list", path], "");
-    let threads = || {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", nodes.list[0].id()));
-        let status = status.expect("the node is running");
-        let count = status.lines().find_map(|line| line.strip_prefix("Threads:"));
-        count.and_then(|count| count.trim().parse::<usize>().ok()).expect("a number")
-    };
-    let before = threads();
-    let text = timed_import("a list of accounts", accounts(), add);
+    let before = nodes.list[0].threads();
+    let (text, most) =
+        nodes.list[0].most_threads_during(|| timed_import("a list of accounts", accounts(), add));
     // the import must not start many more threads than there are cores
     let cores = std::thread::available_parallelism().expect("a number").get();
-    assert!(threads() <= before + cores + 20, "{} threads, {before} before", threads());
+    assert!(most <= before + cores + 20, "{most} threads, {before} before");
     assert!(text.contains(&format!("{} accounts taken over\n", accounts())), "{text}");
     for number in [0, accounts() - 1] {
         let mut client = Raw::direct(&nodes.list[2]);

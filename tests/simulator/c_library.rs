@@ -204,6 +204,19 @@ unsafe extern "C" fn clock_gettime(clock: clockid_t, result: *mut timespec) -> c
     0
 }
 
+/// The CPU time of a real process, with that of its ended threads. `/proc` has it only in steps of 10 ms.
+pub fn cpu_time(process: u32) -> Duration {
+    assert!(current().is_none(), "a simulation has no CPU time");
+    let (mut clock, mut time) = (0, timespec { tv_sec: 0, tv_nsec: 0 });
+    // SAFETY: both results are writable
+    let is_read = unsafe {
+        libc::clock_getcpuclockid(process as pid_t, &mut clock) == 0
+            && clock_gettime(clock, &mut time) == 0
+    };
+    assert!(is_read, "process {process} has ended");
+    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+}
+
 #[unsafe(no_mangle)]
 unsafe extern "C" fn clock_nanosleep(
     clock: clockid_t,

@@ -18,6 +18,7 @@ mod scheduler;
 mod timers;
 mod turn;
 
+pub use c_library::cpu_time;
 pub use chance::{random, seed, trace};
 pub use clock::now;
 pub use process::Process;

@@ -3,7 +3,7 @@
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::path::PathBuf;
 use std::process::Output;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use jabiru_host::fs;
 use jabiru_host::net::blocking::{TcpStream, UnixStream};
@@ -12,7 +12,7 @@ use jabiru_simulator::{Process, disk, network};
 use serde_json::{Value, json};
 
 use super::commands::checked_stdout;
-use super::{NodeProcess, Placement, Ports, STEP_TIME_MAX, run_program, wait_for};
+use super::{NodeProcess, Placement, Ports, STEP_TIME_MAX, deadline, run_program, wait_for};
 
 /// How long a command waits for the answer of a node.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(15);
@@ -119,6 +119,24 @@ impl Node {
         let size =
             status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.strip_suffix("kB"));
         size.and_then(|size| size.trim().parse().ok()).expect("a size")
+    }
+
+    /// The number of threads of its real process.
+    pub fn threads(&self) -> usize {
+        fs::read_dir(format!("/proc/{}/task", self.id())).expect("a process").count()
+    }
+
+    /// Runs `work`. Returns its output, and the most [threads](Self::threads) that were seen meanwhile.
+    pub fn most_threads_during<T: Send>(&self, work: impl FnOnce() -> T + Send) -> (T, usize) {
+        std::thread::scope(|scope| {
+            let work = scope.spawn(work);
+            let mut most = 0;
+            while !work.is_finished() {
+                deadline::pause(Instant::now());
+                most = most.max(self.threads());
+            }
+            (work.join().expect("the work succeeds"), most)
+        })
     }
 
     /// Its process in the simulation.

@@ -1,9 +1,10 @@
-//! Measures the CPU time and the memory that a process needs for one request, from `/proc`. Neither
+//! Measures the CPU time and the memory that a process needs for one request. Neither
 //! depends on how long the process waits for a core.
 
-use std::collections::HashMap;
 use std::fs;
 use std::time::Duration;
+
+use jabiru_simulator::cpu_time;
 
 use crate::support::wait_for;
 
@@ -22,60 +23,52 @@ pub struct Cost {
 /// A measurement that has begun.
 pub struct Meter {
     process: u32,
-    /// CPU time of each thread at the beginning, in nanoseconds.
-    threads: HashMap<String, u64>,
+    cpu: Duration,
     resident_bytes: usize,
 }
 
 impl Meter {
     /// Waits until the process is idle, and begins to measure.
     pub fn start(process: u32) -> Meter {
-        let threads = wait_until_idle(process);
+        let cpu = wait_until_idle(process);
         // resets the peak to the current size
         fs::write(format!("/proc/{process}/clear_refs"), "5").expect("a child process");
-        Meter { process, threads, resident_bytes: status_bytes(process, "VmHWM:") }
+        Meter { process, cpu, resident_bytes: status_bytes(process, "VmHWM:") }
     }
 
     /// Waits until the process is idle, and returns what it has used since the start.
     pub fn read(&self) -> Cost {
-        let threads = wait_until_idle(self.process);
-        let used = |(id, now): (&String, &u64)| now - self.threads.get(id).unwrap_or(&0).min(now);
         Cost {
-            cpu: Duration::from_nanos(threads.iter().map(used).sum()),
+            cpu: wait_until_idle(self.process) - self.cpu,
             memory_bytes: status_bytes(self.process, "VmHWM:").saturating_sub(self.resident_bytes),
         }
     }
 }
 
 /// Waits until no thread runs or waits for a disk, and none has run between two looks. Returns the
-/// CPU time of each thread.
-pub fn wait_until_idle(process: u32) -> HashMap<String, u64> {
+/// CPU time of the process.
+pub fn wait_until_idle(process: u32) -> Duration {
     let mut last = None;
     wait_for("the node is idle", || {
-        let before = sleeping_threads(process);
+        let before = cpu_time_if_asleep(process);
         std::thread::sleep(LOOK_INTERVAL);
-        last = sleeping_threads(process);
+        last = cpu_time_if_asleep(process);
         last.is_some() && last == before
     });
     last.expect("the node is idle")
 }
 
-/// The CPU time of each thread, or `None` if one of them is busy.
-fn sleeping_threads(process: u32) -> Option<HashMap<String, u64>> {
-    let mut threads = HashMap::new();
+/// The CPU time of the process, or `None` if one of its threads is busy.
+fn cpu_time_if_asleep(process: u32) -> Option<Duration> {
     for thread in fs::read_dir(format!("/proc/{process}/task")).expect("the node runs") {
-        let thread = thread.ok()?;
-        let read = |file: &str| fs::read_to_string(thread.path().join(file)).ok();
-        let stat = read("stat")?;
+        let stat = fs::read_to_string(thread.ok()?.path().join("stat")).ok()?;
         let state = stat.rsplit_once(") ")?.1;
         assert!(!state.starts_with('Z'), "the node has ended");
         if !state.starts_with('S') {
             return None;
         }
-        let nanoseconds = read("schedstat")?.split(' ').next()?.parse().ok()?;
-        threads.insert(thread.file_name().to_string_lossy().into_owned(), nanoseconds);
     }
-    Some(threads)
+    Some(cpu_time(process))
 }
 
 fn status_bytes(process: u32, name: &str) -> usize {
