@@ -31,6 +31,11 @@ use crate::server::{self, StoppedNode};
 /// How long the exiting process waits for threads that are still reading or writing files.
 const THREADS_TIME_MAX: Duration = Duration::from_secs(1);
 
+/// How long a thread for blocking work waits for more before it ends. Tokio gives work to the waiting
+/// threads in turn, so as many stay as get one piece in this time. With its default of 10 s, a light
+/// load keeps all threads of the last burst, and each fills a stack and a cache of the allocator.
+const THREAD_IDLE_TIME_MAX: Duration = Duration::from_millis(100);
+
 /// What a listener is for, by the beginning of its key. The first match counts.
 const PURPOSES: [(&str, &str); 8] = [
     ("cluster", "other nodes"),
@@ -113,7 +118,12 @@ pub(super) fn serve(config: Config, origin: ConfigOrigin) -> Exit {
         Ok(metrics) => metrics,
         Err(error) => return report_failure(&error),
     };
-    let runtime = match jabiru_host::runtime::multi_thread().build() {
+    let mut builder = jabiru_host::runtime::multi_thread();
+    // starting threads again would only slow a simulation
+    if !jabiru_host::is_simulated() {
+        builder.thread_keep_alive(THREAD_IDLE_TIME_MAX);
+    }
+    let runtime = match builder.build() {
         Ok(runtime) => runtime,
         Err(error) => return report_failure(&error),
     };

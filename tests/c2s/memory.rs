@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::support::deadline::Deadline;
 use crate::support::raw::Raw;
-use crate::support::{Node, Nodes};
+use crate::support::{Node, Nodes, wait_for};
 
 const ACCOUNTS: usize = 4;
 
@@ -101,4 +101,30 @@ fn memory_is_returned_within_a_minute() {
         std::thread::sleep(Duration::from_millis(100));
     }
     eprintln!("    {} MiB after {:?}", memory_mib(node), RETURN_TIME_MAX - deadline.left());
+}
+
+#[test]
+fn threads_of_a_wave_of_logins_end_while_single_logins_go_on() {
+    const WAVE: usize = 40;
+    let mut nodes = Nodes::prepare(1, "");
+    // the checks of passwords must be slow enough to overlap
+    nodes.list[0].configure("iterations = 4096", "iterations = 200000");
+    nodes.list[0].start();
+    nodes.account("romeo", "secret");
+    let node = &nodes.list[0];
+    let before = node.threads();
+    let mut clients = Vec::from_iter((0..WAVE).map(|_| Raw::direct(node)));
+    let ((), most) = node.most_threads_during(|| {
+        for client in &mut clients {
+            client.send_sasl2(("PLAIN", b"\0romeo\0secret"), "");
+        }
+        for mut client in clients {
+            client.read_until("<success");
+        }
+    });
+    assert!(most > before + 5, "{before} threads before the wave, {most} in it");
+    wait_for("the threads end", || {
+        Raw::direct(node).authenticate("romeo", "secret");
+        node.threads() <= before + 2
+    });
 }
