@@ -63,7 +63,9 @@ fn cpu_time_if_asleep(process: u32) -> Option<Duration> {
     for thread in fs::read_dir(format!("/proc/{process}/task")).expect("the node runs") {
         let stat = fs::read_to_string(thread.ok()?.path().join("stat")).ok()?;
         let state = stat.rsplit_once(") ")?.1;
-        assert!(!state.starts_with('Z'), "the node has ended");
+        // any other thread is a zombie for a moment when it ends
+        let is_main = stat.starts_with(&format!("{process} "));
+        assert!(!(is_main && state.starts_with('Z')), "the node has ended");
         if !state.starts_with('S') {
             return None;
         }
