@@ -121,7 +121,10 @@ impl NodeProcess {
         let Ok(threads) = fs::read_dir(format!("/proc/{}/task", self.id())) else { return true };
         threads.flatten().any(|thread| {
             let stat = fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
-            stat.rsplit_once(") ").is_some_and(|(_, state)| state.starts_with(['T', 't', 'Z']))
+            let state = stat.rsplit_once(") ").map_or("", |(_, state)| state);
+            // any other thread is a zombie for a moment when it ends
+            let is_main = stat.starts_with(&format!("{} ", self.id()));
+            state.starts_with(['T', 't']) || (is_main && state.starts_with('Z'))
         })
     }
 }
