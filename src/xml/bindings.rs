@@ -54,9 +54,9 @@ pub(super) struct Bindings {
 
 /// What an element needs in order to keep a prefixed attribute.
 #[derive(Debug)]
-pub(super) enum AttributePrefix {
+pub(super) enum AttributePrefix<'a> {
     /// A declaration of the prefix, with this namespace.
-    Undeclared(String),
+    Undeclared(&'a str),
     /// Nothing: it got the declaration with an earlier attribute.
     Declared,
     /// The attribute cannot be kept. An unknown prefix would make the written element malformed,
@@ -126,7 +126,7 @@ impl Bindings {
     }
 
     /// Says what the current element needs for an attribute with this prefix.
-    pub(super) fn of_attribute(&mut self, prefix: &str) -> AttributePrefix {
+    pub(super) fn of_attribute(&mut self, prefix: &str) -> AttributePrefix<'_> {
         let binding = self.prefixes.get(prefix).and_then(|position| self.all.get_mut(*position));
         let Some(binding) = binding.filter(|one| !one.is_truncated && !one.ns.is_empty()) else {
             return AttributePrefix::Unusable;
@@ -138,7 +138,7 @@ impl Bindings {
             return AttributePrefix::Unusable;
         }
         binding.copied_to = self.tags;
-        AttributePrefix::Undeclared(binding.ns.clone())
+        AttributePrefix::Undeclared(&binding.ns)
     }
 }
 

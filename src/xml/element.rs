@@ -8,6 +8,7 @@
 use quick_xml::Reader;
 use quick_xml::events::{BytesStart, Event};
 
+use crate::attributes::Attributes;
 use crate::bindings::{AttributePrefix, Bindings};
 use crate::escape::{attribute_value, character_of_reference, escape_text, write_attribute};
 
@@ -21,7 +22,7 @@ pub struct Element {
     /// Name and value of each attribute. A name includes its prefix, as in `a:x`. For each prefix
     /// used, the list also has the declaration, such as `xmlns:a`. The element therefore keeps its
     /// meaning when it is inserted into other XML.
-    attributes: Vec<(String, String)>,
+    attributes: Attributes,
     children: Vec<Node>,
 }
 
@@ -39,10 +40,23 @@ pub enum Node {
 #[error("not one whole element")]
 pub struct NotAnElement;
 
+/// What a tree is parsed for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Any,
+    /// See [`Element::parse_to_read`].
+    Reading,
+}
+
 impl Element {
     /// An empty element.
     pub fn new(name: &str, ns: &str) -> Self {
-        Self { name: name.into(), ns: ns.into(), attributes: Vec::new(), children: Vec::new() }
+        Self {
+            name: name.into(),
+            ns: ns.into(),
+            attributes: Attributes::default(),
+            children: Vec::new(),
+        }
     }
 
     /// Parses an element. `default_ns` is the default namespace that applies around the element.
@@ -55,11 +69,26 @@ impl Element {
         Self::parse_all(bytes, default_ns)?.into_iter().next().ok_or(NotAnElement)
     }
 
+    /// As [`Self::parse`], for XML that the framer has accepted and that is not written out again.
+    /// Leaves out attributes with a prefix other than `xml`, and does not look for duplicates.
+    #[doc(hidden)]
+    pub fn parse_to_read(bytes: &[u8], default_ns: &str) -> Result<Self, NotAnElement> {
+        Self::parse_for(Purpose::Reading, bytes, default_ns)?.into_iter().next().ok_or(NotAnElement)
+    }
+
     /// Parses all elements of a payload, without the text between them.
     ///
     /// # Errors
     /// [`NotAnElement`].
     pub fn parse_all(bytes: &[u8], default_ns: &str) -> Result<Vec<Self>, NotAnElement> {
+        Self::parse_for(Purpose::Any, bytes, default_ns)
+    }
+
+    pub(super) fn parse_for(
+        purpose: Purpose,
+        bytes: &[u8],
+        default_ns: &str,
+    ) -> Result<Vec<Self>, NotAnElement> {
         let mut reader = Reader::from_str(std::str::from_utf8(bytes).map_err(|_| NotAnElement)?);
         let mut bindings = Bindings::default();
         let mut outside = Self::new("", "");
@@ -67,10 +96,10 @@ impl Element {
         loop {
             match reader.read_event().map_err(|_| NotAnElement)? {
                 Event::Start(tag) if open.len() < usize::from(u16::MAX) => {
-                    open.push(Self::of(&tag, &mut bindings, default_ns)?);
+                    open.push(Self::of(&tag, &mut bindings, default_ns, purpose)?);
                 }
                 Event::Empty(tag) => {
-                    let element = Self::of(&tag, &mut bindings, default_ns)?;
+                    let element = Self::of(&tag, &mut bindings, default_ns, purpose)?;
                     bindings.close();
                     open.last_mut().unwrap_or(&mut outside).children.push(Node::Element(element));
                 }
@@ -95,7 +124,7 @@ impl Element {
     /// Adds an attribute.
     #[must_use]
     pub fn attr(mut self, name: &str, value: impl Into<String>) -> Self {
-        self.attributes.push((name.into(), value.into()));
+        self.attributes.push(name, &value.into());
         self
     }
 
@@ -121,12 +150,12 @@ impl Element {
     /// The value of the attribute `name`. For a prefixed attribute, pass the full name, such as
     /// `xml:lang`.
     pub fn attribute(&self, name: &str) -> Option<&str> {
-        self.attributes.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
+        self.attributes.iter().find(|(known, _)| *known == name).map(|(_, value)| value)
     }
 
     /// Name and value of each attribute.
     pub fn attributes(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.attributes.iter().map(|(name, value)| (name.as_str(), value.as_str()))
+        self.attributes.iter()
     }
 
     /// The child elements.
@@ -160,8 +189,8 @@ impl Element {
         if self.ns != outer_ns {
             write_attribute("xmlns", self.ns.as_str(), out);
         }
-        for (name, value) in &self.attributes {
-            write_attribute(name, value.as_str(), out);
+        for (name, value) in self.attributes() {
+            write_attribute(name, value, out);
         }
         if self.children.is_empty() {
             out.extend_from_slice(b"/>");
@@ -192,20 +221,25 @@ impl Element {
         tag: &BytesStart<'_>,
         bindings: &mut Bindings,
         default_ns: &str,
+        purpose: Purpose,
     ) -> Result<Self, NotAnElement> {
         bindings.open();
-        let mut attributes = Vec::new();
+        let mut attributes = None;
         let mut has_prefixes = false;
-        for attribute in tag.attributes() {
+        for attribute in tag.attributes().with_checks(purpose == Purpose::Any) {
             let attribute = attribute.map_err(|_| NotAnElement)?;
             let name = attribute.key.as_ref();
-            let declared = match name.split_once(':') {
+            let declared = match split_prefix(name) {
                 None if name == "xmlns" => "",
                 Some(("xmlns", prefix)) => prefix,
+                Some((prefix, _)) if purpose == Purpose::Reading && prefix != "xml" => continue,
                 parts => {
                     has_prefixes |= parts.is_some_and(|(prefix, _)| prefix != "xml");
-                    let value = attribute_value(&attribute.value).into_owned();
-                    attributes.push((name.to_owned(), value));
+                    attributes
+                        .get_or_insert_with(|| {
+                            Attributes::with_capacity(tag.attributes_raw().len())
+                        })
+                        .push(name, &attribute_value(&attribute.value));
                     continue;
                 }
             };
@@ -213,11 +247,12 @@ impl Element {
                 return Err(NotAnElement);
             }
         }
+        let mut attributes = attributes.unwrap_or_default();
         if has_prefixes {
-            attributes = with_declarations(attributes, bindings);
+            attributes = with_declarations(&attributes, bindings);
         }
         let whole = tag.name();
-        let (prefix, name) = match whole.0.split_once(':') {
+        let (prefix, name) = match split_prefix(whole.0) {
             Some((prefix, name)) => (Some(prefix), name),
             None => (None, whole.0),
         };
@@ -234,22 +269,25 @@ impl Element {
     }
 }
 
+/// Splits a name at its colon. Names are too short for the search of [`str::split_once`] to pay.
+fn split_prefix(name: &str) -> Option<(&str, &str)> {
+    let colon = name.bytes().position(|byte| byte == b':')?;
+    Some((name.get(..colon)?, name.get(colon + 1..)?))
+}
+
 /// Inserts the declaration of each prefix before the first attribute that uses it. Leaves out the
 /// attributes whose prefix is [`AttributePrefix::Unusable`].
-fn with_declarations(
-    attributes: Vec<(String, String)>,
-    bindings: &mut Bindings,
-) -> Vec<(String, String)> {
-    let mut all = Vec::with_capacity(attributes.len() + 1);
-    for (name, value) in attributes {
-        if let Some((prefix, _)) = name.split_once(':').filter(|(prefix, _)| *prefix != "xml") {
+fn with_declarations(attributes: &Attributes, bindings: &mut Bindings) -> Attributes {
+    let mut all = Attributes::default();
+    for (name, value) in attributes.iter() {
+        if let Some((prefix, _)) = split_prefix(name).filter(|(prefix, _)| *prefix != "xml") {
             match bindings.of_attribute(prefix) {
-                AttributePrefix::Undeclared(ns) => all.push((["xmlns:", prefix].concat(), ns)),
+                AttributePrefix::Undeclared(ns) => all.push_declaration(prefix, ns),
                 AttributePrefix::Declared => {}
                 AttributePrefix::Unusable => continue,
             }
         }
-        all.push((name, value));
+        all.push(name, value);
     }
     all
 }
@@ -262,7 +300,9 @@ fn push_text(open: &mut [Element], text: &str) {
     };
     match element.children.last_mut() {
         Some(Node::Text(before)) => before.push_str(text),
-        _ => element.children.push(Node::Text(text.to_owned())),
+        Some(Node::Element(_)) => element.children.push(Node::Text(text.to_owned())),
+        // most texts are the only child, and `push` would reserve room for four
+        None => element.children = vec![Node::Text(text.to_owned())],
     }
 }
 
@@ -304,6 +344,14 @@ mod tests {
             assert_eq!(String::from_utf8_lossy(&written), expected);
             assert_eq!(Element::parse(&written, "c"), Ok(element));
         }
+    }
+
+    #[test]
+    fn tree_to_read_lacks_only_prefixed_attributes() {
+        let text = b"<p:a xmlns:p='u' p:x='1' x='2' xml:lang='de'>t<b p:y=''/></p:a>";
+        let expected = Element::new("a", "u").attr("x", "2").attr("xml:lang", "de").text("t");
+        assert_eq!(Element::parse_to_read(text, "c"), Ok(expected.child(Element::new("b", "c"))));
+        assert_eq!(Element::parse(b"<a x='' x=''/>", "c"), Err(NotAnElement));
     }
 
     #[test]

@@ -8,6 +8,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "unit tests use the real host"))]
 
 mod assembly;
+mod attributes;
 mod bindings;
 pub mod characters;
 pub mod element;

@@ -8,7 +8,7 @@ use std::borrow::Cow;
 
 use smallvec::SmallVec;
 
-use crate::element::{Element, NotAnElement};
+use crate::element::{Element, NotAnElement, Purpose};
 use crate::escape::{attribute_value, escape_text, unescape, write_attribute};
 use crate::tag::EndOfTag;
 
@@ -99,7 +99,7 @@ pub fn inspect<T>(
 
 fn rewritten(xml: &[u8], default_ns: &str) -> Result<Vec<u8>, NotAnElement> {
     let mut plain = Vec::new();
-    for element in Element::parse_all(xml, default_ns)? {
+    for element in Element::parse_for(Purpose::Reading, xml, default_ns)? {
         write_plain(&element, default_ns, &mut plain);
     }
     Ok(plain)
@@ -117,9 +117,7 @@ fn write_plain(element: &Element, outer_ns: &str, out: &mut Vec<u8>) {
         out.push(b'\'');
     }
     for (name, value) in element.attributes() {
-        if !name.contains(':') || name.starts_with("xml:") {
-            write_attribute(name, value, out);
-        }
+        write_attribute(name, value, out);
     }
     out.push(b'>');
     escape_text(&element.own_text(), out);
