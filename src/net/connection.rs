@@ -37,9 +37,14 @@ const SPARE_BUFFER_BYTES: usize = 128;
 /// How long the server waits for the peer to close the connection after the last bytes of the
 /// stream were written. This is an unmeasured default.
 const CLOSE_TIME_MAX: Duration = Duration::from_secs(2);
-/// Maximum number of bytes that the server reads and discards while it waits for the peer to close
-/// the connection (see [`CLOSE_TIME_MAX`]). This is an unmeasured default.
-const CLOSE_READ_BYTES_MAX: usize = 1024 * 1024;
+
+/// Maximum number of reads during that wait, which can discard 16 MiB. A peer that sends more is no
+/// longer read, but has the rest of the time to read its error. This is an unmeasured default.
+const CLOSE_READS_MAX: u16 = 2048;
+
+/// Number of discarded bytes that pass TLS, to see its end. Later ones are not decrypted: one read
+/// can be thousands of tiny records. This is an unmeasured default.
+const CLOSE_TLS_BYTES_MAX: usize = 16 * 1024;
 
 /// Maximum number of items in one vectored write.
 const SLICES_MAX: usize = 64;
@@ -58,6 +63,13 @@ pub enum ConnectionEvent {
     PeerClosed,
     /// All output has been written, up to and including the closing tag of the stream.
     OutputFinished,
+}
+
+/// What a closing connection has read.
+#[derive(Debug, Default)]
+struct Discarded {
+    reads: u16,
+    bytes: usize,
 }
 
 /// A socket with its read buffer and the items that are being written.
@@ -189,7 +201,8 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
     /// side, for at most `CLOSE_TIME_MAX`. If bytes were left unread, the kernel might reset the
     /// connection, and the peer might lose the end of the stream.
     pub async fn shutdown(mut self) -> Vec<OutboxItem<T>> {
-        let closed = poll_fn(|cx| self.poll_close(cx));
+        let mut discarded = Discarded::default();
+        let closed = poll_fn(|cx| self.poll_close(cx, &mut discarded));
         // a timeout or an error means that the peer has gone already
         let _ = tokio::time::timeout(CLOSE_TIME_MAX, closed).await;
         self.take_unwritten()
@@ -370,17 +383,29 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
     }
 
     /// Closes the sending direction, then reads until the peer has closed its own.
-    fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    /// After [`CLOSE_READS_MAX`] reads, only the caller's timeout ends the wait.
+    fn poll_close(
+        &mut self,
+        cx: &mut Context<'_>,
+        discarded: &mut Discarded,
+    ) -> Poll<io::Result<()>> {
         ready!(self.socket.pin().poll_shutdown(cx))?;
-        let mut ignored = 0usize;
-        while ignored < CLOSE_READ_BYTES_MAX {
-            match ready!(self.poll_read(cx))? {
-                0 => break,
-                count => ignored = ignored.saturating_add(count),
+        let mut chunk = [const { MaybeUninit::uninit() }; READ_BYTES];
+        while discarded.reads < CLOSE_READS_MAX {
+            let mut read = ReadBuf::uninit(&mut chunk);
+            ready!(
+                match self.socket.tcp_mut().filter(|_| discarded.bytes >= CLOSE_TLS_BYTES_MAX) {
+                    Some(tcp) => Pin::new(tcp).poll_read(cx, &mut read),
+                    None => self.socket.pin().poll_read(cx, &mut read),
+                }
+            )?;
+            if read.filled().is_empty() {
+                return Poll::Ready(Ok(()));
             }
-            self.buffer.clear();
+            discarded.reads += 1;
+            discarded.bytes += read.filled().len();
         }
-        Poll::Ready(Ok(()))
+        Poll::Pending
     }
 
     /// Writes and flushes the items taken from the outbox. With stream management, stanzas then
@@ -519,7 +544,7 @@ pub(super) mod tests {
     use rustls::crypto::ring::default_provider;
     use rustls::pki_types::{PrivateKeyDer, ServerName};
     use rustls::{ClientConfig, ServerConfig};
-    use tokio::io::AsyncReadExt;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
     use super::*;
@@ -645,6 +670,45 @@ pub(super) mod tests {
         let ended = tokio::time::timeout(Duration::from_secs(20), connection.next_event(&outbox));
         let error = ended.await.expect("it ends").expect_err("the peer does not read");
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
+    }
+
+    #[tokio::test]
+    async fn closing_connection_stops_reading_a_flood() {
+        let (mut connection, mut peer) = connect_to_silent_peer().await;
+        let (mut discarded, mut written) = (Discarded::default(), 0);
+        let flood = async {
+            // it gives way after each piece, so the limit has to hold across polls
+            while written < LONG {
+                written += peer.write(&[b'x'; READ_BYTES]).await.expect("it is open");
+                tokio::task::yield_now().await;
+            }
+        };
+        let limit = poll_fn(|cx| {
+            assert!(connection.poll_close(cx, &mut discarded).is_pending());
+            if discarded.reads == CLOSE_READS_MAX { Poll::Ready(()) } else { Poll::Pending }
+        });
+        tokio::select! {
+            () = flood => panic!("all was read"),
+            () = limit => {}
+        }
+    }
+
+    #[tokio::test]
+    async fn closing_connection_discards_a_long_rest_without_decrypting_it() {
+        let (tls, mut peer) = connect_by_tls().await;
+        let mut connection = StreamConnection::<u8>::new(Socket::Tls(tls.into()), Duration::MAX);
+        let mut discarded = Discarded::default();
+        let closed = async {
+            poll_fn(|cx| connection.poll_close(cx, &mut discarded)).await.expect("no error of TLS");
+        };
+        tokio::join!(closed, async {
+            peer.write_all(&vec![b'x'; 2 << 20]).await.expect("it is read");
+            peer.flush().await.expect("it is read");
+            let tcp = peer.get_mut().0;
+            tcp.write_all(b"no record of TLS").await.expect("it is read");
+            tcp.shutdown().await.expect("it is open");
+        });
+        assert!(discarded.bytes > 1 << 20, "{discarded:?}");
     }
 
     #[tokio::test]

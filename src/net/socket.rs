@@ -36,6 +36,15 @@ impl Socket {
         }
     }
 
+    pub(super) fn tcp_mut(&mut self) -> Option<&mut TcpStream> {
+        match self {
+            Self::Plain(tcp) => Some(tcp),
+            Self::Tls(tls) => Some(tls.get_mut().0),
+            Self::WebSocket(websocket) => websocket.socket_mut().tcp_mut(),
+            Self::InProcess(_) => None,
+        }
+    }
+
     /// Whether the connection counts as protected by TLS. WebSocket and BOSH connections always
     /// count as protected, because they either use TLS themselves or come through a proxy that
     /// terminates TLS.

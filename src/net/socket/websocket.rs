@@ -42,9 +42,9 @@ const READ_BYTES: usize = 8 * 1024;
 ///   the waiting frames.
 const FRAMES_BYTES_MAX: usize = 64 * 1024;
 
-/// Number of messages that the server skips while it waits for the peer's closing frame. Behind
+/// Number of bytes that the server skips while it waits for the peer's closing frame. Behind
 /// them, it closes the socket without that frame. This is an unmeasured default.
-const SKIPPED_MESSAGES_MAX: u16 = 1_024;
+const SKIPPED_BYTES_MAX: u16 = 10_000;
 
 /// The server's side of a WebSocket.
 #[derive(Debug)]
@@ -76,7 +76,7 @@ enum WebSocketCloseState {
     /// The server has stopped reading, but may still write the rest of its stream. The close code
     /// gives the reason, and will be sent in the closing frame.
     ReadingEnded(CloseCode),
-    /// The server has sent a closing frame, and the peer has not, but this many other messages.
+    /// The server has sent a closing frame, and the peer has not, but this many other bytes.
     Closing(u16),
     /// The server reads no more WebSocket messages. Either the closing handshake is complete, or
     /// the server has sent its closing frame and does not wait for that of the peer.
@@ -128,6 +128,10 @@ impl WebSocket {
     /// The underlying socket.
     pub fn socket(&self) -> &Socket {
         &self.socket
+    }
+
+    pub(super) fn socket_mut(&mut self) -> &mut Socket {
+        &mut self.socket
     }
 
     /// Changes the maximum size of received messages, starting with the next message.
@@ -215,6 +219,7 @@ impl WebSocket {
             socket: &mut self.socket,
             received: &mut self.received,
             frames: &mut self.frames,
+            close_state: &mut self.close_state,
             cx,
         };
         operation(&mut self.protocol, &mut transport)
@@ -309,15 +314,13 @@ impl AsyncWrite for WebSocket {
             this.close_state = end;
         }
         ready!(Pin::new(&mut *this).poll_flush(cx))?;
-        while let WebSocketCloseState::Closing(skipped) = this.close_state {
+        while let WebSocketCloseState::Closing(_) = this.close_state {
             match this.with_protocol(cx, |protocol, transport| protocol.read(transport)) {
-                Ok(_) if skipped < SKIPPED_MESSAGES_MAX => {
-                    this.close_state = WebSocketCloseState::Closing(skipped + 1);
-                }
+                Ok(_) => {}
                 Err(Error::Io(error)) if error.kind() == io::ErrorKind::WouldBlock => {
                     return Poll::Pending;
                 }
-                Ok(_) | Err(_) => this.close_state = WebSocketCloseState::Closed,
+                Err(_) => this.close_state = WebSocketCloseState::Closed,
             }
         }
         this.socket.pin().poll_shutdown(cx)
@@ -346,6 +349,7 @@ struct FrameTransport<'a, 'b> {
     socket: &'a mut Socket,
     received: &'a mut BytesMut,
     frames: &'a mut BytesMut,
+    close_state: &'a mut WebSocketCloseState,
     cx: &'a mut Context<'b>,
 }
 
@@ -362,6 +366,11 @@ impl Read for FrameTransport<'_, '_> {
         }
         let count = (&self.received[..]).read(buffer)?;
         self.received.advance(count);
+        if let WebSocketCloseState::Closing(skipped) = self.close_state {
+            let all = u16::try_from(usize::from(*skipped) + count).ok();
+            *skipped =
+                all.filter(|all| *all <= SKIPPED_BYTES_MAX).ok_or(io::ErrorKind::InvalidData)?;
+        }
         if self.received.is_empty() {
             *self.received = BytesMut::new();
         }
@@ -476,12 +485,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn closing_ends_when_the_peer_sends_many_messages_instead_of_its_closing_frame() {
-        let (mut websocket, mut peer) = pair().await;
-        let flood = b"\x81\x84\0\0\0\0<a/>".repeat(usize::from(SKIPPED_MESSAGES_MAX) + 1);
-        peer.write_all(&flood).await.expect("written");
-        let closed = tokio::time::timeout(Duration::from_secs(20), websocket.shutdown()).await;
-        closed.expect("it does not wait").expect("closed");
+    async fn closing_ends_when_the_peer_sends_many_frames_instead_of_its_closing_frame() {
+        let messages = b"\x81\x84\0\0\0\0<a/>".repeat(1_025);
+        let empty_fragments = [&b"\x01\x80\0\0\0\0"[..], &b"\0\x80\0\0\0\0".repeat(2_000)].concat();
+        for flood in [messages, empty_fragments] {
+            let (mut websocket, mut peer) = pair().await;
+            peer.write_all(&flood).await.expect("written");
+            let closed = tokio::time::timeout(Duration::from_secs(20), websocket.shutdown()).await;
+            closed.expect("it does not wait").expect("closed");
+        }
     }
 
     #[tokio::test]
