@@ -236,6 +236,8 @@ pub fn key_names_account(key: &[u8], _value: &[u8], is_account: AccountTest<'_>)
 #[derive(Debug, Default, Clone)]
 pub struct TableRegistry {
     tables: Vec<TableSchema>,
+    /// The key space of each table. Every write looks for its table several times.
+    spaces: Vec<u8>,
 }
 
 /// Why tables cannot be registered.
@@ -275,6 +277,7 @@ impl TableRegistry {
                 }
             }
             registry.tables.push(table);
+            registry.spaces.push(space.0);
         }
         Ok(registry)
     }
@@ -297,7 +300,10 @@ impl TableRegistry {
     /// The table of the row with this key in the store, or `None` if this program does not know
     /// it. If the key suits several places, the longest prefix decides.
     pub fn table_of(&self, stored_key: &[u8]) -> Option<&TableSchema> {
-        let matching = self.tables.iter().filter(|table| table.split(stored_key).is_some());
+        let space = stored_key.first()?;
+        let of_space = self.spaces.iter().zip(&self.tables).filter(|(one, _)| *one == space);
+        let matching =
+            of_space.map(|(_, table)| table).filter(|table| table.split(stored_key).is_some());
         matching.max_by_key(|table| (table.place.owner_prefix.len(), table.place.key_prefix.len()))
     }
 }
