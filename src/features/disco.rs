@@ -63,7 +63,7 @@ impl Extension for Disco {
     ) -> Answer<'a> {
         Box::pin(async move {
             let is_query = request.kind == Kind::Iq(IqType::Get) && &*child.name == "query";
-            let query = Element::parse(&request.payload, CLIENT).ok().filter(|_| is_query);
+            let query = Element::parse_to_read(&request.payload, CLIENT).ok().filter(|_| is_query);
             let query = query.ok_or(StanzaCondition::BadRequest)?;
             let offer = DomainOffer::of(cx);
             if let Some(node) = query.attribute("node").filter(|node| !node.is_empty()) {

@@ -23,7 +23,7 @@ impl RoomHandler<'_> {
     pub(super) fn handle_room_iq(&mut self) -> Result<(), StanzaError> {
         let stanza = &self.input.stanza;
         let ns = stanza.child.as_ref().map(|child| child.ns.clone()).unwrap_or_default();
-        let query = Element::parse(&stanza.payload, CLIENT);
+        let query = Element::parse_to_read(&stanza.payload, CLIENT);
         let query = query.map_err(|_| StanzaCondition::BadRequest)?;
         match &*ns {
             MUC_ADMIN => return self.handle_admin_query(&query),
@@ -158,7 +158,7 @@ impl RoomHandler<'_> {
 fn asks_for_items(request: &Stanza) -> bool {
     request.kind == Kind::Iq(IqType::Get)
         && request.child.as_ref().is_some_and(|child| *child.ns == *PUBSUB)
-        && Element::parse(&request.payload, CLIENT)
+        && Element::parse_to_read(&request.payload, CLIENT)
             .is_ok_and(|pubsub| pubsub.find("items", PUBSUB).is_some())
 }
 

@@ -10,6 +10,7 @@ use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::rooms::{ArchivedRoomMessage, RoomArchiveState};
 use jabiru_util::unix_time::system_time;
 use jabiru_xml::element::Element;
+use jabiru_xml::view::{Inspect, View};
 use jabiru_xmpp::date::utc_millis;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::Jid;
@@ -320,7 +321,10 @@ impl Content {
         if message.payload.starts_with(b"<body>") {
             return Self::Text;
         }
-        let elements = message.elements().unwrap_or_default();
+        message.inspect(Self::of_children).unwrap_or(Self::Signal)
+    }
+
+    fn of_children(elements: &[View<'_>]) -> Self {
         if elements.iter().any(is_shown) {
             Self::Text
         } else if elements.iter().any(amends_earlier_message) {
@@ -332,7 +336,7 @@ impl Content {
 }
 
 /// Whether some clients show an element as a message, even without a body.
-fn is_shown(element: &Element) -> bool {
+fn is_shown(element: &View<'_>) -> bool {
     const SHOWN: [(&str, &str); 7] = [
         ("subject", CLIENT),
         ("html", "http://jabber.org/protocol/xhtml-im"),
@@ -351,7 +355,7 @@ fn is_shown(element: &Element) -> bool {
 pub(super) fn is_text(message: &Stanza) -> bool {
     let payload = &message.payload;
     payload.starts_with(b"<body>") && !payload.starts_with(b"<body></")
-        || message.elements().unwrap_or_default().iter().any(is_user_content)
+        || message.inspect(|children| children.iter().any(is_user_content)) == Ok(true)
 }
 
 /// Whether a message to all occupants sets the subject.
@@ -369,7 +373,10 @@ fn message_effect(stanza: &Stanza) -> MessageEffect {
     if stanza.payload.starts_with(b"<body>") {
         return MessageEffect::History;
     }
-    let elements = stanza.elements().unwrap_or_default();
+    stanza.inspect(effect_of_children).unwrap_or(MessageEffect::None)
+}
+
+fn effect_of_children(elements: &[View<'_>]) -> MessageEffect {
     let has = |name| elements.iter().any(|element| element.is(name, CLIENT));
     match has("body") {
         true => MessageEffect::History,

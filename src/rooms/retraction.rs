@@ -7,6 +7,7 @@ use jabiru_router::archive::content;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::rooms::{ArchivedRoomMessage, RoomArchiveState};
 use jabiru_xml::element::Element;
+use jabiru_xml::view::Inspect;
 use jabiru_xmpp::date::utc;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::BareJid;
@@ -36,17 +37,22 @@ impl RetractionRequest {
     /// Parses the child element of an IQ. Returns `None` if it is not a request to retract a
     /// message. Also accepts the `<apply-to/>` format of XEP-0425 before version 0.3, because some
     /// clients support only that format.
-    fn read(query: &Element) -> Option<Self> {
-        let (moderate, retraction) = match query.is("apply-to", FASTENING) {
-            true => (query.find("moderate", OLD_MODERATION)?, OLD_RETRACTION),
-            false => (query, RETRACTION),
-        };
-        if moderate.name != "moderate" || moderate.find("retract", retraction).is_none() {
+    fn read(query: &impl Inspect) -> Option<Self> {
+        let id = query.attribute("id")?.into_owned();
+        if !query.is("apply-to", FASTENING) {
+            return Self::read_moderate(id, query, RETRACTION);
+        }
+        let moderate = query.elements().find(|child| child.is("moderate", OLD_MODERATION))?;
+        Self::read_moderate(id, &moderate, OLD_RETRACTION)
+    }
+
+    fn read_moderate(id: String, moderate: &impl Inspect, retraction_ns: &str) -> Option<Self> {
+        let find = |name, ns| moderate.elements().find(|child| child.is(name, ns));
+        if moderate.name() != "moderate" || find("retract", retraction_ns).is_none() {
             return None;
         }
-        let reason = moderate.find("reason", &moderate.ns).map(Element::own_text);
-        let reason = reason.filter(|reason| !reason.is_empty());
-        Some(Self { id: query.attribute("id")?.to_owned(), reason })
+        let reason = find("reason", moderate.ns()).map(|reason| reason.own_text().into_owned());
+        Some(Self { id, reason: reason.filter(|reason| !reason.is_empty()) })
     }
 }
 
@@ -96,8 +102,8 @@ pub fn requested_id(stanza: &Stanza) -> Option<String> {
     if stanza.kind != Kind::Iq(IqType::Set) || ![MODERATION, FASTENING].contains(&&*child.ns) {
         return None;
     }
-    let query = Element::parse(&stanza.payload, CLIENT).ok()?;
-    RetractionRequest::read(&query).map(|request| request.id)
+    let request = stanza.inspect(|children| RetractionRequest::read(children.first()?));
+    Some(request.ok()??.id)
 }
 
 /// Builds the tombstone that replaces a retracted message, or returns `None` if `message` cannot be

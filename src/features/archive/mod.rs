@@ -172,7 +172,7 @@ impl Extension for MessageArchiveManagement {
     ) -> Answer<'a> {
         Box::pin(async move {
             let account = cx.own_account(request)?;
-            let element = Element::parse(&request.payload, CLIENT);
+            let element = Element::parse_to_read(&request.payload, CLIENT);
             let element = element.map_err(|_| StanzaCondition::BadRequest)?;
             let store = self.store(cx.modules);
             match (request.kind, &*child.name) {

@@ -32,7 +32,8 @@ pub(super) async fn answer(
             (Vec::new(), reader::form_or_metadata(&store, room, room_reader, child).await?)
         }
         (Kind::Iq(IqType::Set), "query") => {
-            let element = Element::parse(&request.payload, CLIENT).map_err(|_| bad_request())?;
+            let element =
+                Element::parse_to_read(&request.payload, CLIENT).map_err(|_| bad_request())?;
             let name = room.clone();
             let restrict = move |query| visible_query(query, &name, visibility);
             let (MamQuery { id, is_flipped, .. }, mut page) =

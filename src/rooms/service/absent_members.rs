@@ -162,7 +162,7 @@ impl Wakes {
 
 /// Whether a message is a retraction or a reaction. Its text is for clients that do not know these.
 pub(super) fn is_amendment(message: &Stanza) -> bool {
-    message.elements().unwrap_or_default().iter().any(amends_earlier_message)
+    message.inspect(|children| children.iter().any(amends_earlier_message)) == Ok(true)
 }
 
 impl Said {

@@ -67,7 +67,7 @@ impl MucService {
     pub(super) fn handle_service_stanza(&self, stanza: Stanza) {
         let child = stanza.child.as_ref().map(|child| child.ns.clone()).unwrap_or_default();
         let has_node = || {
-            let query = Element::parse(&stanza.payload, CLIENT);
+            let query = Element::parse_to_read(&stanza.payload, CLIENT);
             query.is_ok_and(|query| query.attribute("node").is_some_and(|node| !node.is_empty()))
         };
         let payload = match (stanza.kind, &*child) {
@@ -104,7 +104,7 @@ impl MucService {
     /// The requested page of rooms (XEP-0059), or the first one. The number of all rooms takes a
     /// scan, so only a request for nothing else gets it.
     async fn room_list(self: &Arc<Self>, stanza: &Stanza) -> Result<Bytes, StanzaError> {
-        let query = Element::parse(&stanza.payload, CLIENT);
+        let query = Element::parse_to_read(&stanza.payload, CLIENT);
         let request = PageRequest::read(&query.map_err(|_| StanzaCondition::BadRequest)?)?;
         let is_paged = request.is_some();
         let PageRequest { place, max } = request.unwrap_or(PageRequest::first(PAGE_MAX));

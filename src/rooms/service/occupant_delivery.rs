@@ -105,7 +105,7 @@ impl RoomEffect {
         let said = step.said.clone().or_else(|| {
             let ArchivedRoomMessage { sender, message, .. } = archived_message.clone()?;
             let is_user_content =
-                Stanza::parse_bytes(message.clone()).is_ok_and(|one| is_text(&one));
+                Stanza::parse_checked(message.clone()).is_ok_and(|one| is_text(&one));
             Some(SaidMessage { author: sender, message, is_user_content })
         });
         Self {
@@ -270,7 +270,7 @@ impl MucService {
         let mut delivery_token = kept.with_transit(Transit::of(unfinished));
         if let Some(message) = &effect.archived_message {
             let reading = self.router.hooks.begin_reading(&message.sender, &|| {
-                Stanza::parse_bytes(message.message.clone()).is_ok_and(|one| is_reading(&one))
+                Stanza::parse_checked(message.message.clone()).is_ok_and(|one| is_reading(&one))
             });
             let token =
                 delivery_token.share().with_transit(Transit::of(effect.on_done).and(reading));
@@ -757,8 +757,8 @@ impl MucService {
     }
 }
 
-/// Parses a stanza that a room has written. Of a presence only the start tag is read, because a user
-/// who enters gets one for each occupant.
+/// Parses a stanza that a room has written. Only the start tag of a message or presence is read: a user
+/// who enters gets a presence for each occupant.
 fn parse_own(written: &Bytes) -> Option<Stanza> {
     let presence = || {
         let open = written.strip_suffix(b"</presence>")?;
@@ -767,7 +767,7 @@ fn parse_own(written: &Bytes) -> Option<Stanza> {
         let empty = Stanza::parse_bytes([&open[..end], b"/>"].concat().into()).ok()?;
         Some(Stanza { payload: written.slice(end + 1..open.len()), ..empty })
     };
-    presence().or_else(|| Stanza::parse_bytes(written.clone()).ok())
+    presence().or_else(|| Stanza::parse_checked(written.clone()).ok())
 }
 
 /// Updates the session's record of the rooms that it is in, if `stanza` is presence that confirms

@@ -37,7 +37,7 @@ impl MucService {
         let is_from_account = from.local().is_some() && self.modules.serves(from.domain());
         let service = self.this.upgrade();
         let (true, Some(service)) = (is_to_room && is_from_account, service) else { return };
-        let query = Element::parse(&stanza.payload, CLIENT);
+        let query = Element::parse_to_read(&stanza.payload, CLIENT);
         let is_registered = query.is_ok_and(|query| query.find("remove", REGISTER).is_none());
         let (account, room) = (from.bare(), to.bare());
         // with a full queue it is not remembered; clients register whenever they enter

@@ -12,6 +12,7 @@ use jabiru_net::outbox::OutboxItem;
 use jabiru_router::older_nodes;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::BoundSession;
+use jabiru_xml::view::Inspect;
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{Kind, MessageType, PresenceType};
 use jabiru_xmpp::namespaces::{MUC, MUC_USER};
@@ -30,7 +31,7 @@ const PENDING_TIME_MAX: Duration = Duration::from_secs(2);
 fn needs_occupant(stanza: &Stanza) -> bool {
     match stanza.kind {
         Kind::Presence(PresenceType::Available) => {
-            !stanza.elements().unwrap_or_default().iter().any(|child| child.is("x", MUC))
+            stanza.inspect(|children| children.iter().any(|child| child.is("x", MUC))) != Ok(true)
         }
         Kind::Presence(PresenceType::Probe) | Kind::Message(MessageType::Groupchat) => true,
         _ => stanza.to.as_ref().is_some_and(|to| to.resource().is_some()),

@@ -182,7 +182,9 @@ impl MucService {
         room: &BareJid,
         request: &Stanza,
     ) -> Result<bool, StanzaError> {
-        let Ok(element) = Element::parse(&request.payload, CLIENT) else { return Ok(false) };
+        let Ok(element) = Element::parse_to_read(&request.payload, CLIENT) else {
+            return Ok(false);
+        };
         let named = element.attribute("jid").and_then(|jid| Jid::parse(jid).ok());
         let account = named.as_ref().or(request.from.as_ref()).map(Jid::bare);
         let is_allowed = |state: &RoomState| state.home.rows.options.allows_subscription;

@@ -71,7 +71,7 @@ impl Extension for Roster {
     ) -> Answer<'a> {
         Box::pin(async move {
             let account = cx.own_account(request)?;
-            let query = Element::parse(&request.payload, CLIENT).ok();
+            let query = Element::parse_to_read(&request.payload, CLIENT).ok();
             let query =
                 query.filter(|_| &*child.name == "query").ok_or(StanzaCondition::BadRequest)?;
             match request.kind {
@@ -296,7 +296,7 @@ pub(super) fn unfinished_push(
 /// a lost node may have stored the removal and told nobody. The former state is unknown, so both
 /// subscriptions are cancelled: the contact's server ignores what changes nothing (§A.3).
 pub(crate) fn finish_removal(modules: &Modules, request: &Stanza, error: StanzaError) -> IqResult {
-    let query = Element::parse(&request.payload, CLIENT).map_err(|_| error)?;
+    let query = Element::parse_to_read(&request.payload, CLIENT).map_err(|_| error)?;
     if !matches!(error.condition, StanzaCondition::ItemNotFound) || !query.is("query", ROSTER) {
         return Err(error);
     }

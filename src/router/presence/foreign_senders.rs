@@ -15,6 +15,7 @@ use jabiru_util::compact::CompactSort;
 use jabiru_util::log_rate_limiter::LogRateLimiter;
 use jabiru_util::unix_time::now_millis;
 use jabiru_util::warn;
+use jabiru_xml::view::{Inspect, View};
 use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::kind::{Kind, PresenceType};
 use jabiru_xmpp::namespaces::MUC_USER;
@@ -123,12 +124,14 @@ fn is_exit(presence: &Stanza) -> bool {
     if presence.kind != Kind::Presence(PresenceType::Unavailable) {
         return false;
     }
-    let children = presence.elements().unwrap_or_default();
-    let has_status = |code: &str| {
+    let has_status = |children: &[View<'_>], code: &str| {
         let rooms = children.iter().filter(|child| child.is("x", MUC_USER));
-        rooms.flat_map(|x| x.elements()).any(|status| status.attribute("code") == Some(code))
+        rooms
+            .flat_map(|x| x.elements())
+            .any(|status| status.attribute("code").as_deref() == Some(code))
     };
-    has_status("110") && !has_status("303")
+    presence.inspect(|children| has_status(children, "110") && !has_status(children, "303"))
+        == Ok(true)
 }
 
 impl Presence {
