@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 use crate::Target;
 use crate::application::Connection;
 use crate::client::{Client, Dialer, RESPONSE_TIME_MAX};
-use crate::machine::ThreadTimes;
+use crate::machine::with_exact_cpu_time;
 use crate::report::Report;
 
 /// The words of the messages. Some are not ASCII, so that a search has to fold their case.
@@ -63,10 +63,14 @@ struct Reader<'a> {
 impl Reader<'_> {
     /// Reads all pages of the list `key`. Returns its entries, and the server's CPU time in ms.
     async fn read(&mut self, path: &str, key: &str) -> anyhow::Result<(Vec<Value>, f64)> {
+        let (entries, seconds) = with_exact_cpu_time(self.pids, self.read_pages(path, key)).await;
+        Ok((entries?, seconds * 1_000.0))
+    }
+
+    async fn read_pages(&mut self, path: &str, key: &str) -> anyhow::Result<Vec<Value>> {
         let Conversations { api, token, .. } = self.options;
         let mut entries = Vec::new();
         let mut from = String::new();
-        let before = ThreadTimes::of(self.pids);
         loop {
             let request = format!(
                 "GET /api/v1/accounts/{}/{path}{from} HTTP/1.1\r\nHost: {api}\r\n\
@@ -77,12 +81,9 @@ impl Reader<'_> {
             entries.extend_from_slice(page[key].as_array().context("no list")?);
             match page["next"].as_str() {
                 Some(next) => from = format!("&from={next}"),
-                None => break,
+                None => return Ok(entries),
             }
         }
-        // the kernel adds to a thread's time when the thread pauses
-        sleep(Duration::from_millis(2)).await;
-        Ok((entries, ThreadTimes::of(self.pids).since(&before) * 1_000.0))
     }
 
     /// The cost of the list, which must have `count` conversations, the first one with `newest`.

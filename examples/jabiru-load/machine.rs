@@ -3,6 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
+/// A thread of a node ends after 100 ms without work. Its time must be read before that.
+const THREAD_LOOK_INTERVAL: Duration = Duration::from_millis(40);
 
 /// Clock ticks per second in `/proc`; the same on every Linux.
 const TICKS_PER_SECOND: f64 = 100.0;
@@ -69,20 +76,27 @@ fn with_children(pids: &[u32]) -> BTreeSet<u32> {
     pids.iter().flat_map(children).chain(pids.iter().copied()).collect()
 }
 
-/// The exact CPU time of each thread of some processes, for work that is shorter than a clock tick.
-pub struct ThreadTimes(BTreeMap<PathBuf, f64>);
+/// Does `work`, and returns its result with the exact CPU seconds of these processes meanwhile, for
+/// work that may be shorter than a clock tick.
+pub async fn with_exact_cpu_time<T>(pids: &[u32], work: impl Future<Output = T>) -> (T, f64) {
+    let (before, mut last) = (thread_times(pids), BTreeMap::new());
+    let mut work = pin!(work);
+    let result = loop {
+        match timeout(THREAD_LOOK_INTERVAL, &mut work).await {
+            Ok(result) => break result,
+            Err(_) => last.extend(thread_times(pids)),
+        }
+    };
+    // the kernel adds to a thread's time when the thread pauses
+    sleep(Duration::from_millis(2)).await;
+    last.extend(thread_times(pids));
+    (result, last.iter().map(|(path, time)| time - before.get(path).unwrap_or(&0.0)).sum())
+}
 
-impl ThreadTimes {
-    pub fn of(pids: &[u32]) -> Self {
-        let folders = pids.iter().flat_map(|pid| fs::read_dir(format!("/proc/{pid}/task")));
-        let threads = folders.flatten().flatten().map(|thread| thread.path());
-        Self(threads.filter_map(|path| thread_cpu_time(&path).map(|time| (path, time))).collect())
-    }
-
-    /// The CPU seconds between two readings. Threads that have ended in between do not count.
-    pub fn since(&self, before: &Self) -> f64 {
-        self.0.iter().map(|(path, time)| time - before.0.get(path).unwrap_or(&0.0)).sum()
-    }
+fn thread_times(pids: &[u32]) -> BTreeMap<PathBuf, f64> {
+    let folders = pids.iter().flat_map(|pid| fs::read_dir(format!("/proc/{pid}/task")));
+    let threads = folders.flatten().flatten().map(|thread| thread.path());
+    threads.filter_map(|path| thread_cpu_time(&path).map(|time| (path, time))).collect()
 }
 
 /// The running children of the first thread of a process.
