@@ -12,7 +12,7 @@ const FULLY_ESCAPED_BYTES_MAX: usize = 4 << 10;
 
 /// Appends `text` to `out`, escaped for use between tags.
 pub fn escape_text(text: &str, out: &mut Vec<u8>) {
-    escape(text, out, |byte| match byte {
+    escape(text, out, may_be_replaced, |byte| match byte {
         b'<' => Some(b"&lt;"),
         b'>' => Some(b"&gt;"),
         b'&' => Some(b"&amp;"),
@@ -25,7 +25,7 @@ pub fn escape_text(text: &str, out: &mut Vec<u8>) {
 /// Appends `text` to `out`, escaped for an attribute value in single or double quotes. The caller
 /// writes the quotes.
 pub fn escape_attribute(text: &str, out: &mut Vec<u8>) {
-    escape(text, out, attribute_reference);
+    escape(text, out, may_be_replaced, attribute_reference);
 }
 
 /// The reference that stands for a byte in an attribute value, if it gets one.
@@ -67,16 +67,20 @@ pub fn write_quoted(value: &str, out: &mut Vec<u8>) {
     let count = |quote: u8| memchr::memchr_iter(quote, value.as_bytes()).count();
     let quote = if count(b'\'') > count(b'"') { b'"' } else { b'\'' };
     out.push(quote);
-    escape(value, out, |byte| match byte {
-        b'>' | b'\'' | b'"' if byte != quote => None,
-        _ => attribute_reference(byte),
-    });
+    let is_required = |byte: u8| (byte < b' ') | (byte == b'<') | (byte == b'&') | (byte == quote);
+    escape(value, out, is_required, attribute_reference);
     out.push(quote);
 }
 
-fn escape(text: &str, out: &mut Vec<u8>, replace: impl Fn(u8) -> Option<&'static [u8]>) {
+/// Asks `replace` only about the bytes at which it `stops`.
+fn escape(
+    text: &str,
+    out: &mut Vec<u8>,
+    stops: impl Fn(u8) -> bool + Copy,
+    replace: impl Fn(u8) -> Option<&'static [u8]>,
+) {
     let mut rest = text.as_bytes();
-    while let (before, [byte, after @ ..]) = rest.split_at(run_until(rest, may_be_replaced)) {
+    while let (before, [byte, after @ ..]) = rest.split_at(run_until(rest, stops)) {
         out.extend_from_slice(before);
         out.extend_from_slice(replace(*byte).unwrap_or(&[*byte]));
         rest = after;
