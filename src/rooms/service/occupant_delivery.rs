@@ -397,7 +397,7 @@ impl MucService {
         let elsewhere = std::mem::take(&mut deliveries.elsewhere);
         for copies in elsewhere.chunk_by(|(_, one), (_, next)| std::ptr::eq(&**one, &**next)) {
             let Some((_, stanza)) = copies.first() else { continue };
-            match Stanza::parse_bytes(stanza.clone()) {
+            match Stanza::parse_checked(stanza.clone()) {
                 Ok(stanza) => copies.iter().for_each(|(to, _)| {
                     self.router.route(Stanza { to: Some(to.clone()), ..stanza.clone() });
                 }),
