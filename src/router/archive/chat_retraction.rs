@@ -1,20 +1,22 @@
 //! Retractions in one-to-one chats (XEP-0424): which messages one means, and what remains of them.
 //! No I/O.
 
-use std::collections::HashMap;
+use std::borrow::Cow;
+use std::collections::{HashMap, HashSet};
 use std::sync::LazyLock;
 use std::time::SystemTime;
 
-use crate::archive::content::{is_conversation, retracted_id};
+use crate::archive::content::{is_conversation, retraction};
 use bytes::Bytes;
 use jabiru_store::table::PostcardValue;
 use jabiru_xml::element::Element;
 use jabiru_xml::escape::may_hold;
+use jabiru_xml::view::{Inspect, View};
 use jabiru_xmpp::date::utc;
 use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::namespaces::{CLIENT, MUC_USER, OCCUPANT_ID, RETRACTION, STANZA_ID};
 use jabiru_xmpp::stanza::Stanza;
-use memchr::memmem::Finder;
+use memchr::memmem::{self, Finder};
 use serde::{Deserialize, Serialize};
 
 /// The feature of an archive that replaces retracted messages.
@@ -58,18 +60,25 @@ pub struct RetractionSearch<'a, T> {
     owner: &'a BareJid,
     /// The retractions whose message has not been found, by direction and target.
     open: HashMap<(String, String), Vec<T>>,
+    /// The targets of all retractions so far.
+    targets: HashSet<String>,
 }
 
-fn child_id<'a>(children: &'a [Element], name: &str, ns: &str) -> Option<&'a str> {
+fn child_id<'a>(children: &'a [View<'_>], name: &str, ns: &str) -> Option<Cow<'a, str>> {
     children.iter().find(|child| child.is(name, ns))?.attribute("id")
+}
+
+fn target<'a>(children: &'a [View<'_>]) -> Option<Cow<'a, str>> {
+    retraction(children)?.attribute("id")
 }
 
 /// Names the author and the recipient of a message of the account `owner`. Any device of an account
 /// may retract, but the occupants of a room share its bare address.
-fn direction(message: &Stanza, children: &[Element], owner: &BareJid) -> Option<String> {
+fn direction(message: &Stanza, children: &[View<'_>], owner: &BareJid) -> Option<String> {
     let (from, to) = message.from.as_ref().zip(message.to.as_ref())?;
     let is_of_room = children.iter().any(|child| child.is("x", MUC_USER));
-    let occupant = match child_id(children, "occupant-id", OCCUPANT_ID) {
+    let occupant_id = child_id(children, "occupant-id", OCCUPANT_ID);
+    let occupant = match occupant_id.as_deref() {
         _ if from.bare_str() == owner.as_str() => "",
         Some(id) if id.len() <= ID_BYTES_MAX => id,
         None if !is_of_room => "",
@@ -86,11 +95,14 @@ impl Retraction {
         if !may_retract || !is_conversation(message.kind) {
             return None;
         }
-        let children = message.elements().ok()?;
+        message.inspect(|children| Self::of_children(message, children, owner)).ok()?
+    }
+
+    fn of_children(message: &Stanza, children: &[View<'_>], owner: &BareJid) -> Option<Self> {
         let is_short = |id: &&str| id.len() <= ID_BYTES_MAX;
         Some(Self {
-            direction: direction(message, &children, owner)?,
-            target: retracted_id(&children).filter(is_short)?.to_owned(),
+            direction: direction(message, children, owner)?,
+            target: target(children).as_deref().filter(is_short)?.to_owned(),
             id: message.id.as_deref().filter(is_short).unwrap_or_default().to_owned(),
         })
     }
@@ -120,13 +132,14 @@ impl Retraction {
 impl<'a, T: Copy> RetractionSearch<'a, T> {
     /// A search in the archive of `owner`.
     pub fn new(owner: &'a BareJid) -> Self {
-        Self { owner, open: HashMap::new() }
+        Self { owner, open: HashMap::new(), targets: HashSet::new() }
     }
 
     /// Adds a retraction that is newer than all further messages.
     pub fn add(&mut self, retraction: &Retraction, label: T) {
         let key = (retraction.direction.clone(), retraction.target.clone());
         self.open.entry(key).or_default().push(label);
+        self.targets.insert(retraction.target.clone());
     }
 
     /// The retractions whose message has not been found.
@@ -137,22 +150,37 @@ impl<'a, T: Copy> RetractionSearch<'a, T> {
     /// Returns the retraction that means the next message, if there is one. A retraction means the
     /// latest message with its id, and the corrections of that message, which repeat its text.
     pub fn check(&mut self, message: &Stanza) -> Option<T> {
-        if self.open.is_empty() {
+        if self.open.is_empty() || !self.may_mean(message) {
             return None;
         }
+        message.inspect(|children| self.check_children(message, children)).ok()?
+    }
+
+    /// A search can pass a whole archive. Names of elements cannot be written with character references.
+    fn may_mean(&self, message: &Stanza) -> bool {
+        let has = |name: &str| memmem::find(&message.payload, name.as_bytes()).is_some();
+        message.id.as_deref().is_some_and(|id| self.targets.contains(id))
+            || has("origin-id")
+            || has("replace")
+    }
+
+    fn check_children(&mut self, message: &Stanza, children: &[View<'_>]) -> Option<T> {
         // other devices still need a retraction
-        let children = message.elements().ok().filter(|all| retracted_id(all).is_none())?;
-        let direction = direction(message, &children, self.owner)?;
+        if target(children).is_some() {
+            return None;
+        }
+        let direction = direction(message, children, self.owner)?;
         let key = |id: &str| (direction.clone(), id.to_owned());
-        let ids = [message.id.as_deref(), child_id(&children, "origin-id", STANZA_ID)];
+        let origin_id = child_id(children, "origin-id", STANZA_ID);
+        let ids = [message.id.as_deref(), origin_id.as_deref()];
         let found: Vec<T> = ids
             .into_iter()
             .flatten()
             .filter_map(|id| self.open.remove(&key(id)))
             .flatten()
             .collect();
-        let corrected = child_id(&children, "replace", CORRECTION);
-        let of_corrected = corrected.and_then(|id| self.open.get(&key(id))?.first());
+        let corrected = child_id(children, "replace", CORRECTION);
+        let of_corrected = corrected.and_then(|id| self.open.get(&key(&id))?.first());
         found.first().or(of_corrected).copied()
     }
 }

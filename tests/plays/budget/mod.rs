@@ -25,6 +25,8 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 
+use crate::support::wait_for;
+
 use http::HttpRequest;
 use inflation::{FILLINGS, Filling, Inflation, inflations, payload_path};
 use meter::{Cost, Meter};
@@ -125,6 +127,37 @@ fn no_request_exceeds_its_budget() {
         outcomes.retain(|outcome| !trial.allows(outcome));
     }
     assert!(outcomes.is_empty(), "these requests exceed the budget:\n{}", list(outcomes.iter()));
+}
+
+/// The second try above has a new node, and so misses a cost that grows with what was stored before.
+#[test]
+fn retraction_does_not_parse_the_messages_that_it_passes() {
+    let trial = Trial::start(&Vec::from_iter(requests::all().into_iter().map(Rc::new)));
+    let mut peer = Peer::client(&trial.world, "keeper");
+    let note = |id: &str, payload: &str| {
+        format!("<message type='chat' to='keeper@localhost' id='{id}'>{payload}</message>")
+    };
+    let query = |side: &str| {
+        format!(
+            "<iq type='set' id='q'><query xmlns='urn:xmpp:mam:2'>\
+             <set xmlns='http://jabber.org/protocol/rsm'><max>1</max>{side}</set></query></iq>"
+        )
+    };
+    peer.exchange(&note("first", "<body>secret</body>"));
+    let large = format!("<body>b</body>{}", "<a b=''/>".repeat(8_000));
+    for number in 0..100 {
+        peer.exchange(&note(&format!("large{number}"), &large));
+    }
+    wait_for("all are archived", || peer.exchange(&query("<before/>")).contains("large99"));
+    let meter = Meter::start(trial.world.node().id());
+    peer.exchange(&note("last", "<retract xmlns='urn:xmpp:message-retract:1' id='first'/>"));
+    wait_for("the first is a tombstone", || {
+        meter::wait_until_idle(trial.world.node().id());
+        peer.exchange(&query("")).contains("<retracted ")
+    });
+    let (cpu, cpu_max) = (meter.read().cpu, trial.cpu_max(0));
+    println!("the retraction takes {cpu:.0?} of {cpu_max:.0?}");
+    assert!(cpu <= cpu_max);
 }
 
 fn list<'a>(outcomes: impl Iterator<Item = &'a Outcome<'a>>) -> String {
@@ -256,10 +289,14 @@ impl Trial {
     }
 
     fn allows(&self, outcome: &Outcome) -> bool {
-        let written_bytes = outcome.written_bytes.min(ONLINE * (512 << 10));
+        outcome.cost.cpu <= self.cpu_max(outcome.written_bytes)
+            && outcome.cost.memory_bytes <= MEMORY_BYTES_MAX
+    }
+
+    fn cpu_max(&self, written_bytes: usize) -> Duration {
+        let written_bytes = written_bytes.min(ONLINE * (512 << 10));
         let requests = HARMLESS_REQUESTS_MAX + (written_bytes / ANSWER_BYTES) as u32;
-        let cpu_max = if cfg!(debug_assertions) { self.harmless * requests } else { CPU_MAX };
-        outcome.cost.cpu <= cpu_max && outcome.cost.memory_bytes <= MEMORY_BYTES_MAX
+        if cfg!(debug_assertions) { self.harmless * requests } else { CPU_MAX }
     }
 
     fn run<'a>(&mut self, case: &'a Case) -> Outcome<'a> {
