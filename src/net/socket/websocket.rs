@@ -46,6 +46,14 @@ const FRAMES_BYTES_MAX: usize = 64 * 1024;
 /// them, it closes the socket without that frame. This is an unmeasured default.
 const SKIPPED_BYTES_MAX: u16 = 10_000;
 
+/// Limit for the [`Overhead`] within [`OVERHEAD_PERIOD`], beside one unfinished message. This is an
+/// unmeasured default.
+const OVERHEAD_BYTES_MAX: usize = 512 * 1024;
+const OVERHEAD_PERIOD: Duration = Duration::from_secs(60);
+
+/// The largest header of a frame (RFC 6455 §5.2).
+const HEADER_BYTES_MAX: usize = 14;
+
 /// The server's side of a WebSocket.
 #[derive(Debug)]
 pub struct WebSocket {
@@ -66,6 +74,15 @@ pub struct WebSocket {
     unreported_bytes: usize,
     ping_timer: PingTimer,
     close_state: WebSocketCloseState,
+    overhead: Overhead,
+}
+
+/// Received bytes that the stream has not got, and that its rate limit therefore misses: pings, pongs,
+/// the headers of fragments, and white space behind an element.
+#[derive(Debug)]
+struct Overhead {
+    bytes: usize,
+    since: Instant,
 }
 
 /// State of the closing handshake.
@@ -120,6 +137,7 @@ impl WebSocket {
             unreported_bytes: 0,
             ping_timer,
             close_state: WebSocketCloseState::Open,
+            overhead: Overhead::new(),
         };
         websocket.set_message_bytes_max(message_bytes_max);
         websocket
@@ -163,6 +181,10 @@ impl WebSocket {
                         let _ = Pin::new(&mut *self).poll_flush(cx)?;
                         return Poll::Pending;
                     }
+                    Err(Error::Io(error)) if error.kind() == io::ErrorKind::QuotaExceeded => {
+                        let refusal = (CloseCode::Policy, XmlError::TooLarge);
+                        return Poll::Ready(Err(self.stop_reading(refusal)));
+                    }
                     Err(Error::Io(error)) => return Poll::Ready(Err(error)),
                     Err(
                         Error::ConnectionClosed
@@ -187,7 +209,9 @@ impl WebSocket {
                 // pings are answered by tungstenite, and pongs need no answer
                 _ => continue,
             };
-            return Poll::Ready(decoded.map(Some).map_err(|error| self.stop_reading(error)));
+            let decoded = decoded.map_err(|error| self.stop_reading(error))?;
+            self.overhead.deduct_message(decoded.len());
+            return Poll::Ready(Ok(Some(decoded)));
         }
     }
 
@@ -220,6 +244,8 @@ impl WebSocket {
             received: &mut self.received,
             frames: &mut self.frames,
             close_state: &mut self.close_state,
+            overhead: &mut self.overhead,
+            message_bytes_max: self.protocol.get_config().max_message_size.unwrap_or(usize::MAX),
             cx,
         };
         operation(&mut self.protocol, &mut transport)
@@ -343,6 +369,29 @@ impl PingTimer {
     }
 }
 
+impl Overhead {
+    fn new() -> Self {
+        Self { bytes: 0, since: Instant::now() }
+    }
+
+    /// Counts received bytes. Fails with `QuotaExceeded` above the limit.
+    fn add(&mut self, bytes: usize, message_bytes_max: usize) -> io::Result<()> {
+        self.bytes += bytes;
+        if self.bytes.saturating_sub(message_bytes_max) > OVERHEAD_BYTES_MAX {
+            if self.since.elapsed() < OVERHEAD_PERIOD {
+                return Err(io::ErrorKind::QuotaExceeded.into());
+            }
+            *self = Self::new();
+        }
+        Ok(())
+    }
+
+    /// A message pays for its header, and for fragments with more text than header.
+    fn deduct_message(&mut self, text_bytes: usize) {
+        self.bytes = self.bytes.saturating_sub(2 * text_bytes + HEADER_BYTES_MAX);
+    }
+}
+
 /// The transport for tungstenite. Reads come from the socket. Writes go to a buffer in memory, so
 /// they never block.
 struct FrameTransport<'a, 'b> {
@@ -350,6 +399,8 @@ struct FrameTransport<'a, 'b> {
     received: &'a mut BytesMut,
     frames: &'a mut BytesMut,
     close_state: &'a mut WebSocketCloseState,
+    overhead: &'a mut Overhead,
+    message_bytes_max: usize,
     cx: &'a mut Context<'b>,
 }
 
@@ -366,6 +417,7 @@ impl Read for FrameTransport<'_, '_> {
         }
         let count = (&self.received[..]).read(buffer)?;
         self.received.advance(count);
+        self.overhead.add(count, self.message_bytes_max)?;
         if let WebSocketCloseState::Closing(skipped) = self.close_state {
             let all = u16::try_from(usize::from(*skipped) + count).ok();
             *skipped =
@@ -493,6 +545,51 @@ mod tests {
             peer.write_all(&flood).await.expect("written");
             let closed = tokio::time::timeout(Duration::from_secs(20), websocket.shutdown()).await;
             closed.expect("it does not wait").expect("closed");
+        }
+    }
+
+    /// Sends `frames` and then `<z/>`, and reads up to that message.
+    async fn pass(
+        websocket: &mut WebSocket,
+        peer: &mut TcpStream,
+        frames: &[u8],
+    ) -> io::Result<()> {
+        let frames = [frames, b"\x81\x84\0\0\0\0<z/>"].concat();
+        let read = async {
+            let mut message = [0; 4];
+            while &message != b"<z/>" {
+                websocket.read_exact(&mut message).await?;
+            }
+            Ok(())
+        };
+        tokio::try_join!(peer.write_all(&frames), read).map(drop)
+    }
+
+    #[tokio::test]
+    async fn flood_of_frames_without_text_is_refused() {
+        let pongs = b"\x8a\x80\0\0\0\0".repeat(1_000);
+        let fragments = b"\0\x80\0\0\0\0".repeat(1_000);
+        let message = [b"\x01\x80\0\0\0\0", &*fragments, b"\x80\x84\0\0\0\0<a/>"].concat();
+        let padded = [&b"\x81\xfe\x0b\xb8\0\0\0\0<a/>"[..], &[b' '; 2_996]].concat().repeat(2);
+        for frames in [pongs, message, padded] {
+            let (mut websocket, mut peer) = pair().await;
+            let error = pass(&mut websocket, &mut peer, &frames.repeat(100)).await;
+            let error = error.expect_err("a flood").downcast::<XmlError>().expect("a stream error");
+            assert_eq!(error, XmlError::TooLarge);
+        }
+    }
+
+    #[tokio::test]
+    async fn small_messages_and_slow_pongs_are_no_flood() {
+        let (mut websocket, mut peer) = pair().await;
+        let messages = b"\x81\x84\0\0\0\0<a/>".repeat(100_000);
+        pass(&mut websocket, &mut peer, &messages).await.expect("messages");
+        for _ in 0..3 {
+            let pongs = b"\x8a\x80\0\0\0\0".repeat(80_000);
+            pass(&mut websocket, &mut peer, &pongs).await.expect("pongs");
+            tokio::time::pause();
+            tokio::time::advance(Duration::from_secs(61)).await;
+            tokio::time::resume();
         }
     }
 
