@@ -213,7 +213,7 @@ pub async fn receive_request(
         UnfinishedChange::new(&modules.durable, (&account, &contact), kind, stanzas)
     });
     let stated = ContactParts::NONE;
-    let farewells = presence::unavailable_presence(modules, &account, (&before, &after));
+    let mut farewells = presence::unavailable_presence(modules, &account, (&before, &after));
     match modules
         .contacts
         .save_computed(&account, &before, &after, stated, unfinished.as_ref())
@@ -236,6 +236,10 @@ pub async fn receive_request(
     let may_owe_farewell = repeats(SubscriptionStanza::Unsubscribe) && after.item.is_some();
     let (before, after) = merged(modules, &account, before, after);
     if before.is_subscriber() && !after.is_subscriber() {
+        if is_being_removed(modules, &contact).await {
+            // they could overtake the command that closes its sessions
+            farewells.retain(|effect| matches!(effect, Effect::HideSessions(_)));
+        }
         effects.extend(farewells);
     } else if may_owe_farewell && !after.is_subscriber() {
         effects.push(presence::of_account(PresenceType::Unavailable, &account, &contact));
@@ -255,6 +259,13 @@ pub async fn receive_request(
         effects.push(Effect::SendPresence { account: contact, viewer: account.into() });
     }
     Ok(effects)
+}
+
+/// Whether `contact` is known to be an account of this server whose removal has begun.
+async fn is_being_removed(modules: &Modules, contact: &BareJid) -> bool {
+    modules.serves(contact.domain())
+        && modules.durable.load(contact.as_str()).await.is_ok()
+        && modules.accounts.is_being_removed(contact) == Ok(true)
 }
 
 /// Whether `sender`, an account of this server, has a change about `recipient` that not both sides have

@@ -145,3 +145,32 @@ fn stanza_does_not_wait_for_those_of_another_pair() {
         far.receive_all(10 * delay);
     });
 }
+
+/// The home node closes the session over a slow link, and tells the contact over a fast one.
+#[test]
+fn contact_says_no_farewell_to_an_account_that_is_being_removed() {
+    simulated!(0..2);
+    run_alone(async {
+        let network = TestNetwork::build(NODES);
+        let (nodes, _) = start(&network);
+        let mut removed = Recipient::online(&nodes, 0, 1);
+        let mut contact = Recipient::online(&nodes, 2, 2);
+        removed
+            .raw
+            .send(format!("<presence to='{}' type='subscribe'/>", contact.account).as_bytes());
+        contact.raw.read_until("type='subscribe'");
+        contact
+            .raw
+            .send(format!("<presence to='{}' type='subscribed'/>", removed.account).as_bytes());
+        removed.raw.read_until(&format!("from='{}/r'", contact.account));
+        nodes.wait_until_all_agree();
+        let [home, own] = [0, 1].map(|at| nodes.list[at].placement.host);
+        network::set_delay(home, own, Duration::from_millis(200));
+        removed.raw.send(
+            b"<iq type='set' id='x'><query xmlns='jabber:iq:register'><remove/></query></iq>",
+        );
+        let last = removed.raw.read_until("<not-authorized");
+        assert!(last.contains("id='x'") && !last.contains("type='unavailable'"), "{last}");
+        contact.raw.read_until("subscription='none'");
+    });
+}
