@@ -184,10 +184,13 @@ impl C2sListener {
             if wait_for_older_adopter(&self.router, found.from.owner, facts).await {
                 continue;
             }
-            let _taking = taking.lock().await;
+            let guard = taking.lock().await;
             if let Some(resumed) = self.take_for_client(&claim, *found, connection).await {
                 return Ok(Some(resumed));
             }
+            drop(guard);
+            // while a drain brings the stream here, each try would fail at once
+            self.whereabouts.wait_for_arrival(&claim.id).await;
         }
         Err(ack::failed("item-not-found"))
     }

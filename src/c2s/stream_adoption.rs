@@ -18,6 +18,7 @@ use jabiru_session_manager::session::{BoundSession, DISCONNECTED, SessionRef, co
 use jabiru_session_manager::session_copy::SessionCopy;
 use jabiru_session_manager::session_description::SessionDescription;
 use jabiru_session_manager::session_mirror::SessionMirror;
+use jabiru_session_manager::stream_life::whereabouts::Arrival;
 use jabiru_session_manager::stream_life::{AdoptedFrom, Since, StreamEvent, StreamRank};
 use jabiru_session_manager::stream_orders::{AdoptedSessions, LostSessions};
 use jabiru_util::supervision::{catch_panic, spawn};
@@ -110,9 +111,21 @@ impl C2sListener {
         true
     }
 
+    /// Begins an arrival of the stream `id` as soon as it has no other.
+    async fn begin_next_arrival(&self, id: &str) -> Arrival<'_> {
+        loop {
+            if let Some(arrival) = self.whereabouts.begin_arrival(id) {
+                return arrival;
+            }
+            self.whereabouts.wait_for_arrival(id).await;
+        }
+    }
+
     async fn keep_stream(self: &Arc<Self>, owner: NodeId, account: BareJid, id: Box<str>) -> bool {
-        let members = self.cluster.members();
-        if members.get(members.me()).is_none_or(|me| me.state == NodeState::Leaving) {
+        let me = self.cluster.me().id;
+        let is_leaving =
+            || self.cluster.members().get(me).is_none_or(|me| me.state == NodeState::Leaving);
+        if is_leaving() {
             return false;
         }
         let search = StreamSearch { account, id, h: None, epoch: None, precedes_silence: false };
@@ -135,8 +148,9 @@ impl C2sListener {
             return false;
         }
         let StreamSearch { account, id, .. } = search;
-        let Some(_arriving) = self.whereabouts.begin_arrival(&id) else { return false };
-        if self.resumption_table.contains(&id) || self.shutdown_watch().is_none() {
+        // after a refusal, the owner would end the session that its client is just resuming here
+        let _arriving = self.begin_next_arrival(&id).await;
+        if self.resumption_table.contains(&id) || is_leaving() || self.shutdown_watch().is_none() {
             return false;
         }
         description.facts.may_repeat = may_repeat;
@@ -152,7 +166,7 @@ impl C2sListener {
         }
         self.router.adoption.backups.fill_ahead(&session).await;
         self.router.resumption.wait_for_predecessor(&session, owner);
-        let to = SessionRef { owner: members.me(), number: session.number };
+        let to = SessionRef { owner: me, number: session.number };
         let taking = StreamTaking { account, id, from: from.number, to, purpose: Purpose::Move };
         if !self.take_stream(owner, &taking).await {
             suspended.window.take_all().into_iter().for_each(|item| item.token.stored());
@@ -283,12 +297,7 @@ impl C2sListener {
         bound: u64,
     ) {
         let (account, id) = (description.state.jid.bare(), description.facts.id.clone());
-        let _arriving = loop {
-            self.whereabouts.wait_for_arrival(&id).await;
-            if let Some(arriving) = self.whereabouts.begin_arrival(&id) {
-                break arriving;
-            }
-        };
+        let _arriving = self.begin_next_arrival(&id).await;
         let Some(former) = self.session_of_stream(&account, &id) else { return };
         if former.adoption().is_none() || !outranks(Some(copy.acknowledged), rank, &former) {
             return;

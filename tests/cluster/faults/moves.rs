@@ -6,6 +6,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use jabiru_simulator::simulated;
+use rand::{random, random_range};
 
 use super::delay::Delay;
 use super::interrupted_work::{self, GAP, ROMEO, device, send_words, unavailable_device};
@@ -409,6 +410,64 @@ fn slow_down(hosts: &TestNetwork, [one, other]: [usize; 2]) {
     for (from, to) in [(one, other), (other, one)] {
         jabiru_simulator::network::set_delay(hosts.host(from).into(), hosts.host(to).into(), HOP);
     }
+}
+
+const DRAIN: &[&str] = &["drain", "--deadline", "0s"];
+
+/// Clients leave n0 one after the other, and meet each step of its drain. A slow link
+/// delays the copy that a node makes before it takes a stream.
+fn check_resumptions_at_a_drain(count: usize, command: &[&str], slow: impl Fn(&TestNetwork)) {
+    let network = TestNetwork::build(count);
+    let nodes = start(&network);
+    let log_in = |number: usize| {
+        let client = ResumableClient::online(&nodes, 0, &format!("phone{number}"));
+        let mut next = Raw::direct(&nodes.list[1 + number % (count - 1)]);
+        next.authenticate("romeo", "r0m30");
+        (client, next)
+    };
+    let mut clients = Vec::from_iter((0..10).map(log_in));
+    slow(&network);
+    thread::scope(|scope| {
+        for (number, (ResumableClient { handled, id, .. }, next)) in clients.iter_mut().enumerate()
+        {
+            if number == 4 {
+                scope.spawn(|| assert_eq!(run_command(&nodes.list[0], command).0, 0));
+            }
+            next.send(format!("<resume xmlns='{SM}' h='{handled}' previd='{id}'/>").as_bytes());
+            thread::sleep(HOP / 3);
+        }
+    });
+    for (number, (_, next)) in clients.iter_mut().enumerate() {
+        let answer = next.read_until("/>");
+        assert!(answer.starts_with("<resumed"), "phone{number}: {answer}");
+    }
+}
+
+#[test]
+fn client_resumes_at_the_node_to_which_a_drain_moves_its_session() {
+    simulated!();
+    run_alone(async { check_resumptions_at_a_drain(3, DRAIN, |hosts| slow_down(hosts, [1, 2])) });
+}
+
+#[test]
+fn drain_waits_for_a_resumption_at_the_only_other_node() {
+    simulated!();
+    run_alone(async { check_resumptions_at_a_drain(2, DRAIN, |hosts| slow_down(hosts, [0, 1])) });
+}
+
+#[test]
+fn resumptions_meet_a_drain_or_a_stop_over_links_of_any_speed() {
+    simulated!(0..4);
+    let count = random_range(2..=4);
+    let slow = |hosts: &TestNetwork| {
+        for link in 0..count * count {
+            let [from, to] = [link / count, link % count].map(|at| hosts.host(at).into());
+            let delay = if random() { random_range(Duration::ZERO..HOP) } else { Duration::ZERO };
+            jabiru_simulator::network::set_delay(from, to, delay);
+        }
+    };
+    let command = if random() { DRAIN } else { &["stop"] };
+    run_alone(async { check_resumptions_at_a_drain(count, command, slow) });
 }
 
 /// A split, in which the first two nodes adopt the session of the phone. The laptop logs in afterwards.
