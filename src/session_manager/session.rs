@@ -51,7 +51,7 @@ use crate::stream_life::{
     Successor, Suspension,
 };
 pub use crate::write_outcome::{SessionWriteError, SessionWriteOutcome};
-use crate::written_stanza::written_attribute;
+use crate::written_stanza::{is_answer_or_push, written_attribute};
 
 /// How far a round of catching up may look back from the moment at which a loss is noticed: the margin of 10 s
 /// before a silent node was last heard, and the time until it is given up. This is an unmeasured default.
@@ -1258,8 +1258,8 @@ impl BoundSession {
         self.outbox.put_back(items);
     }
 
-    /// The stanzas among `items`, which this session has not delivered. Messages get their
-    /// deduplication ids, by which the client's next session recognises them.
+    /// The stanzas among `items`, which this session has not delivered, that another one may get. Messages
+    /// get their deduplication ids, by which the client's next session recognises them.
     pub fn leftovers(
         &self,
         mut items: Vec<OutboxItem<DeliveryToken>>,
@@ -1267,6 +1267,10 @@ impl BoundSession {
         items.retain(|item| is_stanza(&item.bytes));
         if let Some(mirror) = self.mirror() {
             mirror.add_dedup_ids(items.iter_mut());
+        }
+        let account = self.jid.as_jid().bare_str();
+        for item in items.extract_if(.., |item| is_answer_or_push(&item.bytes, account)) {
+            item.token.returned();
         }
         items
     }

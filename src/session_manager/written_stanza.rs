@@ -1,5 +1,8 @@
 //! Reads stanzas that this server has serialised, without parsing them.
 
+/// How the id of a push begins, by which an account tells a session of a change of its roster or block list.
+pub const PUSH_ID_START: &str = "push-";
+
 /// An attribute of a stanza that this server has written, still escaped; empty if it has none.
 /// `start` is what precedes the value, with the quote, such as ` from='`.
 pub fn written_attribute<'a>(stanza: &'a [u8], start: &[u8]) -> &'a [u8] {
@@ -7,4 +10,17 @@ pub fn written_attribute<'a>(stanza: &'a [u8], start: &[u8]) -> &'a [u8] {
     let mut parts = memchr::memchr_iter(b'\'', tag).map(|quote| tag.split_at(quote + 1));
     let Some((_, rest)) = parts.find(|(before, _)| before.ends_with(start)) else { return &[] };
     memchr::memchr(b'\'', rest).and_then(|end| rest.get(..end)).unwrap_or(rest)
+}
+
+/// Whether `stanza` answers a request of a session, or pushes a change of a list that it has requested.
+/// The next session would take it for the answer to a request with the same id, or for the latest state.
+pub fn is_answer_or_push(stanza: &[u8], account: &str) -> bool {
+    stanza.starts_with(b"<iq")
+        && match written_attribute(stanza, b" type='") {
+            b"result" | b"error" => true,
+            _ => {
+                written_attribute(stanza, b" from='") == account.as_bytes()
+                    && written_attribute(stanza, b" id='").starts_with(PUSH_ID_START.as_bytes())
+            }
+        }
 }

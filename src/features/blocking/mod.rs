@@ -16,6 +16,7 @@ use jabiru_router::extension::{
     Modules, SessionFlagChange, StanzaHooks,
 };
 use jabiru_router::im::presence::unavailable_presence_at_block;
+use jabiru_router::im::roster::push_stanza;
 use jabiru_router::unread_rows::RowsRead;
 use jabiru_session_manager::session;
 use jabiru_store::change::ChangeError;
@@ -24,7 +25,7 @@ use jabiru_util::compact::CompactCollect;
 use jabiru_util::warn;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
-use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
 use jabiru_xmpp::kind::{IqType, Kind, MessageType, PresenceType};
 use jabiru_xmpp::namespaces::{BLOCKING, BLOCKING_ERRORS, CLIENT, MUC_USER};
 use jabiru_xmpp::stanza::{ChildName, Stanza};
@@ -459,11 +460,8 @@ fn pushes(modules: &Modules, account: &BareJid, change: &Element) -> Vec<Effect>
     let interested = entries.iter().filter(|entry| entry.row.flags & session::BLOCKING != 0);
     let payload = change.to_bytes(CLIENT);
     let push = |entry: &TableEntry<SessionRow>| {
-        let from = Some(account.clone().into());
-        let to = Some(Jid::parse(&entry.row.jid).ok()?);
-        let id = format!("push-{:016x}", rand::random::<u64>());
-        let push = Stanza::new(Kind::Iq(IqType::Set), from, to, payload.clone());
-        Some(Effect::Route(Stanza { id: Some(id.into()), ..push }))
+        let to = FullJid::parse(&entry.row.jid).ok()?;
+        Some(Effect::Route(push_stanza(account, &to, payload.clone())))
     };
     interested.filter_map(push).collect()
 }

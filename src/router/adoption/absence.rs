@@ -22,6 +22,7 @@ use jabiru_cluster::services::{BarrierRound, CallError, Codec, Service};
 use jabiru_session_manager::session::{BoundSession, GapHold, SessionNumber, SessionRef};
 use jabiru_session_manager::session_backups::SessionBackups;
 use jabiru_session_manager::stream_life::StreamEvent;
+use jabiru_session_manager::written_stanza::is_answer_or_push;
 use jabiru_util::log_rate_limiter::LogRateLimiter;
 use jabiru_util::supervision::{for_each_caught, spawn};
 use jabiru_util::task::TaskSet;
@@ -618,9 +619,18 @@ impl Absences {
         let text = "stanzas were missed while the server's nodes were separated; connect again";
         let _hold = session.hold_messages();
         self.modules.sessions.release(session);
-        let queued =
+        let mut queued =
             session.outbox().abort(StreamError::new(StreamCondition::Reset, text).last_words());
-        let leftovers = session.leftovers(queued);
+        // the stream goes on in the original, whose client still needs its answers and pushes
+        let has_original = session.adoption().is_some()
+            && self.router.adoption.original_of(self.router.me(), &session.row()).is_some();
+        let is_needed = |stanza: &[u8]| {
+            has_original && is_answer_or_push(stanza, session.jid.as_jid().bare_str())
+        };
+        let answers_and_pushes =
+            Vec::from_iter(queued.extract_if(.., |item| is_needed(&item.bytes)));
+        let mut leftovers = session.leftovers(queued);
+        leftovers.extend(answers_and_pushes);
         if session.adoption().is_some() && !self.has_older_nodes() {
             self.router.adoption.send_queue_to_original(session, &leftovers);
         }

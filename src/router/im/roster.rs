@@ -13,6 +13,7 @@ use jabiru_accounts::contacts::{self, ContactParts};
 use jabiru_accounts::roster_summary::text_bytes;
 use jabiru_accounts::unfinished_changes::{ChangeKind, UnfinishedChange};
 use jabiru_session_manager::session::INTERESTED;
+use jabiru_session_manager::written_stanza::PUSH_ID_START;
 use jabiru_store::change::{ChangeConfirmation, ChangeError};
 use jabiru_store::engine::StoreError;
 use jabiru_xml::element::Element;
@@ -358,11 +359,11 @@ pub fn push_query(contact: &Contact, version: Option<String>) -> Bytes {
     query.child(item(contact).unwrap_or_else(removed)).to_bytes(CLIENT)
 }
 
-/// A roster push for one session.
+/// A push of a change of the roster or the block list, for one session.
 pub fn push_stanza(account: &BareJid, session: &FullJid, query: Bytes) -> Stanza {
     let from = Some(account.clone().into());
     let to = Some(session.as_jid().clone());
-    let id = format!("push-{:016x}", rand::random::<u64>());
+    let id = format!("{PUSH_ID_START}{:016x}", rand::random::<u64>());
     Stanza { id: Some(id.into()), ..Stanza::new(Kind::Iq(IqType::Set), from, to, query) }
 }
 

@@ -470,6 +470,40 @@ fn resumptions_meet_a_drain_or_a_stop_over_links_of_any_speed() {
     run_alone(async { check_resumptions_at_a_drain(count, command, slow) });
 }
 
+/// The former session has acknowledged nothing. Its roster and pushes could overwrite newer ones.
+#[test]
+fn new_session_gets_no_answer_or_push_of_the_one_that_it_replaces() {
+    simulated!();
+    run_alone(async {
+        let network = TestNetwork::build(2);
+        let nodes = start(&network);
+        for at in 0..2 {
+            let mut former = ResumableClient::online(&nodes, 0, &format!("phone{at}"));
+            let item = format!("<item jid='tybalt{at}@localhost'/>");
+            let requests = format!(
+                "<iq type='get' id='1'><query xmlns='jabber:iq:roster'/></iq>\
+                 <iq type='get' id='2'><query xmlns='urn:example:unknown'/></iq>\
+                 <iq type='set' id='3'><query xmlns='jabber:iq:roster'>{item}</query></iq>"
+            );
+            former.raw.send(requests.as_bytes());
+            for part in ["id='1'", "id='2'", "id='3'", "type='set'"] {
+                former.read_until(part);
+            }
+            let ping = "id='ping' type='get'><ping xmlns='urn:xmpp:ping'/></iq>";
+            let mut laptop = ResumableClient::online(&nodes, 0, "laptop");
+            laptop.raw.send(format!("<iq to='romeo@localhost/phone{at}' {ping}").as_bytes());
+            former.read_until("id='ping'");
+
+            let mut next = Raw::direct(&nodes.list[at]);
+            next.authenticate("romeo", "r0m30");
+            let bind = "<iq type='set' id='b'><bind xmlns='urn:ietf:params:xml:ns:xmpp-bind'>";
+            next.send(format!("{bind}<resource>phone{at}</resource></bind></iq>").as_bytes());
+            let received = next.read_until("id='ping'");
+            assert_eq!(received.matches("<iq").count(), 2, "{received}");
+        }
+    });
+}
+
 /// A split, in which the first two nodes adopt the session of the phone. The laptop logs in afterwards.
 fn split_off_adoption(
     hosts: &TestNetwork,
