@@ -215,7 +215,13 @@ impl<'a> PendingClient<'a> {
             },
             Ok(Err(failure)) => failure,
             Err(error) => {
-                self.refuse(error);
+                // At a stream error, some clients forget the session that another node could resume.
+                // In BOSH, an end without an error means a logout.
+                let may_resume =
+                    self.has_tried_to_resume && error.condition == StreamCondition::Reset;
+                if !may_resume || self.transport == C2sTransport::Bosh {
+                    self.refuse(error);
+                }
                 ClientNegotiationFailure::Refused
             }
         };

@@ -470,6 +470,37 @@ fn resumptions_meet_a_drain_or_a_stop_over_links_of_any_speed() {
     run_alone(async { check_resumptions_at_a_drain(count, command, slow) });
 }
 
+/// A node stops `pause` after a client has asked it to resume. Some clients would forget their sessions
+/// at a stream error.
+fn check_stop_during_a_resumption(pause: Duration) {
+    let network = TestNetwork::build(3);
+    let nodes = start(&network);
+    let mut phone = ResumableClient::online(&nodes, 1, "phone");
+    phone.raw = Raw::direct(&nodes.list[0]);
+    phone.raw.authenticate("romeo", "r0m30");
+    slow_down(&network, [0, 1]);
+    let ResumableClient { raw, handled, id, .. } = &mut phone;
+    raw.send(format!("<resume xmlns='{SM}' h='{handled}' previd='{id}'/>").as_bytes());
+    thread::sleep(pause);
+    assert_eq!(run_command(&nodes.list[0], &["stop"]).0, 0);
+    let last = raw.read_until_closed();
+    assert!(!last.contains("stream:"), "{pause:?}: {last}");
+    let answer = phone.resume(&nodes, 2);
+    assert!(answer.starts_with("<resumed"), "{pause:?}: {answer}");
+}
+
+#[test]
+fn stop_breaks_the_search_for_a_stream_off_without_an_error() {
+    simulated!();
+    run_alone(async { check_stop_during_a_resumption(HOP / 3) });
+}
+
+#[test]
+fn stop_meets_a_resumption_at_any_step() {
+    simulated!(0..4);
+    run_alone(async { check_stop_during_a_resumption(random_range(HOP..7 * HOP)) });
+}
+
 /// The former session has acknowledged nothing. Its roster and pushes could overwrite newer ones.
 #[test]
 fn new_session_gets_no_answer_or_push_of_the_one_that_it_replaces() {
