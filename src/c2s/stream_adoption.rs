@@ -267,9 +267,6 @@ impl C2sListener {
         suspended.silence = silence;
         let (session, resumption) = (Arc::clone(&suspended.session), &self.router.resumption);
         suspended.window.items_mut().for_each(|item| session.note_from_copy(&item.bytes));
-        for (bytes, _) in deferred {
-            drop(session.write_missed(OutboxItem { bytes, token: DeliveryToken::default() }, 0));
-        }
         resumption.wait_for_adoption(&session);
         if !held.is_empty() || self.router.adoption.node_of_predecessor(&session).is_some() {
             hold_behind_gap(&session);
@@ -283,6 +280,10 @@ impl C2sListener {
                 DeliveryToken::default(),
             );
             session.hold_again(OutboxItem { bytes, token }, dedup_id);
+        }
+        // these are the newest, so they too are behind a gap
+        for (bytes, _) in deferred {
+            drop(session.write_missed(OutboxItem { bytes, token: DeliveryToken::default() }, 0));
         }
         self.keep_revived(suspended, &description.facts.id).then_some(session)
     }

@@ -531,9 +531,9 @@ impl C2sListener {
         let before_items = sent.wrapping_sub(items.len() as u32);
         let fixed_count = session.facts(|facts| facts.fixed_count(before_items));
         let fixed_count = fixed_count.filter(|_| *purpose != Purpose::Merge).unwrap_or(0);
-        let prepare = |items: &mut Vec<OutboxItem<DeliveryToken>>| {
+        let prepare = |[items, later]: [&mut Vec<OutboxItem<DeliveryToken>>; 2]| {
             if *purpose == Purpose::Merge && adoption.is_some() {
-                self.router.presence.drop_outdated(&session, items);
+                self.router.presence.drop_outdated(&session, &mut [&mut *items, later]);
                 if successor == Successor::Local {
                     // it has got the stanzas of the copy from which its successor was made
                     for item in items.iter_mut() {

@@ -133,11 +133,11 @@ pub trait DomainService: fmt::Debug + Send + Sync {
 
     /// Called before the queue of an adopted session goes to the session that its client has used
     /// meanwhile. The service removes from `queue` the presence that may be true only for this side of
-    /// a network split. [`Self::catch_up`] tells the client what is true.
+    /// a network split. [`Self::catch_up`] tells the client what is true. The parts of `queue` are in order.
     fn take_doubtful_presence(
         &self,
         session: &BoundSession,
-        queue: &mut Vec<OutboxItem<DeliveryToken>>,
+        queue: &mut [&mut Vec<OutboxItem<DeliveryToken>>],
     ) {
         let _ = (session, queue);
     }

@@ -279,13 +279,14 @@ impl Resumption {
     /// Starts handing over the stanzas of `session` to its successor `to`, which may be on any
     /// node. `items` holds the stanzas that the client has not acknowledged. The successor receives
     /// `items` first, followed by the messages that are still queued in `session`. `prepare` may drop
-    /// some of them. The caller must go on with [`Self::finish_former_session`].
+    /// some of them: of those that go now, and of those that wait for the session's own predecessor.
+    /// The caller must go on with [`Self::finish_former_session`].
     pub fn begin_handover(
         &self,
         session: &Arc<BoundSession>,
         mut items: Vec<OutboxItem<DeliveryToken>>,
         to: SessionRef,
-        prepare: impl FnOnce(&mut Vec<OutboxItem<DeliveryToken>>),
+        prepare: impl FnOnce([&mut Vec<OutboxItem<DeliveryToken>>; 2]),
     ) {
         self.unfinished.send_modify(|all| _ = all.insert(session.number, to));
         // This is checked before the waiting messages are taken. If all stanzas of this session's
@@ -301,7 +302,7 @@ impl Resumption {
         if has_all {
             items.append(&mut waiting);
         }
-        prepare(&mut items);
+        prepare([&mut items, &mut waiting]);
         if let Some(mirror) = session.mirror() {
             mirror.add_dedup_ids(items.iter_mut().chain(&mut waiting));
         }

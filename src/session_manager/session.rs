@@ -25,6 +25,7 @@ use jabiru_net::ack_tracker::OutboxToken;
 use jabiru_net::outbox::{HoldRule, Outbox, OutboxError, OutboxItem};
 use jabiru_store::DurableTables;
 use jabiru_store::row_owners::AccountIncarnation;
+use jabiru_util::debug;
 use jabiru_util::random_id::random_id;
 use jabiru_util::unix_time::now_millis;
 use jabiru_xmpp::error::{StreamCondition, StreamError};
@@ -1012,17 +1013,15 @@ impl BoundSession {
     /// answers do not wait.
     fn hold_rule(&self, stanza: &[u8]) -> HoldRule {
         let from = written_attribute(stanza, b" from='");
-        let mut flow = DefaultHasher::new();
-        from.split(|byte| *byte == b'/').next().hash(&mut flow);
         let is_of_account = from.is_empty() || from == self.jid.as_jid().bare_str().as_bytes();
         let is_of_server = is_of_account || from == self.jid.domain().as_bytes();
         let may_overtake = self.is_in_handover() && (!is_of_server || is_iq_set(stanza));
         if may_overtake || (stanza.starts_with(b"<message") && !is_archive_result(stanza)) {
-            HoldRule::Always(flow.finish())
+            HoldRule::Always(flow_of(from))
         } else if is_of_account {
             HoldRule::Never
         } else {
-            HoldRule::BehindFlow(flow.finish())
+            HoldRule::BehindFlow(flow_of(from))
         }
     }
 
@@ -1169,7 +1168,7 @@ impl BoundSession {
             }
             Some(source) if must_wait => {
                 self.note_missed(&mut item, dedup_id, source);
-                HoldRule::Always(0)
+                HoldRule::Always(flow_of(written_attribute(&item.bytes, b" from='")))
             }
             // its results may be held back, because they have come on another way too
             Some(_) if is_page_end(&item.bytes) => match self.hold_rule(&item.bytes) {
@@ -1228,11 +1227,16 @@ impl BoundSession {
     }
 
     /// Queues a stanza that waits during any hold, such as one that the predecessor had held back.
+    /// Later stanzas of its sender wait behind it, but the server's answers pass its pings.
     pub fn hold_again(&self, mut item: OutboxItem<DeliveryToken>, dedup_id: DedupId) {
         if self.is_behind_gap() && self.is_being_adopted() {
             self.note_missed(&mut item, dedup_id, Source::BehindGap(self.adopted_stamp()));
         }
-        let pushed = self.outbox.push_tagged(item, dedup_id, |_| HoldRule::Always(0));
+        let from = written_attribute(&item.bytes, b" from='");
+        let is_iq_of_server =
+            item.bytes.starts_with(b"<iq") && from == self.jid.domain().as_bytes();
+        let flow = if is_iq_of_server { 0 } else { flow_of(from) };
+        let pushed = self.outbox.push_tagged(item, dedup_id, |_| HoldRule::Always(flow));
         if let Err(OutboxError::Full(item)) = pushed {
             drop(self.outbox.push_returned_tagged(item, dedup_id));
         }
@@ -1270,6 +1274,7 @@ impl BoundSession {
         }
         let account = self.jid.as_jid().bare_str();
         for item in items.extract_if(.., |item| is_answer_or_push(&item.bytes, account)) {
+            debug!(jid = %self.jid, "an answer or a push ends with its session");
             item.token.returned();
         }
         items
@@ -1284,13 +1289,18 @@ impl BoundSession {
 
     /// Removes all stanzas that are queued for the client, and returns them in two lists. The first
     /// list contains the stanzas that are ready to be written. The second contains the messages
-    /// that [`Self::hold_messages`] is holding back. Used when the client resumes the session over
-    /// another connection.
+    /// that [`Self::hold_messages`] is holding back, and then what was deferred for an inactive
+    /// client, which is the newest. Used when the client resumes the session over another connection.
     pub fn take_split(&self) -> [Vec<OutboxItem<DeliveryToken>>; 2] {
         let inactive = self.csi_buffer.lock().release();
-        let [mut waiting, held_back] = self.outbox.take_separately();
+        let [mut waiting, mut held_back] = self.outbox.take_separately();
         waiting.retain(|item| is_stanza(&item.bytes));
-        waiting.extend(
+        let missed = self.missed.lock();
+        if !missed.is_empty() {
+            // the end of the round would have done this
+            archive_order::restore_missed(&mut held_back, &missed);
+        }
+        held_back.extend(
             inactive.into_iter().map(|bytes| OutboxItem { bytes, token: DeliveryToken::default() }),
         );
         [waiting, held_back]
@@ -1339,6 +1349,13 @@ impl BoundSession {
     pub fn end(&self, error: &StreamError) {
         self.outbox.finish(error.last_words());
     }
+}
+
+/// The flow of a [`HoldRule`] for the stanzas of `sender`. All with one bare JID share it.
+fn flow_of(sender: &[u8]) -> u64 {
+    let mut flow = DefaultHasher::new();
+    sender.split(|byte| *byte == b'/').next().hash(&mut flow);
+    flow.finish()
 }
 
 /// The sender of available or unavailable presence, which a later one of that sender makes obsolete.
@@ -1491,6 +1508,62 @@ mod tests {
         for queue in [session.take_waiting(), items] {
             assert_eq!(Vec::from_iter(queue.into_iter().map(|it| it.bytes)), kept);
         }
+    }
+
+    const OLD_STATUS: &str = "<presence from='romeo@im/garden' id='old'/>";
+    const NEW_STATUS: &str = "<presence from='romeo@im/garden' id='new'/>";
+
+    fn item(stanza: &'static str) -> OutboxItem<DeliveryToken> {
+        OutboxItem { bytes: stanza.into(), token: DeliveryToken::default() }
+    }
+
+    fn whole_queue(session: &BoundSession) -> Vec<Bytes> {
+        session.take_split().into_iter().flatten().map(|item| item.bytes).collect()
+    }
+
+    #[test]
+    fn presence_follows_that_of_its_sender_which_is_held_again() {
+        let session = session();
+        let _hold = session.hold_messages();
+        let [ping, answer] = ["<iq from='im' type='get'/>", "<iq from='im' type='result'/>"];
+        for stanza in [OLD_STATUS, ping] {
+            session.hold_again(item(stanza), 0);
+        }
+        for stanza in [NEW_STATUS, answer] {
+            session.write(stanza.into(), DeliveryToken::default(), 0).expect("space");
+        }
+        assert_eq!(whole_queue(&session), [answer, OLD_STATUS, ping, NEW_STATUS]);
+    }
+
+    #[test]
+    fn presence_follows_a_missed_message_of_its_sender_that_waits_for_a_round() {
+        let session = session();
+        session.hold_for_round(Instant::now());
+        let message = "<message from='romeo@im/garden'/>";
+        session.write_missed(item(message), 7).expect("an open outbox");
+        session.write(NEW_STATUS.into(), DeliveryToken::default(), 0).expect("space");
+        assert_eq!(whole_queue(&session), [message, NEW_STATUS]);
+    }
+
+    #[test]
+    fn deferred_presence_is_handed_over_behind_what_is_held_back() {
+        let session = Arc::new(session());
+        let _hold = GapHold::new(Arc::clone(&session));
+        session.write(OLD_STATUS.into(), DeliveryToken::default(), 0).expect("space");
+        session.set_csi_state(CsiState::Inactive).expect("nothing to write");
+        session.write(NEW_STATUS.into(), DeliveryToken::default(), 0).expect("space");
+        assert_eq!(whole_queue(&session), [OLD_STATUS, NEW_STATUS]);
+    }
+
+    #[test]
+    fn handover_during_a_round_has_missed_presence_ahead_of_newer() {
+        let session = Arc::new(session());
+        let _hold = GapHold::new(Arc::clone(&session));
+        session.hold_for_round(Instant::now());
+        session.write(NEW_STATUS.into(), DeliveryToken::default(), 0).expect("space");
+        let source = Some(Source::BehindGap(1));
+        session.queue_missed(item(OLD_STATUS), 0, source).expect("an open outbox");
+        assert_eq!(whole_queue(&session), [OLD_STATUS, NEW_STATUS]);
     }
 
     fn mirrored_session() -> (Arc<BoundSession>, Arc<SessionMirror>) {

@@ -189,7 +189,7 @@ impl DomainService for MucService {
     fn take_doubtful_presence(
         &self,
         session: &BoundSession,
-        queue: &mut Vec<OutboxItem<DeliveryToken>>,
+        queue: &mut [&mut Vec<OutboxItem<DeliveryToken>>],
     ) {
         self.drop_doubtful_presence(session, queue);
     }

@@ -127,7 +127,7 @@ impl MucService {
     pub(super) fn drop_doubtful_presence(
         &self,
         session: &BoundSession,
-        queue: &mut Vec<OutboxItem<DeliveryToken>>,
+        queue: &mut [&mut Vec<OutboxItem<DeliveryToken>>],
     ) {
         if older_nodes::are_among(&self.modules.cluster.members()) {
             return;
@@ -137,21 +137,23 @@ impl MucService {
             || self.modules.sessions.is_catching_up.load(Ordering::Relaxed);
         // an entry goes with the exit that follows it, which may have replaced a true one
         let mut exited: Vec<Jid> = Vec::new();
-        for item in std::mem::take(queue).into_iter().rev() {
-            let is_dropped = if let Some((from, is_own)) = self.doubtful_presence(&item.bytes) {
-                self.router.presence.note_change(&from);
-                exited.extend(is_own.then_some(from));
-                is_own || is_corrected
-            } else {
-                is_available_from(&item.bytes, &exited)
-            };
-            if is_dropped {
-                item.token.delivered();
-            } else {
-                queue.push(item);
+        for part in queue.iter_mut().rev() {
+            for item in std::mem::take(*part).into_iter().rev() {
+                let is_dropped = if let Some((from, is_own)) = self.doubtful_presence(&item.bytes) {
+                    self.router.presence.note_change(&from);
+                    exited.extend(is_own.then_some(from));
+                    is_own || is_corrected
+                } else {
+                    is_available_from(&item.bytes, &exited)
+                };
+                if is_dropped {
+                    item.token.delivered();
+                } else {
+                    part.push(item);
+                }
             }
+            part.reverse();
         }
-        queue.reverse();
     }
 
     /// If a stanza is an occupant's presence that may hold only for one side of a split, returns its sender

@@ -111,10 +111,11 @@ impl Presence {
     pub fn drop_outdated(
         &self,
         session: &BoundSession,
-        queue: &mut Vec<OutboxItem<DeliveryToken>>,
+        queue: &mut [&mut Vec<OutboxItem<DeliveryToken>>],
     ) {
-        for item in queue.extract_if(.., |item| self.is_outdated_farewell(&item.bytes)) {
-            item.token.delivered();
+        for part in &mut *queue {
+            let farewells = part.extract_if(.., |item| self.is_outdated_farewell(&item.bytes));
+            farewells.for_each(|item| item.token.delivered());
         }
         self.router.services().for_each(|service| service.take_doubtful_presence(session, queue));
     }
