@@ -352,8 +352,10 @@ impl ScenarioRun<'_> {
 
     fn check_resumption(&mut self, participant: ParticipantIndex) -> Result<(), StepError> {
         let user = format!("{}@localhost/", self.user(participant));
-        let deadline = Instant::now() + programs::TIMEOUT;
+        let start = Instant::now();
         loop {
+            let delay = self.program(participant)?.time_to_notice_loss();
+            let deadline = start + delay + programs::TIMEOUT;
             let log = self.server.nodes()?.list[0].log();
             let mut lines = log.rsplit("starting node").next().unwrap_or_default().lines();
             match lines.find(|line| line.contains(&user)) {
