@@ -19,10 +19,6 @@ use crate::support::{self, wait_for};
 /// Longest wait for a client to show or send something. Some start slowly.
 pub const TIMEOUT: Duration = Duration::from_secs(40);
 
-/// The longest time that Dino takes to give up a silent connection. Once a minute it looks for one
-/// that has been silent for a minute, pings, and waits ten seconds.
-const DINO_SILENCE_MAX: Duration = Duration::from_secs(130);
-
 /// Time limit for all clients together; the same as in `.config/nextest.toml`.
 const TEST_TIME_MAX: Duration = Duration::from_secs(900);
 
@@ -294,17 +290,6 @@ impl ClientProgram {
         })?;
         fs::copy(screenshot.with_extension("png"), &path).map_err(|error| error.to_string())?;
         Ok(path)
-    }
-
-    /// How long it takes to notice that its node was killed.
-    ///
-    /// The kernel resets a connection of a killed process if data is unread, and else closes it.
-    /// In the second case Dino before 0.5 logs an error, and stops reading without reconnecting.
-    pub fn time_to_notice_loss(&self) -> Duration {
-        match self.log().contains("uncaught error: TLS connection closed unexpectedly") {
-            true if self.name == "dino" => DINO_SILENCE_MAX,
-            _ => Duration::ZERO,
-        }
     }
 
     /// The end of its log.

@@ -352,10 +352,8 @@ impl ScenarioRun<'_> {
 
     fn check_resumption(&mut self, participant: ParticipantIndex) -> Result<(), StepError> {
         let user = format!("{}@localhost/", self.user(participant));
-        let start = Instant::now();
+        let deadline = Instant::now() + programs::TIMEOUT;
         loop {
-            let delay = self.program(participant)?.time_to_notice_loss();
-            let deadline = start + delay + programs::TIMEOUT;
             let log = self.server.nodes()?.list[0].log();
             let mut lines = log.rsplit("starting node").next().unwrap_or_default().lines();
             match lines.find(|line| line.contains(&user)) {
