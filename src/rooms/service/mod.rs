@@ -508,11 +508,11 @@ impl MucService {
         }
         let mut opened = self.open_room(name).await;
         let mut must_wait = false;
+        let caller = match context.token.duty() {
+            Some(Duty::Ack(ack_duty, _)) => ack_duty.from(),
+            _ => self.router.me(),
+        };
         if opened.is_ok() && self.finds_absence(name, &input.stanza) {
-            let caller = match context.token.duty() {
-                Some(Duty::Ack(ack_duty, _)) => ack_duty.from(),
-                _ => self.router.me(),
-            };
             let caller = self.silent_origin(&input).unwrap_or(caller);
             opened = Box::pin(self.unite(name, caller)).await;
             // only the home node merges
@@ -524,8 +524,9 @@ impl MucService {
             must_wait = opened.is_ok() && Box::pin(self.recall_or_wait(name, &input)).await;
         }
         let mut probe = None;
-        if self.is_doubtful_end(name, &input) {
-            probe = Box::pin(self.probe_of_rival(name, &input)).await;
+        let reporter = (context.hops <= 1).then_some(caller);
+        if self.is_doubtful_end(name, &input, reporter) {
+            probe = Box::pin(self.probe_of_survivor(name, &input, reporter)).await;
         }
         self.follow_adoption(name, probe.as_ref().unwrap_or(&input));
         let mut input = probe.unwrap_or_else(|| self.without_ended_session(input));

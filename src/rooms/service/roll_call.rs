@@ -252,40 +252,57 @@ impl MucService {
         Some(RoomOutput::Stanza(RoomRecipients::Addresses(vec![jid.clone()]), exit))
     }
 
+    /// Whether the end of a session may only be what another node has concluded from a silence. The `reporter`
+    /// of a forwarded end is not known, and that of a retried one is this node.
+    fn may_be_presumed(&self, ended: SessionRef, reporter: Option<NodeId>) -> bool {
+        reporter != Some(ended.owner)
+            || ended.owner == self.router.me()
+                && self.modules.sessions.local(ended.number).is_some()
+    }
+
     /// Whether `input` is the end of a session whose client may have entered the room with another one, on
-    /// the other side of a split.
+    /// the other side of a split, or an end that was presumed for a node which is a member here.
     pub(super) fn is_doubtful_end(
         &self,
         name: &BareJid,
         RoomInput { stanza, session_ref, .. }: &RoomInput,
+        reporter: Option<NodeId>,
     ) -> bool {
         let is_end = stanza.kind == Kind::Presence(PresenceType::Unavailable)
             && stanza.id.as_deref() == Some(SESSION_ENDED_ID)
             && session_ref.is_some();
         let Some(from) = stanza.from.as_ref().filter(|_| is_end) else { return false };
-        let has_rival =
-            self.modules.sessions.may_have_to_catch_up() && !self.sessions_with(from).is_empty();
+        let presumed_at =
+            session_ref.filter(|it| self.may_be_presumed(*it, reporter)).map(|it| it.owner);
+        let may_survive = self.sessions_with(from).iter().any(|session| {
+            Some(session.owner) == presumed_at || self.modules.sessions.may_have_to_catch_up()
+        });
         let is_doubtful = self.replicas.read(name.as_str(), |home| {
             home.state.occupant_by_jid(from).is_some()
-                && (has_rival || home.local.merged_at.is_some_and(|at| at.elapsed() < DOUBT_TIME))
+                && (may_survive || home.local.merged_at.is_some_and(|at| at.elapsed() < DOUBT_TIME))
         });
         is_doubtful == Some(true)
     }
 
-    /// The probe that takes the place of such an end, if the client is in the room with another session.
-    pub(super) async fn probe_of_rival(
+    /// The probe that takes the place of such an end, if the client is still in the room.
+    pub(super) async fn probe_of_survivor(
         &self,
         name: &BareJid,
         end: &RoomInput,
+        reporter: Option<NodeId>,
     ) -> Option<RoomInput> {
         let from = end.stanza.from.as_ref()?;
         let attendance = self.take_attendance(name, vec![from.clone()]).await;
-        let rival =
-            attendance.entered(from).filter(|it| Some(it.session_ref) != end.session_ref)?;
+        let survivor = attendance.entered(from).filter(|it| {
+            Some(it.session_ref) != end.session_ref
+                || self.may_be_presumed(it.session_ref, reporter)
+                    && end.stanza.to.as_ref() == Some(&it.address)
+        })?;
         // it may be about to end too
         self.call_roll(name, vec![from.clone()]);
-        let stanza = empty_presence(PresenceType::Probe, from.clone(), Some(rival.address.clone()));
-        Some(RoomInput { stanza, session_ref: Some(rival.session_ref), ..*end })
+        let stanza =
+            empty_presence(PresenceType::Probe, from.clone(), Some(survivor.address.clone()));
+        Some(RoomInput { stanza, session_ref: Some(survivor.session_ref), ..*end })
     }
 
     /// The sessions with this full JID. There are several while one replaces another.

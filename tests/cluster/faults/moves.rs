@@ -666,6 +666,25 @@ fn client_stays_in_rooms_that_have_not_heard_of_its_resumption_before_a_split() 
     check_split_after_resumption(HOP);
 }
 
+/// The former node reports the end of the silent successor, and the split is over before the rooms hear of it.
+#[test]
+fn client_stays_in_its_rooms_if_the_report_of_its_end_outlasts_a_split() {
+    simulated!(0..4);
+    let (shared, mut phone) = cut_after_resumption(Homes::NodesOfClients, Duration::ZERO);
+    let [_, _, own, other] = shared.places;
+    let [from, to] = [own, other].map(|at| shared.hosts.host(at).into());
+    jabiru_simulator::network::set_delay(from, to, HOP * 3);
+    wait_for("the former node gives the session up", || {
+        let log = shared.nodes.list[own].log();
+        let since_split = log.split_once("node gone").unwrap_or_default().1;
+        // the second, if the row of the successor has not come before the split
+        since_split.contains("sessions were lost") || since_split.contains("session released")
+    });
+    reunite(&shared.hosts, &shared.nodes);
+    thread::sleep(WATCH_TIME);
+    expect_occupant(&mut phone.raw, &shared.rooms);
+}
+
 /// The rooms still hear of her node from a third one, so their roll call is the first to miss her.
 #[test]
 fn client_stays_in_rooms_that_lose_the_nodes_of_its_side_one_by_one() {
