@@ -203,11 +203,8 @@ impl<'a> PendingClient<'a> {
         let failure = match negotiated {
             Ok(Ok(established)) => match (self.session.take(), connection.take()) {
                 (Some(session), Some(mut connection)) => {
-                    if let Some((_, h)) = &self.stream_management {
-                        connection.enable_acks(
-                            self.listener.ack_settings(connection.is_in_process()),
-                            Some(*h),
-                        );
+                    if let Some((state, h)) = &self.stream_management {
+                        state.attach(self.listener, &mut connection, Some(*h));
                     }
                     return Some(Box::new((self.into_stream(session, established), connection)));
                 }

@@ -190,6 +190,7 @@ impl C2sStream<'_> {
 
     async fn end_stream(bound: BoundClient<'_>, end: C2sStreamEnd) {
         let (mut client, mut connection) = *bound;
+        connection.cancel_reset();
         let is_input_whole = client.finish_undecided(&mut connection).await;
         client.listener.note_stream_end(&client.session, false);
         if let Some(state) = &client.stream_management {

@@ -91,6 +91,7 @@ pub struct StreamConnection<T> {
     /// Whether bytes were written since the last flush. Until the next flush, they may be in a
     /// buffer of the TLS library instead of the kernel.
     needs_flush: bool,
+    is_reset_on_drop: bool,
     /// The written items that the peer has not acknowledged. `None` if the peer does not use stream
     /// management.
     pub(super) ack_tracker: Option<Box<AckTracker<T>>>,
@@ -121,6 +122,7 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
             first_item_written_bytes: 0,
             unflushed_tokens: SmallVec::new(),
             needs_flush: false,
+            is_reset_on_drop: false,
             ack_tracker: None,
             final_bytes: FinalBytes::NotYet,
             write_timeout,
@@ -201,6 +203,7 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
     /// side, for at most `CLOSE_TIME_MAX`. If bytes were left unread, the kernel might reset the
     /// connection, and the peer might lose the end of the stream.
     pub async fn shutdown(mut self) -> Vec<OutboxItem<T>> {
+        self.cancel_reset();
         let mut discarded = Discarded::default();
         let closed = poll_fn(|cx| self.poll_close(cx, &mut discarded));
         // a timeout or an error means that the peer has gone already
@@ -219,6 +222,20 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
     /// `None`.
     pub fn enable_acks(&mut self, settings: AckSettings, acknowledged: Option<u32>) {
         self.ack_tracker = Some(Box::new(AckTracker::new(settings, acknowledged)));
+    }
+
+    /// Makes any end but [`Self::shutdown`] a reset, also that of the process: some clients miss a close
+    /// that TLS has not announced. Only for streams that can be resumed, since a reset discards unsent bytes.
+    pub fn reset_unless_shut_down(&mut self) {
+        self.is_reset_on_drop =
+            self.socket.tcp().is_some_and(|tcp| tcp.set_reset_on_close(true).is_ok());
+    }
+
+    /// Takes [`Self::reset_unless_shut_down`] back.
+    pub fn cancel_reset(&mut self) {
+        if std::mem::take(&mut self.is_reset_on_drop) {
+            let _ = self.socket.tcp().map(|tcp| tcp.set_reset_on_close(false));
+        }
     }
 
     /// Handles an acknowledgement of the first `h` stanzas of the stream, and reports their tokens
@@ -726,5 +743,16 @@ pub(super) mod tests {
         let unwritten: Vec<(u8, usize)> =
             unwritten.iter().map(|item| (item.token, item.bytes.len())).collect();
         assert_eq!(unwritten, [(b'b', LONG), (b'c', 5)]);
+    }
+
+    #[tokio::test]
+    async fn shutdown_takes_back_the_reset_and_keeps_unsent_bytes() {
+        let (mut connection, mut peer) = connect_to_silent_peer().await;
+        connection.reset_unless_shut_down();
+        // more than the peer's kernel takes before a read
+        let written = connection.socket.write(&vec![b' '; 4 << 20]).await.expect("written");
+        peer.shutdown().await.expect("closed");
+        connection.shutdown().await;
+        assert_eq!(peer.read_to_end(&mut Vec::new()).await.expect("no reset"), written);
     }
 }

@@ -85,6 +85,19 @@ pub(crate) struct StreamManagementState {
 }
 
 impl StreamManagementState {
+    /// Prepares the stream's connection. For `acknowledged`, see [`StreamConnection::enable_acks`].
+    pub(crate) fn attach(
+        &self,
+        listener: &C2sListener,
+        connection: &mut StreamConnection<DeliveryToken>,
+        acknowledged: Option<u32>,
+    ) {
+        connection.enable_acks(listener.ack_settings(connection.is_in_process()), acknowledged);
+        if self.resumption_entry.is_some() {
+            connection.reset_unless_shut_down();
+        }
+    }
+
     pub(crate) fn new(
         client_tokens: Arc<ClientTokens>,
         resumption_entry: Option<ResumptionEntry<BareJid, SuspendedC2sStream>>,
@@ -264,7 +277,7 @@ impl C2sStream<'_> {
         };
         let (state, _) =
             self.listener.enable_stream_management(&self.session, request, self.lang.as_deref());
-        connection.enable_acks(self.listener.ack_settings(connection.is_in_process()), None);
+        state.attach(self.listener, connection, None);
         self.stream_management = Some(Box::new(state));
     }
 }

@@ -125,6 +125,15 @@ impl TcpStream {
         }
     }
 
+    /// Whether closing the socket resets the connection and discards unsent bytes, also at the end of
+    /// the process. A simulated socket closes as usual.
+    pub fn set_reset_on_close(&self, is_on: bool) -> io::Result<()> {
+        match &self.0 {
+            Real(real) => system::set_reset_on_close(real, is_on),
+            Simulated(_) => Ok(()),
+        }
+    }
+
     /// Ends the connection if sent data stays unacknowledged for so long. Other systems than Linux
     /// keep their own limit for retransmissions.
     pub fn set_user_timeout(&self, timeout: Duration) -> io::Result<()> {

@@ -62,6 +62,10 @@ pub(super) fn set_keepalive(tcp: &TcpStream, keepalive: Keepalive) -> io::Result
     SockRef::from(tcp).set_tcp_keepalive(&option)
 }
 
+pub(super) fn set_reset_on_close(tcp: &TcpStream, is_on: bool) -> io::Result<()> {
+    SockRef::from(tcp).set_linger(is_on.then_some(Duration::ZERO))
+}
+
 #[cfg_attr(not(target_os = "linux"), allow(unused_variables))]
 pub(super) fn set_user_timeout(tcp: &TcpStream, timeout: Duration) -> io::Result<()> {
     #[cfg(target_os = "linux")]

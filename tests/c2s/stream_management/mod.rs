@@ -6,6 +6,7 @@ mod broken_handovers;
 mod kill_at_each_step;
 mod libraries;
 mod node_changes;
+mod resets;
 mod rolling_restart;
 mod sasl2;
 mod silent_clients;
