@@ -171,6 +171,21 @@ fn invalid_frames_close_the_websocket() {
 }
 
 #[test]
+fn flood_of_pongs_closes_the_websocket_and_is_named() {
+    simulated!();
+    let (_nodes, port) = start_with_plain_port("", "");
+    let mut web = connect_web(port, &[]).expect("a WebSocket");
+    web.socket.send(Message::text(OPEN)).expect("sent");
+    // just above the limit before the login, so that the node reads all of them
+    let pongs = b"\x8a\x80\0\0\0\0".repeat(91_000);
+    web.socket.get_mut().write_all(&pongs).expect("sent");
+    let (received, close_code) = read_until_closed(&mut web);
+    assert!(received.contains("<policy-violation "), "{received}");
+    assert!(received.contains("too many pings, pongs"), "{received}");
+    assert_eq!(close_code, Some(1008));
+}
+
+#[test]
 fn fragmented_messages_and_pings() {
     simulated!();
     let (nodes, port) = start_with_plain_port("ping_interval = \"1s\"", "");

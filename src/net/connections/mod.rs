@@ -30,6 +30,10 @@ pub enum ListenerTlsMode {
 /// If `error` was caused by invalid data on a WebSocket, returns the stream error to send to the
 /// peer. Returns `None` if the connection failed for another reason.
 pub fn websocket_stream_error(error: &io::Error) -> Option<StreamError> {
+    if error.kind() == io::ErrorKind::QuotaExceeded {
+        let text = "too many pings, pongs, empty fragments or padding";
+        return Some(StreamError::new(StreamCondition::PolicyViolation, text));
+    }
     error.get_ref()?.downcast_ref::<XmlError>().copied().map(xml_stream_error)
 }
 

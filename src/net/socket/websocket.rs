@@ -182,8 +182,8 @@ impl WebSocket {
                         return Poll::Pending;
                     }
                     Err(Error::Io(error)) if error.kind() == io::ErrorKind::QuotaExceeded => {
-                        let refusal = (CloseCode::Policy, XmlError::TooLarge);
-                        return Poll::Ready(Err(self.stop_reading(refusal)));
+                        self.close_state = WebSocketCloseState::ReadingEnded(CloseCode::Policy);
+                        return Poll::Ready(Err(error));
                     }
                     Err(Error::Io(error)) => return Poll::Ready(Err(error)),
                     Err(
@@ -574,8 +574,7 @@ mod tests {
         for frames in [pongs, message, padded] {
             let (mut websocket, mut peer) = pair().await;
             let error = pass(&mut websocket, &mut peer, &frames.repeat(100)).await;
-            let error = error.expect_err("a flood").downcast::<XmlError>().expect("a stream error");
-            assert_eq!(error, XmlError::TooLarge);
+            assert_eq!(error.expect_err("a flood").kind(), io::ErrorKind::QuotaExceeded);
         }
     }
 
