@@ -52,32 +52,35 @@ pub struct EmbeddedStore {
 
 /// An open store file.
 struct OpenDatabase {
+    /// What readers get, unless the last write has failed. Beginning a read takes longer than finding a
+    /// row. redb also lets none begin while it grows and syncs its file, so a hanging disk would stop
+    /// each thread that reads a row. This field is dropped before the database is closed.
+    committed: RwLock<Option<CommittedRows>>,
     database: Database,
     /// Whether the file is open for reading only. redb may repair a file when it opens it. If the
     /// file is read-only, such repairs are kept in memory.
     is_read_only: bool,
     /// Each snapshot has a clone.
     readers: Arc<()>,
-    /// What readers get during a write. redb lets no read begin while it grows and syncs its file,
-    /// so a hanging disk would stop each thread that reads a row.
-    before_write: RwLock<Option<CommittedRows>>,
 }
 
 type CommittedRows = Arc<ReadOnlyTable<&'static [u8], &'static [u8]>>;
 
 impl OpenDatabase {
     fn new(database: Database, is_read_only: bool) -> Self {
-        Self { database, is_read_only, readers: Arc::default(), before_write: RwLock::default() }
+        let committed = RwLock::new(read_rows(&database).ok());
+        Self { committed, database, is_read_only, readers: Arc::default() }
     }
 
     fn committed_rows(&self) -> Result<CommittedRows, redb::Error> {
         // the guard keeps a write from beginning meanwhile
-        let before_write = self.before_write.read();
-        match &*before_write {
-            Some(rows) => Ok(Arc::clone(rows)),
-            None => Ok(Arc::new(self.database.begin_read()?.open_table(ROWS)?)),
-        }
+        let committed = self.committed.read();
+        committed.clone().map_or_else(|| read_rows(&self.database), Ok)
     }
+}
+
+fn read_rows(database: &Database) -> Result<CommittedRows, redb::Error> {
+    Ok(Arc::new(database.begin_read()?.open_table(ROWS)?))
 }
 
 /// Consistent view of all rows of the store, as they were when it was taken.
@@ -419,7 +422,7 @@ impl Store for EmbeddedStore {
         }
         let write = || -> Result<_, redb::Error> {
             let rows = opened.committed_rows()?;
-            *opened.before_write.write() = Some(rows);
+            *opened.committed.write() = Some(rows);
             let mut transaction = opened.database.begin_write()?;
             transaction.set_durability(Durability::Immediate)?;
             let has_removed = apply(&mut transaction.open_table(ROWS)?, batch)?;
@@ -427,7 +430,8 @@ impl Store for EmbeddedStore {
             Ok(has_removed)
         };
         let result = write();
-        *opened.before_write.write() = None;
+        let rows = result.as_ref().ok().and_then(|_| read_rows(&opened.database).ok());
+        *opened.committed.write() = rows;
         *self.write_failure.lock() = result.as_ref().err().map(ToString::to_string);
         written.is_clean &= matches!(result, Ok(false));
         result.map(drop).map_err(|error| self.failed(&error))
