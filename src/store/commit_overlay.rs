@@ -102,14 +102,15 @@ impl<'a> CommitOverlay<'a> {
     /// # Errors
     /// [`StoreError`].
     pub fn put(&mut self, key: &[u8], row: &DurableRow) -> Result<(), StoreError> {
-        let is_new = self.remove_from_indexes(key, Some(&row.encode()))?;
+        let stored = row.encode();
+        let is_new = self.remove_from_indexes(key, Some(&stored))?;
         if is_new {
             self.writes.insert(index_key(key), Some(Vec::new()));
         }
         if row.value.is_none() {
             self.writes.insert(tombstone_key(row.stamp.time, key), Some(Vec::new()));
         }
-        self.writes.insert(key.to_vec(), Some(row.encode()));
+        self.writes.insert(key.to_vec(), Some(stored));
         Ok(())
     }
 
