@@ -176,15 +176,24 @@ impl Stanza {
     /// Only for a stanza that a node of this cluster has accepted and serialised.
     #[doc(hidden)]
     pub fn parse_checked(bytes: Bytes) -> Result<Self, XmlError> {
-        if bytes.starts_with(b"<message ")
-            && let Some(raw) = skim(&bytes)
-            && raw.attributes().all(|(name, _)| !name.starts_with("xmlns"))
-        {
-            let read = Self::read(&raw, namespaces::CLIENT).map_err(|_| XmlError::NotWellFormed)?;
-            // `bytes` may be a part of a large buffer, which a waiting message must not keep alive
-            return Ok(Self { payload: Bytes::copy_from_slice(&read.payload), ..read });
+        let Some(read) = Self::skim_message(&bytes) else { return Self::parse_bytes(bytes) };
+        // `bytes` may be a part of a large buffer, which a waiting message must not keep alive
+        Ok(Self { payload: Bytes::copy_from_slice(&read.payload), ..read })
+    }
+
+    /// As [`Stanza::parse_checked`], for a stanza that is not kept: its payload may stay in `bytes`.
+    #[doc(hidden)]
+    pub fn parse_to_inspect(bytes: Bytes) -> Result<Self, XmlError> {
+        Self::skim_message(&bytes).map_or_else(|| Self::parse_bytes(bytes), Ok)
+    }
+
+    /// Reads the outer tags of a message that declares no namespace in them.
+    fn skim_message(bytes: &Bytes) -> Option<Self> {
+        let raw = Some(bytes).filter(|bytes| bytes.starts_with(b"<message ")).and_then(skim)?;
+        if raw.attributes().any(|(name, _)| name.starts_with("xmlns")) {
+            return None;
         }
-        Self::parse_bytes(bytes)
+        Self::read(&raw, namespaces::CLIENT).ok()
     }
 
     /// As [`Stanza::parse_bytes`] for a message or presence, but reads only the start tag. The

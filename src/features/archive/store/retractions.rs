@@ -157,7 +157,7 @@ pub(crate) fn retract_offline_messages(
     let job = async move {
         let mut search = RetractionSearch::new(&owner);
         let is_meant = |_, message| {
-            let Ok(message) = Stanza::parse_checked(message) else { return false };
+            let Ok(message) = Stanza::parse_to_inspect(message) else { return false };
             let read = Retraction::read(&message, &owner);
             if let Some(at) = retractions.iter().position(|new| Some(new) == read.as_ref()) {
                 search.add(&retractions.swap_remove(at), ());
@@ -236,7 +236,7 @@ impl ArchiveStore {
                 while let Some((_, row)) = waiting.pop_if(|(place, _)| *place > entry.id) {
                     search.add(&row.1, row);
                 }
-                let Ok(message) = Stanza::parse_checked(entry.record.message.clone()) else {
+                let Ok(message) = Stanza::parse_to_inspect(entry.record.message.clone()) else {
                     continue;
                 };
                 let Some((id, retraction)) = search.check(&message) else { continue };
