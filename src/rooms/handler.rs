@@ -3,6 +3,7 @@
 //! service, does the I/O.
 
 use std::collections::HashSet;
+use std::sync::OnceLock;
 use std::time::SystemTime;
 
 use bytes::Bytes;
@@ -11,7 +12,7 @@ use jabiru_router::archive::rooms::{RoomArchiveState, Sending};
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::session::SessionRef;
 use jabiru_util::unix_time::since_1970;
-use jabiru_xml::element::Element;
+use jabiru_xml::element::{Element, NotAnElement};
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{IqType, Kind, MessageType, PresenceType};
@@ -67,6 +68,8 @@ pub struct RoomContext<'a> {
     /// The room's vCard, if the stanza needs it: see
     /// [`needs_vcard`](crate::vcard::needs_vcard).
     pub vcard: Option<&'a Bytes>,
+    /// The child of a request to the room. The first pass parses it, and the second uses it again.
+    pub query: &'a OnceLock<Result<Element, NotAnElement>>,
 }
 
 /// A stanza for a room or one of its occupants.

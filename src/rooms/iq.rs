@@ -23,18 +23,19 @@ impl RoomHandler<'_> {
     pub(super) fn handle_room_iq(&mut self) -> Result<(), StanzaError> {
         let stanza = &self.input.stanza;
         let ns = stanza.child.as_ref().map(|child| child.ns.clone()).unwrap_or_default();
-        let query = Element::parse_to_read(&stanza.payload, CLIENT);
-        let query = query.map_err(|_| StanzaCondition::BadRequest)?;
+        let query =
+            self.context.query.get_or_init(|| Element::parse_to_read(&stanza.payload, CLIENT));
+        let query = query.as_ref().map_err(|_| StanzaCondition::BadRequest)?;
         match &*ns {
-            MUC_ADMIN => return self.handle_admin_query(&query),
-            MUC_OWNER => return self.handle_owner_query(&query),
+            MUC_ADMIN => return self.handle_admin_query(query),
+            MUC_OWNER => return self.handle_owner_query(query),
             PING => self.reply_result(Bytes::new()),
             MAM => return self.handle_archive_query(),
-            MODERATION | FASTENING => return self.handle_retraction(&query),
+            MODERATION | FASTENING => return self.handle_retraction(query),
             VCARD => return self.handle_vcard(),
-            REGISTER => return self.handle_registration(&query),
-            MUC_SUB => return self.handle_subscription(&query),
-            COMMANDS => return self.handle_command(&query),
+            REGISTER => return self.handle_registration(query),
+            MUC_SUB => return self.handle_subscription(query),
+            COMMANDS => return self.handle_command(query),
             DISCO_INFO => match query.attribute("node") {
                 None | Some("") => {
                     let RoomContext { config, archive, vcard, .. } = self.context;

@@ -82,6 +82,7 @@ fn handle(
         stored_archive_choice: None,
         archived_message: None,
         vcard: None,
+        query: &Default::default(),
     };
     handle_stanza(state, &RoomInput { stanza, session_ref, dedup_id, sending: None }, context)
 }

@@ -51,7 +51,7 @@ mod wire_format;
 
 use std::collections::HashSet;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -622,6 +622,7 @@ impl MucService {
         };
         let nonce = self.nonce_of_newcomer(name, &input.stanza).await?;
         let secret = self.occupant_id_key();
+        let query = OnceLock::new();
         let context = RoomContext {
             config: self.config_of(name),
             secret: &secret,
@@ -637,6 +638,7 @@ impl MucService {
             stored_archive_choice: None,
             archived_message: archived_message.as_ref(),
             vcard: vcard.as_ref(),
+            query: &query,
         };
         let step = self.compute_room_step(name, input, context, (origin, false)).await?;
         if let Some(vcard) = &step.vcard_change {

@@ -146,6 +146,7 @@ impl RoomScenario {
             stored_archive_choice: self.stored_archive_choice,
             archived_message,
             vcard,
+            query: &Default::default(),
         };
         let access = RowAccess::default();
         let mut step = handle_with_rows(&mut self.state, &input, context, (access, self.origin));

@@ -77,6 +77,7 @@ fn sessions_of_a_lost_node_leave_once_and_others_stay() {
         stored_archive_choice: None,
         archived_message: None,
         vcard: None,
+        query: &Default::default(),
     };
     assert!(!handle_stanza(&mut scenario.state, &input, context).is_replicated());
     assert_eq!(scenario.state.occupants().len(), 2);
