@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use jabiru_router::archive::content::{
-    amends_earlier_message, is_archivable_in_room, is_user_content,
+    amends_earlier_message, has_content_for_room_archive, is_user_content,
 };
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::rooms::{ArchivedRoomMessage, RoomArchiveState};
@@ -33,7 +33,7 @@ use crate::step::{RoomChange, RoomOutput, RoomRecipients, SaidMessage};
 use crate::subscriber::EventNode;
 
 /// What a message changes in the room, besides being delivered.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum MessageEffect {
     /// The message is added to the history.
     History,
@@ -43,11 +43,39 @@ pub(super) enum MessageEffect {
     None,
 }
 
+/// What a room needs to know of the children of a message to all occupants. A look at them can take
+/// milliseconds, so there is only one.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct GroupchatFacts {
+    pub(super) effect: MessageEffect,
+    content: Content,
+    is_archivable: bool,
+    /// See [`is_text`].
+    is_text: bool,
+}
+
+impl GroupchatFacts {
+    pub(super) fn of(message: &Stanza) -> Self {
+        let of_children = |children: &[View<'_>]| Self {
+            effect: effect_of_children(children),
+            content: if begins_with_body(message) {
+                Content::Text
+            } else {
+                Content::of_children(children)
+            },
+            is_archivable: has_content_for_room_archive(children),
+            is_text: begins_with_text(message) || children.iter().any(is_user_content),
+        };
+        message.inspect(of_children).unwrap_or_else(|_| of_children(&[]))
+    }
+}
+
 impl RoomHandler<'_> {
     /// Handles a message to all occupants.
     pub(super) fn handle_groupchat(&mut self) -> Result<(), StanzaError> {
         let occupant = self.sender().or_else(|error| self.absent_author(error))?;
-        let effect = message_effect(&self.input.stanza);
+        let facts = GroupchatFacts::of(&self.input.stanza);
+        let GroupchatFacts { effect, content, .. } = facts;
         let may_speak = match effect {
             MessageEffect::Subject => {
                 let has_voice = occupant.role >= Role::Participant;
@@ -64,7 +92,6 @@ impl RoomHandler<'_> {
         let stanza = &self.input.stanza;
         fan_out::check_message(self.state, stanza)?;
         check_retractions(stanza)?;
-        let content = Content::of(stanza);
         if !self.admit_message(content)? {
             return Ok(());
         }
@@ -86,7 +113,7 @@ impl RoomHandler<'_> {
                 return Ok(());
             }
         }
-        self.send_to_all(effect, |state, id| {
+        self.send_to_all(facts, |state, id| {
             stanzas::occupant_message(state, &occupant, stanza, id)
         })?;
         if let Some((id, retracted)) = &retraction {
@@ -158,11 +185,10 @@ impl RoomHandler<'_> {
     /// id for the message, and returns the message as the occupants receive it.
     pub(super) fn send_to_all(
         &mut self,
-        effect: MessageEffect,
+        GroupchatFacts { effect, is_archivable, is_text, .. }: GroupchatFacts,
         build: impl Fn(&RoomState, Option<&str>) -> Result<Stanza, StanzaError>,
     ) -> Result<(), StanzaError> {
         let dedup_id = self.input.dedup_id;
-        let is_archivable = is_archivable_in_room(&self.input.stanza);
         let position = match self.context.archive {
             RoomArchiveState::On(position) if is_archivable => Some(position),
             _ => None,
@@ -217,7 +243,7 @@ impl RoomHandler<'_> {
         self.step.said = Some(SaidMessage {
             author: sender.clone(),
             message: message.clone(),
-            is_user_content: is_archivable && is_text(&self.input.stanza),
+            is_user_content: is_archivable && is_text,
         });
         self.push_output(match position {
             Some(position) => {
@@ -317,8 +343,7 @@ enum Content {
 
 impl Content {
     fn of(message: &Stanza) -> Self {
-        // most messages are texts, which need not be parsed
-        if message.payload.starts_with(b"<body>") {
+        if begins_with_body(message) {
             return Self::Text;
         }
         message.inspect(Self::of_children).unwrap_or(Self::Signal)
@@ -351,31 +376,31 @@ fn is_shown(element: &View<'_>) -> bool {
         || SHOWN.iter().any(|(name, ns)| element.is(name, ns))
 }
 
+/// Most messages do, and need not be parsed.
+fn begins_with_body(message: &Stanza) -> bool {
+    message.payload.starts_with(b"<body>")
+}
+
+fn begins_with_text(message: &Stanza) -> bool {
+    begins_with_body(message) && !message.payload.starts_with(b"<body></")
+}
+
 /// Whether a message deserves a notification.
 pub(super) fn is_text(message: &Stanza) -> bool {
-    let payload = &message.payload;
-    payload.starts_with(b"<body>") && !payload.starts_with(b"<body></")
+    begins_with_text(message)
         || message.inspect(|children| children.iter().any(is_user_content)) == Ok(true)
 }
 
 /// Whether a message to all occupants sets the subject.
 pub(super) fn sets_subject(message: &Stanza) -> bool {
-    !message.payload.starts_with(b"<body>")
+    !begins_with_body(message)
         && memchr::memmem::find(&message.payload, b"subject").is_some()
-        && message_effect(message) == MessageEffect::Subject
+        && message.inspect(effect_of_children) == Ok(MessageEffect::Subject)
 }
 
 /// Decides whether a message is added to the room's history, sets the subject, or is only
 /// delivered. Only a message that has a subject, but neither a body nor a thread, sets the subject
 /// (§8.1).
-fn message_effect(stanza: &Stanza) -> MessageEffect {
-    // most messages are texts, which need not be parsed
-    if stanza.payload.starts_with(b"<body>") {
-        return MessageEffect::History;
-    }
-    stanza.inspect(effect_of_children).unwrap_or(MessageEffect::None)
-}
-
 fn effect_of_children(elements: &[View<'_>]) -> MessageEffect {
     let has = |name| elements.iter().any(|element| element.is(name, CLIENT));
     match has("body") {
@@ -417,7 +442,7 @@ mod tests {
             let kind = Kind::Message(MessageType::Groupchat);
             let payload = Bytes::from_static(payload.as_bytes());
             let stanza = Stanza::new(kind, None, None, payload);
-            assert_eq!(message_effect(&stanza), effect, "{:?}", stanza.payload);
+            assert_eq!(GroupchatFacts::of(&stanza).effect, effect, "{:?}", stanza.payload);
         }
     }
 }

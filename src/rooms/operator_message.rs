@@ -12,7 +12,7 @@ use jabiru_xmpp::stanza::Stanza;
 
 use crate::actions::RoomError;
 use crate::handler::{Origin, RoomHandler, RoomInput};
-use crate::messages::{MessageEffect, sets_subject};
+use crate::messages::{GroupchatFacts, MessageEffect, sets_subject};
 use crate::requests::{self, RoomAnswer, RoomRequest};
 
 /// Lets `room` say the content of `message`, which must have a body.
@@ -73,8 +73,9 @@ impl RoomHandler<'_> {
             return Ok(());
         }
         let is_subject = retraction.is_none() && sets_subject(stanza);
-        let effect = if is_subject { MessageEffect::Subject } else { MessageEffect::History };
-        self.send_to_all(effect, |state, id| {
+        let mut facts = GroupchatFacts::of(&self.input.stanza);
+        facts.effect = if is_subject { MessageEffect::Subject } else { MessageEffect::History };
+        self.send_to_all(facts, |state, id| {
             let mut payload = stanza.payload.to_vec();
             if let Some(id) = id {
                 let id = Element::new("stanza-id", STANZA_ID)

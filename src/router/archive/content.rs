@@ -40,11 +40,13 @@ fn is_plain_text(message: &Stanza) -> bool {
 /// Whether a message to all occupants of a room is worth archiving. The rules are those for
 /// one-to-one messages; in addition, changes of the room's subject are archived (XEP-0313 §6.1.2).
 pub fn is_archivable_in_room(message: &Stanza) -> bool {
-    let has_subject = |children: &[View<'_>]| children.iter().any(|one| one.is("subject", CLIENT));
-    let is_archived = |children: &[View<'_>]| {
-        has_archivable_content(children) || has_subject(children) && !forbids_archives(children)
-    };
-    message.inspect(is_archived) == Ok(true)
+    message.inspect(has_content_for_room_archive) == Ok(true)
+}
+
+/// [`is_archivable_in_room`] for the children of a message.
+pub fn has_content_for_room_archive(children: &[View<'_>]) -> bool {
+    let has_subject = || children.iter().any(|one| one.is("subject", CLIENT));
+    has_archivable_content(children) || has_subject() && !forbids_archives(children)
 }
 
 fn forbids_archives(children: &[View<'_>]) -> bool {
