@@ -59,6 +59,7 @@ impl RoomHandler<'_> {
         if self.input.stanza.kind == Kind::Iq(IqType::Get) {
             return self.reply_lists(&items, PageRequest::read(query)?);
         }
+        self.check_length(&items)?;
         let admin_items: Result<Vec<AdminItem>, StanzaError> =
             items.into_iter().map(|item| self.parse_item(item)).collect();
         let admin_items = last_of_each_target(admin_items?);
@@ -83,6 +84,24 @@ impl RoomHandler<'_> {
         }
         self.reply_result(bytes::Bytes::new());
         Ok(())
+    }
+
+    /// Refuses a list of affiliations that [`Self::check_fan_out`] would refuse whatever the rows of its
+    /// accounts say, before these are read.
+    fn check_length(&self, items: &[&Element]) -> Result<(), StanzaError> {
+        let check = |count: usize| match count {
+            0 | 1 => Ok(()),
+            _ => FanOut::new(self.state).add_affiliations(count),
+        };
+        if self.authority() < Affiliation::Admin || check(items.len()).is_ok() {
+            return Ok(());
+        }
+        let affiliations = items.iter().filter(|item| item.attribute("role").is_none());
+        let mut accounts = HashSet::with_capacity(items.len());
+        accounts.extend(
+            affiliations.filter_map(|item| Some(Jid::parse(item.attribute("jid")?).ok()?.bare())),
+        );
+        check(accounts.len())
     }
 
     /// Parses an `<item/>` of a request, and checks that the sender may make the change.

@@ -65,6 +65,11 @@ impl FanOut {
         )
     }
 
+    /// Counts the least that changes of so many affiliations cause, whether their accounts are present or not.
+    pub(super) fn add_affiliations(&mut self, count: usize) -> Result<(), StanzaError> {
+        self.add(count * (self.seeing_sessions + self.search))
+    }
+
     /// Counts what a new moderator with this many sessions gets: the real addresses of all others.
     pub(super) fn add_moderator(&mut self, sessions: usize) -> Result<(), StanzaError> {
         self.seeing_sessions += sessions;

@@ -94,6 +94,20 @@ fn request_that_causes_too_many_stanzas_changes_nothing() {
 }
 
 #[test]
+fn long_list_of_affiliations_is_refused_before_its_items_are_judged() {
+    let mut scenario = large_room("whois=anyone", 999, 0);
+    let members = |accounts: usize| {
+        items(50, |number| format!("jid='absent{}@im' affiliation='member'", number % accounts))
+    };
+    let invalid = "<item affiliation='member'/>";
+    let list = format!("{invalid}{}", members(50));
+    check(scenario.query("ann", "set", "muc#admin", &list), &["ann: not policy-violation"]);
+    check(scenario.query("g0", "set", "muc#admin", &members(50)), &["g0: not forbidden"]);
+    // an account counts once
+    assert_eq!(scenario.query("ann", "set", "muc#admin", &members(9)).len(), 1 + 9_000);
+}
+
+#[test]
 fn new_moderators_count_with_the_addresses_that_they_get() {
     let mut scenario = large_room("", 999, 0);
     let moderators = items(6, |number| format!("nick='g{number}' role='moderator'"));
