@@ -31,6 +31,10 @@ use crate::tables::{
     REGISTRATIONS, SUBSCRIBERS, WORN_HATS, succession_key,
 };
 
+/// Number of rows that are deleted with the request that ends a room. A removal was measured at up to
+/// 50 µs of CPU, so they take a quarter of a request's budget.
+const FIRST_ROWS_MAX: usize = 500;
+
 /// What two copies that were merged say of the room's age.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct MergedRooms {
@@ -47,18 +51,19 @@ impl MergedRooms {
     }
 }
 
-/// Adds the removals of the first rows of a table; with `only`, of those of that founder. Returns whether that
-/// leaves none.
+/// Adds the removals of the first rows of a table, until there are about `count`; with `only`, of those of
+/// that founder. Returns whether that leaves none.
 fn remove_page<K: RowKey + ?Sized, V: RowValue>(
     rows: &OwnerRows<'_>,
     table: &OwnerTable<K, V>,
     as_key: fn(&K::Parsed) -> &K,
     only: Option<Founder>,
+    count: usize,
     removals: &mut Vec<DurableChange>,
 ) -> Result<bool, StoreError> {
     let mut next = Some(Vec::new());
-    while let Some(from) = next.take_if(|_| removals.len() < BATCH_ROWS_MAX) {
-        let page = rows.page(table, &from, BATCH_ROWS_MAX)?;
+    while let Some(from) = next.take_if(|_| removals.len() < count) {
+        let page = rows.page(table, &from, count)?;
         for (key, value) in &page.rows {
             if only.is_none_or(|own| Founder::split_off(&value.to_row()).1 == own) {
                 removals.push(table.remove(rows.owner(), as_key(key)));
@@ -120,12 +125,13 @@ impl MucService {
         if self.has_rows_of_all_nodes() { Creation::default() } else { Creation::random() }
     }
 
-    /// Deletes some rows of a room that has ended, but not those of the namesakes of `founder`. Returns
-    /// whether none are left.
+    /// Deletes about `count` rows of a room that has ended, but not those of the namesakes of `founder`.
+    /// Returns whether none are left.
     pub(super) async fn clear_some_rows(
         &self,
         name: &BareJid,
         founder: Founder,
+        count: usize,
     ) -> Result<bool, ChangeError> {
         let rows = self.modules.durable.load(name.as_str()).await?;
         let mut removals = self.end_notes(&rows, founder)?;
@@ -139,14 +145,14 @@ impl MucService {
             self.counted_rooms.lock().rooms.remove(name);
         }
         let is_done = !rows.has_any(&DETAILS, b"")?
-            || remove_page(&rows, &MEMBERS, |key| key, only, &mut removals)?
-                && remove_page(&rows, &REGISTRATIONS, |key| key, None, &mut removals)?
-                && remove_page(&rows, &SUBSCRIBERS, |key| key, only, &mut removals)?
-                && remove_page(&rows, &NICKS, |key| key, only, &mut removals)?
-                && remove_page(&rows, &WORN_HATS, |key| key, only, &mut removals)?
-                && remove_page(&rows, &HATS, |key| key, only, &mut removals)?
-                && remove_page(&rows, &FORMER_OWNERS, |key| key, only, &mut removals)?
-                && remove_page(&rows, &DETAILS, |key| key, only, &mut removals)?;
+            || remove_page(&rows, &MEMBERS, |key| key, only, count, &mut removals)?
+                && remove_page(&rows, &REGISTRATIONS, |key| key, None, count, &mut removals)?
+                && remove_page(&rows, &SUBSCRIBERS, |key| key, only, count, &mut removals)?
+                && remove_page(&rows, &NICKS, |key| key, only, count, &mut removals)?
+                && remove_page(&rows, &WORN_HATS, |key| key, only, count, &mut removals)?
+                && remove_page(&rows, &HATS, |key| key, only, count, &mut removals)?
+                && remove_page(&rows, &FORMER_OWNERS, |key| key, only, count, &mut removals)?
+                && remove_page(&rows, &DETAILS, |key| key, only, count, &mut removals)?;
         if !removals.is_empty() {
             self.store_unnoted_rows(name, removals).await?;
         }
@@ -209,7 +215,7 @@ impl MucService {
         }
         // before the rows, one of which says whose it is
         self.clear_vcard(name, own).await?;
-        while !self.clear_some_rows(name, own).await? {
+        while !self.clear_some_rows(name, own, BATCH_ROWS_MAX).await? {
             // a failing disk would show the same rows again and again
             durable.store_error().map_or(Ok(()), Err)?;
         }
@@ -247,21 +253,23 @@ impl MucService {
             };
             self.clear_archive(name, clearing).await?;
             self.clear_vcard(name, own).await?;
-            let is_done = self.clear_some_rows(name, own).await?;
+            // while nodes are absent, the further parts may have to wait for their return
+            let count = if clearing == Clearing::All { FIRST_ROWS_MAX } else { BATCH_ROWS_MAX };
+            let is_done = self.clear_some_rows(name, own, count).await?;
             if clearing != Clearing::All {
                 // any note has the room reviewed when all nodes have met
                 let note = note_of(name, Founder::ANY, &end_of(name));
                 self.store_unnoted_rows(name, vec![note]).await?;
             }
-            Ok::<bool, ChangeError>(is_done)
+            Ok::<_, ChangeError>((!is_done).then_some(own))
         });
         let standstill = &self.modules.cluster.standstill;
         if standstill.take_new(&mut request_start()) {
             return self.plan_clearing(name, reader);
         }
         match standstill.interrupting(cleared.as_mut()).await {
-            Some(Ok(true)) => {}
-            Some(Ok(false)) => self.plan_upkeep(name),
+            Some(Ok(None)) => {}
+            Some(Ok(Some(own))) => self.plan_further_rows(name, own),
             Some(Err(_)) | None => self.plan_clearing(name, reader),
         }
     }

@@ -18,6 +18,7 @@ use crate::members::INLINE_MEMBERS_MAX;
 use crate::room_parts::StoredRoom;
 use crate::row_access::RowAccess;
 use crate::service::MucService;
+use crate::service::further_rows::BATCH_ROWS_MAX;
 use crate::state::RoomState;
 use crate::step::{RoomChange, RoomStep};
 
@@ -30,8 +31,9 @@ const RETRY_PAUSE: Duration = Duration::from_secs(5);
 /// What is deleted of a room that does not exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Leftovers {
-    /// Not the archive: the room may have ended only on this side of a network split.
-    Rows,
+    /// Not the archive: the room may have ended only on this side of a network split. The namesakes of
+    /// this founder keep their rows.
+    Rows(Founder),
     /// Also the archive and the vCard. A namesake of this room keeps its own.
     All(RoomReader),
     /// The same, but only if all nodes have met.
@@ -49,7 +51,12 @@ impl MucService {
 
     /// Queues the next part, unless one is waiting.
     pub(super) fn plan_upkeep(&self, name: &BareJid) {
-        self.queue_upkeep(name, PAUSE, Leftovers::Rows);
+        self.plan_further_rows(name, Founder::ANY);
+    }
+
+    /// The same for a room of this founder that has ended.
+    pub(super) fn plan_further_rows(&self, name: &BareJid, founder: Founder) {
+        self.queue_upkeep(name, PAUSE, Leftovers::Rows(founder));
     }
 
     /// Deletes the data of a room that has ended, later and unless it exists again by then.
@@ -105,12 +112,15 @@ impl MucService {
         } else if !self.may_room_exist_elsewhere(name)
             && (!is_review || self.has_ended_for_all(name).await)
         {
-            if let Leftovers::All(reader) = leftovers {
-                self.clear_room_data(name, reader).await;
-            } else if is_review {
-                self.clear_room_data(name, RoomReader::ANY).await;
-            } else if let Ok(false) = self.clear_some_rows(name, Founder::ANY).await {
-                self.plan_upkeep(name);
+            match leftovers {
+                Leftovers::All(reader) => self.clear_room_data(name, reader).await,
+                Leftovers::AfterAbsence => self.clear_room_data(name, RoomReader::ANY).await,
+                Leftovers::Rows(own) => match self.clear_some_rows(name, own, BATCH_ROWS_MAX).await
+                {
+                    Ok(true) => {}
+                    Ok(false) => self.plan_further_rows(name, own),
+                    Err(_) => self.queue_upkeep(name, RETRY_PAUSE, leftovers),
+                },
             }
         }
         self.finish_changes(name).await;
