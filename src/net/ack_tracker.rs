@@ -40,6 +40,12 @@ pub trait OutboxToken: Default + 'static {
     /// Called when the item counts as delivered. That is when the peer acknowledges it or, if no
     /// acknowledgement is expected for the item, when it has been written.
     fn delivered(self) {}
+
+    /// What is written before and after the bytes of the item, so that many items can share theirs.
+    /// Limits do not count it. Only for TCP and TLS without stream management.
+    fn tags(&self) -> [&[u8]; 2] {
+        [&[], &[]]
+    }
 }
 
 /// For items that need no token.

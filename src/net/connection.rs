@@ -46,7 +46,7 @@ const CLOSE_READS_MAX: u16 = 2048;
 /// can be thousands of tiny records. This is an unmeasured default.
 const CLOSE_TLS_BYTES_MAX: usize = 16 * 1024;
 
-/// Maximum number of items in one vectored write.
+/// Maximum number of slices in one vectored write.
 const SLICES_MAX: usize = 64;
 
 /// Up to this total size, items are copied together and written as one slice. A vectored write
@@ -442,11 +442,11 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
                 self.unflushed_tokens.reserve(self.unwritten_items.len());
             }
             while let Some(first) = self.unwritten_items.front() {
-                let step =
-                    count.min(first.bytes.len().saturating_sub(self.first_item_written_bytes));
+                let length = written_length(first);
+                let step = count.min(length.saturating_sub(self.first_item_written_bytes));
                 self.first_item_written_bytes += step;
                 count -= step;
-                if self.first_item_written_bytes < first.bytes.len() {
+                if self.first_item_written_bytes < length {
                     break;
                 }
                 self.first_item_written_bytes = 0;
@@ -484,39 +484,25 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
 
     /// See [`JOINED_BYTES_MAX`]. The transports of web clients need the bounds between items.
     fn should_join_items(&self) -> bool {
-        let lengths = self.unwritten_items.iter().map(|item| item.bytes.len());
-        self.unwritten_items.len() > 1
-            && matches!(self.socket, Socket::Plain(_) | Socket::Tls(_))
-            && lengths.sum::<usize>() <= JOINED_BYTES_MAX
+        matches!(self.socket, Socket::Plain(_) | Socket::Tls(_))
+            && self.unwritten_items.iter().map(written_length).sum::<usize>() <= JOINED_BYTES_MAX
     }
 
     fn poll_write_some(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        let mut slices = unwritten_slices(&self.unwritten_items, self.first_item_written_bytes);
+        let Some(first) = slices.next() else { return Poll::Ready(Ok(0)) };
+        let Some(second) = slices.next() else { return self.socket.pin().poll_write(cx, first) };
+        let slices = [first, second].into_iter().chain(slices);
         if self.should_join_items() {
             let mut joined = SmallVec::<[u8; JOINED_BYTES_MAX]>::new();
-            for item in &self.unwritten_items {
-                joined.extend_from_slice(&item.bytes);
-            }
-            let rest = joined.get(self.first_item_written_bytes..).unwrap_or_default();
-            return self.socket.pin().poll_write(cx, rest);
+            slices.for_each(|slice| joined.extend_from_slice(slice));
+            return self.socket.pin().poll_write(cx, &joined);
         }
-        if self.unwritten_items.len() > 1 && self.socket.is_write_vectored() {
-            let mut slices = [IoSlice::new(&[]); SLICES_MAX];
-            let mut written = self.first_item_written_bytes;
-            for (slice, item) in slices.iter_mut().zip(&self.unwritten_items) {
-                let rest = item.bytes.get(std::mem::take(&mut written)..).unwrap_or_default();
-                *slice = IoSlice::new(rest);
-            }
-            // the kernel checks empty slices too
-            let used = slices.get(..self.unwritten_items.len()).unwrap_or(&slices);
-            return self.socket.pin().poll_write_vectored(cx, used);
+        if !self.socket.is_write_vectored() {
+            return self.socket.pin().poll_write(cx, first);
         }
-        match self.unwritten_items.front() {
-            Some(item) => {
-                let rest = item.bytes.get(self.first_item_written_bytes..).unwrap_or_default();
-                self.socket.pin().poll_write(cx, rest)
-            }
-            None => Poll::Ready(Ok(0)),
-        }
+        let slices: SmallVec<[_; SLICES_MAX]> = slices.take(SLICES_MAX).map(IoSlice::new).collect();
+        self.socket.pin().poll_write_vectored(cx, &slices)
     }
 
     /// Appends received bytes to `self.buffer` and returns their number. A result of 0 means that
@@ -538,6 +524,28 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
         self.buffer.extend_from_slice(read.filled());
         Poll::Ready(Ok(read.filled().len()))
     }
+}
+
+/// What is written for an item, in order.
+fn slices_of<T: OutboxToken>(item: &OutboxItem<T>) -> [&[u8]; 3] {
+    let [start, end] = item.token.tags();
+    [start, &item.bytes, end]
+}
+
+fn written_length<T: OutboxToken>(item: &OutboxItem<T>) -> usize {
+    slices_of(item).iter().map(|slice| slice.len()).sum()
+}
+
+/// What remains of `items` behind the first `written` bytes. No slice is empty.
+fn unwritten_slices<T: OutboxToken>(
+    items: &VecDeque<OutboxItem<T>>,
+    mut written: usize,
+) -> impl Iterator<Item = &[u8]> {
+    items.iter().flat_map(slices_of).filter_map(move |slice| {
+        let skipped = written.min(slice.len());
+        written -= skipped;
+        slice.get(skipped..).filter(|rest| !rest.is_empty())
+    })
 }
 
 /// Keeps an empty read buffer as a spare if it has the size of one, and no stanza refers to it.
@@ -677,6 +685,40 @@ pub(super) mod tests {
         let mut received = Vec::new();
         peer.read_to_end(&mut received).await.expect("it was closed");
         assert_eq!(received, b"bcde");
+    }
+
+    #[derive(Debug, Default)]
+    struct Tagged;
+
+    impl OutboxToken for Tagged {
+        fn tags(&self) -> [&[u8]; 2] {
+            [b"<a>", b"</a>"]
+        }
+    }
+
+    #[tokio::test]
+    async fn tags_are_written_around_an_item_from_any_position() {
+        for length in [1, JOINED_BYTES_MAX, 1 << 20] {
+            let content = Bytes::from(vec![b'x'; length]);
+            let whole = [b"<a>", &content[..], b"</a>"].concat().repeat(2);
+            for written in [0, 1, 3, 4, length + 3, length + 6] {
+                let (tls, mut peer) = connect_by_tls().await;
+                let mut connection =
+                    StreamConnection::new(Socket::Tls(tls.into()), Duration::from_secs(60));
+                let item = || OutboxItem { bytes: content.clone(), token: Tagged };
+                connection.unwritten_items.extend([item(), item()]);
+                connection.first_item_written_bytes = written;
+                let write = async {
+                    connection.flush(&Outbox::new(0)).await.expect("it is open");
+                    assert!(connection.is_between_items() && !connection.is_writing());
+                    connection.socket.shutdown().await.expect("it is open");
+                };
+                let mut received = Vec::new();
+                let ((), read) = tokio::join!(write, peer.read_to_end(&mut received));
+                read.expect("it was closed");
+                assert!(received == whole[written..], "{length} bytes, {written} written");
+            }
+        }
     }
 
     #[tokio::test]
