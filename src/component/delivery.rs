@@ -37,6 +37,7 @@ use crate::affinity;
 use crate::flows::{ComponentFlowId, ComponentFlowWaiter, WAIT_TIME_MAX};
 use crate::instance::{ComponentInstance, InstanceToken, InstanceWriteError};
 use crate::instance_requests::{AnswerContext, UnhandledStanza};
+use crate::outgoing::OutgoingStanza;
 use crate::registry::Components;
 
 /// Maximum number of times that a stanza is forwarded between nodes. A stanza needs another hop if
@@ -149,7 +150,7 @@ impl ComponentService {
             stanza.id = Some(id);
         }
         if instance_ref.owner == me {
-            self.write_to_instance(instance_ref, stanza.write(), context);
+            self.write_to_instance(instance_ref, stanza.into(), context);
         } else if context.hops >= HOPS_MAX {
             debug!(%to, "no component instance has accepted a stanza");
             self.router.return_to_sender(
@@ -255,12 +256,14 @@ impl ComponentService {
     pub(super) fn write_to_instance(
         &self,
         instance_ref: SessionRef,
-        stanza: Bytes,
+        stanza: OutgoingStanza,
         mut context: RouteContext,
     ) {
         let token = std::mem::take(&mut context.token);
         let unhandled = match self.components.local_instance(instance_ref.number) {
-            None => UnhandledStanza { bytes: stanza, token, dedup_id: context.dedup_id },
+            None => {
+                UnhandledStanza { bytes: stanza.into_bytes(), token, dedup_id: context.dedup_id }
+            }
             Some(instance) => match instance.write(stanza, token, context.dedup_id) {
                 Ok(()) => return,
                 Err(InstanceWriteError::Disconnected(unhandled)) => unhandled,

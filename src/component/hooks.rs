@@ -37,7 +37,11 @@ impl DomainService for ComponentService {
         let EnvelopeCommand::ComponentInstance(number) = command else {
             return context.token.returned();
         };
-        self.write_to_instance(SessionRef { owner: self.router.me(), number }, content, context);
+        self.write_to_instance(
+            SessionRef { owner: self.router.me(), number },
+            content.into(),
+            context,
+        );
     }
 
     /// Reroutes a stanza that this node had sent to an instance on another node. The other node has

@@ -23,16 +23,15 @@ use jabiru_net::ack_tracker::OutboxToken;
 use jabiru_net::outbox::{Outbox, OutboxError, OutboxItem};
 use jabiru_session_manager::dedup::{DedupId, DedupWindow};
 use jabiru_session_manager::delivery_token::DeliveryToken;
-use jabiru_xmpp::content::{Depth, translated};
 use jabiru_xmpp::error::{StreamCondition, StreamError};
 use jabiru_xmpp::jid::{Domain, FullJid, Jid};
-use jabiru_xmpp::namespaces::{CLIENT, COMPONENT};
 use jabiru_xmpp::stanza::Stanza;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::instance_presence::InstancePresence;
 use crate::instance_requests::{self, AnswerContext, ComponentRequests, UnhandledStanza};
+use crate::outgoing::{LastPayload, OutgoingStanza};
 
 /// Number that identifies an instance on this node. An instance that serves several domains has one
 /// number for each. Numbers are not reused until the node restarts, and never collide with the
@@ -58,7 +57,7 @@ pub(super) struct LateComponentStanzas(DashMap<InstanceNumber, Vec<UnhandledStan
 #[derive(Debug)]
 pub struct InstanceToken {
     /// The stanza in the namespace `jabber:client`, before its translation for the component.
-    original: Bytes,
+    original: OutgoingStanza,
     token: DeliveryToken,
     dedup_id: DedupId,
     /// The stanza's key in [`ComponentRequests`], if it is a request.
@@ -70,7 +69,7 @@ impl InstanceToken {
     /// discovery request. Such data is not rerouted if the instance disconnects.
     pub fn for_own_stanza() -> Self {
         Self {
-            original: Bytes::new(),
+            original: Bytes::new().into(),
             token: DeliveryToken::default(),
             dedup_id: 0,
             request_key: None,
@@ -81,6 +80,10 @@ impl InstanceToken {
 impl OutboxToken for InstanceToken {
     fn delivered(self) {
         self.token.delivered();
+    }
+
+    fn tags(&self) -> [&[u8]; 2] {
+        self.original.tags()
     }
 }
 
@@ -147,6 +150,8 @@ pub struct ComponentInstance {
     /// Sessions that have sent presence to the instance. No other lock is taken while this one is
     /// held.
     presence_senders: Mutex<InstancePresence>,
+    /// No other lock is taken while this one is held.
+    last_payload: Mutex<LastPayload>,
     /// Number of stanzas that the instance has sent since it connected.
     pub sent: AtomicU64,
     /// Number of stanzas that were queued for the instance since it connected.
@@ -216,6 +221,7 @@ impl ComponentInstance {
             abort_signal: Notify::new(),
             has_overflowed: AtomicBool::new(false),
             presence_senders: Mutex::default(),
+            last_payload: Mutex::default(),
             sent: AtomicU64::new(0),
             received: AtomicU64::new(0),
         }
@@ -271,32 +277,27 @@ impl ComponentInstance {
     /// [`InstanceWriteError`], with the stanzas that must be routed again.
     pub fn write(
         &self,
-        original: Bytes,
-        token: DeliveryToken,
+        original: impl Into<OutgoingStanza>,
+        mut token: DeliveryToken,
         dedup_id: DedupId,
     ) -> Result<(), InstanceWriteError> {
         if !self.dedup_window.lock().insert(dedup_id) {
             token.delivered();
             return Ok(());
         }
-        self.presence_senders.lock().note(&original);
-        let request_key = instance_requests::request_key(&original);
-        let token = match request_key {
-            Some(key) => {
+        let (mut original, mut request_key) = (original.into(), None);
+        if let OutgoingStanza::Whole(bytes) = &original {
+            self.presence_senders.lock().note(bytes);
+            request_key = instance_requests::request_key(bytes);
+            if let Some(key) = request_key {
                 // room for a full outbox of requests, and for as many again that are written but
                 // unanswered
                 let bytes_max = self.outbox.bytes_max().saturating_mul(2);
-                self.requests.lock().insert(
-                    key,
-                    &original,
-                    AnswerContext { token, dedup_id },
-                    bytes_max,
-                );
-                DeliveryToken::default()
+                let context = AnswerContext { token: std::mem::take(&mut token), dedup_id };
+                self.requests.lock().insert(key, bytes, context, bytes_max);
             }
-            None => token,
-        };
-        let component_stanza = translated(&original, CLIENT, COMPONENT, Depth::Content);
+        }
+        let component_stanza = original.content(&self.last_payload);
         match self
             .outbox
             .push(component_stanza, InstanceToken { original, token, dedup_id, request_key })
@@ -404,9 +405,9 @@ impl ComponentInstance {
     fn unhandled(&self, instance_token: InstanceToken) -> UnhandledStanza {
         let InstanceToken { original, token, dedup_id, request_key } = instance_token;
         match request_key.map(|key| self.requests.lock().remove(key)) {
-            None => UnhandledStanza { bytes: original, token, dedup_id },
+            None => UnhandledStanza { bytes: original.into_bytes(), token, dedup_id },
             Some(Some(AnswerContext { token, dedup_id })) => {
-                UnhandledStanza { bytes: original, token, dedup_id }
+                UnhandledStanza { bytes: original.into_bytes(), token, dedup_id }
             }
             // the request was answered, or has already been routed again
             Some(None) => UnhandledStanza { bytes: Bytes::new(), token, dedup_id },
@@ -463,6 +464,20 @@ mod tests {
             [get("2"), get("3")].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
         assert_eq!(texts(&unhandled), [&expected[..], &[message]].concat());
         assert!(instance.take_unhandled(Vec::new()).is_empty());
+    }
+
+    #[test]
+    fn copies_of_a_large_message_share_their_payload_and_are_returned_whole() {
+        let instance = instance(1 << 20);
+        let text = format!("<message to='gw'><body>{}</body></message>", "x".repeat(100_000));
+        let stanza = Stanza::parse_bytes(text.clone().into()).expect("a stanza");
+        for copy in [stanza.clone(), stanza] {
+            instance.write(copy, DeliveryToken::default(), 0).expect("the outbox has space");
+        }
+        let items = instance.outbox.close();
+        assert_eq!(items[0].bytes.as_ptr(), items[1].bytes.as_ptr());
+        assert_eq!(items[0].token.tags().concat(), b"<message to='gw'></message>");
+        assert!(texts(&instance.take_unhandled(items)) == [text.as_str(); 2]);
     }
 
     #[test]

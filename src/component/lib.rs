@@ -19,6 +19,7 @@ pub mod instance;
 mod instance_presence;
 mod instance_requests;
 pub mod negotiation;
+pub mod outgoing;
 mod pending_component;
 mod presence_observers;
 pub mod privilege;

@@ -114,6 +114,42 @@ fn namespaces_are_translated() {
     }
 }
 
+#[test]
+fn large_room_message_reaches_each_occupant_of_a_component_whole() {
+    simulated!();
+    let nodes = Nodes::start_with(1, CONFIG);
+    nodes.account("romeo", "r0m30");
+    let mut romeo = Raw::direct(&nodes.list[0]);
+    romeo.bind("romeo", "r0m30", "orchard");
+    let mut component = Component::online(&nodes.list[0], "gw.localhost", "s3cret");
+    let room = "hall@conference.localhost";
+    let join = "<x xmlns='http://jabber.org/protocol/muc'/>";
+    romeo.send(format!("<presence to='{room}/Romeo'>{join}</presence>").as_bytes());
+    romeo.read_until("<subject");
+    let unlock = "<query xmlns='http://jabber.org/protocol/muc#owner'>\
+                  <x xmlns='jabber:x:data' type='submit'/></query>";
+    romeo.send(format!("<iq type='set' id='u' to='{room}'>{unlock}</iq>").as_bytes());
+    romeo.read_until("type='result'");
+    for name in ["a", "b", "c"] {
+        let addresses = format!("from='{name}@gw.localhost/x' to='{room}/{name}'");
+        component.send(&format!("<presence {addresses}>{join}</presence>"));
+        romeo.read_until(&format!("from='{room}/{name}'"));
+    }
+    let text = "0123456789".repeat(10_000);
+    for body in [format!("<body xmlns='jabber:client'>{text}</body>"), "<body>end</body>".into()] {
+        romeo.send(format!("<message to='{room}' type='groupchat'>{body}</message>").as_bytes());
+    }
+    let received = component.read_until("<body>end</body>");
+    let copies = received.split("<message ").filter(|message| message.contains(&text));
+    let copies = Vec::from_iter(copies.map(|copy| copy.replace(&text, "TEXT")));
+    assert_eq!(copies.len(), 3);
+    for name in ["a", "b", "c"] {
+        let start = format!("from='{room}/Romeo' to='{name}@gw.localhost/x'");
+        let copy = copies.iter().find(|copy| copy.starts_with(&start)).expect("a copy for each");
+        assert!(copy.contains("><body>TEXT</body>") && copy.ends_with("</message>"), "{copy}");
+    }
+}
+
 /// All stanzas of one user go to the same instance.
 const BALANCED: &str = "[component.domains.\"gw.localhost\"]\nsecret = \"s3cret\"\n\
     [domain_balancing.\"gw.localhost\"]\ntype = \"bare_source\"\ncomponent_number = 1000\n";
