@@ -74,17 +74,14 @@ impl RoomHandler<'_> {
     /// Handles a message to all occupants.
     pub(super) fn handle_groupchat(&mut self) -> Result<(), StanzaError> {
         let occupant = self.sender().or_else(|error| self.absent_author(error))?;
+        if occupant.role < Role::Participant {
+            return Err(StanzaCondition::Forbidden.into());
+        }
         let facts = GroupchatFacts::of(&self.input.stanza);
         let GroupchatFacts { effect, content, .. } = facts;
-        let may_speak = match effect {
-            MessageEffect::Subject => {
-                let has_voice = occupant.role >= Role::Participant;
-                let anyone = self.state.stored.settings.anyone_changes_subject;
-                occupant.role == Role::Moderator || (anyone && has_voice)
-            }
-            MessageEffect::History | MessageEffect::None => occupant.role >= Role::Participant,
-        };
-        if !may_speak {
+        let may_set_subject =
+            occupant.role == Role::Moderator || self.state.stored.settings.anyone_changes_subject;
+        if effect == MessageEffect::Subject && !may_set_subject {
             return Err(StanzaCondition::Forbidden.into());
         }
         let node =

@@ -12,7 +12,7 @@ use jabiru_xmpp::stanza::Stanza;
 
 use crate::actions::RoomError;
 use crate::handler::{Origin, RoomHandler, RoomInput};
-use crate::messages::{GroupchatFacts, MessageEffect, sets_subject};
+use crate::messages::{GroupchatFacts, MessageEffect};
 use crate::requests::{self, RoomAnswer, RoomRequest};
 
 /// Lets `room` say the content of `message`, which must have a body.
@@ -72,9 +72,10 @@ impl RoomHandler<'_> {
         {
             return Ok(());
         }
-        let is_subject = retraction.is_none() && sets_subject(stanza);
-        let mut facts = GroupchatFacts::of(&self.input.stanza);
-        facts.effect = if is_subject { MessageEffect::Subject } else { MessageEffect::History };
+        let mut facts = GroupchatFacts::of(stanza);
+        if retraction.is_some() || facts.effect != MessageEffect::Subject {
+            facts.effect = MessageEffect::History;
+        }
         self.send_to_all(facts, |state, id| {
             let mut payload = stanza.payload.to_vec();
             if let Some(id) = id {
