@@ -518,6 +518,22 @@ impl OfflineStore {
         self.delete(account, &keys).await
     }
 
+    /// Deletes the messages of an account whose deduplication ids `is_meant` selects. Unlike
+    /// [`Self::remove_where`], it does not read those that are in a journal of this node.
+    ///
+    /// # Errors
+    /// [`ChangeError`] if the change cannot be stored.
+    pub async fn remove_by_id(
+        &self,
+        account: &BareJid,
+        is_meant: impl Fn(DedupId) -> bool,
+    ) -> Result<(), ChangeError> {
+        let all = self.mailboxes.keys(account.as_str()).await?;
+        let meant = all.iter().filter(|rest| is_meant(dedup_id_of(rest)));
+        let keys: Vec<_> = meant.map(|rest| key_of(account.as_str(), rest)).collect();
+        self.delete(account, &keys).await
+    }
+
     /// Deletes old messages of an account: those whose time is less than `before`, in microseconds
     /// since 1970. Each call deletes a page of messages, the oldest first.
     /// Returns the number of deleted messages, which is 0 once no old message is left.

@@ -145,6 +145,30 @@ fn message_that_its_author_retracts_leaves_both_archives_and_the_offline_store()
     juliet.read_until("text-that-stays");
 }
 
+/// The retraction goes to a device and not into the mailbox, so only the archive can find the message.
+#[test]
+fn retraction_for_a_device_removes_a_message_from_the_end_of_a_long_mailbox() {
+    simulated!();
+    let nodes = start("");
+    nodes.account("juliet", "secret");
+    let (mut romeo, mut juliet) = (log_in(&nodes), Raw::direct(&nodes.list[1]));
+    for number in 0..150 {
+        chat(&mut romeo, &format!("m{number}"), "<body>text-that-stays</body>");
+    }
+    chat(&mut romeo, "error", "<body>text-of-error</body>");
+    chat(&mut romeo, "last", "<body>text-of-last</body>");
+    wait_for_disks(&nodes, "text-of-last", 3);
+    juliet.bind("juliet", "secret", "balcony");
+    let attributes = "to='juliet@localhost/balcony' type='chat' id='r'";
+    romeo.send(format!("<message {attributes}>{}</message>", retraction("error")).as_bytes());
+    juliet.read_until("<retract ");
+    wait_for_disks(&nodes, "text-of-error", 0);
+    juliet.send(b"<presence/>");
+    let received = juliet.read_until("text-of-last");
+    assert_eq!(received.matches("text-that-stays").count(), 150);
+    assert!(!received.contains("text-of-error"), "{received}");
+}
+
 #[test]
 fn retracted_offline_message_is_removed_without_archives() {
     simulated!();

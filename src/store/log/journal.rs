@@ -27,16 +27,16 @@ use crate::log::frame::{
     read_exact_at, scan_frames,
 };
 use crate::log::record::{
-    EncodedRecord, LogRecord, OwnedRecord, REMOVED, RecordId, encode_group, for_each_record,
-    record_digest,
+    EncodedRecord, LARGE_VALUE_BYTES, LogRecord, OwnedRecord, REMOVED, RecordId, encode_group,
+    for_each_record, record_digest,
 };
 use crate::log::segment_output::rewrite_thread;
 
 /// The approximate size of a frame. If a frame is damaged, all its records are lost.
 const FRAME_BYTES: usize = 256 << 10;
 
-/// Two values are read together if at most this many bytes are between them. This is an unmeasured
-/// default: copying them takes less time than a system call.
+/// Two small values are read together if at most this many bytes are between them. This is an
+/// unmeasured default: copying them takes less time than a system call.
 const GAP_BYTES_MAX: u64 = 2 << 10;
 
 /// Number of zero bytes that are added as padding after the last record. Later batches overwrite
@@ -129,9 +129,16 @@ impl RecordPlace {
         self.offset + u64::from(self.size)
     }
 
-    fn is_shortly_before(&self, next: &Self) -> bool {
+    fn is_small_value(&self) -> bool {
+        !self.is_removal() && (self.size as usize) < LARGE_VALUE_BYTES
+    }
+
+    /// Whether one system call is to read both values.
+    fn is_read_with(&self, next: &Self) -> bool {
         let gap = next.offset.checked_sub(self.end());
-        !self.is_removal() && !next.is_removal() && gap.is_some_and(|gap| gap <= GAP_BYTES_MAX)
+        self.is_small_value()
+            && next.is_small_value()
+            && gap.is_some_and(|gap| gap <= GAP_BYTES_MAX)
     }
 }
 
@@ -292,6 +299,20 @@ impl JournalFile {
         self.read_all(&self.places_from(owner, from, limit))
     }
 
+    /// As [`Self::records_from`], but from the index alone: each value is empty.
+    pub(super) fn unread_records_from(
+        &self,
+        owner: &str,
+        from: RecordId,
+        limit: usize,
+    ) -> Vec<LogRecord> {
+        let unread = |place: &RecordPlace| LogRecord {
+            id: place.id,
+            value: (!place.is_removal()).then(Bytes::new),
+        };
+        self.places_from(owner, from, limit).iter().map(unread).collect()
+    }
+
     /// Reads the whole journal into memory, for use with [`Self::intact_records_from`]. The buffer
     /// `memory` is reused if it is large enough. Returns `None` if the read fails, for example
     /// because the disk cannot read part of the file. Up to `threads` further threads read too.
@@ -416,10 +437,10 @@ impl JournalFile {
             .unwrap_or_default()
     }
 
-    /// Reads records. Those that are near each other in the file share a system call.
+    /// Reads records. Small ones that are near each other in the file share a system call.
     fn read_all(&self, places: &[RecordPlace]) -> io::Result<Vec<LogRecord>> {
         let mut records = Vec::with_capacity(places.len());
-        for run in places.chunk_by(RecordPlace::is_shortly_before) {
+        for run in places.chunk_by(RecordPlace::is_read_with) {
             let shared = self.read_run(run);
             for &place in run {
                 records.push(match &shared {

@@ -17,6 +17,10 @@ pub const OWNER_BYTES_MAX: usize = 4_096;
 /// Maximum size of a record's value in bytes: half of what fits into a request between nodes.
 pub const VALUE_BYTES_MAX: usize = 512 << 10;
 
+/// A value of this size is read from a file with about as many bytes of other records at most. So a
+/// reader can keep it without a copy, and holds on to little else.
+pub const LARGE_VALUE_BYTES: usize = 32 << 10;
+
 /// Encoded in place of the value's size if the record is a removal, which has no value.
 pub(super) const REMOVED: u32 = u32::MAX;
 

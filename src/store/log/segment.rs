@@ -24,6 +24,7 @@ use crate::log::segment_output::{FrameContent, SegmentOutput};
 /// Approximate size of a part, in bytes. With this size, a page of 50 messages usually takes one
 /// read.
 const PART_BYTES: usize = 32 << 10;
+const _: () = assert!(PART_BYTES <= crate::log::record::LARGE_VALUE_BYTES);
 
 /// Maximum number of records in a part. Normally a part is limited by its size (`PART_BYTES`). This
 /// limit is reached first only if the records are very short.

@@ -264,6 +264,17 @@ enum ReadOrder {
     Descending,
 }
 
+/// What a read returns.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Wanted {
+    /// The records that are not removed.
+    Values,
+    /// Those, and the removals.
+    All,
+    /// As [`Self::Values`] in ascending order, but a journal is not read: its values are empty.
+    Ids,
+}
+
 /// A file with records.
 #[derive(Debug, Clone)]
 enum LogFile {
@@ -283,9 +294,12 @@ impl LogFile {
         owner: &str,
         from: RecordId,
         order: ReadOrder,
-        limit: usize,
+        (limit, wanted): (usize, Wanted),
     ) -> io::Result<VecDeque<LogRecord>> {
         let records = match (self, order) {
+            (Self::Journal(file), ReadOrder::Ascending) if wanted == Wanted::Ids => {
+                Ok(file.unread_records_from(owner, from, limit))
+            }
             (Self::Journal(file), ReadOrder::Ascending) => file.records_from(owner, from, limit),
             (Self::Journal(file), ReadOrder::Descending) => {
                 file.records_back_from(owner, from, limit)
@@ -333,13 +347,12 @@ impl LogFiles {
     }
 
     /// Reads at most `limit` records of an owner in the given order, starting at the id `from`.
-    /// Removals are included only if `has_removals` is true.
     fn read(
         &self,
         owner: &str,
         from: RecordId,
         order: ReadOrder,
-        (limit, has_removals): (usize, bool),
+        (limit, wanted): (usize, Wanted),
     ) -> io::Result<Vec<LogRecord>> {
         // The files that may contain further records, each with its first id in reading order. The
         // file to read next is at the end of the list. Most pages need only the newest files.
@@ -373,7 +386,7 @@ impl LogFiles {
                 next.is_none_or(|next| order.is_first(*begin, next))
             };
             if let Some((_, file)) = unread.pop_if(may_be_next) {
-                let records = file.read(owner, from, order, limit)?;
+                let records = file.read(owner, from, order, (limit, wanted))?;
                 if !records.is_empty() {
                     open.push((file, records));
                 }
@@ -389,11 +402,11 @@ impl LogFiles {
                 if records.is_empty()
                     && let Some(following) = following
                 {
-                    *records = file.read(owner, following, order, limit)?;
+                    *records = file.read(owner, following, order, (limit, wanted))?;
                 }
             }
             open.retain(|(_, records)| !records.is_empty());
-            found.extend(merged.filter(|record| has_removals || record.value.is_some()));
+            found.extend(merged.filter(|record| wanted == Wanted::All || record.value.is_some()));
             match following {
                 Some(following) => from = following,
                 None => break,
@@ -529,8 +542,19 @@ impl LocalLog {
         from: RecordId,
         limit: usize,
     ) -> Result<Vec<LogRecord>, StoreError> {
-        let read = self.files().read(owner, from, ReadOrder::Ascending, (limit, false));
+        let read = self.files().read(owner, from, ReadOrder::Ascending, (limit, Wanted::Values));
         read.map_err(|error| self.failed(&error))
+    }
+
+    /// The ids of [`Self::records_from`]. For those in a journal, the disk is not read.
+    pub(crate) fn ids_from(
+        &self,
+        owner: &str,
+        from: RecordId,
+        limit: usize,
+    ) -> Result<Vec<RecordId>, StoreError> {
+        let read = self.files().read(owner, from, ReadOrder::Ascending, (limit, Wanted::Ids));
+        Ok(read.map_err(|error| self.failed(&error))?.iter().map(|record| record.id).collect())
     }
 
     /// Returns at most `limit` records of an owner in descending order, starting at the id `to`. A
@@ -544,7 +568,7 @@ impl LocalLog {
         to: RecordId,
         limit: usize,
     ) -> Result<Vec<LogRecord>, StoreError> {
-        let read = self.files().read(owner, to, ReadOrder::Descending, (limit, false));
+        let read = self.files().read(owner, to, ReadOrder::Descending, (limit, Wanted::Values));
         read.map_err(|error| self.failed(&error))
     }
 
@@ -555,7 +579,7 @@ impl LocalLog {
         to: RecordId,
         limit: usize,
     ) -> Result<Vec<LogRecord>, StoreError> {
-        let read = self.files().read(owner, to, ReadOrder::Descending, (limit, true));
+        let read = self.files().read(owner, to, ReadOrder::Descending, (limit, Wanted::All));
         read.map_err(|error| self.failed(&error))
     }
 
@@ -1158,7 +1182,8 @@ impl RecordStore for LocalLog {
         range: RangeInclusive<RecordId>,
         limit: usize,
     ) -> Result<Vec<LogRecord>, StoreError> {
-        let read = self.files().read(owner, *range.start(), ReadOrder::Ascending, (limit, true));
+        let read =
+            self.files().read(owner, *range.start(), ReadOrder::Ascending, (limit, Wanted::All));
         let mut records = read.map_err(|error| self.failed(&error))?;
         records.retain(|record| record.id <= *range.end());
         Ok(records)
@@ -1170,7 +1195,7 @@ impl RecordStore for LocalLog {
 fn exact_digest(files: &LogFiles, owner: &str, range: RangeInclusive<RecordId>) -> io::Result<u64> {
     let (mut digest, mut from) = (0_u64, *range.start());
     loop {
-        let records = files.read(owner, from, ReadOrder::Ascending, (READ_RECORDS, true))?;
+        let records = files.read(owner, from, ReadOrder::Ascending, (READ_RECORDS, Wanted::All))?;
         let in_range = records.iter().take_while(|record| record.id <= *range.end());
         digest = in_range.fold(digest, |sum, record| sum.wrapping_add(record.digest()));
         let last = records.last().filter(|last| last.id < *range.end());
@@ -1430,6 +1455,8 @@ mod tests {
             let after = live.iter().filter(|record| record.id >= from).take(limit);
             let expected: Vec<LogRecord> = after.cloned().collect();
             assert_eq!(log.records_from(&owner, from, limit).expect("readable"), expected);
+            let ids: Vec<RecordId> = expected.iter().map(|record| record.id).collect();
+            assert_eq!(log.ids_from(&owner, from, limit).expect("readable"), ids);
             let before = live.iter().rev().filter(|record| record.id <= from).take(limit);
             let expected: Vec<LogRecord> = before.cloned().collect();
             assert_eq!(log.records_back_from(&owner, from, limit).expect("readable"), expected);
@@ -1502,6 +1529,19 @@ mod tests {
         maintain(&log, NOW + HOUR);
         assert!(!has_memory());
         assert_eq!(texts(&log, "a").len(), 3);
+    }
+
+    #[test]
+    fn large_value_shares_its_memory_with_no_other() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let log = LocalLog::open(folder.path()).expect("a log");
+        let large = "x".repeat(crate::log::record::LARGE_VALUE_BYTES);
+        let texts = ["small", "small", &large, &large, "small"];
+        let records = (NOW..).zip(texts).map(|(micros, text)| record("a@im", micros, text));
+        log.append(&Vec::from_iter(records)).expect("stored");
+        let read = log.records_from("a@im", RecordId::MIN, 5).expect("readable");
+        let is_alone = |record: &LogRecord| record.value.as_ref().is_some_and(Bytes::is_unique);
+        assert_eq!(Vec::from_iter(read.iter().map(is_alone)), [false, false, true, true, true]);
     }
 
     #[test]

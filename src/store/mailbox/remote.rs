@@ -7,6 +7,7 @@ use std::time::Duration;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_host::thread::spawn_blocking;
+use jabiru_util::compact::CompactSort;
 use serde::{Deserialize, Serialize};
 
 use super::format::{OFFLINE, Recipient, first_id_from, key_of_id};
@@ -156,6 +157,35 @@ impl Mailboxes {
             from = page.next;
         }
         Ok(all)
+    }
+
+    /// The keys of [`Self::all`], if possible without reading the messages. There may also be keys
+    /// that were removed before, or belong to a former account of this name.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub async fn keys(&self, account: &str) -> Result<Vec<Vec<u8>>, StoreError> {
+        let Some(log) = self.log().filter(|_| self.uses_log() && self.is_kept_here(account)) else {
+            return Ok(self.all(account).await?.into_iter().map(|(key, _)| key).collect());
+        };
+        let rows = self.durable.load(account).await?;
+        let is_complete = log.complete(account).await;
+        log.check_whole(account, is_complete)?;
+        // first the place that messages leave
+        let mut keys = Vec::from_iter(rows.all(&OFFLINE)?.into_iter().map(|(key, _)| key));
+        let mut from = Some(Recipient::read(&self.durable, account)?.floor);
+        while let Some(start) = from {
+            let ids = log.log().ids_from(account, start, READ_MAX)?;
+            from = ids.last().filter(|_| ids.len() == READ_MAX).and_then(|last| last.next());
+            keys.extend(ids.into_iter().map(key_of_id));
+        }
+        if !self.uses_log() {
+            // an older node has joined, so they move the other way now
+            keys.extend(rows.all(&OFFLINE)?.into_iter().map(|(key, _)| key));
+        }
+        keys.compact_sort();
+        keys.dedup();
+        Ok(keys)
     }
 
     /// For some accounts from the name `from` on, the number of their messages that are older than

@@ -201,7 +201,7 @@ impl ArchiveStore {
         let found = search.await.map_err(storage_error)??;
         self.storage.replace(owner, &found.tombstones).await?;
         if !found.dedup_ids.is_empty() {
-            self.offline.remove_where(&account, |id, _| found.dedup_ids.contains(&id)).await?;
+            self.offline.remove_by_id(&account, |id| found.dedup_ids.contains(&id)).await?;
         }
         let since =
             self.durable.deletion_time_micros().saturating_sub(self.config_of(owner).keep_micros());

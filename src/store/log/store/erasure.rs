@@ -6,7 +6,7 @@ use std::io;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use super::{LocalLog, LogFiles, READ_RECORDS, ReadOrder, Retention};
+use super::{LocalLog, LogFiles, READ_RECORDS, ReadOrder, Retention, Wanted};
 use crate::engine::StoreError;
 use crate::log::frame::is_damage;
 use crate::log::journal::JournalFile;
@@ -88,7 +88,7 @@ fn removed_among(
     let (limit, mut removed, mut merged) = (ids.len(), Vec::new(), Vec::new());
     for id in ids {
         if merged.last().is_none_or(|(last, _)| *last < id) {
-            let records = files.read(owner, id, ReadOrder::Ascending, (limit, true))?;
+            let records = files.read(owner, id, ReadOrder::Ascending, (limit, Wanted::All))?;
             merged = records.iter().map(|record| (record.id, record.value.is_none())).collect();
         }
         removed.extend(merged.binary_search(&(id, true)).ok().map(|_| id));
