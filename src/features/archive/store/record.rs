@@ -4,16 +4,16 @@ use bytes::Bytes;
 use jabiru_router::archive::QueriedMessage;
 use jabiru_router::archive::chat_retraction::IDENTIFYING;
 use jabiru_router::archive::id::ArchiveId;
-use jabiru_store::log::record::{LogRecord, RecordId};
+use jabiru_store::log::record::{LARGE_VALUE_BYTES, LogRecord, RecordId};
 use jabiru_store::row_owners::AccountIncarnation;
 use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::namespaces::{DELAY, RETRACTION, STANZA_ID};
 use jabiru_xmpp::stanza::Stanza;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 /// An archived message, as it is encoded in a row of the durable table or in a record of the log.
-/// New fields are only added at the end, because the encoded form has no field names.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// New fields are only added at the end, because the encoded form has no field names. `take` reads them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ArchiveRecord {
     /// 1 for the first message that the archive ever had, 2 for the next one, and so on.
     pub number: u64,
@@ -175,8 +175,20 @@ impl LoggedMessage {
 
     /// Decodes the value of a record in the log; `None`: it is invalid.
     pub fn decode(value: &[u8]) -> Option<Self> {
+        Self::decode_with(value, Bytes::copy_from_slice)
+    }
+
+    /// As [`Self::decode`], but a large stanza is not copied.
+    pub(super) fn decode_shared(value: &Bytes) -> Option<Self> {
+        Self::decode_with(value, |stanza| match stanza.len() >= LARGE_VALUE_BYTES {
+            true => value.slice_ref(stanza),
+            false => Bytes::copy_from_slice(stanza),
+        })
+    }
+
+    fn decode_with(value: &[u8], keep: impl FnOnce(&[u8]) -> Bytes) -> Option<Self> {
         let (tag, row) = value.split_first_chunk::<4>()?;
-        let (tag, (record, rest)) = (u32::from_le_bytes(*tag), ArchiveRecord::take(row)?);
+        let (tag, (record, rest)) = (u32::from_le_bytes(*tag), ArchiveRecord::take(row, keep)?);
         Some(Self {
             incarnation: tag & !KEEPS_PLACE,
             keeps_place: tag & KEEPS_PLACE != 0,
@@ -244,14 +256,16 @@ impl ArchiveRecord {
 
     /// Decodes the value of a row in the durable table; `None`: it is invalid.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        Some(Self::take(bytes)?.0)
+        Some(Self::take(bytes, Bytes::copy_from_slice)?.0)
     }
 
-    /// Decodes a message, and returns the bytes that follow it.
-    fn take(bytes: &[u8]) -> Option<(Self, &[u8])> {
-        let (record, rest) = postcard::take_from_bytes(bytes).ok()?;
+    /// Decodes a message, and returns the bytes that follow it. `keep` gets its stanza.
+    fn take(bytes: &[u8], keep: impl FnOnce(&[u8]) -> Bytes) -> Option<(Self, &[u8])> {
+        let ((number, archived_millis, with, stanza), rest) =
+            postcard::take_from_bytes::<(u64, u64, Box<str>, &[u8])>(bytes).ok()?;
         let (imported_id, rest) = postcard::take_from_bytes(rest).ok().unzip();
-        Some((Self { imported_id, ..record }, rest.unwrap_or_default()))
+        let record = Self { number, archived_millis, with, message: keep(stanza), imported_id };
+        Some((record, rest.unwrap_or_default()))
     }
 
     /// Whether the record is a tombstone: the placeholder that remains of a retracted message
@@ -320,6 +334,19 @@ mod tests {
         check(0, None, 3_000, true);
         check(0, Some(present), 3_000, true);
         check(0, Some(present), 1_500, false);
+    }
+
+    #[test]
+    fn only_a_large_stanza_keeps_the_memory_that_it_was_read_from() {
+        for (bytes, is_shared) in [(LARGE_VALUE_BYTES - 1, false), (LARGE_VALUE_BYTES, true)] {
+            let mut record = ArchiveRecord::new(1, 2, "a@b".into(), vec![b'x'; bytes].into());
+            record.imported_id = Some("id".into());
+            let logged = LoggedMessage::keeping_place(7, record);
+            let value = Bytes::from(logged.encode());
+            let decoded = LoggedMessage::decode_shared(&value);
+            assert_eq!(!value.is_unique(), is_shared, "{bytes}");
+            assert_eq!(decoded, Some(logged));
+        }
     }
 
     #[test]

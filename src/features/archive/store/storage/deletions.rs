@@ -128,7 +128,7 @@ impl ArchiveView {
 
     /// The message in a record, unless it was deleted or belongs to a former account or another room.
     pub(super) fn entry(&self, record: &LogRecord) -> Option<ArchiveEntry> {
-        let (id, message) = (record.id, LoggedMessage::decode(record.value.as_ref()?)?);
+        let (id, message) = (record.id, LoggedMessage::decode_shared(record.value.as_ref()?)?);
         let tag = Founder(message.incarnation);
         let is_own = self.tags.as_ref().is_none_or(|tags| tags.contains(&tag));
         let is_visible = id >= self.first_id()
