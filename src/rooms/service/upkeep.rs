@@ -31,6 +31,8 @@ const RETRY_PAUSE: Duration = Duration::from_secs(5);
 /// What is deleted of a room that does not exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Leftovers {
+    /// Nothing: the job is for a room that runs, whose end has its own.
+    None,
     /// Not the archive: the room may have ended only on this side of a network split. The namesakes of
     /// this founder keep their rows.
     Rows(Founder),
@@ -51,7 +53,7 @@ impl MucService {
 
     /// Queues the next part, unless one is waiting.
     pub(super) fn plan_upkeep(&self, name: &BareJid) {
-        self.plan_further_rows(name, Founder::ANY);
+        self.queue_upkeep(name, PAUSE, Leftovers::None);
     }
 
     /// The same for a room of this founder that has ended.
@@ -113,6 +115,7 @@ impl MucService {
             && (!is_review || self.has_ended_for_all(name).await)
         {
             match leftovers {
+                Leftovers::None => {}
                 Leftovers::All(reader) => self.clear_room_data(name, reader).await,
                 Leftovers::AfterAbsence => self.clear_room_data(name, RoomReader::ANY).await,
                 Leftovers::Rows(own) => match self.clear_some_rows(name, own, BATCH_ROWS_MAX).await

@@ -372,15 +372,16 @@ fn publication_on_the_other_side_does_not_open_a_pep_node() {
     });
 }
 
+fn hats(name: &str, form: &str) -> String {
+    let ns = "http://jabber.org/protocol/commands";
+    format!("<command xmlns='{ns}' node='urn:xmpp:hats:commands:{name}'>{form}</command>")
+}
+
 #[test]
 fn room_gets_neither_vcard_nor_hats_nor_options_of_its_namesake() {
     simulated!();
     run_alone(async {
         const ROOM: &str = "hall@conference.localhost";
-        let hats = |name: &str, form: &str| {
-            let ns = "http://jabber.org/protocol/commands";
-            format!("<command xmlns='{ns}' node='urn:xmpp:hats:commands:{name}'>{form}</command>")
-        };
         let (network, nodes) = split_cluster();
         run(&nodes.list[0], "room create hall# --owner ann@");
         run(&nodes.list[1], "room create hall# --owner eve@");
@@ -415,10 +416,6 @@ fn room_gets_neither_vcard_nor_hats_nor_options_of_its_namesake() {
 fn room_keeps_what_its_namesake_has_set_too() {
     simulated!();
     run_alone(async {
-        let hats = |name: &str, form: &str| {
-            let ns = "http://jabber.org/protocol/commands";
-            format!("<command xmlns='{ns}' node='urn:xmpp:hats:commands:{name}'>{form}</command>")
-        };
         let (network, nodes) = split_cluster();
         // several, so that either side has the home node of some; eve closes the last two
         let rooms = ["a", "b", "c", "d", "e", "f"];
@@ -773,6 +770,44 @@ fn temporary_room_keeps_its_data_when_a_node_that_has_missed_it_creates_a_namesa
         for (ann, room) in anns.iter_mut().zip(rooms).take(2) {
             assert!(ask(ann, "get", &to(room), "<vCard xmlns='vcard-temp'/>").contains(">card<"));
         }
+    });
+}
+
+/// The namesake has ended when its members are to be moved into rows of their own.
+#[test]
+fn temporary_room_keeps_its_hats_when_a_namesake_ends_before_its_upkeep() {
+    const ROOM: &str = "hall@conference.localhost";
+    simulated!();
+    run_alone(async {
+        let (network, mut nodes) = whole_cluster();
+        let mut ann = occupant(&nodes.list[0], "ann", "hall", "");
+        configure(&mut ann, "hall", "roomname", "Hall");
+        let uri = "<field var='hats#uri'><value>urn:hat</value></field></x>";
+        let hat = hats("create", &form("hats#title", "hat-of-ann").replace("</x>", uri));
+        assert!(!ask(&mut ann, "set", ROOM, &hat).contains("type='error'"));
+        split(&network, &nodes);
+        nodes.list[1].kill();
+        nodes.list[1].start();
+        let mut eve = occupant(&nodes.list[1], "eve", "hall", "");
+        let member = |number| format!("<item affiliation='member' jid='m{number}@far.test'/>");
+        let requests = [
+            ("members", "admin", String::from_iter((0..70).map(member))),
+            ("persist", "owner", form("muc#roomconfig_persistentroom", "1")),
+            ("end", "owner", "<destroy/>".to_owned()),
+        ];
+        let requests = requests.map(|(id, kind, payload)| {
+            let query = format!("<query xmlns='{MUC}#{kind}'>{payload}</query>");
+            format!("<iq type='set' to='{ROOM}' id='{id}'>{query}</iq>")
+        });
+        eve.send(requests.concat().as_bytes());
+        let answers = eve.read_until("id='end'");
+        assert!(!answers.contains("<error"), "{answers}");
+        // virtual time, in which the upkeep is due
+        std::thread::sleep(Duration::from_secs(1));
+        heal(&network, &nodes);
+        ann.read_available();
+        let listed = ask(&mut ann, "set", ROOM, &hats("list", ""));
+        assert!(listed.contains("hat-of-ann"), "{listed}");
     });
 }
 
