@@ -1,13 +1,15 @@
 //! Large rooms and long texts: they do not disturb other traffic between nodes, and a large room
 //! moves completely to another node.
 
+use std::time::Duration;
+
 use jabiru_host::fs;
 use jabiru_simulator::simulated;
 
 use crate::client::{Client, online, wait_for_sessions};
 use crate::rooms::{INSTANT, enter, room_at};
 use crate::support::component::Component;
-use crate::support::{Nodes, wait_for};
+use crate::support::{Node, Nodes, wait_for};
 
 const CONFIG: &str = "[component.domains.\"gw.localhost\"]\nsecret = \"s3cret\"\n\
                       [muc]\nhistory_bytes_max = \"256KiB\"\n";
@@ -90,6 +92,28 @@ fn room_of_hundreds_is_closed_with_a_reason() {
     assert_reachable(&mut ann, &mut dan, ("ann@localhost/a", "dan@localhost/d"));
 }
 
+/// Creates a room of ann with so many hundreds of members, and waits until they are stored.
+fn room_of_members(node: &Node, ann: &mut Client, name: &str, hundreds: usize) -> String {
+    let room = format!("{name}@conference.localhost");
+    node.jabiru(&["room", "create", &room, "--owner", "ann@localhost"], "");
+    for hundred in 0..hundreds {
+        let item = |one| format!("<item affiliation='member' jid='{hundred}-{one}@far.test'/>");
+        let items: String = (0..100).map(item).collect();
+        let admin = "http://jabber.org/protocol/muc#admin";
+        ann.succeed("set", &room, &format!("<query xmlns='{admin}'>{items}</query>"));
+    }
+    wait_for("the members are stored", || stored_members(node) >= hundreds * 100);
+    room
+}
+
+fn stored_members(node: &Node) -> usize {
+    let backup = node.folder.join("backup");
+    node.jabiru(&["backup", backup.to_str().expect("text")], "");
+    let content = fs::read(&backup).expect("a backup");
+    fs::remove_file(&backup).expect("removed");
+    String::from_utf8_lossy(&content).matches("@far.test").count()
+}
+
 /// The request deletes only some of them.
 #[test]
 fn closed_room_leaves_no_rows_of_its_members_also_while_a_node_is_absent() {
@@ -97,30 +121,34 @@ fn closed_room_leaves_no_rows_of_its_members_also_while_a_node_is_absent() {
     let mut nodes = Nodes::start(3);
     nodes.account("ann", "secret");
     let mut ann = online(&nodes.list[0], "ann", "a");
-    for (room, hundreds, is_absent) in [("all", 7, false), ("absent", 22, true)] {
-        let room = format!("{room}@conference.localhost");
-        nodes.list[0].jabiru(&["room", "create", &room, "--owner", "ann@localhost"], "");
-        for hundred in 0..hundreds {
-            let item = |one| format!("<item affiliation='member' jid='{hundred}-{one}@far.test'/>");
-            let items: String = (0..100).map(item).collect();
-            let admin = "http://jabber.org/protocol/muc#admin";
-            ann.succeed("set", &room, &format!("<query xmlns='{admin}'>{items}</query>"));
-        }
+    for (name, hundreds, is_absent) in [("all", 7, false), ("absent", 22, true)] {
+        let room = room_of_members(&nodes.list[0], &mut ann, name, hundreds);
         if is_absent {
             nodes.list[2].kill();
         }
-        let node = &nodes.list[0];
-        let stored_members = || {
-            let backup = node.folder.join("backup");
-            node.jabiru(&["backup", backup.to_str().expect("text")], "");
-            let content = fs::read(&backup).expect("a backup");
-            fs::remove_file(&backup).expect("removed");
-            String::from_utf8_lossy(&content).matches("@far.test").count()
-        };
-        wait_for("the members are stored", || stored_members() >= hundreds * 100);
         ann.succeed("set", &room, &destroy("Over"));
-        wait_for("no member is left", || stored_members() == 0);
+        wait_for("no member is left", || stored_members(&nodes.list[0]) == 0);
     }
+}
+
+#[test]
+fn closed_room_leaves_no_rows_if_its_node_is_killed_amid_their_deletion() {
+    simulated!();
+    let mut nodes = Nodes::start(1);
+    nodes.account("ann", "secret");
+    let mut ann = online(&nodes.list[0], "ann", "a");
+    let room = room_of_members(&nodes.list[0], &mut ann, "hall", 50);
+    ann.succeed("set", &room, &destroy("Over"));
+    // virtual time, between two parts
+    std::thread::sleep(Duration::from_millis(170));
+    nodes.list[0].kill();
+    nodes.list[0].start();
+    assert!(stored_members(&nodes.list[0]) > 0, "the kill has come too late");
+    // virtual time, in which the node looks for such rooms
+    std::thread::sleep(Duration::from_secs(330));
+    assert_eq!(stored_members(&nodes.list[0]), 0);
+    std::thread::sleep(Duration::from_secs(330));
+    assert_eq!(nodes.list[0].log().matches("tidying rooms").count(), 1, "its note has gone");
 }
 
 /// The room moves to the first node when that starts, and back when it stops.
