@@ -227,16 +227,24 @@ impl C2sListener {
                 lost.push(node);
             }
         }
+        let (adoption, mut has_waited) = (&self.router.adoption, false);
         loop {
             let all: Vec<NodeId> =
                 self.cluster.members().iter().map(|member| member.node.id).collect();
-            let answer = self.find_among(&all, search).await.0;
+            let (answer, unanswered) = self.find_among(&all, search).await;
+            if !answer.is_absent() {
+                return answer;
+            }
             match lost.pop() {
                 // the session could not go ahead of the others
-                Some(node) if answer.is_absent() => {
-                    self.router.adoption.wait_until_known(node).await
+                Some(node) => adoption.wait_until_known(node).await,
+                // the row of a new session may have reached only its backup node
+                None if !has_waited
+                    && adoption.wait_until_losses_are_noticed(&unanswered).await =>
+                {
+                    has_waited = true;
                 }
-                _ => return answer,
+                None => return answer,
             }
         }
     }

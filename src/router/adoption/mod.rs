@@ -49,7 +49,7 @@ use jabiru_util::supervision::{for_each_caught, is_fault_wanted, spawn};
 use jabiru_util::unix_time::now_millis;
 use jabiru_util::{info, metrics};
 use jabiru_xmpp::jid::FullJid;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use self::absence::Absences;
@@ -86,6 +86,10 @@ const AWAIT_ADOPTIONS: Service<(), bool> =
 /// member without any link (`CoreSettings::unreachable_max`).
 const STEP_TIME_MAX: Duration = Duration::from_secs(15);
 
+/// How long a client whose stream no node knows waits for all nodes to notice a loss. That takes less than
+/// a second, and Smack waits 5 s for an answer. This is an unmeasured default.
+const NOTICE_TIME_MAX: Duration = Duration::from_secs(3);
+
 /// How often a node is asked that does not answer in that time, as with very many sessions to adopt.
 /// Two steps of this length fit into the time for which an adopted session waits.
 const STEP_TRIES_MAX: usize = 8;
@@ -108,6 +112,8 @@ pub struct Adoption {
     /// What the sessions of lost nodes miss.
     pub absences: Arc<Absences>,
     losses: Mutex<HashMap<NodeId, Arc<Loss>>>,
+    /// The nodes whose loss other nodes may not have noticed yet, also if it is settled here.
+    lately_lost: Mutex<Vec<(NodeId, Instant)>>,
 }
 
 /// The loss of a node, until it is settled.
@@ -169,6 +175,7 @@ impl Adoption {
             absences: Absences::new(router, modules, &backups),
             backups,
             losses: Mutex::default(),
+            lately_lost: Mutex::default(),
         })
     }
 
@@ -274,6 +281,28 @@ impl Adoption {
         is_adopting
     }
 
+    /// Waits until all members have noticed the latest losses, also those of the `unanswered` nodes.
+    /// Returns `false` if there are none, or after `NOTICE_TIME_MAX`.
+    pub async fn wait_until_losses_are_noticed(&self, unanswered: &[NodeId]) -> bool {
+        let noticed = async {
+            for &node in unanswered {
+                self.modules.cluster.barrier_with(node).await;
+            }
+            let lost = self.lately_lost().clone();
+            for (node, _) in &lost {
+                self.modules.cluster.call_all(SUCCESSORS, node).await;
+            }
+            !lost.is_empty()
+        };
+        tokio::time::timeout(NOTICE_TIME_MAX, noticed).await == Ok(true)
+    }
+
+    fn lately_lost(&self) -> MutexGuard<'_, Vec<(NodeId, Instant)>> {
+        let mut lost = self.lately_lost.lock();
+        lost.retain(|(_, since)| since.elapsed() < STEP_TIME_MAX);
+        lost
+    }
+
     /// Adopts the sessions of `account` ahead of others. The result completes when they exist.
     pub fn adopt_first(&self, account: &str) -> impl Future<Output = ()> + use<> {
         let mut turns = Vec::new();
@@ -335,6 +364,7 @@ impl Adoption {
             parked: Mutex::new(Some(Vec::new())),
             adopters: OnceLock::new(),
         });
+        self.lately_lost().push((node, Instant::now()));
         self.absences.begin(node);
         let (this, mut copies) = (Arc::clone(self), self.backups.copies.take(node));
         let was_given_up = self.was_given_up(node, loss.is_after_standstill);

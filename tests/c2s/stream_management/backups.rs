@@ -1,10 +1,15 @@
 //! A resumable session outlives its node: the backup node adopts it after a kill, and `stop`,
 //! `drain` and `leave` hand it over.
 
+use std::thread::sleep;
+use std::time::Duration;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use jabiru::cluster::home_node::home_node;
+use jabiru::cluster::node::NodeName;
 use jabiru::sasl::hash::HashFunction;
-use jabiru_simulator::simulated;
+use jabiru_simulator::{network, seed, simulated};
 
 use super::{start, start_with, wait_for_ack};
 use crate::support::component::Component;
@@ -12,7 +17,7 @@ use crate::support::raw::Raw;
 use crate::support::resumption::{
     ResumableClient, SM, attribute, juliet, message_numbers, send_numbered,
 };
-use crate::support::{Node, Nodes, wait_for};
+use crate::support::{Node, Nodes, Placement, wait_for};
 
 const COPIES: &str = "jabiru_session_manager_copies";
 const ROOM: &str = "hall@conference.localhost";
@@ -91,6 +96,39 @@ fn check_session_outlives(end: impl FnOnce(&mut Nodes)) {
 fn session_outlives_a_kill() {
     simulated!();
     check_session_outlives(|nodes| nodes.list[0].kill());
+}
+
+/// The seed decides whether the third node has noticed the loss when the client asks.
+#[test]
+fn stream_is_found_by_a_node_that_lacks_its_row_before_the_backup_node_misses_its_node() {
+    simulated!(0..6);
+    let mut nodes = Nodes::prepare_at(Placement::separate(3), "");
+    nodes.list.iter_mut().for_each(Node::start);
+    nodes.wait_until_all_agree();
+    nodes.account("romeo", "r0m30");
+    let names = Vec::from_iter(nodes.list.iter().map(|node| node.name.parse().expect("a name")));
+    let home: Option<&NodeName> = home_node(b"romeo@localhost", &names);
+    let backup = names.iter().position(|name| Some(name) == home).expect("a home node");
+    let (own, third) = ((backup + 1) % 3, (backup + 2) % 3);
+    let [own_host, backup_host, third_host] =
+        [own, backup, third].map(|at| nodes.list[at].placement.host);
+    let (mut first, mut second) = (Raw::direct(&nodes.list[own]), Raw::direct(&nodes.list[third]));
+    second.authenticate("romeo", "r0m30");
+
+    network::cut(own_host, third_host);
+    first.bind("romeo", "r0m30", "garden");
+    first.send(format!("<enable xmlns='{SM}' resume='true'/>").as_bytes());
+    let id = attribute(&first.read_until("/>"), " id");
+    // virtual time, in which the backup node gets the row
+    sleep(Duration::from_millis(30));
+    network::set_delay(own_host, backup_host, Duration::from_millis(150));
+    nodes.list[own].kill();
+    network::reset_connections(own_host, third_host);
+    network::heal(own_host, third_host);
+    sleep(Duration::from_millis(seed() % 2 * 50));
+    second.send(format!("<resume xmlns='{SM}' h='0' previd='{id}'/>").as_bytes());
+    let answer = second.read_until("/>");
+    assert!(answer.starts_with("<resumed"), "{answer}");
 }
 
 fn check_handover(command: &[&str]) {
