@@ -194,6 +194,16 @@ pub async fn receive_request(
     // the lost home node may have accepted an invitation
     let may_owe_request = asks_again && new == SubscriptionState::FromPendingOut;
     let own_request = (subscribes_back || may_owe_request).then_some(SubscriptionStanza::Subscribe);
+    let is_local = modules.serves(contact.domain());
+    // this confirmation tells an account of this server nothing, and would refuse its next request
+    received.reply.take_if(|reply| is_local && *reply == SubscriptionStanza::Unsubscribed);
+    // A repetition of the account's request may have crossed this stanza. It would wait at the contact
+    // for an approval that the account ignores.
+    let withdraws = request == SubscriptionStanza::Unsubscribed
+        && old != new
+        && is_local
+        && !is_being_removed(modules, &contact).await;
+    let own_request = own_request.or(withdraws.then_some(SubscriptionStanza::Unsubscribe));
     let answers = Vec::from_iter(received.reply.into_iter().chain(own_request).map(|answer| {
         let kind = presence::presence_type(answer);
         presence::empty_presence(kind, account.clone().into(), Some(contact.clone().into()))

@@ -102,6 +102,12 @@ impl Presence {
             }
         };
         if !may_see {
+            let contact = self.modules.contacts.own_contact(&account, &viewer.bare());
+            let has_asked = contact.is_ok_and(|it| it.subscription.state.is_pending_in());
+            if has_asked && self.modules.serves(viewer.domain()) {
+                // a refusal would withdraw the request
+                return;
+            }
             let (from, to) = (account.into(), viewer.bare().into());
             let refusal = presence::empty_presence(PresenceType::Unsubscribed, from, Some(to));
             return self.router.route_with(refusal, RouteContext::default());

@@ -21,7 +21,7 @@ enum Victim {
 
 /// Logs in at the node `at` to a new account with this home node. The last node never becomes its
 /// home node, so it has to forward what it repeats.
-fn log_in(nodes: &Nodes, prefix: &str, home: usize, at: usize) -> (String, Raw) {
+pub(super) fn log_in(nodes: &Nodes, prefix: &str, home: usize, at: usize) -> (String, Raw) {
     let has_home = |user: &String| {
         let rank = |at: usize| {
             let name: NodeName = nodes.list[at].name.parse().expect("a name");

@@ -6,6 +6,7 @@
 //! `JABIRU_CHANGES=n` makes about n changes, `JABIRU_KILLS=n` kills a node in n of ten rounds, and
 //! `JABIRU_SEED=n` makes other random choices.
 
+mod crossings;
 mod kills;
 mod model;
 mod person;
@@ -44,6 +45,8 @@ struct Scenario<'a> {
     random: StdRng,
     /// Whether a node was killed during a request of either client.
     is_outcome_unknown: bool,
+    /// The changes of this round, for a failure's message.
+    history: Vec<String>,
 }
 
 impl Scenario<'_> {
@@ -93,6 +96,7 @@ impl Scenario<'_> {
             kind => self.clients[actor].request(kind, &xml).map(drop),
         };
         self.change_count.fetch_add(1, Ordering::SeqCst);
+        self.history.push(format!("{} {change:?} {}", self.clients[actor].jid, result.is_ok()));
         let mut candidates = vec![after];
         if result.is_err() {
             // it is unknown whether the node has made the change
@@ -132,8 +136,9 @@ impl Scenario<'_> {
             }
             assert!(
                 begin.elapsed() < STEP_TIME_MAX,
-                "{} did {change:?}; expected one of {candidates:#?}\nfound {rosters:#?}",
-                self.clients[actor].jid
+                "{} did {change:?}; expected one of {candidates:#?}\nfound {rosters:#?}, {states:?} after {:#?}",
+                self.clients[actor].jid,
+                self.history
             );
             deadline::pause(begin);
         }
@@ -203,6 +208,7 @@ fn random_subscription_changes_follow_rfc_6121() {
                         pair: pairs.remove(&at).unwrap_or_default(),
                         random: StdRng::seed_from_u64(random.random()),
                         is_outcome_unknown: false,
+                        history: Vec::new(),
                     };
                     let worker = scope.spawn(move || {
                         for _ in 0..PER_ROUND {
