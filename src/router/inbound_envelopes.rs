@@ -65,6 +65,7 @@ impl Router {
                 self.receipts.write_unarchived(&session_refs, stanza, context);
             }
             EnvelopeCommand::Stored(session_refs) => {
+                sleepers::hold_until_completion(self, &session_refs);
                 self.offline.write_stored(&session_refs, &stanza, header.dedup_id, context.token);
             }
             EnvelopeCommand::Mailbox { time, is_repeated } => {

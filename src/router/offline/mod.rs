@@ -18,6 +18,7 @@ use jabiru_session_manager::offline_copies::STORE_COPIES;
 use jabiru_session_manager::offline_delivery::{DELIVERED, HAND_OUT, WITHDRAW};
 use jabiru_session_manager::session::SessionNumber;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
 use self::postponed::{PostponedMessages, UnstoredMessages};
 pub(crate) use self::queues::{are_all_disconnected, needs_mailbox};
@@ -35,6 +36,8 @@ pub struct OfflineMessages {
     postponed: Mutex<PostponedMessages>,
     /// The sessions whose running fetch has had no answer, and so holds back no new messages.
     failing_fetches: Mutex<BTreeSet<SessionNumber>>,
+    /// Whether sleeping sessions may lack messages of the mailbox, because of a node of 0.2.0.
+    pub(crate) lacks_queued: watch::Sender<bool>,
 }
 
 impl OfflineMessages {
@@ -45,6 +48,7 @@ impl OfflineMessages {
             unstored_messages: DashMap::default(),
             postponed: Mutex::default(),
             failing_fetches: Mutex::default(),
+            lacks_queued: watch::Sender::default(),
         })
     }
 

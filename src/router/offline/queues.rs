@@ -127,6 +127,9 @@ impl OfflineMessages {
             // the message is kept until the queues are on two nodes, but that does not confirm it
             let token = DeliveryToken::default().with_transit(Transit::delaying(&context.token));
             if owner == self.router.me() {
+                if self.are_queues_complete() {
+                    older_nodes::sleepers::hold_until_completion(&self.router, &to);
+                }
                 self.write_stored(&to, &bytes, dedup_id, token);
                 self.router.hold_until_mirrored(&to, &context.receipt);
                 continue;

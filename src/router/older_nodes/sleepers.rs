@@ -7,9 +7,10 @@ use std::time::Duration;
 use jabiru_cluster::ephemeral_rows::SessionRow;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_session_manager::offline_rules::{OfflineDecision, decide_offline};
-use jabiru_session_manager::session::{BoundSession, DISCONNECTED};
+use jabiru_session_manager::session::{BoundSession, DISCONNECTED, SessionRef};
 use jabiru_util::supervision::spawn;
 use jabiru_xmpp::stanza::Stanza;
+use tokio::time::timeout;
 
 use super::are_among;
 use crate::Router;
@@ -19,6 +20,10 @@ const AWAIT_MESSAGES: Service<(), ()> =
     Service::new(122, "messages on their way to a home node", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(Duration::from_secs(5))
         .repeatable();
+
+/// Upper bound of [`hold_until_completion`], reached if an older node has just joined instead. A loss is
+/// noticed in less than a second. This is an unmeasured default.
+const HOLD_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// Answers other nodes, and completes the queues whenever the last older node has left.
 pub(crate) fn serve(router: &Arc<Router>) {
@@ -30,16 +35,34 @@ pub(crate) fn serve(router: &Arc<Router>) {
     let router = Arc::clone(router);
     spawn(async move {
         while members.wait_for(|members| are_among(members)).await.is_ok() {
+            router.offline.lacks_queued.send_replace(true);
             if members.wait_for(|members| !are_among(members)).await.is_err() {
                 return;
             }
             let mut sessions = router.modules.sessions.all_local();
             sessions.retain(|session| session.is_asleep());
             let holds: Vec<_> = sessions.iter().map(|session| session.hold_messages()).collect();
+            router.offline.lacks_queued.send_replace(false);
             router.modules.cluster.barrier().await;
             sessions.iter().for_each(|session| router.offline.fetch_for(session.number, None));
             drop(holds);
         }
+    });
+}
+
+/// To be called before a message is queued for `to` whose sender knows no older node. That may be before
+/// this node has begun to complete the queues, and the message must not pass those in the mailbox.
+pub(crate) fn hold_until_completion(router: &Router, to: &[SessionRef]) {
+    if !*router.offline.lacks_queued.borrow() {
+        return;
+    }
+    let here = to.iter().filter(|to| to.owner == router.me());
+    let sessions = here.filter_map(|to| router.modules.sessions.local(to.number));
+    let holds = Vec::from_iter(sessions.filter(|it| it.is_asleep()).map(|it| it.hold_messages()));
+    let mut lacks_queued = router.offline.lacks_queued.subscribe();
+    spawn(async move {
+        let _ = timeout(HOLD_TIME_MAX, lacks_queued.wait_for(|lacks| !lacks)).await;
+        drop(holds);
     });
 }
 

@@ -12,7 +12,7 @@ use super::{
     wait_for_ack,
 };
 use crate::support::raw::Raw;
-use crate::support::{Nodes, wait_for};
+use crate::support::{Node, Nodes, Placement, wait_for};
 
 const ROMEO: &str = "romeo@localhost";
 const PHONE: &str = "romeo@localhost/phone";
@@ -238,6 +238,37 @@ fn sleeping_phone_gets_what_was_stored_before_the_last_older_node_left() {
     nodes.list[2].stop();
     send_numbered(&mut juliet, ROMEO, 2);
     wait_for_ack(&mut juliet, 2);
+    resume(&mut phone, &nodes, 0);
+    expect(&mut phone, 1..=2);
+}
+
+#[test]
+fn message_of_a_node_that_misses_the_last_older_one_first_stays_behind_the_stored_ones() {
+    simulated!(0..3);
+    let mut nodes = Nodes::prepare_at(Placement::separate(3), "");
+    nodes.list.iter_mut().for_each(Node::start);
+    nodes.wait_until_all_agree();
+    nodes.account("romeo", "r0m30");
+    nodes.account("juliet", "jul13t");
+    // each is Romeo's home node once
+    nodes.list.rotate_left(jabiru_simulator::seed() as usize % 3);
+    nodes.list[2].stop();
+    nodes.list[2].configure("[cluster]\n", "[cluster]\nprotocol_max = 4\n");
+    nodes.list[2].start();
+    nodes.wait_until_all_agree();
+    let mut phone = sleeping_phone(&nodes, 0);
+    let mut juliet = juliet_with_acks(&nodes, 1);
+    send_numbered(&mut juliet, ROMEO, 1);
+    wait_for_ack(&mut juliet, 1);
+    let [late, older] = [0, 2].map(|at| nodes.list[at].placement.host);
+    jabiru_simulator::network::set_delay(older, late, Duration::from_millis(200));
+    nodes.list[2].kill();
+    let misses_it = |at: usize| nodes.list[at].log().contains("cause=ended");
+    wait_for("the sender's node misses it", || misses_it(1));
+    assert!(!misses_it(0));
+    send_numbered(&mut juliet, ROMEO, 2);
+    wait_for_ack(&mut juliet, 2);
+    wait_for("the phone's node misses it", || misses_it(0));
     resume(&mut phone, &nodes, 0);
     expect(&mut phone, 1..=2);
 }
