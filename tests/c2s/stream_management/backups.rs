@@ -11,13 +11,13 @@ use jabiru::cluster::node::NodeName;
 use jabiru::sasl::hash::HashFunction;
 use jabiru_simulator::{network, seed, simulated};
 
-use super::{start, start_with, wait_for_ack};
+use super::{start, start_on_three_hosts, start_with, wait_for_ack};
 use crate::support::component::Component;
 use crate::support::raw::Raw;
 use crate::support::resumption::{
     ResumableClient, SM, attribute, juliet, message_numbers, send_numbered,
 };
-use crate::support::{Node, Nodes, Placement, wait_for};
+use crate::support::{Node, Nodes, wait_for};
 
 const COPIES: &str = "jabiru_session_manager_copies";
 const ROOM: &str = "hall@conference.localhost";
@@ -102,10 +102,7 @@ fn session_outlives_a_kill() {
 #[test]
 fn stream_is_found_by_a_node_that_lacks_its_row_before_the_backup_node_misses_its_node() {
     simulated!(0..6);
-    let mut nodes = Nodes::prepare_at(Placement::separate(3), "");
-    nodes.list.iter_mut().for_each(Node::start);
-    nodes.wait_until_all_agree();
-    nodes.account("romeo", "r0m30");
+    let mut nodes = start_on_three_hosts();
     let names = Vec::from_iter(nodes.list.iter().map(|node| node.name.parse().expect("a name")));
     let home: Option<&NodeName> = home_node(b"romeo@localhost", &names);
     let backup = names.iter().position(|name| Some(name) == home).expect("a home node");

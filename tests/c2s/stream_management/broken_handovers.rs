@@ -8,19 +8,15 @@ use jabiru::cluster::node::NodeName;
 use jabiru_simulator::{network, seed, simulated};
 
 use super::backups::resume;
-use super::wait_for_ack;
+use super::{start_on_three_hosts, wait_for_ack};
 use crate::support::resumption::{ResumableClient, juliet, message_numbers, send_numbered};
-use crate::support::{Node, Nodes, Placement, wait_for};
+use crate::support::wait_for;
 
 /// The seed chooses the moment of the loss, from the arrival of the queue until after that of its copy.
 #[test]
 fn queue_outlives_both_nodes_of_a_handover_while_its_new_copy_is_on_the_way() {
     simulated!(0..12);
-    let mut nodes = Nodes::prepare_at(Placement::separate(3), "");
-    nodes.list.iter_mut().for_each(Node::start);
-    nodes.wait_until_all_agree();
-    nodes.account("romeo", "r0m30");
-    nodes.account("juliet", "jul13t");
+    let nodes = start_on_three_hosts();
     let names: Vec<NodeName> =
         nodes.list.iter().map(|node| node.name.parse().expect("a name")).collect();
     let home = home_node(b"romeo@localhost", &names);

@@ -40,6 +40,18 @@ fn start_with_home_first(count: usize, c2s_keys: &str) -> Nodes {
     nodes
 }
 
+/// For faults of the network. Romeo and Juliet are not contacts.
+fn start_on_three_hosts() -> Nodes {
+    let mut nodes = Nodes::prepare_at(crate::support::Placement::separate(3), "");
+    for node in &mut nodes.list {
+        node.start();
+    }
+    nodes.wait_until_all_agree();
+    nodes.account("romeo", "r0m30");
+    nodes.account("juliet", "jul13t");
+    nodes
+}
+
 fn start_with(count: usize, c2s_keys: &str, sections: &str) -> Nodes {
     let mut nodes = Nodes::prepare(count, sections);
     for node in &mut nodes.list {

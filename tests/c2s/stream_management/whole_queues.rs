@@ -8,11 +8,11 @@ use jabiru_simulator::simulated;
 
 use super::silent_clients::juliet_with_acks;
 use super::{
-    ResumableClient, message_numbers, send_numbered, start, start_with, start_with_home_first,
-    wait_for_ack,
+    ResumableClient, message_numbers, send_numbered, start, start_on_three_hosts, start_with,
+    start_with_home_first, wait_for_ack,
 };
 use crate::support::raw::Raw;
-use crate::support::{Node, Nodes, Placement, wait_for};
+use crate::support::{Nodes, wait_for};
 
 const ROMEO: &str = "romeo@localhost";
 const PHONE: &str = "romeo@localhost/phone";
@@ -245,11 +245,7 @@ fn sleeping_phone_gets_what_was_stored_before_the_last_older_node_left() {
 #[test]
 fn message_of_a_node_that_misses_the_last_older_one_first_stays_behind_the_stored_ones() {
     simulated!(0..3);
-    let mut nodes = Nodes::prepare_at(Placement::separate(3), "");
-    nodes.list.iter_mut().for_each(Node::start);
-    nodes.wait_until_all_agree();
-    nodes.account("romeo", "r0m30");
-    nodes.account("juliet", "jul13t");
+    let mut nodes = start_on_three_hosts();
     // each is Romeo's home node once
     nodes.list.rotate_left(jabiru_simulator::seed() as usize % 3);
     nodes.list[2].stop();
