@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use jabiru_host::fs;
-use jabiru_simulator::simulated;
+use jabiru_simulator::{disk, simulated};
 
 use crate::client::{Client, online, wait_for_sessions};
 use crate::rooms::{INSTANT, enter, room_at};
@@ -149,6 +149,26 @@ fn closed_room_leaves_no_rows_if_its_node_is_killed_amid_their_deletion() {
     assert_eq!(stored_members(&nodes.list[0]), 0);
     std::thread::sleep(Duration::from_secs(330));
     assert_eq!(nodes.list[0].log().matches("tidying rooms").count(), 1, "its note has gone");
+}
+
+#[test]
+fn closed_room_leaves_no_rows_if_its_node_is_killed_before_their_deletion() {
+    simulated!();
+    let mut nodes = Nodes::start(1);
+    nodes.account("ann", "secret");
+    let mut ann = online(&nodes.list[0], "ann", "a");
+    let room = room_of_members(&nodes.list[0], &mut ann, "hall", 7);
+    disk::set_sync_time(&nodes.list[0].folder, Duration::from_millis(400));
+    ann.send(&format!("<iq type='set' id='end' to='{room}'>{}</iq>", destroy("Over")));
+    // virtual time, in which the room's end is written
+    std::thread::sleep(Duration::from_millis(200));
+    nodes.list[0].kill();
+    disk::set_sync_time(&nodes.list[0].folder, Duration::ZERO);
+    nodes.list[0].start();
+    assert!(stored_members(&nodes.list[0]) > 0, "the kill has come too late");
+    // virtual time, in which the node looks for such rooms
+    std::thread::sleep(Duration::from_secs(330));
+    assert_eq!(stored_members(&nodes.list[0]), 0);
 }
 
 /// The room moves to the first node when that starts, and back when it stops.

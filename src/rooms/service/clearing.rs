@@ -23,21 +23,17 @@ use crate::history::oldest_micros;
 use crate::namesakes::{archive_start, displacement_key, is_opened, start_key, time_in};
 use crate::service::MucService;
 use crate::service::further_rows::BATCH_ROWS_MAX;
-use crate::service::own_rows::{note_key, note_of};
+use crate::service::own_rows::{UNFINISHED, deletion_note, note_key, note_of};
 use crate::service::room_rows::MERGED_ROW_TIME_MAX;
 use crate::state::RoomState;
 use crate::tables::{
     CREATOR, DETAILS, Detail, FORMER_OWNERS, HATS, INDEXED, LAST_USE, MEMBERS, NICKS, OWN_ROWS,
-    OwnRow, REGISTRATIONS, SUBSCRIBERS, WORN_HATS, succession_key,
+    REGISTRATIONS, SUBSCRIBERS, WORN_HATS, succession_key,
 };
 
 /// Number of rows that are deleted with the request that ends a room. A removal was measured at up to
 /// 50 µs of CPU, so they take a quarter of a request's budget.
 const FIRST_ROWS_MAX: usize = 500;
-
-/// The key in [`OWN_ROWS`] of a note, of no founder, that has a room reviewed if its node stops amid the
-/// deletion of its rows.
-const UNFINISHED: &[u8] = b"\0\0\0\0deleting";
 
 /// What two copies that were merged say of the room's age.
 #[derive(Debug, Clone, Copy)]
@@ -158,7 +154,7 @@ impl MucService {
                 && remove_page(&rows, &FORMER_OWNERS, |key| key, only, count, &mut removals)?
                 && remove_page(&rows, &DETAILS, |key| key, only, count, &mut removals)?;
         // the note precedes the removals of the first part, and outlasts those of the last
-        let note = OWN_ROWS.put(name.as_str(), UNFINISHED, &OwnRow(None));
+        let note = deletion_note(name);
         removals.retain(|removal| removal.stored_key() != note.stored_key());
         match (is_done, rows.get(&OWN_ROWS, UNFINISHED)?.is_some()) {
             (false, false) => removals.insert(0, note),

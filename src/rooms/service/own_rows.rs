@@ -34,6 +34,9 @@ const READ_ROWS: usize = 32;
 /// How often a node looks for the notes of rooms that are not in use. Unmeasured default.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
+/// The key in [`OWN_ROWS`] of [`deletion_note`].
+pub(super) const UNFINISHED: &[u8] = b"\0\0\0\0deleting";
+
 /// What the home node knows of a room's notes, and at which values of the write counters.
 #[derive(Debug, Default)]
 pub(super) struct KnownNotes {
@@ -51,6 +54,11 @@ pub(super) fn note_key(founder: Founder, change: &DurableChange) -> Vec<u8> {
 pub(super) fn note_of(room: &BareJid, founder: Founder, change: &DurableChange) -> DurableChange {
     let row = change.value().map(|value| (change.stored_key().to_vec(), value.clone()));
     OWN_ROWS.put(room.as_str(), &note_key(founder, change), &OwnRow(row))
+}
+
+/// A note, of no founder, that has a room reviewed if its node stops before its rows are deleted.
+pub(super) fn deletion_note(name: &BareJid) -> DurableChange {
+    OWN_ROWS.put(name.as_str(), UNFINISHED, &OwnRow(None))
 }
 
 /// The rows that a founder's room has written, and that a namesake has written or removed too.

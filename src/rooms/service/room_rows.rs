@@ -29,6 +29,7 @@ use crate::namesakes::{
 };
 use crate::room_parts::StoredRoom;
 use crate::service::MucService;
+use crate::service::own_rows::deletion_note;
 use crate::state::RoomState;
 use crate::step::{RoomRowAction, RoomStep};
 
@@ -303,6 +304,7 @@ impl MucService {
         further: Vec<DurableChange>,
     ) -> Result<(), ChangeError> {
         let put = |row: Vec<u8>| ROOMS.put(name.as_str(), &(), &row.into());
+        let is_closed = matches!(content, RowContent::Ended(Some(_)));
         let (change, known) = match content {
             RowContent::Ended(Some(closed)) => (put(closed.encode()), None),
             RowContent::Ended(None) => (ROOMS.remove(name.as_str(), &()), None),
@@ -321,6 +323,13 @@ impl MucService {
                 (put(encode(room)).stating(stated.to_vec()), known.flatten())
             }
         };
+        if is_closed && further.is_empty() {
+            match self.modules.durable.change([deletion_note(name), change.clone()]).await {
+                // an owner without room for the note must be able to make room
+                Err(ChangeError::OverBudget) => {}
+                result => return result.map(drop),
+            }
+        }
         let further = &further;
         let store = |change: DurableChange| async move {
             if further.is_empty() {
