@@ -563,7 +563,7 @@ impl Resumption {
         let begin = Instant::now();
         session.apply(StreamEvent::Inherit(begin));
         self.router.catch_up.hold_successor(&session);
-        if session.suspension().is_some() || !self.router.offline.are_queues_complete() {
+        if session.suspension().is_some() || sleepers::may_inherit_gaps(&self.router) {
             self.router.offline.fetch(&session, None);
         }
         spawn(async move {
@@ -632,6 +632,7 @@ impl Resumption {
     pub async fn wait_until_resumable(&self, session: &BoundSession) -> bool {
         let complete = async {
             self.router.catch_up.wait_for_session(session.number).await;
+            sleepers::wait_for_completion(&self.router, session).await;
             self.router.offline.wait_for_fetches(session).await;
         };
         if timeout(SETTLE_TIME_MAX, complete).await.is_ok() {

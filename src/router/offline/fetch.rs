@@ -204,11 +204,22 @@ impl OfflineMessages {
     /// come from the account's home node, or from `home`, which need not be a member yet. Fetches for
     /// the same session run one after the other.
     pub fn fetch(&self, session: &BoundSession, home: Option<NodeId>) {
+        self.fetch_after(session, home, std::future::ready(()));
+    }
+
+    /// Like [`Self::fetch`], but reads the mailbox only when `start` is ready.
+    pub(crate) fn fetch_after(
+        &self,
+        session: &BoundSession,
+        home: Option<NodeId>,
+        start: impl Future<Output = ()> + Send + 'static,
+    ) {
         let this = Arc::clone(&self.router.offline);
         let account = session.jid.bare();
         let number = session.number;
         let hold = session.hold_messages();
         let job = async move {
+            start.await;
             // the mailbox has only some of the messages that these two bring in order
             this.router.resumption.wait_for_handover(number).await;
             this.router.catch_up.wait_for_session(number).await;

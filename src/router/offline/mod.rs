@@ -12,6 +12,7 @@ mod storage;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Instant;
 
 use dashmap::DashMap;
 use jabiru_session_manager::offline_copies::STORE_COPIES;
@@ -38,6 +39,8 @@ pub struct OfflineMessages {
     failing_fetches: Mutex<BTreeSet<SessionNumber>>,
     /// Whether sleeping sessions may lack messages of the mailbox, because of a node of 0.2.0.
     pub(crate) lacks_queued: watch::Sender<bool>,
+    /// When that has last ended.
+    pub(crate) completed: Mutex<Option<Instant>>,
 }
 
 impl OfflineMessages {
@@ -49,6 +52,7 @@ impl OfflineMessages {
             postponed: Mutex::default(),
             failing_fetches: Mutex::default(),
             lacks_queued: watch::Sender::default(),
+            completed: Mutex::default(),
         })
     }
 

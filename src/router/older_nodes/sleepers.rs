@@ -2,7 +2,7 @@
 //! all nodes do so, each resumed session fetches, and the home node wakes the clients.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use jabiru_cluster::ephemeral_rows::SessionRow;
 use jabiru_cluster::services::{Codec, Service};
@@ -10,9 +10,10 @@ use jabiru_session_manager::offline_rules::{OfflineDecision, decide_offline};
 use jabiru_session_manager::session::{BoundSession, DISCONNECTED, SessionRef};
 use jabiru_util::supervision::spawn;
 use jabiru_xmpp::stanza::Stanza;
-use tokio::time::timeout;
+use tokio::sync::watch;
+use tokio::time::timeout_at;
 
-use super::are_among;
+use super::{are_among, is_newer};
 use crate::Router;
 
 /// Asks a home node to answer when it has the messages that other nodes have sent it for storage.
@@ -24,6 +25,9 @@ const AWAIT_MESSAGES: Service<(), ()> =
 /// Upper bound of [`hold_until_completion`], reached if an older node has just joined instead. A loss is
 /// noticed in less than a second. This is an unmeasured default.
 const HOLD_TIME_MAX: Duration = Duration::from_secs(3);
+
+/// How much later than this node another one may miss the last older node. This is an unmeasured default.
+const LAG_MAX: Duration = Duration::from_secs(15);
 
 /// Answers other nodes, and completes the queues whenever the last older node has left.
 pub(crate) fn serve(router: &Arc<Router>) {
@@ -39,31 +43,64 @@ pub(crate) fn serve(router: &Arc<Router>) {
             if members.wait_for(|members| !are_among(members)).await.is_err() {
                 return;
             }
-            let mut sessions = router.modules.sessions.all_local();
-            sessions.retain(|session| session.is_asleep());
-            let holds: Vec<_> = sessions.iter().map(|session| session.hold_messages()).collect();
-            router.offline.lacks_queued.send_replace(false);
+            let (barrier, passed) = watch::channel(());
+            for session in router.modules.sessions.all_local().iter().filter(|it| it.is_asleep()) {
+                let mut passed = passed.clone();
+                router.offline.fetch_after(session, None, async move {
+                    let _ = passed.changed().await;
+                });
+            }
             router.modules.cluster.barrier().await;
-            sessions.iter().for_each(|session| router.offline.fetch_for(session.number, None));
-            drop(holds);
+            drop(barrier);
+            *router.offline.completed.lock() = Some(Instant::now());
+            router.offline.lacks_queued.send_replace(false);
         }
     });
 }
 
+/// If the last older node has left, waits until this node knows that and fetches for `session`. Otherwise
+/// the session would pass on new messages ahead of those in the mailbox.
+pub(crate) async fn wait_for_completion(router: &Router, session: &BoundSession) {
+    let mut lacks_queued = router.offline.lacks_queued.subscribe();
+    if !*lacks_queued.borrow() || !session.is_asleep() {
+        return;
+    }
+    let cluster = &router.modules.cluster;
+    let members = cluster.members();
+    // one that answers is enough
+    for older in members.others().map(|it| it.node.id).filter(|id| !is_newer(&members, *id)) {
+        cluster.barrier_with(older).await;
+        if cluster.members().contains(older) {
+            return;
+        }
+    }
+    let _ = lacks_queued.wait_for(|lacks| !lacks || are_among(&cluster.members())).await;
+}
+
+/// Whether a successor's queue may lack messages of the mailbox, because the node of its predecessor may
+/// not have completed it.
+pub(crate) fn may_inherit_gaps(router: &Router) -> bool {
+    !router.offline.are_queues_complete()
+        || *router.offline.lacks_queued.borrow()
+        || router.offline.completed.lock().is_some_and(|time| time.elapsed() < LAG_MAX)
+}
+
 /// To be called before a message is queued for `to` whose sender knows no older node. That may be before
-/// this node has begun to complete the queues, and the message must not pass those in the mailbox.
+/// this node has completed the queues, and the message must not pass those in the mailbox. A resumption
+/// waits for the fetch too.
 pub(crate) fn hold_until_completion(router: &Router, to: &[SessionRef]) {
     if !*router.offline.lacks_queued.borrow() {
         return;
     }
     let here = to.iter().filter(|to| to.owner == router.me());
     let sessions = here.filter_map(|to| router.modules.sessions.local(to.number));
-    let holds = Vec::from_iter(sessions.filter(|it| it.is_asleep()).map(|it| it.hold_messages()));
-    let mut lacks_queued = router.offline.lacks_queued.subscribe();
-    spawn(async move {
-        let _ = timeout(HOLD_TIME_MAX, lacks_queued.wait_for(|lacks| !lacks)).await;
-        drop(holds);
-    });
+    let end = tokio::time::Instant::now() + HOLD_TIME_MAX;
+    for session in sessions.filter(|it| it.is_asleep()) {
+        let mut lacks_queued = router.offline.lacks_queued.subscribe();
+        router.offline.fetch_after(&session, None, async move {
+            let _ = timeout_at(end, lacks_queued.wait_for(|lacks| !lacks)).await;
+        });
+    }
 }
 
 /// Waits until the home node has the messages that were sent to it in place of a former session.
