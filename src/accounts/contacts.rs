@@ -23,10 +23,10 @@ use jabiru_util::compact::CompactCollect;
 use jabiru_xmpp::jid::BareJid;
 
 use crate::contact::{Contact, ContactSubscription, RosterItem};
+use crate::handled_requests::HANDLED;
 use crate::roster_summary::RosterSummary;
 use crate::row_cache::AccountRowCache;
 use crate::shared_contacts::{SharedContactView, SharedContacts, WriteRosterItem};
-use crate::unfinished_changes::UnfinishedChange;
 
 /// The name and the groups of each contact.
 pub const ROSTER: OwnerTable<BareJid, RosterItem> = OwnerTable::of_accounts(2, "roster")
@@ -340,8 +340,8 @@ impl ContactStore {
     }
 
     /// Stores a change to one of the account's own contacts. `before` and `after` are the contact's
-    /// old and new state. The `stated` parts are written even if they are the same in both. The row of
-    /// `unfinished` is written with them, if the budget has room for it.
+    /// old and new state. The `stated` parts are written even if they are the same in both. The `notes`
+    /// (`unfinished_changes`, `handled_requests`) are written with them, if the budget has room.
     ///
     /// Call this only on the account's home node, from a job in the account's queue
     /// (`util::account_queues`), because changes to an account must not overlap.
@@ -354,9 +354,9 @@ impl ContactStore {
         before: &Contact,
         after: &Contact,
         stated: ContactParts,
-        unfinished: Option<&UnfinishedChange>,
+        notes: Vec<DurableChange>,
     ) -> Result<ChangeConfirmation, ChangeError> {
-        self.write(account, (before, after), stated, unfinished, std::convert::identity).await
+        self.write(account, (before, after), stated, notes, std::convert::identity).await
     }
 
     /// Removes a contact, with a subscription that only the other side of a split may know.
@@ -367,12 +367,12 @@ impl ContactStore {
         &self,
         account: &BareJid,
         before: &Contact,
-        unfinished: Option<&UnfinishedChange>,
+        notes: Vec<DurableChange>,
     ) -> Result<ChangeConfirmation, ChangeError> {
         let after = Contact::stranger(before.jid.clone());
         // not always, because a tombstone without a row to replace takes from the budget
         let stated = ContactParts { item: true, subscription: self.durable.may_be_stale() };
-        self.save(account, before, &after, stated, unfinished).await
+        self.save(account, before, &after, stated, notes).await
     }
 
     /// Like [`Self::save`], but fails if another node changes the contact at the same time. Use
@@ -389,10 +389,9 @@ impl ContactStore {
         before: &Contact,
         after: &Contact,
         stated: ContactParts,
-        unfinished: Option<&UnfinishedChange>,
+        notes: Vec<DurableChange>,
     ) -> Result<ChangeConfirmation, ChangeError> {
-        self.write(account, (before, after), stated, unfinished, DurableChange::fail_on_conflict)
-            .await
+        self.write(account, (before, after), stated, notes, DurableChange::fail_on_conflict).await
     }
 
     async fn write(
@@ -400,18 +399,19 @@ impl ContactStore {
         account: &BareJid,
         (before, after): (&Contact, &Contact),
         stated: ContactParts,
-        unfinished: Option<&UnfinishedChange>,
+        notes: Vec<DurableChange>,
         prepare: fn(DurableChange) -> DurableChange,
     ) -> Result<ChangeConfirmation, ChangeError> {
         let from = self.change_counters(account)?;
         let parts = stated.with_differences(before, after);
         let to = (from.0 + u64::from(parts.item), from.1 + u64::from(parts.subscription));
         let rows = Vec::from_iter(parts.rows(account, after).into_iter().map(prepare));
-        let with_note = rows.iter().cloned().chain(unfinished.map(UnfinishedChange::row));
-        let with_note: Vec<_> = with_note.collect();
-        let mut result = self.durable.change(with_note).await;
-        if unfinished.is_some() && matches!(result, Err(ChangeError::OverBudget)) {
-            result = self.durable.change(rows).await;
+        let mut result = self.durable.change([&rows[..], &notes].concat()).await;
+        if !notes.is_empty() && matches!(result, Err(ChangeError::OverBudget)) {
+            // the marks of later requests would keep these from following a repetition of this one
+            let has_marks = self.durable.loaded(account.as_str())?.get(&HANDLED, &()) != Ok(None);
+            let removal = has_marks.then(|| HANDLED.remove(account.as_str(), &()).incidental());
+            result = self.durable.change(Vec::from_iter(rows.into_iter().chain(removal))).await;
         }
         if matches!(result, Err(ChangeError::Store(_))) {
             self.unanswered.add(

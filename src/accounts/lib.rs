@@ -12,6 +12,7 @@ pub mod contact;
 pub mod contacts;
 pub mod failed_logins;
 pub mod guests;
+pub mod handled_requests;
 pub mod last_activity;
 pub mod roster_summary;
 pub mod row_cache;
@@ -29,7 +30,7 @@ pub fn tables() -> Vec<jabiru_store::schema::TableSchema> {
         accounts::TABLES,
         &[cluster_secret::SECRETS.schema(), sha1_accounts::MARKS.schema()],
         &[contacts::ROSTER.schema(), contacts::SUBSCRIPTIONS.schema()],
-        &[unfinished_changes::UNFINISHED.schema()],
+        &[unfinished_changes::UNFINISHED.schema(), handled_requests::HANDLED.schema()],
         &[last_activity::LAST_ACTIVITY.schema(), vcards::VCARDS.schema()],
     ];
     tables.concat()

@@ -14,16 +14,18 @@ use jabiru_store::table::{OwnerTable, PostcardValue};
 use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
 
+use crate::handled_requests::{ChangeId, new_change_id};
 use crate::subscription::SubscriptionState;
 
-/// A key has the number of a [`ChangeKind`] and a hash of the contact's address.
+/// A key has the number of a [`ChangeKind`], and a hash of the contact's address and the stanzas.
 pub const UNFINISHED: OwnerTable<[u8], UnfinishedChange> =
     OwnerTable::of_accounts(118, "unfinished changes of contacts")
         .with_backup(BackupPolicy::Excluded)
         .announcing(Arrivals::MissedRows)
         .indexed(|row| IndexTerms::time(Some(row.written_millis)));
 
-/// What a change is about. A later change of the same kind and contact takes over the row.
+/// What a change is about. A later change of the same kind and contact takes over the row, if its
+/// stanzas make up for those of the earlier one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChangeKind {
     /// The account's subscription to the contact.
@@ -53,6 +55,8 @@ pub struct UnfinishedChange {
     pub kind: ChangeKind,
     /// The subscription stanzas for the contact.
     pub stanzas: Vec<Bytes>,
+    /// By it an account of this server knows these stanzas if they come again.
+    pub id: ChangeId,
 }
 
 impl PostcardValue for UnfinishedChange {}
@@ -66,7 +70,14 @@ impl UnfinishedChange {
         stanzas: Vec<Bytes>,
     ) -> Self {
         let process = durable.cluster().me().id;
-        Self { process, account: account.clone(), contact: contact.clone(), kind, stanzas }
+        let (account, contact) = (account.clone(), contact.clone());
+        Self { process, account, contact, kind, stanzas, id: new_change_id() }
+    }
+
+    /// The same change with this id.
+    #[must_use]
+    pub fn with_id(self, id: ChangeId) -> Self {
+        Self { id, ..self }
     }
 
     fn key(&self) -> Vec<u8> {
@@ -78,7 +89,13 @@ impl UnfinishedChange {
             ChangeKind::Mutual(_) => 4,
             ChangeKind::PendingIn => 5,
         };
-        format!("{kind}{:016x}", stable_hash(self.contact.as_str().as_bytes())).into_bytes()
+        let stanzas = match self.kind {
+            // each states the whole direction
+            ChangeKind::To | ChangeKind::From => vec![u8::from(self.stanzas.is_empty())],
+            _ => self.stanzas.concat(),
+        };
+        let hash = stable_hash(&[self.contact.as_str().as_bytes(), &stanzas].concat());
+        format!("{kind}{hash:016x}").into_bytes()
     }
 
     /// Its row.
@@ -108,13 +125,24 @@ mod tests {
 
     use super::*;
 
+    fn change(kind: ChangeKind, stanzas: &[&'static str]) -> UnfinishedChange {
+        let [account, contact] = ["a@b", "c@d"].map(|jid| BareJid::parse(jid).expect("an address"));
+        let stanzas = stanzas.iter().copied().map(Bytes::from).collect();
+        UnfinishedChange { process: NodeId::new(1, 2), account, contact, kind, stanzas, id: 9 }
+    }
+
+    #[test]
+    fn row_is_taken_over_only_by_a_change_that_makes_up_for_its_stanzas() {
+        let from = |stanzas: &[_]| change(ChangeKind::From, stanzas).key();
+        assert_eq!(from(&["unsubscribed"]), from(&["subscribed"]));
+        assert_ne!(from(&["unsubscribed"]), from(&[]));
+        let removal = |stanzas: &[_]| change(ChangeKind::Removal, stanzas).key();
+        assert_ne!(removal(&["unsubscribed"]), removal(&["unsubscribe"]));
+    }
+
     #[test]
     fn unfinished_changes_keep_their_format() {
-        let [account, contact] = ["a@b", "c@d"].map(|jid| BareJid::parse(jid).expect("an address"));
-        let kind = ChangeKind::Mutual(SubscriptionState::None);
-        let stanzas = vec![Bytes::from_static(b"p")];
-        let change =
-            UnfinishedChange { process: NodeId::new(1, 2), account, contact, kind, stanzas };
+        let change = change(ChangeKind::Mutual(SubscriptionState::None), &["p"]);
         let mut test = WireFormatTest::load("accounts", "unfinished changes of contacts");
         test.check_encoding("value", &postcard::to_stdvec(&change).expect("encoded"));
         let request =

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use jabiru_accounts::guests::is_guest;
+use jabiru_accounts::handled_requests::ChangeId;
 use jabiru_cluster::events::{ClusterEvent, ClusterJob};
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::standstill::as_request;
@@ -31,8 +32,8 @@ use tokio::sync::oneshot;
 use crate::dispatch::HOPS_MAX;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader, StanzaEnvelopeToken};
 use crate::extension::{Effect, HookVerdict, IqAddressee, IqResult, Modules};
+use crate::im::roster_admin;
 use crate::im::subscriptions::{self, SubscriptionAttempt};
-use crate::im::{roster, roster_admin};
 use crate::interrupted_changes::track;
 use crate::request_identity::{self, RequestIdentity};
 use crate::route_context::RouteContext;
@@ -99,6 +100,8 @@ struct Cause {
     entry_node: Option<NodeId>,
     /// Keeps the row of an [`Effect::Finish`].
     unfinished: Transit,
+    /// See [`Effect::Identify`].
+    change: ChangeId,
 }
 
 impl Cause {
@@ -111,7 +114,7 @@ impl Cause {
             transit: Transit::delaying(&context.token),
             is_repeated: context.is_repeated,
             entry_node,
-            unfinished: Transit::default(),
+            ..Self::default()
         }
     }
 
@@ -141,6 +144,11 @@ impl Cause {
             is_repeated: self.is_repeated && effect.kind.is_subscription(),
             ..RouteContext::default()
         }
+    }
+
+    fn context_for_routing(&self, modules: &Modules, effect: &Stanza) -> RouteContext {
+        let dedup_id = request_identity::id_of_effect(modules, self.change, effect);
+        RouteContext { dedup_id, ..self.context_for(effect) }
     }
 }
 
@@ -236,8 +244,10 @@ impl Router {
                 true => EnvelopeCommand::SenderHomeNodeRepeated,
                 false => EnvelopeCommand::SenderHomeNode,
             };
-            let header = EnvelopeHeader::new(command, context.hops + 1);
-            self.send_envelope(home, header.pack_stanza(&stanza), context.token);
+            let header =
+                EnvelopeHeader { command, hops: context.hops + 1, dedup_id: context.dedup_id };
+            let token = StanzaEnvelopeToken::for_change(context.token, context.is_repeated);
+            self.modules.cluster.deliver_with_token(home, header.pack_stanza(&stanza), token);
             return None;
         }
         Some((account, stanza, context))
@@ -270,7 +280,7 @@ impl Router {
             return self.return_to_sender(&stanza, context, StanzaCondition::NotAllowed.into());
         }
         // this node repeats the request if the home node is lost
-        if stanza.kind == Kind::Iq(IqType::Set) && context.dedup_id == 0 {
+        if changes_account && context.dedup_id == 0 {
             context.dedup_id = rand::random::<DedupId>().max(1);
         }
         if changes_account || context.follows_account_change {
@@ -297,13 +307,8 @@ impl Router {
                     stanza,
                     context,
                     |router, stanza| async move {
-                        let mut answer =
+                        let answer =
                             router.local_router.answer(&stanza, IqAddressee::Account).await;
-                        if cause.is_repeated {
-                            answer = answer.or_else(|error| {
-                                roster::finish_removal(&router.modules, &stanza, error)
-                            });
-                        }
                         router.send_answer(&stanza, answer, &cause);
                     },
                 );
@@ -318,8 +323,10 @@ impl Router {
                     |router, stanza| async move {
                         let (modules, config) = (&router.modules, &router.config);
                         let attempt = cause.attempt(&router, &stanza).await;
+                        let handling = (attempt, request_identity::current_id());
                         let result =
-                            subscriptions::receive_request(modules, config, &stanza, attempt).await;
+                            subscriptions::receive_request(modules, config, &stanza, handling)
+                                .await;
                         router.finish_subscription_change(&stanza, result, &cause).await;
                     },
                 );
@@ -333,7 +340,10 @@ impl Router {
 
     /// Handles a subscription stanza (RFC 6121 §3) that an account of this server sends. If another
     /// node is the account's home node, forwards the stanza there.
-    pub(super) fn send_subscription_stanza(&self, stanza: Stanza, context: RouteContext) {
+    pub(super) fn send_subscription_stanza(&self, stanza: Stanza, mut context: RouteContext) {
+        if context.dedup_id == 0 {
+            context.dedup_id = rand::random::<DedupId>().max(1);
+        }
         let Some((account, stanza, context)) = self.forward_to_senders_home(stanza, context) else {
             return;
         };
@@ -344,7 +354,8 @@ impl Router {
             context,
             move |router, stanza| async move {
                 let attempt = cause.attempt(&router, &stanza).await;
-                let result = subscriptions::send_request(&router.modules, &stanza, attempt).await;
+                let handling = (attempt, request_identity::current_id());
+                let result = subscriptions::send_request(&router.modules, &stanza, handling).await;
                 router.finish_subscription_change(&stanza, result, &cause).await;
             },
         );
@@ -493,7 +504,7 @@ impl Router {
         for effect in effects {
             match effect {
                 Effect::Route(routed) if is_same(&routed) => {
-                    let mut context = cause.context_for(&routed);
+                    let mut context = cause.context_for_routing(&self.modules, &routed);
                     context.token =
                         context.token.with_transit(std::mem::take(&mut context.transit));
                     let is_leaving =
@@ -522,10 +533,14 @@ impl Router {
             match effect {
                 Effect::RouteUnlessBlocked(stanza) if is_blocked_by_sender(self, &stanza) => {}
                 Effect::Route(stanza) | Effect::RouteUnlessBlocked(stanza) => {
-                    let context = cause.context_for(&stanza);
+                    let context = cause.context_for_routing(&self.modules, &stanza);
                     self.route_with(stanza, context);
                 }
-                Effect::Finish(change) => cause.unfinished = track(self, change),
+                Effect::Finish(change) => {
+                    cause.change = change.id;
+                    cause.unfinished = track(self, change);
+                }
+                Effect::Identify(change) => cause.change = change,
                 Effect::SendMessage(message) => self.route(message),
                 Effect::Write(session_refs, stanza) => {
                     let context = cause.context_for(&stanza);

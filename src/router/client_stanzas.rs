@@ -65,7 +65,9 @@ impl Router {
                     token = token.with_transit(session.hold_latest_stanza());
                 }
                 let is_repeated = session.is_resending();
-                let context = RouteContext { token, is_repeated, ..RouteContext::default() };
+                let dedup_id = request_identity::dedup_id(session, &stanza);
+                let context =
+                    RouteContext { token, is_repeated, dedup_id, ..RouteContext::default() };
                 // it must not overtake stanzas that wait for the contact's rows
                 let awaited = self.loading.awaited(stanza.to.as_ref());
                 let Some(account) = awaited.filter(|account| self.loading.has_waiting(account))

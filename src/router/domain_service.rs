@@ -254,12 +254,12 @@ pub fn retry_context(
     token: EnvelopeToken,
     reason: ReturnReason,
 ) -> (RouteContext, u64) {
-    let StanzaEnvelopeToken { token, time, receipt, .. } =
+    let StanzaEnvelopeToken { token, time, receipt, is_repeated, .. } =
         token.into_inner::<StanzaEnvelopeToken>().unwrap_or_default();
     let context = RouteContext {
         hops: header.hops.saturating_sub(1),
         token,
-        is_repeated: reason == ReturnReason::OutcomeUnknown,
+        is_repeated: is_repeated || reason == ReturnReason::OutcomeUnknown,
         dedup_id: header.dedup_id,
         receipt: receipt.into_inner(),
         ..RouteContext::default()

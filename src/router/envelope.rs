@@ -270,6 +270,8 @@ pub(super) struct StanzaEnvelopeToken {
     /// if both nodes may fail together and no third one keeps the message. A returned envelope keeps it.
     pub(super) receipt: Mutex<Transit>,
     safe_when: SafeWhen,
+    /// Whether the stanza is a repeated change. No command tells that to a node of 0.2.0.
+    pub(super) is_repeated: bool,
 }
 
 impl EnvelopeObserver for StanzaEnvelopeToken {
@@ -314,6 +316,11 @@ impl StanzaEnvelopeToken {
         Self::with_time(token, 0, Transit::default())
     }
 
+    /// Like [`Self::envelope_token`], for a change of the sender's account.
+    pub(super) fn for_change(token: DeliveryToken, is_repeated: bool) -> EnvelopeToken {
+        EnvelopeToken::of(Self { token, is_repeated, ..Self::default() })
+    }
+
     /// Like [`Self::envelope_token`], for a message that the receiving node is to store.
     pub(super) fn for_store(token: DeliveryToken, receipt: Transit) -> EnvelopeToken {
         Self::with_receipt(token, 0, Transit::default(), receipt, SafeWhen::Processed)
@@ -342,6 +349,7 @@ impl StanzaEnvelopeToken {
             transit: Mutex::new(transit),
             receipt: Mutex::new(receipt),
             safe_when,
+            is_repeated: false,
         })
     }
 }

@@ -19,6 +19,7 @@ use bytes::Bytes;
 use jabiru_accounts::access_model::AccessModel;
 use jabiru_accounts::accounts::AccountStore;
 use jabiru_accounts::contacts::{ContactStore, PresenceContacts};
+use jabiru_accounts::handled_requests::ChangeId;
 use jabiru_accounts::last_activity::LastSeen;
 use jabiru_accounts::unfinished_changes::UnfinishedChange;
 use jabiru_cluster::ephemeral_rows::SessionRow;
@@ -211,6 +212,8 @@ pub enum Effect {
     Write(Vec<SessionRef>, Stanza),
     /// Finishes this change when the stanzas of the following effects in the list have arrived.
     Finish(UnfinishedChange),
+    /// Names the change that sends the following subscription stanzas, as [`Self::Finish`] does too.
+    Identify(ChangeId),
     /// Sends the presence of all sessions of `account` to `viewer`.
     SendPresence {
         /// The account whose presence is sent.

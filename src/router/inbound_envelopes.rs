@@ -286,10 +286,7 @@ impl Router {
                     RouteContext { time, is_repeated, follows_account_change: true, ..context };
                 self.reroute(stanza, context);
             }
-            command @ (EnvelopeCommand::SenderHomeNode
-            | EnvelopeCommand::SenderHomeNodeRepeated) => {
-                let is_repeated = is_repeated || command == EnvelopeCommand::SenderHomeNodeRepeated;
-                let context = RouteContext { is_repeated, ..context };
+            EnvelopeCommand::SenderHomeNode | EnvelopeCommand::SenderHomeNodeRepeated => {
                 self.parse_for_routing(stanza, context, |stanza, context| {
                     self.handle_change_of_sender(stanza, context)
                 });

@@ -22,7 +22,8 @@ use tokio::time::sleep;
 use crate::Router;
 use crate::extension::{Effect, HookVerdict};
 use crate::im::roster_admin::mirrored;
-use crate::im::{presence, roster, subscriptions};
+use crate::im::{presence, repetitions, roster, subscriptions};
+use crate::request_identity::id_of_effect;
 use crate::route_context::RouteContext;
 
 /// The pause before a search that has failed is repeated.
@@ -152,27 +153,17 @@ async fn announce(
     if contact.item.is_some() || change.kind == ChangeKind::Removal {
         router.apply_effects(roster::push(modules, account, &contact));
     }
-    for stanza in change.stanzas.iter().filter_map(|bytes| Stanza::parse_bytes(bytes.clone()).ok())
-    {
+    for stanza in repetitions::due_stanzas(change, state) {
         let Kind::Presence(kind) = stanza.kind else { continue };
-        let still_holds = match kind {
-            PresenceType::Subscribe => state.is_pending_out(),
-            PresenceType::Subscribed => state.has_from(),
-            PresenceType::Unsubscribe => !state.has_to() && !state.is_pending_out(),
-            PresenceType::Unsubscribed => !state.has_from() && !state.is_pending_in(),
-            _ => false,
-        };
-        if !still_holds {
-            continue;
-        }
         if kind == PresenceType::Unsubscribed && !sees_presence {
             let farewell = presence::of_account(PresenceType::Unavailable, account, &contact.jid);
             router.apply_effects(vec![farewell]);
         }
         let token = DeliveryToken::default().with_transit(transit.clone());
+        let dedup_id = id_of_effect(modules, change.id, &stanza);
         router.route_with(
             stanza,
-            RouteContext { token, is_repeated: true, ..RouteContext::default() },
+            RouteContext { token, is_repeated: true, dedup_id, ..RouteContext::default() },
         );
         if kind == PresenceType::Subscribed && !modules.serves(contact.jid.domain()) {
             let viewer = contact.jid.clone().into();

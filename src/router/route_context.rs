@@ -31,8 +31,8 @@ pub struct RouteContext {
     /// [`Router::sessions_since`](crate::Router::sessions_since).
     pub later_sessions: Box<[SessionRef]>,
     /// The stanza's deduplication id, or 0 if it has none. A message normally gets an id at the
-    /// latest when it is sent to another node. Presence and IQs for chat rooms and components can
-    /// have an id too.
+    /// latest when it is sent to another node. Changes of accounts, and presence and IQs for chat rooms
+    /// and components can have an id too.
     pub dedup_id: DedupId,
     /// When the stanza was first sent to another node, in microseconds since 1970. It is 0 if the
     /// stanza has not been sent yet, or if the time is unknown.

@@ -88,6 +88,9 @@ pub struct DurableChange {
     /// ([`Self::fail_on_conflict`]).
     #[serde(skip)]
     pub(super) fails_on_conflict: bool,
+    /// See [`Self::incidental`].
+    #[serde(skip)]
+    pub(super) is_incidental: bool,
 }
 
 impl DurableChange {
@@ -101,6 +104,7 @@ impl DurableChange {
             base_value: None,
             stated_fields: Vec::new(),
             fails_on_conflict: false,
+            is_incidental: false,
         }
     }
 
@@ -194,6 +198,13 @@ impl DurableChange {
     #[must_use]
     pub fn fail_on_conflict(self) -> Self {
         Self { fails_on_conflict: true, ..self }
+    }
+
+    /// For a row that unrelated requests write too. If they do so during a standstill of this node, the
+    /// change does not count as overtaken (`interrupted_changes`).
+    #[must_use]
+    pub fn incidental(self) -> Self {
+        Self { is_incidental: true, ..self }
     }
 
     /// Appends field times to the row's new value. Each field that differs from the value given to

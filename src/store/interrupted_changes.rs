@@ -59,7 +59,7 @@ impl Interruption {
         rows: &dyn StoreReader,
         changes: &[DurableChange],
     ) -> Result<(), ChangeError> {
-        for change in changes {
+        for change in changes.iter().filter(|change| !change.is_incidental) {
             let missed = self.missed(rows.get(change.stored_key())?);
             if missed.is_some_and(|row| row.value != change.value) {
                 return Err(overtaken());

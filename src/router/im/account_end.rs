@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use jabiru_accounts::contact::ContactSubscription;
 use jabiru_accounts::contacts::{ContactParts, SUBSCRIPTIONS};
+use jabiru_accounts::handled_requests::RequestId;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_xmpp::jid::BareJid;
@@ -78,7 +79,8 @@ impl ContactsListener {
             let (from, to) = (contact.clone().into(), account.clone().into());
             let stanza = presence::empty_presence(kind, from, Some(to));
             let attempt = subscriptions::SubscriptionAttempt::First;
-            let effects = subscriptions::receive_request(modules, &self.0, &stanza, attempt).await;
+            let handling = (attempt, RequestId::default());
+            let effects = subscriptions::receive_request(modules, &self.0, &stanza, handling).await;
             let mut effects = effects.map_err(failed)?;
             // the account may have blocked the contact
             effects.retain(|effect| match effect {
@@ -95,7 +97,7 @@ impl ContactsListener {
             after.subscription.is_approved = false;
             modules
                 .contacts
-                .save_computed(account, &before, &after, ContactParts::NONE, None)
+                .save_computed(account, &before, &after, ContactParts::NONE, Vec::new())
                 .await?;
             let pushes = subscriptions::push_if_changed(modules, account, &before, &after);
             router.apply_effects(pushes);

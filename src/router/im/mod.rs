@@ -5,6 +5,7 @@
 pub mod account_end;
 pub mod config;
 pub mod presence;
+pub(crate) mod repetitions;
 pub mod roster;
 pub mod roster_admin;
 pub mod subscriptions;

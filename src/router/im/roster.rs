@@ -10,8 +10,9 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use jabiru_accounts::contact::{Contact, ContactSubscription, RosterItem};
 use jabiru_accounts::contacts::{self, ContactParts};
+use jabiru_accounts::handled_requests::{Author, ContactRequest};
 use jabiru_accounts::roster_summary::text_bytes;
-use jabiru_accounts::unfinished_changes::{ChangeKind, UnfinishedChange};
+use jabiru_accounts::unfinished_changes::{ChangeKind, UNFINISHED, UnfinishedChange};
 use jabiru_session_manager::session::INTERESTED;
 use jabiru_session_manager::written_stanza::PUSH_ID_START;
 use jabiru_store::change::{ChangeConfirmation, ChangeError};
@@ -29,6 +30,8 @@ use crate::extension::{
 };
 use crate::im::config::Config;
 use crate::im::presence;
+use crate::im::repetitions::{due_stanzas, look_up_request, notes};
+use crate::request_identity;
 
 /// Maximum size of all names and groups in a roster, in bytes for each contact that it may have.
 /// Without it, one request for a full roster could take 255 MB. This is an unmeasured default.
@@ -117,8 +120,13 @@ impl Roster {
                 .with_text("only operators change rosters on this server"));
         }
         modules.durable.refresh(account.as_str()).await?;
+        let id = request_identity::current_id();
+        let request = look_up_request(modules, (account, &jid), Author::Account, id);
+        if request.was_handled() {
+            return answer_again(modules, account, &jid, &request);
+        }
         if item.attribute("subscription") == Some("remove") {
-            return remove(modules, account, &jid).await;
+            return remove(modules, account, &jid, &request).await;
         }
         let wanted = read_item(&self.config, item)?;
         let before = modules.contacts.own_contact(account, &jid)?;
@@ -135,12 +143,39 @@ impl Roster {
         check_text_bytes(modules, account, &before, &after)?;
         let unfinished = unfinished_push(modules, account, (&before, &after), 1);
         let stated = ContactParts { item: modules.durable.may_be_stale(), subscription: false };
-        modules.contacts.save(account, &before, &after, stated, unfinished.as_ref()).await?;
+        // some clients set their items again at each login
+        let mark = request.row(account, true).filter(|_| stated.item || after != before);
+        let notes = notes(unfinished.as_ref(), mark);
+        modules.contacts.save(account, &before, &after, stated, notes).await?;
         // a roster set that changes nothing causes a push as well (§2.3.2)
         let mut effects_before = Vec::from_iter(unfinished.map(Effect::Finish));
         effects_before.extend(push(modules, account, &after));
         Ok(IqReply { effects_before, ..IqReply::default() })
     }
+}
+
+/// Answers a roster set that was handled before.
+fn answer_again(
+    modules: &Modules,
+    account: &BareJid,
+    jid: &BareJid,
+    request: &ContactRequest,
+) -> IqResult {
+    if request.change_id() == 0 {
+        return Err(StanzaCondition::ItemNotFound.into());
+    }
+    let contact = modules.contacts.own_contact(account, jid)?;
+    // the client's next requests must not overtake the stanzas of its removal
+    let mut effects_after = Vec::new();
+    for (_, change) in modules.durable.loaded(account.as_str())?.all(&UNFINISHED)? {
+        if change.id == request.change_id() {
+            let stanzas = due_stanzas(&change, contact.subscription.state);
+            effects_after.push(Effect::Identify(change.id));
+            effects_after.extend(stanzas.into_iter().map(Effect::Route));
+        }
+    }
+    let effects_before = push(modules, account, &contact);
+    Ok(IqReply { effects_before, effects_after, ..IqReply::default() })
 }
 
 /// The item of a roster set, which must have exactly one, and its contact (§2.1.5).
@@ -237,17 +272,46 @@ pub fn shared_group_error() -> StanzaError {
 }
 
 /// Removes a contact, and cancels the subscriptions in both directions (§2.5).
-async fn remove(modules: &Modules, account: &BareJid, jid: &BareJid) -> IqResult {
+async fn remove(
+    modules: &Modules,
+    account: &BareJid,
+    jid: &BareJid,
+    request: &ContactRequest,
+) -> IqResult {
     if modules.contacts.shared_contact(account, jid).is_some_and(|contact| contact.item.is_some()) {
         return Err(shared_group_error());
     }
     let before = modules.contacts.own_contact(account, jid)?;
     if before.item.is_none() {
+        let removed =
+            modules.durable.loaded(account.as_str())?.removed_millis(&contacts::ROSTER, jid)?;
+        if request_identity::is_repeated() && removed.is_some() {
+            return finish_removal(modules, account, before, request).await;
+        }
+        let notes = notes(None, request.row(account, false));
+        modules.contacts.save(account, &before, &before, ContactParts::NONE, notes).await?;
         return Err(StanzaCondition::ItemNotFound.into());
     }
     let effects_after = presence::end_subscriptions(modules, account, &before);
-    let (_, effects_before) = store_removal::<StanzaError>(modules, account, &before).await?;
+    let (_, effects_before) =
+        store_removal::<StanzaError>(modules, account, &before, Some(request)).await?;
     Ok(IqReply { effects_before, effects_after, ..IqReply::default() })
+}
+
+/// The note for a removal with these effects on the contact.
+fn unfinished_removal(
+    modules: &Modules,
+    parties: (&BareJid, &BareJid),
+    endings: &[Effect],
+    request: Option<&ContactRequest>,
+) -> UnfinishedChange {
+    let stanzas = Vec::from_iter(endings.iter().filter_map(|effect| match effect {
+        Effect::Route(stanza) if stanza.kind.is_subscription() => Some(stanza.write()),
+        _ => None,
+    }));
+    let change = UnfinishedChange::new(&modules.durable, parties, ChangeKind::Removal, stanzas);
+    let id = request.map_or(change.id, ContactRequest::change_id);
+    change.with_id(id)
 }
 
 /// Stores the removal of a contact, and returns its pushes. The stanzas for the contact must follow them.
@@ -255,22 +319,15 @@ pub(super) async fn store_removal<E: From<ChangeError> + From<StoreError>>(
     modules: &Modules,
     account: &BareJid,
     before: &Contact,
+    request: Option<&ContactRequest>,
 ) -> Result<(ChangeConfirmation, Vec<Effect>), E> {
-    let endings = presence::end_subscriptions(modules, account, before).into_iter();
-    let stanzas = Vec::from_iter(endings.filter_map(|effect| match effect {
-        Effect::Route(stanza) if stanza.kind.is_subscription() => Some(stanza.write()),
-        _ => None,
-    }));
-    let is_announced = !stanzas.is_empty() || !interested_sessions(modules, account).is_empty();
-    let unfinished = is_announced.then(|| {
-        UnfinishedChange::new(
-            &modules.durable,
-            (account, &before.jid),
-            ChangeKind::Removal,
-            stanzas,
-        )
-    });
-    let confirmation = modules.contacts.remove(account, before, unfinished.as_ref()).await?;
+    let endings = presence::end_subscriptions(modules, account, before);
+    let change = unfinished_removal(modules, (account, &before.jid), &endings, request);
+    let is_announced =
+        !change.stanzas.is_empty() || !interested_sessions(modules, account).is_empty();
+    let unfinished = is_announced.then_some(change);
+    let notes = notes(unfinished.as_ref(), request.and_then(|request| request.row(account, true)));
+    let confirmation = modules.contacts.remove(account, before, notes).await?;
     let mut effects = Vec::from_iter(unfinished.map(Effect::Finish));
     effects.extend(push(modules, account, &Contact::stranger(before.jid.clone())));
     Ok((confirmation, effects))
@@ -293,27 +350,28 @@ pub(super) fn unfinished_push(
     })
 }
 
-/// Answers a repeated request that has failed with `error`. If it removes a contact that has a tombstone,
-/// a lost node may have stored the removal and told nobody. The former state is unknown, so both
-/// subscriptions are cancelled: the contact's server ignores what changes nothing (§A.3).
-pub(crate) fn finish_removal(modules: &Modules, request: &Stanza, error: StanzaError) -> IqResult {
-    let query = Element::parse_to_read(&request.payload, CLIENT).map_err(|_| error)?;
-    if !matches!(error.condition, StanzaCondition::ItemNotFound) || !query.is("query", ROSTER) {
-        return Err(error);
-    }
-    let account = request.to.as_ref().ok_or(error)?.bare();
-    let (jid, _) = only_item(&query)?;
-    let rows = modules.durable.loaded(account.as_str())?;
-    rows.removed_millis(&contacts::ROSTER, &jid)?.ok_or(error)?;
-    let contact = modules.contacts.own_contact(&account, &jid)?;
-    let effects_before = push(modules, &account, &contact);
-    let state = modules.contacts.merge_shared(&account, contact).subscription.state;
+/// Answers a repeated removal that finds a tombstone and no mark. A lost node of 0.2.0, or one without room
+/// in the budget, may have stored it and told nobody. The former state is unknown, so both subscriptions
+/// are cancelled: the contact's server ignores what changes nothing (§A.3).
+async fn finish_removal(
+    modules: &Modules,
+    account: &BareJid,
+    contact: Contact,
+    request: &ContactRequest,
+) -> IqResult {
+    let jid = &contact.jid;
+    let state = modules.contacts.merge_shared(account, contact.clone()).subscription.state;
     let mut kinds = vec![PresenceType::Unsubscribe];
     kinds.extend((!state.has_from() && jid != account).then_some(PresenceType::Unavailable));
     // a request that the contact has made since then stays open
     kinds.extend((!state.is_pending_in()).then_some(PresenceType::Unsubscribed));
     let effects_after =
-        kinds.into_iter().map(|kind| presence::of_account(kind, &account, &jid)).collect();
+        Vec::from_iter(kinds.into_iter().map(|kind| presence::of_account(kind, account, jid)));
+    let change = unfinished_removal(modules, (account, jid), &effects_after, Some(request));
+    let notes = notes(Some(&change), request.row(account, true));
+    modules.contacts.save(account, &contact, &contact, ContactParts::NONE, notes).await?;
+    let mut effects_before = vec![Effect::Finish(change)];
+    effects_before.extend(push(modules, account, &contact));
     Ok(IqReply { effects_before, effects_after, ..IqReply::default() })
 }
 

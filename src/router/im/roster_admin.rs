@@ -19,7 +19,7 @@ use jabiru_xmpp::stanza::{ChildName, Stanza};
 
 use crate::extension::{Effect, IqReply, IqResult, Modules};
 use crate::im::config::Config;
-use crate::im::{presence, roster};
+use crate::im::{presence, repetitions, roster};
 
 /// The confirmation that the change was stored, and the effects that notify clients and contacts.
 pub type RosterChangeResult = Result<(ChangeConfirmation, Vec<Effect>), AccountCommandError>;
@@ -53,8 +53,8 @@ pub async fn set_contact(
     let after = Contact { item: Some(item), subscription, ..before.clone() };
     let unfinished = roster::unfinished_push(modules, account, (&before, &after), 0);
     let farewells = presence::unavailable_presence(modules, account, (&before, &after));
-    let confirmation =
-        modules.contacts.save(account, &before, &after, stated, unfinished.as_ref()).await?;
+    let notes = repetitions::notes(unfinished.as_ref(), None);
+    let confirmation = modules.contacts.save(account, &before, &after, stated, notes).await?;
     let mut effects = Vec::from_iter(unfinished.map(Effect::Finish));
     let old = modules.contacts.merge_shared(account, before);
     let new = modules.contacts.merge_shared(account, after.clone());
@@ -135,7 +135,7 @@ pub async fn remove_contact(
     }
     let endings = presence::end_subscriptions(modules, account, &before);
     let (confirmation, mut effects) =
-        roster::store_removal::<AccountCommandError>(modules, account, &before).await?;
+        roster::store_removal::<AccountCommandError>(modules, account, &before, None).await?;
     effects.extend(endings);
     Ok((confirmation, effects))
 }

@@ -5,10 +5,11 @@
 
 use jabiru_accounts::contact::{Contact, ContactSubscription, RosterItem};
 use jabiru_accounts::contacts::ContactParts;
+use jabiru_accounts::handled_requests::{Author, ContactRequest, RequestId};
 use jabiru_accounts::subscription::{SubscriptionStanza, SubscriptionState};
 use jabiru_accounts::unfinished_changes::{ChangeKind, UNFINISHED, UnfinishedChange};
 use jabiru_session_manager::session::SessionRef;
-use jabiru_store::change::ChangeError;
+use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
 use jabiru_util::{debug, trace};
 use jabiru_xmpp::error::StanzaError;
@@ -19,6 +20,7 @@ use jabiru_xmpp::stanza::Stanza;
 
 use crate::extension::{Effect, Modules};
 use crate::im::config::Config;
+use crate::im::repetitions::{look_up_request, notes, still_holds};
 use crate::im::{presence, roster};
 
 /// Maximum size of a subscription request that is stored until the user answers it. If a request is
@@ -55,10 +57,21 @@ pub enum SubscriptionAttempt {
 pub async fn send_request(
     modules: &Modules,
     stanza: &Stanza,
+    (attempt, id): (SubscriptionAttempt, RequestId),
+) -> Result<Vec<Effect>, StanzaError> {
+    let Some((account, contact, _)) = parties(stanza) else { return Ok(Vec::new()) };
+    modules.durable.refresh(account.as_str()).await?;
+    let marked = look_up_request(modules, (&account, &contact), Author::Account, id);
+    send_marked(modules, stanza, attempt, &marked).await
+}
+
+async fn send_marked(
+    modules: &Modules,
+    stanza: &Stanza,
     attempt: SubscriptionAttempt,
+    marked: &ContactRequest,
 ) -> Result<Vec<Effect>, StanzaError> {
     let Some((account, contact, request)) = parties(stanza) else { return Ok(Vec::new()) };
-    modules.durable.refresh(account.as_str()).await?;
     let before = modules.contacts.own_contact(&account, &contact)?;
     if let Some(effects) =
         handle_shared_contact_request(modules, &account, &before, (request, stanza))
@@ -75,8 +88,16 @@ pub async fn send_request(
             SubscriptionStanza::Subscribe | SubscriptionStanza::Unsubscribe => true,
         };
     }
+    if marked.was_handled() {
+        sent.state = before.subscription.state;
+        // a subscriber asks again if the contact has lost its state
+        let asks_again = request == SubscriptionStanza::Subscribe && sent.state.has_to();
+        sent.is_routed &=
+            marked.change_id() != 0 && (asks_again || still_holds(stanza, sent.state));
+    }
     set_state(&mut after, sent.state);
     match request {
+        _ if marked.was_handled() => {}
         SubscriptionStanza::Subscribed if !sent.is_routed && !before.is_subscriber() => {
             after.subscription.is_approved = true;
         }
@@ -93,11 +114,12 @@ pub async fn send_request(
         after.item.get_or_insert_with(RosterItem::default);
     }
     let (old, new) = (before.subscription.state, after.subscription.state);
-    trace!(%account, %contact, ?request, ?attempt, ?old, ?new, "request sent");
+    let was_handled = marked.was_handled();
+    trace!(%account, %contact, ?request, ?attempt, was_handled, ?old, ?new, "request sent");
     // Ends a subscription that only the other side of a split knows. To begin one takes the contact.
     // The row has both directions, and must not give back what the account has revoked there.
     let grants = after.is_subscriber() || after.subscription.is_approved;
-    let subscription = !is_wanted && !grants && modules.durable.may_be_stale();
+    let subscription = !is_wanted && !grants && !was_handled && modules.durable.may_be_stale();
     let stated = ContactParts { item: false, subscription };
     let routed =
         sent.is_routed.then(|| Stanza { to: Some(contact.clone().into()), ..stanza.clone() });
@@ -108,25 +130,19 @@ pub async fn send_request(
         };
         let stanzas = routed.iter().map(stored_request).collect();
         UnfinishedChange::new(&modules.durable, (&account, &contact), kind, stanzas)
+            .with_id(marked.change_id())
     });
     let farewells = presence::unavailable_presence(modules, &account, (&before, &after));
-    match modules
-        .contacts
-        .save_computed(&account, &before, &after, stated, unfinished.as_ref())
-        .await
-    {
-        // the other side of a network split has changed the contact as well: handle the request
-        // again, with the new state
-        Err(ChangeError::Conflict) => {
-            return Box::pin(send_request(modules, stanza, attempt)).await;
-        }
-        saved => saved?,
-    };
+    let mark = |marked: &ContactRequest| marked.row(&account, sent.is_routed);
+    let change = (&before, &after, unfinished.as_ref());
+    if let Some(marked) = save(modules, &account, change, stated, marked, mark).await? {
+        return Box::pin(send_marked(modules, stanza, attempt, &marked)).await;
+    }
     let repeats =
         |kind: SubscriptionStanza| attempt == SubscriptionAttempt::Repeated && request == kind;
     let pushes = push_for_attempt(modules, &account, (&before, &after), attempt);
     let (before, after) = merged(modules, &account, before, after);
-    let mut effects = Vec::from_iter(unfinished.map(Effect::Finish));
+    let mut effects = vec![unfinished.map_or(Effect::Identify(marked.change_id()), Effect::Finish)];
     let loses_presence = before.is_subscriber() && !after.is_subscriber();
     if loses_presence {
         effects.extend(farewells);
@@ -151,13 +167,31 @@ pub async fn receive_request(
     modules: &Modules,
     config: &Config,
     stanza: &Stanza,
+    (attempt, id): (SubscriptionAttempt, RequestId),
+) -> Result<Vec<Effect>, StanzaError> {
+    let Some((contact, account, _)) = parties(stanza) else { return Ok(Vec::new()) };
+    modules.durable.refresh(account.as_str()).await?;
+    let marked = look_up_request(modules, (&account, &contact), Author::Contact, id);
+    receive_marked(modules, config, stanza, attempt, &marked).await
+}
+
+async fn receive_marked(
+    modules: &Modules,
+    config: &Config,
+    stanza: &Stanza,
     attempt: SubscriptionAttempt,
+    marked: &ContactRequest,
 ) -> Result<Vec<Effect>, StanzaError> {
     let Some((contact, account, request)) = parties(stanza) else { return Ok(Vec::new()) };
-    modules.durable.refresh(account.as_str()).await?;
     let before = modules.contacts.own_contact(&account, &contact)?;
     let mut after = before.clone();
     let mut received = before.subscription.state.receive(request);
+    let was_handled = marked.was_handled();
+    if was_handled {
+        let is_outdated = received.state != before.subscription.state;
+        received.reply.take_if(|_| is_outdated || marked.change_id() == 0);
+        (received.state, received.is_delivered) = (before.subscription.state, false);
+    }
     let is_new = received.state.is_pending_in() && !before.subscription.state.is_pending_in();
     let is_approved = before.subscription.is_approved;
     // if the roster has no space for an invited contact, the user has to answer the request
@@ -187,12 +221,12 @@ pub async fn receive_request(
         after.subscription.request = Some(stored_request(stanza));
     }
     let (old, new) = (before.subscription.state, after.subscription.state);
-    trace!(%account, %contact, ?request, ?old, ?new, "request received");
+    trace!(%account, %contact, ?request, was_handled, ?old, ?new, "request received");
     let repeats =
         |kind: SubscriptionStanza| attempt == SubscriptionAttempt::Repeated && request == kind;
     let asks_again = repeats(SubscriptionStanza::Subscribe);
     // the lost home node may have accepted an invitation
-    let may_owe_request = asks_again && new == SubscriptionState::FromPendingOut;
+    let may_owe_request = asks_again && !was_handled && new == SubscriptionState::FromPendingOut;
     let own_request = (subscribes_back || may_owe_request).then_some(SubscriptionStanza::Subscribe);
     let is_local = modules.serves(contact.domain());
     // this confirmation tells an account of this server nothing, and would refuse its next request
@@ -221,20 +255,19 @@ pub async fn receive_request(
         let kind = if awaits_answer { ChangeKind::PendingIn } else { ChangeKind::Requested };
         let stanzas = answers.iter().map(Stanza::write).collect();
         UnfinishedChange::new(&modules.durable, (&account, &contact), kind, stanzas)
+            .with_id(marked.change_id())
     });
     let stated = ContactParts::NONE;
     let mut farewells = presence::unavailable_presence(modules, &account, (&before, &after));
-    match modules
-        .contacts
-        .save_computed(&account, &before, &after, stated, unfinished.as_ref())
-        .await
-    {
-        Err(ChangeError::Conflict) => {
-            return Box::pin(receive_request(modules, config, stanza, attempt)).await;
-        }
-        saved => saved?,
+    // another server cannot tell when its stanza has changed nothing, and must not cause writes by it
+    let mark = |marked: &ContactRequest| {
+        marked.row(&account, received.reply.is_some()).filter(|_| is_local || old != new)
     };
-    let mut effects = Vec::from_iter(unfinished.map(Effect::Finish));
+    let change = (&before, &after, unfinished.as_ref());
+    if let Some(marked) = save(modules, &account, change, stated, marked, mark).await? {
+        return Box::pin(receive_marked(modules, config, stanza, attempt, &marked)).await;
+    }
+    let mut effects = vec![unfinished.map_or(Effect::Identify(marked.change_id()), Effect::Finish)];
     // no roster push shows a request
     if received.is_delivered || (asks_again && new.is_pending_in()) {
         effects.push(Effect::Write(recipient_sessions(modules, &account, request), stanza.clone()));
@@ -269,6 +302,35 @@ pub async fn receive_request(
         effects.push(Effect::SendPresence { account: contact, viewer: account.into() });
     }
     Ok(effects)
+}
+
+/// Stores a change with its notes. If the other side of a split has changed the contact as well, returns
+/// the request, which has to be handled again with the new state.
+async fn save(
+    modules: &Modules,
+    account: &BareJid,
+    (before, after, unfinished): (&Contact, &Contact, Option<&UnfinishedChange>),
+    stated: ContactParts,
+    marked: &ContactRequest,
+    mark: impl Fn(&ContactRequest) -> Option<DurableChange>,
+) -> Result<Option<ContactRequest>, ChangeError> {
+    let rows = notes(unfinished, mark(marked));
+    match modules.contacts.save_computed(account, before, after, stated, rows).await {
+        Err(ChangeError::Conflict) => {}
+        saved => return saved.map(|_| None),
+    }
+    modules.durable.refresh(account.as_str()).await?;
+    let marked = marked.after_conflict(&modules.durable, account);
+    let stored = modules.contacts.own_contact(account, &after.jid)?;
+    let stands =
+        stored.subscription == after.subscription && stored.item.is_some() == after.item.is_some();
+    if marked.was_handled() || !stands {
+        return Ok(Some(marked));
+    }
+    // only a note has met a newer version
+    let rows = notes(None, mark(&marked));
+    modules.contacts.save(account, &stored, &stored, ContactParts::NONE, rows).await?;
+    Ok(None)
 }
 
 /// Whether `contact` is known to be an account of this server whose removal has begun.

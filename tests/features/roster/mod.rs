@@ -10,6 +10,7 @@ mod crossings;
 mod kills;
 mod model;
 mod person;
+mod repetitions;
 mod size;
 
 use std::collections::{BTreeMap, BTreeSet};

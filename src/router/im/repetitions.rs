@@ -1,0 +1,49 @@
+//! What roster sets and subscription stanzas share to be repeated after the loss of a home node.
+
+use jabiru_accounts::handled_requests::{Author, ContactRequest, RequestId};
+use jabiru_accounts::subscription::SubscriptionState;
+use jabiru_accounts::unfinished_changes::UnfinishedChange;
+use jabiru_store::change::DurableChange;
+use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::kind::{Kind, PresenceType};
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::extension::Modules;
+
+/// Finds out whether a request was handled before. An account that is being removed keeps no marks.
+pub(super) fn look_up_request(
+    modules: &Modules,
+    parties: (&BareJid, &BareJid),
+    author: Author,
+    id: RequestId,
+) -> ContactRequest {
+    let is_removed = modules.accounts.exists(parties.0) == Ok(false);
+    let id = if is_removed { RequestId::default() } else { id };
+    ContactRequest::look_up(&modules.durable, parties, author, id)
+}
+
+/// The rows that are written with a change of a contact.
+pub(super) fn notes(
+    unfinished: Option<&UnfinishedChange>,
+    mark: Option<DurableChange>,
+) -> Vec<DurableChange> {
+    unfinished.map(UnfinishedChange::row).into_iter().chain(mark).collect()
+}
+
+/// Whether an account with this state could have sent `stanza` as its last one of that direction.
+pub(super) fn still_holds(stanza: &Stanza, state: SubscriptionState) -> bool {
+    let Kind::Presence(kind) = stanza.kind else { return false };
+    match kind {
+        PresenceType::Subscribe => state.is_pending_out(),
+        PresenceType::Subscribed => state.has_from(),
+        PresenceType::Unsubscribe => !state.has_to() && !state.is_pending_out(),
+        PresenceType::Unsubscribed => !state.has_from() && !state.is_pending_in(),
+        _ => false,
+    }
+}
+
+/// The stanzas of `change` that no later change has made wrong. `state` is the present one.
+pub(crate) fn due_stanzas(change: &UnfinishedChange, state: SubscriptionState) -> Vec<Stanza> {
+    let stanzas = change.stanzas.iter().filter_map(|bytes| Stanza::parse_bytes(bytes.clone()).ok());
+    stanzas.filter(|stanza| still_holds(stanza, state)).collect()
+}
