@@ -521,6 +521,8 @@ fn connected_device_gets_the_messages_and_contacts_of_a_node_that_has_died_alone
     nodes.list[1].kill();
     nodes.list[1].start();
     romeo.hear("nurse@other.example");
+    // the push can pass the message, which is held while the mailbox is read
+    romeo.hear("<body>missed</body>");
     assert_eq!(bodies(&romeo.received), ["missed"]);
 }
 
