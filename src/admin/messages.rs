@@ -15,6 +15,7 @@ use jabiru_router::extension::Modules;
 use jabiru_session_manager::all_nodes::AllNodesResult;
 use jabiru_util::units::Span;
 use jabiru_xml::element::Element;
+use jabiru_xml::portable::is_portable;
 use jabiru_xmpp::jid::{Domain, Jid};
 use jabiru_xmpp::kind::{Kind, MessageType};
 use jabiru_xmpp::namespaces::CLIENT;
@@ -157,7 +158,8 @@ pub struct WholeStanza {
 
 async fn send_stanza(admin: &Admin, WholeStanza { stanza: text }: WholeStanza) -> ActionResult {
     match Stanza::parse_bytes(Bytes::from(text.trim().to_owned())) {
-        Ok(stanza) => route(admin, stanza).await,
+        Ok(stanza) if is_portable(text.trim().as_bytes()) => route(admin, stanza).await,
+        Ok(_) => refused("a name or a namespace has a character that many XML parsers refuse"),
         Err(_) => refused("not one stanza: expected a <message/>, <presence/> or <iq/>"),
     }
 }

@@ -262,7 +262,7 @@ impl ComponentStream {
     }
 
     fn process_stanza(&mut self, raw: &Raw) -> Result<(), StreamError> {
-        let stanza = match Stanza::read(raw, COMPONENT) {
+        let stanza = match Stanza::receive(raw, COMPONENT) {
             Ok(stanza) => stanza,
             Err(ReadError::Bad(fault)) => {
                 let address =

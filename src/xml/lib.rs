@@ -20,5 +20,6 @@ pub mod header;
 pub mod limits;
 pub mod namespaces;
 pub mod pieces;
+pub mod portable;
 pub mod tag;
 pub mod view;

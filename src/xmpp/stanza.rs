@@ -13,6 +13,7 @@ use jabiru_xml::framer::{Frame, Framer, skim};
 use jabiru_xml::head::Raw;
 use jabiru_xml::limits::Limits;
 use jabiru_xml::pieces::children;
+use jabiru_xml::portable::is_portable;
 use jabiru_xml::tag::as_empty_element;
 use jabiru_xml::view::{View, inspect, inspect_all};
 
@@ -108,6 +109,27 @@ impl Stanza {
     /// # Errors
     /// [`ReadError`].
     pub fn read(raw: &Raw, default_ns: &str) -> Result<Self, ReadError> {
+        Self::read_unless(raw, default_ns, None)
+    }
+
+    /// As [`Stanza::read`], for a stanza that enters the cluster. It is refused if its recipient's
+    /// parser might fail on it ([`is_portable`]). Stanzas that are already stored stay readable.
+    ///
+    /// # Errors
+    /// [`ReadError`].
+    pub fn receive(raw: &Raw, default_ns: &str) -> Result<Self, ReadError> {
+        let refusal = (!is_portable(&raw.bytes)).then(|| {
+            StanzaError::from(StanzaCondition::NotAcceptable)
+                .with_text("a name or a namespace has a character that many XML parsers refuse")
+        });
+        Self::read_unless(raw, default_ns, refusal)
+    }
+
+    fn read_unless(
+        raw: &Raw,
+        default_ns: &str,
+        refusal: Option<StanzaError>,
+    ) -> Result<Self, ReadError> {
         let name = raw.name();
         if Kind::read(name, None).is_none() {
             return Err(ReadError::NotAStanza);
@@ -122,7 +144,7 @@ impl Stanza {
         }
         let text = |raw: &str| attribute_value(raw).into();
         let id: Option<Box<str>> = tag.id.map(text);
-        let fault = |condition: StanzaCondition| {
+        let fault = |error: StanzaError| {
             let name = match name {
                 "message" => "message",
                 "presence" => "presence",
@@ -130,16 +152,18 @@ impl Stanza {
             };
             let is_answer = matches!(word.as_deref(), Some("error" | "result"));
             let to = tag.to.map(attribute_value).filter(|to| to.len() <= ADDRESS_BYTES_MAX);
-            let (id, to, error) = (id.clone(), to.map(Into::into), condition.into());
-            ReadError::Bad(Fault { name, id, to, error, is_answer })
+            ReadError::Bad(Fault { name, id: id.clone(), to: to.map(Into::into), error, is_answer })
         };
-        let kind = kind.ok_or_else(|| fault(StanzaCondition::BadRequest))?;
+        if let Some(error) = refusal {
+            return Err(fault(error));
+        }
+        let kind = kind.ok_or_else(|| fault(StanzaCondition::BadRequest.into()))?;
         if kind.is_request() && (raw.head.children != 1 || id.is_none()) {
-            return Err(fault(StanzaCondition::BadRequest));
+            return Err(fault(StanzaCondition::BadRequest.into()));
         }
         let address = |raw: Option<&str>| {
             let jid = raw.map(|raw| Jid::parse(&attribute_value(raw))).transpose();
-            jid.map_err(|_| fault(StanzaCondition::JidMalformed))
+            jid.map_err(|_| fault(StanzaCondition::JidMalformed.into()))
         };
         let child = match kind {
             Kind::Iq(_) => raw.child(default_ns),

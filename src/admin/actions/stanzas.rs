@@ -27,7 +27,7 @@ pub(crate) fn parse_element(name: &'static str, xml: &str) -> ActionResult<Raw> 
 pub(crate) fn parse_stanza(name: &'static str, xml: &str) -> ActionResult<Stanza> {
     let invalid =
         |_| ActionError::argument(name, "expected a valid <message/>, <presence/> or <iq/>");
-    Stanza::read(&parse_element(name, xml)?, CLIENT).map_err(invalid)
+    Stanza::receive(&parse_element(name, xml)?, CLIENT).map_err(invalid)
 }
 
 /// An IQ of the type `kind` from an account to itself.

@@ -199,7 +199,7 @@ fn address(name: &'static str, field: &Option<String>, own: Option<Jid>) -> Acti
 /// Reads one `<message/>`, with the limits that hold for a client by default.
 fn parse_message(xml: &str) -> ActionResult<Stanza> {
     let invalid = |message: String| ActionError::argument("stanza", message);
-    let stanza = read_element("stanza", xml)?.and_then(|raw| Stanza::read(&raw, CLIENT).ok());
+    let stanza = read_element("stanza", xml)?.and_then(|raw| Stanza::receive(&raw, CLIENT).ok());
     let is_message =
         |stanza: &Stanza| matches!(stanza.kind, Kind::Message(kind) if kind != MessageType::Error);
     let expected = "expected one whole <message/> with valid addresses, not of the type error";

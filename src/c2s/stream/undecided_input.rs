@@ -78,7 +78,7 @@ impl C2sStream<'_> {
         if raw.name() != "message" {
             return None;
         }
-        let mut message = Stanza::read(raw, CLIENT).ok()?;
+        let mut message = Stanza::receive(raw, CLIENT).ok()?;
         if message.from.as_ref().is_some_and(|from| !self.is_me(from)) {
             return None;
         }

@@ -35,7 +35,7 @@ pub(super) fn check_stanza(
     may_send: impl Fn(&Jid, &Domain) -> bool,
     environment: &dyn S2sEnvironment,
 ) -> Result<CheckedS2sStanza, StreamError> {
-    let stanza = match Stanza::read(raw, SERVER) {
+    let stanza = match Stanza::receive(raw, SERVER) {
         Ok(stanza) => stanza,
         Err(ReadError::Bad(error)) => {
             let from_text = raw.attribute("from").unwrap_or_default();
