@@ -12,6 +12,7 @@ use jabiru_xmpp::namespaces::MUC;
 use crate::affiliation::{Affiliation, Role};
 use crate::handler::RoomHandler;
 use crate::limits::SETTING_LIMIT;
+use crate::messages::is_only_for_occupants;
 use crate::nickname::FoldedNick;
 use crate::occupant_id::occupant_id;
 use crate::options::RoomOptions;
@@ -430,6 +431,7 @@ impl RoomState {
         let latest = self.history.iter().rev().filter(|past| past.step < step);
         let mut messages: Vec<Bytes> = latest
             .take_while(|past| past.at >= since)
+            .filter(|past| !is_only_for_occupants(&past.message))
             .take(request.messages_max.map_or(usize::MAX, |max| max as usize))
             .take_while(|past| {
                 let Some(rest) = &mut characters else { return true };

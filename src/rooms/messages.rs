@@ -15,7 +15,7 @@ use jabiru_xmpp::date::utc_millis;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::kind::{Kind, MessageType};
-use jabiru_xmpp::namespaces::{CLIENT, DELAY, MUC_USER};
+use jabiru_xmpp::namespaces::{CLIENT, DELAY, HINTS, MUC_USER};
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::affiliation::{Affiliation, Role};
@@ -386,6 +386,15 @@ fn begins_with_text(message: &Stanza) -> bool {
 pub(super) fn is_text(message: &Stanza) -> bool {
     begins_with_text(message)
         || message.inspect(|children| children.iter().any(is_user_content)) == Ok(true)
+}
+
+/// Whether a message of the history must not be given to those who enter later (XEP-0334). The history
+/// has it for occupants whom a fault has cut off.
+pub(super) fn is_only_for_occupants(message: &Bytes) -> bool {
+    let has_hint = |children: &[View<'_>]| children.iter().any(|one| one.is("no-store", HINTS));
+    memchr::memmem::find(message, b"no-store").is_some()
+        && Stanza::parse_to_inspect(message.clone())
+            .is_ok_and(|stanza| stanza.inspect(has_hint) == Ok(true))
 }
 
 /// Whether a message to all occupants sets the subject.

@@ -21,6 +21,7 @@ use jabiru_xmpp::kind::{Kind, MessageType, PresenceType};
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::archive::repetition::may_be_resent;
+use crate::archive::stanza_id::without_ids_by;
 use crate::extension::{Effect, HookVerdict};
 use crate::route_context::RouteContext;
 use crate::{Router, embedded_requests, older_nodes, request_identity};
@@ -47,7 +48,7 @@ impl Router {
                 && !older_nodes::are_among(&self.modules.cluster.members());
             context.is_repeated |= context.may_be_new;
             let mut message = stanza;
-            return match self.remove_forged_stamps(&mut message) {
+            return match self.remove_forgeries(&mut message) {
                 Ok(()) => self.send_message(message, context, Some(session)),
                 Err(error) => self.return_to_sender(&message, context, error),
             };
@@ -92,11 +93,13 @@ impl Router {
     }
 
     /// Removes from a message of a client or another server each `<delay/>` in the name of this server
-    /// (XEP-0203 §5). Only here, where it enters the cluster, can these be told from genuine ones.
+    /// (XEP-0203 §5), and each `<stanza-id/>` in the name of one of its accounts (XEP-0359 §3): a room
+    /// would pass that on to the account. Only here, where it enters the cluster, can these be told from
+    /// genuine ones.
     ///
     /// # Errors
     /// The error for the sender, if one cannot be removed.
-    pub(crate) fn remove_forged_stamps(&self, message: &mut Stanza) -> Result<(), StanzaError> {
+    pub(crate) fn remove_forgeries(&self, message: &mut Stanza) -> Result<(), StanzaError> {
         // it would pass for a stamp of the recipient's archive; but a room reflects a client's own
         let is_of_recipient = |stamper: &Jid| {
             message.kind != Kind::Message(MessageType::Groupchat)
@@ -114,6 +117,9 @@ impl Router {
         };
         let cleaned = without_forged_stamps(message, is_forged)?;
         if let Some(payload) = cleaned {
+            message.payload = payload;
+        }
+        if let Some(payload) = without_ids_by(message, |by| self.modules.serves(by.domain()))? {
             message.payload = payload;
         }
         Ok(())
@@ -211,7 +217,7 @@ impl Router {
             stanza.lang = stanza.lang.take().or(lang);
             stanza.from = Some(from.clone().into());
             let Some(context) = self.retry_or_return(&stanza, context, tries) else { return };
-            if let Err(error) = self.remove_forged_stamps(&mut stanza) {
+            if let Err(error) = self.remove_forgeries(&mut stanza) {
                 return self.return_to_sender(&stanza, context, error);
             }
             match self.local_router.filter_sent(&stanza) {
@@ -265,7 +271,7 @@ impl Router {
     fn route_unaddressed(&self, session: &BoundSession, mut stanza: Stanza, token: DeliveryToken) {
         if let Kind::Message(_) = stanza.kind {
             let context = RouteContext { is_first: true, ..RouteContext::of_client(token) };
-            if let Err(error) = self.remove_forged_stamps(&mut stanza) {
+            if let Err(error) = self.remove_forgeries(&mut stanza) {
                 return self.return_to_sender(&stanza, context, error);
             }
             return match self.hooks.check_size(&stanza) {

@@ -44,7 +44,7 @@ pub fn route_from_server(router: &Router, stanza: Stanza, receipt: Option<Arc<Su
 
 fn route_decided(router: &Router, mut stanza: Stanza, receipt: Option<Arc<Submission>>) {
     if matches!(stanza.kind, Kind::Message(_))
-        && let Err(error) = router.remove_forged_stamps(&mut stanza)
+        && let Err(error) = router.remove_forgeries(&mut stanza)
     {
         router.bounce(&stanza, error);
         if let Some(receipt) = receipt {

@@ -3,10 +3,12 @@
 
 use std::sync::LazyLock;
 
+use bytes::Bytes;
 use jabiru_xml::escape::{may_hold, write_attribute};
 use jabiru_xml::head::Raw;
 use jabiru_xml::pieces::pieces;
 use jabiru_xml::view::{Inspect, View};
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::namespaces::{CLIENT, STANZA_ID};
 use jabiru_xmpp::stanza::Stanza;
@@ -37,34 +39,43 @@ pub struct ForgedStanzaId(pub Box<Stanza>);
 /// [`ForgedStanzaId`] if a forged element cannot be removed, for example because there is text
 /// between the message's child elements.
 pub fn without_forged_ids(message: Stanza, account: &BareJid) -> Result<Stanza, ForgedStanzaId> {
+    match without_ids_by(&message, |by| by.as_str() == account.as_str()) {
+        Ok(None) => Ok(message),
+        Ok(Some(payload)) => Ok(Stanza { payload, ..message }),
+        Err(_) => Err(ForgedStanzaId(Box::new(message))),
+    }
+}
+
+/// The payload without the ids whose `by` satisfies `is_forged`; `None` if it has none.
+///
+/// # Errors
+/// The error for the sender, if one cannot be removed.
+pub(crate) fn without_ids_by(
+    message: &Stanza,
+    is_forged: impl Fn(&Jid) -> bool,
+) -> Result<Option<Bytes>, StanzaError> {
     // Most messages have the namespace for their `<origin-id/>`. Unlike a namespace, a name cannot
     // be written with character references.
     if NAME.find(&message.payload).is_none()
         || ![&message.payload, &message.extra].iter().any(|bytes| may_hold(bytes, &NAMESPACE))
     {
-        return Ok(message);
+        return Ok(None);
     }
-    let is_of_account = |by: Option<&str>| {
-        by.and_then(|by| Jid::parse(by).ok()).is_some_and(|by| by.as_str() == account.as_str())
-    };
+    let is_forged_by =
+        |by: Option<&str>| by.and_then(|by| Jid::parse(by).ok()).is_some_and(|by| is_forged(&by));
     let is_forged_id = |child: &View<'_>| {
-        child.is("stanza-id", STANZA_ID) && is_of_account(child.attribute("by").as_deref())
+        child.is("stanza-id", STANZA_ID) && is_forged_by(child.attribute("by").as_deref())
     };
     if message.inspect(|children| children.iter().any(is_forged_id)) == Ok(false) {
-        return Ok(message);
+        return Ok(None);
     }
-    let Ok(pieces) = pieces(&message.payload) else {
-        return Err(ForgedStanzaId(Box::new(message)));
+    let pieces = pieces(&message.payload).map_err(|_| StanzaCondition::NotAcceptable)?;
+    let is_forged_piece = |piece: &Raw| {
+        piece.is("stanza-id", STANZA_ID, CLIENT) && is_forged_by(piece.attribute("by").as_deref())
     };
-    let is_forged = |piece: &Raw| {
-        piece.is("stanza-id", STANZA_ID, CLIENT) && is_of_account(piece.attribute("by").as_deref())
-    };
-    let others = pieces.iter().filter(|piece| !is_forged(piece));
+    let others = pieces.iter().filter(|piece| !is_forged_piece(piece));
     let others: Vec<&[u8]> = others.map(|piece| &piece.bytes[..]).collect();
-    match others.len() == pieces.len() {
-        true => Ok(message),
-        false => Ok(Stanza { payload: others.concat().into(), ..message }),
-    }
+    Ok((others.len() < pieces.len()).then(|| others.concat().into()))
 }
 
 /// Whether a message that has passed the account's archive is in it.
