@@ -8,7 +8,7 @@ use std::sync::{Arc, LazyLock};
 use bytes::Bytes;
 use jabiru_cluster::ephemeral_rows::SessionRow;
 use jabiru_cluster::ephemeral_table::TableEntry;
-use jabiru_router::archive::content::amends_earlier_message;
+use jabiru_router::archive::content::{amends_earlier_message, is_about_call};
 use jabiru_router::extension::{
     Answer, CopySide, Effect, Extension, ExtensionInfo, HookVerdict, IqContext, IqReply,
     MessageHooks, Modules, SessionFlagChange, StanzaHooks,
@@ -149,7 +149,11 @@ impl MessageHooks for Carbons {
                 && *entry.row.jid != *from.as_str()
         };
         let mut readers = entries.iter().filter(wants).peekable();
-        if readers.peek().is_none() || !is_eligible(message, side) {
+        // a room's own errors answer messages to all occupants, which have no copies
+        let is_of_room =
+            || from.resource().is_none() && modules.muc_domains.contains(from.domain());
+        let is_refusal = || side != CopySide::Sent && is_bare_error(message) && !is_of_room();
+        if readers.peek().is_none() || !(is_eligible(message, side) || is_refusal()) {
             return Vec::new();
         }
         let mut payload = forwarded(message, name, CARBONS);
@@ -216,6 +220,16 @@ fn is_eligible(message: &Stanza, side: CopySide<'_>) -> bool {
         || message.inspect(|children| is_eligible_with(message.kind, children, side)) == Ok(true)
 }
 
+/// Whether a message is an error from another address that does not return the refused message. Most
+/// errors are such, and most answer a chat message, which the other sessions would go on showing as sent.
+fn is_bare_error(message: &Stanza) -> bool {
+    let is_only_error = |children: &[View<'_>]| children.iter().all(|one| one.is("error", CLIENT));
+    message.kind == Kind::Message(MessageType::Error)
+        && message.id.is_some()
+        && message.from.as_ref().map(Jid::bare_str) != message.to.as_ref().map(Jid::bare_str)
+        && message.inspect(is_only_error) == Ok(true)
+}
+
 fn is_eligible_with(kind: Kind, elements: &[View<'_>], side: CopySide<'_>) -> bool {
     let has = |name: &str, ns: &str| elements.iter().any(|element| element.is(name, ns));
     if has("private", CARBONS) || has("no-copy", HINTS) || elements.iter().any(is_copy_element) {
@@ -243,6 +257,7 @@ fn is_conversation(element: &View<'_>) -> bool {
         || [RECEIPTS, CHAT_MARKERS, CHAT_STATES, CONFERENCE].contains(&element.ns())
         || is_invitation(element)
         || amends_earlier_message(element)
+        || is_about_call(element)
 }
 
 fn is_invitation(element: &View<'_>) -> bool {
@@ -290,6 +305,7 @@ mod tests {
         check(Normal, "<received xmlns='urn:xmpp:receipts' id='1'/>", true, true);
         check(Normal, "<displayed xmlns='urn:xmpp:chat-markers:0' id='1'/>", true, true);
         check(Normal, "<x xmlns='jabber:x:conference' jid='a@b'/>", true, true);
+        check(Normal, "<propose xmlns='urn:xmpp:jingle-message:0' id='1'/>", true, true);
         check(Normal, "<subject>hi</subject>", false, false);
         check(Normal, "<event xmlns='http://jabber.org/protocol/pubsub#event'/>", false, false);
         check(Error, "<error type='cancel'/>", false, false);

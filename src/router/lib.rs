@@ -453,7 +453,10 @@ impl Router {
                     .map(session_ref)
                     .collect();
                 let mut copies = Vec::new();
-                if context.is_first && is_message {
+                // the server's own errors wait for no earlier stanza, so they never count as first
+                let is_new_error =
+                    stanza.kind == Kind::Message(MessageType::Error) && context.tried.is_empty();
+                if context.is_first && is_message || is_new_error {
                     copies = self
                         .local_router
                         .copies_for_sessions(&stanza, CopySide::Received(&entries, &session_refs));
