@@ -7,7 +7,7 @@
 //! | yes | of its predecessor on the same node | is adopted from that copy |
 //! | no | yes | is adopted if another node has handed it a stream; otherwise it has ended |
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 
 use jabiru_cluster::ephemeral::table::TableEntry;
 use jabiru_cluster::ephemeral_rows::SessionRow;
@@ -27,13 +27,6 @@ use crate::session_ref;
 /// sessions to which the asked node was handing over streams.
 pub(super) const SUCCESSORS: Service<NodeId, Vec<SessionNumber>> =
     Service::new(156, "handovers to a lost node", Codec::POSTCARD, Codec::POSTCARD)
-        .deadline(STEP_TIME_MAX)
-        .repeatable();
-
-/// Asks a node to answer when its sessions with these numbers no longer wait for the stanzas of their
-/// predecessors. Only nodes of version 0.3.0 send this request.
-pub(super) const AWAIT_SUCCESSORS: Service<BTreeSet<SessionNumber>, ()> =
-    Service::new(158, "handovers from a lost node", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(STEP_TIME_MAX)
         .repeatable();
 
@@ -140,19 +133,5 @@ impl Adoption {
                 }
             }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use jabiru_util::wire_format::WireFormatTest;
-
-    use super::*;
-
-    #[test]
-    fn question_for_waiting_successors_keeps_its_wire_format() {
-        let mut wire_format = WireFormatTest::load("router", "handovers from a lost node");
-        wire_format.check_encoding("await", &AWAIT_SUCCESSORS.sample(&[1, 300].into(), &()));
-        wire_format.finish();
     }
 }

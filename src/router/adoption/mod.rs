@@ -62,7 +62,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use self::absence::Absences;
 use self::addressees::Addressees;
 use self::adoptees::Adoptees;
-use self::lost_sessions::{AWAIT_SUCCESSORS, SUCCESSORS};
+use self::lost_sessions::SUCCESSORS;
 use self::turns::{TURN_SESSIONS, Turns};
 use self::waiting_clients::{PARKED, ParkedByNode};
 use crate::RouterRef;
@@ -206,12 +206,6 @@ impl Adoption {
         cluster.serve_async(SUCCESSORS, self, |this, lost| async move {
             this.modules.cluster.barrier_with(lost).await;
             this.router.resumption.successors_at(lost)
-        });
-        cluster.serve_async(AWAIT_SUCCESSORS, self, |this, numbers| async move {
-            for number in numbers {
-                this.router.resumption.wait_for_handover(number).await;
-                this.absences.wait_for_merge(number).await;
-            }
         });
         cluster.serve_async(AWAIT_ADOPTIONS, self, |this, ()| async move {
             for node in this.modules.cluster.unreported_members() {
