@@ -9,13 +9,12 @@ use jabiru_xmpp::namespaces::{
     CLIENT, COMMANDS, DISCO_INFO, DISCO_ITEMS, FULLTEXT, HATS, MAM, MAM_EXTENDED, MODERATION, MUC,
     MUC_SUB, OCCUPANT_ID, OLD_MODERATION, PING, REGISTER, RETRACTION, STANZA_ID, VCARD,
 };
-use jabiru_xmpp::stanza::Stanza;
 
 use crate::iq::vcard::avatar_hashes;
 use crate::settings::Whois;
 use crate::settings::form::{self, VOICE_REQUEST};
-use crate::stanzas::LIST_VERSIONS;
 use crate::stanzas::pages::RSM;
+use crate::stanzas::{LIST_VERSIONS, children_of};
 use crate::state::RoomState;
 
 /// The features that the service and each room announce.
@@ -71,9 +70,8 @@ impl RoomState {
 
     /// The text of the subject; empty if there is none.
     pub(crate) fn subject_text(&self) -> String {
-        let subject = Stanza::parse_bytes(self.subject_message()).ok();
-        let subject = subject.and_then(|message| message.elements().ok()).unwrap_or_default();
-        let subject = subject.iter().find(|element| element.is("subject", CLIENT));
+        let children = children_of(&self.subject_message());
+        let subject = children.iter().find(|element| element.is("subject", CLIENT));
         subject.map(Element::own_text).unwrap_or_default()
     }
 
@@ -109,7 +107,7 @@ impl RoomState {
         let subject = shows_subject.then_some(subject.as_str());
         let rows = &self.home.rows;
         let history = rows.options.history_length(history);
-        let info = form::info_form(settings, subject, self.occupants().len(), history)
+        let info = form::info_form(settings, subject, self.occupant_count(), history)
             .fields(rows.options.info_fields())
             .fields(rows.hats_field());
         let hashes = vcard.map(|vcard| avatar_hashes(vcard)).unwrap_or_default();

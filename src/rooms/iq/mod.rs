@@ -130,10 +130,7 @@ impl RoomHandler<'_> {
             self.check_private(sender.role)?;
         }
         let Some(recipient) = self.state.occupant_by_nick(nick).cloned() else {
-            return match is_request {
-                true => Err(StanzaCondition::ItemNotFound.into()),
-                false => Ok(()),
-            };
+            return if is_request { Err(StanzaCondition::ItemNotFound.into()) } else { Ok(()) };
         };
         let (jids, id) = match is_request {
             // an answer is sent to all sessions of the recipient: only the session that has sent
@@ -150,10 +147,8 @@ impl RoomHandler<'_> {
         };
         let from = Some(sender.address.as_jid().clone());
         let payload = without_publishers(stanza).unwrap_or_else(|| stanza.payload.clone());
-        self.send(
-            RoomRecipients::Addresses(jids),
-            &Stanza { from, to: None, id, payload, ..stanza.clone() },
-        );
+        let forwarded = Stanza { from, to: None, id, payload, ..stanza.clone() };
+        self.send(RoomRecipients::Addresses(jids), &forwarded);
         Ok(())
     }
 }

@@ -96,9 +96,9 @@ impl RoomHandler<'_> {
                 let is_same = settings == self.state.stored.settings
                     && options == *old_options
                     && (choice.is_none() || choice == before);
-                // unchanged values are written too (`must_restate`) if the sender means to set them: an
-                // operator sends only such fields, but a client sends all, so a client's form counts only if
-                // it changes nothing
+                // fields that the sender means to set are written even if unchanged (`must_restate`). An
+                // operator means each field that it sends. A client always sends all fields, so it means them
+                // only if it changes none
                 let restates = (is_same || self.origin == Origin::Operator)
                     && settings.is_persistent
                     && self.access.must_restate();

@@ -9,7 +9,7 @@ use jabiru_sasl::hash::HashFunction;
 use jabiru_xml::element::Element;
 use jabiru_xml::pieces::pieces;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
-use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::kind::{IqType, Kind, PresenceType};
 use jabiru_xmpp::namespaces::{CLIENT, DISCO_INFO, MUC, VCARD, VCARD_UPDATE};
 use jabiru_xmpp::stanza::Stanza;
@@ -108,8 +108,7 @@ impl RoomHandler<'_> {
         let hashes = self.context.vcard.map(|vcard| avatar_hashes(vcard)).unwrap_or_default();
         if !hashes.is_empty() {
             let presence = avatar_presence(&self.state.jid, hashes.first());
-            let to: Jid = self.from.clone();
-            self.send_last(RoomRecipients::Addresses(vec![to]), &presence);
+            self.send_last(RoomRecipients::Addresses(vec![self.from.clone()]), &presence);
         }
     }
 }

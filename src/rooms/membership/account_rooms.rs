@@ -1,7 +1,7 @@
 //! Finds the persistent rooms of an account, by the store's index.
 //!
-//! The search for departed guests and the list of conversations also read [`ACCOUNT_ROOMS`], which a room's
-//! home node writes with each change.
+//! The table `ACCOUNT_ROOMS` also lists an account's rooms, for the search for departed guests and the list
+//! of conversations. A room's home node updates that table when affiliations change.
 
 use futures::stream::{self, StreamExt, TryStreamExt};
 use jabiru_accounts::guests::is_guest;
@@ -29,7 +29,7 @@ const PARALLEL_MAX: usize = 256;
 const UNCHECKED_MAX: usize = 100;
 
 impl StoredRoom {
-    /// The accounts and domains that are at least members, as far as the room's own row says.
+    /// The accounts and domains in the room's own row that are at least members.
     pub(crate) fn affiliated(&self) -> impl Iterator<Item = &BareJid> {
         let entries = self.affiliations.iter();
         entries.filter(|(_, entry)| entry.affiliation >= Affiliation::Member).map(|(jid, _)| jid)
@@ -61,7 +61,7 @@ pub struct Standing {
     pub shows_addresses: bool,
     /// The affiliation of the account, or else that of its domain.
     pub affiliation: Affiliation,
-    /// Its subscription. A subscriber needs no password.
+    /// The account's subscription. A subscriber needs no password.
     pub subscription: Option<Subscriber>,
 }
 
@@ -163,9 +163,9 @@ pub async fn subscriptions_of(
     Ok(found)
 }
 
-/// Those of `names` that are on this server and have no account. A person who later registers such a name
-/// would inherit its subscriptions. Names that an external service authenticates are never returned, because
-/// that service might have accounts which this server does not know yet.
+/// Those of `names` that are on this server and have no account. They must not be subscribed, because a
+/// person who later registers such a name would inherit the subscription. Names that an external service
+/// authenticates are never returned: that service might have accounts which this server does not know yet.
 pub(crate) async fn unregistered(
     modules: &Modules,
     names: Vec<BareJid>,

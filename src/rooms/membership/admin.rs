@@ -34,13 +34,6 @@ enum AdminItem {
     Affiliation { account: BareJid, entry: AffiliationEntry, details: PresenceDetails },
 }
 
-/// A list that a request asks for.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum AdminList {
-    Role(Role),
-    Affiliation(Affiliation),
-}
-
 impl AdminItem {
     fn new_entry(&self) -> Option<NewEntry<'_>> {
         let Self::Affiliation { account, entry, .. } = self else { return None };
@@ -63,9 +56,8 @@ impl RoomHandler<'_> {
             return Ok(());
         }
         self.check_length(&items)?;
-        let admin_items: Result<Vec<AdminItem>, StanzaError> =
-            items.into_iter().map(|item| self.parse_item(item)).collect();
-        let admin_items = last_of_each_target(admin_items?);
+        let admin_items = items.into_iter().map(|item| self.parse_item(item));
+        let admin_items = last_of_each_target(admin_items.collect::<Result<_, _>>()?);
         let entries: Vec<_> = admin_items.iter().filter_map(AdminItem::new_entry).collect();
         self.check_owner_remains(&entries)?;
         self.check_reserved_nicks(&admin_items)?;
@@ -100,8 +92,8 @@ impl RoomHandler<'_> {
         self.input.is_repeated() && own < Affiliation::Admin && items.iter().all(is_done)
     }
 
-    /// Refuses an overlong list of affiliations early, before the rows of its accounts are read.
-    /// [`Self::check_fan_out`] would refuse such a list whatever those rows contain.
+    /// Refuses a request that changes too many affiliations, before the rows of its accounts are read. This
+    /// only saves work: `check_fan_out` would refuse the request too.
     fn check_length(&self, items: &[&Element]) -> Result<(), StanzaError> {
         let check = |count: usize| match count {
             0 | 1 => Ok(()),
@@ -324,13 +316,10 @@ impl RoomHandler<'_> {
     /// anyway, such as an imported one, is not affected.
     pub(super) fn check_owner_remains(&self, entries: &[NewEntry<'_>]) -> Result<(), StanzaError> {
         let stored = &self.state.stored;
-        let is_owner = |entry: &AffiliationEntry| entry.affiliation == Affiliation::Owner;
-        let was_owner =
-            |account: &&BareJid| stored.affiliations.get(*account).is_some_and(is_owner);
         let changed: BTreeSet<&BareJid> =
-            entries.iter().map(|one| one.0).filter(was_owner).collect_set();
+            entries.iter().map(|one| one.0).filter(|jid| stored.is_owner(jid)).collect_set();
         if changed.is_empty()
-            || entries.iter().any(|(_, entry)| is_owner(entry))
+            || entries.iter().any(|(_, entry)| entry.affiliation == Affiliation::Owner)
             || stored.owners().any(|owner| !changed.contains(owner))
         {
             return Ok(());
@@ -347,10 +336,7 @@ impl RoomHandler<'_> {
         details: &PresenceDetails,
     ) {
         if role == Role::None {
-            return self.remove_occupant(
-                occupant,
-                PresenceDetails { status_codes: vec![307], ..details.clone() },
-            );
+            return self.remove_occupant(occupant, details.with_status(307));
         }
         let saw_addresses = self.state.may_see_addresses(occupant);
         let mut occupant = Occupant { role, ..occupant.clone() };
@@ -401,15 +387,9 @@ impl RoomHandler<'_> {
         for (occupant, from) in occupants {
             let to = self.state.affiliation(&occupant.account);
             if to == Affiliation::Outcast {
-                self.remove_occupant(
-                    &occupant,
-                    PresenceDetails { status_codes: vec![301], ..details.clone() },
-                );
+                self.remove_occupant(&occupant, details.with_status(301));
             } else if is_members_only && to < Affiliation::Member {
-                self.remove_occupant(
-                    &occupant,
-                    PresenceDetails { status_codes: vec![321], ..details.clone() },
-                );
+                self.remove_occupant(&occupant, details.with_status(321));
             } else {
                 let role = occupant.role.after_affiliation_change(from, to, is_moderated);
                 self.change_role(&occupant, role, details);
@@ -423,32 +403,32 @@ impl RoomHandler<'_> {
         items: &[&Element],
         page: Option<PageRequest>,
     ) -> Result<(), StanzaError> {
-        let mut lists = Vec::new();
-        for item in items {
-            let list = match item.attribute("role") {
-                Some(role) => Role::read(role).map(AdminList::Role),
-                None => item
-                    .attribute("affiliation")
-                    .and_then(Affiliation::read)
-                    .map(AdminList::Affiliation),
-            };
-            let list = list.ok_or(StanzaCondition::BadRequest)?;
-            if !lists.contains(&list) {
-                self.may_see_list(list)?;
-                lists.push(list);
-            }
-        }
         let (mut roles, mut affiliations) = (Vec::new(), Vec::new());
-        for list in lists {
-            match list {
-                AdminList::Role(role) => roles.push(role),
-                AdminList::Affiliation(affiliation) => affiliations.push(affiliation),
+        for item in items {
+            let is_allowed = if let Some(role) = item.attribute("role") {
+                let role = Role::read(role).ok_or(StanzaCondition::BadRequest)?;
+                if roles.contains(&role) {
+                    continue;
+                }
+                roles.push(role);
+                self.is_moderator()
+            } else {
+                let affiliation = item.attribute("affiliation").and_then(Affiliation::read);
+                let affiliation = affiliation.ok_or(StanzaCondition::BadRequest)?;
+                if affiliations.contains(&affiliation) {
+                    continue;
+                }
+                affiliations.push(affiliation);
+                self.may_see_affiliations(affiliation)
+            };
+            if !is_allowed {
+                return Err(StanzaCondition::Forbidden.into());
             }
         }
         if roles.is_empty() {
             return self.reply_affiliations(&affiliations, page);
         }
-        // a request for any list of occupants is answered without pages, including its lists of affiliations
+        // lists of occupants have no pages, so lists of affiliations in the same request are not paged either
         let is_wanted = |affiliation| affiliations.contains(&affiliation);
         let whole = (&PagePlace::From(String::new()), LIST_BYTES_MAX / ITEM_BYTES_MIN);
         let entries = self.state.affiliation_page(self.access, is_wanted, whole)?;
@@ -456,22 +436,17 @@ impl RoomHandler<'_> {
             .into_iter()
             .flat_map(|role| self.state.occupants().filter(move |occupant| occupant.role == role));
         let items = occupants.map(|occupant| self.occupant_item(occupant));
-        let items = items.chain(entries.iter().map(|(jid, entry)| affiliation_item(jid, entry)));
+        let items = items.chain(entries.iter().map(|(jid, entry)| entry.to_item(jid)));
         let payload = Self::list_payload(MUC_ADMIN, items)?;
         self.reply_result(payload);
         Ok(())
     }
 
-    fn may_see_list(&self, list: AdminList) -> Result<(), StanzaError> {
-        let requester = self.state.occupant_by_jid(&self.from);
-        let is_allowed = match list {
-            AdminList::Role(_) => {
-                requester.is_some_and(|occupant| occupant.role == Role::Moderator)
-                    || self.authority() >= Affiliation::Admin
-            }
-            AdminList::Affiliation(wanted) => self.may_see_affiliations(wanted),
-        };
-        if is_allowed { Ok(()) } else { Err(StanzaCondition::Forbidden.into()) }
+    /// Whether the sender is a moderator in the room, or at least an admin of it.
+    pub(crate) fn is_moderator(&self) -> bool {
+        let occupant = self.state.occupant_by_jid(&self.from);
+        occupant.is_some_and(|occupant| occupant.role == Role::Moderator)
+            || self.authority() >= Affiliation::Admin
     }
 
     /// Whether the sender may see which accounts have the affiliation `wanted`.
@@ -506,17 +481,4 @@ fn last_of_each_target(mut items: Vec<AdminItem>) -> Vec<AdminItem> {
     });
     items.reverse();
     items
-}
-
-fn affiliation_item(jid: &BareJid, entry: &AffiliationEntry) -> Element {
-    let mut item = Element::new("item", MUC_ADMIN)
-        .attr("affiliation", entry.affiliation.word())
-        .attr("jid", jid.as_str());
-    if !entry.nick.is_empty() {
-        item = item.attr("nick", &*entry.nick);
-    }
-    match entry.reason.is_empty() {
-        true => item,
-        false => item.child(Element::new("reason", MUC_ADMIN).text(&*entry.reason)),
-    }
 }

@@ -29,8 +29,8 @@ const URI: &str = "hats#uri";
 const HUE: &str = "hats#hue";
 const JID: &str = "hats#jid";
 
-// Unmeasured defaults, beyond which a command is refused. Hats are part of each presence, and the
-// list of all who wear them is one stanza.
+// Unmeasured defaults; a command that would exceed one is refused. The limits are low, because hats are part
+// of each presence, and all wearers are listed in one stanza.
 const HATS_MAX: usize = 100;
 const WORN_MAX: usize = 8;
 const WEARERS_MAX: usize = 1_000;

@@ -49,7 +49,8 @@ impl RoomState {
         Ok(count)
     }
 
-    /// Returns up to `limit` entries whose affiliation passes `is_wanted`, the nearest to `place` first.
+    /// Returns up to `limit` entries whose affiliation passes `is_wanted`, starting at `place`. They are
+    /// ordered by address, in reverse if `place` pages backwards.
     pub(crate) fn affiliation_page(
         &self,
         access: RowAccess<'_>,
@@ -126,8 +127,9 @@ impl RoomHandler<'_> {
         Ok(())
     }
 
-    /// Sends the list of affiliations to an entering client, if the `x` of its presence asks for the list and
-    /// lacks the current version. If that fails, the client gets an error, but still enters.
+    /// Sends the list of affiliations to an entering client that asks for it in `x` (XEP-0463), unless the
+    /// client has the current version. If the list cannot be sent, the client gets an error, but still
+    /// enters.
     pub(crate) fn send_versioned_list(&mut self, x: &Element) {
         let Some(request) = x.find("mav", LIST_VERSIONS) else { return };
         if let Err(error) = self.try_versioned_list(request.attribute("since")) {

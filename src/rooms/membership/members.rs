@@ -49,7 +49,8 @@ fn can_be_row(account: &BareJid, entry: &AffiliationEntry) -> bool {
 }
 
 impl StoredRoom {
-    /// The members that belong in rows of their own, and the changes that write those rows.
+    /// The members beyond `INLINE_MEMBERS_MAX` that are to leave the room's own row, and the changes that
+    /// write their rows in `MEMBERS`.
     pub(crate) fn surplus_members(
         &self,
         room: &BareJid,
@@ -59,12 +60,8 @@ impl StoredRoom {
         let (mut accounts, mut changes) = (Vec::new(), RowChanges::new(room, access));
         let members = self.affiliations.iter().filter(|(jid, entry)| can_be_row(jid, entry));
         for (account, entry) in members.skip(INLINE_MEMBERS_MAX) {
-            changes.set_member(
-                founder,
-                account,
-                access.member(founder, account)?.as_ref(),
-                Some(entry),
-            )?;
+            let before = access.member(founder, account)?;
+            changes.set_member(founder, account, before.as_ref(), Some(entry))?;
             accounts.push(account.clone());
         }
         Ok((accounts, changes.finish()?))
@@ -82,7 +79,8 @@ impl StoredRoom {
         let (accounts, mut rows) =
             self.surplus_members(room, Founder::ANY, RowAccess::default())?;
         accounts.iter().for_each(|account| drop(self.affiliations.remove(account)));
-        // written last, so that the members are indexed only when all their rows exist
+        // nodes of 0.3.0 index the room's members again when this row is gone, so it is removed only after
+        // all rows of members exist
         rows.push(INDEXED.remove(room.as_str(), &()));
         Ok(rows)
     }
@@ -120,9 +118,9 @@ impl RoomHandler<'_> {
         false
     }
 
-    /// Decides in which row each new affiliation is stored, and checks the room's limits. Then stores the
-    /// rows together with `changes`, as [`Self::store_rows`] does. `learn` must have been called for the
-    /// accounts.
+    /// Decides in which row each new affiliation is stored, checks the room's limits, and asks the room
+    /// service to store these rows and `changes`. Returns `false` if the caller must stop and wait for that
+    /// write. `learn` must have been called for the accounts.
     pub(crate) fn prepare_entries(
         &mut self,
         entries: &[NewEntry<'_>],
@@ -154,7 +152,7 @@ impl RoomHandler<'_> {
                 }
             }
             if entry.affiliation < Affiliation::Member {
-                if stored.settings.is_persistent || row.is_some() {
+                if is_persistent || row.is_some() {
                     changes.stating(|changes| changes.set_member(founder, account, row, None))?;
                 }
                 let is_lowered =
@@ -184,15 +182,15 @@ impl RoomHandler<'_> {
         Ok(is_stored)
     }
 
-    /// Remembers the owners that `entries` remove, for `merge::row_refresh::restore_owner`.
+    /// Records the owners that `entries` remove, so that a merge that leaves the room without an owner can
+    /// restore one (`merge::row_refresh::restore_owner`).
     fn record_former_owners(&self, entries: &[NewEntry<'_>], changes: &mut RowChanges<'_>) {
-        let is_owner = |entry: &AffiliationEntry| entry.affiliation == Affiliation::Owner;
         let (stored, before) = (&self.state.stored, &self.state.home.rows.former_owners);
         let (mut promoted, mut removed) = (HashSet::new(), HashSet::new());
         for &(account, entry) in entries {
-            if is_owner(entry) {
+            if entry.affiliation == Affiliation::Owner {
                 promoted.insert(account);
-            } else if stored.affiliations.get(account).is_some_and(is_owner) {
+            } else if stored.is_owner(account) {
                 removed.insert(account);
             }
         }
@@ -212,16 +210,13 @@ impl RoomHandler<'_> {
             let [old, new] = [before, &after].map(|all| all.iter().find(|(jid, _)| jid == account));
             let [old, new] = [old, new]
                 .map(|found| found.map(|(_, record)| Granted(record.clone(), self.state.founder)));
-            changes.set(
-                (&FORMER_OWNERS, Counted::FormerOwners),
-                account,
-                old.as_ref(),
-                new.as_ref(),
-            );
+            let table = (&FORMER_OWNERS, Counted::FormerOwners);
+            changes.set(table, account, old.as_ref(), new.as_ref());
         }
     }
 
-    /// Sets an affiliation in the place that [`Self::prepare_entries`] has chosen.
+    /// Sets an affiliation in the room's state, or in the cache of `MEMBERS` if `prepare_entries` has put it
+    /// into that table.
     pub(crate) fn set_entry(&mut self, account: &BareJid, entry: AffiliationEntry) {
         let before = self.state.affiliation(account);
         if before == Affiliation::Outcast

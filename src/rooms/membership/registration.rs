@@ -26,8 +26,8 @@ const NICK: &str = "muc#register_roomnick";
 /// The field by which an account asks to hear of messages while it is away.
 const OFFLINE: &str = "{http://tigase.org/protocol/muc}offline";
 
-/// Accounts without an affiliation cannot register once the room has this many more registrations than
-/// members. Unmeasured default: twice the largest number of occupants.
+/// The most by which a room's registrations can outnumber its members. At this limit, accounts without an
+/// affiliation cannot register. Unmeasured default: twice the largest number of occupants.
 const STRANGERS_MAX: usize = 10_000;
 
 /// Replaces `STRANGERS_MAX` for accounts on other servers. It is lower, because another server can invent any

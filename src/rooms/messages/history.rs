@@ -11,10 +11,9 @@ use jabiru_router::erasure::{ErasureSet, Scope, TextCopy};
 use jabiru_session_manager::dedup::{DedupId, salted_hash};
 use jabiru_util::compact::CompactCollect;
 use jabiru_xml::element::Element;
-use jabiru_xmpp::date::utc_millis;
 use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::kind::{Kind, MessageType};
-use jabiru_xmpp::namespaces::{CLIENT, DELAY, STANZA_ID};
+use jabiru_xmpp::namespaces::{CLIENT, STANZA_ID};
 use jabiru_xmpp::stanza::Stanza;
 use memchr::memmem;
 
@@ -24,6 +23,7 @@ use crate::limits::ROOM_BYTES_MAX;
 use crate::messages::retraction::copy_of;
 use crate::messages::sets_subject;
 use crate::parts::HistoryMessage;
+use crate::stanzas::{children_of, with_delay};
 use crate::state::RoomState;
 use crate::state::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
 
@@ -33,7 +33,7 @@ const SEARCHED_MAX: usize = 64;
 /// The stanza id is within this many bytes of the end of a message, even if the room has the longest address.
 const TAIL_BYTES: usize = 2_560;
 
-/// The latest of `messages` that the history of `state` has room for.
+/// The latest of `messages` that fit within the history's limits of length and size.
 fn fitting(
     state: &RoomState,
     config: &Config,
@@ -66,11 +66,7 @@ fn history_of(state: &RoomState, archived: Vec<(u64, Bytes)>) -> Vec<HistoryMess
             return None;
         }
         let time = UNIX_EPOCH.checked_add(Duration::from_millis(millis))?;
-        let delay = Element::new("delay", DELAY)
-            .attr("from", state.jid.as_str())
-            .attr("stamp", utc_millis(time));
-        let payload = [&stanza.payload[..], &delay.to_bytes(CLIENT)].concat().into();
-        let message = Stanza { payload, to: None, ..stanza }.write();
+        let message = with_delay(&stanza, &state.jid, time);
         Some(HistoryMessage { step: 0, at: millis / 1_000, message })
     };
     archived.into_iter().filter_map(restore).collect()
@@ -103,12 +99,14 @@ pub(crate) fn history_by_archive(
 
     let is_archived = |id: Option<ArchiveId>| id.is_some_and(|id| places.contains(&id.suffix));
     let last_archived = own.iter().rposition(|(id, _)| is_archived(*id));
-    let is_tombstone =
-        |past: &HistoryMessage| identify(past, &state.jid).is_some_and(|(_, is_empty)| is_empty);
+    let is_tombstone = |past: &HistoryMessage| {
+        identify(&past.message, &state.jid).is_some_and(|(_, is_empty)| is_empty)
+    };
     for (index, (id, past)) in own.into_iter().enumerate() {
         let suffix = id.map(|id| id.suffix);
         let copy = merged.iter_mut().find(|(other, _)| other.map(|it| it.suffix) == suffix);
         if let Some(copy) = copy.filter(|_| is_archived(id)) {
+            // a tombstone wins over a text; if both or neither are tombstones, the archive's id wins
             if (is_tombstone(&past), id == copy.0) >= (is_tombstone(&copy.1), id != copy.0) {
                 *copy = (id, past);
             }
@@ -130,8 +128,8 @@ pub(crate) fn history_ids(state: &RoomState) -> Vec<DedupId> {
     state.history.iter().filter_map(|past| Some(archive_id(past, &state.jid)?.dedup_id())).collect()
 }
 
-/// Whether the history has the archived message with this id. After a load or a merge, the history has
-/// messages that `has_processed` does not know.
+/// Whether the history has the archived message with this id. `has_processed` alone is not enough, because it
+/// lacks the ids of messages that a load or a merge has put into the history.
 pub(crate) fn is_in_history(state: &RoomState, dedup_id: DedupId) -> bool {
     let digits = format!("{dedup_id:016x}");
     let finder = memmem::Finder::new(digits.as_bytes());
@@ -167,15 +165,16 @@ pub(crate) fn send_late(
 /// The deduplication id of a message that `room` has sent, read from the message's stanza id. In a room
 /// without an archive, the two ids are the same.
 pub(crate) fn dedup_id_of(message: &Bytes, room: &BareJid) -> Option<DedupId> {
-    let (id, _) = identify(&HistoryMessage { step: 0, at: 0, message: message.clone() }, room)?;
+    let (id, _) = identify(message, room)?;
     let archived = id.parse::<ArchiveId>().ok();
     archived
         .map(|id| id.dedup_id())
         .or_else(|| u64::from_str_radix(&id, 16).ok().map(DedupId::from_bits))
 }
 
-/// The deduplication id under which the room might later resend `message`. Only for messages that a session
-/// can first get under a different id: the subject that is sent on entering, and texts without a stanza id.
+/// The deduplication id under which the room might resend `message`, so that a session can drop the
+/// repetition. `Some` only for messages that first reach a session under a different deduplication id: the
+/// subject that is sent on entering, and texts without a stanza id.
 pub(crate) fn repetition_id(message: &Stanza) -> Option<DedupId> {
     if message.kind != Kind::Message(MessageType::Groupchat) {
         return None;
@@ -197,21 +196,21 @@ pub(crate) fn has_stanza_id(message: &[u8]) -> bool {
 }
 
 pub(crate) fn archive_id(past: &HistoryMessage, room: &BareJid) -> Option<ArchiveId> {
-    identify(past, room)?.0.parse().ok()
+    identify(&past.message, room)?.0.parse().ok()
 }
 
 /// The stanza id that `room` has given to a message, and whether the message has no body.
-fn identify(past: &HistoryMessage, room: &BareJid) -> Option<(String, bool)> {
-    let elements = Stanza::parse_bytes(past.message.clone()).ok()?.elements().ok()?;
+fn identify(message: &Bytes, room: &BareJid) -> Option<(String, bool)> {
+    let elements = children_of(message);
     let is_of_room =
         |id: &&Element| id.is("stanza-id", STANZA_ID) && id.attribute("by") == Some(room.as_str());
     let id = elements.iter().find(is_of_room)?.attribute("id")?;
     Some((id.to_owned(), !elements.iter().any(|element| element.is("body", CLIENT))))
 }
 
-/// Records in `merged_micros` that the room is about to get sessions which might lack any earlier message:
-/// lost sessions, or those of the copy `theirs`. `now` is the cluster time. The backup node learns of this
-/// only with a new copy of the room.
+/// Advances `merged_micros` past all messages of the room and of its copy `theirs`, and to at least the
+/// cluster time `now`. Called before the room takes in lost sessions or those of `theirs`, which might lack
+/// any of these messages. The backup node learns of this only with a new copy of the room.
 pub(crate) fn note_reunion(state: &mut RoomState, theirs: Option<&RoomState>, now: u64) {
     let latest = |copy: &RoomState| {
         let times = copy.history.iter().map(|past| micros_of(past, &copy.jid));
@@ -225,9 +224,9 @@ pub(crate) fn oldest_micros(state: &RoomState) -> Option<u64> {
     state.history.iter().find_map(|past| Some(archive_id(past, &state.jid)?.micros))
 }
 
-/// Whether `past` is from before the room was loaded. Always `false` once the whole history has been read
-/// from the archive. Only readmitted occupants (`merge::readmission`) can have been present for such a
-/// message.
+/// Whether `past` was sent before the room was loaded, so that only readmitted occupants
+/// (`merge::readmission`) can have missed it. Always `false` once the whole history has been read from the
+/// archive.
 pub(crate) fn precedes_load(state: &RoomState, past: &HistoryMessage) -> bool {
     state.home.unread_before > 0 && micros_of(past, &state.jid) < state.home.unread_before
 }
@@ -249,7 +248,7 @@ pub(crate) fn merge_history(
     let theirs = theirs.into_iter().map(|past| HistoryMessage { step: state.steps, ..past });
     let mut by_identity = BTreeMap::new();
     for (index, past) in state.history.iter().cloned().chain(theirs).enumerate() {
-        let identity = identify(&past, &state.jid);
+        let identity = identify(&past.message, &state.jid);
         let archived = identity.as_ref().and_then(|(id, _)| id.parse::<ArchiveId>().ok());
         let is_tombstone = identity.as_ref().is_some_and(|(_, is_tombstone)| *is_tombstone);
         // a message that both sides have archived has two ids with the same deduplication id

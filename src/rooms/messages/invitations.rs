@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use bytes::Bytes;
 use jabiru_util::compact::CompactCollect;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::data_form::{SubmittedForm, invalid_form};
@@ -19,6 +20,7 @@ use crate::parts::rates::Traffic;
 use crate::parts::{AffiliationEntry, Occupant};
 use crate::rows::row_access::RowChanges;
 use crate::settings::form::{self, VOICE_REQUEST};
+use crate::stanzas::PresenceDetails;
 use crate::stanzas::fan_out::FanOut;
 use crate::state::step::RoomRecipients;
 
@@ -84,7 +86,8 @@ impl RoomHandler<'_> {
         let (mut invitations, mut members) = (invitations?, Vec::new());
         let mut invited = BTreeSet::new();
         invitations.retain(|invitation| invited.insert(invitation.to.clone()));
-        // drops the reason if the invitee is in the room: it would bypass the ban on private messages
+        // a sender who must not send private messages could reach an occupant through the reason, so it is
+        // dropped
         if self.origin != Origin::Operator && self.check_private(role).is_err() {
             for invitation in &mut invitations {
                 let account = invitation.to.bare();
@@ -173,14 +176,12 @@ impl RoomHandler<'_> {
         self.send_room_message(RoomRecipients::Addresses(vec![to]), &[body, x, direct]);
     }
 
-    /// Forwards the refusal of an invitation, if the inviter is in the room. Otherwise the sender gets no
-    /// error: any user who is allowed to enter can send a refusal, and errors would reveal who is in the
-    /// room.
+    /// Forwards the refusal of an invitation to the inviter. If the inviter is not in the room, the refusal
+    /// is dropped without an error, which would reveal who is in the room.
     fn decline(&mut self, decline: &Element) -> Result<(), StanzaError> {
         let affiliation = self.state.affiliation(&self.account());
         // a user who was invited to a members-only room has become a member by that invitation
-        let is_members_only = self.state.stored.settings.is_members_only;
-        if affiliation < if is_members_only { Affiliation::Member } else { Affiliation::None } {
+        if !self.state.stored.settings.admits(affiliation) {
             return Err(StanzaCondition::Forbidden.into());
         }
         self.check_rate(Traffic::Message)?;
@@ -223,11 +224,7 @@ impl RoomHandler<'_> {
             let visitor = self.state.occupant_by_nick(&nick).cloned();
             let visitor = visitor.ok_or(StanzaCondition::ItemNotFound)?;
             if is_allowed && visitor.role == Role::Visitor {
-                self.change_role(
-                    &visitor,
-                    Role::Participant,
-                    &crate::stanzas::PresenceDetails::default(),
-                );
+                self.change_role(&visitor, Role::Participant, &PresenceDetails::default());
             }
             return Ok(());
         }
@@ -248,14 +245,19 @@ impl RoomHandler<'_> {
         payload.iter().for_each(|element| element.write(CLIENT, &mut bytes));
         let kind = Kind::Message(MessageType::Normal);
         let message = Stanza::new(kind, Some(self.room_jid()), None, bytes.into());
-        let message = Stanza { id: self.input.stanza.id.clone(), ..message };
-        self.send(recipients, &message);
+        self.send(recipients, &self.with_request_id(message));
     }
 
     /// Announces the new affiliation of an account that is not in the room (§9). Only occupants who
     /// may see real addresses are told. Their clients need to know all members, to encrypt messages
     /// for them.
     pub(crate) fn announce_affiliation(&mut self, account: &BareJid, entry: &AffiliationEntry) {
+        let message = self.affiliation_message(account, entry);
+        self.send_serialized_last(RoomRecipients::SeeingAddresses { except: "".into() }, message);
+    }
+
+    /// The message that announces an account's affiliation, in the form used for accounts outside the room.
+    pub(crate) fn affiliation_message(&self, account: &BareJid, entry: &AffiliationEntry) -> Bytes {
         let mut item = Element::new("item", MUC_USER)
             .attr("affiliation", entry.affiliation.word())
             .attr("jid", account.as_str())
@@ -264,9 +266,7 @@ impl RoomHandler<'_> {
             item = item.attr("nick", &*entry.nick);
         }
         let x = Element::new("x", MUC_USER).child(item).to_bytes(CLIENT);
-        let kind = Kind::Message(MessageType::Normal);
-        let message = Stanza::new(kind, Some(self.room_jid()), None, x);
-        self.send_last(RoomRecipients::SeeingAddresses { except: "".into() }, &message);
+        Stanza::new(Kind::Message(MessageType::Normal), Some(self.room_jid()), None, x).write()
     }
 }
 

@@ -14,11 +14,10 @@ use jabiru_router::archive::rooms::{ArchivedRoomMessage, RoomArchiveState};
 use jabiru_session_manager::description::{Description, Part};
 use jabiru_util::unix_time::system_time;
 use jabiru_xml::element::Element;
-use jabiru_xmpp::date::utc_millis;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::kind::{Kind, MessageType};
-use jabiru_xmpp::namespaces::{CLIENT, DELAY, MUC_USER};
+use jabiru_xmpp::namespaces::{CLIENT, MUC_USER};
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::affiliation::{Affiliation, Role};
@@ -47,40 +46,15 @@ pub(super) enum MessageEffect {
     None,
 }
 
-/// What a room needs to know about the children of a message to all occupants. Inspecting them can take
-/// milliseconds, so it is done only once.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct GroupchatFacts {
-    pub(super) effect: MessageEffect,
-    content: Content,
-    is_archivable: bool,
-    /// Whether the message deserves a notification.
-    is_text: bool,
-    /// Receipts and markers stay out of the history, because each occupant might send one for each text.
-    is_acknowledgement: bool,
-}
-
-impl GroupchatFacts {
-    pub(super) fn of(message: &Stanza) -> Self {
-        let description = Description::of(message);
-        Self {
-            effect: effect_of(description),
-            content: Content::described(description),
-            is_archivable: description.is_archived_in_room(),
-            is_text: description.has_content(),
-            is_acknowledgement: description.is_acknowledgement(),
-        }
-    }
-}
-
 impl RoomHandler<'_> {
     pub(super) fn handle_groupchat(&mut self) -> Result<(), StanzaError> {
         let occupant = self.sender().or_else(|error| self.absent_author(error))?;
         if occupant.role < Role::Participant {
             return Err(StanzaCondition::Forbidden.into());
         }
-        let facts = GroupchatFacts::of(&self.input.stanza);
-        let GroupchatFacts { effect, content, .. } = facts;
+        // inspecting the children can take milliseconds, so it is done only once
+        let description = Description::of(&self.input.stanza);
+        let (effect, content) = (effect_of(description), Content::of(description));
         let may_set_subject =
             occupant.role == Role::Moderator || self.state.stored.settings.anyone_changes_subject;
         if effect == MessageEffect::Subject && !may_set_subject {
@@ -113,7 +87,7 @@ impl RoomHandler<'_> {
                 return Ok(());
             }
         }
-        self.send_to_all(facts, |state, id| {
+        self.send_to_all(effect, description, |state, id| {
             stanzas::occupant_message(state, &occupant, stanza, id)
         })?;
         if let Some((id, retracted)) = &retraction {
@@ -121,7 +95,8 @@ impl RoomHandler<'_> {
         } else {
             self.retract_forgotten();
         }
-        // an author outside the room learns the message's id from a copy, unless subscribed to this event
+        // an author who is not in the room gets a copy, to learn the message's stanza id; a subscriber of
+        // this event gets the message anyway
         if self.origin == Origin::User
             && self.state.occupant_by_jid(&self.from).is_none()
             && !self.state.subscriber(&self.account()).is_some_and(|one| one.nodes.has(node))
@@ -133,8 +108,9 @@ impl RoomHandler<'_> {
         Ok(())
     }
 
-    /// Counts a message against the flood limits. Above the limit, a message gets an error. Only a signal
-    /// from a user's client is dropped silently, with the result `false`, because no person has sent it.
+    /// Counts a message against the flood limits, and returns an error above the limit. A client's automatic
+    /// signal, such as a typing notification, gets no error: the result is `false`, and the signal is
+    /// dropped.
     fn admit_message(&mut self, content: Content) -> Result<bool, StanzaError> {
         match content {
             Content::Signal if self.origin == Origin::User => Ok(self.admit(Traffic::Signal)),
@@ -170,13 +146,11 @@ impl RoomHandler<'_> {
         // the username serves as a nickname only if the room shows real addresses anyway
         let name = account.local().filter(|_| settings.whois == Whois::Anyone);
         let reserved = self.reserved_nick(&account)?;
+        let [short, long] = [8, id.len()].map(|digits| format!("member-{}", &id[..digits]));
         let nicks =
-            [subscribed_as.unwrap_or_default(), &*reserved, name.unwrap_or_default()].map(|nick| {
-                if nick.is_empty() { None } else { self.state.jid.with_resource(nick).ok() }
-            });
-        let numbered = [8, id.len()].map(|digits| format!("member-{}", &id[..digits]));
-        let numbered = numbered.map(|nick| self.state.jid.with_resource(&nick).ok());
-        let mut addresses = nicks.into_iter().chain(numbered).flatten();
+            [subscribed_as.unwrap_or_default(), &reserved, name.unwrap_or_default(), &short, &long];
+        let nicks = nicks.iter().filter(|nick| !nick.is_empty());
+        let mut addresses = nicks.filter_map(|nick| self.state.jid.with_resource(nick).ok());
         let address = addresses.find(|one| self.check_nick(&account, one.resource()).is_ok());
         let address = address.ok_or(StanzaCondition::Conflict)?;
         let role = Role::initial(affiliation, settings.is_moderated);
@@ -187,10 +161,12 @@ impl RoomHandler<'_> {
     /// id for the message, and returns the message as the occupants receive it.
     pub(super) fn send_to_all(
         &mut self,
-        GroupchatFacts { effect, is_archivable, is_text, is_acknowledgement, .. }: GroupchatFacts,
+        effect: MessageEffect,
+        description: Description,
         build: impl Fn(&RoomState, Option<&str>) -> Result<Stanza, StanzaError>,
     ) -> Result<(), StanzaError> {
         let dedup_id = self.input.dedup_id;
+        let is_archivable = description.is_archived_in_room();
         let position = match self.context.archive {
             RoomArchiveState::On(position) if is_archivable => Some(position),
             _ => None,
@@ -212,7 +188,8 @@ impl RoomHandler<'_> {
                 Some(format!("{dedup_id:016x}"))
             }
         };
-        // without a stanza id, a session recognises a repetition by the `id` (`messages::history::repetition_id`)
+        // a session recognises the repetition of a message without a stanza id by its `id`
+        // (`history::repetition_id`)
         let needs_id = stanza_id.is_none() && effect != MessageEffect::None;
         let build = |state: &RoomState, id: Option<&str>| -> Result<Stanza, StanzaError> {
             let mut message = build(state, id)?;
@@ -226,18 +203,20 @@ impl RoomHandler<'_> {
             MessageEffect::History => self.add_to_history(&message, time),
             MessageEffect::Subject => {
                 SUBJECT_LIMIT.check(message.payload.len())?;
-                let change = RoomChange::Subject(self.with_delay(&message, time));
+                let change =
+                    RoomChange::Subject(stanzas::with_delay(&message, &self.state.jid, time));
                 self.state.check_size_limits(std::slice::from_ref(&change))?;
                 // the subject's archive id is final only after the subject is stored, so the first write of
                 // the room's row lacks the id, and a second write adds it
                 let id = stanza_id.as_deref().filter(|_| position.is_none());
-                let planned = [RoomChange::Subject(self.with_delay(&build(self.state, id)?, time))];
-                if !self.store_room(&planned) {
+                let planned = stanzas::with_delay(&build(self.state, id)?, &self.state.jid, time);
+                if !self.store_room(&[RoomChange::Subject(planned)]) {
                     return Ok(());
                 }
                 self.apply_change(change);
             }
-            MessageEffect::None if is_archivable && !is_acknowledgement => {
+            // receipts and markers stay out of the history: each occupant might send one for each text
+            MessageEffect::None if is_archivable && !description.is_acknowledgement() => {
                 self.add_to_history(&message, time)
             }
             MessageEffect::None => {}
@@ -247,7 +226,7 @@ impl RoomHandler<'_> {
         self.step.said = Some(SaidMessage {
             author: sender.clone(),
             message: message.clone(),
-            is_user_content: is_archivable && is_text,
+            is_user_content: is_archivable && description.has_content(),
         });
         self.push_output(match position {
             Some(position) => {
@@ -267,7 +246,7 @@ impl RoomHandler<'_> {
     }
 
     pub(super) fn add_to_history(&mut self, message: &Stanza, sent: SystemTime) {
-        let message = self.with_delay(message, sent);
+        let message = stanzas::with_delay(message, &self.state.jid, sent);
         let config = self.context.config;
         // the history may only use the space that the rest of the room leaves
         let sizes = self.state.sizes();
@@ -287,19 +266,10 @@ impl RoomHandler<'_> {
         let removed = self.state.history.len() - remaining;
         let past = HistoryMessage { step: self.state.steps + 1, at: self.seconds(), message };
         let removed = u32::try_from(removed).unwrap_or(u32::MAX);
-        // the first message clears the backup node's history, which might still be that of a former room
+        // with the first message, the backup node drops its whole history, which might be that of a former
+        // room
         let removed = if self.state.history.is_empty() { u32::MAX } else { removed };
         self.apply_change(RoomChange::HistoryMessage { message: past, removed });
-    }
-
-    /// Serialises a message, leaving out `to` and adding a `<delay/>` (§7.2.13).
-    fn with_delay(&self, message: &Stanza, sent: SystemTime) -> Bytes {
-        let delay = Element::new("delay", DELAY)
-            .attr("from", self.state.jid.as_str())
-            .attr("stamp", utc_millis(sent))
-            .to_bytes(CLIENT);
-        let payload = [&message.payload[..], &delay].concat().into();
-        Stanza { payload, to: None, ..message.clone() }.write()
     }
 
     /// Checks that the room lets a user with this role write to single occupants.
@@ -315,7 +285,7 @@ impl RoomHandler<'_> {
         let sender = self.sender()?;
         let stanza = &self.input.stanza;
         self.check_private(sender.role)?;
-        if !self.admit_message(Content::of(stanza))? {
+        if !self.admit_message(Content::of(Description::of(stanza)))? {
             return Ok(());
         }
         check_retractions(stanza)?;
@@ -346,11 +316,7 @@ enum Content {
 }
 
 impl Content {
-    fn of(message: &Stanza) -> Self {
-        Self::described(Description::of(message))
-    }
-
-    fn described(description: Description) -> Self {
+    fn of(description: Description) -> Self {
         if description.may_be_shown() {
             Self::Text
         } else if description.is_amendment() {
@@ -359,11 +325,6 @@ impl Content {
             Self::Signal
         }
     }
-}
-
-/// A shortcut: most messages begin with their body, and then need not be parsed.
-fn begins_with_body(message: &Stanza) -> bool {
-    message.payload.starts_with(b"<body>")
 }
 
 /// Whether a stanza is a message to all occupants, or a private message to one.
@@ -386,7 +347,8 @@ pub(super) fn is_only_for_occupants(message: &Bytes) -> bool {
 
 /// Whether a message to all occupants sets the subject.
 pub(super) fn sets_subject(message: &Stanza) -> bool {
-    !begins_with_body(message)
+    // a shortcut: most messages begin with their body, and then need not be parsed
+    !message.payload.starts_with(b"<body>")
         && memchr::memmem::find(&message.payload, b"subject").is_some()
         && Description::of(message).sets_subject()
 }
@@ -394,7 +356,7 @@ pub(super) fn sets_subject(message: &Stanza) -> bool {
 /// Decides whether a message is added to the room's history, sets the subject, or is only
 /// delivered. Only a message that has a subject, but neither a body nor a thread, sets the subject
 /// (§8.1).
-fn effect_of(description: Description) -> MessageEffect {
+pub(super) fn effect_of(description: Description) -> MessageEffect {
     if description.has_body() {
         MessageEffect::History
     } else if description.sets_subject() {
@@ -435,7 +397,7 @@ mod tests {
             let kind = Kind::Message(MessageType::Groupchat);
             let payload = Bytes::from_static(payload.as_bytes());
             let stanza = Stanza::new(kind, None, None, payload);
-            assert_eq!(GroupchatFacts::of(&stanza).effect, effect, "{:?}", stanza.payload);
+            assert_eq!(effect_of(Description::of(&stanza)), effect, "{:?}", stanza.payload);
         }
     }
 }

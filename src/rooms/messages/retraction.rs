@@ -25,6 +25,7 @@ use crate::affiliation::Role;
 use crate::handler::{Origin, RoomHandler};
 use crate::limits::{ID_LIMIT, REASON_LIMIT};
 use crate::parts::{HistoryMessage, Occupant};
+use crate::stanzas::{self, children_of};
 use crate::state::step::{RoomChange, RoomOutput, RoomRecipients};
 
 /// The length of the stanza ids of a room without an archive.
@@ -133,7 +134,7 @@ pub(crate) fn copy_of(message: &Bytes) -> Option<TextCopy> {
     TextCopy::of_message("", Stanza::parse_bytes(message.clone()).ok()?)
 }
 
-/// Describes the message `original` of `room` for its erasure.
+/// Describes the message `original` of `room`, so that an erasure can find its copies.
 fn erased(original: &Bytes, room: &BareJid) -> Option<ErasedMessage> {
     let message = Stanza::parse_bytes(original.clone()).ok()?;
     Some(ErasedMessage::of(&message, true).with_archive_ids(stanza_id_of(original, room)))
@@ -150,7 +151,8 @@ pub(crate) fn tombstones_among<'a>(
 ) -> Vec<Option<Bytes>> {
     let erased = erased(original, room).unwrap_or_default();
     let unrelated = || TextCopy::of_text("", None, None);
-    // a correction skips the quick test `may_be_in`, which would miss the message that was corrected
+    // if `original` is a correction, all messages are parsed: the quick test `may_be_in` would miss the
+    // message that it corrects
     let is_correction = memchr::memmem::find(original, CORRECTION.as_bytes()).is_some();
     let describe =
         |message: &Bytes| (is_correction || erased.may_be_in(message)).then(|| copy_of(message))?;
@@ -165,21 +167,19 @@ pub(crate) fn tombstones_among<'a>(
 
 /// The element that a tombstone has in place of the content.
 pub(crate) fn retracted_in(tombstone: &Bytes) -> Option<Element> {
-    let elements = Stanza::parse_bytes(tombstone.clone()).ok()?.elements().ok()?;
-    elements.into_iter().find(|element| element.is("retracted", RETRACTION))
+    children_of(tombstone).into_iter().find(|element| element.is("retracted", RETRACTION))
 }
 
 /// The stanza id that `room` has given to `message` (XEP-0359).
 pub(crate) fn stanza_id_of(message: &Bytes, room: &BareJid) -> Option<String> {
-    let elements = Stanza::parse_bytes(message.clone()).ok()?.elements().ok()?;
-    room_events::stanza_id(&elements, room).map(str::to_owned)
+    room_events::stanza_id(&children_of(message), room).map(str::to_owned)
 }
 
 /// The occupant id of the author of `message`, if `name` is the `<origin-id/>` that this author has given
 /// to it. XEP-0424 before version 0.4 names a message in that way, also in a room.
 pub(crate) fn author_of_named(message: &Bytes, name: &str) -> Option<String> {
     memchr::memmem::find(message, b"origin-id")?;
-    let elements = Stanza::parse_bytes(message.clone()).ok()?.elements().ok()?;
+    let elements = children_of(message);
     let id_of = |name, ns| elements.iter().rfind(|one| one.is(name, ns))?.attribute("id");
     id_of("origin-id", STANZA_ID).filter(|id| *id == name)?;
     id_of("occupant-id", OCCUPANT_ID).map(str::to_owned)
@@ -191,9 +191,7 @@ pub(crate) fn has_stanza_id(message: &Bytes, room: &BareJid, id: &str) -> bool {
     if memchr::memmem::find(message, id.as_bytes()).is_none() {
         return false;
     }
-    let stanza = Stanza::parse_bytes(message.clone()).ok();
-    let elements = stanza.and_then(|stanza| stanza.elements().ok()).unwrap_or_default();
-    elements.iter().any(|element| {
+    children_of(message).iter().any(|element| {
         element.is("stanza-id", STANZA_ID)
             && element.attribute("by") == Some(room.as_str())
             && element.attribute("id") == Some(id)
@@ -201,6 +199,12 @@ pub(crate) fn has_stanza_id(message: &Bytes, room: &BareJid, id: &str) -> bool {
 }
 
 impl RoomHandler<'_> {
+    /// The message in the history that has the stanza id `id`.
+    fn history_message(&self, id: &str) -> Option<&Bytes> {
+        let mut history = self.state.history.iter().map(|past| &past.message);
+        history.find(|message| has_stanza_id(message, &self.state.jid, id))
+    }
+
     /// If the handled message is a retraction by `author`, returns the id of the message to retract. `None`
     /// if the room lacks that message, or has already retracted it.
     ///
@@ -208,15 +212,12 @@ impl RoomHandler<'_> {
     /// `forbidden` if another account has written that message.
     pub(super) fn own_retraction(&self, author: &Occupant) -> Result<Option<String>, StanzaError> {
         let Some(id) = retracted_id(&self.input.stanza) else { return Ok(None) };
-        let mut history = self.state.history.iter().map(|past| &past.message);
-        let in_history = history.find(|message| has_stanza_id(message, &self.state.jid, &id));
         // prefers the history, because a failed earlier attempt might have left a tombstone in the archive
-        let message = in_history.or(self.context.archived_message);
+        let message = self.history_message(&id).or(self.context.archived_message);
         // the retraction might name the message by its `<origin-id/>`, so the stanza id is read from the
         // message
         let id = message.and_then(|message| stanza_id_of(message, &self.state.jid)).unwrap_or(id);
-        let message = message.and_then(|message| Stanza::parse_bytes(message.clone()).ok());
-        let elements = message.and_then(|message| message.elements().ok()).unwrap_or_default();
+        let elements = message.map(children_of).unwrap_or_default();
         let written_by = elements.iter().find(|element| element.is("occupant-id", OCCUPANT_ID));
         match written_by.and_then(|element| element.attribute("id")) {
             Some(own) if *own == *author.id => {
@@ -240,8 +241,8 @@ impl RoomHandler<'_> {
             && id.bytes().all(|byte| byte.is_ascii_hexdigit())
     }
 
-    /// Has the remaining copies of a retracted message erased, although the room itself no longer has the
-    /// message. Only copies from the retraction's author are erased.
+    /// If the handled message retracts a message that the room no longer has, asks the room service to erase
+    /// the copies in mailboxes and sessions. Only copies from the retraction's author are erased.
     pub(super) fn retract_forgotten(&mut self) {
         let id = retracted_id(&self.input.stanza).filter(|id| self.may_have_forgotten(id));
         self.step.retracted = id.and_then(|id| {
@@ -252,9 +253,7 @@ impl RoomHandler<'_> {
 
     /// Whether the room's message `id` is itself a retraction.
     pub(super) fn is_retraction(&self, id: &str) -> bool {
-        let mut history = self.state.history.iter().map(|past| &past.message);
-        let message = history.find(|message| has_stanza_id(message, &self.state.jid, id));
-        let message = message.or(self.context.archived_message);
+        let message = self.history_message(id).or(self.context.archived_message);
         let message = message.and_then(|message| Stanza::parse_bytes(message.clone()).ok());
         message.is_some_and(|message| retracted_id(&message).is_some())
     }
@@ -297,9 +296,7 @@ impl RoomHandler<'_> {
         let Some(id) = retracted_id(stanza) else {
             return check_retractions(stanza).map(|()| None);
         };
-        let mut history = self.state.history.iter().map(|past| &past.message);
-        let in_history = || history.find(|message| has_stanza_id(message, &self.state.jid, &id));
-        let message = self.context.archived_message.or_else(in_history);
+        let message = self.context.archived_message.or_else(|| self.history_message(&id));
         let message = message.and_then(|message| Stanza::parse_bytes(message.clone()).ok());
         let missing = StanzaError::from(StanzaCondition::ItemNotFound)
             .with_text("the room has no message with this id");
@@ -334,8 +331,8 @@ impl RoomHandler<'_> {
         ID_LIMIT.check_text(Some(&id))?;
         REASON_LIMIT.check_text(reason.as_deref())?;
         let dedup_id = self.input.dedup_id;
-        // not an archive id: the tombstone contains this id, and is stored before the archive position is
-        // known
+        // the retraction's `id` is not its archive id, because the tombstone contains the `id`, and is stored
+        // before the archive position is known
         let retraction_id = format!("{dedup_id:016x}");
         let (position, stanza_id) = match self.context.archive {
             RoomArchiveState::On(position) => {
@@ -377,9 +374,7 @@ impl RoomHandler<'_> {
         let moderated = moderated(OLD_MODERATION).child(Element::new("retract", OLD_RETRACTION));
         let apply_to =
             Element::new("apply-to", FASTENING).attr("id", id).child(with_reason(moderated));
-        let stanza_id = Element::new("stanza-id", STANZA_ID)
-            .attr("by", self.state.jid.as_str())
-            .attr("id", stanza_id);
+        let stanza_id = stanzas::stanza_id(&self.state.jid, &stanza_id);
         let mut payload = Vec::new();
         let elements = [with_reason(retract), apply_to, stanza_id];
         elements.iter().for_each(|element| element.write(CLIENT, &mut payload));
@@ -390,11 +385,8 @@ impl RoomHandler<'_> {
         match position {
             Some(position) => {
                 let (sender, message) = (self.room_jid(), message.write());
-                self.push_output(RoomOutput::ArchivedMessage(ArchivedRoomMessage {
-                    position,
-                    sender,
-                    message,
-                }));
+                let archived = ArchivedRoomMessage { position, sender, message };
+                self.push_output(RoomOutput::ArchivedMessage(archived));
             }
             None => self.send(RoomRecipients::All, &message),
         }
@@ -411,9 +403,9 @@ impl RoomHandler<'_> {
     pub(crate) fn retract_from_history(&mut self, id: &str, retracted: &Element) -> bool {
         let room = self.state.jid.clone();
         let history = self.state.history.iter().map(|past| &past.message);
-        let index = history.clone().position(|message| has_stanza_id(message, &room, id));
-        let original = index.map(|index| &self.state.history[index].message);
-        let Some(original) = original.or(self.context.archived_message) else {
+        let in_history = self.history_message(id);
+        let is_in_history = in_history.is_some();
+        let Some(original) = in_history.or(self.context.archived_message) else {
             let erased = ErasedMessage::default().with_archive_ids([id.to_owned()]);
             self.step.retracted = self.may_have_forgotten(id).then(|| Box::new(erased));
             return false;
@@ -430,6 +422,6 @@ impl RoomHandler<'_> {
             let message = HistoryMessage { message, ..past };
             self.apply_change(RoomChange::HistoryMessage { message, removed: 1 });
         }
-        index.is_some()
+        is_in_history
     }
 }

@@ -1,8 +1,7 @@
 //! Entering a room, changing the nickname and changing the presence (XEP-0045 §7.2, §7.6, §7.7).
 
 use bytes::Bytes;
-use jabiru_router::archive::rooms::Founder;
-use jabiru_router::archive::rooms::RoomArchiveState;
+use jabiru_router::archive::rooms::{Founder, RoomArchiveState};
 use jabiru_xml::element::Element;
 use jabiru_xmpp::date;
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
@@ -74,8 +73,8 @@ impl RoomHandler<'_> {
         }
     }
 
-    /// Changes the presence of an occupant's session. With `x`, the client enters again: it may
-    /// have lost the state of the room, and gets everything again.
+    /// Changes the presence of an occupant's session. If the presence has the MUC element `x`, the client is
+    /// entering again, and gets all that an entering client gets: it might have lost the room's state.
     fn update_presence(
         &mut self,
         mut occupant: Occupant,
@@ -83,7 +82,8 @@ impl RoomHandler<'_> {
         x: Option<&Element>,
     ) -> Result<(), StanzaError> {
         for session in occupant.sessions.iter_mut().filter(|session| session.jid == self.from) {
-            // a new login counts as a new entry, even if the exit of the former session has not arrived yet
+            // a different session under the same address has logged in anew, before the old session's exit
+            // has arrived: it must not get the broadcasts of earlier steps
             if x.is_some() && session.session_ref != self.input.session_ref {
                 session.entry_step = self.state.steps + 1;
             }
@@ -216,7 +216,7 @@ impl RoomHandler<'_> {
             occupants_max => occupants_max.min(self.context.config.occupants_max),
         };
         let existing = self.state.occupant_by_nick(address.resource());
-        let is_full = existing.is_none() && self.state.occupants().len() >= occupants_max as usize;
+        let is_full = existing.is_none() && self.state.occupant_count() >= occupants_max as usize;
         if (is_full && affiliation < Affiliation::Admin)
             || existing.is_some_and(|occupant| occupant.sessions.len() >= SESSIONS_PER_OCCUPANT_MAX)
         {
@@ -244,13 +244,14 @@ impl RoomHandler<'_> {
         if affiliation != Affiliation::Owner && self.state.locked_since.is_some_and(is_waiting) {
             return Err(StanzaCondition::ItemNotFound.into());
         }
-        if self.state.stored.settings.is_members_only && affiliation < Affiliation::Member {
+        if !self.state.stored.settings.admits(affiliation) {
             return Err(StanzaCondition::RegistrationRequired.into());
         }
         Ok(())
     }
 
-    /// Whether the sender is allowed to read the room's subject and archive. Users who could enter are.
+    /// Whether the sender is allowed to read the room's subject and archive. The sender must be allowed to
+    /// enter, and must know the room's password if there is one.
     pub(crate) fn may_read_room(&self) -> bool {
         let account = self.account();
         // occupants and subscribers have proved that they know the password; owners can read it in the
@@ -352,7 +353,7 @@ impl RoomHandler<'_> {
 }
 
 impl Role {
-    /// What the room passes on of the presence of an occupant with this role.
+    /// The part of an occupant's presence that the room passes on: a visitor's status text is removed.
     pub(crate) fn allowed_presence(self, payload: Bytes) -> Bytes {
         if self == Self::Visitor { stanzas::without_status(payload) } else { payload }
     }
@@ -389,9 +390,8 @@ impl RoomState {
     /// Builds the stanzas that the session `jid` receives on entering the room (§7.1). These are
     /// the presence of the other occupants, its own presence, the history and the subject.
     ///
-    /// - `step` is the number of the room event
-    ///   ([`RoomStep`](crate::state::step::RoomStep)) in which the session entered.
-    ///   Later occupants and later messages are left out.
+    /// - `step` is the number of the step in which the session entered. Later occupants and later messages
+    ///   are left out.
     /// - `codes` are additional status codes for the session's own presence.
     /// - `id` is the `id` attribute of that presence, and `list_version` its version of the list of
     ///   affiliations.
@@ -409,17 +409,9 @@ impl RoomState {
                 && occupant.sessions.iter().any(|session| session.entry_step < step)
         };
         let others = self.occupants().filter(entered_before);
-        let mut output: Vec<Bytes> = others
-            .map(|occupant| {
-                stanzas::presence(
-                    self,
-                    occupant,
-                    &PresenceDetails::default(),
-                    (sees_addresses, false),
-                )
-                .write()
-            })
-            .collect();
+        let plain = PresenceDetails::default();
+        let presence_of = |other| stanzas::presence(self, other, &plain, (sees_addresses, false));
+        let mut output: Vec<Bytes> = others.map(|other| presence_of(other).write()).collect();
         let (status_codes, list_version) = (codes.to_vec(), list_version.map(Into::into));
         let details = PresenceDetails { status_codes, list_version, ..PresenceDetails::default() };
         let mut presence = stanzas::presence(self, own, &details, (true, true));
@@ -430,9 +422,8 @@ impl RoomState {
         output
     }
 
-    /// Returns the history messages that an entering session has requested, oldest first. `step` is
-    /// the number of the room event ([`RoomStep`](crate::state::step::RoomStep)) in which
-    /// the session entered. Only messages from earlier events are included.
+    /// The history messages that an entering session has requested, oldest first. Only messages from before
+    /// `step`, in which the session entered, are included.
     fn requested_history(&self, step: u64, request: HistoryRequest) -> Vec<Bytes> {
         let mut characters = request.characters_max.map(|max| max as usize);
         let since = request.since.unwrap_or(0);

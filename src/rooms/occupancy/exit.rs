@@ -36,8 +36,9 @@ const MESSAGE_REFUSALS: [&str; 9] = [
     "unexpected-request",
 ];
 
-/// The id of unavailable presence that a node sends for a session that has ended. The room does not
-/// confirm that exit: a new session with the same address would take it for the answer to its entry.
+/// The id of unavailable presence that a node sends for a session that has ended. The room does not confirm
+/// such an exit, because a new session with the same address would mistake the confirmation for a refusal of
+/// its entry.
 pub(crate) const SESSION_ENDED_ID: &str = "jabiru-session-ended";
 
 impl RoomHandler<'_> {
@@ -55,10 +56,8 @@ impl RoomHandler<'_> {
         // leaving always succeeds: a status that is too long is dropped
         let goodbye = stanzas::presence_payload(&self.input.stanza).unwrap_or_default();
         let goodbye = occupant.role.allowed_presence(goodbye);
-        self.remove_session(
-            occupant,
-            PresenceDetails { leave_payload: Some(goodbye), ..PresenceDetails::default() },
-        );
+        let details = PresenceDetails { leave_payload: Some(goodbye), ..Default::default() };
+        self.remove_session(occupant, details);
     }
 
     /// Removes the sending session from the room, and also the occupant if it has no other session.
@@ -114,7 +113,7 @@ impl RoomHandler<'_> {
     ///
     /// If the session is not in the room, the room tells the client so.
     pub(crate) fn handle_probe(&mut self) -> Result<(), StanzaError> {
-        // the probes of clients and of other servers come without a session
+        // only a node's probe has a `session_ref`; the probes of clients and of other servers are answered
         let Some(session_ref) = self.input.session_ref else { return self.answer_probe() };
         let Some(mut occupant) = self.state.occupant_by_jid(&self.from).cloned() else {
             if let Some(address) = self.input.stanza.to.clone() {
@@ -178,7 +177,8 @@ impl RoomHandler<'_> {
 }
 
 impl RoomState {
-    /// The guest of another account whose nickname conflicts with `nick`, which the session `from` wants.
+    /// The guest that stands in the way of the session `from` taking `nick`: an occupant with a guest account
+    /// other than that of `from`, whose nickname counts as the same.
     pub(crate) fn rival_guest(&self, from: &Jid, nick: &str) -> Option<&Occupant> {
         if self.occupant_by_nick(nick).is_some_and(|it| it.account.as_str() == from.bare_str()) {
             return None;

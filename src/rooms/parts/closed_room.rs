@@ -59,7 +59,7 @@ impl ClosedRoom {
         StoredRoom::decode_settings(stored).filter(|settings| !settings.is_persistent)?;
         let (_, rest) = postcard::take_from_bytes::<StoredRoom>(stored).ok()?;
         let (closed, _) = postcard::take_from_bytes::<Self>(rest).ok()?;
-        (!closed.is_expired(now)).then_some(closed)
+        (now.saturating_sub(closed.closed_at) <= RETENTION_SECONDS).then_some(closed)
     }
 
     /// Whether a row of the table of rooms can be removed. A row must stay if it holds a persistent
@@ -75,10 +75,6 @@ impl ClosedRoom {
         let seconds =
             Self::decode(stored, 0).map(|it| it.closed_at.saturating_add(RETENTION_SECONDS));
         seconds.unwrap_or(0).saturating_mul(1_000)
-    }
-
-    fn is_expired(&self, now: u64) -> bool {
-        now.saturating_sub(self.closed_at) > RETENTION_SECONDS
     }
 
     /// The `<destroy/>` element that occupants get when the room is closed.

@@ -8,8 +8,8 @@ use jabiru_router::archive::rooms::Founder;
 pub(crate) struct Creation(pub(crate) u32);
 
 impl Creation {
-    /// The value for a row whose fields might come from two creations, and for a room that has taken over the
-    /// password of a namesake.
+    /// Stands for no single creation. Used for a row whose fields might come from two creations, and for a
+    /// room that has taken over the password of a namesake.
     pub(crate) const MIXED: Self = Self(u32::MAX);
 
     /// Whether both values certainly belong to the same room. Unrelated rooms can both be [`Self::MIXED`].
@@ -21,7 +21,7 @@ impl Creation {
         Self((rand::random::<u32>() >> 1).max(1))
     }
 
-    /// Appends the creation and the founder to a postcard-encoded value. Version 0.2.0 ignores these bytes.
+    /// Appends the creation and the founder to a postcard-encoded value. Appends nothing without a founder.
     pub(crate) fn append_to(self, value: Vec<u8>, founder: Founder) -> Vec<u8> {
         if founder == Founder::ANY {
             return value;

@@ -49,6 +49,20 @@ impl AffiliationEntry {
     pub fn of(affiliation: Affiliation) -> Self {
         Self { affiliation, nick: Box::default(), reason: Box::default() }
     }
+
+    /// The `<item/>` for `account` in a list of affiliations.
+    pub(crate) fn to_item(&self, account: &BareJid) -> Element {
+        let mut item = Element::new("item", MUC_ADMIN)
+            .attr("jid", account.as_str())
+            .attr("affiliation", self.affiliation.word());
+        if !self.nick.is_empty() {
+            item = item.attr("nick", &*self.nick);
+        }
+        if !self.reason.is_empty() {
+            item = item.child(Element::new("reason", MUC_ADMIN).text(&*self.reason));
+        }
+        item
+    }
 }
 
 /// A session of an occupant.
@@ -86,16 +100,16 @@ pub struct Occupant {
 pub(super) struct LostSession {
     /// The occupant, with only the lost session.
     pub(super) occupant: Occupant,
-    /// The role that a new entry would have given the occupant at the time of the loss. If a new entry would
-    /// still give this role at the readmission, the occupant keeps its former role.
+    /// The role that the occupant would have got by entering at the time of the loss. If entering gives the
+    /// same role at the readmission, the occupant gets its former role back.
     pub(super) entry_role: Role,
     /// The number of a step up to which the session has received all messages.
     pub(super) step: u64,
     /// The founder of the room that the session was in.
     pub(super) founder: u32,
-    /// The `Creation` of that room.
+    /// The `Creation` of the room that the session was in.
     pub(super) creation: u32,
-    /// Whether that room was members-only or had a password.
+    /// Whether the session's room was members-only or had a password.
     pub(super) was_private: bool,
 }
 
@@ -196,15 +210,20 @@ impl StoredRoom {
         self.affiliations.iter().filter(move |(_, entry)| is_owner(entry)).map(|(owner, _)| owner)
     }
 
+    /// Whether `account` has an entry of its own that makes it an owner.
+    pub(crate) fn is_owner(&self, account: &BareJid) -> bool {
+        self.affiliations.get(account).is_some_and(|entry| entry.affiliation == Affiliation::Owner)
+    }
+
     /// Whether the two rooms share an owner, or both have no owner.
     ///
     /// An imported room may have the address of an existing room. The import treats them as the
     /// same room only if this check passes. Without the check, the owner of one room could read the
     /// archive of the other.
     pub fn has_common_owner(&self, other: &Self) -> bool {
-        let is_owner = |account: &BareJid| self.owners().any(|owner| owner == account);
         let is_without_owner = |room: &Self| room.owners().next().is_none();
-        other.owners().any(is_owner) || is_without_owner(self) && is_without_owner(other)
+        other.owners().any(|owner| self.is_owner(owner))
+            || is_without_owner(self) && is_without_owner(other)
     }
 
     /// Converts the room to XML, from which [`Self::import`] can restore it. `archive_choice` says
@@ -213,16 +232,7 @@ impl StoredRoom {
     pub fn export(&self, archive_choice: Option<bool>, options: &RoomOptions) -> Element {
         let options = options.exported_fields();
         let form = configuration_form(&self.settings, u32::MAX, archive_choice, options);
-        let items = self.affiliations.iter().map(|(account, entry)| {
-            let item = Element::new("item", MUC_ADMIN)
-                .attr("jid", account.as_str())
-                .attr("affiliation", entry.affiliation.word());
-            let item = if entry.nick.is_empty() { item } else { item.attr("nick", &*entry.nick) };
-            match entry.reason.is_empty() {
-                true => item,
-                false => item.child(Element::new("reason", MUC_ADMIN).text(&*entry.reason)),
-            }
-        });
+        let items = self.affiliations.iter().map(|(account, entry)| entry.to_item(account));
         let items = items.fold(Element::new("query", MUC_ADMIN), Element::child);
         let room = Element::new("room", "urn:xmpp:pie:0").child(form).child(items);
         Element::parse(&self.subject, CLIENT).into_iter().fold(room, Element::child)

@@ -63,8 +63,8 @@ pub(crate) fn message_tag(secret: &[u8], to: &Jid, account: &BareJid, message: &
     DedupId::from_bits(first_bits(&HashFunction::Sha256.hmac(secret, &named)))
 }
 
-/// The first half of an occupant id, as it is and unmasked. One of the two is the [`name_tag`] of the id's
-/// account, depending on whether that account has a nonce.
+/// The two candidates for the `name_tag` of an occupant id's account: the id's first half, which is the tag
+/// of an account without a nonce, and that half unmasked, for an account with a nonce.
 pub(crate) fn name_tags_in(secret: &[u8], id: &str) -> Option<[u64; 2]> {
     let (first, second) = id.split_at_checked(16)?;
     let first = u64::from_str_radix(first, 16).ok()?;

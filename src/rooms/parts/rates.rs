@@ -32,7 +32,7 @@ pub(crate) enum Traffic {
     Request,
 }
 
-/// Times in milliseconds since 1970.
+/// The counters of one account. All are times, in milliseconds since 1970.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 struct AccountRates {
     /// For each kind of [`Traffic`], when the account has its whole allowance again.
@@ -65,7 +65,7 @@ impl Rates {
         let Some(cost) = MINUTE_MILLIS.checked_div(per_minute.into()) else { return true };
         let Some(rates) = self.of(account, now) else { return true };
         let rested_at = &mut rates.rested_at[traffic as usize];
-        // the upper bound is for a clock that was set back
+        // the upper bound keeps the account from being blocked for long if the clock was set back
         *rested_at = (*rested_at).clamp(now, now + MINUTE_MILLIS);
         let is_admitted = *rested_at + cost <= now + MINUTE_MILLIS;
         if is_admitted {
@@ -88,7 +88,7 @@ impl Rates {
         is_over
     }
 
-    /// Encodes the counts that have grown since the last call. Empty if there are none.
+    /// Encodes the counters of the account that has been counted since the last call. Empty if there is none.
     pub(crate) fn take_uncopied(&mut self) -> Vec<u8> {
         let account = self.uncopied.take();
         self.encode_some(account.and_then(|account| self.accounts.get_key_value(&account)))
@@ -113,7 +113,8 @@ impl Rates {
         bytes
     }
 
-    /// Takes over the encoded counters of another node where they are higher. Returns the rest of `bytes`.
+    /// Raises this node's counters to those that another node has encoded in `bytes`. Returns the bytes that
+    /// follow the counters.
     pub(crate) fn merge<'a>(&mut self, mut bytes: &'a [u8]) -> &'a [u8] {
         while let Ok(((account, now, theirs), rest)) =
             postcard::take_from_bytes::<(BareJid, u64, AccountRates)>(bytes)

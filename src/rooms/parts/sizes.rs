@@ -21,9 +21,9 @@ pub(crate) struct Sizes {
     pub(crate) row: usize,
     pub(crate) occupants: usize,
     pub(crate) history: usize,
-    /// The number of plain members in that row.
+    /// The number of entries with the affiliation `member` in the room's own row.
     pub(crate) members: usize,
-    /// The number of departed occupants.
+    /// The number of removed occupants whose exit is not announced yet (`departures`).
     pub(crate) departed: usize,
 }
 

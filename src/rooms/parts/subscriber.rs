@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use clap::ValueEnum;
 use jabiru_router::room_events::NODE_PREFIX;
 use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
@@ -15,7 +16,7 @@ pub const MEMBERSHIP_REASON: &str = "for the subscription";
 /// A kind of events of a chat room.
 // rows and steps contain the positions of these variants: append new ones at the end
 #[derive(
-    Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema, clap::ValueEnum,
+    Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema, ValueEnum,
 )]
 #[serde(rename_all = "lowercase")]
 pub enum EventNode {
@@ -34,15 +35,6 @@ pub enum EventNode {
 }
 
 impl EventNode {
-    const ALL: [Self; 6] = [
-        Self::Messages,
-        Self::Subject,
-        Self::Affiliations,
-        Self::Config,
-        Self::Subscribers,
-        Self::System,
-    ];
-
     /// The default events of a subscriber. [`Self::Subscribers`] is left out, because in a group it would
     /// only repeat the changes of affiliations.
     pub const USUAL: [Self; 5] =
@@ -68,7 +60,7 @@ impl EventNode {
     /// The reverse of [`Self::uri`].
     pub fn of_uri(uri: &str) -> Option<Self> {
         let word = uri.strip_prefix(NODE_PREFIX)?;
-        Self::ALL.into_iter().find(|node| node.word() == word)
+        Self::value_variants().iter().copied().find(|node| node.word() == word)
     }
 }
 
@@ -84,7 +76,7 @@ impl EventNodes {
 
     /// The nodes in the set.
     pub fn iter(self) -> impl Iterator<Item = EventNode> {
-        EventNode::ALL.into_iter().filter(move |node| self.has(*node))
+        EventNode::value_variants().iter().copied().filter(move |node| self.has(*node))
     }
 }
 
@@ -99,7 +91,7 @@ impl FromIterator<EventNode> for EventNodes {
 pub struct Subscriber {
     /// The nickname under which the account writes. If it is empty, the room chooses one each time.
     pub nick: Box<str>,
-    /// The events that it gets.
+    /// The events that the account gets.
     pub nodes: EventNodes,
     /// When the subscription began, in microseconds since 1970.
     pub since_micros: u64,
@@ -114,7 +106,7 @@ pub enum SubscriberChoice {
     SeeingAddresses(EventNode),
     /// The subscribers of this event node who are not allowed to see real addresses.
     NotSeeingAddresses(EventNode),
-    /// These accounts, whose subscriptions end.
+    /// Exactly these accounts, whose subscriptions the step ends.
     Former(Vec<BareJid>),
 }
 

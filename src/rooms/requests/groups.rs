@@ -61,8 +61,8 @@ pub(crate) async fn create(
     let request = RoomRequest::CreateGroup(NewGroup { owner, members: accounts, fields });
     let mut answer = requests::send(modules, room, request.clone()).await;
     if matches!(answer, Err(RoomError::Silent)) {
-        // retries, so that the next home node finishes a half-created group; `Exists` then leaves the outcome
-        // unknown, because either the first attempt or another request might have created the group
+        // the retry lets the next home node finish a half-created group. If the retry gets `Exists`, the
+        // outcome is unknown: either the first attempt or another request has created the group
         answer = match requests::send(modules, room, request).await {
             Err(RoomError::Exists) => Err(RoomError::Silent),
             again => again,

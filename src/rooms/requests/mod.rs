@@ -33,7 +33,7 @@ pub type FormFields = Vec<(String, String)>;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RoomRequest {
-    /// Create it as a persistent room.
+    /// Create a persistent room.
     Create {
         /// Its owner, if it gets one.
         owner: Option<BareJid>,
@@ -75,9 +75,9 @@ pub enum RoomRequest {
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         is_outsider: bool,
     },
-    /// Describe it.
+    /// Describe the room.
     Show,
-    /// List a page of its affiliations.
+    /// List a page of the affiliations.
     Members {
         /// Only those with this affiliation.
         affiliation: Option<RoomAffiliation>,
@@ -86,11 +86,11 @@ pub enum RoomRequest {
         /// The maximum length of the page.
         limit: usize,
     },
-    /// List its occupants.
+    /// List the occupants.
     Occupants,
-    /// Close it, unless it was used since a time.
+    /// Close the room, unless it has been used recently.
     CloseIfUnused {
-        /// That time, in seconds since 1970.
+        /// A room that has been used since this time stays. In seconds since 1970.
         since: u64,
         /// Only say whether it would be closed.
         is_dry: bool,
@@ -101,7 +101,7 @@ pub enum RoomRequest {
     FurtherOptions,
     /// List the messages that a user gets on entering.
     History,
-    /// Close it, if it is archived and has neither messages nor occupants.
+    /// Close the room if it is archived and has neither messages nor occupants.
     CloseIfEmpty {
         /// Only say whether it would be closed.
         is_dry: bool,
@@ -117,14 +117,14 @@ pub enum RoomRequest {
     },
     /// End the subscription of an account, if it has one.
     Unsubscribe(BareJid),
-    /// List a page of its subscribers.
+    /// List a page of the subscribers.
     Subscribers {
         /// The address at which the page begins.
         from: String,
         /// The maximum length of the page.
         limit: usize,
     },
-    /// Create it as a group, or finish the group that a failed request has left.
+    /// Create a group, or finish the group that a failed request has left.
     CreateGroup(NewGroup),
     /// Carry out a request of a caller who administers only some domains.
     Limited {

@@ -6,17 +6,18 @@ use jabiru_feature_base::operator::submission::refusal;
 use jabiru_router::extension::Modules;
 use jabiru_router::extension::reach::Way;
 use jabiru_session_manager::dedup::DedupId;
-use jabiru_xml::element::Element;
+use jabiru_session_manager::description::Description;
 use jabiru_xmpp::error::StanzaError;
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{Kind, MessageType};
-use jabiru_xmpp::namespaces::{CLIENT, STANZA_ID};
+use jabiru_xmpp::namespaces::CLIENT;
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::actions::RoomError;
 use crate::handler::{Origin, RoomHandler, RoomInput};
-use crate::messages::{GroupchatFacts, MessageEffect};
+use crate::messages::{MessageEffect, effect_of};
 use crate::requests::{self, RoomAnswer, RoomRequest};
+use crate::stanzas;
 
 /// Makes `room` send the content of `message` from its own address. The message must have a body.
 ///
@@ -89,17 +90,15 @@ impl RoomHandler<'_> {
         {
             return Ok(());
         }
-        let mut facts = GroupchatFacts::of(stanza);
-        if retraction.is_some() || facts.effect != MessageEffect::Subject {
-            facts.effect = MessageEffect::History;
-        }
-        self.send_to_all(facts, |state, id| {
+        let description = Description::of(stanza);
+        let effect = match effect_of(description) {
+            MessageEffect::Subject if retraction.is_none() => MessageEffect::Subject,
+            _ => MessageEffect::History,
+        };
+        self.send_to_all(effect, description, |state, id| {
             let mut payload = stanza.payload.to_vec();
             if let Some(id) = id {
-                let id = Element::new("stanza-id", STANZA_ID)
-                    .attr("by", state.jid.as_str())
-                    .attr("id", id);
-                id.write(CLIENT, &mut payload);
+                stanzas::stanza_id(&state.jid, id).write(CLIENT, &mut payload);
             }
             Ok(Stanza { to: None, payload: payload.into(), ..stanza.clone() })
         })?;

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::affiliation::Affiliation;
 use crate::limits::MERGED_ROW_BYTES_MAX;
 use crate::parts::StoredRoom;
+use crate::parts::closed_room::{ClosedRoom, persistent_room};
 use crate::rows::restored_affiliations::AFFILIATIONS;
 use crate::settings::RoomSettings;
 
@@ -30,10 +31,8 @@ pub const ROOMS: OwnerTable<(), Bytes> = OwnerTable::of_names(13, "rooms")
 /// The index terms of a row. A room is labelled with each address that has an affiliation other than a ban,
 /// and with [`public_label`] if it is public. The record of a closed room is indexed by its expiry time.
 fn terms(row: &IndexedRow<'_>) -> IndexTerms {
-    let Some(room) = crate::parts::closed_room::persistent_room(row.value) else {
-        return IndexTerms::time(Some(crate::parts::closed_room::ClosedRoom::expiry_millis(
-            row.value,
-        )));
+    let Some(room) = persistent_room(row.value) else {
+        return IndexTerms::time(Some(ClosedRoom::expiry_millis(row.value)));
     };
     let entries = room.affiliations.iter();
     let unbanned = entries.filter(|(_, entry)| entry.affiliation != Affiliation::Outcast);
@@ -53,7 +52,7 @@ pub(crate) fn public_label(domain: &str) -> String {
 
 /// What the view `rooms` of a database shows.
 fn details(_: &[u8], stored: &[u8]) -> Option<serde_json::Value> {
-    let settings = crate::parts::closed_room::persistent_room(stored)?.settings;
+    let settings = persistent_room(stored)?.settings;
     Some(serde_json::json!({
         "name": settings.name,
         "is_public": settings.is_public,
@@ -195,8 +194,9 @@ fn owners(parts: &FieldValues) -> Vec<u8> {
     owners.flat_map(|(account, ..)| account.bytes().chain([0])).collect()
 }
 
-/// Whether the `earlier` value of a field wins, if both sides of a split have created the room. A ban wins,
-/// and so does the stricter value of a setting. Otherwise the earlier value wins if the later one is unset.
+/// Whether the `earlier` value of a field wins, if both sides of a split have created the room. An earlier
+/// affiliation wins only if it is a ban. For the settings that open the room up (public, whois, invitations,
+/// subject), the earlier value wins if it is off. For other fields, it wins if the later value is unset.
 fn keeps_earlier(name: &[u8], earlier: &[u8], later: &[u8]) -> bool {
     // `false`, 0, an empty text, and `Whois::Moderators`
     const UNSET: &[u8] = &[0];

@@ -1,6 +1,6 @@
-//! How the restore of a backup treats the affiliations in the row of a persistent room. If a name belongs to
-//! another person by now, its affiliation is removed, unless it is a ban. An account that is brought back
-//! gets its affiliations again.
+//! How the restore of a backup treats the affiliations in the row of a persistent room. If an account's name
+//! now belongs to another person, its affiliation is removed, unless it is a ban. An account that the restore
+//! brings back gets its affiliations from the backup again.
 
 use jabiru_store::schema::AccountEntries;
 
@@ -8,7 +8,7 @@ use crate::affiliation::Affiliation;
 use crate::parts::closed_room::persistent_room;
 use crate::parts::creation::Creation;
 
-/// The affiliations of a room.
+/// Lets a restore remove and add affiliations in a room's row.
 pub(crate) const AFFILIATIONS: AccountEntries =
     AccountEntries { without: room_without, with: room_with };
 

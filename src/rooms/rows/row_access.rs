@@ -25,7 +25,7 @@ use crate::settings::options::{OPTION_FIELDS, RoomOptions};
 /// How a room reaches its rows while it handles a stanza. The default is a room without rows.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RowAccess<'a> {
-    /// The rows.
+    /// The room's rows; `None` if the room is handled without a store.
     pub rows: Option<&'a OwnerRows<'a>>,
     /// Whether this is the second pass.
     pub is_stored: bool,
@@ -85,7 +85,7 @@ pub struct RowChanges<'a> {
 }
 
 impl<'a> RowChanges<'a> {
-    /// No changes yet.
+    /// An empty set of changes for `room`.
     pub fn new(room: &BareJid, access: RowAccess<'a>) -> Self {
         Self {
             room: room.clone(),
@@ -96,8 +96,9 @@ impl<'a> RowChanges<'a> {
         }
     }
 
-    /// Runs `set`, which changes rows that a request explicitly names. If the other side of a split might
-    /// have changed these rows, they are written even if they stay the same here.
+    /// Runs `set`, and writes the rows that it sets even if their values stay the same, provided that
+    /// `must_restate` holds. Use it for rows that a request explicitly names, so that the request overrides
+    /// an earlier change on the other side of a split.
     pub(crate) fn stating<T>(&mut self, set: impl FnOnce(&mut Self) -> T) -> T {
         self.restates = self.access.must_restate();
         let result = set(self);
@@ -186,18 +187,20 @@ impl<'a> RowChanges<'a> {
         self.set_registration(account, self.access.get(&REGISTRATIONS, account)?.as_ref(), None)
     }
 
-    /// Changes the options that differ.
+    /// Writes the options that differ between `before` and `after`.
     pub fn set_options(&mut self, founder: Founder, before: &RoomOptions, after: &RoomOptions) {
         let values = before.values().into_iter().zip(after.values());
         for (name, (before, after)) in OPTION_FIELDS.into_iter().zip(values) {
             if before != after {
-                self.write(
-                    &DETAILS,
-                    name,
-                    (!after.is_empty()).then_some(Granted(Detail(after), founder)).as_ref(),
-                );
+                self.write_option(founder, name, after);
             }
         }
+    }
+
+    /// Writes the row of an option. An empty `value` stands for the default, which needs no row.
+    fn write_option(&mut self, founder: Founder, name: &str, value: String) {
+        let row = (!value.is_empty()).then_some(Granted(Detail(value), founder));
+        self.write(&DETAILS, name, row.as_ref());
     }
 
     /// Records whether an owner has changed the room from private to open ([`opened_key`]).
@@ -223,7 +226,7 @@ impl<'a> RowChanges<'a> {
         }
     }
 
-    /// Writes the options whose fields are among `names`.
+    /// Writes the options whose fields are among `names`, even if their values have not changed.
     pub(crate) fn restate_options(
         &mut self,
         founder: Founder,
@@ -232,11 +235,7 @@ impl<'a> RowChanges<'a> {
     ) {
         for (name, value) in OPTION_FIELDS.into_iter().zip(options.values()) {
             if names.iter().any(|stated| stated == name) {
-                self.write(
-                    &DETAILS,
-                    name,
-                    (!value.is_empty()).then_some(Granted(Detail(value), founder)).as_ref(),
-                );
+                self.write_option(founder, name, value);
             }
         }
     }

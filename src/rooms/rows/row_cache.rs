@@ -40,7 +40,8 @@ pub struct RowCache {
     pub(crate) former_owners: Vec<(BareJid, FormerOwner)>,
     pub(crate) subscribers: Arc<SubscriberList>,
     pub(crate) accounts: HashMap<BareJid, AccountRows>,
-    /// The sum of the tables' write counters when they were read, or `None` before that.
+    /// The sum of the tables' write counters when the cache was filled, to detect later writes. `None` if the
+    /// rows have not been read yet.
     pub(crate) write_count: Option<u64>,
     /// A value that changes whenever the room's rows in `MEMBERS` do.
     pub(crate) members_mark: u64,
@@ -58,17 +59,17 @@ pub(crate) struct HomeState {
     pub(crate) affiliations_mark: Option<u64>,
     /// When the room's use was last recorded, in seconds since 1970.
     pub(crate) use_recorded_at: u64,
-    /// The earliest archive position for the next message, in microseconds since 1970. Accounts might have
-    /// joined up to this time, and new messages must be placed after that.
+    /// The earliest archive position for the next message, in microseconds since 1970. An account might have
+    /// joined as late as this time, and must find new messages after its joining.
     pub(crate) position_micros_min: u64,
     /// Whether a change is waiting for the store. Other stanzas can overtake it meanwhile
     /// (`service::passing`).
     pub(crate) awaits_store: bool,
     /// The account that has created the room at this node, or is creating it.
     pub(crate) creator: Option<BareJid>,
-    /// When the room was loaded, in microseconds since 1970, or 0 once the whole history has been read from
-    /// the archive. Messages before this time predate all occupants. Other nodes get this field with the
-    /// state.
+    /// When the room was loaded from disk, in microseconds since 1970: its occupants have entered after all
+    /// earlier messages. Reset to 0 once the whole history has been read from the archive. Other nodes get
+    /// this field with the state.
     pub(crate) unread_before: u64,
     /// When the room last merged with a copy or took lost sessions back, in microseconds since 1970. Other
     /// nodes get this field with the state.
@@ -76,8 +77,8 @@ pub(crate) struct HomeState {
     /// Distinguishes the room from others with the same name and founder. Other nodes get this field with the
     /// state. A merge changes it only to [`Creation::MIXED`].
     pub(crate) creation: Creation,
-    /// Pairs of a founder and a tag (`RoomState::message_tag`) that have no row in `DETAILS` yet. A merge
-    /// adds at most three. Other nodes get them with the state.
+    /// Tags of archived messages (`RoomState::message_tag`) whose rows in `DETAILS` are not written yet, each
+    /// as a pair of founder and tag. A merge adds at most three. Other nodes get this field with the state.
     pub(crate) unstored_tags: Vec<(u32, u32)>,
     /// Whether the room is a **stand-in**: it was loaded from disk while silent nodes might still have been
     /// running it (`silent_nodes`). Other nodes get this field with the state.
@@ -134,7 +135,7 @@ impl RowCache {
         self.details.get(counted.key()).and_then(|Detail(number)| number.parse().ok()).unwrap_or(0)
     }
 
-    /// When the room was created in place of an ended room, if it was ([`succession_key`]).
+    /// If this room has replaced an ended room of the same name, the time of its creation (`succession_key`).
     pub(crate) fn succession_micros(&self) -> Option<u64> {
         self.details.get(&succession_key(self.founder))?.0.parse().ok()
     }

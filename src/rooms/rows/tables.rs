@@ -75,8 +75,8 @@ fn own_row_terms(row: &IndexedRow<'_>) -> IndexTerms {
 pub const REMOTE_ROOMS: OwnerTable<BareJid, ()> =
     OwnerTable::of_accounts(81, "registrations with remote rooms").with_need(Need::Optional);
 
-/// The hash of a room's row at the time when a background job of 0.2.0 or 0.3.0 last entered its affiliations
-/// in [`ACCOUNT_ROOMS`]. This version never writes such rows, and only removes them.
+/// Used only by nodes of 0.3.0 and older: the hash of a room's row when their background job last entered the
+/// room's affiliations in `ACCOUNT_ROOMS`. This version only removes such rows.
 pub const INDEXED: OwnerTable<(), u64> =
     OwnerTable::of_accounts(82, "indexed rooms").with_backup(BackupPolicy::Excluded);
 
@@ -129,7 +129,7 @@ pub(crate) fn opened_key(founder: Founder) -> String {
     format!("opened {}", founder.0)
 }
 
-/// How the keys of [`tag_key`] begin.
+/// The prefix of the keys that `tag_key` builds.
 pub(crate) const TAG_PREFIX: &str = "tag ";
 
 /// The key of an empty row in [`DETAILS`] which records that archived messages with this tag belong to the
@@ -138,8 +138,9 @@ pub(super) fn tag_key(tag: Founder) -> String {
     format!("{TAG_PREFIX}{}", tag.0)
 }
 
-/// A kind of row that is counted in [`DETAILS`]. The count is created with the first such row, and stays.
-/// After a network split or a restore, it is approximate until `service::separation::recount` corrects it.
+/// A kind of row that is counted in `DETAILS`. The count is created with the first such row, and is kept even
+/// when it drops to 0. After a network split or a restore, the count is approximate until
+/// `service::separation::recount` corrects it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Counted {
     /// [`MEMBERS`].
@@ -208,7 +209,7 @@ pub struct WornHats(pub Vec<u64>);
 /// The record that an account has stopped being an owner.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FormerOwner {
-    /// When that was, in microseconds since 1970.
+    /// When the account lost the ownership, in microseconds since 1970.
     pub removed_micros: u64,
     /// An owner that the room had afterwards.
     pub remaining: BareJid,

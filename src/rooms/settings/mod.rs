@@ -61,6 +61,16 @@ impl RoomSettings {
             (false, Whois::Moderators) => 173,
         }
     }
+
+    /// Whether the room is members-only or has a password.
+    pub(super) fn is_private(&self) -> bool {
+        self.is_members_only || !self.password.is_empty()
+    }
+
+    /// The hash of the password, which a registration stores instead of the password itself.
+    pub(super) fn password_hash(&self) -> u64 {
+        stable_hash(self.password.as_bytes())
+    }
 }
 
 impl Default for RoomSettings {
@@ -79,17 +89,5 @@ impl Default for RoomSettings {
             anyone_changes_subject: false,
             occupants_max: 0,
         }
-    }
-}
-
-impl RoomSettings {
-    /// Whether the room is members-only or has a password.
-    pub(super) fn is_private(&self) -> bool {
-        self.is_members_only || !self.password.is_empty()
-    }
-
-    /// The hash of the password, which a registration stores instead of the password itself.
-    pub(super) fn password_hash(&self) -> u64 {
-        stable_hash(self.password.as_bytes())
     }
 }

@@ -1,7 +1,7 @@
-//! Maps ejabberd's options `moderated` and `members_by_default` to Jabiru's one setting. In ejabberd,
-//! newcomers lack voice only if the first is on and the second is off. That combination is a moderated room
-//! here. Scripts set the options one at a time, so a room that is not moderated remembers which of the other
-//! three combinations it has.
+//! Maps ejabberd's options `moderated` and `members_by_default` to Jabiru's setting `is_moderated`. In
+//! ejabberd, newcomers lack voice only if `moderated` is on and `members_by_default` is off, so only this
+//! combination is a moderated room here. Scripts set the options one at a time, so an unmoderated room
+//! remembers which of the other three combinations it has.
 
 /// The field of an operator's request for ejabberd's `moderated`.
 pub const MODERATED: &str = "moderated";

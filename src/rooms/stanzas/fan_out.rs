@@ -13,7 +13,7 @@ pub(crate) const STANZAS_MAX: usize = 10_000;
 /// A large stanza counts as one more stanza for every `STANZA_BYTES` of its text.
 const STANZA_BYTES: usize = 2_048;
 
-/// A search for recipients costs as much as one stanza for every this many occupants. Unmeasured default.
+/// Searching this many occupants for recipients costs as much as sending one stanza. Unmeasured default.
 const OCCUPANTS_PER_STANZA: usize = 100;
 
 /// The maximum total size of the copies of one message, each of which waits in memory until its
@@ -41,7 +41,7 @@ pub(crate) struct FanOut {
 impl FanOut {
     pub(crate) fn new(state: &RoomState) -> Self {
         let seeing = state.occupants().filter(|occupant| state.may_see_addresses(occupant));
-        let occupants = state.occupants().len();
+        let occupants = state.occupant_count();
         Self {
             stanzas: 0,
             sessions: state.session_count(),

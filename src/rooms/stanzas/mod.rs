@@ -6,11 +6,14 @@ pub(crate) mod fan_out;
 pub(crate) mod pages;
 pub(crate) mod step_stanzas;
 
+use std::time::SystemTime;
+
 use bytes::Bytes;
 use jabiru_xml::element::Element;
 use jabiru_xml::escape::{escape_text, write_attribute};
 use jabiru_xml::head::Raw;
 use jabiru_xml::pieces::pieces;
+use jabiru_xmpp::date::utc_millis;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{Kind, MessageType, PresenceType};
@@ -19,12 +22,11 @@ use jabiru_xmpp::namespaces::{
 };
 use jabiru_xmpp::stanza::Stanza;
 
-use crate::affiliation::{Affiliation, Role};
+use crate::affiliation::Role;
 use crate::limits::PRESENCE_LIMIT;
 use crate::parts::{AffiliationEntry, Occupant};
 use crate::state::RoomState;
-use crate::state::step::RemovedOccupant;
-use crate::state::step::{RoomOutput, RoomRecipients};
+use crate::state::step::{RemovedOccupant, RoomOutput, RoomRecipients};
 
 /// The namespace of versions of the list of affiliations (XEP-0463).
 pub(super) const LIST_VERSIONS: &str = "urn:xmpp:muc:affiliations:1";
@@ -174,7 +176,7 @@ pub(super) fn presence_to_others(
     ]
 }
 
-/// An occupant's presence for those of `viewers` that are sessions of other occupants.
+/// An occupant's presence, addressed to the sessions in `viewers` that belong to other occupants.
 pub(super) fn presence_to(
     state: &RoomState,
     occupant: &Occupant,
@@ -199,10 +201,7 @@ pub(super) fn presence_to(
 
 /// The unavailable presence of a former occupant, of whom only the address in the room is known.
 pub(super) fn exit_of(address: &Jid) -> Stanza {
-    let item = Element::new("item", MUC_USER)
-        .attr("affiliation", Affiliation::None.word())
-        .attr("role", Role::None.word());
-    let x = muc_user_element(item, None, std::iter::empty()).to_bytes(CLIENT);
+    let x = Element::new("x", MUC_USER).child(exit_item()).to_bytes(CLIENT);
     Stanza::new(Kind::Presence(PresenceType::Unavailable), Some(address.clone()), None, x)
 }
 
@@ -211,15 +210,18 @@ impl PresenceDetails {
     pub(super) fn removal(code: u16) -> Self {
         Self { leave_payload: Some(Bytes::new()), status_codes: vec![code], ..Self::default() }
     }
+
+    /// A copy whose only status code is `code`.
+    pub(super) fn with_status(&self, code: u16) -> Self {
+        Self { status_codes: vec![code], ..self.clone() }
+    }
 }
 
 /// The payload of the unavailable presence that all occupants receive when the room is closed
 /// (§10.9). `destroy` is the `<destroy/>` element with the reason and the alternate venue.
 pub(super) fn closing_payload(destroy: Element) -> Bytes {
-    let item = Element::new("item", MUC_USER)
-        .attr("affiliation", Affiliation::None.word())
-        .attr("role", Role::None.word());
-    muc_user_element(item, Some(destroy), [110].into_iter()).to_bytes(CLIENT)
+    let x = Element::new("x", MUC_USER).child(exit_item()).child(destroy);
+    x.child(status(110)).to_bytes(CLIENT)
 }
 
 /// Builds the unavailable presence that `occupant` receives when the room is closed. `farewell` is
@@ -235,23 +237,16 @@ pub fn closing_presence(occupant: &RemovedOccupant, farewell: &Bytes) -> Bytes {
 /// `address` is the occupant address that the client believes it has. `codes` are the status codes
 /// to include.
 pub(super) fn not_in_room(address: &Jid, codes: &[u16]) -> Stanza {
-    let item = Element::new("item", MUC_USER)
-        .attr("affiliation", Affiliation::None.word())
-        .attr("role", Role::None.word())
-        .child(Element::new("reason", MUC_USER).text("You are not in the room."));
-    let x = muc_user_element(item, None, codes.iter().copied());
+    let reason = Element::new("reason", MUC_USER).text("You are not in the room.");
+    let x = Element::new("x", MUC_USER).child(exit_item().child(reason));
+    let x = codes.iter().copied().map(status).fold(x, Element::child);
     let kind = Kind::Presence(PresenceType::Unavailable);
     Stanza::new(kind, Some(address.clone()), None, x.to_bytes(CLIENT))
 }
 
-fn muc_user_element(
-    item: Element,
-    extra: Option<Element>,
-    codes: impl Iterator<Item = u16>,
-) -> Element {
-    let x = Element::new("x", MUC_USER).child(item);
-    let x = extra.into_iter().fold(x, Element::child);
-    codes.fold(x, |x, code| x.child(status(code)))
+/// The `<item/>` of a user who has neither an affiliation nor a role.
+pub(super) fn exit_item() -> Element {
+    Element::new("item", MUC_USER).attr("affiliation", "none").attr("role", "none")
 }
 
 /// The element `<status/>` with this status code (§16.6.2).
@@ -274,6 +269,25 @@ fn write_occupant_id(id: &str, out: &mut Vec<u8>) {
     out.extend_from_slice(b"/>");
 }
 
+/// The `<stanza-id/>` that `room` gives to a message (XEP-0359).
+pub(super) fn stanza_id(room: &BareJid, id: &str) -> Element {
+    Element::new("stanza-id", STANZA_ID).attr("by", room.as_str()).attr("id", id)
+}
+
+/// Serialises a message of `room`, leaving out `to` and adding a `<delay/>` (§7.2.13).
+pub(super) fn with_delay(message: &Stanza, room: &BareJid, sent: SystemTime) -> Bytes {
+    let delay =
+        Element::new("delay", DELAY).attr("from", room.as_str()).attr("stamp", utc_millis(sent));
+    let payload = [&message.payload[..], &delay.to_bytes(CLIENT)].concat().into();
+    Stanza { payload, to: None, ..message.clone() }.write()
+}
+
+/// The child elements of a serialised stanza. Empty if the stanza cannot be parsed.
+pub(super) fn children_of(stanza: &Bytes) -> Vec<Element> {
+    let stanza = Stanza::parse_bytes(stanza.clone()).ok();
+    stanza.and_then(|stanza| stanza.elements().ok()).unwrap_or_default()
+}
+
 /// Builds an occupant's message in the form in which the room delivers it. If `id` is given, it is
 /// added as the room's stanza id (XEP-0359).
 pub(super) fn occupant_message(
@@ -285,10 +299,7 @@ pub(super) fn occupant_message(
     let mut payload = without_room_elements(stanza)?.to_vec();
     write_occupant_id(&occupant.id, &mut payload);
     if let Some(id) = id {
-        Element::new("stanza-id", STANZA_ID)
-            .attr("by", state.jid.as_str())
-            .attr("id", id)
-            .write(CLIENT, &mut payload);
+        stanza_id(&state.jid, id).write(CLIENT, &mut payload);
     }
     let from = Some(occupant.address.as_jid().clone());
     Ok(Stanza { from, to: None, payload: payload.into(), ..stanza.clone() })
@@ -299,7 +310,8 @@ pub(super) fn occupant_message(
 /// # Errors
 /// Those of [`PRESENCE_LIMIT`] and [`without_room_elements`].
 pub(super) fn presence_payload(stanza: &Stanza) -> Result<Bytes, StanzaError> {
-    // the elements that get removed are small, so a presence far above the limit is refused without parsing
+    // the limit applies after the room's own elements are removed. These are small, so a presence of eight
+    // times the limit is refused without parsing
     PRESENCE_LIMIT.check(stanza.payload.len() / 8)?;
     let payload = without_room_elements(stanza)?;
     PRESENCE_LIMIT.check(payload.len())?;

@@ -109,9 +109,9 @@ impl StepStanzas {
         }
     }
 
-    /// For the replay of a step: leaves out each address under which a different session has entered the room
-    /// (`latest`) since. The new session would not recognise the replayed stanzas, and would treat them as
-    /// new.
+    /// Prepares the replay of a step: removes each recipient whose address a different session has taken
+    /// since the step, according to the state `latest`. The new session could not recognise the stanzas as
+    /// repetitions.
     pub(crate) fn skip_later_logins(&mut self, latest: &RoomState) {
         let is_replaced = |listener: &Listener| {
             let occupant = latest.occupant_by_jid(&listener.jid);

@@ -38,15 +38,15 @@ use crate::state::step::{RoomChange, RoomStep};
 /// most 512 stanzas whose acknowledgements were still under way.
 const DEDUP_IDS_MAX: usize = 1_024;
 
-/// The cache can hold the rows of this many accounts, plus twice the number of occupants, before it is
-/// trimmed.
+/// The cached rows of absent accounts are dropped when the cache has more accounts than this number plus
+/// twice the number of occupants.
 const ABSENT_CACHED_MAX: usize = 64;
 
 /// Placeholder for a missing fork, if `encode_fork` has more data to append. No version decodes it as a fork.
 const NO_FORK: [u8; 2] = [1, 0x80];
 
-/// Ends the encoded flood counters if more data follows. As the start of a counter, this byte would mean an
-/// empty address, which no counter has.
+/// Ends the encoded flood counters if more data follows. No counter begins with this byte, because a counter
+/// begins with the length of an address, which is never 0.
 const END_OF_RATES: u8 = 0;
 
 /// A session of an occupant, as a recipient of the room's stanzas.
@@ -73,7 +73,8 @@ impl PartialEq for AudienceCache {
 
 impl Eq for AudienceCache {}
 
-/// Marks a stand-in (`HomeState::is_stand_in`) in the state that is sent to another node. Follows the tags.
+/// The byte that marks a stand-in (`HomeState::is_stand_in`) in the state that is sent to another node. It
+/// follows `HomeState::unstored_tags`.
 const STAND_IN: u8 = 1;
 
 /// The complete state of a room.
@@ -126,24 +127,6 @@ pub struct RoomState {
     #[serde(skip)]
     pub(super) home: HomeState,
 }
-
-/// An iterator whose length is known in advance.
-struct WithLength<I>(I, usize);
-
-impl<I: Iterator> Iterator for WithLength<I> {
-    type Item = I::Item;
-
-    fn next(&mut self) -> Option<I::Item> {
-        self.1 = self.1.saturating_sub(1);
-        self.0.next()
-    }
-
-    fn size_hint(&self) -> (usize, Option<usize>) {
-        (self.1, Some(self.1))
-    }
-}
-
-impl<I: Iterator> ExactSizeIterator for WithLength<I> {}
 
 impl RoomState {
     /// Creates a room without occupants.
@@ -247,9 +230,10 @@ impl RoomState {
         RoomReader { founder: self.founder, tag: self.message_tag(), is_open }
     }
 
-    /// The tag under which the room archives messages while it is private (`merge::namesakes`). Usually this
-    /// is the founder. A temporary room has a tag of its own, because it might be lost before it meets a
-    /// namesake. A locked room uses the founder, because only the owner can speak there.
+    /// The tag with which a private room marks its archived messages, to hide them from namesakes
+    /// (`merge::namesakes`). Usually the tag is the founder. A temporary room has a tag of its own, because
+    /// it might be lost before it meets a namesake. A locked room uses the founder, because only the owner
+    /// can speak there.
     pub(super) fn message_tag(&self) -> Founder {
         let is_temporary = !self.stored.settings.is_persistent && self.locked_since.is_none();
         if is_temporary && self.founder != Founder::ANY {
@@ -259,8 +243,8 @@ impl RoomState {
         }
     }
 
-    /// The room's founder. If it has none yet, computes it from the first owner in `room`. A new room might
-    /// already have a founder, chosen by `service::clearing`.
+    /// The room's founder, if it has one: `service::clearing` can choose one even for a new room. Otherwise
+    /// the founder is computed from the first owner in `room`.
     pub(super) fn founder_with(&self, room: &StoredRoom) -> Founder {
         if self.founder == Founder::ANY {
             Founder::of(&self.jid, room.owners().next())
@@ -276,9 +260,13 @@ impl RoomState {
     }
 
     /// The occupants, ordered by nickname.
-    pub fn occupants(&self) -> impl ExactSizeIterator<Item = &Occupant> {
-        let present = self.occupants.values().filter(|occupant| !occupant.sessions.is_empty());
-        WithLength(present, self.occupants.len() - self.sizes.departed)
+    pub fn occupants(&self) -> impl Iterator<Item = &Occupant> {
+        self.occupants.values().filter(|occupant| !occupant.sessions.is_empty())
+    }
+
+    /// The number of occupants.
+    pub fn occupant_count(&self) -> usize {
+        self.occupants.len() - self.sizes.departed
     }
 
     /// The removed occupants whose exit has not been announced to the remaining ones yet (`departures`).
@@ -362,9 +350,7 @@ impl RoomState {
         Arc::clone(self.audience.0.get_or_init(|| listeners.collect()))
     }
 
-    /// Increments the room's number of steps, and remembers the step's deduplication id. A
-    /// [`RoomStep`] is the result of one event in the room. Called after the step's changes were
-    /// applied.
+    /// Counts a step whose changes were applied, and remembers its deduplication id.
     pub(super) fn record_step(&mut self, dedup_id: Option<DedupId>) {
         self.steps += 1;
         self.dedup_ids.push_back(EncodedId::new(dedup_id));
@@ -438,12 +424,9 @@ impl RoomState {
             }
             RoomChange::HistoryMessage { message, removed } => {
                 let removed = self.history.len().min(removed as usize);
-                let removed: usize = self
-                    .history
-                    .drain(..removed)
-                    .map(|message| sizes::history_message_bytes(&message))
-                    .sum();
-                self.sizes.history -= removed;
+                for past in self.history.drain(..removed) {
+                    self.sizes.history -= sizes::history_message_bytes(&past);
+                }
                 self.sizes.history += sizes::history_message_bytes(&message);
                 self.history.push_back(message);
             }
@@ -503,7 +486,7 @@ impl ReplicatedState for RoomState {
         self.exists()
     }
 
-    /// Assumes that `self` has all steps of `other` if it has handled the last stanza that `other` handled.
+    /// Compares only the last step of `other`: a copy that has this step is assumed to have the earlier ones.
     fn includes(&self, other: &Self) -> bool {
         other.dedup_ids.back().is_none_or(|last| self.dedup_ids.contains(last))
     }

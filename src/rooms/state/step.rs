@@ -169,9 +169,8 @@ pub struct RoomStep {
     /// What happens to the room's row in the table of rooms.
     #[serde(skip)]
     pub row_action: RoomRowAction,
-    /// The value to compare the room with when its database row is written after a merge. `Some`
-    /// only if this step merges two copies of the room. With `None`, the room is compared with the
-    /// row as this node last read or wrote it.
+    /// Set only by a step that merges two copies of the room: the value with which the room is compared when
+    /// its row is written. Other steps compare the room with the row as this node last read or wrote it.
     ///
     /// A write stores only the fields in which the room differs from this value. Either copy may be
     /// on disk, so the value combines the outdated fields of both copies. All those fields are then
@@ -220,7 +219,7 @@ pub struct RoomStep {
     /// The fields of `planned_room` that are written even if this node's row already has the same values.
     #[serde(skip)]
     pub stated_fields: Vec<Vec<u8>>,
-    /// Whether the store has confirmed `row_action` before the room was changed.
+    /// Whether the room's row was already written or removed (`row_action`) before the step changed the room.
     #[serde(skip)]
     pub is_row_stored: bool,
     /// The message that the step sends to all occupants.
@@ -236,7 +235,7 @@ pub struct RoomStep {
     /// change.
     #[serde(skip)]
     pub is_one_sided: bool,
-    /// The accounts and domains that this step newly allows to be notified of the room's messages.
+    /// The accounts and domains that can be notified of the room's messages from this step on.
     #[serde(skip)]
     pub admitted: Vec<BareJid>,
     /// The real addresses of the sessions that the step removes from the room, as by a kick or a ban.

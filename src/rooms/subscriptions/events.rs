@@ -7,16 +7,18 @@ use jabiru_router::room_events;
 use jabiru_session_manager::dedup::{DedupId, EncodedId};
 use jabiru_xml::element::Element;
 use jabiru_xmpp::jid::{BareJid, Jid};
-use jabiru_xmpp::kind::{Kind, MessageType, PresenceType, StanzaClass};
+use jabiru_xmpp::kind::{Kind, PresenceType, StanzaClass};
 use jabiru_xmpp::namespaces::{CLIENT, MUC_USER};
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::affiliation::Affiliation;
 use crate::handler::RoomHandler;
+use crate::parts::AffiliationEntry;
 use crate::parts::subscriber::{
     EventNode, ListedSubscriber, Subscriber, SubscriberChoice, SubscriberList,
 };
 use crate::settings::Whois;
+use crate::stanzas::exit_item;
 use crate::stanzas::step_stanzas::SubscriberEvent;
 use crate::state::RoomState;
 use crate::state::step::{RoomOutput, RoomRecipients, RoomStep};
@@ -180,8 +182,8 @@ impl RoomState {
                 by_system.push(account.clone());
             }
         }
-        let item = Element::new("item", MUC_USER).attr("affiliation", "none").attr("role", "none");
-        let x = Element::new("x", MUC_USER).child(item).child(destroy.clone()).to_bytes(CLIENT);
+        let x =
+            Element::new("x", MUC_USER).child(exit_item()).child(destroy.clone()).to_bytes(CLIENT);
         let from = Some(self.jid.clone().into());
         let presence =
             Stanza::new(Kind::Presence(PresenceType::Unavailable), from, None, x).write();
@@ -208,22 +210,12 @@ impl RoomHandler<'_> {
         self.push_output(RoomOutput::Stanza(RoomRecipients::Subscribers(choice), event));
     }
 
-    /// The message that announces an account's affiliation, in the form used for accounts outside the room.
-    pub(super) fn affiliation_message(&self, account: &BareJid, affiliation: Affiliation) -> Bytes {
-        let item = Element::new("item", MUC_USER)
-            .attr("affiliation", affiliation.word())
-            .attr("jid", account.as_str())
-            .attr("role", "none");
-        let x = Element::new("x", MUC_USER).child(item).to_bytes(CLIENT);
-        Stanza::new(Kind::Message(MessageType::Normal), Some(self.room_jid()), None, x).write()
-    }
-
     /// Tells subscribers of an occupant's new affiliation. Occupants learn of it by presence, subscribers do
     /// not.
     pub(crate) fn announce_to_subscribers(&mut self, account: &BareJid, affiliation: Affiliation) {
         let node = EventNode::Affiliations;
         if self.state.subscriber_count(node) > 0 {
-            let message = self.affiliation_message(account, affiliation);
+            let message = self.affiliation_message(account, &AffiliationEntry::of(affiliation));
             self.send_event(SubscriberChoice::SeeingAddresses(node), node, &message);
         }
     }

@@ -10,7 +10,7 @@ use jabiru_xmpp::namespaces::{CLIENT, MUC_SUB};
 
 use super::membership::too_many_subscribers;
 use super::transfer::{read_nodes, subscription_element, with_nodes};
-use crate::affiliation::{Affiliation, Role, may_demote};
+use crate::affiliation::{Affiliation, may_demote};
 use crate::handler::{Origin, RoomHandler};
 use crate::limits::{LIST_BYTES_MAX, REMOTE_SUBSCRIBERS_MAX, SUBSCRIBERS_MAX};
 use crate::parts::AffiliationEntry;
@@ -37,12 +37,6 @@ impl RoomHandler<'_> {
             (Kind::Iq(IqType::Get), "subscriptions") => self.reply_subscribers(),
             _ => Err(StanzaCondition::BadRequest.into()),
         }
-    }
-
-    fn is_moderator(&self) -> bool {
-        let occupant = self.state.occupant_by_jid(&self.from);
-        occupant.is_some_and(|occupant| occupant.role == Role::Moderator)
-            || self.authority() >= Affiliation::Admin
     }
 
     /// The account that a request is about: the sender's, or the one that a moderator names.
@@ -151,13 +145,13 @@ impl RoomHandler<'_> {
         if !is_own && !may_demote(self.authority(), self.state.affiliation(&account)) {
             return Err(StanzaCondition::NotAllowed.into());
         }
-        self.learn(&account)?;
         if self.is_member_by_subscription(&account) {
             return self.end_membership(&account);
         }
         let before = self.state.subscriber(&account).cloned();
         let mut changes = RowChanges::new(&self.state.jid, self.access);
-        // `stating` writes a tombstone even if there is no row, so senders who cannot read the room skip it
+        // `stating` writes a tombstone even without a row, so only senders who can read the room get to use
+        // it
         if self.state.home.rows.options.allows_subscription && self.may_read_room() {
             changes.stating(|changes| self.set_subscriber_row(changes, &account, None));
         } else {

@@ -17,6 +17,7 @@ use crate::affiliation::Affiliation;
 use crate::handler::RoomHandler;
 use crate::limits::SUBSCRIBERS_MAX;
 use crate::membership::members::NewEntry;
+use crate::parts::AffiliationEntry;
 use crate::parts::nickname::FoldedNick;
 use crate::parts::subscriber::{EventNode, ListedSubscriber, Subscriber, SubscriberChoice};
 use crate::rows::granted::Granted;
@@ -133,9 +134,9 @@ impl RoomHandler<'_> {
         Ok(planned)
     }
 
-    /// Removes the rows of subscribers that these entries and settings no longer allow in the room. Also
-    /// removes the rows of subscribers that were already not allowed, so that a new admission does not revive
-    /// them.
+    /// Removes the rows of subscribers that `entries` and the new settings no longer allow in the room. Also
+    /// removes the rows of subscribers that had lost this right earlier, so that admitting such an account
+    /// again does not revive its subscription.
     pub(crate) fn plan_endings(
         &self,
         entries: &[NewEntry<'_>],
@@ -173,15 +174,14 @@ impl RoomHandler<'_> {
     pub(crate) fn announce_subscriptions(&mut self, changes: SubscriptionChanges) {
         let SubscriptionChanges { begun, ended } = changes;
         let count = begun.len() + ended.len();
-        // if there are too many changes to announce each, subscribers see only the new affiliations or
-        // settings
+        // each change is announced to the other subscribers only if that stays within the limit of stanzas
         let is_few =
             count > 0 && count * self.state.subscriber_count(EventNode::Subscribers) <= STANZAS_MAX;
         for (account, subscriber, affiliation) in &ended {
             if let Some(affiliation) = *affiliation
                 && subscriber.nodes.has(EventNode::Affiliations)
             {
-                let message = self.affiliation_message(account, affiliation);
+                let message = self.affiliation_message(account, &AffiliationEntry::of(affiliation));
                 let choice = SubscriberChoice::Former(vec![account.clone()]);
                 self.send_event(choice, EventNode::Affiliations, &message);
             }

@@ -1,4 +1,4 @@
-//! What one request makes a large room do is bounded, whatever the request repeats.
+//! The work that one request causes in a large room is bounded, even if the request repeats its items.
 
 use bytes::Bytes;
 use jabiru_xmpp::jid::BareJid;
@@ -90,7 +90,7 @@ fn request_that_causes_too_many_stanzas_changes_nothing() {
     assert_eq!(scenario.query("ann", "set", "muc#admin", &few).len(), 1 + 3_000);
     // a flood can always be ended
     scenario.administer("ann", "jid='im' affiliation='outcast'");
-    assert_eq!(scenario.state.occupants().len(), 1);
+    assert_eq!(scenario.state.occupant_count(), 1);
 }
 
 #[test]

@@ -112,7 +112,7 @@ fn several_sessions_under_one_nickname_are_one_occupant() {
             "ann: +bob participant bob@im/b",
         ],
     );
-    assert_eq!(scenario.state.occupants().len(), 2);
+    assert_eq!(scenario.state.occupant_count(), 2);
     assert_eq!(scenario.speak("bob/a", "<body>x</body>").len(), 3);
     check(
         scenario.leave("bob/b"),

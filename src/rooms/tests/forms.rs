@@ -1,4 +1,4 @@
-//! Data forms of a room: what is unclear is refused, and a text without a value is cleared.
+//! Data forms of a room: an ambiguous form is refused, and a text field without a value is cleared.
 
 use super::{RoomScenario, check};
 

@@ -184,7 +184,7 @@ fn removal_of_many_occupants_is_announced_in_parts() {
     scenario.copy = scenario.state.clone();
     let at_once = scenario.configure("ann", "membersonly=1");
     assert_eq!(at_once.len(), 120 + 1 + 121, "the removed, the result, and the new settings");
-    assert_eq!(scenario.state.occupants().len(), 121);
+    assert_eq!(scenario.state.occupant_count(), 121);
     check(scenario.speak("u1", BODY), &["u1: not not-acceptable"]);
     let mut heard = 0;
     while scenario.state.sizes().departed > 0 {

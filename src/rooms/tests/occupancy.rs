@@ -88,7 +88,7 @@ fn sessions_of_a_lost_node_leave_once_and_others_stay() {
         query: &Default::default(),
     };
     assert!(!handle_stanza(&mut scenario.state, &input, context).is_replicated());
-    assert_eq!(scenario.state.occupants().len(), 2);
+    assert_eq!(scenario.state.occupant_count(), 2);
 }
 
 #[test]
