@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use jabiru_accounts::guests::is_guest;
-use jabiru_accounts::handled_requests::ChangeId;
+use jabiru_accounts::handled_requests::{Author, ChangeId};
 use jabiru_cluster::events::{ClusterEvent, ClusterJob};
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::status::standstill::as_request;
@@ -31,8 +31,7 @@ use crate::dispatch::HOPS_MAX;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader, StanzaEnvelopeToken};
 use crate::extension::reach::{HookVerdict, Way};
 use crate::extension::{Effect, IqAddressee, IqResult, Modules};
-use crate::im::roster_admin;
-use crate::im::subscriptions::{self, SubscriptionAttempt};
+use crate::im::{roster_admin, subscriptions};
 use crate::request_identity::{self, RequestIdentity};
 use crate::route_context::RouteContext;
 use jabiru_util::account_queues::AccountQueueFull;
@@ -88,13 +87,13 @@ async fn may_be_unfinished(router: &Router, stanza: &Stanza) -> Result<bool, Sto
 }
 
 /// What the effects of a change inherit from the stanza that has asked for the change.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Default)]
 struct Cause {
-    /// Keeps that stanza unacknowledged, so that it is handled again if this node is lost before
-    /// the effects have left it.
+    /// Keeps the asking stanza unacknowledged until the effects have left this node. If this node is lost
+    /// before that, the stanza is handled again.
     transit: Transit,
     is_repeated: bool,
-    /// The other node from which the stanza has come.
+    /// The node that has forwarded the stanza here. `None` if the stanza entered the cluster at this node.
     entry_node: Option<NodeId>,
     /// Keeps the row of an [`Effect::Finish`] in the store until the effects have arrived.
     unfinished: Transit,
@@ -116,15 +115,6 @@ impl Cause {
         }
     }
 
-    /// Decides whether a subscription stanza is handled as a repetition. A repeated stanza whose first
-    /// attempt has left no unfinished change counts as new, and so do its effects.
-    async fn attempt(&mut self, router: &Router, stanza: &Stanza) -> SubscriptionAttempt {
-        if self.is_repeated {
-            self.is_repeated = Box::pin(may_be_unfinished(router, stanza)).await.unwrap_or(true);
-        }
-        if self.is_repeated { SubscriptionAttempt::Repeated } else { SubscriptionAttempt::First }
-    }
-
     fn context_for(&self, effect: &Stanza) -> RouteContext {
         let mut token = DeliveryToken::default();
         let mut transit = self.transit.clone();
@@ -139,7 +129,7 @@ impl Cause {
         RouteContext {
             token,
             transit,
-            // the lost node may have been the contact's home node too
+            // the contact's side might be a repetition too, if the lost node was also its home node
             is_repeated: self.is_repeated && effect.kind.is_subscription(),
             ..RouteContext::default()
         }
@@ -184,19 +174,11 @@ impl Router {
         if is_sender_local && changes_account {
             return self.handle_change_of_sender(stanza, RouteContext::default());
         }
-        let requester = stanza.from.as_ref().map(|from| from.as_str().to_owned());
-        let key = requester.unwrap_or_default();
+        let key = stanza.from.as_ref().map_or("", Jid::as_str).to_owned();
         let is_repeated =
             dedup_id.is_some() && request_identity::is_resent(&self.modules.sessions, &stanza);
-        self.run_in_account_queue(
-            &key,
-            stanza,
-            RouteContext { dedup_id, is_repeated, ..RouteContext::default() },
-            |router, stanza| async move {
-                let answer = router.local_router.answer(&stanza, IqAddressee::Host).await;
-                router.send_answer(&stanza, answer, &Cause::default());
-            },
-        );
+        let context = RouteContext { dedup_id, is_repeated, ..RouteContext::default() };
+        self.answer_in_queue(key.as_str(), stanza, context, IqAddressee::Host);
     }
 
     /// Passes a request to the service to which its namespace is delegated (XEP-0355), and returns
@@ -214,19 +196,12 @@ impl Router {
         let Some((account, stanza, context)) = self.forward_to_senders_home(stanza, context) else {
             return;
         };
-        self.run_in_account_queue(account.as_str(), stanza, context, |router, stanza| async move {
-            let answer = router.local_router.answer(&stanza, IqAddressee::Host).await;
-            router.send_answer(&stanza, answer, &Cause::default());
-        });
+        self.answer_in_queue(account.as_str(), stanza, context, IqAddressee::Host);
     }
 
-    /// Forwards a stanza to the home node of the sender's account, unless this node must handle it.
-    ///
-    /// This node must handle the stanza if it is the home node, or if the stanza was already
-    /// forwarded `HOPS_MAX` times. The function then returns the sender's account, the stanza and
-    /// the context.
-    ///
-    /// Returns `None` if the stanza was forwarded, or dropped because it has no sender.
+    /// Forwards a stanza to the home node of the sender's account, and returns `None`. If this node is that
+    /// home node, or the stanza was already forwarded `HOPS_MAX` times, the caller must handle the stanza,
+    /// and gets it back with the sender's account. A stanza without a sender is dropped.
     fn forward_to_senders_home(
         &self,
         stanza: Stanza,
@@ -295,39 +270,10 @@ impl Router {
             }
         }
         match stanza.kind {
-            Kind::Iq(_) => {
-                let cause = match is_pushed_change(&stanza) {
-                    true => Cause::of(&context),
-                    false => Cause::default(),
-                };
-                self.run_in_account_queue(
-                    to.as_str(),
-                    stanza,
-                    context,
-                    |router, stanza| async move {
-                        let answer =
-                            router.local_router.answer(&stanza, IqAddressee::Account).await;
-                        router.send_answer(&stanza, answer, &cause);
-                    },
-                );
-            }
+            Kind::Iq(_) => self.answer_in_queue(to.as_str(), stanza, context, IqAddressee::Account),
             kind if kind.is_subscription() => {
                 context.token = context.token.with_transit(std::mem::take(&mut context.transit));
-                let mut cause = Cause::of(&context);
-                self.run_in_account_queue(
-                    to.as_str(),
-                    stanza,
-                    context,
-                    |router, stanza| async move {
-                        let (modules, config) = (&router.modules, &router.config);
-                        let attempt = cause.attempt(&router, &stanza).await;
-                        let handling = (attempt, request_identity::current_id());
-                        let result =
-                            subscriptions::receive_request(modules, config, &stanza, handling)
-                                .await;
-                        router.finish_subscription_change(&stanza, result, &cause).await;
-                    },
-                );
+                self.change_subscription_in_queue(to, stanza, context, Author::Contact);
             }
             _ => {
                 self.presence.answer_probe(&stanza);
@@ -343,18 +289,34 @@ impl Router {
         let Some((account, stanza, context)) = self.forward_to_senders_home(stanza, context) else {
             return;
         };
+        self.change_subscription_in_queue(&account, stanza, context, Author::Account);
+    }
+
+    /// Handles a subscription stanza in the queue of `account`. `author` says who has sent the stanza.
+    fn change_subscription_in_queue(
+        &self,
+        account: &BareJid,
+        stanza: Stanza,
+        context: RouteContext,
+        author: Author,
+    ) {
         let mut cause = Cause::of(&context);
-        self.run_in_account_queue(
-            account.as_str(),
-            stanza,
-            context,
-            move |router, stanza| async move {
-                let attempt = cause.attempt(&router, &stanza).await;
-                let handling = (attempt, request_identity::current_id());
-                let result = subscriptions::send_request(&router.modules, &stanza, handling).await;
-                router.finish_subscription_change(&stanza, result, &cause).await;
-            },
-        );
+        let job = move |router: Arc<Self>, stanza: Stanza| async move {
+            // if the first attempt has left no unfinished change, the stanza and its effects count as new
+            let is_repeated = cause.is_repeated
+                && Box::pin(may_be_unfinished(&router, &stanza)).await.unwrap_or(true);
+            cause.is_repeated = is_repeated;
+            let modules = &router.modules;
+            let result = match author {
+                Author::Account => subscriptions::send_request(modules, &stanza, is_repeated).await,
+                Author::Contact => {
+                    subscriptions::receive_request(modules, &router.config, &stanza, is_repeated)
+                        .await
+                }
+            };
+            router.finish_subscription_change(&stanza, result, &mut cause).await;
+        };
+        self.run_in_account_queue(account.as_str(), stanza, context, job);
     }
 
     /// Handles a request from a session to its own account. If the request changes a flag of the
@@ -422,8 +384,7 @@ impl Router {
         let queued =
             self.account_queues.push_with(account, (stanza, context), |(stanza, context)| {
                 as_request(async move {
-                    // if the job ends early, some delivery tokens cause the stanza to be handled again;
-                    // then its sender needs no error
+                    // if the job is aborted, a recoverable stanza is handled again, so it needs no error
                     let needs_error = !context.token.is_recoverable();
                     let reply_duty =
                         needs_error.then(|| ReplyDuty::new(router.recovery(), &stanza));
@@ -466,18 +427,27 @@ impl Router {
         }
     }
 
-    fn send_answer(&self, request: &Stanza, answer: IqResult, cause: &Cause) {
-        match answer {
-            Ok(reply) => {
-                let cause = &mut cause.clone();
-                self.apply_effects_of(cause, reply.effects_before);
-                if let Some(result) = request.result(reply.payload) {
-                    self.route_with(result, RouteContext::default());
-                }
-                self.apply_effects_of(cause, reply.effects_after);
+    /// Lets an extension answer `request` in the account queue `queue`, and carries out the answer's effects.
+    fn answer_in_queue(
+        &self,
+        queue: &str,
+        request: Stanza,
+        context: RouteContext,
+        to: IqAddressee,
+    ) {
+        let is_pushed = to == IqAddressee::Account && is_pushed_change(&request);
+        let mut cause = if is_pushed { Cause::of(&context) } else { Cause::default() };
+        self.run_in_account_queue(queue, request, context, move |router, request| async move {
+            let reply = match router.local_router.answer(&request, to).await {
+                Ok(reply) => reply,
+                Err(error) => return router.bounce(&request, error),
+            };
+            router.apply_effects_of(&mut cause, reply.effects_before);
+            if let Some(result) = request.result(reply.payload) {
+                router.route_with(result, RouteContext::default());
             }
-            Err(error) => self.bounce(request, error),
-        }
+            router.apply_effects_of(&mut cause, reply.effects_after);
+        });
     }
 
     /// Carries out the effects of a subscription stanza. The stanza counts as in transit until it has reached
@@ -486,7 +456,7 @@ impl Router {
         &self,
         stanza: &Stanza,
         result: Result<Vec<Effect>, StanzaError>,
-        cause: &Cause,
+        cause: &mut Cause,
     ) {
         let effects = match result {
             Ok(effects) => effects,
@@ -495,7 +465,6 @@ impl Router {
                 return self.bounce(stanza, error);
             }
         };
-        let cause = &mut cause.clone();
         let is_same = |other: &Stanza| other.kind == stanza.kind && other.from == stanza.from;
         for effect in effects {
             match effect {
@@ -569,10 +538,7 @@ impl Router {
     /// disabled or removed.
     pub(crate) fn end_sessions_here(&self, account: &BareJid) {
         let is_banned = self.modules.accounts.ban(account).is_ok_and(|ban| ban.is_some());
-        let reason = match is_banned {
-            true => "the account is disabled",
-            false => "the account was removed",
-        };
+        let reason = if is_banned { "the account is disabled" } else { "the account was removed" };
         let error = StreamError::new(StreamCondition::NotAuthorized, reason);
         self.modules.sessions.end(account, None, &error);
     }

@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use jabiru_accounts::contact::ContactSubscription;
 use jabiru_accounts::contacts::{ContactParts, SUBSCRIPTIONS};
-use jabiru_accounts::handled_requests::RequestId;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_xmpp::jid::BareJid;
@@ -78,11 +77,9 @@ impl ContactsListener {
         for kind in [PresenceType::Unsubscribe, PresenceType::Unsubscribed] {
             let (from, to) = (contact.clone().into(), account.clone().into());
             let stanza = presence::empty_presence(kind, from, Some(to));
-            let attempt = subscriptions::SubscriptionAttempt::First;
-            let handling = (attempt, RequestId::default());
-            let effects = subscriptions::receive_request(modules, &self.0, &stanza, handling).await;
+            let effects = subscriptions::receive_request(modules, &self.0, &stanza, false).await;
             let mut effects = effects.map_err(failed)?;
-            // the account may have blocked the contact
+            // the account's clients get no presence from a contact that it has blocked
             effects.retain(|effect| match effect {
                 Effect::Write(_, stanza) if matches!(stanza.kind, Kind::Presence(_)) => {
                     modules.may_pass(stanza)

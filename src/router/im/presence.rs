@@ -39,13 +39,9 @@ pub(super) fn presence_type(request: SubscriptionStanza) -> PresenceType {
 /// As for [`unavailable_presence`], the removal must not be stored yet.
 pub fn end_subscriptions(modules: &Modules, account: &BareJid, contact: &Contact) -> Vec<Effect> {
     let state = contact.subscription.state;
-    let presence = |request| {
-        let (from, to) = (account.clone().into(), contact.jid.clone().into());
-        Effect::Route(empty_presence(presence_type(request), from, Some(to)))
-    };
     let mut effects = Vec::new();
     if state.has_to() || state.is_pending_out() {
-        effects.push(presence(SubscriptionStanza::Unsubscribe));
+        effects.push(of_account(PresenceType::Unsubscribe, account, &contact.jid));
     }
     let is_shared = modules
         .contacts
@@ -56,14 +52,14 @@ pub fn end_subscriptions(modules: &Modules, account: &BareJid, contact: &Contact
         effects.extend(farewells(modules, account, to, Effect::RouteUnlessBlocked));
     }
     if state.has_from() || state.is_pending_in() {
-        effects.push(presence(SubscriptionStanza::Unsubscribed));
+        effects.push(of_account(PresenceType::Unsubscribed, account, &contact.jid));
     }
     effects
 }
 
-/// Returns effects that send unavailable presence from each available session of an account, if a
-/// change ends the subscription of a contact. Call this before the change is stored: it takes effect
-/// before it is confirmed, and the contact must not learn of a session that begins in between.
+/// If a change ends the subscription of a contact, returns effects that send it unavailable presence from
+/// each available session of the account. Call this before the change is stored. Otherwise the list could
+/// include a session that began after the subscription had ended, and reveal that session to the contact.
 pub fn unavailable_presence(
     modules: &Modules,
     account: &BareJid,

@@ -11,16 +11,17 @@ use jabiru_xmpp::kind::{Kind, PresenceType};
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::extension::Modules;
+use crate::request_identity::current_id;
 
-/// Finds out whether a request was handled before. An account that is being removed keeps no marks.
+/// Looks up the mark of the request that this job of an account queue handles. `parties` are the account and
+/// its contact. An account that is being removed keeps no marks.
 pub(super) fn look_up_request(
     modules: &Modules,
     parties: (&BareJid, &BareJid),
     author: Author,
-    id: RequestId,
 ) -> ContactRequest {
     let is_removed = modules.accounts.exists(parties.0) == Ok(false);
-    let id = if is_removed { RequestId::default() } else { id };
+    let id = if is_removed { RequestId::default() } else { current_id() };
     ContactRequest::look_up(&modules.durable, parties, author, id)
 }
 

@@ -120,8 +120,7 @@ impl Roster {
                 .with_text("only operators change rosters on this server"));
         }
         modules.durable.refresh(account.as_str()).await?;
-        let id = request_identity::current_id();
-        let request = look_up_request(modules, (account, &jid), Author::Account, id);
+        let request = look_up_request(modules, (account, &jid), Author::Account);
         if request.was_handled() {
             return answer_again(modules, account, &jid, &request);
         }
@@ -293,8 +292,7 @@ async fn remove(
         return Err(StanzaCondition::ItemNotFound.into());
     }
     let effects_after = presence::end_subscriptions(modules, account, &before);
-    let (_, effects_before) =
-        store_removal::<StanzaError>(modules, account, &before, Some(request)).await?;
+    let (_, effects_before) = store_removal(modules, account, &before, Some(request)).await?;
     Ok(IqReply { effects_before, effects_after, ..IqReply::default() })
 }
 
@@ -316,12 +314,12 @@ fn unfinished_removal(
 
 /// Stores the removal of a contact, and returns its pushes. The caller must send the stanzas for the contact
 /// after the pushes.
-pub(super) async fn store_removal<E: From<ChangeError> + From<StoreError>>(
+pub(super) async fn store_removal(
     modules: &Modules,
     account: &BareJid,
     before: &Contact,
     request: Option<&ContactRequest>,
-) -> Result<(ChangeConfirmation, Vec<Effect>), E> {
+) -> Result<(ChangeConfirmation, Vec<Effect>), ChangeError> {
     let endings = presence::end_subscriptions(modules, account, before);
     let change = unfinished_removal(modules, (account, &before.jid), &endings, request);
     let is_announced =
@@ -335,8 +333,8 @@ pub(super) async fn store_removal<E: From<ChangeError> + From<StoreError>>(
 }
 
 /// Builds the record of an unfinished change whose only effect is a roster push. Returns `None` if no push is
-/// due. Also returns `None` if the account's only sessions are the `asking_count` that requested the change,
-/// because after the loss of a node these repeat the request or log in again.
+/// due. `asking_count` is the number of sessions that asked for the change. If the account has no others, no
+/// record is needed: after the loss of a node, these sessions repeat the request or log in again.
 pub(super) fn unfinished_push(
     modules: &Modules,
     account: &BareJid,
@@ -352,9 +350,9 @@ pub(super) fn unfinished_push(
     })
 }
 
-/// Answers a repeated removal that finds a tombstone but no mark. A lost node may have stored the removal
-/// without a mark, because the account's budget was used up, and not announced it. The former state is
-/// unknown, so both subscriptions are cancelled: the contact's server ignores what changes nothing (§A.3).
+/// Answers a repeated removal whose contact is already deleted, although the request is not marked as
+/// handled. A lost node might have stored the removal without the mark, for lack of budget, and not announced
+/// it. The former state is unknown, so both subscriptions are cancelled, which is harmless (§A.3).
 async fn finish_removal(
     modules: &Modules,
     account: &BareJid,
@@ -388,8 +386,8 @@ pub fn push(modules: &Modules, account: &BareJid, contact: &Contact) -> Vec<Effe
     if interested.is_empty() {
         return Vec::new();
     }
-    // The push has no version if the client might lack other changes: while a change of shared groups is
-    // announced, or sessions catch up. It also has none if the store fails: the version would be outdated.
+    // A version tells the client that it has all changes. So the push has none while a change of shared
+    // groups is announced, while sessions catch up, or while the store fails and the version is outdated.
     let shared = modules.contacts.shared();
     let is_partial = (shared.are_changing() && shared.of_account(account).is_some())
         || modules.sessions.is_catching_up.load(Ordering::Relaxed)

@@ -1,6 +1,5 @@
 //! Roster changes that come from an operator, an invitation or a privileged component instead of a
-//! client. They run one after the other at the account's home node, the only node that changes the
-//! account.
+//! client. They run in the account queue at the account's home node.
 //!
 //! Each function changes the roster of one account only. If the contact is also an account of this
 //! server, the contact's roster needs a separate change (see `mirrored`).
@@ -135,7 +134,7 @@ pub async fn remove_contact(
     }
     let endings = presence::end_subscriptions(modules, account, &before);
     let (confirmation, mut effects) =
-        roster::store_removal::<AccountCommandError>(modules, account, &before, None).await?;
+        roster::store_removal(modules, account, &before, None).await?;
     effects.extend(endings);
     Ok((confirmation, effects))
 }

@@ -1,14 +1,17 @@
-//! Subscription stanzas (RFC 6121 §3) that an account sends or receives. They are handled one after
-//! the other at the account's home node, the one node that changes the account. All four types are
-//! called requests here, even `subscribed` and `unsubscribed`. `accounts/subscription`
-//! defines how a request changes the state of a subscription.
+//! Subscription stanzas (RFC 6121 §3) that an account sends or receives, as its home node handles them. All
+//! four types are called requests here, even `subscribed` and `unsubscribed`. `accounts/subscription` defines
+//! how a request changes the state of a subscription.
+//!
+//! A request `is_repeated` if the account's former home node was lost while it had the request. That node
+//! might have changed the subscription without notifying the contact and the account's clients.
 
 use jabiru_accounts::contact::{Contact, ContactSubscription, RosterItem};
 use jabiru_accounts::contacts::ContactParts;
-use jabiru_accounts::handled_requests::{Author, ContactRequest, RequestId};
+use jabiru_accounts::handled_requests::{Author, ContactRequest};
 use jabiru_accounts::subscription::{SubscriptionStanza, SubscriptionState};
 use jabiru_accounts::unfinished_changes::{ChangeKind, UNFINISHED, UnfinishedChange};
-use jabiru_session_manager::session::SessionRef;
+use jabiru_cluster::ephemeral_rows::SessionRow;
+use jabiru_session_manager::session::{INTERESTED, SessionRef};
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
 use jabiru_util::{debug, trace};
@@ -22,32 +25,12 @@ use crate::extension::{Effect, Modules};
 use crate::im::config::Config;
 use crate::im::repetitions::{look_up_request, notes, still_holds};
 use crate::im::{presence, roster};
+use crate::session_ref;
 
 /// Maximum size of a subscription request that is stored until the user answers it. If a request is
 /// larger, it is stored without its content. This is an unmeasured default, chosen to be enough for
 /// a greeting and a few elements.
 const REQUEST_BYTES_MAX: usize = 4 << 10;
-
-/// Returns the type of a subscription request, or `None` if `kind` is not a subscription request.
-pub fn subscription_request(kind: Kind) -> Option<SubscriptionStanza> {
-    match kind {
-        Kind::Presence(PresenceType::Subscribe) => Some(SubscriptionStanza::Subscribe),
-        Kind::Presence(PresenceType::Subscribed) => Some(SubscriptionStanza::Subscribed),
-        Kind::Presence(PresenceType::Unsubscribe) => Some(SubscriptionStanza::Unsubscribe),
-        Kind::Presence(PresenceType::Unsubscribed) => Some(SubscriptionStanza::Unsubscribed),
-        _ => None,
-    }
-}
-
-/// Whether a request may have been handled before, by a former home node that was lost.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SubscriptionAttempt {
-    /// The request is handled for the first time.
-    First,
-    /// The request is handled again, because the account's previous home node was lost. That node
-    /// may have changed the subscription without notifying the contact and the account's clients.
-    Repeated,
-}
 
 /// Handles a request that an account of this server sends to a contact. The effects route the
 /// request and notify the account's clients.
@@ -57,18 +40,18 @@ pub enum SubscriptionAttempt {
 pub async fn send_request(
     modules: &Modules,
     stanza: &Stanza,
-    (attempt, id): (SubscriptionAttempt, RequestId),
+    is_repeated: bool,
 ) -> Result<Vec<Effect>, StanzaError> {
     let Some((account, contact, _)) = parties(stanza) else { return Ok(Vec::new()) };
     modules.durable.refresh(account.as_str()).await?;
-    let marked = look_up_request(modules, (&account, &contact), Author::Account, id);
-    send_marked(modules, stanza, attempt, &marked).await
+    let marked = look_up_request(modules, (&account, &contact), Author::Account);
+    send_marked(modules, stanza, is_repeated, &marked).await
 }
 
 async fn send_marked(
     modules: &Modules,
     stanza: &Stanza,
-    attempt: SubscriptionAttempt,
+    is_repeated: bool,
     marked: &ContactRequest,
 ) -> Result<Vec<Effect>, StanzaError> {
     let Some((account, contact, request)) = parties(stanza) else { return Ok(Vec::new()) };
@@ -80,7 +63,7 @@ async fn send_marked(
     }
     let mut after = before.clone();
     let mut sent = before.subscription.state.send(request);
-    if attempt == SubscriptionAttempt::Repeated {
+    if is_repeated {
         // the lost home node may have changed the state without notifying the contact
         sent.is_routed |= match request {
             SubscriptionStanza::Subscribed => before.is_subscriber(),
@@ -90,7 +73,7 @@ async fn send_marked(
     }
     if marked.was_handled() {
         sent.state = before.subscription.state;
-        // a subscriber asks again if the contact has lost its state
+        // `subscribe` is routed even if the subscription exists, because the contact might have lost it
         let asks_again = request == SubscriptionStanza::Subscribe && sent.state.has_to();
         sent.is_routed &=
             marked.change_id() != 0 && (asks_again || still_holds(stanza, sent.state));
@@ -115,12 +98,11 @@ async fn send_marked(
     }
     let (old, new) = (before.subscription.state, after.subscription.state);
     let was_handled = marked.was_handled();
-    let is_repeated = attempt == SubscriptionAttempt::Repeated;
     trace!(%account, %contact, %request, is_repeated, was_handled, %old, %new, "request sent");
     // If this node's rows might be outdated, `unsubscribe` and `unsubscribed` are written even if they change
-    // nothing here. That ends a subscription that only the other side of a split knows. The other two types
-    // are not, as a subscription needs the contact's consent. Nor is a row that grants the contact anything:
-    // a row has both directions, so it could restore what the account has revoked on the other side.
+    // nothing here, to end a subscription that only the other side of a split knows. `subscribe` and
+    // `subscribed` are not forced in this way, because a subscription needs the contact's consent. A row that
+    // lets the contact see presence is not forced either: it could restore what the other side has revoked.
     let grants = after.is_subscriber() || after.subscription.is_approved;
     let subscription = !is_wanted && !grants && !was_handled && modules.durable.may_be_stale();
     let stated = ContactParts { item: false, subscription };
@@ -139,11 +121,10 @@ async fn send_marked(
     let mark = |marked: &ContactRequest| marked.row(&account, sent.is_routed);
     let change = (&before, &after, unfinished.as_ref());
     if let Some(marked) = save(modules, &account, change, stated, marked, mark).await? {
-        return Box::pin(send_marked(modules, stanza, attempt, &marked)).await;
+        return Box::pin(send_marked(modules, stanza, is_repeated, &marked)).await;
     }
-    let repeats =
-        |kind: SubscriptionStanza| attempt == SubscriptionAttempt::Repeated && request == kind;
-    let pushes = push_for_attempt(modules, &account, (&before, &after), attempt);
+    let repeats = |kind: SubscriptionStanza| is_repeated && request == kind;
+    let pushes = push_for_attempt(modules, &account, (&before, &after), is_repeated);
     let (before, after) = merged(modules, &account, before, after);
     let mut effects = vec![unfinished.map_or(Effect::Identify(marked.change_id()), Effect::Finish)];
     let loses_presence = before.is_subscriber() && !after.is_subscriber();
@@ -170,19 +151,19 @@ pub async fn receive_request(
     modules: &Modules,
     config: &Config,
     stanza: &Stanza,
-    (attempt, id): (SubscriptionAttempt, RequestId),
+    is_repeated: bool,
 ) -> Result<Vec<Effect>, StanzaError> {
     let Some((contact, account, _)) = parties(stanza) else { return Ok(Vec::new()) };
     modules.durable.refresh(account.as_str()).await?;
-    let marked = look_up_request(modules, (&account, &contact), Author::Contact, id);
-    receive_marked(modules, config, stanza, attempt, &marked).await
+    let marked = look_up_request(modules, (&account, &contact), Author::Contact);
+    receive_marked(modules, config, stanza, is_repeated, &marked).await
 }
 
 async fn receive_marked(
     modules: &Modules,
     config: &Config,
     stanza: &Stanza,
-    attempt: SubscriptionAttempt,
+    is_repeated: bool,
     marked: &ContactRequest,
 ) -> Result<Vec<Effect>, StanzaError> {
     let Some((contact, account, request)) = parties(stanza) else { return Ok(Vec::new()) };
@@ -213,7 +194,7 @@ async fn receive_marked(
             received.state = received.state.send(SubscriptionStanza::Subscribe).state;
             after.item.get_or_insert_with(RosterItem::default);
         }
-    } else if is_new && !has_request_capacity(modules, config, &account)? {
+    } else if is_new && modules.contacts.roster_summary(&account)?.requests >= config.requests_max {
         metrics::counter!(jabiru_util::metrics::SUBSCRIPTION_REQUESTS_REFUSED).increment(1);
         debug!(%account, %contact, "too many unanswered subscription requests; ignored a new one");
         return Ok(Vec::new());
@@ -225,8 +206,7 @@ async fn receive_marked(
     }
     let (old, new) = (before.subscription.state, after.subscription.state);
     trace!(%account, %contact, %request, was_handled, %old, %new, "request received");
-    let repeats =
-        |kind: SubscriptionStanza| attempt == SubscriptionAttempt::Repeated && request == kind;
+    let repeats = |kind: SubscriptionStanza| is_repeated && request == kind;
     let asks_again = repeats(SubscriptionStanza::Subscribe);
     // the lost home node might have accepted an invitation without sending the account's own `subscribe`
     let may_owe_request = asks_again && !was_handled && new == SubscriptionState::FromPendingOut;
@@ -234,9 +214,9 @@ async fn receive_marked(
     let is_local = modules.serves(contact.domain());
     // a local contact gets no confirming `unsubscribed`, which could count as a refusal of its next request
     received.reply.take_if(|reply| is_local && *reply == SubscriptionStanza::Unsubscribed);
-    // A local contact's refusal is answered with `unsubscribe`, in case a repetition of the account's
-    // `subscribe` has crossed it. The repetition would stay pending, and the account would ignore an
-    // approval.
+    // A local contact's refusal is answered with `unsubscribe`, because a repetition of the account's
+    // `subscribe` might have arrived there after the refusal. That request would stay pending at the contact,
+    // although the account would ignore its approval.
     let withdraws = request == SubscriptionStanza::Unsubscribed
         && old != new
         && is_local
@@ -246,14 +226,14 @@ async fn receive_marked(
         let kind = presence::presence_type(answer);
         presence::empty_presence(kind, account.clone().into(), Some(contact.clone().into()))
     }));
-    // A local sender normally has a row for its unfinished change, which makes it repeat the request. So this
-    // side needs a row only if the sender may have none. That is so for a second `subscribe`, which is new
-    // here if the first was ignored, and for an `unsubscribe` that ends what only this roster has.
+    // The row of an unfinished change lets the next home node announce the change. A local sender normally
+    // has such a row, and repeats its request. It might have none for a second `subscribe` (new here if the
+    // first was ignored), or for an `unsubscribe` of what only this roster has. Then this side writes one.
     let is_one_sided = request == SubscriptionStanza::Unsubscribe
         && old != new
-        && modules.serves(contact.domain())
+        && is_local
         && !is_unfinished_at_sender(modules, &contact, &account).await.unwrap_or(false);
-    let is_last_copy = is_granted || is_one_sided || !modules.serves(contact.domain());
+    let is_last_copy = is_granted || is_one_sided || !is_local;
     let needs_row = awaits_answer || (is_last_copy && roster::looks_different(&before, &after));
     let unfinished = needs_row.then(|| {
         let kind = if awaits_answer { ChangeKind::PendingIn } else { ChangeKind::Requested };
@@ -261,7 +241,6 @@ async fn receive_marked(
         UnfinishedChange::new(&modules.durable, (&account, &contact), kind, stanzas)
             .with_id(marked.change_id())
     });
-    let stated = ContactParts::NONE;
     let mut farewells = presence::unavailable_presence(modules, &account, (&before, &after));
     // A stanza from another server leaves a mark only if it changes the state, so that other servers cannot
     // cause writes with stanzas that change nothing.
@@ -269,8 +248,8 @@ async fn receive_marked(
         marked.row(&account, received.reply.is_some()).filter(|_| is_local || old != new)
     };
     let change = (&before, &after, unfinished.as_ref());
-    if let Some(marked) = save(modules, &account, change, stated, marked, mark).await? {
-        return Box::pin(receive_marked(modules, config, stanza, attempt, &marked)).await;
+    if let Some(marked) = save(modules, &account, change, ContactParts::NONE, marked, mark).await? {
+        return Box::pin(receive_marked(modules, config, stanza, is_repeated, &marked)).await;
     }
     let mut effects = vec![unfinished.map_or(Effect::Identify(marked.change_id()), Effect::Finish)];
     // a repeated `subscribe` is delivered again, because no roster push shows a pending request
@@ -279,9 +258,9 @@ async fn receive_marked(
     }
     // A repeated `subscribe` needs no extra push. It changes the item only if it is granted, and the row of
     // that unfinished change then causes the push.
-    let push_attempt = if asks_again { SubscriptionAttempt::First } else { attempt };
-    effects.extend(push_for_attempt(modules, &account, (&before, &after), push_attempt));
-    // no unavailable presence is due without a roster item, because a former subscriber would still have one
+    let pushes_again = is_repeated && !asks_again;
+    effects.extend(push_for_attempt(modules, &account, (&before, &after), pushes_again));
+    // a former subscriber still has a roster item, so a contact without one needs no unavailable presence
     let may_owe_farewell = repeats(SubscriptionStanza::Unsubscribe) && after.item.is_some();
     let (before, after) = merged(modules, &account, before, after);
     if before.is_subscriber() && !after.is_subscriber() {
@@ -297,11 +276,11 @@ async fn receive_marked(
     effects.extend(answers.into_iter().map(Effect::Route));
     // the contact's server needs the presence: the subscription is new, or the server has repeated
     // its request because it has lost its state
-    if received.reply == Some(SubscriptionStanza::Subscribed) && !modules.serves(contact.domain()) {
+    if received.reply == Some(SubscriptionStanza::Subscribed) && !is_local {
         effects.push(Effect::SendPresence { account, viewer: contact.into() });
     } else if (!before.is_subscribed_to() || repeats(SubscriptionStanza::Subscribed))
         && after.is_subscribed_to()
-        && modules.serves(contact.domain())
+        && is_local
     {
         // The account's home node requests the contact's presence, so that the presence follows the
         // `subscribed` stanza. If the contact's home node sent the presence by itself, it could
@@ -379,8 +358,7 @@ async fn has_invitation(modules: &Modules, stanza: &Stanza) -> bool {
     }
 }
 
-/// Handles a request about a subscription that a shared group provides. A shared group consists of
-/// contacts that an administrator has put in the roster.
+/// Handles a request about a subscription that an administrator's shared group provides.
 ///
 /// - An attempt to end the subscription gets an error.
 /// - An attempt to request or approve it is ignored, because it already exists.
@@ -411,10 +389,8 @@ fn handle_shared_contact_request(
     })
 }
 
-/// Adds the data from shared groups to both versions of a changed contact, `before` and `after`.
-///
-/// A shared group consists of contacts that an administrator has put in the roster. It may provide
-/// a subscription that is missing from the account's stored contact.
+/// Adds the data from shared groups to both versions of a changed contact. A shared group can provide a
+/// subscription that the account's stored contact lacks.
 fn merged(
     modules: &Modules,
     account: &BareJid,
@@ -428,9 +404,15 @@ fn merged(
 /// stanza is not a subscription request, or if sender and recipient are the same account.
 fn parties(stanza: &Stanza) -> Option<(BareJid, BareJid, SubscriptionStanza)> {
     let (from, to) = (stanza.from.as_ref()?.bare(), stanza.to.as_ref()?.bare());
+    let request = match stanza.kind {
+        Kind::Presence(PresenceType::Subscribe) => SubscriptionStanza::Subscribe,
+        Kind::Presence(PresenceType::Subscribed) => SubscriptionStanza::Subscribed,
+        Kind::Presence(PresenceType::Unsubscribe) => SubscriptionStanza::Unsubscribe,
+        Kind::Presence(PresenceType::Unsubscribed) => SubscriptionStanza::Unsubscribed,
+        _ => return None,
+    };
     // an account needs no subscription to see its own presence
-    (from != to).then_some(())?;
-    Some((from, to, subscription_request(stanza.kind)?))
+    (from != to).then_some((from, to, request))
 }
 
 fn set_state(contact: &mut Contact, state: SubscriptionState) {
@@ -438,14 +420,6 @@ fn set_state(contact: &mut Contact, state: SubscriptionState) {
     if !state.is_pending_in() {
         contact.subscription.request = None;
     }
-}
-
-fn has_request_capacity(
-    modules: &Modules,
-    config: &Config,
-    account: &BareJid,
-) -> Result<bool, StanzaError> {
-    Ok(modules.contacts.roster_summary(account)?.requests < config.requests_max)
 }
 
 /// Serialises a `subscribe` stanza, to be stored until the user answers it. If the stanza is larger
@@ -468,12 +442,11 @@ pub(crate) fn recipient_sessions(
     request: SubscriptionStanza,
 ) -> Vec<SessionRef> {
     let entries = modules.sessions.of(account.as_str());
-    let is_recipient = |row: &jabiru_cluster::ephemeral_rows::SessionRow| match request {
+    let is_recipient = |row: &SessionRow| match request {
         SubscriptionStanza::Subscribe => row.priority.is_some(),
-        _ => row.flags & jabiru_session_manager::session::INTERESTED != 0,
+        _ => row.flags & INTERESTED != 0,
     };
-    let recipients = entries.iter().filter(|entry| is_recipient(&entry.row));
-    recipients.map(|entry| SessionRef { owner: entry.owner, number: entry.number }).collect()
+    entries.iter().filter(|entry| is_recipient(&entry.row)).map(session_ref).collect()
 }
 
 /// The pushes for a request. A repeated request is pushed even if it changes nothing, because the lost node
@@ -482,12 +455,12 @@ fn push_for_attempt(
     modules: &Modules,
     account: &BareJid,
     (before, after): (&Contact, &Contact),
-    attempt: SubscriptionAttempt,
+    is_repeated: bool,
 ) -> Vec<Effect> {
-    match attempt == SubscriptionAttempt::Repeated && after.item.is_some() {
-        true => roster::push(modules, account, after),
-        false => push_if_changed(modules, account, before, after),
+    if is_repeated && after.item.is_some() {
+        return roster::push(modules, account, after);
     }
+    push_if_changed(modules, account, before, after)
 }
 
 pub(super) fn push_if_changed(
@@ -497,9 +470,10 @@ pub(super) fn push_if_changed(
     after: &Contact,
 ) -> Vec<Effect> {
     let (old, new) = merged(modules, account, before.clone(), after.clone());
-    match roster::looks_different(&old, &new) {
-        true => roster::push(modules, account, after),
-        false => Vec::new(),
+    if roster::looks_different(&old, &new) {
+        roster::push(modules, account, after)
+    } else {
+        Vec::new()
     }
 }
 
