@@ -64,7 +64,7 @@ impl Router {
                 let dedup_id = request_identity::dedup_id(session, &stanza);
                 let context =
                     RouteContext { token, is_repeated, dedup_id, ..RouteContext::default() };
-                // the stanza must not overtake earlier ones that wait for the contact's rows
+                // if earlier stanzas wait until the contact's rows are loaded, this one queues behind them
                 let awaited = self.loading.awaited(stanza.to.as_ref());
                 let Some(account) = awaited.filter(|account| self.loading.has_waiting(account))
                 else {
@@ -132,10 +132,8 @@ impl Router {
             self.route(message);
             return Ok(());
         }
-        match self.modules.may_reach(Way::FromAccount(&message)) {
-            HookVerdict::Pass => {}
-            HookVerdict::Reject(error) => return Err(error),
-            HookVerdict::Ignore => return Ok(()),
+        if !self.modules.may_reach(Way::FromAccount(&message)).allows()? {
+            return Ok(());
         }
         let token = self.recoverable_token(&message, DeliveryToken::default());
         self.send_message(message, RouteContext { token, ..RouteContext::default() }, None);
@@ -155,8 +153,7 @@ impl Router {
     /// Sends a message from an account of this server to its recipient. Also sends copies to the
     /// sender's archive and to the sender's other sessions.
     ///
-    /// The message may contain a read marker (XEP-0490), by which the client of `session` changes
-    /// its account.
+    /// A read marker (XEP-0490) in the message is stored in the account. `session` is the sender, if known.
     pub(super) fn send_message(
         &self,
         mut stanza: Stanza,
@@ -270,10 +267,10 @@ impl Router {
     fn route_unaddressed(&self, session: &BoundSession, mut stanza: Stanza, token: DeliveryToken) {
         if let Kind::Message(_) = stanza.kind {
             let context = RouteContext { is_first: true, ..RouteContext::of_client(token) };
-            if let Err(error) = self.remove_forgeries(&mut stanza) {
-                return self.return_to_sender(&stanza, context, error);
-            }
-            return match self.hooks.check_size(&stanza) {
+            return match self
+                .remove_forgeries(&mut stanza)
+                .and_then(|()| self.hooks.check_size(&stanza))
+            {
                 Ok(()) => self.route_with(stanza, context),
                 Err(error) => self.return_to_sender(&stanza, context, error),
             };

@@ -65,7 +65,7 @@ impl ClusterBackpressure {
         self.elements = lag.map_or(0, |_| self.elements).saturating_add(elements);
     }
 
-    /// Whether a client has sent as many elements as it is allowed during this lag of the cluster.
+    /// Whether reading must pause, because the client has sent one element per `ELEMENT_TIME` of the lag.
     pub fn has_used_share(&self, lag: Option<Duration>) -> bool {
         lag.is_some_and(|lag| lag < ELEMENT_TIME * self.elements)
     }

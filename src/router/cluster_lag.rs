@@ -10,8 +10,8 @@ use jabiru_cluster::handle::Cluster;
 use jabiru_util::supervision::spawn;
 use parking_lot::Mutex;
 
-/// Number of elements after which this node begins a barrier. No lag is reported until as many elements have
-/// been read again, however long the barrier takes. Unmeasured default.
+/// Number of elements after which this node begins a barrier. A slow barrier counts as a lag only if clients
+/// have sent this many further elements meanwhile. Unmeasured default.
 const ELEMENTS_MAX: u64 = 1_024;
 
 /// A barrier that takes longer than this shows a lag. Unmeasured default: more than a round trip.

@@ -1,11 +1,9 @@
-//! Delivers a stanza to the sessions that were chosen for it. For a session of this node, the
-//! stanza is put in the session's outbox. Every other node involved gets one envelope (a message
-//! between nodes) for all its sessions. If no session can take the stanza, it goes to the account's
-//! home node, which stores offline messages. If a delivery fails, the stanza is routed again.
+//! Delivers a stanza to the sessions that were chosen for it. A session of this node gets the stanza in its
+//! outbox. Every other node involved gets one envelope for all its sessions. If no session can take the
+//! stanza, it goes to the account's home node, which stores offline messages.
 //!
-//! The holder of a stanza's delivery token is responsible for the stanza, until a client, another
-//! node or a store has taken it over. A message that is sent again keeps its deduplication id, so
-//! that no session gets the message twice.
+//! If a delivery fails, the stanza is routed again. A message keeps its deduplication id, so that no session
+//! gets it twice.
 
 use bytes::Bytes;
 use jabiru_cluster::node::NodeId;
@@ -28,13 +26,12 @@ use jabiru_xmpp::kind::{IqType, Kind, MessageType, StanzaClass};
 use jabiru_xmpp::stanza::Stanza;
 use smallvec::SmallVec;
 
-use crate::Router;
 use crate::envelope::{
     EnvelopeCommand, EnvelopeHeader, SafeWhen, SessionRefs, StanzaEnvelopeToken,
 };
 use crate::extension::{CopySide, Effect};
-use crate::room_events;
 use crate::route_context::RouteContext;
+use crate::{Router, room_events, session_ref};
 
 /// Maximum number of times that a stanza is sent from node to node. A second hop is needed if the
 /// recipient's session has ended in the meantime, or if the account's home node has changed.
@@ -86,55 +83,52 @@ impl Router {
     /// Delivers a stanza to the sessions that were chosen for it, on this node and others.
     pub fn deliver(&self, stanza: &Stanza, session_refs: SessionRefs, mut context: RouteContext) {
         let me = self.me();
-        if context.hops >= HOPS_MAX
-            && session_refs.iter().any(|session_ref| session_ref.owner != me)
-        {
+        let owners = owner_nodes(&session_refs);
+        let has_local_session = owners.contains(&me);
+        let has_remote_session = owners.iter().any(|owner| *owner != me);
+        if context.hops >= HOPS_MAX && has_remote_session {
             return self.offline.store_or_return(stanza.clone(), context);
         }
         let bytes = stanza.write();
-        let owners = owner_nodes(&session_refs);
         // if the delivery to one session is repeated, the others must not get the message twice
-        if session_refs.len() > 1 || owners.iter().any(|owner| *owner != me) {
+        if session_refs.len() > 1 || has_remote_session {
             context.dedup_id = dedup_id(stanza, &context);
         }
         let is_message = matches!(stanza.kind, Kind::Message(_));
-        if is_message && context.time == 0 && owners.iter().any(|owner| *owner != me) {
+        if is_message && context.time == 0 && has_remote_session {
             context.time = self.modules.offline.next_sent_time();
         }
         // other nodes read the deduplication id from the envelope's header, local sessions from the token
-        if context.dedup_id.is_some() && owners.contains(&me) {
+        if context.dedup_id.is_some() && has_local_session {
             context.token = std::mem::take(&mut context.token).with_dedup_id(context.dedup_id);
         }
-        let has_local_session = owners.contains(&me);
-        for owner in owners {
-            if owner != me {
-                let account = stanza.to.as_ref().map_or("", Jid::bare_str);
-                let is_awaited =
-                    is_message && (!context.receipt.is_empty() || context.token.is_awaited());
-                let safe_when = if is_awaited {
-                    self.safe_when(account, owner, &session_refs)
-                } else {
-                    SafeWhen::Received
-                };
-                let needs_receipt = safe_when == SafeWhen::Mirrored
-                    && self.archive().is_on()
-                    && !self.is_safe_in_queue(account, &bytes);
-                let command = if needs_receipt {
-                    EnvelopeCommand::Unarchived(session_refs.clone())
-                } else {
-                    EnvelopeCommand::Sessions(session_refs.clone())
-                };
-                let header =
-                    EnvelopeHeader { command, hops: context.hops + 1, dedup_id: context.dedup_id };
-                let envelope_token = StanzaEnvelopeToken::with_receipt(
-                    context.token.share(),
-                    context.time,
-                    context.transit.clone(),
-                    context.receipt.clone(),
-                    safe_when,
-                );
-                self.modules.cluster.deliver_with_token(owner, header.pack(&bytes), envelope_token);
-            }
+        for owner in owners.into_iter().filter(|owner| *owner != me) {
+            let account = stanza.to.as_ref().map_or("", Jid::bare_str);
+            let is_awaited =
+                is_message && (!context.receipt.is_empty() || context.token.is_awaited());
+            let safe_when = if is_awaited {
+                self.safe_when(account, owner, &session_refs)
+            } else {
+                SafeWhen::Received
+            };
+            let needs_receipt = safe_when == SafeWhen::Mirrored
+                && self.archive().is_on()
+                && !self.is_safe_in_queue(account, &bytes);
+            let command = if needs_receipt {
+                EnvelopeCommand::Unarchived(session_refs.clone())
+            } else {
+                EnvelopeCommand::Sessions(session_refs.clone())
+            };
+            let header =
+                EnvelopeHeader { command, hops: context.hops + 1, dedup_id: context.dedup_id };
+            let envelope_token = StanzaEnvelopeToken::with_receipt(
+                context.token.share(),
+                context.time,
+                context.transit.clone(),
+                context.receipt.clone(),
+                safe_when,
+            );
+            self.modules.cluster.deliver_with_token(owner, header.pack(&bytes), envelope_token);
         }
         if has_local_session {
             let receipt = context.receipt.clone();
@@ -178,9 +172,9 @@ impl Router {
 
     /// Delivers a stanza and its carbon `copies`.
     ///
-    /// Normally, a sender at this node is acknowledged as soon as one other node has the message. But each
-    /// node delivers only to its own sessions. So a message for several sessions gets a
-    /// [`RouteContext::receipt`], which makes the acknowledgement wait for all of them.
+    /// Normally, the sender is acknowledged as soon as one other node has the message. That is too early for
+    /// several sessions, because that node would not deliver to the sessions of other nodes. So such a
+    /// message gets a [`RouteContext::receipt`], which makes the acknowledgement wait for all sessions.
     pub(super) fn deliver_with_copies(
         &self,
         stanza: &Stanza,
@@ -210,7 +204,7 @@ impl Router {
     /// `dedup_id` is the deduplication id of the original message. The copies get an id that is derived from
     /// it. So if the original is sent again, no session gets its copy twice.
     ///
-    /// `token` is a share of the original's token. It and `receipt` are kept until each carbon copy is on a
+    /// `token` is a share of the original's token. Both it and `receipt` are kept until each copy is on a
     /// second node: the backup node for a session of this node, or else the session's own node.
     pub(super) fn deliver_copies(
         &self,
@@ -257,11 +251,10 @@ impl Router {
     /// Writes a stanza to the sessions in `session_refs` that are on this node. These sessions share the
     /// stanza's delivery token.
     ///
-    /// The exception is a message from another node for sessions of which only some have a copy on a backup
-    /// node. Only those sessions share the token, so that the sender waits for their copies and not for a
-    /// client.
+    /// If a message comes from another node and only some of the sessions have a copy on a backup node, only
+    /// those get a share. A session without a copy would make the sender wait for its client.
     ///
-    /// Returns `false` if one of the sessions has ended, so that the stanza may take another way.
+    /// Returns `false` if one of the sessions has ended. The stanza might then have been routed again.
     pub(super) fn write_to_local_sessions(
         &self,
         session_refs: &SessionRefs,
@@ -370,8 +363,8 @@ impl Router {
             token.of_sender().duty(),
             Some(Duty::Ack(..) | Duty::Client(_) | Duty::Submitted(..))
         ) || matches!(token.duty(), Some(Duty::InTransit(..)));
-        // If archives are off, the sending node need keep a message only until the session's copy has it,
-        // even if it has text. This node then stores the message if the client does not acknowledge it.
+        // If archives are off, even a text from another node counts as safe once the session's copy has it.
+        // From then on, this node is responsible, and stores the text if the client does not acknowledge it.
         let is_kept_here = || {
             !self.archive().is_on()
                 && class.is_message()
@@ -432,8 +425,8 @@ impl Router {
         }
     }
 
-    /// Whether a stanza must not be written to a session of this node. If so, this call sends the error, if
-    /// any; rooms get none. For presence that passes, the call also records the sender.
+    /// Whether a stanza must not be written to a session of this node. This call has side effects: it sends
+    /// the error for a refused stanza, if one is due, and records the sender of presence that is let through.
     pub(super) fn is_kept_from(&self, session_ref: SessionRef, bytes: &Bytes) -> bool {
         if self.hooks.is_refused_for_session(session_ref, bytes) {
             return true;
@@ -444,6 +437,44 @@ impl Router {
         }
         self.is_from_room_not_entered(session_ref, bytes)
             || self.refuse_unpermitted_iq(session_ref, bytes)
+    }
+
+    /// With `iq_needs_subscription`, refuses an IQ request whose sender is not allowed to know that this
+    /// node's session is online, because any answer would reveal that (RFC 6121 §8.5.3.1). Returns `true` if
+    /// the request was refused: its sender then gets an error.
+    fn refuse_unpermitted_iq(&self, session_ref: SessionRef, bytes: &Bytes) -> bool {
+        if !self.config.iq_needs_subscription || !StanzaClass::of(bytes).is_iq() {
+            return false;
+        }
+        let Some(session) = self.modules.sessions.local(session_ref.number) else { return false };
+        let Ok(stanza) = Stanza::parse_bytes(bytes.clone()) else { return false };
+        let Some(from) = stanza.from.as_ref().map(|from| from.bare()) else { return false };
+        if !stanza.kind.is_request() {
+            return false;
+        }
+        let error = match self.may_see_session(&from, &session) {
+            Ok(true) => return false,
+            Ok(false) => StanzaCondition::ServiceUnavailable.into(),
+            Err(error) => error.into(),
+        };
+        trace!(%from, to = %session.jid, "refused a request: its sender has no subscription");
+        self.bounce(&stanza, error);
+        true
+    }
+
+    /// Whether `viewer` may know that a session is online. This is allowed for the session's own
+    /// account, for subscribed contacts, and for recipients of the session's directed presence. It
+    /// is also allowed for services, meaning any address without a local part.
+    fn may_see_session(
+        &self,
+        viewer: &BareJid,
+        session: &BoundSession,
+    ) -> Result<bool, StoreError> {
+        let account = session.jid.bare();
+        Ok(viewer.local().is_none()
+            || *viewer == account
+            || session.sent_presence().directed_to.iter().any(|to| to.bare() == *viewer)
+            || self.modules.contacts.contact(&account, viewer)?.is_subscriber())
     }
 
     /// Whether a stanza is an archived message from a room of this server that the session has not entered.
@@ -529,13 +560,11 @@ impl Router {
         self.parse_for_routing(bytes, context, |stanza, context| {
             let is_event = room_events::is_event(&stanza)
                 && stanza.from.iter().any(|from| self.modules.muc_domains.contains(from.domain()));
-            match is_from_own_account(&stanza) || is_query_result(&stanza) || is_event {
-                true => {
-                    trace!("dropped a copy or a result for a session that has ended");
-                    context.token.returned();
-                }
-                false => self.route_with(without_page_end(stanza), context),
+            if is_from_own_account(&stanza) || is_query_result(&stanza) || is_event {
+                trace!("dropped a copy or a result for a session that has ended");
+                return context.token.returned();
             }
+            self.route_with(without_page_end(stanza), context);
         });
     }
 
@@ -563,9 +592,9 @@ impl Router {
 
     /// Returns an undeliverable stanza to its sender as an error, if the protocol allows that.
     pub fn return_to_sender(&self, stanza: &Stanza, context: RouteContext, error: StanzaError) {
-        // A room gets no error for a message that is routed again. A session that has ended leaves this
-        // server's rooms anyway, and the error could remove a session that is only out of reach, or a later
-        // session with the same address. On the first attempt the error is sent: nothing else removes an
+        // An error makes a room remove the occupant. After a failed delivery that would be wrong: the session
+        // might only be out of reach, or a later one might have its address. An ended session leaves this
+        // server's rooms anyway. Only on the first attempt is the error sent, because nothing else removes an
         // occupant whose session had ended before the room handled its entry.
         if !context.is_first && self.is_for_own_occupant(stanza) {
             debug!("dropped a message of a room that has not reached its session");
@@ -651,18 +680,16 @@ impl Router {
 
     /// Sends a packed envelope to another node, and keeps `token` until that node acknowledges it.
     pub fn send_envelope(&self, to: NodeId, envelope: Bytes, token: DeliveryToken) {
-        let token = StanzaEnvelopeToken::envelope_token(token);
+        let token = StanzaEnvelopeToken::with_time(token, 0, Transit::default());
         self.modules.cluster.deliver_with_token(to, envelope, token);
     }
 
     /// Whether the recipient of the stanza still has this session, as far as this node knows.
-    fn is_session_known(&self, session_ref: SessionRef, stanza: &Bytes) -> bool {
+    fn is_session_known(&self, session: SessionRef, stanza: &Bytes) -> bool {
         let Ok(stanza) = Stanza::parse_bytes(stanza.clone()) else { return false };
         let Some(to) = stanza.to else { return false };
         let entries = self.modules.sessions.candidates(to.bare_str());
-        entries
-            .iter()
-            .any(|entry| entry.owner == session_ref.owner && entry.number == session_ref.number)
+        entries.iter().any(|entry| session_ref(entry) == session)
     }
 }
 
@@ -680,52 +707,6 @@ pub(crate) fn owner_nodes(session_refs: &SessionRefs) -> SmallVec<[NodeId; 2]> {
     owners.sort_unstable();
     owners.dedup();
     owners
-}
-
-// Decides who may send IQ requests to a session. By default anyone may, as on other servers. With
-// `iq_needs_subscription` only those who are subscribed to the session's presence may (RFC 6121
-// §8.5.3.1), because an answer reveals that the session is online.
-impl Router {
-    /// Refuses an IQ request if its sender is not allowed to know that the addressed session is
-    /// online (see `may_see_session`). The session is on this node. The check is made only if
-    /// `iq_needs_subscription` is configured.
-    ///
-    /// Returns `true` if the request was refused: its sender gets an error. Returns `false` if the
-    /// stanza may be delivered.
-    pub(super) fn refuse_unpermitted_iq(&self, session_ref: SessionRef, bytes: &Bytes) -> bool {
-        if !self.config.iq_needs_subscription || !StanzaClass::of(bytes).is_iq() {
-            return false;
-        }
-        let Some(session) = self.modules.sessions.local(session_ref.number) else { return false };
-        let Ok(stanza) = Stanza::parse_bytes(bytes.clone()) else { return false };
-        let Some(from) = stanza.from.as_ref().map(|from| from.bare()) else { return false };
-        if !stanza.kind.is_request() {
-            return false;
-        }
-        let error = match self.may_see_session(&from, &session) {
-            Ok(true) => return false,
-            Ok(false) => StanzaCondition::ServiceUnavailable.into(),
-            Err(error) => error.into(),
-        };
-        trace!(%from, to = %session.jid, "refused a request: its sender has no subscription");
-        self.bounce(&stanza, error);
-        true
-    }
-
-    /// Whether `viewer` may know that a session is online. This is allowed for the session's own
-    /// account, for subscribed contacts, and for recipients of the session's directed presence. It
-    /// is also allowed for services, meaning any address without a local part.
-    fn may_see_session(
-        &self,
-        viewer: &BareJid,
-        session: &BoundSession,
-    ) -> Result<bool, StoreError> {
-        let account = session.jid.bare();
-        Ok(viewer.local().is_none()
-            || *viewer == account
-            || session.sent_presence().directed_to.iter().any(|to| to.bare() == *viewer)
-            || self.modules.contacts.contact(&account, viewer)?.is_subscriber())
-    }
 }
 
 #[cfg(test)]

@@ -2,9 +2,8 @@
 //! domains in which this server hosts no accounts. There are services for chat rooms, components
 //! and other servers.
 //!
-//! A service keeps its own state, and exchanges requests and envelopes with the same service on
-//! other nodes. An envelope is a message between nodes, with a command and usually a stanza. If an
-//! envelope cannot be sent, or the receiving node is lost, the envelope is returned to its sender.
+//! A service keeps its own state, and exchanges requests and envelopes with the same service on other nodes.
+//! If an envelope cannot be sent, or the receiving node is lost, the envelope is returned to its sender.
 
 use std::fmt;
 use std::sync::Arc;
@@ -36,7 +35,7 @@ use crate::route_context::RouteContext;
 pub struct Adopted<'a> {
     /// The lost node's sessions that this node has adopted, by their numbers on the lost node.
     pub sessions: &'a AdoptedSessions,
-    /// Queues a stanza, at its place in the order, for an adopted session or for its successor.
+    /// Queues a stanza for an adopted session or its successor, ahead of the stanzas that it holds back.
     pub write: &'a dyn Fn(&BoundSession, Bytes, Option<DedupId>),
 }
 
@@ -151,13 +150,13 @@ pub trait DomainService: fmt::Debug + Send + Sync {
     /// Called when resumable sessions of a lost node have ended, because no node has adopted them.
     fn sessions_not_adopted(&self) {}
 
-    /// Called when the node `by` had taken this node for lost. `sessions` are this node's sessions that were
-    /// not adopted, and are still running.
+    /// Called when this node learns that the node `by` had given it up. `sessions` are this node's sessions
+    /// that were not adopted meanwhile, and are still running.
     fn sessions_were_given_up(&self, by: NodeId, sessions: &[Arc<BoundSession>]) {
         let _ = (by, sessions);
     }
 
-    /// Gives sessions what they may have missed while nodes were apart. `false` means: call again.
+    /// Gives sessions what they missed while nodes were apart. Returns `false` if it must be called again.
     fn catch_up<'a>(&'a self, separation: &'a Separation) -> ArchiveFuture<'a, bool> {
         let _ = separation;
         Box::pin(std::future::ready(true))

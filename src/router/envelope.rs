@@ -1,7 +1,4 @@
 //! Envelopes between nodes: a short header with a command, followed by the serialised stanza.
-//!
-//! An account or a chat room has a home node, which makes all changes to it. A room also has a backup node
-//! with a copy.
 
 use std::sync::Arc;
 
@@ -127,7 +124,7 @@ pub enum EnvelopeCommand {
     Notifications,
     /// Like [`Self::Sessions`], for a message that goes to the mailbox too.
     Stored(SessionRefs),
-    /// Put the message into its recipient's mailbox; the sessions have it already.
+    /// Put the message into its recipient's mailbox. The recipient's sleeping sessions have queued it.
     Mailbox {
         /// As in [`Self::HomeNode`].
         time: u64,
@@ -264,9 +261,8 @@ pub(super) struct StanzaEnvelopeToken {
     pub(super) time: u64,
     /// A guard that is dropped when the receiving node has the envelope. Later stanzas can wait for that.
     transit: Mutex<Transit>,
-    /// Holds back the acknowledgement to the sender until the message is safe. Arrival at the receiving node
-    /// is not enough if both nodes might fail together and no third node keeps the message. If the envelope
-    /// is returned, the next attempt takes over this guard.
+    /// Holds back the acknowledgement to the sender until the message is safe, as `safe_when` defines it. If
+    /// the envelope is returned, the next attempt takes over this guard.
     pub(super) receipt: Mutex<Transit>,
     safe_when: SafeWhen,
     /// Whether the stanza asks for a change of an account that a former home node might have stored.
@@ -280,8 +276,8 @@ impl EnvelopeObserver for StanzaEnvelopeToken {
 
     fn on_copied_within_zone(&self) {
         drop(std::mem::take(&mut *self.transit.lock()));
-        // A message from another node need not wait for a copy outside this zone, because that node still
-        // keeps it. If that node is in this zone too, it waits for such a copy itself.
+        // The receiving node has the message, but is in this node's zone. That is enough if the message came
+        // from another node: that node still keeps it, and itself waits for a copy outside its zone.
         if self.safe_when == SafeWhen::Received
             && matches!(self.token.of_sender().duty(), Some(Duty::Ack(..)))
         {
@@ -310,24 +306,18 @@ impl EnvelopeObserver for StanzaEnvelopeToken {
 }
 
 impl StanzaEnvelopeToken {
-    /// Wraps a stanza's delivery token in an `EnvelopeToken`. This node keeps the result and stays
-    /// responsible for the stanza until the receiving node acknowledges the envelope.
-    pub(super) fn envelope_token(token: DeliveryToken) -> EnvelopeToken {
-        Self::with_time(token, 0, Transit::default())
-    }
-
-    /// Like [`Self::envelope_token`], for a change of the sender's account.
+    /// The token of an envelope that asks for a change of the sender's account.
     pub(super) fn for_change(token: DeliveryToken, is_repeated: bool) -> EnvelopeToken {
         EnvelopeToken::of(Self { token, is_repeated, ..Self::default() })
     }
 
-    /// Like [`Self::envelope_token`], for a message that the receiving node is to store.
+    /// The token of an envelope whose message the receiving node is to store.
     pub(super) fn for_store(token: DeliveryToken, receipt: Transit) -> EnvelopeToken {
         Self::with_receipt(token, 0, Transit::default(), receipt, SafeWhen::Processed)
     }
 
-    /// Like [`Self::envelope_token`], for a message that was sent at `time`, in microseconds since
-    /// 1970. `transit` is kept until the receiving node has the envelope.
+    /// Keeps a stanza's `token` until the receiving node acknowledges the envelope, and `transit` until that
+    /// node has the envelope. `time` is that of a message, in microseconds since 1970, or else 0.
     pub(super) fn with_time(token: DeliveryToken, time: u64, transit: Transit) -> EnvelopeToken {
         Self::with_receipt(token, time, transit, Transit::default(), SafeWhen::Received)
     }

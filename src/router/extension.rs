@@ -1,6 +1,5 @@
-//! The interface of protocol extensions: the hooks that an extension implements, the modules that
-//! it can use, and the effects that it returns. The home node of an account is the one node of the
-//! cluster where the account's data is changed.
+//! The interface of protocol extensions: the hooks that an extension implements, the modules that it can use,
+//! and the effects that it returns.
 //!
 //! Each extension is a file or folder in `features` or `router/im`, and is listed in the function
 //! `all` there. It answers requests and returns [`Effect`]s, which the router carries out. Only
@@ -55,8 +54,8 @@ use crate::preview::Preview;
 use crate::settled_call::SettledCall;
 use crate::unread_rows::{RowsRead, UnreadRows, read_contacts};
 
-/// The assumed maximum age of an event that is held back because a read has failed. When the read succeeds,
-/// the events from this long before the failure on are sent again. This is an unmeasured default.
+/// If a failed read holds an event back, the change behind the event is assumed to be at most this old. When
+/// the read succeeds, the events of all changes since then are sent again. This is an unmeasured default.
 const EVENT_AGE_MICROS: u64 = 10_000_000;
 
 /// Description of an extension, for service discovery and for `docs/reference/protocols.md`.
@@ -218,8 +217,8 @@ pub enum Effect {
     Write(Vec<SessionRef>, Stanza),
     /// Removes the row of this unfinished change when the stanzas of the following effects have arrived.
     Finish(UnfinishedChange),
-    /// Names the change that causes the following subscription stanzas. Their deduplication ids are derived
-    /// from its id. [`Self::Finish`] has this effect too.
+    /// Sets the id of the change that causes the following subscription stanzas. Their deduplication ids are
+    /// derived from that id. [`Self::Finish`] has this effect too.
     Identify(ChangeId),
     /// Sends the presence of all sessions of `account` to `viewer`.
     SendPresence {
@@ -768,28 +767,23 @@ pub trait OfflineClientHooks {
     }
 
     /// Whether the extension can wake this client, whose stream may then sleep for much longer.
-    fn can_wake(&self, modules: &Modules, client: &jabiru_xmpp::jid::FullJid) -> bool {
+    fn can_wake(&self, modules: &Modules, client: &FullJid) -> bool {
         let _ = (modules, client);
         false
     }
 
     /// Called when a stream of this node begins to wait for a disconnected client that can be woken.
-    fn stream_sleeps(&self, router: &Arc<dyn RouterHandle>, client: &jabiru_xmpp::jid::FullJid) {
+    fn stream_sleeps(&self, router: &Arc<dyn RouterHandle>, client: &FullJid) {
         let _ = (router, client);
     }
 
     /// Called when a sleeping stream of this node has gone to another session.
-    fn stream_moved(&self, client: &jabiru_xmpp::jid::FullJid) {
+    fn stream_moved(&self, client: &FullJid) {
         let _ = client;
     }
 
-    /// Called when a stream that has slept ends.
-    fn stream_ended(
-        &self,
-        router: &Arc<dyn RouterHandle>,
-        client: &jabiru_xmpp::jid::FullJid,
-        end: StreamEnd,
-    ) {
+    /// Called when a stream ends that has been sleeping, that is, waiting for its disconnected client.
+    fn stream_ended(&self, router: &Arc<dyn RouterHandle>, client: &FullJid, end: StreamEnd) {
         let _ = (router, client, end);
     }
 }
@@ -892,7 +886,7 @@ pub trait PresenceHooks {
         let _ = (router, account, period);
     }
 
-    /// Gives sessions what they may have missed while nodes were apart. `false` means: call again.
+    /// Gives sessions what they missed while nodes were apart. Returns `false` if it must be called again.
     fn catch_up(
         &self,
         router: &Arc<dyn RouterHandle>,
@@ -908,9 +902,9 @@ pub trait PresenceHooks {
 pub struct Separation {
     /// The period, with a margin for the time that it took to notice the separation.
     pub period: Period,
-    /// The sessions of this node whose merge is over, and that have already got their missed messages.
+    /// The sessions of this node to serve. Their contests are decided, and they have their missed messages.
     pub sessions: Vec<Arc<BoundSession>>,
-    /// The sessions and occupants whose presence has changed on any side, by account or room.
+    /// The sessions and occupants whose presence changed on any side of the split, by account or room.
     pub changed: BTreeMap<BareJid, BTreeSet<FullJid>>,
     /// `false` if a node has lost its record of changes, so that `changed` might be incomplete.
     pub is_complete: bool,

@@ -25,7 +25,7 @@ use crate::erasure::Erasures;
 use crate::extension::reach::{HookVerdict, Way};
 use crate::extension::{
     AccountJob, Effect, Modules, PresenceHooks, RequestAnswer, RouterHandle, StreamEnd,
-    VisibleAccounts, WaitingPlace,
+    VisibleAccounts, WaitingPlace, decode_request_id,
 };
 use crate::offline::are_all_disconnected;
 use crate::preview::Preview;
@@ -104,7 +104,7 @@ impl ExtensionHooks {
         verdict != HookVerdict::Pass
     }
 
-    /// Reports a message that enters the cluster here to the listener for server events, before routing. The
+    /// Checks the size of a message that enters the cluster here, and reports it as a server event. The
     /// sender is not acknowledged until the event is stored. On an error, the caller must refuse the message.
     ///
     /// The event also waits for the id that an archive gives the message. The recipient's archive reports its
@@ -120,7 +120,7 @@ impl ExtensionHooks {
         let Some(listener) = events.listener_for(EventKind::MessageSent) else { return Ok(None) };
         let mut ids = AwaitedArchiveIds::default();
         let is_archived = is_conversation(message.kind) && self.router.archive_routing().is_some();
-        // the recipient first: a message to one's own account passes only that archive
+        // the recipient comes first, because a message to one's own account is archived only as received
         let [of_recipient, of_sender] = [&message.to, &message.from].map(|party| {
             let is_account =
                 |jid: &&Jid| jid.local().is_some() && self.modules.serves(jid.domain());
@@ -148,7 +148,10 @@ impl ExtensionHooks {
 
     /// Starts the tasks of the extensions. Called once, when the server starts.
     pub fn start_extensions(&self) {
-        self.router.local_router.start(&self.router.handle());
+        let router = self.router.handle();
+        for extension in self.router.local_router.extensions() {
+            extension.start(&router);
+        }
     }
 
     /// Tells the extensions that this node has created an account.
@@ -193,13 +196,10 @@ impl ExtensionHooks {
     /// of this server. If so, passes a copy to the extensions at the account's home node.
     pub(super) fn report_remote_stanza(&self, stanza: &Stanza) {
         let (Some(from), Some(to)) = (&stanza.from, &stanza.to) else { return };
+        let mut hooks = self.router.local_router.presence_hooks();
         if to.resource().is_some()
             || self.modules.serves(from.domain())
-            || !self
-                .router
-                .local_router
-                .presence_hooks()
-                .any(|hooks| hooks.needs_remote_stanza(stanza))
+            || !hooks.any(|hooks| hooks.needs_remote_stanza(stanza))
         {
             return;
         }
@@ -245,8 +245,7 @@ impl ExtensionHooks {
     }
 
     /// Lets the extensions deliver a PEP event to the clients of this cluster node.
-    /// `node_and_access` holds the name of the PEP node and its access model. `is_home` says
-    /// whether this cluster node is the home node of the publishing account.
+    /// `is_home` says whether this cluster node is the home node of the publishing account.
     pub(super) fn deliver_pep_event(
         &self,
         node_and_access: (&str, &AccessModel),
@@ -307,8 +306,8 @@ impl ExtensionHooks {
         });
     }
 
-    /// Tells the extensions that a chat room has `messages` new messages for `account`, which only
-    /// the devices with the resources `present` have got. `latest` is the last of them.
+    /// Tells the extensions that a chat room has new messages for `account`. `messages` is their number, and
+    /// `latest` is the last one. The devices with the resources `present` already have them.
     pub fn report_room_messages(
         &self,
         account: &BareJid,
@@ -321,7 +320,7 @@ impl ExtensionHooks {
         }
     }
 
-    /// Tells the extensions if a message that an account has sent settles a call.
+    /// If an account's message answers or finishes a call, tells the extensions to stop the ringing.
     pub(super) fn report_sent_message(&self, message: &Stanza) {
         let sender = message.from.as_ref().filter(|_| SettledCall::may_be_in(message));
         let Some(account) = sender.map(Jid::bare) else { return };
@@ -424,20 +423,32 @@ impl ExtensionHooks {
     /// Lets the extensions handle a stanza that is addressed to one of this server's domains and is
     /// not a request. Returns `false` if no extension has handled it.
     pub(super) fn handle_by_extension(&self, stanza: &Stanza) -> bool {
-        self.router.local_router.handle_host_stanza(&self.router.handle(), stanza)
+        let router = self.router.handle();
+        self.router
+            .local_router
+            .extensions()
+            .iter()
+            .any(|one| one.handle_host_stanza(&router, stanza))
     }
 
     /// Passes an IQ response that arrived for one of this server's domains to the requesting
     /// extension. If another node sent the request, the response is forwarded there. Returns
     /// `false` if the request did not come from an extension.
     pub(super) fn handle_extension_answer(&self, answer: &Stanza) -> bool {
-        let requester = answer.id.as_deref().and_then(|id| self.router.local_router.requester(id));
-        let Some((extension, (node, number))) = requester else { return false };
-        if node != self.router.me().random {
-            self.router.outbound_iqs.forward_answer(node, answer);
-        } else {
-            extension.handle_answer(&self.router.handle(), number, answer);
+        let Some(id) = answer.id.as_deref() else { return false };
+        for extension in self.router.local_router.extensions() {
+            let prefix = extension.about().request_id_prefix;
+            let Some((node, number)) = decode_request_id(prefix, id).filter(|_| !prefix.is_empty())
+            else {
+                continue;
+            };
+            if node == self.router.me().random {
+                extension.handle_answer(&self.router.handle(), number, answer);
+            } else {
+                self.router.outbound_iqs.forward_answer(node, answer);
+            }
+            return true;
         }
-        true
+        false
     }
 }

@@ -28,28 +28,26 @@ const STORE_TIME_MAX: Duration = Duration::from_secs(30);
 /// Routes a stanza from another server, whose `from` has been verified. A stanza for a guest is refused as if
 /// the guest did not exist. `receipt` is marked as safe as soon as the stanza can be acknowledged.
 pub fn route_from_server(router: &Router, stanza: Stanza, receipt: Option<Arc<Submission>>) {
-    router.filtering.pass(stanza, MessageOrigin::Server, |router, stanza, refusal| {
+    router.filtering.pass(stanza, MessageOrigin::Server, |router, mut stanza, refusal| {
         if receipt.as_ref().is_some_and(|receipt| receipt.is_withdrawn()) {
             return;
         }
-        let Some(refusal) = refusal else { return route_decided(router, stanza, receipt) };
-        answer_refused(router, &stanza, &refusal);
+        if let Some(refusal) = refusal {
+            answer_refused(router, &stanza, &refusal);
+        } else if matches!(stanza.kind, Kind::Message(_))
+            && let Err(error) = router.remove_forgeries(&mut stanza)
+        {
+            router.bounce(&stanza, error);
+        } else {
+            return route_accepted(router, stanza, receipt);
+        }
         if let Some(receipt) = receipt {
             receipt.note_safe();
         }
     });
 }
 
-fn route_decided(router: &Router, mut stanza: Stanza, receipt: Option<Arc<Submission>>) {
-    if matches!(stanza.kind, Kind::Message(_))
-        && let Err(error) = router.remove_forgeries(&mut stanza)
-    {
-        router.bounce(&stanza, error);
-        if let Some(receipt) = receipt {
-            receipt.note_safe();
-        }
-        return;
-    }
+fn route_accepted(router: &Router, stanza: Stanza, receipt: Option<Arc<Submission>>) {
     let token = receipt.map(|receipt| token_for(router, &stanza, receipt)).unwrap_or_default();
     if !stanza.to.as_ref().is_some_and(|to| is_guest(to.as_str())) {
         return route(router, stanza, RouteContext { token, ..RouteContext::default() });

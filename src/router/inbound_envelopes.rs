@@ -1,6 +1,5 @@
-//! Handles envelopes from other nodes, and this node's own envelopes that were returned. An
-//! envelope is a message between nodes, with a command and usually a stanza. It is returned to its
-//! sender if the receiving node refuses it, or is lost before acknowledging it.
+//! Handles envelopes from other nodes, and this node's own envelopes that were returned. An envelope is
+//! returned to its sender if the receiving node refuses it, or is lost before acknowledging it.
 
 use bytes::Bytes;
 use jabiru_cluster::core::core_events::ReturnReason;
@@ -74,14 +73,11 @@ impl Router {
                     time,
                     is_repeated,
                     has_missed_session: true,
-                    // if this node sees another node as the home node, a query is passed on to that node,
-                    // like the change before it
+                    // if the home node has changed, a query follows the client's changes to the new one
                     follows_account_change: true,
                     ..context
                 };
-                self.parse_for_routing(stanza, context, |stanza, context| {
-                    self.route_with(stanza, context);
-                });
+                self.reroute(stanza, context);
             }
             command @ (EnvelopeCommand::SenderHomeNode
             | EnvelopeCommand::SenderHomeNodeRepeated) => {
@@ -92,11 +88,9 @@ impl Router {
                 });
             }
             EnvelopeCommand::AccountQueue => {
-                // the token is wrapped, so that the stanza counts as one that enters the cluster here
+                // a child token hides that the stanza came in an envelope, so it counts as entering here
                 let context = RouteContext { token: context.token.child(), ..context };
-                self.parse_for_routing(stanza, context, |stanza, context| {
-                    self.route_with(stanza, context);
-                });
+                self.reroute(stanza, context);
             }
             EnvelopeCommand::FromPredecessor(number) => {
                 self.resumption.receive_from_predecessor(number, stanza, context.token)
@@ -168,25 +162,8 @@ impl Router {
             EnvelopeCommand::RemotePepClient => {
                 self.parse_from_node(stanza, |stanza| self.hooks.handle_remote_stanza(&stanza))
             }
-            EnvelopeCommand::Sessions(_)
-            | EnvelopeCommand::Unarchived(_)
-            | EnvelopeCommand::Stored(_)
-            | EnvelopeCommand::Mailbox { .. }
-            | EnvelopeCommand::HomeNode { .. }
-            | EnvelopeCommand::SenderHomeNode
-            | EnvelopeCommand::SenderHomeNodeRepeated
-            | EnvelopeCommand::ComponentInstance(_)
-            | EnvelopeCommand::RemoteServer
-            | EnvelopeCommand::AccountQueue
-            | EnvelopeCommand::FromPredecessor(_)
-            | EnvelopeCommand::Archive { .. }
-            | EnvelopeCommand::Room(_)
-            | EnvelopeCommand::Groupchat { .. }
-            | EnvelopeCommand::RoomReplica
-            | EnvelopeCommand::Occupants
-            | EnvelopeCommand::Notifications
-            | EnvelopeCommand::SessionCopies
-            | EnvelopeCommand::ForAdopted(_) => {}
+            // `receive_envelope` handles all other commands, or passes them to a domain service
+            _ => {}
         }
     }
 
@@ -284,12 +261,8 @@ impl Router {
                     self.handle_change_of_sender(stanza, context)
                 });
             }
-            EnvelopeCommand::AccountQueue => {
-                self.parse_for_routing(stanza, context, |stanza, context| {
-                    self.route_with(stanza, context);
-                });
-            }
-            // the node is gone, and with it the session that was resumed there
+            EnvelopeCommand::AccountQueue => self.reroute(stanza, context),
+            // the successor was lost with its node, so the stanza needs a new recipient
             EnvelopeCommand::FromPredecessor(_) if !stanza.is_empty() => {
                 let token = context.token.with_dedup_id(header.dedup_id);
                 self.reroute_unwritten(vec![OutboxItem::new(stanza, token)]);
@@ -328,13 +301,13 @@ impl Router {
                 context.token.forwarded();
             }
             EnvelopeCommand::FromPredecessor(_) => context.token.returned(),
-            // nothing to do: dropping the envelope's observer makes the link to the backup node fail
+            // nothing to do: `retry_context` has dropped the envelope's observer, which fails the backup link
             EnvelopeCommand::SessionCopies => context.token.returned(),
-            // the adopting node is lost as well
+            // the node that had adopted the sessions of `lost` is now lost too
             EnvelopeCommand::ForAdopted(lost) => {
                 self.adoption.receive_missed(lost, &stanza, context.token);
             }
-            // commands of services, which have handled them above
+            // commands of domain services: they get here only if this node lacks the service
             EnvelopeCommand::ComponentInstance(_)
             | EnvelopeCommand::RemoteServer
             | EnvelopeCommand::Room(_)
@@ -346,15 +319,13 @@ impl Router {
             EnvelopeCommand::Presence(_)
             | EnvelopeCommand::ResendPresence
             | EnvelopeCommand::FetchOffline(_)
-            | EnvelopeCommand::EndSessions(_) => {
-                context.token.returned();
-            }
+            | EnvelopeCommand::EndSessions(_) => context.token.returned(),
             // the sessions that would get the PEP event were lost with the node; the account has
             // another home node by now, which asks contacts on other servers itself
             EnvelopeCommand::PepEvent { .. } | EnvelopeCommand::RemotePepClient => {
                 context.token.returned()
             }
-            // the requester is told by `node_changes` that these sessions are unavailable
+            // the probed sessions were lost with the node, and are announced as unavailable anyway
             EnvelopeCommand::AnswerProbe(_) | EnvelopeCommand::SendProbes(_) => {
                 context.token.returned()
             }

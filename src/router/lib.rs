@@ -122,7 +122,7 @@ pub struct Router {
     pub offline: Arc<OfflineMessages>,
     /// Passes the stanzas of sessions on to the sessions that resume them.
     pub resumption: Arc<Resumption>,
-    /// Keeps the sessions of lost nodes going.
+    /// Continues the resumable sessions of lost nodes from their copies.
     pub adoption: Arc<Adoption>,
     /// Removes accounts, and whatever they have left behind.
     pub removal: Arc<AccountRemoval>,
@@ -140,14 +140,14 @@ pub struct Router {
     pub order: Arc<OrderedRouting>,
     /// Lets messages wait for the decision of the filter.
     pub filtering: Arc<Filtering>,
-    /// Follows the members of the cluster and their rows.
+    /// Reacts when nodes join or are lost, and when their rows in the ephemeral tables change.
     pub node_changes: Arc<NodeChanges>,
     /// Reports events to the extensions.
     pub hooks: Arc<ExtensionHooks>,
 }
 
-/// The router, as its parts refer to it. They are created before the router, and must not use this
-/// reference until [`Router::new`] has returned. The router is never dropped.
+/// A reference from a part of the router back to the router. The parts are created first, so they must not
+/// use it until [`Router::new`] has returned. The router is never dropped.
 #[derive(Debug, Clone)]
 struct RouterRef(Arc<OnceLock<Arc<Router>>>);
 
@@ -194,7 +194,7 @@ pub struct UnfinishedWork {
     pub chat_rooms: usize,
 }
 
-// not derived: the services print the router in turn
+// not derived, because the router's parts refer back to it, so printing them would never end
 impl fmt::Debug for Router {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Router").field("node", &self.me()).finish_non_exhaustive()
@@ -219,10 +219,10 @@ impl Router {
             erasures: Erasures::new(&this),
             commands: AccountCommands::new(&this, &modules),
             loading: OwnerLoading::new(&this, &modules),
-            outbound_iqs: OutboundIqs::new(&this, &modules),
-            operator_stanzas: OperatorStanzas::new(&this, &modules),
+            outbound_iqs: OutboundIqs::new(&this),
+            operator_stanzas: OperatorStanzas::new(&this),
             receipts: Receipts::new(&this, &modules),
-            order: OrderedRouting::new(&this, &modules),
+            order: OrderedRouting::new(&this),
             filtering: Filtering::new(&this),
             node_changes: NodeChanges::new(&this, &modules),
             hooks: ExtensionHooks::new(&this, &modules),
@@ -283,7 +283,7 @@ impl Router {
     }
 
     /// Like [`Self::wait_for_lost_node_changes`], but only for the changes that have already reached this
-    /// node. Messages use this, because they must not wait for yet another node that is silent.
+    /// node. It asks no other node, so messages can use it without being held up by a silent one.
     pub async fn flush_after_loss(&self) {
         self.node_changes.wait_for_lost_node().await;
     }
@@ -371,7 +371,7 @@ impl Router {
     /// first service that serves the domain. If there is none and the domain is the subdomain of an
     /// extension, the stanza goes to that extension.
     fn route_to_other_domain(&self, stanza: Stanza, mut context: RouteContext) {
-        // from here on, the service keeps the order
+        // the service keeps its stanzas in order itself, so later stanzas need not wait for this one
         context.transit = Transit::default();
         let unrouted = self.services().try_fold((stanza, context), |(stanza, context), service| {
             service.route(stanza, context)
@@ -386,11 +386,10 @@ impl Router {
 
     /// Routes a stanza that is addressed to an account of this server, by bare or full JID.
     fn deliver_to_account(&self, stanza: Stanza, to: &Jid, context: RouteContext) {
-        match context.is_first {
-            true => {
-                self.order.send_to_account_in_order(stanza, to, context, Self::filter_and_deliver)
-            }
-            false => self.filter_and_deliver(stanza, context),
+        if context.is_first {
+            self.order.send_to_account_in_order(stanza, to, context, Self::filter_and_deliver);
+        } else {
+            self.filter_and_deliver(stanza, context);
         }
     }
 

@@ -1,8 +1,5 @@
-//! Finds the extension that answers a request to one of this server's domains or accounts, and runs
-//! the hooks that change or copy messages.
-//!
-//! This module returns answers and effects. The router sends the answers and carries out the
-//! effects.
+//! Finds the extension that answers a request to one of this server's domains or accounts, and runs the hooks
+//! that change or copy messages. The router sends the returned answers, and carries out their effects.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -12,14 +9,13 @@ use std::time::{Instant, SystemTime};
 use jabiru_xmpp::error::StanzaCondition;
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::namespaces::{DISCO_INFO, DISCO_ITEMS};
-use jabiru_xmpp::stanza::Stanza;
+use jabiru_xmpp::stanza::{ChildName, Stanza};
 
 use crate::archive::routing::ArchiveRouting;
 use crate::archive::{MessageArchive, NoArchive};
 use crate::extension::{
-    AccountEndListener, CopySide, Effect, Extension, IqAddressee, IqContext, IqResult,
-    MessageHooks, Modules, OfflineClientHooks, PresenceHooks, RouterHandle, SessionFlagChange,
-    decode_request_id,
+    CopySide, Effect, Extension, IqAddressee, IqContext, IqResult, MessageHooks, Modules,
+    OfflineClientHooks, PresenceHooks, SessionFlagChange,
 };
 
 /// The extensions of this server, and indexes for finding the one that is responsible for a stanza.
@@ -37,9 +33,6 @@ pub struct LocalRouter {
     offline_client_hook_indexes: Vec<usize>,
     /// Positions in `extensions` of the extensions that have `PresenceHooks`.
     presence_hook_indexes: Vec<usize>,
-    /// For each extension that sends requests: the prefix of the requests' ids, and the index of
-    /// the extension in `extensions`.
-    requesters: Vec<(&'static str, usize)>,
     archive: Arc<dyn MessageArchive>,
     archive_routing: Option<Arc<dyn ArchiveRouting>>,
     modules: Arc<Modules>,
@@ -47,16 +40,15 @@ pub struct LocalRouter {
 }
 
 impl LocalRouter {
-    /// Creates a router for these extensions. Does not start their tasks: [`Self::start`] does.
+    /// Creates a router for these extensions. Does not start their tasks.
     pub fn new(extensions: Vec<Box<dyn Extension>>, modules: Arc<Modules>) -> Self {
         let mut by_namespace = HashMap::new();
+        let mut by_subdomain = HashMap::new();
         for (index, extension) in extensions.iter().enumerate() {
-            by_namespace.extend(extension.about().requests.iter().map(|ns| (*ns, index)));
+            let about = extension.about();
+            by_namespace.extend(about.requests.iter().map(|ns| (*ns, index)));
+            by_subdomain.extend(about.subdomain.map(|(label, _)| (label, index)));
         }
-        let by_subdomain = extensions.iter().enumerate().filter_map(|(index, extension)| {
-            extension.about().subdomain.map(|(label, _)| (label, index))
-        });
-        let by_subdomain = by_subdomain.collect();
         let indexes_of = |has_hooks: fn(&dyn Extension) -> bool| -> Vec<usize> {
             (0..extensions.len()).filter(|index| has_hooks(extensions[*index].as_ref())).collect()
         };
@@ -64,7 +56,6 @@ impl LocalRouter {
             .iter()
             .find_map(|extension| extension.message_archive(&modules))
             .unwrap_or_else(|| Arc::new(NoArchive));
-        let prefixes = extensions.iter().map(|extension| extension.about().request_id_prefix);
         let rules = extensions.iter().filter_map(|extension| extension.reach_rule());
         modules.reach_rules.set(rules.collect());
         Self {
@@ -76,7 +67,6 @@ impl LocalRouter {
                 extension.offline_client_hooks().is_some()
             }),
             presence_hook_indexes: indexes_of(|extension| extension.presence_hooks().is_some()),
-            requesters: prefixes.zip(0..).filter(|(prefix, _)| !prefix.is_empty()).collect(),
             archive,
             archive_routing: extensions.iter().find_map(|one| one.archive_routing(&modules)),
             extensions,
@@ -87,9 +77,9 @@ impl LocalRouter {
         }
     }
 
-    /// Starts the tasks of all extensions.
-    pub fn start(&self, router: &Arc<dyn RouterHandle>) {
-        self.extensions.iter().for_each(|extension| extension.start(router));
+    /// The extension that answers requests with this child.
+    fn extension_for(&self, child: &ChildName) -> Option<&dyn Extension> {
+        Some(self.extensions.get(*self.by_namespace.get(&*child.ns)?)?.as_ref())
     }
 
     /// All extensions, also those that some domains do not offer.
@@ -112,9 +102,7 @@ impl LocalRouter {
     pub async fn answer(&self, request: &Stanza, addressee: IqAddressee) -> IqResult {
         let unavailable = StanzaCondition::ServiceUnavailable;
         let child = request.child.as_ref().ok_or(unavailable)?;
-        let extension =
-            self.by_namespace.get(&*child.ns).and_then(|index| self.extensions.get(*index));
-        let extension = extension.ok_or(unavailable)?;
+        let extension = self.extension_for(child).ok_or(unavailable)?;
         let to = request.to.as_ref().map_or("", Jid::domain);
         let mut cx = IqContext {
             addressee,
@@ -165,9 +153,7 @@ impl LocalRouter {
         if request.to.as_ref().is_some_and(|to| self.serves_subdomain(to)) {
             return false;
         }
-        let extension =
-            self.by_namespace.get(&*child.ns).and_then(|index| self.extensions.get(*index));
-        extension.is_some_and(|extension| {
+        self.extension_for(child).is_some_and(|extension| {
             extension.about().sender_account_requests.contains(&&*child.ns)
         })
     }
@@ -177,14 +163,7 @@ impl LocalRouter {
     /// for the client's session.
     pub fn session_flag_change(&self, request: &Stanza) -> Option<SessionFlagChange> {
         let child = request.child.as_ref()?;
-        let extension =
-            self.by_namespace.get(&*child.ns).and_then(|index| self.extensions.get(*index))?;
-        extension.session_flag_change(request, child)
-    }
-
-    /// The extensions' listeners for the end of an account.
-    pub fn account_end_listeners(&self) -> impl Iterator<Item = Arc<dyn AccountEndListener>> {
-        self.extensions.iter().filter_map(|extension| extension.account_end_listener())
+        self.extension_for(child)?.session_flag_change(request, child)
     }
 
     /// Removes an embedded request from a message, and returns the request. With such a request, a
@@ -208,7 +187,7 @@ impl LocalRouter {
     pub fn copies_for_sessions(&self, message: &Stanza, side: CopySide<'_>) -> Vec<Effect> {
         let copies =
             |hooks: &Arc<dyn MessageHooks>| hooks.copies_for_sessions(&self.modules, message, side);
-        // the list of the first hook with copies is reused
+        // joining onto the first list that has copies saves an allocation
         let lists = self.message_hooks.iter().map(copies).filter(|list| !list.is_empty());
         let joined = lists.reduce(|mut all, more| {
             all.extend(more);
@@ -239,24 +218,6 @@ impl LocalRouter {
         self.presence_hooks().fold(Cow::Borrowed(presence), |presence, hooks| {
             let completed = hooks.complete_presence(&self.modules, account, &presence);
             completed.map_or(presence, Cow::Owned)
-        })
-    }
-
-    /// Offers a stanza to the extensions, until one handles it. The stanza is addressed to one of
-    /// this server's domains and is not a request. Returns `false` if no extension handles it.
-    pub fn handle_host_stanza(&self, router: &Arc<dyn RouterHandle>, stanza: &Stanza) -> bool {
-        self.extensions.iter().any(|extension| extension.handle_host_stanza(router, stanza))
-    }
-
-    /// Finds the extension that sent the IQ request with this id. Returns `None` if the request did
-    /// not come from an extension.
-    ///
-    /// The result also has two numbers, both decoded from the id. The first identifies the cluster
-    /// node that sent the request, and the second identifies the request.
-    pub fn requester(&self, id: &str) -> Option<(&dyn Extension, (u64, u64))> {
-        self.requesters.iter().find_map(|(prefix, index)| {
-            let node_and_number = decode_request_id(prefix, id)?;
-            Some((self.extensions.get(*index)?.as_ref(), node_and_number))
         })
     }
 }

@@ -16,7 +16,7 @@ use jabiru_xmpp::stanza::Stanza;
 use tokio::time::timeout;
 
 use crate::RouterRef;
-use crate::extension::{Modules, decode_request_id, encode_request_id};
+use crate::extension::{decode_request_id, encode_request_id};
 use crate::route_context::RouteContext;
 use crate::submissions::may_be_stored;
 
@@ -41,19 +41,14 @@ pub(crate) fn is_of_operator(message: &Stanza) -> bool {
 #[derive(Debug)]
 pub struct OperatorStanzas {
     router: RouterRef,
-    modules: Arc<Modules>,
     /// The ids of the stanzas for which commands wait, each with the reason if the stanza was refused. The
     /// limit of concurrent commands bounds the size of this map.
     waiting: DashMap<Box<str>, Option<String>>,
 }
 
 impl OperatorStanzas {
-    pub(crate) fn new(router: &RouterRef, modules: &Arc<Modules>) -> Arc<Self> {
-        Arc::new(Self {
-            router: router.clone(),
-            modules: Arc::clone(modules),
-            waiting: DashMap::default(),
-        })
+    pub(crate) fn new(router: &RouterRef) -> Arc<Self> {
+        Arc::new(Self { router: router.clone(), waiting: DashMap::default() })
     }
 
     /// Routes a stanza that an operator has submitted, as if the address in its `from` had sent it.
@@ -110,12 +105,12 @@ impl OperatorStanzas {
             return;
         }
         let Some((node, _)) = decode_request_id(ID_PREFIX, id) else { return };
-        let members = self.modules.cluster.members();
+        let cluster = &self.router.modules.cluster;
+        let members = cluster.members();
         let Some(member) = members.others().find(|member| member.node.id.random == node) else {
             return;
         };
-        let report =
-            self.modules.cluster.call(REFUSAL, member.node.id, &format!("{id} {}", reason()));
+        let report = cluster.call(REFUSAL, member.node.id, &format!("{id} {}", reason()));
         let acknowledgements = (Transit::delaying(&context.token), context.receipt.clone());
         spawn(async move {
             // if the report is lost, the command says "sent", as it does for any later error
@@ -124,9 +119,9 @@ impl OperatorStanzas {
         });
     }
 
-    /// Takes the reports of other nodes that they have refused an operator's message.
+    /// Registers the handler with which other nodes report that they have refused an operator's message.
     pub(super) fn serve(self: &Arc<Self>) {
-        self.modules.cluster.serve_now(REFUSAL, self, |this, report| {
+        self.router.modules.cluster.serve_now(REFUSAL, self, |this, report| {
             if let Some((id, reason)) = report.split_once(' ')
                 && let Some(mut refusal) = this.waiting.get_mut(id)
             {

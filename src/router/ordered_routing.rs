@@ -12,7 +12,6 @@ use jabiru_xmpp::kind::{Kind, PresenceType};
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::archive::content::is_conversation;
-use crate::extension::Modules;
 use crate::pair_order::{Enqueued, Pair, PairOrder, PairWaiter, Way, WayGuard};
 use crate::route_context::RouteContext;
 use crate::{Router, RouterRef};
@@ -27,8 +26,8 @@ struct WaitingStanza {
     context: RouteContext,
     way: Way,
     next: NextStep,
-    /// For a subscription stanza of a client: holds back its later requests to its own account,
-    /// which must find the roster changed.
+    /// Set for a client's subscription stanza. It holds back the client's later requests to its own account,
+    /// so that these see the changed roster.
     own_requests: Option<WayGuard>,
 }
 
@@ -36,20 +35,15 @@ struct WaitingStanza {
 #[derive(Debug)]
 pub struct OrderedRouting {
     router: RouterRef,
-    modules: Arc<Modules>,
     pairs: PairOrder<WaitingStanza>,
 }
 
 impl OrderedRouting {
-    pub(crate) fn new(router: &RouterRef, modules: &Arc<Modules>) -> Arc<Self> {
-        Arc::new(Self {
-            router: router.clone(),
-            modules: Arc::clone(modules),
-            pairs: PairOrder::default(),
-        })
+    pub(crate) fn new(router: &RouterRef) -> Arc<Self> {
+        Arc::new(Self { router: router.clone(), pairs: PairOrder::default() })
     }
 
-    /// Passes a stanza for the account `to` on to `next`, in the order of its pair.
+    /// Calls `next` with a stanza for the account `to`, once the stanza cannot overtake an earlier one.
     pub(super) fn send_to_account_in_order(
         &self,
         stanza: Stanza,
@@ -63,7 +57,7 @@ impl OrderedRouting {
         } else if !is_conversation(stanza.kind) || self.router.archive_routing().is_none() {
             Way::Straight
         } else if self.pairs.is_free(pair) {
-            // most messages
+            // the usual case: later stanzas follow this message's way, so it needs no guard
             return next(&self.router, stanza, context);
         } else if self.router.home_node_of(&to.bare()) == self.router.me() {
             Way::Straight
@@ -107,7 +101,7 @@ impl OrderedRouting {
         }
     }
 
-    /// Passes a stanza that takes `way` on to `next`, at once or when earlier ones have arrived.
+    /// Calls `next` with a stanza that will take `way`. Waits first if earlier stanzas are on another way.
     pub(super) fn send_in_order(
         &self,
         pair: Pair,
@@ -211,7 +205,7 @@ impl OrderedRouting {
     async fn drain_pair(self: Arc<Self>, pair: Pair) {
         let reach_home_node = |waiting: &WaitingStanza| {
             let home = waiting.stanza.to.as_ref().map(|to| self.router.home_node_of(&to.bare()));
-            let cluster = Arc::clone(&self.modules.cluster);
+            let cluster = Arc::clone(&self.router.modules.cluster);
             async move {
                 if let Some(home) = home {
                     cluster.barrier_with(home).await;

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use crate::RouterRef;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
-use crate::extension::{Modules, decode_request_id, encode_request_id};
+use crate::extension::{decode_request_id, encode_request_id};
 
 /// Maximum number of unanswered requests. Further requests are refused with `resource-constraint`.
 const REQUESTS_MAX: usize = 10_000;
@@ -31,7 +31,6 @@ const ID_PREFIX: &str = "asked-";
 #[derive(Debug)]
 pub struct OutboundIqs {
     router: RouterRef,
-    modules: Arc<Modules>,
     /// The unanswered requests, by request number. Each entry holds the request's recipient and the
     /// channel to the task that waits for the answer.
     waiting: DashMap<u64, (Jid, oneshot::Sender<Stanza>)>,
@@ -39,10 +38,9 @@ pub struct OutboundIqs {
 }
 
 impl OutboundIqs {
-    pub(crate) fn new(router: &RouterRef, modules: &Arc<Modules>) -> Arc<Self> {
+    pub(crate) fn new(router: &RouterRef) -> Arc<Self> {
         Arc::new(Self {
             router: router.clone(),
-            modules: Arc::clone(modules),
             waiting: DashMap::default(),
             permits: Semaphore::new(REQUESTS_MAX),
         })
@@ -102,16 +100,17 @@ impl OutboundIqs {
         true
     }
 
-    /// Forwards an IQ answer to the node that sent the request, if that node is still in the
-    /// cluster. `node` identifies that node: it is the field `random` of its `NodeId`. The caller
-    /// reads the value from the answer's `id` attribute.
+    /// Forwards an IQ answer to the node that sent the request, if that node is still in the cluster. `node`
+    /// is the field `random` of its `NodeId`, as the answer's `id` has it.
     pub(super) fn forward_answer(&self, node: u64, answer: &Stanza) {
-        let members = self.modules.cluster.members();
-        if let Some(member) = members.others().find(|member| member.node.id.random == node) {
+        let cluster = &self.router.modules.cluster;
+        if let Some(member) =
+            cluster.members().others().find(|member| member.node.id.random == node)
+        {
             // the other node handles it like any stanza for one of its accounts
             let header =
                 EnvelopeHeader::new(EnvelopeCommand::HomeNode { time: 0, is_repeated: false }, 1);
-            self.modules.cluster.deliver(member.node.id, header.pack(&answer.write()));
+            cluster.deliver(member.node.id, header.pack(&answer.write()));
         }
     }
 }

@@ -34,8 +34,8 @@ struct AccountWait {
     /// The mutex only makes the steps `Sync`.
     steps: Mutex<Vec<NextStep>>,
     bytes: usize,
-    /// The thread that is running the steps of earlier stanzas. Stanzas that these steps route do not wait
-    /// again.
+    /// The thread that is routing the stanzas whose wait is over. `awaited` lets this thread's stanzas pass,
+    /// because they would otherwise queue again.
     running: Option<ThreadId>,
 }
 
@@ -164,7 +164,7 @@ impl OwnerLoading {
                 self.account_count.fetch_sub(1, Ordering::SeqCst);
                 return;
             }
-            // a sender that never pauses must not keep the thread
+            // more stanzas have arrived: yield, so that a fast sender cannot occupy this thread
             tokio::task::yield_now().await;
         }
     }

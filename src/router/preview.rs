@@ -25,7 +25,7 @@ pub enum WakeReason {
     Message,
     /// The device has to ring.
     Call,
-    /// It has to stop ringing.
+    /// The device has to stop ringing.
     CallEnd,
     /// The server has ended its session.
     Reconnect,
@@ -91,18 +91,18 @@ impl Preview {
         })
     }
 
-    /// Stands for messages of `room` of which nothing else is known.
+    /// A preview that says only that `room` has new messages.
     pub fn of_room(room: &BareJid) -> Self {
         let from = Some(room.clone().into());
         Self { id: rand::random(), from, is_groupchat: true, ..Self::default() }
     }
 
-    /// Stands for the end of a session.
+    /// A preview that tells a device that its session has ended.
     pub fn of_session_end() -> Self {
         Self { id: rand::random(), reason: WakeReason::Reconnect, ..Self::default() }
     }
 
-    /// Stands for the end of the call that this preview announces.
+    /// Given the preview of a call, returns the preview that tells a device that this call has ended.
     #[must_use]
     pub fn of_its_end(&self) -> Self {
         let (reason, caller) = (WakeReason::CallEnd, self.from.as_ref().map_or("", Jid::bare_str));
@@ -164,7 +164,7 @@ impl Preview {
         Self { id, reason, from: Some(other.bare().into()), call_id, ..Self::default() }
     }
 
-    /// `archive` is the owner of the archive that has added its id.
+    /// The preview of a message with these children. Its archive id is the `<stanza-id/>` by `archive`.
     fn of_content(
         from: Jid,
         id: Option<&str>,

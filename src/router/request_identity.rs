@@ -87,7 +87,7 @@ pub fn current_seed() -> u128 {
     seed(CURRENT.try_with(|request| request.dedup_id).unwrap_or(None))
 }
 
-/// The id of the request that this job of an account queue handles.
+/// The id of the request that this job of an account queue handles. The default id for any other job.
 pub(crate) fn current_id() -> RequestId {
     let id = |request: &RequestIdentity| RequestId {
         dedup_id: EncodedId::new(request.dedup_id).0,

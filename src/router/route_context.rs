@@ -24,8 +24,8 @@ pub struct RouteContext {
     pub is_first: bool,
     /// Whether the stanza might have been handled before, by a lost node or a failed task.
     pub is_repeated: bool,
-    /// Whether `is_repeated` is only a guess from the message's content. Such a message might be new, so it
-    /// stays behind earlier stanzas.
+    /// Whether `is_repeated` is only a guess from the message's content. Such a message might be new, so
+    /// unlike a certain repetition it must not overtake earlier stanzas.
     pub may_be_new: bool,
     /// Sessions that get neither this repetition of a message nor a carbon copy of it: see
     /// [`Router::sessions_since`](crate::Router::sessions_since).

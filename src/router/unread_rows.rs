@@ -18,9 +18,9 @@ use tokio::sync::watch;
 /// Maximum number of accounts. Further ones are dropped, with a warning. This is an unmeasured default.
 const ACCOUNTS_MAX: usize = 50_000;
 
-/// Maximum total size of the farewells. Those that are neither from nor to a noted account can fill only half
-/// of it. At the limit, new farewells are dropped with a warning: they are of later sessions, which clients
-/// are less likely to have seen. This is an unmeasured default.
+/// Maximum total size of the recorded farewells. Farewells that are neither from nor to a noted account can
+/// fill only half of it. At the limit, the newest are dropped with a warning, because clients are less likely
+/// to have seen their sessions. This is an unmeasured default.
 const FAREWELL_BYTES_MAX: usize = 8 << 20;
 
 /// Repeats the read of an account's rows that has failed.
@@ -97,7 +97,7 @@ impl UnreadRows {
         })
     }
 
-    /// Moves the time from which events might be missing back to `since`, for accounts that cannot be read.
+    /// Records that the events of all accounts that are still unreadable might be missing from `since` on.
     pub fn reach_back(&self, since: u64) {
         self.0.send_if_modified(|state| {
             let mut has_changed = false;

@@ -54,7 +54,7 @@ impl AccountCommands {
         self.modules.durable.make_current(account.as_str(), &[]).await?;
         self.modules.durable.wait_for_rows_of_lost_nodes().await;
         self.modules.offline.wait_for_sync().await;
-        // if the database is unreachable, this waits for it
+        // with PostgreSQL, this waits while the database is unreachable
         self.modules.durable.load(account.as_str()).await?;
         self.modules.durable.refresh(account.as_str()).await?;
         let exists = matches!(command, AccountCommand::Add(_) | AccountCommand::AddAt(..))

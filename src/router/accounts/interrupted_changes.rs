@@ -31,8 +31,8 @@ use crate::route_context::RouteContext;
 /// The pause before a search that has failed is repeated.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 
-/// Returns a guard for the stanzas of `change`. The row of the change is removed when the guard has been
-/// dropped, and the copies of this node's sessions have the roster pushes.
+/// Returns a guard that the caller attaches to the stanzas that announce `change`. When the guard is dropped
+/// and the backup nodes have the roster pushes, the row that marks the change as unfinished is removed.
 pub(crate) fn track(router: &Router, change: UnfinishedChange) -> Transit {
     let (transit, finished) = finishing(router, change);
     spawn(Payer::follow_up(Payer::current(), finished));

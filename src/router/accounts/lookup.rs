@@ -68,8 +68,7 @@ impl Router {
             match looked_up {
                 Ok(()) => router.deliver_to_account(stanza, &to, context),
                 Err(error) => {
-                    // only for debugging, because other servers can cause any number of these
-                    // lines; `accounts::auth` logs the outage
+                    // no warning: other servers could flood the log, and `accounts::auth` logs the outage
                     debug!(%account, %error, "cannot find out whether an account exists: returned a stanza to its sender");
                     router.return_to_sender(&stanza, context, error.into());
                 }

@@ -180,7 +180,7 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         Box::pin(ready(Ok(Outline::default())))
     }
 
-    /// Reads the messages at these places of an outline. `None` stands for one that is gone.
+    /// Reads the full messages for these entries of an outline. A deleted message yields `None`.
     fn outlined_messages<'a>(
         &'a self,
         owner: &'a BareJid,
@@ -191,8 +191,8 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         Box::pin(ready(Ok(vec![None; places.len()])))
     }
 
-    /// Stores a `period` in which nodes were apart. All archives then return its messages again to the
-    /// clients that have read past its beginning by now. Works on any node.
+    /// Stores a `period` in which nodes were apart. A client that has already read past its beginning might
+    /// lack messages, so archives return the messages of that period to it again. Works on any node.
     fn store_separation(&self, period: Period) -> ArchiveFuture<'_, Result<(), ChangeError>> {
         let _ = period;
         Box::pin(ready(Ok(())))
@@ -203,8 +203,8 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         None
     }
 
-    /// Checks that the disks can take another message. Must be called before a message is added. If
-    /// `is_delivered_anyway` is set, the limit is twice as high, so that such messages are refused last.
+    /// Checks that the disks can take another message. Must be called before a message is added. A message
+    /// that `is_delivered_anyway` would only be missing from the archive, so its limit is twice as high.
     ///
     /// # Errors
     /// The error for the sender, if too many messages wait for the disks.

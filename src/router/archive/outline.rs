@@ -69,8 +69,8 @@ pub struct Outline {
 }
 
 impl OutlinedMessage {
-    /// When the message got its place in the archive, which may be after it was sent. If the place is later
-    /// than any message can wait, a clock was wrong, and the message's own time is returned.
+    /// When the message was added to the archive, which can be after it was sent. If the difference exceeds
+    /// the longest possible wait, a clock was wrong, and the time of sending is returned instead.
     pub fn placed_micros(&self) -> u64 {
         // adds a millisecond, because the time of a message that has waited is rounded down to milliseconds
         let latest = self.micros.saturating_add(Sending::WAIT_MICROS_MAX + 1_000);

@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 /// A span of cluster time, in microseconds since 1970.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Period {
-    /// Its first microsecond.
+    /// The first microsecond of the period.
     pub first: u64,
-    /// Its last one.
+    /// The last microsecond, inclusive.
     pub last: u64,
 }
 
@@ -24,22 +24,22 @@ impl Period {
         self.first <= other.last && other.first <= self.last
     }
 
-    /// The shortest one that includes both.
+    /// The shortest period that includes both periods.
     #[must_use]
     pub fn joined(self, other: Self) -> Self {
         Self { first: self.first.min(other.first), last: self.last.max(other.last) }
     }
 }
 
-/// How much of an archive a node has for a read.
+/// How complete the result of reading an archive is.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Coverage {
-    /// All, as far as the node can know.
+    /// Nothing is missing, as far as the reading node knows.
     #[default]
     Whole,
-    /// A member has not sent its part.
+    /// A member of the cluster has not sent its records.
     Partial,
-    /// All that the members have. The nodes that keep the archive are absent.
+    /// The result has all records of the current members, but the archive's keepers are absent.
     Reachable,
 }
 
@@ -61,7 +61,7 @@ impl Coverage {
 pub struct PeriodPage {
     /// The oldest first.
     pub messages: Vec<PeriodMessage>,
-    /// What remains to be read.
+    /// The part of the period that remains to be read, if any.
     pub rest: Option<Period>,
     /// How much of the archive the node had.
     #[serde(skip)]
@@ -71,7 +71,7 @@ pub struct PeriodPage {
 /// A message of a [`PeriodPage`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PeriodMessage {
-    /// The id under which sessions have got it. A carbon copy has [its own](DedupId::carbon).
+    /// The deduplication id of the original delivery. A carbon copy has [its own](DedupId::carbon).
     pub dedup_id: DedupId,
     /// When it was archived, in microseconds since 1970.
     pub micros: u64,

@@ -68,15 +68,15 @@ impl ArchivedRoomMessage {
 /// node gives the message the same id, and a late message has the same stamp on both sides of a split.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sending {
-    /// In microseconds since 1970, by the clock of the node where it has entered.
+    /// In microseconds since 1970, by the clock of the node where the message entered the cluster.
     pub micros: u64,
     /// Whether another home node may have got the message before.
     pub is_repeated: bool,
 }
 
 impl Sending {
-    /// How far the time in an id may be before the message's position. It is less than the distance at which
-    /// an archive treats a message as displaced (see `archive/store/record.rs`).
+    /// The time in a message's id is at most this much earlier than its position in the archive. The limit
+    /// is below the distance at which an archive treats a message as displaced (`archive/store/record.rs`).
     pub const WAIT_MICROS_MAX: u64 = 9_000_000;
 
     /// If a message has waited no longer than this, the time in its id can be its position. After a longer
@@ -156,12 +156,12 @@ impl Founder {
         Self(u32::try_from(stable_hash(bytes) >> 33).unwrap_or(1).max(1))
     }
 
-    /// Whether the two are known to be of different rooms.
+    /// Whether the two founders are known to belong to different rooms. `ANY` differs from no founder.
     pub fn differs_from(self, other: Self) -> bool {
         self != other && self != Self::ANY && other != Self::ANY
     }
 
-    /// Appends the founder to a value in postcard, where 0.2.0 ignores it.
+    /// Appends the founder to a value that is encoded with postcard. Appends nothing for `ANY`.
     pub fn append_to(self, mut value: Vec<u8>) -> Vec<u8> {
         if self != Self::ANY {
             value.extend(self.0.to_le_bytes());

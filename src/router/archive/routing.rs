@@ -1,8 +1,7 @@
 //! The hooks through which the archive extension takes part in routing messages, and the router's
 //! fallback for a server without that extension.
 //!
-//! An account's messages are archived at its home node, the node that makes all changes to the
-//! account. Other nodes send the messages there in envelopes.
+//! An account's messages are archived at its home node. Other nodes send them there in envelopes.
 
 use std::fmt;
 use std::sync::Arc;
@@ -46,8 +45,8 @@ pub trait ArchiveRouting: fmt::Debug + Send + Sync {
     fn route_via_archive(&self, router: &Router, stanza: Stanza, to: &Jid, context: RouteContext);
 
     /// Archives a private message that a chat room has delivered, if its recipient is an account of
-    /// this server. Its archive id consists of the time and the deduplication id in `context`, because its
-    /// sessions may know that id already.
+    /// this server. The archive id is built from the time and the deduplication id in `context`, because the
+    /// recipient's sessions might already have got the message with that archive id.
     fn archive_room_message(&self, router: &Router, message: &Stanza, context: RouteContext);
 
     /// Archives and delivers a message on this node. Called when this node considers itself the
@@ -84,12 +83,11 @@ impl Router {
     }
 
     /// The sessions of `account` that must not get a repetition of its archived message `id`: those that were
-    /// bound after the message was archived. They may have later messages, and do not know the id.
+    /// bound after the message was archived. They could not recognise it, and would show it out of order.
     ///
-    /// A message is routed when it is archived, so it has reached all sessions that it is meant for, and
-    /// their successors. That does not hold if a node was lost since, and the result is then empty. The
-    /// caller must pass a barrier before it leaves out any session, because other nodes may have noticed a
-    /// loss first.
+    /// Leaving them out is safe, because the original was delivered when it was archived. If a node was lost
+    /// since then, that delivery might have failed, so the result is empty. Other nodes might notice a loss
+    /// first, so the caller must wait for a barrier before it leaves out any session.
     pub fn sessions_since(&self, account: &BareJid, id: ArchiveId) -> Box<[SessionRef]> {
         let age = self.modules.durable.cluster_time_millis().checked_sub(id.micros / 1_000);
         let is_steady =

@@ -13,8 +13,8 @@ const RECORD_BYTES: usize = 1 << 10;
 /// A message fits if its content, `id` and language are within this size, even if all characters are escaped.
 const SMALL_BYTES_MAX: usize = VALUE_BYTES_MAX / 8;
 
-/// Returns an error if `message` is too large for an archive. `is_archived` says whether an archive of this
-/// server is in charge of the message.
+/// Returns an error if `message` is too large for an archive. `is_archived` says whether its sender or
+/// recipient has an archive on this server.
 #[inline]
 pub(crate) fn check(
     message: &Stanza,

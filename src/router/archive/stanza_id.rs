@@ -78,7 +78,7 @@ pub(crate) fn without_ids_by(
     Ok((others.len() < pieces.len()).then(|| others.concat().into()))
 }
 
-/// Whether the account's archive has taken `message`. Before archiving, a forged id would count too.
+/// Whether `message` has an id from the account's archive. Reliable only after forged ids were removed.
 pub(crate) fn has_stanza_id(message: &Stanza, account: &BareJid) -> bool {
     stanza_id_of(message, account).is_some()
 }

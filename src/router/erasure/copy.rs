@@ -79,7 +79,7 @@ impl TextCopy {
         Some(Self { message: Some(message), ..copy })
     }
 
-    /// As [`Self::of_message`], but with only what the attributes of `message` say.
+    /// Like [`Self::of_message`], but cheaper: reads only the attributes of `message`, and not its children.
     pub(super) fn of_attributes(account: &str, message: Stanza) -> Option<Self> {
         let copy = Self::of_children(account, &message, &[] as &[Element])?;
         Some(Self { message: Some(message), has_text: true, ..copy })

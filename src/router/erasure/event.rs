@@ -128,7 +128,7 @@ impl ErasureSet {
         set
     }
 
-    /// Erasures that this node has missed. Each counts as if it had arrived when it was raised.
+    /// Builds the set for erasures that this node learns of late. Each counts as arrived when it was raised.
     pub(super) fn heard_late(erasures: Vec<Erasure>) -> Self {
         let mut set = Self::default();
         for erasure in erasures {
@@ -228,7 +228,7 @@ impl ErasureSet {
         selected
     }
 
-    /// As [`Self::select`], for a copy that stands alone.
+    /// Whether `copy` is deleted, judged alone: without the earlier and later messages of its conversation.
     pub fn covers(&self, copy: &TextCopy) -> bool {
         let mut heard = self.0.get(&copy.owner).into_iter().flatten();
         self.is_cleared(copy) || heard.any(|heard| heard.select(&[copy]) == [true])

@@ -143,9 +143,9 @@ impl ErasedMessage {
         is_unchecked && copy.facts.as_ref().is_some_and(|it| !it.author.matches(&self.author))
     }
 
-    /// Whether a copy without an archive id looks like the message. If the copy is only a text, the sender
-    /// alone is compared. Otherwise author, text and an id must match. A copy without ids matches too, unless
-    /// it has a deduplication id, which `has_id_of` has compared already.
+    /// Whether a copy without an archive id looks like the message. For a bare text, only the sender is
+    /// compared. For a stanza, author and text must match, and so must one of its ids. A stanza that has no
+    /// ids, not even a deduplication id, matches by author and text alone.
     fn may_be(&self, copy: &TextCopy) -> bool {
         copy.archive_id.is_none()
             && copy.facts.as_ref().map_or(

@@ -117,7 +117,7 @@ impl Erasures {
     pub(crate) fn serve(self: &Arc<Self>) {
         let cluster = &self.router.modules.cluster;
         cluster.serve(ERASE, self, |this, (erasures, telling), reply| {
-            // counted before the task starts, so that `settled` sees the request after any later barrier
+            // counted here and not in the task, so that `settled` cannot miss a request that has arrived
             let late = usize::from(telling == Telling::Late);
             this.late_count.send_modify(|count| *count += late);
             spawn(async move {
@@ -161,7 +161,7 @@ impl Erasures {
 
     /// Builds the erasure of all texts that `owner` has so far in `scope`.
     pub fn of(&self, owner: &BareJid, scope: Scope) -> Erasure {
-        // the clock of another node may have given a message a later id
+        // the newest archive id can be in the future, if it comes from a node whose clock is ahead
         let newest = self.router.archive().log().map_or(0, |log| log.last_micros());
         let until_micros = self.router.modules.durable.cluster_time_micros().max(newest);
         Erasure { owner: owner.clone(), scope, until_micros, readers: Vec::new() }
@@ -176,7 +176,7 @@ impl Erasures {
         self.raise_all(vec![self.of(owner, scope)]).await
     }
 
-    /// As [`Self::raise`], with one request to each node.
+    /// Like [`Self::raise`] for several erasures, which share one request to each node.
     ///
     /// # Errors
     /// As for `raise`. All listeners are called in spite of an error.

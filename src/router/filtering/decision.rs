@@ -40,12 +40,12 @@ pub enum MessageOrigin {
 /// What becomes of a message.
 #[derive(Debug, Default)]
 pub enum Verdict {
-    /// It goes on unchanged.
+    /// The message is routed unchanged.
     #[default]
     Allow,
-    /// This message goes on in its place.
+    /// The given message is routed instead.
     Replace(Box<Stanza>),
-    /// It goes no further.
+    /// The message is not routed.
     Refuse(Refusal),
 }
 
@@ -56,12 +56,12 @@ pub enum Refusal {
     Dropped,
     /// The filter has rejected it, with this text for its sender.
     Rejected(String),
-    /// There is no decision, for this reason. Its sender may try again.
+    /// The filter has not decided, for the given reason. The sender can try again.
     Undecided(&'static str),
 }
 
 impl Verdict {
-    /// The message that goes on.
+    /// Returns the message to route: `message` or its replacement.
     ///
     /// # Errors
     /// The reason, if the message is refused.

@@ -24,8 +24,8 @@ use crate::filtering::queue::{DecisionQueue, counted_bytes};
 use crate::route_context::RouteContext;
 use crate::{Router, RouterRef};
 
-/// How many bytes of stanzas may wait for one sender, for one domain, and on the node. Then a message
-/// that needs a decision is refused, and other stanzas go ahead of those that wait. Unmeasured defaults.
+/// How many bytes of stanzas may wait for one sender, for one domain, and on the node. Above a limit, a
+/// message that needs a decision is refused, and other stanzas skip the queue. Unmeasured defaults.
 const SENDER_BYTES_MAX: usize = 8 << 20;
 const DOMAIN_BYTES_MAX: usize = 32 << 20;
 const NODE_BYTES_MAX: usize = 128 << 20;
@@ -103,8 +103,8 @@ impl Filtering {
         decision.await.apply(stanza)
     }
 
-    /// Calls `next` for a stanza of another server or a component, when it is decided and the earlier
-    /// ones of its sender have gone on. If there is a refusal, `next` must not route the stanza.
+    /// Calls `next` with a stanza of another server or a component, after the filter has decided about it and
+    /// about its sender's earlier stanzas. If `next` gets a refusal, it must not route the stanza.
     #[inline]
     pub fn pass(
         self: &Arc<Self>,
@@ -184,21 +184,19 @@ impl Filtering {
     ) {
         let mut queue = DecisionQueue::<NextStep>::default();
         loop {
-            let arrival = tokio::select! {
+            tokio::select! {
                 biased;
-                () = poll_fn(|cx| queue.poll_decided(cx)) => None,
-                arrival = stanzas.recv() => Some(arrival),
-            };
-            match arrival {
-                Some(Some(stanza)) => queue.push(stanza.next, stanza.length, stanza.decision),
-                Some(None) => return,
-                None => {
+                () = poll_fn(|cx| queue.poll_decided(cx)) => {
                     self.router.modules.cluster.standstill.settled().await;
                     let before = queue.bytes();
                     while let Some((next, verdict)) = queue.pop() {
                         catch_panic(|| next(&self.router, verdict));
                     }
                     self.release(&from, before - queue.bytes());
+                }
+                arrival = stanzas.recv() => {
+                    let Some(stanza) = arrival else { return };
+                    queue.push(stanza.next, stanza.length, stanza.decision);
                 }
             }
         }

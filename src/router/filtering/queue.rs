@@ -9,7 +9,7 @@ use crate::filtering::decision::{Decision, Verdict};
 /// message. Further decisions, and their time limits, begin when these end. Unmeasured default.
 const PARALLEL_MAX: usize = 8;
 
-/// How many items from the front are searched for decisions to begin.
+/// Only this many items at the front of a queue have their decisions started or polled.
 const SEARCHED_MAX: usize = 64;
 
 /// Bytes that are added to the size of each item, so that a limit on bytes also limits the number of items.
@@ -85,7 +85,7 @@ impl<T> DecisionQueue<T> {
         Some((first.item, first.verdict))
     }
 
-    /// The size of the items, each with 1 KiB more.
+    /// The total size of the items, plus 1 KiB of overhead for each.
     pub fn bytes(&self) -> usize {
         self.bytes
     }

@@ -67,7 +67,9 @@ impl AccountRemoval {
     /// # Panics
     /// If it is called a second time.
     pub fn attach_listeners(&self, others: Vec<Arc<dyn AccountEndListener>>) {
-        let listeners = self.router.local_router.account_end_listeners().chain(others).collect();
+        let extensions = self.router.local_router.extensions().iter();
+        let listeners =
+            extensions.filter_map(|one| one.account_end_listener()).chain(others).collect();
         assert!(self.listeners.set(listeners).is_ok(), "the router has listeners");
     }
 
@@ -128,8 +130,8 @@ impl AccountRemoval {
         request: AccountEndRequest,
         reply: Reply<Bytes>,
     ) {
-        // While the request waited, the holders may have had another home node. This node would then announce
-        // changes based on outdated rows. So it refuses, and the caller repeats the request.
+        // An outdated request gets no answer, and its caller repeats it. While it waited, another node might
+        // have been the holders' home node, and the listeners would act on outdated rows.
         if reply.is_outdated() {
             return;
         }

@@ -2,9 +2,6 @@
 //! on, it does not exist for users. Then its data is deleted, and the listeners clean up other data that
 //! refers to it ([`AccountEndListener`]). The mark is deleted last, so that an interrupted removal can be
 //! continued later.
-//!
-//! Each account has a home node, which makes all changes of the account, one after the other in the
-//! account queue. An incarnation of an account is its life from creation to removal.
 
 pub(crate) mod announcement;
 
@@ -82,9 +79,9 @@ struct RemovalSchedule {
     has_work: Notify,
     /// Whether nodes have joined that may have missed the end of accounts.
     may_have_missed: AtomicBool,
-    /// The last pass over removals after which all nodes had heard of them.
+    /// Remembers up to when all removals have been announced to all nodes, so that later checks skip them.
     announced: RecentDeletions,
-    /// The last pass over removals that found no leftover data.
+    /// Remembers up to when all removals are known to have left no data, so that later checks skip them.
     emptied: RecentDeletions,
 }
 
@@ -159,7 +156,7 @@ impl AccountRemoval {
         Ok(marked)
     }
 
-    /// Tells the listeners of guests who have left.
+    /// Tells the listeners that these guests have left, as if their accounts were removed.
     ///
     /// # Errors
     /// If a listener fails. The call can be repeated.
@@ -190,7 +187,7 @@ impl AccountRemoval {
         self.delete_account_data(account).await
     }
 
-    /// The event for accounts that are marked as being removed.
+    /// Lists `accounts` as ended at the current time, for the listeners.
     fn ending_now<'a>(
         &self,
         accounts: impl IntoIterator<Item = &'a BareJid>,
@@ -285,11 +282,10 @@ impl AccountRemoval {
     }
 
     async fn complete_marked(self: &Arc<Self>) -> Result<(), ChangeError> {
-        for accounts in self.own_accounts(AccountStore::being_removed).await?.chunks(ADDRESSES_MAX)
-        {
+        for accounts in self.marked_accounts().await?.chunks(ADDRESSES_MAX) {
             let mut ended = self.ending_now(accounts)?;
-            // A new account may have got the name since the search, so the mark is read again. That happens
-            // after the time of the end is taken, so any later account is younger than that time.
+            // The mark is read again, because a new account might have taken the name since the search. An
+            // account that is created after this check is younger than the recorded end, so it is spared.
             ended.0.retain(|account, _| {
                 self.modules.accounts.is_being_removed(account).is_ok_and(|is_marked| is_marked)
             });
@@ -349,9 +345,9 @@ impl AccountRemoval {
         Ok(())
     }
 
-    /// The removed and the recreated accounts of this home node that `pass` must look at. A normal pass gets
-    /// the accounts whose rows were written in its period. A review, which looks further back, gets all
-    /// accounts that have one of the `labels`.
+    /// The accounts of this home node that `pass` must check for a removal. Usually these are the accounts
+    /// whose rows were written since the last pass. If the pass is a full review, they are all accounts whose
+    /// rows have one of the `labels` in the index.
     async fn ended_accounts(
         &self,
         pass: &DeletionPass,
@@ -363,8 +359,8 @@ impl AccountRemoval {
         } else {
             durable.find_by_time(&ACCOUNTS, pass.written()).await?
         };
-        Ok(self
-            .at_home(found.0.iter().filter_map(|(name, ())| BareJid::parse(name).ok()).collect()))
+        let accounts = found.0.iter().filter_map(|(name, ())| BareJid::parse(name).ok());
+        Ok(self.at_home(accounts.collect()))
     }
 
     fn is_removed(&self, account: &BareJid) -> Result<bool, StoreError> {
@@ -383,13 +379,10 @@ impl AccountRemoval {
         Ok(())
     }
 
-    /// The accounts of a list that have this node as their home node.
-    async fn own_accounts(
-        &self,
-        list: fn(&AccountStore) -> Result<Vec<BareJid>, StoreError>,
-    ) -> Result<Vec<BareJid>, ChangeError> {
+    /// The accounts that are marked as being removed, and have this node as their home node.
+    async fn marked_accounts(&self) -> Result<Vec<BareJid>, ChangeError> {
         let store = Arc::clone(&self.modules.accounts);
-        Ok(self.at_home(search(move || list(&store)).await?))
+        Ok(self.at_home(search(move || store.being_removed()).await?))
     }
 
     fn at_home(&self, mut accounts: Vec<BareJid>) -> Vec<BareJid> {
@@ -442,8 +435,8 @@ impl AccountRemoval {
         }
     }
 
-    /// Checks the mark first, because an earlier job in the account queue may have completed the removal, and
-    /// given the name to a new account.
+    /// Removes the account if it is still marked. An earlier job in the account queue might have completed
+    /// the removal, and given the name to a new account.
     async fn remove_if_marked(&self, account: &BareJid) -> Result<(), AccountCommandError> {
         // this node's disk may get the account's row later than other disks
         self.modules.durable.flush().await;
@@ -599,7 +592,7 @@ impl AccountRemoval {
         self: &Arc<Self>,
         is_synced: bool,
     ) -> Result<(), ChangeError> {
-        for account in self.own_accounts(AccountStore::being_removed).await? {
+        for account in self.marked_accounts().await? {
             self.queue_removal(account);
         }
         if !is_synced {
@@ -672,12 +665,8 @@ impl AccountRemoval {
     }
 
     fn has_former_rows(&self, account: &BareJid) -> Result<bool, StoreError> {
-        Ok(!self
-            .modules
-            .durable
-            .loaded(account.as_str())?
-            .removals_of_former_accounts()?
-            .is_empty())
+        let rows = self.modules.durable.loaded(account.as_str())?;
+        Ok(!rows.removals_of_former_accounts()?.is_empty())
     }
 
     fn has_account_data(&self, account: &BareJid) -> Result<bool, StoreError> {
