@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use jabiru_cluster::services::{CallError, Codec, Service};
 use jabiru_router::extension::Modules;
-use jabiru_session_manager::dedup::DedupId;
 use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
 
@@ -68,7 +67,7 @@ pub enum RoomAdminAction {
     /// Create the room.
     Make {
         /// The account that owns the room; `None`: the room has no owner.
-        owner: Option<String>,
+        owner: Option<BareJid>,
     },
     /// Close the room.
     Close {
@@ -81,13 +80,6 @@ pub enum RoomAdminAction {
         account: BareJid,
         /// The new affiliation.
         affiliation: RoomAffiliation,
-    },
-    /// Send a message to all occupants.
-    Say {
-        /// The children of the message, as XML.
-        payload: String,
-        /// Lets the room recognise the message if the command is repeated.
-        dedup_id: DedupId,
     },
 }
 
@@ -169,7 +161,7 @@ pub async fn create(
     room: &str,
     owner: Option<&BareJid>,
 ) -> Result<(), RoomError> {
-    send(modules, room, RoomAdminAction::Make { owner: owner.map(ToString::to_string) }).await
+    send(modules, room, RoomAdminAction::Make { owner: owner.cloned() }).await
 }
 
 /// Closes a room. Its occupants are shown the reason.

@@ -4,43 +4,36 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::actions::RoomAffiliation as Affiliation;
 
-/// Declares an enum in which each variant has a keyword that represents it in XML. List the
-/// variants from the fewest rights to the most, because the enum derives `Ord`.
-macro_rules! words {
-    ($(#[$about:meta])* $name:ident { $($(#[$doc:meta])* $variant:ident = $word:literal,)* }) => {
-        $(#[$about])*
-        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-        pub enum $name { $($(#[$doc])* $variant,)* }
-
-        impl $name {
-            /// Returns the variant's keyword in XML.
-            pub fn word(self) -> &'static str {
-                match self { $(Self::$variant => $word,)* }
-            }
-
-            /// Parses an XML keyword, such as `visitor`. Returns `None` for an unknown keyword.
-            pub fn read(word: &str) -> Option<Self> {
-                match word { $($word => Some(Self::$variant),)* _ => None }
-            }
-        }
-    };
-}
-
-words! {
-    /// The present rights of an occupant.
-    Role {
-        /// Not in the room.
-        None = "none",
-        /// May read.
-        Visitor = "visitor",
-        /// May read and write.
-        Participant = "participant",
-        /// May read and write, kick occupants, and grant or revoke their voice.
-        Moderator = "moderator",
-    }
+/// The present rights of an occupant, ordered from the fewest rights to the most.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Role {
+    /// Not in the room.
+    None,
+    /// May read.
+    Visitor,
+    /// May read and write.
+    Participant,
+    /// May read and write, kick occupants, and grant or revoke their voice.
+    Moderator,
 }
 
 impl Role {
+    /// The name of the role in XEP-0045, such as `visitor`.
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::None => "none",
+            Self::Visitor => "visitor",
+            Self::Participant => "participant",
+            Self::Moderator => "moderator",
+        }
+    }
+
+    /// The role with this name in XEP-0045. Returns `Option::None` if the name is unknown.
+    pub fn read(word: &str) -> Option<Self> {
+        let all = [Self::None, Self::Visitor, Self::Participant, Self::Moderator];
+        all.into_iter().find(|role| role.word() == word)
+    }
+
     /// The role of an occupant on entering (§5.1.2).
     pub fn initial(affiliation: Affiliation, is_moderated: bool) -> Self {
         match affiliation {

@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_util::compact::CompactCollect;
 use jabiru_util::warn;
-use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
 
 use crate::affiliation::{Affiliation, Role};
 use crate::handler::finish_step;
@@ -367,6 +367,13 @@ pub(super) fn update_occupant(
     step.outputs.extend(stanzas::presence_to_others(state, &shown, &details));
     state.apply(&change);
     step.changes.push(change);
+}
+
+/// The presence that tells the sessions `jids` that they are no longer in the room as `address`. Its status
+/// codes blame the service, so that the clients enter again.
+pub(crate) fn dismissal(address: &FullJid, jids: Vec<Jid>) -> RoomOutput {
+    let exit = stanzas::not_in_room(address.as_jid(), &[110, 332, 333]);
+    RoomOutput::Stanza(RoomRecipients::Addresses(jids), exit.write())
 }
 
 /// The role that `occupant` would get if it entered the room now. Returns [`Role::None`] if it

@@ -21,22 +21,21 @@ use jabiru_store::reads::owner_rows::OwnerRows;
 use jabiru_xmpp::jid::Jid;
 
 use crate::handler::finish_step;
-use crate::merge::become_stored_room;
+use crate::merge::{become_stored_room, dismissal};
 use crate::parts::StoredRoom;
 use crate::parts::creation::Creation;
 use crate::rows::fields::ROOMS;
 use crate::rows::granted::Granted;
 use crate::rows::tables::{DETAILS, Detail, TAG_PREFIX, opened_key, succession_key};
-use crate::stanzas;
 use crate::state::RoomState;
-use crate::state::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
+use crate::state::step::{RoomChange, RoomStep};
 
 /// The key of an empty row in [`DETAILS`] that records the founder of the room that has stored the vCard. The
 /// vCard's own row is plain XML.
 pub(crate) const VCARD_MARK: &str = "vcard";
 
-/// The **mark**: a bit that is set in the founder in the row of a private room. A node of 0.2.0 leaves the
-/// bit set when it makes the room open.
+/// The **mark**: a bit that is set in the founder in the row of a private room. Version 0.2.0 has left the
+/// bit set in the rows of rooms that it has made open.
 const PRIVATE: u32 = 1 << 31;
 
 /// The value of a persistent room in [`ROOMS`].
@@ -46,26 +45,18 @@ pub(crate) fn encode_row(room: &StoredRoom, founder: Founder, creation: Creation
     creation.append_to(room.encode(), marked)
 }
 
-/// The creation that has made a row of [`ROOMS`] private or open. The creation and the founder share one
-/// field, which changes when a room becomes private. So a private row without [`PRIVATE`] might have that
-/// field from an open namesake, and its creation counts as mixed.
+/// The creation in a row of [`ROOMS`]. It counts as mixed if the row is private but lacks [`PRIVATE`]: a
+/// merge might then have taken the field with the creation and the founder from an open namesake.
 pub(crate) fn creation_in(row: &[u8]) -> Creation {
     if lacks_mark(row) { Creation::MIXED } else { Creation::split_off(without_field_times(row)).1 }
 }
 
-/// Whether a row of [`ROOMS`] is private without [`PRIVATE`]: after a merge, or if a node of 0.2.0 has made it so.
+/// Whether a row of [`ROOMS`] is private without [`PRIVATE`]. A merge or version 0.2.0 can leave such a row.
 pub(crate) fn lacks_mark(row: &[u8]) -> bool {
     let (room, marked) = Founder::split_off(without_field_times(row));
     marked != Founder::ANY
         && marked.0 & PRIVATE == 0
         && StoredRoom::decode_settings(room).is_some_and(|settings| settings.is_private())
-}
-
-/// Adds the mark to a row that [lacks it](lacks_mark). If a node of 0.2.0 later makes the room open, the mark
-/// shows that the room was private before.
-pub(crate) fn with_mark(row: &[u8]) -> Vec<u8> {
-    let (room, _, Founder(founder)) = Creation::split_off(without_field_times(row));
-    Creation::MIXED.append_to(room.to_vec(), Founder(founder | PRIVATE))
 }
 
 /// The founder in a row of [`ROOMS`].
@@ -126,7 +117,7 @@ pub fn shown_tags(
 pub(crate) fn follow_tag(room: &mut RoomState, former: RoomReader) {
     let tag = room.message_tag();
     if former.founder == room.founder && former.tag != tag {
-        // notes the new tag too, because other copies might keep the former creation
+        // stores the new tag too: a copy that keeps the former creation would not show messages with that tag
         note_tags(room, &[(former.founder.0, former.tag.0), (former.founder.0, tag.0)]);
     }
 }
@@ -240,8 +231,7 @@ pub(crate) fn follow_founder(
     let mut changes = Vec::new();
     let mut outputs = Vec::new();
     for occupant in state.occupants() {
-        let left = stanzas::not_in_room(occupant.address.as_jid(), &[110, 332, 333]);
-        outputs.push(RoomOutput::Stanza(RoomRecipients::Addresses(occupant.jids()), left.write()));
+        outputs.push(dismissal(&occupant.address, occupant.jids()));
         changes.push(RoomChange::Left(occupant.address.resource().into()));
     }
     changes.iter().for_each(|change| state.apply(change));
@@ -319,8 +309,7 @@ pub(super) fn turn_away_strangers(
         jids.retain(|jid| private.occupant_by_jid(jid).is_none());
         if !jids.is_empty() && !merged.affiliations.contains_key(&occupant.account) {
             strangers.extend_from_slice(&jids);
-            let left = stanzas::not_in_room(occupant.address.as_jid(), &[110, 332, 333]);
-            step.outputs.push(RoomOutput::Stanza(RoomRecipients::Addresses(jids), left.write()));
+            step.outputs.push(dismissal(&occupant.address, jids));
         }
     }
     strangers
@@ -332,8 +321,7 @@ pub(crate) fn turn_away(state: &mut RoomState, other: &RoomState, dedup_id: Dedu
     for occupant in other.occupants() {
         let mut jids = occupant.jids();
         jids.retain(|jid| state.occupant_by_jid(jid).is_none());
-        let left = stanzas::not_in_room(occupant.address.as_jid(), &[110, 332, 333]);
-        step.outputs.push(RoomOutput::Stanza(RoomRecipients::Addresses(jids), left.write()));
+        step.outputs.push(dismissal(&occupant.address, jids));
     }
     state.fork = None;
     let is_persistent = state.stored.settings.is_persistent;

@@ -5,6 +5,8 @@
 //! nodes that have the list of occupants are out of reach. The session stays recalled until this copy is
 //! merged with that list, or with the records that those nodes have made of their lost sessions.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use jabiru_router::archive::rooms::Founder;
 use jabiru_session_manager::dedup::DedupId;
@@ -22,7 +24,7 @@ use crate::state::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
 
 /// The longest time for which a room might write to a silent node before it notices the silence, with a wide
 /// margin. Unmeasured default.
-const UNNOTICED_SECONDS_MAX: u64 = 15;
+pub(crate) const UNNOTICED_TIME_MAX: Duration = Duration::from_secs(15);
 
 impl RoomState {
     pub(crate) fn has_recalled(&self) -> bool {
@@ -66,7 +68,7 @@ impl RoomState {
     /// A step up to which `session` surely has the messages, if its node is found silent at `now` (in seconds
     /// since 1970). The session might have later messages too, and recognises them by their ids.
     pub(crate) fn delivered_step(&self, session: &OccupantSession, now: u64) -> u64 {
-        let since = now.saturating_sub(UNNOTICED_SECONDS_MAX);
+        let since = now.saturating_sub(UNNOTICED_TIME_MAX.as_secs());
         let doubtful =
             self.history.iter().filter(|past| past.step > session.entry_step && past.at >= since);
         doubtful.map(|past| past.step - 1).fold(self.steps, u64::min)
@@ -86,7 +88,7 @@ impl RoomState {
         sessions.filter_map(record).collect()
     }
 
-    /// The record of `jid` as a lost session. Its session `original` has got no message after `step`.
+    /// The record (`awaited`) for the session `original` of `jid`, which has got no message after `step`.
     pub(crate) fn lost_session(
         &self,
         jid: &Jid,

@@ -107,12 +107,11 @@ fn admit_sessions(
         if sessions.is_empty() {
             continue;
         }
-        let to = RoomRecipients::Addresses(sessions.iter().map(|one| one.jid.clone()).collect());
+        let jids = sessions.iter().map(|one| one.jid.clone()).collect();
         let is_nick_taken = local.as_ref().is_some_and(|local| local.account != remote.account);
         let mut role = merge::entry_role(state, remote);
         if is_nick_taken || role == Role::None {
-            let answer = stanzas::not_in_room(remote.address.as_jid(), &[110, 332, 333]);
-            step.outputs.push(RoomOutput::Stanza(to, answer.write()));
+            step.outputs.push(merge::dismissal(&remote.address, jids));
             continue;
         }
         let terms = |room: &RoomState| {
@@ -122,6 +121,7 @@ fn admit_sessions(
             role = remote.role;
         }
         if state.stored.subject != other.stored.subject {
+            let to = RoomRecipients::Addresses(jids);
             step.outputs.push(RoomOutput::Stanza(to, state.subject_message()));
         }
         // sets the entry step so that the new sessions get the broadcasts of this step

@@ -12,14 +12,14 @@ use jabiru_feature_base::operator::reach::Reach;
 use jabiru_feature_base::operator::scope::Scope;
 use jabiru_feature_base::operator::text::counted_table;
 use jabiru_feature_base::operator::{
-    ActionError, ActionResult, Done, LIST_LIMIT_MAX, check_text, done, parse_account, parse_limit,
+    ActionError, ActionResult, Done, LIST_LIMIT_MAX, done, parse_account, parse_limit,
 };
 use jabiru_router::extension::Modules;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::actions::{self as rooms, REASON_BYTES_MAX, RoomAffiliation};
-use crate::operator::operator_commands::{self, NewRoom, form_fields};
+use crate::operator::operator_commands::{self, NewRoom, form_fields, optional_text};
 use crate::requests::groups;
 use crate::requests::{self, RoomRequest};
 use crate::rows::tables;
@@ -150,13 +150,10 @@ async fn add(modules: &Modules, new: NewRoom) -> ActionResult {
     let fields = form_fields(&new);
     if let Some(members) = &new.members {
         groups::create(modules, (&new.room, fields), owner, members).await?;
-        return done(format!("{} created", new.room));
-    }
-    match fields.is_empty() {
-        true => rooms::create(modules, &new.room, owner.as_ref()).await?,
-        false => {
-            drop(requests::send(modules, &new.room, RoomRequest::Create { owner, fields }).await?)
-        }
+    } else if fields.is_empty() {
+        rooms::create(modules, &new.room, owner.as_ref()).await?;
+    } else {
+        requests::send(modules, &new.room, RoomRequest::Create { owner, fields }).await?;
     }
     done(format!("{} created", new.room))
 }
@@ -178,10 +175,7 @@ struct CloseRoomQuery {
 }
 
 async fn close(modules: &Modules, CloseRoomQuery { room, reason }: CloseRoomQuery) -> ActionResult {
-    let reason = reason.unwrap_or_default();
-    if !reason.is_empty() {
-        check_text(&reason).map_err(|error| ActionError::argument("reason", error))?;
-    }
+    let reason = optional_text("reason", reason)?;
     if reason.len() > REASON_BYTES_MAX {
         let message = format!("the reason may have at most {REASON_BYTES_MAX} bytes");
         return Err(ActionError::argument("reason", message));

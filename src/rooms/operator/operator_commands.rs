@@ -264,14 +264,12 @@ impl From<RoomError> for ActionError {
 }
 
 /// Checks a text that may be left out.
-fn optional_text(name: &'static str, text: Option<String>) -> ActionResult<String> {
+pub(super) fn optional_text(name: &'static str, text: Option<String>) -> ActionResult<String> {
     let text = text.unwrap_or_default();
-    match text.is_empty() {
-        true => Ok(text),
-        false => {
-            check_text(&text).map(|()| text).map_err(|error| ActionError::argument(name, error))
-        }
+    if !text.is_empty() {
+        check_text(&text).map_err(|error| ActionError::argument(name, error))?;
     }
+    Ok(text)
 }
 
 /// A chat room.

@@ -62,8 +62,8 @@ const REQUEST_MEMBERS_MAX: usize = 10_000;
 /// their own messages.
 const AUTHORS_MAX: usize = 1_000;
 
-/// The number of authors whose last message a pass knows. If a member blocks all of them, its devices are
-/// woken without a text.
+/// A pass has the last message of at most this many authors, as texts for notifications. If a member blocks
+/// all of these authors, its devices are woken without a text.
 const LATEST_MAX: usize = 8;
 
 /// The maximum number of accounts on other servers that get a room's messages. A room can have as many
@@ -186,11 +186,6 @@ impl Wakes {
         room.is_in_pass = true;
         Some((std::mem::take(&mut room.said), room.texts.take()))
     }
-}
-
-/// Whether a message is a retraction or a reaction. Its text is only a fallback for clients without support.
-pub(super) fn is_amendment(message: &Stanza) -> bool {
-    Description::of(message).is_amendment()
 }
 
 impl Said {
@@ -389,8 +384,8 @@ impl Wakes {
         members: Vec<AbsentMember>,
         latest: &[Arc<Preview>],
     ) {
-        let (cluster, mut by_node) =
-            (&self.service.modules.cluster, BTreeMap::<NodeId, Vec<_>>::new());
+        let cluster = &self.service.modules.cluster;
+        let mut by_node = BTreeMap::<NodeId, Vec<_>>::new();
         let nodes = cluster.members();
         for member in members {
             let home = nodes.home_node(member.account.as_str().as_bytes());

@@ -10,6 +10,7 @@ use jabiru_host::thread::spawn_blocking;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_store::DurableTables;
 use jabiru_store::engine::StoreError;
+use jabiru_store::merge::fields::without_field_times;
 use jabiru_util::compact::{CompactCollect, CompactSort};
 use jabiru_util::info;
 use jabiru_util::unix_time::now_seconds;
@@ -20,18 +21,21 @@ use crate::actions::{RoomAdminAction, RoomAdminCommand, RoomAdminOutcome, RoomEr
 use crate::merge::close_room;
 use crate::parts::StoredRoom;
 use crate::parts::closed_room::ClosedRoom;
-use crate::requests::operator_message;
+use crate::rows::fields::ROOMS;
 use crate::service::MucService;
-use crate::service::room_rows::{RowContent, scan_rooms};
+use crate::service::room_rows::RowContent;
 use crate::state::RoomState;
 use crate::state::step::RoomStep;
 
 /// Maximum number of rooms in a page.
 pub const PAGE_MAX: usize = 1_000;
 
-/// Maximum total size, in bytes, of the addresses and names in a page of rooms. Nodes send each other pages
-/// as JSON, in messages of at most 1 MiB. The rest of that size is left for other fields and for escaping.
+/// Maximum total size, in bytes, of the addresses and names in a page of rooms. A page is sent as JSON in a
+/// message of at most 1 MiB, which also needs space for the other fields and for escaping.
 const PAGE_BYTES_MAX: usize = 256 << 10;
+
+/// Number of rows that are read from the disk at a time. It is small, because a row can exceed 500 KiB.
+const READ_ROWS: usize = 32;
 
 /// Asks a node for a page of the rooms that it runs, public or not.
 pub(super) const ROOM_PAGE: Service<RoomPageRequest, RoomPagePart> =
@@ -151,16 +155,11 @@ impl MucService {
         let result = match (action, self.room_exists_here(room)) {
             (RoomAdminAction::Make { .. }, true) => Err(RoomError::Exists),
             (RoomAdminAction::Make { owner }, false) => {
-                let owner = owner.and_then(|owner| BareJid::parse(&owner).ok());
                 self.create_room_here(room, owner, Vec::new()).await
             }
             (RoomAdminAction::Close { reason }, true) => self.close_room_here(room, reason).await,
             (RoomAdminAction::Affiliate { account, affiliation }, true) => {
                 self.affiliate_here(room, &[account], affiliation, "").await
-            }
-            (RoomAdminAction::Say { payload, dedup_id }, true) => {
-                let input = operator_message::input(room, payload, dedup_id);
-                self.give_to_room(room, input.stanza, dedup_id).await.map(drop)
             }
             (_, false) => Err(RoomError::Missing),
         };
@@ -212,26 +211,31 @@ impl RoomPageRequest {
 }
 
 /// Reads the persistent rooms from their rows on the disk. These rows do not contain the occupants.
-/// Rows from the address `end` on are not needed.
+/// Stops before the address `end`. Blocks the thread.
 fn persistent_rooms(
     durable: &DurableTables,
     request: &RoomPageRequest,
     end: Option<&str>,
 ) -> Result<RoomPagePart, StoreError> {
     let mut rooms = BTreeMap::new();
-    scan_rooms(durable, &request.from, |jid, row| {
-        if rooms.len() > request.limit || end.is_some_and(|end| jid.as_str() >= end) {
-            return ControlFlow::Break(());
+    let mut next = Some(request.from.as_bytes().to_vec());
+    while let Some(from) = next {
+        let page = durable.scan_table_blocking(&ROOMS, &from, READ_ROWS)?;
+        for (room, (), row) in page.rows {
+            let Ok(jid) = BareJid::parse(&room) else { continue };
+            if rooms.len() > request.limit || end.is_some_and(|end| jid.as_str() >= end) {
+                return Ok(first_page(rooms, request.limit));
+            }
+            if let Some(settings) = StoredRoom::decode_settings(without_field_times(&row))
+                && settings.is_persistent
+                && request.matches(jid.as_str(), jid.domain())
+            {
+                let stored = StoredRoom { settings, ..StoredRoom::default() };
+                rooms.insert(jid.to_string(), summary(&RoomState::new(jid, stored)));
+            }
         }
-        if let Some(settings) = StoredRoom::decode_settings(row)
-            && settings.is_persistent
-            && request.matches(jid.as_str(), jid.domain())
-        {
-            let stored = StoredRoom { settings, ..StoredRoom::default() };
-            rooms.insert(jid.to_string(), summary(&RoomState::new(jid, stored)));
-        }
-        ControlFlow::Continue(())
-    })?;
+        next = page.next;
+    }
     Ok(first_page(rooms, request.limit))
 }
 
@@ -239,7 +243,7 @@ fn summary(state: &RoomState) -> RoomSummary {
     RoomSummary {
         room: state.jid.to_string(),
         name: state.title().to_owned(),
-        occupants: state.occupants().len(),
+        occupants: state.occupant_count(),
         is_persistent: state.stored.settings.is_persistent,
         is_public: state.stored.settings.is_public,
     }

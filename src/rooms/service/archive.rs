@@ -23,8 +23,8 @@ use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::kind::{IqType, Kind, MessageType};
 use jabiru_xmpp::stanza::Stanza;
 use postcard::experimental::serialized_size;
+use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
-use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::affiliation::Role;
@@ -43,11 +43,11 @@ use crate::state::step::RoomStep;
 /// Maximum number of clients' archive queries that may be pending on this node, for all rooms
 /// together. Further queries are refused, and their clients may retry. This is an unmeasured
 /// default, chosen so that all occupants of a large room can reconnect and query at once.
-const WAITING_MAX: usize = 1_000;
+pub(super) const WAITING_MAX: usize = 1_000;
 
 /// Maximum number of archive requests that are answered at a time. The limit saves memory: each
 /// page may have about 256 KiB.
-const READING_MAX: usize = 32;
+pub(super) const READING_MAX: usize = 32;
 
 /// The longest time that a room waits for the writes of its archive to catch up.
 ///
@@ -55,8 +55,8 @@ const READING_MAX: usize = 32;
 /// keep.
 const DISK_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// How often a room with unstored messages renews its copy at the backup node. The backup node replays only
-/// recent steps, and two intervals plus [`DISK_TIME_MAX`] stay below that age limit.
+/// How often a room with unstored messages renews its copy at the backup node. That node replays only steps
+/// up to a certain age, and two intervals plus [`DISK_TIME_MAX`] must stay below that age.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long a retraction or the creation of a room waits for the archive before it gets an error.
@@ -124,20 +124,6 @@ impl UnstoredMessages {
     }
 }
 
-/// Semaphores that enforce [`WAITING_MAX`] and [`READING_MAX`] for archive requests on this node.
-#[derive(Debug)]
-pub(super) struct ArchiveReadLimits {
-    waiting: Arc<Semaphore>,
-    reading: Semaphore,
-}
-
-impl Default for ArchiveReadLimits {
-    fn default() -> Self {
-        let waiting = Arc::new(Semaphore::new(WAITING_MAX));
-        Self { waiting, reading: Semaphore::new(READING_MAX) }
-    }
-}
-
 impl MucService {
     /// The step for a message that the room has passed on before. Returns `None` if the room has to handle
     /// the message: it is new, or its first copy was lost with a node before it was archived.
@@ -174,7 +160,7 @@ impl MucService {
         if is_to_occupants(&input.stanza)
             && let (Some(from), Some(to)) = (&input.stanza.from, &input.stanza.to)
             && let Some(named) = NamedMessage::of(&input.stanza)
-            // keeps the stream's id if the room has processed it: a home node of 0.3.0 derives no id
+            // keeps the original id if the room knows it: a former home node of 0.3.0 has derived no other
             && self.read_room(name, |state| state.has_processed(input.dedup_id)) != Some(true)
         {
             let secret = self.occupant_id_key();
@@ -242,8 +228,8 @@ impl MucService {
         self.update_room(name, |state| state.home.position_micros_min = micros);
     }
 
-    /// Looks up the archived message `id`, which a moderator or its author asks to retract. If the requesting
-    /// user can be neither, returns `None` without reading the disk.
+    /// Looks up the archived message `id`, which a moderator or its author asks to retract. Returns `None`
+    /// without reading the disk if the sender cannot have the right to retract.
     pub(super) async fn find_retracted_message(
         &self,
         name: &BareJid,
@@ -368,10 +354,10 @@ impl MucService {
         name: &BareJid,
         clearing: Clearing,
     ) -> Result<Option<u64>, ChangeError> {
-        // counts from the start of the request, or each request in the room's queue would wait the whole time
+        // the time in the room's queue counts, so that the waits of queued requests do not add up
         let begun = request_start();
         loop {
-            // checks for a standstill: other nodes might have created the room, whose messages must stay
+            // stops if other nodes have created the room while this node stood still: its messages must stay
             let work = self.router.archive().clear_room(name, clearing);
             let work = self.modules.durable.unless_overtaken(ROOMS.schema(), name.as_str(), work);
             let error = match Box::pin(work).await? {
@@ -464,10 +450,8 @@ impl MucService {
             let unstored = &mut home.local.unstored;
             !unstored.messages.is_empty() && !std::mem::replace(&mut unstored.is_watched, true)
         });
-        if needs_watch == Some(true)
-            && let Some(service) = self.this.upgrade()
-        {
-            spawn(service.watch_unstored(name.clone()));
+        if needs_watch == Some(true) {
+            spawn(Arc::clone(&self.this).watch_unstored(name.clone()));
         }
     }
 
@@ -499,15 +483,14 @@ impl MucService {
         request: Stanza,
         visibility: SenderVisibility,
     ) {
-        let Some(service) = self.this.upgrade() else { return };
-        let Ok(waiting_permit) = Arc::clone(&self.archive_read_limits.waiting).try_acquire_owned()
-        else {
+        let service = Arc::clone(&self.this);
+        let Ok(waiting_permit) = Arc::clone(&self.pending_queries).try_acquire_owned() else {
             debug!(room = %name, "refused an archive request: too many are waiting");
             let busy = StanzaError::from(StanzaCondition::ResourceConstraint);
             return self.refuse(&request, busy.with_type(ErrorType::Wait));
         };
         spawn(async move {
-            let reading_permit = service.archive_read_limits.reading.acquire().await;
+            let reading_permit = service.running_queries.acquire().await;
             if request.kind == Kind::Iq(IqType::Set) {
                 service.router.flush_after_loss().await;
             }

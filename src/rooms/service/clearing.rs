@@ -7,6 +7,8 @@
 //! During a standstill of this node, other nodes might create the room. So after a standstill, this node asks
 //! them again before it deletes anything.
 
+use std::borrow::Borrow;
+
 use jabiru_cluster::status::standstill::request_start;
 use jabiru_router::archive::rooms::{Clearing, Founder, RoomReader, Sending};
 use jabiru_store::change::{ChangeError, DurableChange};
@@ -53,10 +55,9 @@ impl MergedRooms {
 
 /// Adds removals for the first rows of a table, until `removals` has about `count` entries. With `only`,
 /// removes only the rows of that founder. Returns whether the end of the table was reached.
-fn remove_page<K: RowKey + ?Sized, V: RowValue>(
+fn remove_page<K: RowKey<Parsed: Borrow<K>> + ?Sized, V: RowValue>(
     rows: &OwnerRows<'_>,
     table: &OwnerTable<K, V>,
-    as_key: fn(&K::Parsed) -> &K,
     only: Option<Founder>,
     count: usize,
     removals: &mut Vec<DurableChange>,
@@ -66,7 +67,7 @@ fn remove_page<K: RowKey + ?Sized, V: RowValue>(
         let page = rows.page(table, &from, count)?;
         for (key, value) in &page.rows {
             if only.is_none_or(|own| Founder::split_off(&value.to_row()).1 == own) {
-                removals.push(table.remove(rows.owner(), as_key(key)));
+                removals.push(table.remove(rows.owner(), key.borrow()));
             }
         }
         next = page.next;
@@ -93,10 +94,6 @@ pub(super) fn put_time(name: &BareJid, key: &str, micros: u64, founder: Founder)
 }
 
 impl MucService {
-    fn may_have_namesake(&self) -> bool {
-        !self.has_rows_of_all_nodes()
-    }
-
     /// When this room ended while nodes were absent, if that was noted ([`end_of`]).
     async fn noted_end(&self, name: &BareJid) -> Result<Option<u64>, StoreError> {
         let key = note_key(Founder::ANY, &end_of(name));
@@ -114,7 +111,7 @@ impl MucService {
         owner: Option<&BareJid>,
     ) -> Result<Founder, ChangeError> {
         let founder = Founder::of(name, owner);
-        if !self.may_have_namesake() {
+        if self.has_rows_of_all_nodes() {
             return Ok(founder);
         }
         let emptied = self.separations.awaited_private_founder(name).map(u64::from);
@@ -148,15 +145,15 @@ impl MucService {
             self.counted_rooms.lock().rooms.remove(name);
         }
         let is_done = !rows.has_any(&DETAILS, b"")?
-            || remove_page(&rows, &MEMBERS, |key| key, only, count, &mut removals)?
-                && remove_page(&rows, &REGISTRATIONS, |key| key, None, count, &mut removals)?
-                && remove_page(&rows, &SUBSCRIBERS, |key| key, only, count, &mut removals)?
-                && remove_page(&rows, &NICKS, |key| key, only, count, &mut removals)?
-                && remove_page(&rows, &WORN_HATS, |key| key, only, count, &mut removals)?
-                && remove_page(&rows, &HATS, |key| key, only, count, &mut removals)?
-                && remove_page(&rows, &FORMER_OWNERS, |key| key, only, count, &mut removals)?
-                && remove_page(&rows, &DETAILS, |key| key, only, count, &mut removals)?;
-        // the note is written before the first removal, and is removed after the last
+            || remove_page(&rows, &MEMBERS, only, count, &mut removals)?
+                && remove_page(&rows, &REGISTRATIONS, None, count, &mut removals)?
+                && remove_page(&rows, &SUBSCRIBERS, only, count, &mut removals)?
+                && remove_page(&rows, &NICKS, only, count, &mut removals)?
+                && remove_page(&rows, &WORN_HATS, only, count, &mut removals)?
+                && remove_page(&rows, &HATS, only, count, &mut removals)?
+                && remove_page(&rows, &FORMER_OWNERS, only, count, &mut removals)?
+                && remove_page(&rows, &DETAILS, only, count, &mut removals)?;
+        // `deletion_note` is written before the first removal, and is removed after the last
         let note = deletion_note(name);
         removals.retain(|removal| removal.stored_key() != note.stored_key());
         match (is_done, rows.get(&OWN_ROWS, UNFINISHED)?.is_some()) {
@@ -212,10 +209,10 @@ impl MucService {
     }
 
     async fn clear_leftovers(&self, name: &BareJid, founder: Founder) -> Result<(), ChangeError> {
-        let (own, clearing) = if self.may_have_namesake() {
-            (founder, Clearing::Nothing)
-        } else {
+        let (own, clearing) = if self.has_rows_of_all_nodes() {
             (Founder::ANY, Clearing::All)
+        } else {
+            (founder, Clearing::Nothing)
         };
         let durable = &self.modules.durable;
         let mut times = Vec::new();
@@ -253,7 +250,7 @@ impl MucService {
     pub(super) async fn clear_room_data(&self, name: &BareJid, reader: RoomReader) {
         let founder = reader.founder;
         let mut cleared = Box::pin(async {
-            let (own, clearing) = if !self.may_have_namesake() {
+            let (own, clearing) = if self.has_rows_of_all_nodes() {
                 (Founder::ANY, Clearing::All)
             } else if self.modules.durable.is_in_database() && self.read_row(name).await?.is_none()
             {
@@ -293,9 +290,9 @@ impl MucService {
         rows.and_then(|rows| is_opened(&rows, founder)).unwrap_or(false)
     }
 
-    /// Decides whether an open room displaces a private one, given that `merge::namesakes::may_displace`
-    /// holds. It does, unless an owner has opened it. After a displacement, the room never shows the earlier
-    /// private messages, even if it is made private.
+    /// Returns whether an open room replaces a private namesake, for which `may_displace` holds. Returns
+    /// `false` if an owner has changed the room from private to open. Otherwise this stores the present time,
+    /// so that the room never shows the earlier private messages, even if it is made private later.
     pub(super) async fn displace_private(&self, name: &BareJid, founder: Founder) -> bool {
         if self.was_opened(name, founder).await {
             return false;

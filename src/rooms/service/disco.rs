@@ -88,7 +88,7 @@ impl MucService {
 
     /// Answers with the public rooms of all nodes that answer in time.
     fn answer_disco_items(&self, stanza: Stanza) {
-        let Some(service) = self.this.upgrade() else { return };
+        let service = Arc::clone(&self.this);
         spawn(async move {
             match service.room_list(&stanza).await.map(|list| stanza.result(list)) {
                 Ok(Some(result)) => service.router.route_with(result, Default::default()),
@@ -215,8 +215,10 @@ impl MucService {
     /// Deletes the expired record of a closed (destroyed) room, if this is its home node. The deletion runs
     /// in the room's queue, so that it cannot race with the creation of a new room at the same address.
     fn remove_expired_closed_room(&self, room: BareJid) {
-        let is_home = self.node_of(&room) == self.router.me();
-        let Some(service) = self.this.upgrade().filter(|_| is_home) else { return };
+        if self.node_of(&room) != self.router.me() {
+            return;
+        }
+        let service = Arc::clone(&self.this);
         // if the queue is full, the row is deleted the next time that rooms are listed
         let _ = self.router.account_queues.push(&room.to_string(), async move {
             if let Ok(Some((_, row))) = service.read_row(&room).await

@@ -12,11 +12,13 @@ use jabiru_store::change::ChangeError;
 use jabiru_util::warn;
 use jabiru_xmpp::jid::BareJid;
 
+use crate::handler::Origin;
 use crate::messages::history::{replace_history, without_erased};
 use crate::messages::retraction::copy_of;
 use crate::requests::operator_message;
 use crate::rows::tables::SUBSCRIBERS;
 use crate::service::MucService;
+use crate::state::RoomState;
 
 impl ErasureListener for MucService {
     /// Returns the room's local subscribers if their mailboxes might have the text, because it was not
@@ -39,9 +41,10 @@ impl ErasureListener for MucService {
             for room in erasures.owners().filter(|owner| self.serves(owner.domain())) {
                 self.wakes.erase(room, erasures);
                 // skips a room that is not loaded, because it will read its history from the archive
-                let is_here =
-                    self.replicas.contains(room.as_str()) && self.node_of(room) == self.router.me();
-                let Some(service) = self.this.upgrade().filter(|_| is_here) else { continue };
+                if !self.is_loaded_here(room) {
+                    continue;
+                }
+                let service = Arc::clone(&self.this);
                 let (name, erasures) = (room.clone(), Arc::clone(erasures));
                 let job = async move { service.erase_in_room(&name, &erasures).await };
                 let queued = self.router.account_queues.push(room.as_str(), job);
@@ -53,6 +56,11 @@ impl ErasureListener for MucService {
 }
 
 impl MucService {
+    /// Whether this node has the room in memory, and handles its stanzas.
+    fn is_loaded_here(&self, room: &BareJid) -> bool {
+        self.replicas.contains(room.as_str()) && self.node_of(room) == self.router.me()
+    }
+
     async fn local_subscribers(&self, room: &BareJid) -> Result<Vec<BareJid>, ChangeError> {
         let rows = self.modules.durable.load(room.as_str()).await?.all(&SUBSCRIBERS)?;
         let accounts = rows.into_iter().map(|(account, _)| account);
@@ -72,10 +80,7 @@ impl MucService {
 
     /// Must run in the room's queue.
     async fn erase_in_room(&self, room: &BareJid, erasures: &ErasureSet) {
-        if !self.replicas.contains(room.as_str())
-            || self.node_of(room) != self.router.me()
-            || self.open_room(room).await.is_err()
-        {
+        if !self.is_loaded_here(room) || self.open_room(room).await.is_err() {
             return;
         }
         match self.read_room(room, |state| without_erased(state, erasures)).flatten() {
@@ -85,11 +90,9 @@ impl MucService {
                 self.replicas.renew_copy(room.as_str()).await;
             }
             Some(kept) => {
-                let step =
-                    self.update_room(room, |state| replace_history(state, kept, DedupId::random()));
-                if let Some(step) = step.flatten() {
-                    self.carry_out_step(room, step).await;
-                }
+                let replace =
+                    |state: &mut RoomState| replace_history(state, kept, DedupId::random());
+                self.update_and_carry_out(room, replace).await;
             }
             None => {}
         }
@@ -98,9 +101,8 @@ impl MucService {
         });
         if subject.flatten().is_some_and(|subject| is_subject_erased(room, &subject, erasures)) {
             let input = operator_message::input(room, "<subject/>".into(), DedupId::random());
-            if let Err(error) =
-                Box::pin(self.give_to_room(room, input.stanza, input.dedup_id)).await
-            {
+            let change = self.give_to_room(room, input.stanza, input.dedup_id, Origin::Operator);
+            if let Err(error) = Box::pin(change).await {
                 warn!(%error, %room, "cannot empty a subject whose message was removed");
             }
         }

@@ -13,7 +13,6 @@ use jabiru_util::supervision::spawn;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_util::{debug, warn};
 use jabiru_xmpp::jid::BareJid;
-use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use crate::membership::account_rooms;
@@ -42,8 +41,7 @@ impl MucService {
     /// run in the room's queue.
     ///
     /// # Errors
-    /// If they have never been read since this node runs the room. Otherwise the room goes on with
-    /// what it has read before.
+    /// If the first read at this home node fails. After a later failure, the room keeps the rows that it has.
     pub(super) async fn refresh_rows(&self, name: &BareJid) -> Result<(), StoreError> {
         let (durable, me) = (&self.modules.durable, self.router.me());
         let rows = durable.load(name.as_str()).await;
@@ -79,8 +77,8 @@ impl MucService {
         Ok(())
     }
 
-    /// Reads the rows of the occupants of `other`, a copy of the room that is about to be merged.
-    /// Members whose rows this node lacks are told to enter again.
+    /// Reads the rows of the occupants of `other`, a copy of the room that is about to be merged. If this
+    /// node lacks a member's row, the merge tells that member to enter again.
     pub(super) async fn learn_occupants(&self, other: &RoomState) {
         let name = &other.jid;
         if self.refresh_rows(name).await.is_ok()
@@ -122,7 +120,7 @@ impl MucService {
         self.store_unnoted_rows(name, self.with_notes(name, changes).await?).await
     }
 
-    /// As [`Self::store_rows`], but without the notes that protect the changes from a namesake (`own_rows`).
+    /// Stores changes of a room's rows without notes (`own_rows`), so a namesake can overwrite them for good.
     pub(super) async fn store_unnoted_rows(
         &self,
         name: &BareJid,
@@ -139,12 +137,12 @@ impl MucService {
             Some(WORN_HATS.row_of(change).or_else(|| REGISTRATIONS.row_of(change))?.1)
         });
         added.extend(holders.filter(|holder| is_guest(holder.as_str())));
-        let stored = async {
+        let store = async {
             // adds to the index first: an extra room in the index is harmless, but a missing room is not
             account_rooms::index(&self.modules, name, added, true).await?;
             self.modules.durable.change_in_parts(changes).await
         };
-        let stored = stored.await;
+        let stored = store.await;
         self.modules.durable.flush().await;
         stored.inspect_err(|error| warn!(%error, room = %name, "cannot store a room's rows"))?;
         self.update_index(name, Vec::new(), removed).await;
@@ -163,9 +161,8 @@ impl MucService {
             return;
         }
         let (modules, room) = (Arc::clone(&self.modules), name.clone());
-        let (done, is_done) = oneshot::channel::<()>();
         let payer = Payer::current();
-        spawn(async move {
+        let task = spawn(async move {
             let indexed = async {
                 account_rooms::index(&modules, &room, added, true).await?;
                 let rows = modules.durable.load(room.as_str()).await?;
@@ -175,9 +172,8 @@ impl MucService {
             if let Err(error) = Payer::follow_up(payer, indexed).await {
                 debug!(%error, %room, "cannot index the accounts of a room");
             }
-            drop(done);
         });
-        let _ = timeout(INDEX_TIME_MAX, is_done).await;
+        let _ = timeout(INDEX_TIME_MAX, task).await;
         self.place_messages_after_rows(name);
     }
 
@@ -190,7 +186,7 @@ impl MucService {
             return;
         }
         state.home.use_recorded_at = now;
-        let (Some(service), room) = (self.this.upgrade(), state.jid.clone()) else { return };
+        let (service, room) = (Arc::clone(&self.this), state.jid.clone());
         spawn(async move {
             if service.recorded_use(&room).await.is_ok_and(|used| used + USE_SECONDS <= now) {
                 let change = LAST_USE.put(room.as_str(), &(), &now);

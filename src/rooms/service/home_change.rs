@@ -30,7 +30,6 @@ use crate::service::clearing::MergedRooms;
 use crate::service::occupant_delivery::RoomEffect;
 use crate::service::own_rows::KnownNotes;
 use crate::service::room_rows::KnownRoomRow;
-use crate::service::separation::private_messages::PrivateMessages;
 use crate::service::separation::roll_call::disputed_sessions;
 use crate::service::separation::silent_nodes::ADOPTED_ID;
 use crate::service::{MucService, is_unused};
@@ -49,16 +48,17 @@ const AWAITED_NODE_PAUSE: Duration = Duration::from_secs(1);
 pub struct RoomAtHome {
     pub(super) row: KnownRoomRow,
     pub(super) notes: KnownNotes,
-    pub(super) private_messages: PrivateMessages,
+    /// Whether a task of `keep_private_messages` is running.
+    pub(super) is_storing_tags: bool,
     pub(super) unstored: UnstoredMessages,
     /// The occupants that have left recently, oldest first. A silent node might have missed these exits.
     pub(super) recent_exits: VecDeque<(Instant, Jid)>,
-    /// The cluster members when `note_listed` last ran. It sends them the room's occupants, usually once for
-    /// each change of the membership.
+    /// The cluster members when `note_listed` last sent the room's occupants to all nodes.
     pub(super) listed_for: Option<Arc<ClusterMembers>>,
     /// Whether this temporary room was restored from a record (`awaited`), and so is not a new namesake.
     pub(super) is_restored: bool,
-    /// The cluster members that had a record of the room. Sessions on other nodes might be in a namesake.
+    /// The nodes that had a record (`awaited`) of this room. Only their sessions are readmitted to the
+    /// restored room, because a session on any other node might have entered a namesake.
     pub(super) noted_by: BTreeSet<NodeId>,
     /// When another copy was last merged into this one.
     pub(super) merged_at: Option<Instant>,
@@ -99,7 +99,7 @@ impl Replicated for MucService {
         self.deliver_effect(effect, unfinished);
     }
 
-    /// Deduplication ensures that no session gets a stanza twice, and no message is archived twice.
+    /// Sends and archives a step again after a failover. Sessions and the archive drop duplicates.
     fn replay(
         &self,
         state: &RoomState,
@@ -223,12 +223,11 @@ impl Replicated for MucService {
             self.copy_unstored_tags(&name).await;
             self.history_checks.send_from_history(&name, missed_history).await;
             self.roll_call.call_roll(&name, disputed);
-            let step = self.replicas.update(room, |home| {
-                merge_history(&mut home.state, self.config_of(&name), history, DedupId::random())
-            });
-            if let Some(step) = step.flatten() {
-                self.carry_out_step(&name, step).await;
-            }
+            let config = self.config_of(&name);
+            self.update_and_carry_out(&name, |state| {
+                merge_history(state, config, history, DedupId::random())
+            })
+            .await;
             self.follow_merged_archive(&name).await;
             // compares the history with the archive, which alone has the order of both sides' messages
             self.history_checks.check_history_again(&name);
@@ -308,8 +307,8 @@ impl MucService {
     }
 
     /// The sessions that the room lists on nodes outside `members`, and whose clients are still in the room.
-    /// If an adopted session is lost, the row of its original looks like that of a new login. In that case,
-    /// the nodes are asked whether the session has entered.
+    /// If the address has a session that is not marked as continued, that can be a new login or the original
+    /// of a lost adopted session. The nodes are then asked whether that session has entered the room.
     async fn find_continued(
         &self,
         name: &BareJid,
@@ -383,7 +382,8 @@ impl MucService {
     pub(super) fn probe_new_home_nodes(&self, now: Arc<ClusterMembers>) {
         let before = self.members.lock().replace(Arc::clone(&now));
         let before = before.filter(|before| before.iter().any(|one| !now.contains(one.node.id)));
-        let (Some(before), Some(service)) = (before, self.this.upgrade()) else { return };
+        let Some(before) = before else { return };
+        let service = Arc::clone(&self.this);
         spawn_blocking(move || {
             for_each_caught(service.modules.sessions.all_local(), |session| {
                 service.probe_rooms(&session, &DeliveryToken::default(), |room| {

@@ -168,7 +168,7 @@ impl DomainService for MucService {
 
     fn members_changed(&self, members: &Arc<ClusterMembers>) {
         if self.members.lock().is_none() {
-            spawn(Self::review_notes(self.this.clone()));
+            spawn(Arc::clone(&self.this).review_notes());
         }
         self.wakes.note_lost_nodes(members);
         self.separations.note_silent_nodes(members);

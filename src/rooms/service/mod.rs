@@ -1,7 +1,7 @@
 //! Chat rooms in a cluster (XEP-0045). Each room is a replicated state ([`jabiru_cluster::replicated`]),
 //! whose home node handles the room's stanzas one at a time in the room's queue. The result of each stanza is
 //! on a backup node before any occupant receives it. If the home node fails, the backup node therefore has
-//! the room with all its occupants. `rooms` decides what happens inside a room.
+//! the room with all its occupants. `handler` decides what happens inside a room.
 //!
 //! The holder of a stanza's delivery token is responsible for the stanza, until a client, another node or a
 //! store has taken it over.
@@ -77,7 +77,7 @@ use jabiru_xmpp::kind::{IqType, Kind, MessageType, PresenceType};
 use jabiru_xmpp::namespaces::MUC_SUB;
 use jabiru_xmpp::stanza::Stanza;
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 
 use crate::actions;
 use crate::config::Config;
@@ -90,12 +90,12 @@ use crate::metrics;
 use crate::requests::ROOM_REQUEST;
 use crate::rows::fields::ROOMS;
 use crate::service::absent_members::{WAKE, Wakes};
-use crate::service::archive::ArchiveReadLimits;
 use crate::service::occupant_delivery::RoomEffect;
 use crate::service::room_limits::limit_error;
 use crate::service::routes::{RoomRoutes, RouteGuard};
+use crate::service::separation::awaited::{AWAIT, COLLECT, INHERIT};
 use crate::service::separation::history_checks::HistoryChecks;
-use crate::service::separation::roll_call::RollCall;
+use crate::service::separation::roll_call::{ATTENDANCE, ROLL_CALL, RollCall};
 use crate::service::separation::silent_nodes::Separations;
 use crate::service::subscribers::Subscribers;
 use crate::stanzas::error_by;
@@ -120,7 +120,7 @@ const LEAVE_RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// The chat room service: the room replicas of this node, and the routes to rooms on other nodes.
 #[derive(Debug)]
 pub struct MucService {
-    this: Weak<Self>,
+    this: ServiceRef,
     router: Arc<Router>,
     modules: Arc<Modules>,
     secret: Arc<ClusterSecret>,
@@ -134,7 +134,10 @@ pub struct MucService {
     resent_routes: RoomRoutes,
     /// The cluster members after their last change, or `None` before the first.
     members: Mutex<Option<Arc<ClusterMembers>>>,
-    archive_read_limits: ArchiveReadLimits,
+    /// A permit for each archive query that is not answered yet.
+    pending_queries: Arc<Semaphore>,
+    /// A permit for each archive query that is being read.
+    running_queries: Semaphore,
     /// Rate-limits the warning that no more rooms can be created. Its lock is held while rooms are counted.
     rooms_max_warning: Mutex<LogRateLimiter>,
     counted_rooms: Mutex<separation::recount::CountedRooms>,
@@ -147,8 +150,8 @@ pub struct MucService {
     planned_upkeep: Mutex<HashSet<(BareJid, upkeep::Leftovers)>>,
 }
 
-/// The service, as its parts refer to it. They are created before the service, and must not use this
-/// reference until [`MucService::new`] has set it. The service is never dropped.
+/// The reference by which the service's parts and tasks reach the service. The parts are created first, and
+/// must not use the reference until [`MucService::new`] has set it. The service is never dropped.
 #[derive(Debug, Clone, Default)]
 struct ServiceRef(Arc<OnceLock<Arc<MucService>>>);
 
@@ -161,25 +164,24 @@ impl Deref for ServiceRef {
 }
 
 /// The state that the sending node keeps until a room's home node has processed a stanza.
-///
-/// The fields are the stanza's delivery token, a guard that makes later stanzas follow the same route
-/// ([`MucService::routes`]), and the time of a message. The time is kept here because the envelope lacks it
-/// if the route leads to a node that is already lost.
-#[derive(Debug)]
-struct RoomEnvelopeToken(DeliveryToken, RouteGuard, Option<Sending>);
+#[derive(Debug, Default)]
+struct RoomEnvelopeToken {
+    token: DeliveryToken,
+    _route_guard: RouteGuard,
+}
 
 impl EnvelopeObserver for RoomEnvelopeToken {
     fn subject(&self) -> Option<&dyn std::any::Any> {
-        Some(&self.0)
+        Some(&self.token)
     }
 
     fn on_copied(&self) {
-        self.0.note_replicated();
+        self.token.note_replicated();
     }
 
     fn on_processed(self: Arc<Self>) {
         if let Some(inner) = Arc::into_inner(self) {
-            inner.0.forwarded();
+            inner.token.forwarded();
         }
     }
 }
@@ -201,7 +203,7 @@ impl MucService {
         let _ = jabiru_host::fs::remove_file(router.modules.data_dir.join("occupants-1"));
         let service_ref = ServiceRef::default();
         let service = Arc::new_cyclic(|this| Self {
-            this: Weak::clone(this),
+            this: service_ref.clone(),
             router: Arc::clone(router),
             modules: Arc::clone(&router.modules),
             secret,
@@ -210,7 +212,8 @@ impl MucService {
             routes: RoomRoutes::default(),
             resent_routes: RoomRoutes::default(),
             members: Mutex::default(),
-            archive_read_limits: ArchiveReadLimits::default(),
+            pending_queries: Arc::new(Semaphore::new(archive::WAITING_MAX)),
+            running_queries: Semaphore::new(archive::READING_MAX),
             rooms_max_warning: Mutex::default(),
             counted_rooms: Mutex::default(),
             separations: Separations::new(&service_ref),
@@ -229,22 +232,11 @@ impl MucService {
         cluster.serve_now(disco::PUBLIC_PAGE, &service, Self::public_page_here);
         cluster.serve_async(ROOM_REQUEST, &service, Self::answer_operator);
         cluster.serve_async(WAKE, wakes, async |wakes, request| wakes.wake_here(request).await);
-        cluster.serve(separation::awaited::AWAIT, separations, |separations, notice, reply| {
-            separations.apply_awaited(notice);
-            reply.send(&());
-        });
-        cluster.serve_now(
-            separation::awaited::COLLECT,
-            separations,
-            Separations::take_awaited_here,
-        );
-        cluster.serve_now(separation::awaited::INHERIT, separations, Separations::answer_heir);
-        cluster.serve_now(separation::roll_call::ROLL_CALL, roll_call, RollCall::answer_roll_call);
-        cluster.serve_now(
-            separation::roll_call::ATTENDANCE,
-            roll_call,
-            RollCall::answer_attendance,
-        );
+        cluster.serve_now(AWAIT, separations, Separations::apply_awaited);
+        cluster.serve_now(COLLECT, separations, Separations::take_awaited_here);
+        cluster.serve_now(INHERIT, separations, Separations::answer_heir);
+        cluster.serve_now(ROLL_CALL, roll_call, RollCall::answer_roll_call);
+        cluster.serve_now(ATTENDANCE, roll_call, RollCall::answer_attendance);
         cluster.serve_in_queue(
             separation::occupant_lists::CORRECT_LISTS,
             (separations, &router.account_queues),
@@ -339,7 +331,7 @@ impl MucService {
         let (to, route_guard) = match context.is_repeated && !context.may_be_new {
             true => (home, self.resent_routes.begin(&room, home)),
             false => {
-                // follows any resent stanzas, even if the lost home node is back before they are handled
+                // takes the route of resent stanzas in transit, so that it cannot overtake them
                 let home = self.resent_routes.current(&room, home);
                 if context.hops == 0 {
                     self.routes.follow(&room, home)
@@ -361,7 +353,7 @@ impl MucService {
     fn node_of(&self, room: &BareJid) -> NodeId {
         match self.replicas.is_home(room.as_str()) {
             true => self.router.me(),
-            false => self.modules.cluster.members().home_node(room.as_str().as_bytes()),
+            false => self.router.home_node_of(room),
         }
     }
 
@@ -388,8 +380,10 @@ impl MucService {
             // the room acknowledges the message when its archive and its webhooks have stored it
             context.token.expect_disk();
         }
-        let envelope_token =
-            EnvelopeToken::of(RoomEnvelopeToken(context.token, route_guard, input.sending));
+        let envelope_token = EnvelopeToken::of(RoomEnvelopeToken {
+            token: context.token,
+            _route_guard: route_guard,
+        });
         let envelope = header.pack(&input.stanza.write());
         self.modules.cluster.deliver_with_token(to, envelope, envelope_token);
     }
@@ -408,14 +402,12 @@ impl MucService {
             _ => return,
         };
         // keeps the guard, so that later stanzas take no other route until this stanza is sent again
-        let (token, _route_guard, kept) = envelope_token
-            .into_inner::<RoomEnvelopeToken>()
-            .map(|RoomEnvelopeToken(token, route_guard, sending)| (token, route_guard, sending))
-            .unwrap_or_default();
+        let RoomEnvelopeToken { token, _route_guard } =
+            envelope_token.into_inner().unwrap_or_default();
         if self.is_answered_presence(&stanza, session_ref, header.dedup_id) {
             return token.delivered();
         }
-        let time = time.or(kept.map(|sending| sending.micros)).or_else(|| {
+        let time = time.or_else(|| {
             matches!(stanza.kind, Kind::Message(_) | Kind::Iq(IqType::Set))
                 .then(|| self.modules.offline.next_sent_time())
         });
@@ -456,7 +448,7 @@ impl MucService {
         context: RouteContext,
         route_guard: RouteGuard,
     ) {
-        let Some(service) = self.this.upgrade() else { return };
+        let service = Arc::clone(&self.this);
         let name = room.clone();
         let context = match input.stanza.kind {
             Kind::Message(_) => RouteContext {
@@ -491,7 +483,7 @@ impl MucService {
     /// the room's queue was full. The occupant's client will not repeat the presence, so the server
     /// must. The number of pending retries is bounded by the number of occupants.
     fn retry_leave(&self, RoomInput { stanza, session_ref, dedup_id, .. }: RoomInput) {
-        let Some(service) = self.this.upgrade() else { return };
+        let service = Arc::clone(&self.this);
         spawn(async move {
             tokio::time::sleep(LEAVE_RETRY_PAUSE).await;
             let context = RouteContext { dedup_id: Some(dedup_id), ..RouteContext::default() };
@@ -526,8 +518,8 @@ impl MucService {
         if opened.is_ok() && self.separations.finds_absence(name, &input.stanza) {
             let caller = self.separations.silent_origin(&input).unwrap_or(caller);
             opened = Box::pin(self.separations.unite(name, caller)).await;
-            // forwards the stanza if another node is the home node by now, because only that node merges
-            let home = self.modules.cluster.members().home_node(name.as_str().as_bytes());
+            // the home node may have changed during `unite`, and only the home node merges the room's copies
+            let home = self.router.home_node_of(name);
             if home != self.router.me() && context.hops < HOPS_MAX {
                 self.send_to_room_node(home, input, context, RouteGuard::default());
                 return self.finish_changes(name).await;
@@ -606,7 +598,7 @@ impl MucService {
             }
             creation_error = self.room_creation_error(name, &input.stanza).await;
             let is_closed = self.read_room(name, |state| state.closed.is_some()) == Some(true);
-            // clears only if the room will be created: a room that is merely out of reach must keep its rows
+            // deletes old data only if the creation will succeed: the room might merely be out of reach
             if creation_error.is_none() && (is_admin || !is_closed) {
                 // checks the creator's budget, because even a temporary room leaves rows when it ends
                 if let Some(payer) = Payer::current() {
@@ -678,14 +670,15 @@ impl MucService {
         }
         if is_to_occupants(&input.stanza) && !step.is_replicated() && step.private_message.is_none()
         {
-            // the sender's session may have got the message from a lost node, and would drop a refusal
-            // with the same id as a duplicate
+            // The room has refused the message. The refusal needs a new id: the sender's session might have
+            // got the message's echo from a lost node, and would drop the refusal as a duplicate.
             step.dedup_id = Some(DedupId::random());
         }
         Ok(step)
     }
 
-    /// As [`Self::commit_step`], and deletes the data of a room that has ended.
+    /// Commits a step, and deletes the room's data if the step ends the room. Returns `false` if the room's
+    /// row could not be written.
     async fn conclude_step(
         &self,
         name: &BareJid,
@@ -729,13 +722,12 @@ impl MucService {
         if self.awaits_store(name) {
             return Ok(());
         }
-        // the rows may say that the other side of a network split has closed the room or removed
-        // its last occupant; then this node sets the room up again
+        // repeats, because applying the rows can unload the room: the other side of a network split might
+        // have closed the room, or removed its last occupant
         for round in 0..3 {
-            // the home node need not wait: it has the latest state of the room
             if !self.replicas.is_home(name.as_str()) {
                 self.router.wait_for_lost_node_changes().await;
-                // without a copy here, `become_home` asks all members, so the room then counts as united
+                // if this node has no copy, `become_home` asks all members for theirs, so `unite` need not
                 let arrival = (!self.replicas.contains(name.as_str()))
                     .then(|| self.separations.latest_arrival());
                 self.replicas.become_home(name.as_str()).await?;
@@ -769,9 +761,20 @@ impl MucService {
         Ok(())
     }
 
-    /// As [`Self::commit_step`], for a step that no stanza has caused.
+    /// Commits a step that no stanza has caused, so that there is no delivery token.
     async fn carry_out_step(&self, name: &BareJid, step: RoomStep) {
         self.commit_step(name, step, DeliveryToken::default(), None).await;
+    }
+
+    /// Changes a running room by `update`, and carries out the step that `update` returns, if any.
+    async fn update_and_carry_out(
+        &self,
+        name: &BareJid,
+        update: impl FnOnce(&mut RoomState) -> Option<RoomStep>,
+    ) {
+        if let Some(step) = self.update_room(name, update).flatten() {
+            self.carry_out_step(name, step).await;
+        }
     }
 
     /// Stores the changes of `step`, which is the room's latest step, and sends the step to the backup node.
@@ -854,7 +857,7 @@ impl MucService {
         crate::parts::occupant_id::occupant_id_key(&self.secret)
     }
 
-    /// The nonce of a local account that enters a room, or writes to it from outside.
+    /// The nonce of the sender's account, if the account is local and the room might need its occupant id.
     async fn nonce_of_newcomer(
         &self,
         name: &BareJid,
@@ -885,7 +888,7 @@ impl MucService {
         Ok(self.modules.accounts.nonce(&account)?)
     }
 
-    /// See [`RoomContext::is_nick_abandoned`].
+    /// Whether a presence asks for the nickname of a guest that has lost its connection.
     fn is_nick_abandoned(&self, name: &BareJid, presence: &Stanza) -> bool {
         let nick = presence.to.as_ref().and_then(Jid::resource);
         let Some((from, nick)) = presence.from.as_ref().zip(nick) else { return false };

@@ -2,9 +2,6 @@
 //! are grouped by the node on which each recipient has its session. Each node receives them in as
 //! few envelopes (messages between nodes) as possible. Recipients without a session in this cluster
 //! are reached by normal routing.
-//!
-//! The holder of a stanza's delivery token is responsible for the stanza, until a client, another
-//! node or a store has taken it over.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, LazyLock};
@@ -506,7 +503,7 @@ impl MucService {
                     false => Default::default(),
                 };
             for entry in &entries {
-                // a successor never counts as unlisted: its record of its rooms can lag behind its client
+                // a resumed session is exempt from `is_for_unlisted`: it might not know all of its rooms yet
                 let is_unlisted = entry.row.flags & CONTINUED == 0
                     && known_session.is_some_and(|known| known != session_ref(entry));
                 nodes.entry((entry.owner, is_unlisted)).or_default().push(entry.number);
@@ -568,13 +565,7 @@ impl MucService {
                 nodes.entry(to.owner).or_default().push(to.number);
             }
             for (node, recipients) in nodes {
-                let stanza = one.stanza.clone();
-                let stanza = OccupantStanza {
-                    recipients,
-                    stanza,
-                    is_for_unlisted: false,
-                    private_room: one.private_room,
-                };
+                let stanza = OccupantStanza { recipients, is_for_unlisted: false, ..one.clone() };
                 envelopes.entry(node).or_default().push(stanza);
             }
         }
@@ -708,7 +699,7 @@ impl MucService {
                 Kind::Message(MessageType::Groupchat) | Kind::Presence(PresenceType::Available)
             );
             let private_room = private_room.filter(|_| is_for_occupants);
-            // notes the change here too, because the room's node might lose its own notes
+            // records the changed occupant for `occupant_lists` here too, in case the room's node is lost
             if let (Kind::Presence(kind), Some(from)) = (stanza.kind, &stanza.from)
                 && (kind == PresenceType::Unavailable
                     || first_change.is_some_and(|first| index >= first))
@@ -716,8 +707,8 @@ impl MucService {
                 self.router.presence.note_change(from);
             }
             for number in recipients {
-                // skips before the session records the id, which would keep it from catching up on the
-                // message
+                // Drops the stanza if the session is a new login that has not entered the room. The session
+                // must not record the envelope's id then, or catching up would skip the message.
                 if *is_for_unlisted
                     && !is_event
                     && let (Some(session), Some(from)) = (find(number), &stanza.from)

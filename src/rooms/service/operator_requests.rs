@@ -1,4 +1,4 @@
-//! Carries out the requests of operators (`muc::requests`) at a room's home node. Changes are given
+//! Carries out the requests of operators (`requests`) at a room's home node. Changes are given
 //! to the room as the stanzas that an owner would send, so the same rules apply to both.
 
 use std::sync::Arc;
@@ -189,8 +189,7 @@ impl MucService {
                     return Err(RoomError::Conflict(text.into()));
                 }
                 let query = Element::new("query", MUC_OWNER).child(form);
-                self.give_to_room(room, request_to(room, IqType::Set, &query), DedupId::random())
-                    .await?;
+                self.set_as_operator(room, &query).await?;
                 info!(%room, "room configured by an operator");
             }
             RoomRequest::Affiliate { accounts, affiliation, reason } => {
@@ -202,8 +201,7 @@ impl MucService {
                 self.read_room(room, find).flatten().ok_or(RoomError::NoOccupant)?;
                 let item = Element::new("item", MUC_ADMIN).attr("nick", nick).attr("role", "none");
                 let query = Element::new("query", MUC_ADMIN).child(with_reason(item, &reason));
-                self.give_to_room(room, request_to(room, IqType::Set, &query), DedupId::random())
-                    .await?;
+                self.set_as_operator(room, &query).await?;
                 info!(%room, "occupant removed by an operator");
             }
             RoomRequest::Invite { account, reason } => {
@@ -211,7 +209,7 @@ impl MucService {
                 let x = Element::new("x", MUC_USER).child(with_reason(invite, &reason));
                 let (kind, own) = (Kind::Message(MessageType::Normal), Jid::from(room.clone()));
                 let message = Stanza::new(kind, Some(own.clone()), Some(own), x.to_bytes(CLIENT));
-                self.give_to_room(room, message, DedupId::random()).await?;
+                self.give_to_room(room, message, DedupId::random(), Origin::Operator).await?;
             }
             RoomRequest::Post { message, dedup_id, is_outsider } => {
                 let origin = if is_outsider { Origin::Application } else { Origin::Operator };
@@ -255,13 +253,11 @@ impl MucService {
             RoomRequest::Subscribe { account, nick, events } => {
                 let request = Element::new("subscribe", MUC_SUB).attr("jid", account.as_str());
                 let request = with_nodes(request.attr("nick", nick), events.into_iter().collect());
-                self.give_to_room(room, request_to(room, IqType::Set, &request), DedupId::random())
-                    .await?;
+                self.set_as_operator(room, &request).await?;
             }
             RoomRequest::Unsubscribe(account) => {
                 let request = Element::new("unsubscribe", MUC_SUB).attr("jid", account.as_str());
-                self.give_to_room(room, request_to(room, IqType::Set, &request), DedupId::random())
-                    .await?;
+                self.set_as_operator(room, &request).await?;
             }
             RoomRequest::Subscribers { from, limit } => {
                 let page = |state: &RoomState| subscribers(state, &from, limit.min(PAGE_MAX));
@@ -275,17 +271,14 @@ impl MucService {
         Ok(RoomAnswer::Done)
     }
 
-    /// Lets an open room handle an operator's stanza. Returns the id that it gets in the archive.
-    pub(super) async fn give_to_room(
-        &self,
-        room: &BareJid,
-        stanza: Stanza,
-        dedup_id: DedupId,
-    ) -> Result<Option<ArchiveId>, RoomError> {
-        self.give_to_room_as(room, stanza, dedup_id, Origin::Operator).await
+    /// Lets an open room handle an operator's IQ request of type `set`, whose child is `query`.
+    async fn set_as_operator(&self, room: &BareJid, query: &Element) -> Result<(), RoomError> {
+        let request = request_to(room, IqType::Set, query);
+        self.give_to_room(room, request, DedupId::random(), Origin::Operator).await.map(drop)
     }
 
-    async fn give_to_room_as(
+    /// Lets an open room handle a stanza of an operator or an application. Returns its id in the archive.
+    pub(super) async fn give_to_room(
         &self,
         room: &BareJid,
         stanza: Stanza,
@@ -389,8 +382,7 @@ impl MucService {
             };
             let query =
                 accounts.iter().map(item).fold(Element::new("query", MUC_ADMIN), Element::child);
-            self.give_to_room(room, request_to(room, IqType::Set, &query), DedupId::random())
-                .await?;
+            self.set_as_operator(room, &query).await?;
         }
         let (account, count) = (accounts.first().map_or("", BareJid::as_str), accounts.len());
         let affiliation = affiliation.word();
@@ -417,7 +409,7 @@ impl MucService {
             id: message.id.clone().or_else(|| Some(format!("said-{dedup_id:016x}").into())),
             ..message
         };
-        self.give_to_room_as(room, message, dedup_id, origin).await
+        self.give_to_room(room, message, dedup_id, origin).await
     }
 
     pub(super) fn has_archive(&self, room: &BareJid) -> bool {
@@ -440,7 +432,7 @@ impl MucService {
         let details = self.read_room(room, |state| RoomDetails {
             room: room.to_string(),
             subject: state.subject_text(),
-            occupants: state.occupants().len(),
+            occupants: state.occupant_count(),
             members: state.sizes().members + in_rows,
             owners: state.stored.owners().map(ToString::to_string).collect(),
             has_password: !state.stored.settings.password.is_empty(),

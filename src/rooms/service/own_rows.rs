@@ -5,7 +5,7 @@
 //! has replaced. The notes are dropped when all nodes have met.
 
 use std::collections::BTreeSet;
-use std::sync::Weak;
+use std::sync::Arc;
 use std::time::Duration;
 
 use jabiru_accounts::vcards::VCARDS;
@@ -30,7 +30,7 @@ use crate::rows::tables::{
 use crate::service::MucService;
 use crate::service::upkeep::PAUSE;
 
-/// Number of notes that are read at a time. One can have a vCard.
+/// Number of notes that are read at a time. It is small, because a note can contain a whole vCard.
 const READ_ROWS: usize = 32;
 
 /// How often a node looks for the notes of rooms that are not in use. Unmeasured default.
@@ -52,7 +52,7 @@ pub(super) fn note_key(founder: Founder, change: &DurableChange) -> Vec<u8> {
     [&founder.0.to_be_bytes()[..], &hash].concat()
 }
 
-/// The change that notes `change` for a founder.
+/// The change that writes the note for `change`, under the founder of the room that makes the change.
 pub(super) fn note_of(room: &BareJid, founder: Founder, change: &DurableChange) -> DurableChange {
     let row = change.value().map(|value| (change.stored_key().to_vec(), value.clone()));
     OWN_ROWS.put(room.as_str(), &note_key(founder, change), &OwnRow(row))
@@ -87,7 +87,7 @@ fn contested(rows: &OwnerRows<'_>, founder: Founder) -> Result<Vec<DurableChange
 }
 
 impl MucService {
-    /// Whether no namesake can run on an absent node, or have rows that this node lacks.
+    /// Whether no node is absent, and this node has the rows of all others. Then no room has a namesake.
     pub(super) fn has_rows_of_all_nodes(&self) -> bool {
         let durable = &self.modules.durable;
         (durable.is_in_database() || durable.has_caught_up())
@@ -197,7 +197,7 @@ impl MucService {
         self.wait_for_store(name, self.store_unnoted_rows(name, removals)).await.ok()
     }
 
-    /// Whether all nodes have met, and this one has their rows.
+    /// Whether this node has the changes of all nodes, and their clocks agree.
     pub(super) fn has_met_all_nodes(&self) -> bool {
         let durable = &self.modules.durable;
         !durable.may_lack_changes() && durable.clock_deviations().is_empty()
@@ -205,19 +205,17 @@ impl MucService {
 
     /// Periodically reviews the rooms that have notes, once all nodes have met. A room that is never used
     /// again would otherwise keep its notes.
-    pub(super) async fn review_notes(this: Weak<Self>) {
+    pub(super) async fn review_notes(self: Arc<Self>) {
         loop {
             sleep(REVIEW_INTERVAL).await;
-            let Some(service) = this.upgrade() else { return };
-            let durable = &service.modules.durable;
-            if !service.has_met_all_nodes() {
+            if !self.has_met_all_nodes() {
                 continue;
             }
-            let found = durable.find_by_label(&OWN_ROWS, &[ALL_NOTES]).await;
+            let found = self.modules.durable.find_by_label(&OWN_ROWS, &[ALL_NOTES]).await;
             let found = found.inspect_err(|error| debug!(%error, "cannot find the notes of rooms"));
             let names = found.map(|rows| rows.owners()).unwrap_or_default();
             let mut rooms = Vec::from_iter(names.iter().filter_map(|it| BareJid::parse(it).ok()));
-            rooms.retain(|room| service.node_of(room) == service.router.me());
+            rooms.retain(|room| self.node_of(room) == self.router.me());
             if !rooms.is_empty() {
                 info!(
                     count = rooms.len(),
@@ -225,7 +223,7 @@ impl MucService {
                 );
             }
             for room in rooms {
-                service.plan_review(&room);
+                self.plan_review(&room);
                 sleep(PAUSE).await;
             }
         }

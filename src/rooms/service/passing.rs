@@ -47,7 +47,8 @@ pub(super) fn sender_flow(stanza: &Stanza) -> u64 {
     stable_hash(stanza.from.as_ref().map_or("", Jid::bare_str).as_bytes())
 }
 
-/// The order of an operator's request. Each is a flow of its own: its caller waits for the answer.
+/// The order of an operator's request in the room's queue. Requests need no order among each other, because
+/// a caller waits for each answer. So each request gets a random flow.
 pub(super) fn order_of_request(request: &RoomRequest) -> JobOrder {
     let kind = Kind::Message(MessageType::Groupchat);
     let may_pass = match request {

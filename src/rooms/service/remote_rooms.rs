@@ -2,7 +2,10 @@
 //! bare address. If the account has bookmarked the room or registered with it, the message causes a
 //! push notification and is not stored.
 
+use std::sync::Arc;
+
 use jabiru_router::preview::Preview;
+use jabiru_session_manager::description::Description;
 use jabiru_session_manager::session::DISCONNECTED;
 use jabiru_store::budget::{Payer, Purpose};
 use jabiru_store::change::ChangeError;
@@ -17,7 +20,7 @@ use jabiru_xmpp::stanza::Stanza;
 use crate::messages::is_text;
 use crate::rows::tables::REMOTE_ROOMS;
 use crate::service::MucService;
-use crate::service::absent_members::{AbsentMember, WAKE, WakeRequest, is_amendment};
+use crate::service::absent_members::{AbsentMember, WAKE, WakeRequest};
 use crate::service::bookmark::Bookmark;
 
 /// The maximum number of rooms whose registration is remembered for an account. For further rooms, the
@@ -36,8 +39,10 @@ impl MucService {
         };
         let is_to_room = to.local().is_some() && to.resource().is_none();
         let is_from_account = from.local().is_some() && self.modules.serves(from.domain());
-        let service = self.this.upgrade();
-        let (true, Some(service)) = (is_to_room && is_from_account, service) else { return };
+        if !is_to_room || !is_from_account {
+            return;
+        }
+        let service = Arc::clone(&self.this);
         let query = Element::parse_to_read(&stanza.payload, CLIENT);
         let is_registered = query.is_ok_and(|query| query.find("remove", REGISTER).is_none());
         let (account, room) = (from.bare(), to.bare());
@@ -80,29 +85,26 @@ impl MucService {
         }
         if is_text(message)
             && self.router.hooks.wants_archived_messages(&account)
-            && !is_amendment(message)
+            // the text of a retraction or a reaction is only a fallback for clients without support
+&& !Description::of(message).is_amendment()
         {
             // only the remote room knows its occupants, so all connected devices count as present
             let sessions = self.modules.sessions.of(account.as_str());
             let connected = sessions.iter().filter(|entry| entry.row.flags & DISCONNECTED == 0);
             let present =
                 connected.filter_map(|entry| Some(entry.row.jid.split_once('/')?.1.into()));
-            let present = present.collect();
-            self.send_wake_notice(
-                room,
-                AbsentMember { account, messages: 1, present, has_asked: true },
-                message,
-            );
+            let member =
+                AbsentMember { account, messages: 1, present: present.collect(), has_asked: true };
+            self.send_wake_notice(room, member, message);
         }
         Ok(true)
     }
 
     fn send_wake_notice(&self, room: BareJid, member: AbsentMember, message: &Stanza) {
-        let cluster = &self.modules.cluster;
-        let home = cluster.members().home_node(member.account.as_str().as_bytes());
+        let home = self.router.home_node_of(&member.account);
         let preview = Preview::of_room_message(message);
         let latest = preview.map(|preview| vec![Preview { author: None, ..preview }.into()]);
         let request = WakeRequest { room, members: vec![member], latest };
-        cluster.send_notice(WAKE, home, &request);
+        self.modules.cluster.send_notice(WAKE, home, &request);
     }
 }

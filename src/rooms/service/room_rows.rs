@@ -2,14 +2,12 @@
 //! change, and read again if the other side of a network split has written them too.
 
 use std::collections::BTreeSet;
-use std::ops::ControlFlow;
 use std::time::Duration;
 
 use bytes::Bytes;
 use jabiru_cluster::replicated::LoadFailed;
 use jabiru_router::archive::rooms::Founder;
 use jabiru_session_manager::dedup::DedupId;
-use jabiru_store::DurableTables;
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
 use jabiru_store::merge::fields::{with_field_times_of, without_field_times};
@@ -20,8 +18,7 @@ use jabiru_util::{debug, warn};
 use jabiru_xmpp::jid::BareJid;
 
 use crate::merge::namesakes::{
-    creation_in, encode_row, follow_founder, follow_tag, founder_in, lacks_mark, may_displace,
-    stored_founder,
+    creation_in, encode_row, follow_founder, follow_tag, founder_in, may_displace, stored_founder,
 };
 use crate::merge::{become_stored_room, close_room, merge_row, where_row_has_base};
 use crate::messages::history::restore_history;
@@ -33,9 +30,6 @@ use crate::service::MucService;
 use crate::service::own_rows::deletion_note;
 use crate::state::RoomState;
 use crate::state::step::{RoomRowAction, RoomStep};
-
-/// Number of rows that are read from the disk at a time. One can have more than 500 KiB.
-const READ_ROWS: usize = 32;
 
 /// How long a merge of two copies of a room waits for its row. Unmeasured default.
 pub(super) const MERGED_ROW_TIME_MAX: Duration = Duration::from_secs(2);
@@ -128,28 +122,6 @@ fn affiliation_changes(
         [before, after].map(|room| room.into_iter().flat_map(StoredRoom::affiliated).collect_set());
     let added = after.difference(&before).copied().cloned().collect();
     (added, before.difference(&after).copied().cloned().collect())
-}
-
-/// Passes the rows of rooms to `visit` in the order of their addresses, beginning at `from`, until
-/// it breaks. The rows are without the times of their fields. Blocks the thread.
-pub(super) fn scan_rooms(
-    durable: &DurableTables,
-    from: &str,
-    mut visit: impl FnMut(BareJid, &[u8]) -> ControlFlow<()>,
-) -> Result<(), StoreError> {
-    let mut next = Some(from.as_bytes().to_vec());
-    while let Some(from) = next {
-        let page = durable.scan_table_blocking(&ROOMS, &from, READ_ROWS)?;
-        for (room, (), row) in page.rows {
-            if BareJid::parse(&room)
-                .is_ok_and(|room| visit(room, without_field_times(&row)).is_break())
-            {
-                return Ok(());
-            }
-        }
-        next = page.next;
-    }
-    Ok(())
 }
 
 impl MucService {
@@ -300,7 +272,7 @@ impl MucService {
         true
     }
 
-    /// Writes or removes a room's row, in one change with the last of its `further` rows.
+    /// Writes or removes a room's row, after its `further` rows. The last of them share one change with it.
     pub(super) async fn write_room_row(
         &self,
         name: &BareJid,
@@ -412,11 +384,8 @@ impl MucService {
             Ok(None) => return self.store_again_if_lost(name).await,
             Err(error) => return warn!(%error, room = %name, "cannot read a room's row"),
         };
-        if lacks_mark(&row) {
-            self.replicas
-                .update(name.as_str(), |home| home.local.private_messages.lacks_mark = true);
-        }
-        // an older row means a restore if it comes from a database, and is applied; on a disk it is ignored
+        // A row that is older than the known one is applied if it comes from a database, which was then
+        // restored from a backup. An older row from this node's disk is ignored.
         let is_in_database = self.modules.durable.is_in_database();
         let is_rewound = is_in_database
             && self.replicas.update(name.as_str(), |home| {

@@ -253,7 +253,8 @@ impl Subscribers {
         Ok(self.service.is_nick_of_another(room, &entry).await?)
     }
 
-    /// The accounts that `stanza` must not subscribe: the unwilling ones, and those that do not exist.
+    /// Two lists of accounts that `stanza` must not subscribe: those that its sender has no right to
+    /// subscribe, and those that do not exist.
     pub(super) async fn unfit_subscribers(
         &self,
         room: &BareJid,
@@ -365,7 +366,7 @@ impl Subscribers {
         }
     }
 
-    /// Implements `DomainService::subscribed_rooms`.
+    /// The subscriptions of these accounts, read from the rows of the rooms.
     pub(super) async fn rooms_heard_by(
         &self,
         accounts: &[&str],

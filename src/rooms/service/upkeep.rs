@@ -33,7 +33,7 @@ const PRESENCE_PAUSE: Duration = Duration::from_secs(1);
 /// The pause after the store has failed. This is an unmeasured default.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 
-/// What is deleted of a room that does not exist.
+/// What an upkeep job deletes if it finds that its room does not exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Leftovers {
     /// Nothing. The job is for a running room, and the end of a room queues a separate job.
@@ -48,20 +48,20 @@ pub(super) enum Leftovers {
 }
 
 impl MucService {
-    /// Whether a room has more members in its own row than it should. They are not moved while the
-    /// other side of a network split may be removing them.
+    /// Whether members must be moved from the room's own row into separate rows. During a network split this
+    /// is `false`, because the other side might be removing these members.
     pub(super) fn has_surplus_members(&self, state: &RoomState) -> bool {
         state.sizes().members > INLINE_MEMBERS_MAX
             && state.stored.settings.is_persistent
             && state.fork.is_none()
     }
 
-    /// Queues the next part, unless one is waiting.
+    /// Queues an upkeep job for a running room, unless such a job is waiting.
     pub(super) fn plan_upkeep(&self, name: &BareJid) {
         self.queue_upkeep(name, PAUSE, Leftovers::None);
     }
 
-    /// Queues the next part for presence that waits until the limit against floods admits it.
+    /// Queues an upkeep job that announces the presence which the flood limit has held back.
     pub(super) fn plan_withheld_presence(&self, name: &BareJid) {
         self.queue_upkeep(name, PRESENCE_PAUSE, Leftovers::None);
     }
@@ -82,7 +82,7 @@ impl MucService {
     }
 
     fn queue_upkeep(&self, name: &BareJid, pause: Duration, leftovers: Leftovers) {
-        let Some(service) = self.this.upgrade() else { return };
+        let service = Arc::clone(&self.this);
         if !self.planned_upkeep.lock().insert((name.clone(), leftovers)) {
             return;
         }
@@ -127,9 +127,7 @@ impl MucService {
                 (!state.home.withheld_presence.is_empty())
                     .then(|| announce_withheld_presence(state, config, now, DedupId::random()))
             };
-            if let Some(step) = self.update_room(name, announce).flatten() {
-                self.carry_out_step(name, step).await;
-            }
+            self.update_and_carry_out(name, announce).await;
             Box::pin(self.drop_notes(name)).await;
         } else if !self.may_room_exist_elsewhere(name)
             && (!is_review || self.has_ended_for_all(name).await)

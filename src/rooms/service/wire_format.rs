@@ -24,7 +24,6 @@ use serde::{Deserialize, Serialize};
 use crate::affiliation::{Affiliation, Role};
 use crate::merge::namesakes::{
     creation_in, displacement_key, encode_row, founder_in, is_opened_in, lacks_mark, start_key,
-    with_mark,
 };
 use crate::parts::creation::Creation;
 use crate::parts::nickname::FoldedNick;
@@ -376,20 +375,15 @@ fn room_that_a_released_version_opens_counts_as_opened() {
 }
 
 #[test]
-fn room_that_a_released_version_closes_and_opens_counts_as_opened() {
+fn room_that_a_released_version_closes_lacks_the_mark() {
     let founder = Founder(300);
     let open = stored_room();
     let mut private = stored_room();
     private.settings.is_members_only = true;
-    let rewrite = |row: &[u8], before: &StoredRoom, after: &StoredRoom| {
-        [&after.encode()[..], &row[before.encode().len()..]].concat()
-    };
-    let closed = rewrite(&encode_row(&open, founder, Creation(7)), &open, &private);
+    let row = encode_row(&open, founder, Creation(7));
+    let closed = [&private.encode()[..], &row[open.encode().len()..]].concat();
     assert!(lacks_mark(&closed));
-    let marked = with_mark(&closed);
-    assert!(!lacks_mark(&marked));
-    assert_eq!((founder_in(&marked), creation_in(&marked)), (founder, creation_in(&closed)));
-    assert!(is_opened_in(&rewrite(&marked, &private, &open), founder));
+    assert_eq!((founder_in(&closed), creation_in(&closed)), (founder, Creation::MIXED));
 }
 
 #[test]

@@ -139,7 +139,8 @@ impl HistoryChecks {
         }
     }
 
-    /// Implements `DomainService::archive_readers`.
+    /// Merges the copies of a room. Returns its archive reader, the sessions that get its messages, and the
+    /// time of its last merge. Returns `None` if this node cannot open the room as its home node.
     pub(in crate::service) async fn united_sessions(
         &self,
         name: &BareJid,

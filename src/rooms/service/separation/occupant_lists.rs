@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use futures::stream::{self, StreamExt as _};
 use jabiru_cluster::services::{Codec, Service};
@@ -15,6 +15,7 @@ use jabiru_session_manager::session::BoundSession;
 use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
 use serde::{Deserialize, Serialize};
 
+use crate::merge::readmission::UNNOTICED_TIME_MAX;
 use crate::service::separation::silent_nodes::Separations;
 use crate::stanzas;
 use crate::state::RoomState;
@@ -30,9 +31,6 @@ const ROOMS_MAX: usize = 4;
 
 /// Maximum number of exits that a viewer gets, so that they fit into its outbox. Unmeasured default.
 const EXITS_MAX: usize = 2_000;
-
-/// How long a room remembers an exit at least: longer than it takes to notice that a node is silent.
-const EXIT_KEPT_TIME: Duration = Duration::from_secs(15);
 
 /// The sessions of one node in a room, and the occupants that they might show wrongly.
 #[derive(Debug, Serialize, Deserialize)]
@@ -79,14 +77,14 @@ impl Separations {
             if matches!(change, RoomChange::Left(_)) {
                 self.service.replicas.update(name.as_str(), |home| {
                     let (exits, now) = (&mut home.local.recent_exits, Instant::now());
-                    while exits.pop_front_if(|(at, _)| now - *at > EXIT_KEPT_TIME).is_some() {}
+                    while exits.pop_front_if(|(at, _)| now - *at > UNNOTICED_TIME_MAX).is_some() {}
                     exits.push_back((now, address.into()));
                 });
             }
         }
     }
 
-    /// Implements `DomainService::catch_up`.
+    /// Asks the rooms of this node's sessions to correct their lists. Returns whether all rooms have done so.
     pub(in crate::service) async fn correct_lists(&self, separation: &Separation) -> bool {
         let mut by_room = BTreeMap::<BareJid, BTreeMap<Jid, Arc<BoundSession>>>::new();
         for session in &separation.sessions {

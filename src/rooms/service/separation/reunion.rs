@@ -117,9 +117,9 @@ impl Separations {
         caller: NodeId,
     ) -> Result<(), LoadFailed> {
         self.wait_for_members(name, caller).await;
-        let (cluster, key) = (&self.service.modules.cluster, name.as_str());
+        let key = name.as_str();
         let arrival = self.latest_arrival();
-        if cluster.members().home_node(key.as_bytes()) != self.service.router.me() {
+        if self.service.router.home_node_of(name) != self.service.router.me() {
             return Ok(());
         }
         if self.service.replicas.read(key, |home| home.local.united_at < arrival) == Some(true) {
@@ -153,7 +153,8 @@ impl Separations {
         let is_back = |node| self.service.modules.cluster.members().contains(node);
         let is_corrected = session.stream.adoption().is_some_and(|from| is_back(from.node))
             || self.service.modules.sessions.is_catching_up.load(Ordering::Relaxed);
-        // also drops the entry before a dropped own exit, which might have replaced a true exit in the queue
+        // When the client's own exit is dropped, its earlier entry is dropped too. In the queue, the dropped
+        // exit might have replaced a true one, and the client would then believe that it is in the room.
         let mut exited: Vec<Jid> = Vec::new();
         for part in queue.iter_mut().rev() {
             for item in std::mem::take(*part).into_iter().rev() {

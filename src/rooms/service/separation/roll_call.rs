@@ -57,7 +57,8 @@ pub(in crate::service) struct Attendees {
     pub(in crate::service) private_rooms: Option<BTreeMap<SessionNumber, u32>>,
 }
 
-/// The interval between the rounds of a roll call. All rooms of a node share one barrier. Unmeasured default.
+/// The interval between the rounds of a roll call. The rounds of all rooms are aligned, so that they
+/// share one cluster barrier. Unmeasured default.
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Number of rounds after which a session that is still moving is left to the next roll call.
@@ -362,7 +363,7 @@ impl RollCall {
         });
     }
 
-    /// Returns the addresses that need another round.
+    /// Runs one round of a roll call. Returns the addresses that need another round.
     async fn call_round(&self, name: &BareJid, mut open: Vec<Jid>) -> Vec<Jid> {
         let cluster = &self.service.modules.cluster;
         let mut by_node: BTreeMap<NodeId, Vec<ListedSession>> = BTreeMap::new();
@@ -405,8 +406,8 @@ impl RollCall {
                     let Some(session) = session.filter(|it| !it.stream.is_handed_over()) else {
                         continue;
                     };
-                    // such a session gets its exit confirmed: an adopted queue might have shown it as an
-                    // occupant
+                    // the room must confirm the exit of a resumed or adopted session, because the session's
+                    // queue might have told the client that it is still an occupant
                     let is_continued = session.row().flags & CONTINUED != 0;
                     // holds the lock, so that a new entry of the client cannot overtake this exit
                     let sent_presence = session.sent_presence();

@@ -31,6 +31,7 @@ use tokio::time::sleep;
 
 use crate::affiliation::Role;
 use crate::handler::RoomInput;
+use crate::merge::dismissal;
 use crate::merge::readmission::{confirm_lost, readmit};
 use crate::messages::history::{has_stanza_id, note_reunion};
 use crate::occupancy::exit::{SESSION_ENDED_ID, remove_lost_sessions};
@@ -42,7 +43,6 @@ use crate::service::ServiceRef;
 use crate::service::separation::awaited::{
     AWAIT, Awaited, AwaitedByRoom, AwaitedChange, COLLECT, EmptiedRoom, INHERIT, Inheritance,
 };
-use crate::stanzas;
 use crate::state::RoomState;
 use crate::state::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
 
@@ -58,7 +58,7 @@ const REVIEW_INTERVAL: Duration = Duration::from_secs(10);
 /// of its node. It gets older messages when the silent nodes are back. Unmeasured default.
 const UNDELIVERED_SECONDS_MAX: u64 = 60;
 
-/// The id of a probe by which a node says that it has given up the silent nodes.
+/// The id of a probe by which a session's node tells a room that it no longer waits for the silent nodes.
 const GIVEN_UP_ID: &str = "jabiru-nodes-given-up";
 
 /// The id of a probe from a session that was adopted from a silent node. The room's node may notice the
@@ -153,7 +153,7 @@ impl Separations {
     }
 
     /// Must be called before the rooms learn that the members of the cluster are `now`.
-    pub(in crate::service) fn note_silent_nodes(self: &Arc<Self>, now: &ClusterMembers) {
+    pub(in crate::service) fn note_silent_nodes(&self, now: &ClusterMembers) {
         self.inherit_awaited(now);
         let Some(before) = self.service.members.lock().clone() else { return };
         for member in before.others().filter(|member| now.is_silent(member.node.id)) {
@@ -170,14 +170,14 @@ impl Separations {
     }
 
     /// Starts to fetch the records of the oldest member, unless a member at least as old was asked before.
-    fn inherit_awaited(self: &Arc<Self>, now: &ClusterMembers) {
+    fn inherit_awaited(&self, now: &ClusterMembers) {
         let mut silent = self.silent_nodes.lock();
         let asked = silent.inherited_from.unwrap_or(now.me());
         let oldest = now.iter().map(|member| member.node.id).find(|id| *id < asked);
         let Some(oldest) = oldest else { return };
         silent.inherited_from = Some(oldest);
         drop(silent);
-        let this = Arc::clone(self);
+        let this = Arc::clone(&self.service.separations);
         spawn(async move {
             match this.service.modules.cluster.call(INHERIT, oldest, &()).await {
                 Ok(inheritance) => this.add_inheritance(inheritance),
@@ -195,10 +195,7 @@ impl Separations {
         });
     }
 
-    fn add_inheritance(
-        self: &Arc<Self>,
-        Inheritance { silent_nodes, records, times }: Inheritance,
-    ) {
+    fn add_inheritance(&self, Inheritance { silent_nodes, records, times }: Inheritance) {
         if silent_nodes.is_empty() {
             return;
         }
@@ -233,9 +230,9 @@ impl Separations {
 
     /// Starts `watch_silent_nodes` unless it runs. Must be called after nodes or records were added to
     /// `silent`.
-    fn follow_change(self: &Arc<Self>, silent: &mut SilentNodes) {
+    fn follow_change(&self, silent: &mut SilentNodes) {
         if !std::mem::replace(&mut silent.is_watched, true) {
-            spawn(Arc::clone(self).watch_silent_nodes());
+            spawn(Arc::clone(&self.service.separations).watch_silent_nodes());
         }
     }
 
@@ -253,7 +250,7 @@ impl Separations {
         }
     }
 
-    fn review_silent_nodes(self: &Arc<Self>, now: &ClusterMembers) {
+    fn review_silent_nodes(&self, now: &ClusterMembers) {
         let mut silent = self.silent_nodes.lock();
         for back in silent.nodes.iter().filter(|it| it.members.is_none() && now.contains(it.id)) {
             // marks the occupants as changed, because all members that saw them leave might have restarted
@@ -264,7 +261,7 @@ impl Separations {
             }
         }
         if silent.review(now, |name| self.service.modules.cluster.is_removed(name)) {
-            let this = Arc::clone(self);
+            let this = Arc::clone(&self.service.separations);
             spawn_blocking(move || this.give_up_silent_nodes());
         }
     }
@@ -352,9 +349,9 @@ impl Separations {
         false
     }
 
-    /// Keeps the record of a session on a silent node when its adopted copy ends, or when another node
-    /// reports its end. The client may still be connected to the silent node.
-    pub(in crate::service) fn follow_adoption(self: &Arc<Self>, name: &BareJid, input: &RoomInput) {
+    /// Makes the room await a session on a silent node, if `input` reports the session's adoption or its end,
+    /// or the end of its adopted copy. The client might still be connected to the silent node.
+    pub(in crate::service) fn follow_adoption(&self, name: &BareJid, input: &RoomInput) {
         let Some(from) = input.stanza.from.as_ref().filter(|_| input.session_ref.is_some()) else {
             return;
         };
@@ -394,27 +391,23 @@ impl Separations {
         }
     }
 
-    fn await_session(self: &Arc<Self>, name: &BareJid, jid: &Jid, original: SessionRef, step: u64) {
+    fn await_session(&self, name: &BareJid, jid: &Jid, original: SessionRef, step: u64) {
         let now = now_millis() / 1_000;
         let lost =
             self.service.read_room(name, |state| state.lost_session(jid, original, step, now));
         self.await_sessions(name, Vec::from_iter(lost.flatten()));
     }
 
-    pub(in crate::service) fn await_sessions(
-        self: &Arc<Self>,
-        name: &BareJid,
-        lost: Vec<LostSession>,
-    ) {
+    pub(in crate::service) fn await_sessions(&self, name: &BareJid, lost: Vec<LostSession>) {
         if !lost.is_empty() {
             self.note_listed(name);
             self.change_awaited(name, AwaitedChange::Lost(lost));
         }
     }
 
-    /// Records the room and the occupants that the clients of silent nodes may list, unless that was done
-    /// since the members have last changed.
-    fn note_listed(self: &Arc<Self>, name: &BareJid) {
+    /// Adds the room's present and recent occupants to its record, because the clients on silent nodes might
+    /// still list them. Runs once for each change of the members, or again if the record is gone.
+    fn note_listed(&self, name: &BareJid) {
         let now = Some(self.service.modules.cluster.members());
         let is_new = self.service.replicas.update(name.as_str(), |home| {
             std::mem::replace(&mut home.local.listed_for, now.clone()) != now
@@ -431,7 +424,7 @@ impl Separations {
         self.keep_if_temporary(name);
     }
 
-    fn keep_if_temporary(self: &Arc<Self>, name: &BareJid) {
+    fn keep_if_temporary(&self, name: &BareJid) {
         let kept = self.service.read_room(name, |state| {
             let is_temporary = !state.stored.settings.is_persistent;
             is_temporary.then(|| Box::new(EmptiedRoom::of(state).without_history()))
@@ -441,12 +434,7 @@ impl Separations {
 
     /// Updates the record of a room after `step`, if the room awaits sessions. `is_unloaded`: the step
     /// leaves the room unused.
-    pub(in crate::service) fn note_step(
-        self: &Arc<Self>,
-        name: &BareJid,
-        step: &RoomStep,
-        is_unloaded: bool,
-    ) {
+    pub(in crate::service) fn note_step(&self, name: &BareJid, step: &RoomStep, is_unloaded: bool) {
         let is_recorded = || self.silent_nodes.lock().awaited.knows(name);
         if !step.removed.is_empty() && is_recorded() {
             self.change_awaited(name, AwaitedChange::Removed(step.removed.clone()));
@@ -480,7 +468,7 @@ impl Separations {
     /// temporary room that is restored from a record would give the affiliations to new accounts of these
     /// names.
     pub(in crate::service) fn end_recorded_accounts(
-        self: &Arc<Self>,
+        &self,
         ended: &EndedAccounts,
     ) -> Result<(), StoreError> {
         let mut named = BTreeSet::<BareJid>::new();
@@ -515,12 +503,12 @@ impl Separations {
         silent.awaited.awaits(name, |node| silent.contains(node))
     }
 
-    /// See [`AwaitedByRoom::private_founder`].
+    /// The founder of a private room of this name that awaits a lost session.
     pub(in crate::service) fn awaited_private_founder(&self, name: &BareJid) -> Option<u32> {
         self.silent_nodes.lock().awaited.private_founder(name)
     }
 
-    fn change_awaited(self: &Arc<Self>, name: &BareJid, change: AwaitedChange) {
+    fn change_awaited(&self, name: &BareJid, change: AwaitedChange) {
         let notice = (name.clone(), change);
         for member in self.service.modules.cluster.members().others() {
             self.service.modules.cluster.send_notice(AWAIT, member.node.id, &notice);
@@ -529,10 +517,7 @@ impl Separations {
     }
 
     /// Handles [`AWAIT`].
-    pub(in crate::service) fn apply_awaited(
-        self: &Arc<Self>,
-        (room, change): (BareJid, AwaitedChange),
-    ) {
+    pub(in crate::service) fn apply_awaited(&self, (room, change): (BareJid, AwaitedChange)) {
         let mut silent = self.silent_nodes.lock();
         silent.awaited.apply(room, change);
         self.follow_change(&mut silent);
@@ -572,12 +557,10 @@ impl Separations {
             back.lost.extend(lost);
             back.emptied = back.emptied.or(emptied);
         }
-        let step = self.service.update_room(name, |state| {
+        let confirm = |state: &mut RoomState| {
             confirm_lost(state, |jid| back.lost.get(jid).map(|(lost, _)| lost), DedupId::random())
-        });
-        if let Some(step) = step.flatten() {
-            self.service.carry_out_step(name, step).await;
-        }
+        };
+        self.service.update_and_carry_out(name, confirm).await;
         self.service.read_room(name, |state| {
             back.lost.retain(|jid, _| state.occupant_by_jid(jid).is_none())
         });
@@ -651,7 +634,7 @@ impl Separations {
             Some((readmit(state, lost, DedupId::random())?, missed))
         })??;
         self.service.carry_out_step(name, step).await;
-        // if the session table differs, asks again: a successor of the session might have left the room
+        // if the address has another session by now, checks by a roll call that it has not left the room
         if self.service.roll_call.sessions_with(&session.jid) != session.session_ref.as_slice() {
             self.service.roll_call.call_roll(name, vec![session.jid.clone()]);
         }
@@ -675,15 +658,11 @@ impl Separations {
     /// Tells the recalled sessions that they have left. Their clients list occupants that no node knows any
     /// more, and only a new entry corrects those lists.
     async fn dismiss_recalled(&self, name: &BareJid) {
-        let step = self.service.update_room(name, |state| {
+        let dismiss = |state: &mut RoomState| {
             let mut recalled = Vec::<SessionRef>::new();
             let mut exits = Vec::new();
             for one in state.audience().iter().filter(|one| one.entry_step == 0) {
-                let exit = stanzas::not_in_room(one.address.as_jid(), &[110, 332, 333]).write();
-                exits.push(RoomOutput::Stanza(
-                    RoomRecipients::Addresses(vec![one.jid.clone()]),
-                    exit,
-                ));
+                exits.push(dismissal(&one.address, vec![one.jid.clone()]));
                 recalled.extend(one.session_ref);
             }
             (!exits.is_empty()).then(|| {
@@ -692,10 +671,8 @@ impl Separations {
                 step.outputs.extend(exits);
                 step
             })
-        });
-        if let Some(step) = step.flatten() {
-            self.service.carry_out_step(name, step).await;
-        }
+        };
+        self.service.update_and_carry_out(name, dismiss).await;
     }
 }
 
