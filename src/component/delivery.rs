@@ -24,7 +24,7 @@ use jabiru_router::filtering::decision::MessageOrigin;
 use jabiru_router::im::presence;
 use jabiru_router::route_context::RouteContext;
 use jabiru_session_manager::dedup::DedupId;
-use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
+use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
 use jabiru_session_manager::session::SessionRef;
 use jabiru_util::account_queues::AccountQueueFull;
 use jabiru_util::supervision::{for_each_caught, spawn};
@@ -193,7 +193,7 @@ impl ComponentService {
         token: &mut DeliveryToken,
     ) -> Result<(), ComponentFlowWaiter> {
         let transfer = self.components.flows.begin(&flow.0, instance)?;
-        *token = DeliveryToken::new(Duty::Component(transfer, std::mem::take(token)));
+        *token = std::mem::take(token).with_transit(Transit::of(transfer));
         Ok(())
     }
 
@@ -215,7 +215,7 @@ impl ComponentService {
             |(stanza, mut context)| async move {
                 let instance = || service.instance_for(&stanza);
                 let (_, transfer) = waiter.wait(WAIT_TIME_MAX, instance).await;
-                context.token = DeliveryToken::new(Duty::Component(transfer, context.token));
+                context.token = context.token.with_transit(Transit::of(transfer));
                 service.send_out_of_queue(stanza, context);
                 drop(waiter);
             },

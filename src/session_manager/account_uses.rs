@@ -44,8 +44,8 @@ const UNSTORED: Service<String, (u64, u64)> =
 const PRECISION_MILLIS: u64 = 6 * 3_600_000;
 /// Interval between checks for new uses.
 const TICK: Duration = Duration::from_secs(1);
-/// How long a node runs before it writes [`RECORDED_SINCE`]. The delay leaves time to stop the last nodes of
-/// 0.2.0, which record no uses.
+/// How long a node runs before it writes [`RECORDED_SINCE`]. A node that has not met the others yet might
+/// otherwise overwrite their earlier time.
 const SETTLING_TIME: Duration = Duration::from_secs(600);
 /// If more uses than this are in memory, each new use is stored at once.
 const UNSTORED_MAX: usize = 100_000;
@@ -102,8 +102,8 @@ impl AccountUses {
         Ok(stored.unwrap_or_else(|| self.time_of(self.started)))
     }
 
-    /// Whether the account was certainly not used from `cutoff` on, which is in milliseconds since
-    /// 1970, provided that it has no session.
+    /// Whether the account was certainly not used at or after `cutoff`, in milliseconds since 1970. The
+    /// caller must check separately that the account has no session.
     ///
     /// # Errors
     /// [`StoreError`], also if a node cannot be asked.

@@ -46,9 +46,8 @@ pub const COUNT: Codec<u64> = Codec {
 /// How long a node may take to answer. If it takes longer, its data is left out of the result.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Maximum number of sessions in one [`ADDRESSES`] request. Further sessions are sent in
-/// other requests. This limits the size of the answer, which takes at most 40 bytes for each
-/// session.
+/// Maximum number of sessions in one [`ADDRESSES`] request. This limits the size of the answer, which takes
+/// at most 40 bytes for each session.
 const REQUEST_SESSIONS_MAX: usize = 10_000;
 
 /// A message from the operator to all online users of a domain.
@@ -65,8 +64,7 @@ pub struct Announcement {
     pub id: Option<DedupId>,
 }
 
-/// The combined result of [`kick`] or [`announce`]: how many sessions were affected, and how many
-/// nodes did not answer.
+/// The combined result of [`kick`] or [`announce`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct AllNodesResult {
     /// Number of sessions that were closed or got the announcement, on all nodes that answered.

@@ -22,8 +22,8 @@ const AGE_MICROS_MAX: u64 = 1 << 42;
 pub(super) enum Source {
     /// In the queue of another session. That queue's order is valid for messages of all kinds.
     Queue,
-    /// In the later part of such a queue, which can arrive before the earlier part. The value is the bind
-    /// stamp of the session for which the part was meant. Several parts are ordered by it.
+    /// In the later part of another session's queue, which can arrive before the earlier part. The value
+    /// orders several such parts: it is the bind stamp of the session for which the part was meant.
     BehindGap(u64),
     Archive,
 }
@@ -65,8 +65,8 @@ pub(super) fn restore_missed(
         source_of(item).filter(|it| matches!(it, Source::BehindGap(_)))
     });
     let mut keys: Vec<(u64, usize, usize)> = Vec::with_capacity(items.len());
-    // A queued message gets no later time than the next one in its queue. Its own time can be too late,
-    // because a `<delay/>` is added some time after the sending.
+    // A message from a queue must not be sorted behind the next message of that queue, so its time is capped.
+    // Its own time can be too late, because a `<delay/>` is added some time after the sending.
     let mut next_in_queue = u64::MAX - 1;
     for (place, (index, item)) in queue.into_iter().enumerate().rev() {
         let time = || time_of(&item.bytes).unwrap_or(u64::MAX - 1);

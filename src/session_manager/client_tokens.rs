@@ -17,12 +17,8 @@
 //! safe. The answer might then only repeat the last acknowledgement. In that case, the server
 //! delays the answer until all received stanzas are safe, or until a timeout (XEP-0198 §4).
 //!
-//! Each message has a delivery token, which stands for this node's responsibility for the message.
-//! If the token is dropped before the message has been handled, the message is "abandoned", and the
-//! router routes it again.
-//!
-//! Messages of a client without stream management have delivery tokens too, so that a message is
-//! routed again if the task that handles it panics. These tokens acknowledge nothing.
+//! Each message gets a delivery token here, so that it is routed again if the task that handles it panics. If
+//! the client does not use stream management, the token acknowledges nothing.
 //!
 //! After a resumption, a client might repeat stanzas that the server has already handled. If so, the server
 //! sends a ping after `<resumed/>`, called the "question". Each message that the client sends before it
@@ -68,9 +64,9 @@ pub struct ClientTokens {
     /// The client's outbox, to which acknowledgements are written.
     outbox: Weak<Outbox<DeliveryToken>>,
     client: CountedClient,
-    /// A random number from which the deduplication ids of the client's messages are derived. The
-    /// recipient's session uses these ids to recognise a message that arrives twice.
+    /// A random number from which the deduplication ids of the client's messages are derived.
     seed: u64,
+    numbering: StanzaNumbering,
     mirror: OnceLock<Weak<dyn CountMirror>>,
     /// Whether the stream is ending, so that errors no longer reach the client. Locked for reading while an
     /// error is sent.
@@ -106,21 +102,20 @@ struct StanzaCounts {
     safe_out_of_order: BTreeSet<u64>,
     /// All stanzas up to this number have been acknowledged.
     acknowledged: u64,
-    /// Whether the server must send an acknowledgement as soon as all stanzas are safe, without waiting for a
-    /// new request. Set if some stanzas were not yet safe at the client's last request. The server may have
-    /// answered that request already, but the answer did not cover those stanzas.
+    /// Whether to send an acknowledgement as soon as all stanzas are safe, without a new request. Set if some
+    /// stanzas were not safe at the client's last request.
     is_requested: bool,
     /// How many of the client's requests for an acknowledgement wait for their answers.
     unanswered_count: u8,
     /// All stanzas up to this number have had their effect on the session.
     processed: u64,
-    /// The numbers of the stanzas whose effects would be lost with this node.
+    /// The numbers of the stanzas that stay out of the backup node's count, because only this node has their
+    /// effects so far.
     held: BTreeSet<u64>,
     /// The count that the backup node has. `None` if the session has no backup node.
     mirrored: Option<u64>,
     /// The count that this node could acknowledge when the fork began ([`ClientTokens::note_fork`]).
     at_fork: Option<u64>,
-    numbering: StanzaNumbering,
     resending: Option<Resending>,
     /// The number of the first message that got a temporary error after [`ClientTokens::close`].
     first_refused: Option<u64>,
@@ -147,13 +142,9 @@ struct Resending {
 pub struct ClientToken {
     client_tokens: Arc<ClientTokens>,
     number: u64,
-    /// See [`StanzaNumbering::offset`].
-    offset: u32,
     message: Bytes,
-    /// When the server received the message, or `None` if the client does not use stream
-    /// management. The field has two uses:
-    /// - The metric `delivery_time` is measured from this time.
-    /// - `None` tells the token that the client gets no acknowledgement.
+    /// When the server received the message, for the metric `delivery_time`. `None` if the client does not
+    /// use stream management, and so gets no acknowledgement.
     since: Option<Instant>,
     tries: u8,
     is_done: bool,
@@ -171,13 +162,14 @@ impl ClientTokens {
         outbox: &Arc<Outbox<DeliveryToken>>,
         client: CountedClient,
     ) -> Arc<Self> {
-        Self::with_seed(received, rand::random(), outbox, client)
+        Self::with_seed(received, rand::random(), StanzaNumbering::default(), outbox, client)
     }
 
     /// Like [`Self::new`], for a stream whose messages get the same deduplication ids on any node.
     pub fn with_seed(
         received: u32,
         seed: u64,
+        numbering: StanzaNumbering,
         outbox: &Arc<Outbox<DeliveryToken>>,
         client: CountedClient,
     ) -> Arc<Self> {
@@ -196,6 +188,7 @@ impl ClientTokens {
             outbox,
             client,
             seed,
+            numbering,
             mirror: OnceLock::new(),
             is_closed: RwLock::new(false),
             delivery_time,
@@ -271,8 +264,8 @@ impl ClientTokens {
         to_wire_count(self.lock().safe)
     }
 
-    /// Notes that a fork begins: a silent node might continue the stream too. That node's count is at least
-    /// the count that this node can acknowledge now.
+    /// Notes that a fork begins: a silent node might continue the stream too. That node has counted at least
+    /// the stanzas that this node can acknowledge now.
     pub fn note_fork(&self) {
         let mut count = self.lock();
         count.at_fork = Some(count.acknowledgeable());
@@ -287,12 +280,7 @@ impl ClientTokens {
 
     /// The numbering for a successor or a copy.
     pub fn numbering(&self) -> StanzaNumbering {
-        self.lock().numbering.clone()
-    }
-
-    /// Sets the numbering, such as that of the predecessor. To be called before the session gets its copy.
-    pub fn inherit_numbering(&self, numbering: StanzaNumbering) {
-        self.lock().numbering = numbering;
+        self.numbering.clone()
     }
 
     /// Notes that errors no longer reach the client. Call this before the stream ends: see
@@ -372,14 +360,15 @@ impl ClientTokens {
 
     /// The deduplication id of `request`, which is the stanza that was counted last.
     pub fn id_of_request(&self, request: &Stanza) -> DedupId {
-        let count = self.lock();
-        let number = count.received + u64::from(count.numbering.offset);
-        self.dedup_id(number, count.numbering.hash_of(request))
+        let number = self.lock().received;
+        self.dedup_id(number, self.numbering.hash_of(request))
     }
 
-    /// SplitMix64, which distributes the bits evenly, so hash tables can use the id as its own hash.
+    /// Mixes the seed, the number and the hash of a stanza with SplitMix64. That distributes the bits evenly,
+    /// so hash tables can use the id as its own hash.
     fn dedup_id(&self, number: u64, hash: u64) -> DedupId {
-        let step = u64::from(to_wire_count(number)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let number = to_wire_count(number).wrapping_add(self.numbering.offset);
+        let step = u64::from(number).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let mut id = (self.seed ^ hash).wrapping_add(step);
         id = (id ^ (id >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         id = (id ^ (id >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -399,23 +388,20 @@ impl ClientTokens {
         client_token
     }
 
-    /// Creates the delivery token for a message from a client without stream management. The server
-    /// sends that client no acknowledgements.
+    /// Like [`Self::count_message`], for a client without stream management, which gets no acknowledgements.
     pub fn unacknowledged_message(self: &Arc<Self>, message: Bytes) -> ClientToken {
-        let (number, offset, is_repeated) = {
+        let (number, is_repeated) = {
             let mut count = self.lock();
             // Possible repetitions take a slower route, which a new message must not overtake. So messages
             // count as repetitions until all earlier stanzas are safe.
             let (received, is_idle) = (count.received, count.safe == count.received);
             count.resending.take_if(|resending| is_idle && resending.last <= received);
             count.received += 1;
-            (count.received, count.numbering.offset, count.resending.is_some())
+            (count.received, count.resending.is_some())
         };
-        let client_tokens = Arc::clone(self);
         ClientToken {
-            client_tokens,
+            client_tokens: Arc::clone(self),
             number,
-            offset,
             message,
             since: None,
             tries: 0,
@@ -460,14 +446,12 @@ impl ClientTokens {
         true
     }
 
-    /// Handles a client's request for an acknowledgement. Returns the number of stanzas to
-    /// acknowledge: all those before the first one that is not safe.
+    /// Handles a client's request for an acknowledgement. Returns the number of stanzas before the first one
+    /// that is not safe.
     ///
-    /// Returns `None` if the answer must be delayed. That happens if both of these hold:
-    /// - Some stanzas are not safe yet.
-    /// - The answer would only repeat the last acknowledgement.
-    ///
-    /// The client then gets its answer when all stanzas are safe, or after a timeout ([`Self::overdue_ack`]).
+    /// Returns `None` if some stanzas are not safe, and the answer would only repeat the last
+    /// acknowledgement. The client then gets its answer when all stanzas are safe, or after a timeout
+    /// ([`Self::overdue_ack`]).
     pub fn requested_ack(&self) -> Option<u32> {
         let mut count = self.lock();
         count.is_requested = count.acknowledgeable() < count.received;
@@ -483,9 +467,8 @@ impl ClientTokens {
         self.lock().unanswered_count > 0
     }
 
-    /// Returns the number of stanzas to acknowledge when a delayed answer has timed out. The number
-    /// covers all stanzas before the first one that is not safe. The client's request then counts
-    /// as answered. Returns `None` if no request is waiting.
+    /// Answers a delayed request that has timed out: returns the number of stanzas before the first one that
+    /// is not safe. Returns `None` if no request is waiting.
     pub fn overdue_ack(&self) -> Option<u32> {
         let count = self.lock();
         (count.unanswered_count > 0).then(|| self.answer_requests(count))
@@ -575,7 +558,7 @@ impl ClientToken {
     pub fn recognised_by(mut self, stanza: &Stanza) -> Self {
         if self.client_tokens.mirror.get().is_some() {
             self.hash = if stanza.id.is_some() {
-                self.client_tokens.lock().numbering.hash_of(stanza)
+                self.client_tokens.numbering.hash_of(stanza)
             } else {
                 let original = unstamped(&self.message, &stanza.payload);
                 stable_hash(original.as_deref().unwrap_or(&self.message)) ^ recipient_hash(stanza)
@@ -605,6 +588,7 @@ impl ClientToken {
         }
     }
 
+    /// See `DeliveryToken::refuse`.
     pub(super) fn refuse(&self, send_error: impl FnOnce()) {
         let open = self.client_tokens.is_closed.try_read().ok().filter(|is_closed| !**is_closed);
         if open.is_none() {
@@ -634,10 +618,9 @@ impl ClientToken {
         self.is_repeated
     }
 
-    /// The message's deduplication id, by which a session recognises a message that arrives twice.
-    /// The id stays the same if the router routes the message again after a failure.
+    /// The message's deduplication id. It stays the same if the message is routed again.
     pub fn dedup_id(&self) -> DedupId {
-        self.client_tokens.dedup_id(self.number + u64::from(self.offset), self.hash)
+        self.client_tokens.dedup_id(self.number, self.hash)
     }
 }
 
@@ -646,25 +629,18 @@ impl Drop for ClientToken {
         if self.is_done {
             return;
         }
-        let (client_tokens, message) = (Arc::clone(&self.client_tokens), self.message.clone());
-        let (number, offset, tries) = (self.number, self.offset, self.tries.saturating_add(1));
-        let (since, hash, is_repeated) = (self.since, self.hash, self.is_repeated);
-        self.client_tokens.client.recovery.send("said", move || {
-            let (from, lang) =
-                (client_tokens.client.jid.clone(), client_tokens.client.lang.clone());
-            let client_token = ClientToken {
-                client_tokens,
-                number,
-                offset,
-                message: message.clone(),
-                since,
+        let client = &self.client_tokens.client;
+        client.recovery.send("said", || {
+            let tries = self.tries.saturating_add(1);
+            let client_tokens = Arc::clone(&self.client_tokens);
+            let next_try = Self { client_tokens, message: self.message.clone(), tries, ..*self };
+            RecoveryItem::ClientMessage(AbandonedMessage {
+                message: self.message.clone(),
+                from: client.jid.clone(),
+                lang: client.lang.clone(),
                 tries,
-                is_done: false,
-                hash,
-                is_repeated,
-            };
-            let token = DeliveryToken::new(Duty::Client(client_token));
-            RecoveryItem::ClientMessage(AbandonedMessage { message, from, lang, tries, token })
+                token: DeliveryToken::new(Duty::Client(next_try)),
+            })
         });
     }
 }

@@ -97,11 +97,8 @@ const FREE_BYTES: usize = 64 << 10;
 pub struct Congestion {
     /// Sends requests to the other nodes.
     pub cluster: Arc<Cluster>,
-    /// The domains of this server's accounts and chat rooms. A sender's domain determines who is
-    /// slowed when the sender fills a crowded outbox:
-    /// - A client from one of these domains is slowed individually.
-    /// - A chat room from one of these domains is never slowed.
-    /// - For a sender from any other domain, the whole domain is slowed.
+    /// The domains of this server's accounts and rooms. A client from these domains is slowed individually,
+    /// and a room never. If a sender is from any other domain, that whole domain is slowed.
     own_domains: DomainSet,
     /// For each crowded outbox, the senders that are filling it. The key is the number of the
     /// session or server link that owns the outbox. Sessions and links never share a number.
@@ -126,8 +123,8 @@ pub struct Congestion {
 #[derive(Debug)]
 struct ThrottledClient {
     until: Instant,
-    /// Time of the last read from the client since the wait began. This node still reads from a
-    /// waiting client once per `READ_INTERVAL`. `None` before the first of these reads.
+    /// Time of the last read from the client since the wait began. A waiting client is still read once per
+    /// `READ_INTERVAL`.
     last_read: Option<Instant>,
 }
 
@@ -153,12 +150,9 @@ impl std::fmt::Display for StanzaSource {
 #[derive(Debug, Default)]
 struct OutboxSenders {
     senders: Mutex<HashMap<StanzaSource, SenderUsage>>,
-    /// Whether flow control is off for this outbox, so that no sender is slowed. The flag is set in
-    /// two cases:
-    /// - The recipient has read nothing for `STALL_TIME_MAX`. The flag is cleared when the
-    ///   recipient reads again.
-    /// - The outbox is no longer crowded, so the task that releases its senders ends. The flag then
-    ///   stays set, because a sender that is slowed afterwards would have no task to release it.
+    /// Whether no sender is slowed for this outbox. Set while the recipient has read nothing for
+    /// `STALL_TIME_MAX`. Also set for good once the outbox is no longer crowded, because the task that would
+    /// release a sender has then ended.
     is_stalled: AtomicBool,
 }
 
@@ -175,8 +169,7 @@ struct SenderUsage {
 pub struct SessionThrottleNotice {
     /// The session of the client to slow down or release.
     pub session: SessionNumber,
-    /// Whether the node that gets this notice must read slowly from the client. `false` releases
-    /// the client.
+    /// `true` slows the client down, and `false` releases it.
     pub waits: bool,
 }
 
@@ -184,8 +177,7 @@ pub struct SessionThrottleNotice {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct DomainThrottleNotice {
     domain: Box<str>,
-    /// Whether the node that gets this notice must read slowly from the domain's streams. `false`
-    /// releases the domain.
+    /// `true` slows the domain's streams down, and `false` releases them.
     waits: bool,
 }
 
@@ -278,10 +270,6 @@ impl Congestion {
     /// Records that a stanza is added to the crowded outbox `queue`, and slows the sender if
     /// necessary. Must be called for each stanza that is added while the outbox is crowded.
     /// `number` identifies the session or server link that owns the outbox.
-    ///
-    /// A sender must wait once it has added more than its allowance since the outbox became
-    /// crowded. The allowance is a fraction of the free space (see `SHARE`), but at least
-    /// `FREE_BYTES`.
     pub fn note_stanza(
         self: &Arc<Self>,
         (number, queue): (u64, Arc<impl OutboxLevel + 'static>),
@@ -468,11 +456,8 @@ impl Congestion {
     }
 }
 
-/// Periodically removes expired entries from `throttled`, the map of clients that must wait.
-///
-/// Normally [`Congestion::must_wait`] removes an expired entry. But a late notice can add an entry
-/// for a session that has already ended. Nothing calls `must_wait` for that session, so its entry
-/// would stay forever.
+/// Periodically removes expired entries from `throttled`. Normally [`Congestion::must_wait`] removes them,
+/// but a late notice can add an entry for a session that has ended, and whose client is never read again.
 async fn release_expired(congestion: Weak<Congestion>) {
     loop {
         aligned_sleep(WAIT_TIME_MAX).await;

@@ -70,8 +70,8 @@ impl CsiBuffer {
         self.hold_back_with(bytes, |_, _| {})
     }
 
-    /// Like [`Self::hold_back`]. `report` gets a stanza with `true` if it is held back, and with
-    /// `false` if it is superseded.
+    /// Like [`Self::hold_back`]. Calls `report` with `true` for a stanza that is held back, and with `false`
+    /// for a stanza that a later one has superseded.
     pub fn hold_back_with(&mut self, bytes: Bytes, report: impl Fn(&Bytes, bool)) -> Option<Bytes> {
         let is_full = self.held_back.len() >= HELD_BACK_MAX
             || self.held_back_bytes + bytes.len() > HELD_BACK_BYTES_MAX;
@@ -140,20 +140,16 @@ impl CsiBuffer {
     }
 }
 
-/// Returns a key that identifies the author of a message. The `bool` is `true` if the message
-/// contains only a chat state. A later chat state replaces an earlier one with the same key.
+/// Returns a key for the author of a message, and whether the message has only a chat state. A later chat
+/// state replaces an earlier one with the same key.
 ///
-/// The key consists of:
-/// - For an ordinary message: its `from`.
-/// - For a `received` carbon copy: the inner message's `from`.
-/// - For a `sent` carbon copy: the inner message's `from` and `to`, because each conversation has
-///   its own chat state.
+/// The key is the `from` of the message, or of the inner message of a carbon copy.
 fn author(message: View<'_>, children: &[View<'_>]) -> Option<(Box<str>, bool)> {
     let Some(original) = children.iter().find_map(CarbonOriginal::of) else {
         let is_only_state = Description::of_children(children).is_only_chat_state();
         return Some((message.attribute("from")?.into(), is_only_state));
     };
-    // another client of the same user may be typing to several people
+    // the key of a `sent` copy has the recipient too, because a user can be typing in several conversations
     let author = match original.sent_to {
         Some(to) => format!("{} {to}", original.from).into(),
         None => original.from,

@@ -6,7 +6,8 @@
 //! sorts unstamped messages by their time of arrival, which the server does not know. So the device can show
 //! a late message before a message that was sent a moment earlier and was still on its way.
 //!
-//! Stamps are as exact as the clocks. An archive is in the order of arrival, so its stamps can go back.
+//! Stamps are as exact as the clocks. An archive is in the order of arrival, so a message in it can have an
+//! earlier stamp than the message before it.
 
 use std::sync::LazyLock;
 use std::time::{Duration, SystemTime};
@@ -25,7 +26,7 @@ use jabiru_xmpp::stanza::Stanza;
 use memchr::memmem::{self, Finder};
 
 use crate::dedup::DedupId;
-use crate::written_stanza::written_attribute;
+use crate::written_stanza::{behind_tag, written_attribute};
 
 /// A message is late if it has waited at least this long. A shorter wait means that its client has only
 /// changed its network or its node. This is an unmeasured default.
@@ -39,7 +40,8 @@ const CARBON_TAGS: [(&str, &str); 2] = [
     ("<sent xmlns='urn:xmpp:carbons:2'>", "</message></forwarded></sent>"),
 ];
 
-/// The stanza id is within so many bytes of the end of a message, even with the longest address.
+/// The `<stanza-id/>` begins at most this many bytes before the end of a message, even with the longest
+/// address.
 const TAIL_BYTES: usize = 2_560;
 
 /// Finds the namespace of `<delay/>`. Built once, because every message is searched for it.
@@ -142,10 +144,9 @@ pub fn stamped_event(event: &Bytes, domain: &str) -> Bytes {
 /// to one of its sessions, and only this server can send that.
 fn split_carbon_copy(open: &[u8]) -> Option<(&[u8], &[u8])> {
     let (start, end) = CARBON_TAGS.into_iter().find(|(_, end)| open.ends_with(end.as_bytes()))?;
-    let content = open.get(memchr::memchr(b'>', open)? + 1..)?;
     let from = written_attribute(open, b" from='");
     let resource = written_attribute(open, b" to='").strip_prefix(from)?;
-    let is_copy = resource.starts_with(b"/") && content.starts_with(start.as_bytes());
+    let is_copy = resource.starts_with(b"/") && behind_tag(open).starts_with(start.as_bytes());
     is_copy.then(|| open.split_at(open.len() - end.len()))
 }
 

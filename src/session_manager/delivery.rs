@@ -23,8 +23,7 @@ pub struct DeliveryCandidate<'a> {
 pub enum DeliveryPlan {
     /// Deliver the stanza to these sessions: their indexes in the `candidates` of [`plan`].
     Sessions(SmallVec<[usize; 2]>),
-    /// No session can receive the stanza. It goes to the account's home node, which is the node
-    /// that manages the account's offline messages. That node stores the stanza or answers it.
+    /// No session can receive the stanza. It goes to the account's home node, which stores or answers it.
     HomeNode,
     /// The server answers on behalf of the account.
     Account,
@@ -48,10 +47,8 @@ pub fn plan(
     let Some(resource) = resource else {
         return to_bare(kind, candidates);
     };
-    if is_for_account(kind) && candidates.iter().any(|candidate| candidate.resource == resource) {
-        return DeliveryPlan::Account;
-    }
     match candidates.iter().position(|candidate| candidate.resource == resource) {
+        Some(_) if is_for_account(kind) => DeliveryPlan::Account,
         Some(index) => DeliveryPlan::Sessions(smallvec![index]),
         None => to_missing_session(kind, candidates),
     }

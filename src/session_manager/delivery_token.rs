@@ -8,10 +8,9 @@
 //! A message that is sent to several recipients has one token with several holders. The sender may
 //! forget the message when all holders have ended the token.
 //!
-//! Each token has a "duty": what it must notify when it ends, such as the client or node that sent the
-//! message and waits for an acknowledgement. A token can also wrap another token, and then ends that token
-//! when it ends itself. An "empty" token has no duty. A message's "deduplication id" lets a session recognise
-//! the message if it arrives twice. An "archive" is the message archive of an account (XEP-0313).
+//! Each token has a "duty": what it must notify when it ends, such as the client or node that waits for an
+//! acknowledgement. A token can also wrap another token, which then ends with it. An "empty" token has no
+//! duty.
 
 use std::any::Any;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering};
@@ -32,7 +31,6 @@ use crate::dedup::DedupId;
 use crate::offline::copies::OfflineCopy;
 use crate::offline::delivery::OfflineDelivery;
 use crate::recovery::{QueueDuty, RecoveryItem, RecoverySender};
-use crate::session_ref::SessionRef;
 use crate::submission::Submission;
 
 /// The delivery token of one message. It is empty if nothing depends on whether the message is delivered.
@@ -137,8 +135,8 @@ impl Transit {
         Self(Some(token.share().into_held()))
     }
 
-    /// Like [`Self::delaying`], and also delays the early acknowledgement to the sender until the stanza has
-    /// arrived. An early acknowledgement that the token has already allowed is not affected.
+    /// Like [`Self::delaying`]. In addition, the sender is not acknowledged before the stanza has arrived,
+    /// even if two nodes have the message by then. An acknowledgement that is already due is not delayed.
     pub fn delaying_ack(token: &DeliveryToken) -> Self {
         struct Share(DeliveryToken);
         impl Drop for Share {
@@ -153,7 +151,7 @@ impl Transit {
         Self::of(Share(token.share()))
     }
 
-    /// Keeps both values until the stanza has arrived.
+    /// Combines two guards into one.
     pub fn and(self, other: Self) -> Self {
         if self.is_empty() {
             other
@@ -196,21 +194,19 @@ struct SharedToken {
     awaited_events: AtomicU8,
 }
 
-/// What a delivery token notifies when it ends. Some duties notify a waiting node, client or store.
-/// Others wrap another token, which then ends too.
+/// What a delivery token notifies when it ends. A variant with a `DeliveryToken` wraps that token, and ends
+/// it too.
 #[derive(Debug)]
 pub enum Duty {
-    /// The duty to acknowledge the message to the sending node. That node keeps the message until
-    /// the acknowledgement arrives. The variant also holds the message's deduplication id.
+    /// The duty to acknowledge the message to the sending node, which keeps the message until then.
     Ack(AckDuty, Option<DedupId>),
     /// The duty to remove the message from the offline store after the delivery.
     OfflineStore(OfflineDelivery),
     /// The duty to acknowledge the message to the sending client.
     Client(ClientToken),
-    /// The duty to tell the application that has submitted the message when it is safe. The wrapped
-    /// token ends in the same way as the outer token.
+    /// The duty to tell the application that has submitted the message when it is safe.
     Submitted(Arc<Submission>, DeliveryToken),
-    /// Adds a deduplication id to a wrapped token. The wrapped token ends in the same way as the outer token.
+    /// Adds a deduplication id to a wrapped token.
     WithDedupId(Option<DedupId>, DeliveryToken),
     /// The duty to remove a copy of the message from the offline store once the receiving client acknowledges
     /// the message. Without that acknowledgement, the copy is kept for another session.
@@ -220,30 +216,19 @@ pub enum Duty {
     /// The message waits in a queue of this node, and no client or other node would send it again.
     /// If the token is abandoned, this node itself routes the message again.
     Queue(QueueDuty),
-    /// The message is on its way to the recipient's archive. While the `FlowGuard` exists, later
-    /// messages for that archive may have to wait, so that they stay in order. When the token with
-    /// this duty ends, the guard is dropped and the wrapped token ends.
+    /// The message is on its way to the recipient's archive. The `FlowGuard` keeps later messages for that
+    /// archive from overtaking it.
     RecipientArchive(FlowGuard<BareJid, NodeId>, DeliveryToken),
-    /// The message is being copied to the sender's archive. The `FlowGuard` keeps the messages for
-    /// that archive in order.
+    /// The message is being copied to the sender's archive, or from a room to its recipient's archive. The
+    /// `FlowGuard` keeps the messages for that archive in order.
     ///
-    /// The wrapped token is a share of the original message's token. So the acknowledgement to the
-    /// sender waits for the archive, but the delivery to the recipient does not.
-    ///
-    /// This duty also serves for a message from a chat room that is copied to its recipient's
-    /// archive. No sender waits for that copy.
+    /// The wrapped token is a share of the original message's token. So the acknowledgement to the sender
+    /// waits for the archive, but the delivery to the recipient does not. No sender waits for the copy of a
+    /// room's message.
     SenderArchive(FlowGuard<BareJid, NodeId>, DeliveryToken),
-    /// This node is adding the message to the recipient's archive. The wrapped token ends when that
-    /// is done.
+    /// This node is adding the message to the recipient's archive.
     LocalArchive(DeliveryToken),
-    /// The stanza is on its way to one of the connected instances of a component.
-    ///
-    /// The `FlowGuard` keeps later stanzas from overtaking this stanza. While the guard exists,
-    /// they may go to the same instance, but must wait before they go to a different instance. When
-    /// the token with this duty ends, the guard is dropped and the wrapped token ends.
-    Component(FlowGuard<u64, Option<SessionRef>>, DeliveryToken),
-    /// The stanza counts as in transit until the token with this duty ends. The wrapped token then
-    /// ends too.
+    /// Keeps a guard until the token ends.
     InTransit(Transit, DeliveryToken),
 }
 
@@ -270,17 +255,13 @@ impl DeliveryToken {
         })))
     }
 
-    /// Creates another handle to this token, for one more holder. The new holder must end its
-    /// handle too.
+    /// Adds a holder to the token. The new holder must end its share too.
     pub fn share(&self) -> Self {
         Self(self.0.clone())
     }
 
-    /// Wraps the caller's share of this token in a new token. When the new token ends, that share
-    /// ends with the same outcome.
-    ///
-    /// The caller can thus use [`Self::watch`] on the new token to follow one delivery alone.
-    /// Watching the original token would also wait for all its other holders.
+    /// Wraps the caller's share of this token in a new token. With [`Self::watch`] on the new token, the
+    /// caller can follow its own delivery without waiting for the other holders.
     pub fn child(self) -> Self {
         Self::new(Duty::WithDedupId(self.dedup_id(), self))
     }
@@ -294,8 +275,7 @@ impl DeliveryToken {
         }
     }
 
-    /// Returns an object that tells whether all holders have ended the token. It does not count as
-    /// a holder.
+    /// Returns a watch on the token, which does not count as a holder.
     pub fn watch(&self) -> TokenWatch {
         TokenWatch(self.0.as_ref().map(Arc::downgrade).unwrap_or_default())
     }
@@ -342,12 +322,11 @@ impl DeliveryToken {
             Some(Duty::Queue(queue_duty)) => Some(queue_duty.dedup_id()),
             Some(Duty::Ack(_, dedup_id) | Duty::WithDedupId(dedup_id, _)) => *dedup_id,
             Some(Duty::Client(client_token)) => Some(client_token.dedup_id()),
-            Some(Duty::Submitted(_, token)) => token.dedup_id(),
             Some(
-                Duty::RecipientArchive(_, token)
+                Duty::Submitted(_, token)
+                | Duty::RecipientArchive(_, token)
                 | Duty::SenderArchive(_, token)
                 | Duty::LocalArchive(token)
-                | Duty::Component(_, token)
                 | Duty::InTransit(_, token),
             ) => token.dedup_id(),
             Some(Duty::OfflineCopy(copy)) => Some(copy.dedup_id),
@@ -365,7 +344,6 @@ impl DeliveryToken {
                 | Duty::RecipientArchive(_, token)
                 | Duty::SenderArchive(_, token)
                 | Duty::LocalArchive(token)
-                | Duty::Component(_, token)
                 | Duty::InTransit(_, token),
             ) => token.of_sender(),
             _ => self,
@@ -395,11 +373,9 @@ impl DeliveryToken {
         Self::new(Duty::InTransit(transit, self))
     }
 
-    /// Returns a token that keeps a stanza from being lost while it waits in a queue.
-    ///
-    /// If `self` has a duty, the stanza is already protected, and the result is `self`. If `self`
-    /// is empty, the result is a new token. If that new token is abandoned, this node routes the
-    /// stanza again.
+    /// Returns a token that keeps a stanza from being lost while it waits in a queue. That is `self` if it
+    /// has a duty. Otherwise it is a new token, whose stanza this node routes again if the token is
+    /// abandoned.
     pub fn with_queue_duty(self, recovery: &RecoverySender, stanza: &Stanza) -> Self {
         match self.duty() {
             Some(_) => self,
@@ -511,7 +487,6 @@ impl DeliveryToken {
             Some(
                 Duty::WithDedupId(_, token)
                 | Duty::RecipientArchive(_, token)
-                | Duty::Component(_, token)
                 | Duty::InTransit(_, token),
             ) => token.is_awaited(),
             Some(Duty::OfflineCopy(copy)) => copy.check_token(Self::is_awaited),
@@ -527,7 +502,6 @@ impl DeliveryToken {
             Some(
                 Duty::WithDedupId(_, token)
                 | Duty::RecipientArchive(_, token)
-                | Duty::Component(_, token)
                 | Duty::InTransit(_, token),
             ) => token.needs_ack(),
             Some(Duty::OfflineCopy(copy)) => copy.check_token(Self::needs_ack),
@@ -592,7 +566,6 @@ impl SharedToken {
             _ if self.awaited_events.load(Ordering::SeqCst) != 0 => {}
             Duty::WithDedupId(_, token)
             | Duty::RecipientArchive(_, token)
-            | Duty::Component(_, token)
             | Duty::InTransit(_, token) => token.release_sender(),
             Duty::OfflineCopy(copy) => copy.release_sender(),
             Duty::Mirrored(duty) => duty.with_sender(DeliveryToken::release_sender),
@@ -600,13 +573,8 @@ impl SharedToken {
         }
     }
 
-    /// Records one of the events that allow acknowledging a message before its token has ended. All
-    /// of these events must occur:
-    /// - Two nodes have the message.
-    /// - The message is safe in an archive. This event occurs once for each archive.
-    ///
-    /// After the last event, a token with `Duty::Client` acknowledges the message to the client. An
-    /// outer token passes the event on to its wrapped token.
+    /// Counts one of the `awaited_events`. After the last one, the sender gets its early acknowledgement, or
+    /// the wrapped token is told of the event.
     fn note_awaited_event(&self) {
         // if two events occur at the same time, only one call continues, because the wrapped token
         // must not count the same event twice
@@ -616,9 +584,7 @@ impl SharedToken {
         match &self.duty {
             Duty::Client(client_token) => client_token.note_safe(),
             Duty::Submitted(submission, _) => submission.note_safe(),
-            Duty::WithDedupId(_, token) | Duty::Component(_, token) | Duty::InTransit(_, token) => {
-                token.note_replicated()
-            }
+            Duty::WithDedupId(_, token) | Duty::InTransit(_, token) => token.note_replicated(),
             Duty::RecipientArchive(_, token) => {
                 token.note_safe_archive();
                 token.note_replicated();
@@ -646,9 +612,9 @@ impl Drop for SharedToken {
         let duty =
             std::mem::replace(&mut self.duty, Duty::WithDedupId(None, DeliveryToken::default()));
         if end == TokenEnd::Delivered as u8 {
-            duty.delivered();
+            duty.fulfil(TokenEnd::Delivered);
         } else if end == TokenEnd::Stored as u8 {
-            duty.stored();
+            duty.fulfil(TokenEnd::Stored);
         } else {
             // dropping the duty causes the message to be routed again
             drop(duty);
@@ -657,10 +623,13 @@ impl Drop for SharedToken {
 }
 
 impl Duty {
-    fn delivered(self) {
+    fn fulfil(self, end: TokenEnd) {
         match self {
             Self::Ack(ack_duty, _) => ack_duty.acknowledge(),
+            Self::OfflineStore(delivery) if end == TokenEnd::Stored => delivery.keep(),
             Self::OfflineStore(delivery) => delivery.delivered(),
+            Self::OfflineCopy(copy) if end == TokenEnd::Stored => copy.keep(),
+            Self::OfflineCopy(copy) => copy.note_acknowledged(),
             Self::Client(client_token) => client_token.done(),
             Self::Submitted(submission, token) => {
                 submission.note_safe();
@@ -671,29 +640,8 @@ impl Duty {
             | Self::RecipientArchive(_, token)
             | Self::SenderArchive(_, token)
             | Self::LocalArchive(token)
-            | Self::Component(_, token)
-            | Self::InTransit(_, token) => {
-                token.delivered();
-            }
-            Self::OfflineCopy(copy) => copy.note_acknowledged(),
-            Self::Mirrored(duty) => duty.finish().delivered(),
-        }
-    }
-
-    fn stored(self) {
-        match self {
-            Self::OfflineStore(delivery) => delivery.keep(),
-            Self::WithDedupId(_, token)
-            | Self::RecipientArchive(_, token)
-            | Self::SenderArchive(_, token)
-            | Self::LocalArchive(token)
-            | Self::Component(_, token)
-            | Self::InTransit(_, token) => {
-                token.stored();
-            }
-            Self::OfflineCopy(copy) => copy.keep(),
-            Self::Mirrored(duty) => duty.finish().stored(),
-            other => other.delivered(),
+            | Self::InTransit(_, token) => token.end(end),
+            Self::Mirrored(duty) => duty.finish().end(end),
         }
     }
 }
@@ -721,6 +669,7 @@ mod tests {
     use super::*;
     use crate::client_tokens::{ClientTokens, CountedClient};
     use crate::recovery::{RecoveryReceiver, recovery_channel};
+    use crate::session_ref::SessionRef;
 
     /// A client that has sent messages, and the receiving end of its recovery channel.
     struct Client {
@@ -765,7 +714,7 @@ mod tests {
         let (client, flows) = (Client::new(), Arc::new(FlowOrder::default()));
         let instance = SessionRef { owner: NodeId::new(1, 0), number: 1 };
         let guard = flows.begin(&7, Some(instance)).expect("it is the first");
-        let token = DeliveryToken::new(Duty::Component(guard, client.send_message()));
+        let token = client.send_message().with_transit(Transit::of(guard));
         assert!(flows.begin(&7, None).is_err() && !client.is_acknowledged());
         token.delivered();
         assert!(flows.begin(&7, None).is_ok() && client.is_acknowledged());

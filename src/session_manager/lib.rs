@@ -1,8 +1,4 @@
 //! Bound sessions, delivery rules, delivery tokens and the offline store.
-//!
-//! Each account has a "home node", which applies the changes to the account's data in order, from a
-//! queue (`util::account_queues`). Every node computes an account's home node from the names of
-//! the live nodes (`cluster::members::home_node`).
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "unit tests use the real host"))]
 

@@ -119,7 +119,8 @@ enum HandoverOutcome {
 }
 
 impl HandoverOutcome {
-    /// `mark` is the session's `whole_queue_mark` from before the attempt.
+    /// `mark` is the session's `whole_queue_mark` from before the attempt. If the mark has changed or is
+    /// `None`, the session has waited for a part of its queue meanwhile.
     fn of(session: &BoundSession, mark: Option<u16>, is_taken: bool) -> Self {
         if is_taken {
             Self::Taken
@@ -332,7 +333,7 @@ impl NodeDrain {
         self.cluster.set_state(NodeState::Leaving);
     }
 
-    /// Notes the sessions of this node, which stops or leaves.
+    /// Takes a list of the sessions of this node, when the node begins to stop or to leave.
     pub fn departure(&self) -> Departure<'_> {
         let mut sessions = self.sessions.all_local();
         sessions.retain(|session| !session.stream.is_handed_over());
@@ -347,7 +348,7 @@ impl NodeDrain {
         leaves_sessions && backup.is_some_and(|backup| backup.state != NodeState::Leaving)
     }
 
-    /// Tries to hand over each of `sessions`, and tells `report` whether that has worked.
+    /// Tries to hand over each of `sessions`, and passes each outcome to `report`.
     async fn hand_over_each(
         &self,
         mut sessions: impl Iterator<Item = Arc<BoundSession>>,

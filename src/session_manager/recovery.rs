@@ -1,7 +1,5 @@
-//! Recovery of abandoned messages. A delivery token stands for the responsibility for a message,
-//! and must be ended by an explicit call. If the token is dropped instead, for example in a panic,
-//! the message is "abandoned". The router receives abandoned messages through the "recovery
-//! channel", and routes them again.
+//! Recovery of abandoned messages: those whose delivery token was dropped without being ended, for example in
+//! a panic. The router receives them through the "recovery channel", and routes them again.
 //!
 //! Messages from other nodes do not use the recovery channel. If one of them is abandoned,
 //! `cluster::events::ack_duty` passes it to this node's router again.
@@ -90,8 +88,7 @@ pub struct ReplyDuty {
 }
 
 impl QueueDuty {
-    /// Creates a guard that keeps a copy of `stanza`. If the guard is dropped before `done` is
-    /// called, the router routes the copy again.
+    /// Creates a guard that keeps a copy of `stanza`.
     pub fn new(recovery: &RecoverySender, stanza: &Stanza) -> Self {
         let (recovery, stanza) = (recovery.clone(), Some(Box::new(stanza.clone())));
         Self { recovery, stanza, dedup_id: DedupId::random(), tries: 0, submission: None }
@@ -123,9 +120,7 @@ impl QueueDuty {
         self.dedup_id
     }
 
-    /// Ends the responsibility for the message, so that the router does not route the message
-    /// again. Call this when the message has been handled, or when another task, node or server has
-    /// taken it over.
+    /// Ends the responsibility: the message was handled, or another task, node or server has taken it over.
     pub fn done(mut self) {
         self.stanza = None;
     }
@@ -145,8 +140,7 @@ impl Drop for QueueDuty {
 }
 
 impl ReplyDuty {
-    /// Creates a guard for the request `stanza`. If the guard is dropped before `done` is called,
-    /// the router answers the request with an error.
+    /// Creates a guard for the request `stanza`.
     pub fn new(recovery: &RecoverySender, stanza: &Stanza) -> Self {
         Self { recovery: recovery.clone(), stanza: Some(Box::new(stanza.clone())) }
     }
@@ -169,8 +163,7 @@ impl Drop for ReplyDuty {
 #[derive(Debug, Clone)]
 pub struct RecoverySender(mpsc::UnboundedSender<RecoveryItem>);
 
-/// Receiving end of the recovery channel, which the router reads. Each item is work that was left
-/// unfinished, such as an abandoned message or an unanswered IQ request.
+/// Receiving end of the recovery channel, which the router reads.
 pub type RecoveryReceiver = mpsc::UnboundedReceiver<RecoveryItem>;
 
 /// Creates the recovery channel.

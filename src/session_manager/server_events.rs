@@ -5,7 +5,6 @@ use std::fmt;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -68,7 +67,7 @@ pub enum EventKind {
     DeviceWake,
 }
 
-/// Something that has happened. After a fault, a node may report it a second time, with the same
+/// An event for webhooks. After a fault, a node might report an event a second time, with the same
 /// deduplication id, incarnation or bind stamp.
 #[derive(Debug, Clone, Copy)]
 pub enum ServerEvent<'a> {
@@ -144,11 +143,11 @@ pub trait EventListener: fmt::Debug + Send + Sync {
     /// [`HOLD_TIME_MAX`] at most.
     fn follow(&self, account: &str, guard: Transit);
 
-    /// Notes that `account` is about to be created, so that another node can report it if this one
-    /// dies.
+    /// Stores a note that `account` is about to be created. If this node dies, another node finds the note
+    /// and reports the creation.
     fn begin_creation<'a>(&'a self, account: &'a BareJid) -> ListenerFuture<'a>;
 
-    /// Reports `account` as created if it exists, and removes the note.
+    /// Reports `account` as created if it exists, and removes the note of `begin_creation`.
     fn end_creation<'a>(&'a self, account: &'a BareJid) -> ListenerFuture<'a>;
 
     /// The number of events that are not stored yet, and exist only in this node's memory.
@@ -211,7 +210,8 @@ impl ServerEvents {
         }
     }
 
-    /// Reports an event. If it is wanted, what `guard` returns is kept until the event is stored.
+    /// Reports an event. If the listener wants the event, calls `guard` and keeps the result until the event
+    /// is stored.
     ///
     /// # Errors
     /// [`EventQueueFull`]: the event is dropped.
@@ -229,15 +229,16 @@ impl ServerEvents {
     /// # Errors
     /// If it is not stored within [`HOLD_TIME_MAX`].
     pub async fn report_and_wait(&self, event: ServerEvent<'_>) -> Result<(), ChangeError> {
-        let mut taken = Ok(());
-        let stored = self.wait(event.kind(), |listener, guard| taken = listener.take(event, guard));
+        let Some(listener) = self.listener_for(event.kind()) else { return Ok(()) };
+        let (guard, stored) = oneshot::channel::<()>();
+        let taken = listener.take(event, Transit::of(guard));
         if taken.is_err() || timeout(HOLD_TIME_MAX, stored).await.is_err() {
             return Err(ChangeError::Store("the event for a webhook cannot be stored".into()));
         }
         Ok(())
     }
 
-    /// Runs `create`, and reports `account` if it exists then.
+    /// Runs `create`, and then reports `account` as created if it exists.
     ///
     /// # Errors
     /// If the creation cannot be noted. `create` does not run.
@@ -261,7 +262,16 @@ impl ServerEvents {
     /// Waits until the events of `account` that this node has reported are stored, for a few seconds at most.
     /// Returns at once if no listener wants events of this kind.
     pub fn stored(&self, kind: EventKind, account: &str) -> impl Future<Output = ()> + use<> {
-        self.wait(kind, |listener, guard| listener.follow(account, guard))
+        let stored = self.listener_for(kind).map(|listener| {
+            let (guard, stored) = oneshot::channel::<()>();
+            listener.follow(account, Transit::of(guard));
+            stored
+        });
+        async move {
+            if let Some(stored) = stored {
+                let _ = stored.await;
+            }
+        }
     }
 
     /// The number of events that are not stored yet, and exist only in this node's memory.
@@ -272,28 +282,5 @@ impl ServerEvents {
     /// How many of the waiting events are overdue for being stored.
     pub fn late_count(&self) -> usize {
         self.listener.get().map_or(0, |listener| listener.late_count())
-    }
-
-    fn wait(
-        &self,
-        kind: EventKind,
-        give: impl FnOnce(&dyn EventListener, Transit),
-    ) -> GuardDropped {
-        GuardDropped(self.listener_for(kind).map(|listener| {
-            let (guard, dropped) = oneshot::channel::<()>();
-            give(listener, Transit::of(guard));
-            dropped
-        }))
-    }
-}
-
-/// Ends when the sender of the channel is dropped, or at once if there is none.
-struct GuardDropped(Option<oneshot::Receiver<()>>);
-
-impl Future for GuardDropped {
-    type Output = ();
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        self.0.as_mut().map_or(Poll::Ready(()), |dropped| Pin::new(dropped).poll(cx).map(drop))
     }
 }

@@ -127,7 +127,8 @@ impl SessionBackups {
         }
     }
 
-    /// Gives a successor its copy before it takes the stream from another node.
+    /// Like [`Self::fill`], and waits for the copy. For a successor, before it takes the stream from another
+    /// node.
     pub async fn fill_ahead(self: &Arc<Self>, session: &BoundSession) {
         self.fill(session);
         if let Some(mirror) = session.mirror() {
@@ -187,8 +188,8 @@ impl SessionBackups {
         spawn(Arc::clone(self).refill());
     }
 
-    /// Makes `node` delete its copies of this node's sessions, and copies them again. To be called
-    /// when the two nodes meet after one had lost the other.
+    /// Makes `node` delete its copies of this node's sessions, and copies the sessions again. Call this when
+    /// the two nodes meet again after a loss.
     pub fn begin_anew(self: &Arc<Self>, node: NodeId) {
         let former = working_link(&self.links.read(), node);
         former.iter().for_each(|link| link.fail());
@@ -355,22 +356,21 @@ fn begin_copy(session: &BoundSession, link: Option<Arc<BackupLink>>) {
 
 /// A ping (XEP-0199) from the server to the client of `session`.
 pub fn ping(session: &BoundSession, id: &str) -> OutboxItem<DeliveryToken> {
-    let (from, to) = (Jid::parse(session.jid.domain()).ok(), Some(session.jid.as_jid().clone()));
-    let ping =
-        Stanza::new(Kind::Iq(IqType::Get), from, to, format!("<ping xmlns='{PING}'/>").into());
-    let bytes = Stanza { id: Some(id.into()), ..ping }.write();
-    OutboxItem::from(bytes)
+    OutboxItem::from(iq_to(session, IqType::Get, id, format!("<ping xmlns='{PING}'/>").into()))
+}
+
+fn iq_to(session: &BoundSession, kind: IqType, id: &str, payload: Bytes) -> Bytes {
+    let from = Jid::parse(session.jid.domain()).ok();
+    let iq = Stanza::new(Kind::Iq(kind), from, Some(session.jid.as_jid().clone()), payload);
+    Stanza { id: Some(id.into()), ..iq }.write()
 }
 
 /// Turns each waiting ping with [`MARKER_ID`] into a result, which the client counts and does not answer.
 pub fn silence_markers(session: &BoundSession) {
     let marker = ping(session, MARKER_ID).bytes;
-    let (from, to) = (Jid::parse(session.jid.domain()).ok(), Some(session.jid.as_jid().clone()));
-    let result = Stanza::new(Kind::Iq(IqType::Result), from, to, Bytes::new());
-    let result = Stanza { id: Some(MARKER_ID.into()), ..result };
     session.outbox().change_ready(|items| {
         for item in items.iter_mut().filter(|item| item.bytes == marker) {
-            item.bytes = result.write();
+            item.bytes = iq_to(session, IqType::Result, MARKER_ID, Bytes::new());
         }
     });
 }

@@ -38,8 +38,7 @@ pub struct SessionDescription {
     pub is_asleep: bool,
     /// The hash of the client's capabilities, and the PEP nodes that they name.
     pub interests: (Box<str>, Vec<Box<str>>),
-    /// Encoded separately, at the end of the message that carries the description. Nodes of 0.2.0 ignore it
-    /// there.
+    /// Encoded separately, at the end of the message that carries the description.
     #[serde(skip)]
     pub numbering: StanzaNumbering,
 }

@@ -28,11 +28,10 @@ pub struct SessionHandover {
     /// Sessions that have sent directed presence to this session.
     pub directed_from: BTreeSet<FullJid>,
     /// The full JIDs that were reported to this client as unavailable because their node was lost.
-    /// A JID is removed when the client gets available presence from it again.
     pub lost_sessions: BTreeSet<FullJid>,
-    /// Ids of the latest messages that the client has received. The successor drops further copies
-    /// of them. Messages that have yet to be handed over are left out: if the handover fails, they
-    /// reach the successor by another way.
+    /// Ids of the latest messages that the client has received, so that the successor drops repetitions.
+    /// Messages that have yet to be handed over are left out: if the handover fails, they reach the successor
+    /// by another way.
     pub dedup_ids: Vec<EncodedId>,
 }
 

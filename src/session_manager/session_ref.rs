@@ -12,6 +12,6 @@ pub type SessionNumber = u64;
 pub struct SessionRef {
     /// The node that the session's client is connected to.
     pub owner: NodeId,
-    /// The session's number on the node that its client is connected to.
+    /// The session's number on that node.
     pub number: SessionNumber,
 }

@@ -52,12 +52,8 @@ use crate::stream_orders::{StreamOrder, StreamOrders};
 /// practically impossible.
 const RESOURCE_BITS: u32 = 96;
 
-/// Number of bits for the counter in a bind stamp.
-///
-/// A bind stamp is a number that orders the sessions of an account. It has two parts:
-///
-/// - The high bits are the time when the session was bound, in milliseconds since 1970.
-/// - The low bits are a counter. It orders sessions that were bound in the same millisecond.
+/// Number of low bits of a bind stamp that are a counter. The high bits are the time of binding, in
+/// milliseconds since 1970. The counter orders the sessions that were bound in the same millisecond.
 const STAMP_COUNTER_BITS: u32 = 16;
 
 /// Minimum distance of a new bind stamp from all known stamps of the account. An adopted session gets the
@@ -237,7 +233,8 @@ impl SessionRegistry {
         *session.pep_interests() = PepInterests { caps_hash: caps_hash.clone(), nodes };
     }
 
-    /// Sets whether sessions remember more of their messages, because they may have to catch up.
+    /// Sets whether sessions remember more deduplication ids, because a round of catching up might offer them
+    /// messages that they already have.
     pub fn remember_more_ids(&self, is_needed: bool) {
         self.extra_ids.share(is_needed.then(|| self.count()));
     }
@@ -324,9 +321,8 @@ impl SessionRegistry {
         session
     }
 
-    /// Removes the session from the session table, but leaves its outbox (the queue of stanzas for
-    /// the client) open. The caller must close the outbox later, and route any stanzas that are
-    /// left in it again.
+    /// Removes the session from the session table, but leaves its outbox open. The caller must close the
+    /// outbox later, and route the remaining stanzas again.
     pub fn release(&self, session: &BoundSession) {
         if let Some((number, released)) = self.local.remove(&session.number) {
             self.congestion.release_client(session.number);
@@ -405,7 +401,8 @@ impl SessionRegistry {
         self.latest_and_hidden(account).0
     }
 
-    /// The sessions of [`Self::of`], and those that it leaves out, the earliest first.
+    /// Returns the sessions of [`Self::of`], and the older sessions with the same full JIDs, which are
+    /// "hidden". The hidden sessions are sorted earliest first.
     fn latest_and_hidden(&self, account: &str) -> (SessionEntries, Vec<TableEntry<SessionRow>>) {
         let mut entries = self.cluster.tables().sessions.find_reachable(account);
         let mut hidden = Vec::new();
@@ -421,12 +418,13 @@ impl SessionRegistry {
         (entries, hidden)
     }
 
-    /// Like [`Self::of`], for choosing which sessions get a stanza. As there, the latest session of a full
-    /// JID normally hides the earlier ones. Special rules apply if it continues a stream:
-    /// - An unused adoption with an outdated priority or carbons flag gives way to its original on a live
-    ///   node.
-    /// - An unused adoption on a lost node gives way to the session that this node still serves.
-    /// - Any other continuation also gets the messages for which the sessions that it hides would be chosen.
+    /// Like [`Self::of`], for choosing which sessions get a stanza. The result differs if the latest session
+    /// of a full JID continues the stream of an earlier one:
+    /// - If it was adopted and not resumed, and its original on a live node has another priority or carbons
+    ///   flag, the original is returned instead.
+    /// - If it was adopted and not resumed, and its node is lost, the session that this node still serves is
+    ///   returned instead.
+    /// - Otherwise it is returned with the highest priority and the carbons flag of the earlier sessions.
     pub fn candidates(&self, account: &str) -> SessionEntries {
         let (mut entries, hidden) = self.latest_and_hidden(account);
         for entry in &mut entries {
@@ -451,8 +449,8 @@ impl SessionRegistry {
         entries
     }
 
-    /// The sessions that get a stanza for the full JID `jid`. For stanzas that are not planned again if the
-    /// session's node is lost.
+    /// The sessions that get a stanza for the full JID `jid`. Use this for a stanza that would not be routed
+    /// again if the session's node were lost.
     ///
     /// Normally the result is the latest session. But that session might continue a stream that this node
     /// still serves, and its node might be lost before the two sessions are merged. Then a message goes to
@@ -514,8 +512,7 @@ impl SessionRegistry {
         self.write_to(&session, OutboxItem::new(bytes, token), dedup_id)
     }
 
-    /// Writes a stanza to a session of this node, as [`Self::write`] does, but for a caller that
-    /// already has the session and not only its number.
+    /// Like [`Self::write`], for a caller that already has the session.
     ///
     /// # Errors
     /// As [`Self::write`].
@@ -545,11 +542,8 @@ impl SessionRegistry {
     /// Closes the sessions of an account on this node, or only the one with this `resource`.
     /// Returns how many were closed.
     pub fn end(&self, account: &BareJid, resource: Option<&str>, error: &StreamError) -> usize {
-        let is_selected = |session: &BoundSession| {
-            resource.is_none_or(|resource| session.jid.resource() == resource)
-        };
         let mut sessions = self.local_sessions(account);
-        sessions.retain(|session| is_selected(session));
+        sessions.retain(|session| resource.is_none_or(|wanted| session.jid.resource() == wanted));
         sessions.iter().for_each(|session| self.close(session, error));
         sessions.len()
     }
@@ -565,14 +559,13 @@ impl SessionRegistry {
         wanted.take(sessions_max).map(|entry| Arc::clone(entry.value())).collect()
     }
 
-    /// Asks a session's client to reconnect to another node, by sending the stream error `error`.
-    /// Also removes the session from the session table.
-    ///
-    /// Stanzas that are queued for the client are still written. Stanzas that the client has sent
-    /// are still handled.
+    /// Removes a session from the session table, and asks its client to reconnect to another node with the
+    /// stream error `error`. Queued stanzas are still written, and the client's last stanzas are still
+    /// handled (RFC 6120 §4.4).
     pub fn move_away(&self, session: &BoundSession, error: &StreamError) {
         self.release(session);
-        session.ask_to_move(error);
+        session.stream.apply(StreamEvent::Redirect);
+        session.end(error);
     }
 
     /// Number of sessions on this node.
@@ -580,11 +573,7 @@ impl SessionRegistry {
         self.local.len()
     }
 
-    /// Closes the sessions of this node that must give way to sessions on other nodes. Checks each
-    /// account for which `changes` contains a session of another node.
-    ///
-    /// A session is closed if a newer session has the same full JID. If the account has too many
-    /// sessions, the oldest ones are closed too.
+    /// Calls [`Self::close_conflicting`] for each account that has a session of another node in `changes`.
     pub fn check_changes(&self, changes: &[RowChange]) {
         for change in changes {
             if let Some(EphemeralRow::Session(row)) = &change.new
@@ -618,10 +607,8 @@ impl SessionRegistry {
         accounts.iter().for_each(|account| self.close_conflicting(account));
     }
 
-    /// Closes the account's replaced and surplus sessions, as far as they are on this node.
-    ///
-    /// A session is replaced if a newer session has the same full JID. Of the remaining sessions,
-    /// the newest `sessions_per_user_max` stay, and the older ones are surplus.
+    /// Closes the account's sessions on this node that a newer session with the same full JID has replaced,
+    /// and those beyond the newest `sessions_per_user_max`.
     pub fn close_conflicting(&self, account: &BareJid) {
         let mut entries = self.cluster.tables().sessions.find(account.as_str());
         conflict::sort_latest_first(&mut entries);
@@ -669,8 +656,7 @@ impl SessionRegistry {
         session.dismiss(error);
     }
 
-    /// Looks up a session of this node by the session's number. Returns `None` if the session has
-    /// ended.
+    /// The session of this node with this number. `None` if it has ended.
     pub fn local(&self, number: SessionNumber) -> Option<Arc<BoundSession>> {
         self.local.get(&number).map(|session| Arc::clone(&session))
     }
@@ -702,9 +688,8 @@ impl SessionRegistry {
         }
     }
 
-    /// Returns the bind stamp for a new session: the number that orders the sessions of an account
-    /// (see `STAMP_COUNTER_BITS`). The result is greater than the stamps of all known sessions of
-    /// the account, even if the clocks of the nodes differ.
+    /// The bind stamp for a new session. It exceeds the stamps of all known sessions of the account, even if
+    /// the clocks of the nodes differ.
     pub fn next_bind_stamp(&self, account: &BareJid) -> u64 {
         let now = now_millis() << STAMP_COUNTER_BITS;
         let entries = self.cluster.tables().sessions.find_reachable(account.as_str());
@@ -713,11 +698,8 @@ impl SessionRegistry {
     }
 }
 
-/// Converts a bind stamp to the time at which the session was bound, in milliseconds since 1970.
-///
-/// A bind stamp (`SessionRow::bound`) is a timestamp that orders the sessions of an account. Each
-/// new stamp must exceed the account's earlier stamps, even those from a node with a fast clock.
-/// The result can therefore be later than the real time of binding.
+/// Converts a bind stamp to the time of binding, in milliseconds since 1970. The result can be later than the
+/// real time, because each new stamp exceeds the account's earlier stamps, even those from a fast clock.
 pub fn bound_at(stamp: u64) -> u64 {
     stamp >> STAMP_COUNTER_BITS
 }

@@ -3,7 +3,7 @@
 
 use jabiru_cluster::support::hash::stable_hash;
 
-use crate::written_stanza::written_attribute;
+use crate::written_stanza::{behind_tag, written_attribute};
 
 /// Number of contacts whose latest push is remembered. Earlier ones may be pushed again. This is an
 /// unmeasured default.
@@ -26,7 +26,8 @@ impl ShownRoster {
         behind_tag(iq).starts_with(b"<query xmlns='jabber:iq:roster'")
     }
 
-    /// Notes an IQ for a session of `account`. `may_wait` says whether later ones can overtake it.
+    /// Records a roster or a roster push for a session of `account`. `may_wait` says whether the IQ might be
+    /// held back, so that later IQs overtake it.
     pub(super) fn note(&mut self, iq: &[u8], account: &str, may_wait: bool) {
         let from = written_attribute(iq, b" from='");
         let is_certain = !may_wait && (from.is_empty() || from == account.as_bytes());
@@ -62,10 +63,6 @@ impl ShownRoster {
         let item = stable_hash(items_of(query));
         !self.is_unknown && self.pushed.iter().any(|(_, known)| *known == item)
     }
-}
-
-fn behind_tag(xml: &[u8]) -> &[u8] {
-    memchr::memchr(b'>', xml).and_then(|end| xml.get(end + 1..)).unwrap_or_default()
 }
 
 /// The content of a `<query/>`, which the end tag of its IQ may follow.

@@ -30,11 +30,8 @@ pub enum SessionWriteError {
 }
 
 impl SessionWriteError {
-    /// Adds the unwritten stanza `item` to this error, so that the caller gets the stanza back.
-    ///
-    /// Before a session writes a new stanza, it writes the stanzas that it held back for an
-    /// inactive client (XEP-0352). If that first step fails, the new stanza is missing from the
-    /// error and must be added.
+    /// Adds the stanza `item` to this error, so that the caller gets it back. Needed if the error arose
+    /// before `item` was queued, while the stanzas that were held back for an inactive client were written.
     pub(super) fn with_item(self, item: OutboxItem<DeliveryToken>) -> Self {
         match self {
             // the held-back stanzas are dropped: they are presence and chat states, which end with

@@ -14,6 +14,16 @@ pub fn written_attribute<'a>(stanza: &'a [u8], start: &[u8]) -> &'a [u8] {
     memchr::memchr(b'\'', rest).and_then(|end| rest.get(..end)).unwrap_or(rest)
 }
 
+/// The bare JID in the `from` of a stanza that this server has written. Empty if it has none.
+pub(crate) fn written_sender(stanza: &[u8]) -> &[u8] {
+    written_attribute(stanza, b" from='").split(|byte| *byte == b'/').next().unwrap_or_default()
+}
+
+/// All that follows the first tag of `xml`.
+pub(crate) fn behind_tag(xml: &[u8]) -> &[u8] {
+    memchr::memchr(b'>', xml).and_then(|end| xml.get(end + 1..)).unwrap_or_default()
+}
+
 /// Whether `stanza` answers a request of a session, or pushes a change of a list that it has requested. Such
 /// a stanza must not go to the client's next session, which would mistake it for the answer to a request with
 /// the same id, or for the latest state.

@@ -344,7 +344,7 @@ fn write(
         };
         // without their payloads, the events do not overflow the queue
         let space =
-            (session.outbox_bytes_max() / 2).saturating_sub(session.outbox().counted_bytes());
+            (session.outbox().bytes_max() / 2).saturating_sub(session.outbox().counted_bytes());
         let fitting = [(xml::event_for(&event.stanza, 1, space), dedup_id)];
         notifications::write(router, &fitting, (session, to), None);
     }

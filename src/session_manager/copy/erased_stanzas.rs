@@ -2,7 +2,7 @@
 //! client might have counted them. Whenever such a message is sent again or passed to another node, an empty
 //! message is sent instead. Does no I/O.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
 use jabiru_net::outbox::OutboxItem;
@@ -12,13 +12,13 @@ use crate::copy::CopiedStanza;
 use crate::dedup::DedupId;
 use crate::delivery_token::DeliveryToken;
 
-/// Keeps an empty message out of the mailbox, whatever becomes of its session.
+/// A hint that keeps an emptied message out of the mailbox if its session ends.
 const NO_STORE: &[u8] = b"<no-store xmlns='urn:xmpp:hints'/>";
 
-/// The erased messages, with their original bytes, as the local copy of the session has them. Few sessions
-/// have any.
+/// The erased messages with their original bytes, by the memory address of these bytes. Few sessions have
+/// any.
 #[derive(Debug, Default)]
-pub(crate) struct ErasedStanzas(Box<[CopiedStanza]>);
+pub(crate) struct ErasedStanzas(BTreeMap<usize, CopiedStanza>);
 
 /// A message with the addresses and the type of `message`, and nothing to show.
 pub(crate) fn emptied(message: &[u8]) -> Bytes {
@@ -33,39 +33,28 @@ fn start_tag(stanza: &[u8]) -> &[u8] {
 }
 
 impl ErasedStanzas {
-    pub(crate) fn new(stanzas: Vec<CopiedStanza>) -> Self {
-        Self(stanzas.into())
+    pub(crate) fn insert(&mut self, message: CopiedStanza) {
+        self.0.insert(message.0.as_ptr().addr(), message);
     }
 
-    /// The memory addresses of the erased messages' bytes.
-    pub(crate) fn addresses(&self) -> HashSet<*const u8> {
-        self.0.iter().map(|(stanza, _)| stanza.as_ptr()).collect()
-    }
-
-    /// Returns a function that prepares a stanza of the local copy for another node: it empties an erased
-    /// message, and leaves other stanzas unchanged.
-    pub(crate) fn filter(&self) -> impl Fn(&Bytes) -> Bytes + use<> {
-        let addresses = self.addresses();
-        move |stanza| {
-            if addresses.contains(&stanza.as_ptr()) { emptied(stanza) } else { stanza.clone() }
-        }
+    pub(crate) fn contains(&self, stanza: &Bytes) -> bool {
+        self.0.contains_key(&stanza.as_ptr().addr())
     }
 
     /// Returns an empty message if `stanza` is an erased message, and otherwise `stanza` itself.
-    pub(crate) fn filter_one(&self, stanza: &Bytes) -> Bytes {
-        let is_erased = self.0.iter().any(|(erased, _)| erased.as_ptr() == stanza.as_ptr());
-        if is_erased { emptied(stanza) } else { stanza.clone() }
+    pub(crate) fn filter(&self, stanza: &Bytes) -> Bytes {
+        if self.contains(stanza) { emptied(stanza) } else { stanza.clone() }
     }
 
     /// Returns a function that empties an outbox item if it is an erased message. An item that got a
     /// `<delay/>` has new bytes, so it is recognised by its deduplication id and its start tag.
     pub(crate) fn eraser(&self) -> impl Fn(&mut OutboxItem<DeliveryToken>) + use<> {
-        let addresses = self.addresses();
+        let erased = Self(self.0.clone());
         let by_id: HashMap<Option<DedupId>, Bytes> =
-            self.0.iter().map(|(stanza, dedup_id)| (*dedup_id, stanza.clone())).collect();
+            self.0.values().map(|(stanza, dedup_id)| (*dedup_id, stanza.clone())).collect();
         move |item| {
             let is_stamped = |copied: &Bytes| start_tag(copied) == start_tag(&item.bytes);
-            if addresses.contains(&item.bytes.as_ptr())
+            if erased.contains(&item.bytes)
                 || by_id.get(&item.token.dedup_id()).is_some_and(is_stamped)
             {
                 item.bytes = emptied(&item.bytes);

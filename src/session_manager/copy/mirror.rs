@@ -94,6 +94,10 @@ struct State {
 }
 
 impl State {
+    fn working_link(&self) -> Option<&Arc<BackupLink>> {
+        self.link.as_ref().filter(|link| !link.has_failed())
+    }
+
     fn advance(&mut self, phase: CopyPhase) -> bool {
         let has_advanced = self.phase.advance(phase);
         if !self.phase.is_pending() {
@@ -103,25 +107,23 @@ impl State {
     }
 }
 
-/// Dropping this value marks the complete copy as confirmed, unless the link has failed.
-struct MirroredCopy(Arc<SessionMirror>, Weak<BackupLink>);
-
-impl Drop for MirroredCopy {
-    fn drop(&mut self) {
-        if self.1.upgrade().is_some_and(|link| !link.has_failed()) {
-            self.0.state.lock().advance(CopyPhase::Confirmed);
-        }
-    }
+/// Waits in a link until the backup node has the steps of a `catch_up`. Dropping this value reports that to
+/// the mirror, unless the link has failed.
+struct Confirmation {
+    mirror: Arc<SessionMirror>,
+    link: Weak<BackupLink>,
+    /// The server can acknowledge this many of the client's stanzas.
+    count: u64,
+    completes_copy: bool,
 }
 
-/// Dropping this value lets the server acknowledge the client's stanzas up to the number, unless the link has
-/// failed.
-struct MirroredCount(Arc<ClientTokens>, u64, Weak<BackupLink>);
-
-impl Drop for MirroredCount {
+impl Drop for Confirmation {
     fn drop(&mut self) {
-        if self.2.upgrade().is_some_and(|link| !link.has_failed()) {
-            self.0.note_mirrored(self.1);
+        if self.link.upgrade().is_some_and(|link| !link.has_failed()) {
+            if self.completes_copy {
+                self.mirror.state.lock().advance(CopyPhase::Confirmed);
+            }
+            self.mirror.client_tokens.note_mirrored(self.count);
         }
     }
 }
@@ -155,16 +157,15 @@ impl SessionMirror {
         read(&self.state.lock().copy)
     }
 
-    /// Whether the session has a backup node, or needs none any more.
+    /// Whether the session has a backup node. Also `true` once the mirroring has ended.
     pub fn has_backup(&self) -> bool {
         let state = self.state.lock();
-        state.phase == CopyPhase::Ended
-            || state.link.as_ref().is_some_and(|link| !link.has_failed())
+        state.phase == CopyPhase::Ended || state.working_link().is_some()
     }
 
     /// The node that has a copy of the session, or is getting one.
     pub fn backup_node(&self) -> Option<NodeId> {
-        self.state.lock().link.as_ref().filter(|link| !link.has_failed()).map(|link| link.to())
+        self.state.lock().working_link().map(|link| link.to())
     }
 
     /// Whether the latest change of the session waits for a batch to its backup node.
@@ -178,9 +179,7 @@ impl SessionMirror {
         let has_link = link.is_some();
         {
             let mut state = self.state.lock();
-            if state.phase == CopyPhase::Ended
-                || state.link.as_ref().is_some_and(|link| !link.has_failed())
-            {
+            if state.phase == CopyPhase::Ended || state.working_link().is_some() {
                 return;
             }
             state.link = link;
@@ -202,9 +201,8 @@ impl SessionMirror {
     fn begin_copy(&self, state: &mut State) {
         if let Some(link) = &state.link {
             link.push(self.number, CopyChange::Begin, Bytes::new());
-            let filter = state.erased.filter();
             state.copy.for_each_step(|step, payload| {
-                link.push(self.number, CopyChange::Step(step), filter(&payload));
+                link.push(self.number, CopyChange::Step(step), state.erased.filter(&payload));
             });
             link.touch(self.number);
         }
@@ -245,18 +243,15 @@ impl SessionMirror {
         if handled != state.copy.handled || !state.phase.is_complete() {
             self.step(&mut state, SessionStep::Handled(handled), Bytes::new());
         }
-        let is_completed = may_be_adopted && state.advance(CopyPhase::Complete);
-        if is_completed {
+        let completes_copy = may_be_adopted && state.advance(CopyPhase::Complete);
+        if completes_copy {
             link.push(self.number, CopyChange::Complete, Bytes::new());
         }
         drop(state);
-        if is_completed {
-            let copied: Held = Arc::new(MirroredCopy(Arc::clone(self), Arc::downgrade(&link)));
-            link.hold(&copied);
-        }
-        let (tokens, weak_link) = (Arc::clone(&self.client_tokens), Arc::downgrade(&link));
-        let mirrored: Held = Arc::new(MirroredCount(tokens, count, weak_link));
-        link.hold(&mirrored);
+        let mirror = Arc::clone(self);
+        let confirmation: Held =
+            Arc::new(Confirmation { mirror, link: Arc::downgrade(&link), count, completes_copy });
+        link.hold(&confirmation);
     }
 
     /// Waits until the backup node can adopt the session. Returns at once if there is no backup node.
@@ -297,7 +292,7 @@ impl SessionMirror {
         self.state.lock().link.as_ref().map(|link| link.to())
     }
 
-    /// The backup node whose silence has begun the session's latest [`Fork`](crate::stream_life::Fork).
+    /// The backup node that has fallen silent, and has thereby caused the session's latest fork.
     pub fn silent_backup_node(&self) -> Option<NodeId> {
         self.state.lock().silent_backup
     }
@@ -355,14 +350,15 @@ impl SessionMirror {
         link.report(message.into_observer());
     }
 
-    /// Makes the backup node get a new description.
+    /// Schedules a new description for the backup node.
     pub fn note_description_changed(&self) {
         let mut state = self.state.lock();
         state.is_described = false;
         self.touch(&mut state);
     }
 
-    /// Notes a change that the outbox does not report.
+    /// Applies a step to the local copy and sends it to the backup node. For changes that the outbox does not
+    /// report itself.
     pub fn record(&self, step: SessionStep, payload: Bytes) {
         self.step(&mut self.state.lock(), step, payload);
     }
@@ -445,7 +441,7 @@ impl SessionMirror {
         }
     }
 
-    /// The messages of the queue that `is_wanted` accepts, the oldest first.
+    /// The queued messages for which `is_wanted` returns `true`, the oldest first.
     pub fn queued_messages(&self, is_wanted: impl Fn(&Bytes) -> bool) -> Vec<QueuedMessage> {
         let state = self.state.lock();
         let messages =
@@ -476,16 +472,15 @@ impl SessionMirror {
             return;
         }
         let mut state = self.state.lock();
-        let known = state.erased.addresses();
+        let known = std::mem::take(&mut state.erased);
         let link = state.link.clone().filter(|link| can_replace(link.to()));
-        let mut erased = Vec::new();
+        let mut erased = ErasedStanzas::default();
         for part in [QueuePart::Ready, QueuePart::Held] {
             for (index, copied) in state.copy.part(part).iter().enumerate() {
-                let address = copied.0.as_ptr();
-                if known.contains(&address) {
-                    erased.push(copied.clone());
-                } else if new.contains(&address) {
-                    erased.push(copied.clone());
+                if known.contains(&copied.0) {
+                    erased.insert(copied.clone());
+                } else if new.contains(&copied.0.as_ptr()) {
+                    erased.insert(copied.clone());
                     if let Some(link) = &link {
                         let step = CopyChange::Step(SessionStep::Replace(part, index));
                         link.push(self.number, step, emptied(&copied.0));
@@ -493,7 +488,7 @@ impl SessionMirror {
                 }
             }
         }
-        state.erased = ErasedStanzas::new(erased);
+        state.erased = erased;
     }
 
     /// Empties those of `items` that were passed to [`Self::erase`].
@@ -505,8 +500,7 @@ impl SessionMirror {
     /// The client's last count, and the ready stanzas after that count, with erased messages emptied.
     pub fn ready_stanzas(&self) -> (u32, Vec<CopiedStanza>) {
         let state = self.state.lock();
-        let filter = state.erased.filter();
-        let ready = state.copy.ready.iter().map(|(stanza, dedup_id)| (filter(stanza), *dedup_id));
+        let ready = state.copy.ready.iter().map(|(stanza, id)| (state.erased.filter(stanza), *id));
         (state.copy.acknowledged, ready.collect())
     }
 
@@ -532,8 +526,8 @@ impl SessionMirror {
     }
 
     /// Adds a `<delay/>` from `domain` to the late messages among `items`. A message that was queued on
-    /// another node counts as queued at the time `otherwise`. The mirror no longer recognises the stamped
-    /// messages.
+    /// another node counts as queued at the time `otherwise`. A stamped message has new bytes, so its memory
+    /// address no longer identifies it.
     pub fn add_delays(
         &self,
         items: &mut [OutboxItem<DeliveryToken>],
@@ -589,7 +583,7 @@ impl SessionMirror {
     fn step(&self, state: &mut State, step: SessionStep, payload: Bytes) {
         if let Some(link) = &state.link {
             // filtered, because an erased message is sent to the backup node again when it moves in the queue
-            link.push(self.number, CopyChange::Step(step), state.erased.filter_one(&payload));
+            link.push(self.number, CopyChange::Step(step), state.erased.filter(&payload));
         }
         state.copy.apply_step(step, payload);
         match step {

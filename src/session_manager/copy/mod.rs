@@ -38,11 +38,11 @@ pub enum SessionStep {
     Handled(u32),
     /// The payload is appended to a part of the queue.
     Queue(QueuePart, #[serde(with = "encoded_id")] Option<DedupId>),
-    /// The stanza at this index is superseded.
+    /// The stanza at this index is removed from the queue.
     Remove(QueuePart, usize),
-    /// The held stanzas are ready.
+    /// The held stanzas move to the end of the ready ones.
     Release,
-    /// The deferred stanzas were queued again.
+    /// Removes the deferred stanzas, because earlier steps have added them to another part of the queue.
     ClearDeferred,
     /// The client has received this many stanzas.
     Acknowledge(u32),
@@ -61,7 +61,6 @@ pub enum SessionStep {
 
 impl SessionStep {
     /// Sets how many ids the copy remembers beyond `SEEN_MIN`. The payload is that number, in four bytes.
-    /// Nodes of 0.2.0 ignore this step.
     pub(crate) const KEEP_SEEN: Self = Self::Seen(None);
 }
 
@@ -75,9 +74,9 @@ pub struct SessionCopy {
     pub description: Bytes,
     /// When `description` arrived.
     pub described_at: Option<Instant>,
-    /// The server's `h`.
+    /// The server's count: how many of the client's stanzas are safe.
     pub handled: u32,
-    /// The client's `h`: the number of stanzas before the first one in `ready`.
+    /// The client's count: the number of stanzas before the first one in `ready`.
     pub acknowledged: u32,
     /// See [`QueuePart::Ready`].
     pub ready: VecDeque<CopiedStanza>,

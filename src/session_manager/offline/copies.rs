@@ -2,13 +2,10 @@
 //! the offline store. The copy is removed when the client acknowledges the message. If the client
 //! never does, the copy stays for another session.
 //!
-//! A message's delivery token stands for this node's responsibility for the message. The token ends
-//! once the copy is stored, and the sender then gets an acknowledgement if it still waits for one.
-//! An account's home node is the only node that stores messages for the account. It also "hands
-//! out" stored messages (rows) to the nodes of the account's sessions for delivery.
+//! The message's delivery token ends once the copy is stored. The sender then gets its acknowledgement, if it
+//! still waits for one.
 
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use bytes::Bytes;
 use dashmap::DashMap;
@@ -19,6 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::dedup::DedupId;
 use crate::delivery_token::DeliveryToken;
+use crate::offline::delivery::ANSWER_TIME_MAX;
 use crate::offline::{OfflineStore, message_key};
 use crate::recovery::RecoveryItem;
 use crate::session_ref::SessionRef;
@@ -26,7 +24,7 @@ use crate::session_ref::SessionRef;
 /// Asks an account's home node to store copies of unacknowledged messages.
 pub const STORE_COPIES: Service<OfflineCopyRequest, OfflineCopyAnswer> =
     Service::new(19, "offline copies", Codec::POSTCARD, Codec::POSTCARD)
-        .deadline(Duration::from_secs(3))
+        .deadline(ANSWER_TIME_MAX)
         .repeatable();
 
 /// The copies of messages that were written to sessions of this node, by deduplication id. A
@@ -53,9 +51,7 @@ pub struct OfflineCopy {
 #[derive(Debug)]
 struct State {
     stage: CopyStage,
-    /// The timestamp under which the offline store keeps the copy, in microseconds since 1970. The
-    /// timestamp is part of the row key, and orders the account's stored messages. 0 if this node
-    /// does not know it.
+    /// The time in the key of the copy's row, in microseconds since 1970. 0 if this node does not know it.
     time: u64,
     /// The timestamps of further rows for the same message, which can exist after a split. Any of the rows
     /// might be gone already, so none is removed until the client acknowledges the message.
@@ -141,9 +137,8 @@ impl OfflineCopy {
         (dedup_id, time): (DedupId, u64),
         token: DeliveryToken,
     ) -> Self {
-        let stage = CopyStage::Requested;
         let state = State {
-            stage,
+            stage: CopyStage::Requested,
             time,
             other_times: Vec::new(),
             token: Some(token),
@@ -178,8 +173,7 @@ impl OfflineCopy {
         self.state.lock().stage == CopyStage::Requested
     }
 
-    /// Whether this node does not know if the copy is stored or under which time, and awaits no answer about
-    /// it.
+    /// Whether the time in the copy's key is unknown, or the request to store the copy had no clear outcome.
     pub fn is_unknown(&self) -> bool {
         let state = self.state.lock();
         state.stage == CopyStage::Unknown || state.time == 0
@@ -219,23 +213,17 @@ impl OfflineCopy {
         self.state.lock().stage = stage;
     }
 
-    /// Calls `check` on the message's delivery token, for example to find out whether the sender
-    /// still waits for an acknowledgement. Returns the result of `check`.
-    ///
-    /// Callers use the result to decide whether to store another copy. Another copy is useful only
-    /// if the first request had no clear outcome (`CopyStage::Unknown`). In any other stage, or if
-    /// the token is gone, the function returns `false` without calling `check`.
+    /// Calls `check` on the message's delivery token, but only in the stage `CopyStage::Unknown`. Returns
+    /// `false` in other stages, or if the token is gone. Callers decide by the result whether to store
+    /// another copy, which is useful only if the first request had no clear outcome.
     pub(crate) fn check_token(&self, check: impl Fn(&DeliveryToken) -> bool) -> bool {
         let state = self.state.lock();
         state.stage == CopyStage::Unknown && state.token.as_ref().is_some_and(check)
     }
 
-    /// Acknowledges the message to the sending client or node, so that the sender need not wait for
-    /// the receiving client. The message may then be lost if this node fails (see
-    /// [`DeliveryToken::release_sender`]).
-    ///
-    /// Has an effect only in the stage `CopyStage::Unknown`, for example after the home node has
-    /// failed to answer.
+    /// In the stage `CopyStage::Unknown`, acknowledges the message to its sender, which then need not wait
+    /// for the receiving client. The message can be lost if this node fails
+    /// ([`DeliveryToken::release_sender`]).
     pub(crate) fn release_sender(&self) {
         self.check_token(|token| {
             token.release_sender();
@@ -251,17 +239,14 @@ impl OfflineCopy {
     /// two nodes. The router calls this function to prevent that blockage. The message may then be
     /// lost if this node fails.
     pub fn acknowledge_sender(&self) {
-        let token = {
-            let mut state = self.state.lock();
-            let needs_ack = state.token.as_ref().is_some_and(DeliveryToken::needs_ack);
-            if needs_ack { state.token.take() } else { None }
-        };
+        let token = self.state.lock().token.take_if(|token| token.needs_ack());
         if let Some(token) = token {
             token.forwarded();
         }
     }
 
-    /// Takes the token with which the message has come, so that its sender need not wait for the client.
+    /// Takes the message's delivery token, so that its sender need not wait for the client. Unlike with
+    /// `take_token`, the copy goes on waiting for the client's acknowledgement.
     pub fn take_sender(&self) -> DeliveryToken {
         self.state.lock().token.take().unwrap_or_default()
     }
@@ -301,10 +286,9 @@ impl OfflineCopy {
 }
 
 impl Drop for OfflineCopy {
-    /// Prevents the loss of the message if neither `note_acknowledged` nor `keep` was called:
-    /// - If the copy is on disk, this function tells the router to fetch the copy for a session.
-    /// - If the copy is not known to be on disk, the delivery token is dropped. The router then
-    ///   routes the message again.
+    /// Prevents the loss of the message if neither `note_acknowledged` nor `keep` was called. If the copy is
+    /// on disk, the router fetches it for a session. Otherwise the dropped token makes the router route it
+    /// again.
     fn drop(&mut self) {
         let Some(offline) = self.offline.upgrade() else { return };
         let are_dropped =

@@ -1,9 +1,9 @@
 //! Delivery of stored messages to a session.
 //!
-//! An account's home node is the only node that stores messages for it. The home node "hands out"
-//! each message to one session at a time, in batches called "pages". The session's node writes the
-//! message to the client, and ends the delivery with [`OfflineDelivery::delivered`]. If anything
-//! fails before that, the message is still stored, and is handed out again.
+//! The account's home node "hands out" each message to one session at a time, in batches called "pages". The
+//! session's node writes the message to the client, and ends the delivery with
+//! [`OfflineDelivery::delivered`]. If anything fails before that, the message is still stored, and is handed
+//! out again.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::{Arc, Weak};
@@ -62,7 +62,7 @@ const READ_ROWS: usize = 32;
 const FAILED_DELIVERIES_MAX: usize = 1_000;
 
 /// How long the account's home node may take to answer a request about stored messages.
-const ANSWER_TIME_MAX: Duration = Duration::from_secs(3);
+pub(super) const ANSWER_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// The pauses between attempts to remove delivered messages while the store fails. The quotas of the
 /// mailboxes limit how many removals can be waiting. Unmeasured defaults.
@@ -165,9 +165,8 @@ impl OfflineDelivery {
 }
 
 impl OfflineStore {
-    /// Requests one page of stored messages for a session. The page has only messages whose keys
-    /// are greater than `after`. The request goes to the node `home` or, if that is `None`, to the
-    /// account's current home node.
+    /// Requests a page of the stored messages whose keys are greater than `after`, for a session. The request
+    /// goes to the account's current home node, unless `home` names a node.
     ///
     /// # Errors
     /// [`CallError`], if the node does not answer.
@@ -213,9 +212,8 @@ impl OfflineStore {
 
     /// Answers a [`HAND_OUT`] request.
     ///
-    /// A requested message may already have been handed out to another session. `is_connected` is
-    /// then called with that session, and must return whether its client is still connected. If
-    /// `is_connected` returns `false`, the message is handed out again.
+    /// A message that was handed out to another session is handed out again if `is_connected` returns `false`
+    /// for that session.
     pub async fn answer_page_request(
         self: Arc<Self>,
         request: OfflinePageRequest,
@@ -233,7 +231,8 @@ impl OfflineStore {
         });
     }
 
-    /// The other nodes at which a client may have just acknowledged messages of this mailbox.
+    /// The nodes at which a client might just have acknowledged messages of this mailbox, except this node
+    /// and the requesting node.
     pub fn nodes_with_readers(&self, request: &OfflinePageRequest) -> BTreeSet<NodeId> {
         let entries = self.cluster.tables().sessions.find(&request.account);
         let holders = self.handed_out.holders(&request.account);
@@ -430,9 +429,7 @@ impl OfflineStore {
     }
 }
 
-/// Runs the task that removes delivered messages from the offline store. The task reads the
-/// messages' keys from `delivered` in batches. For each account in a batch, the task sends one
-/// request to the account's home node.
+/// Removes the messages whose keys arrive in `delivered`, with one request for each account in a batch.
 pub(super) async fn remove_delivered(
     offline: Weak<OfflineStore>,
     mut delivered: mpsc::UnboundedReceiver<Vec<u8>>,

@@ -1,6 +1,5 @@
-//! Records which message from the offline store was handed out (sent for delivery) to which
-//! session, so that two sessions do not receive the same message. The records are kept in memory on
-//! the account's home node, which is the only node that hands out the account's stored messages.
+//! Records which stored message was handed out (sent for delivery) to which session, so that two sessions do
+//! not receive the same message. The account's home node keeps these records in memory.
 //!
 //! The records are locked only for single look-ups, never while rows are read from the disk.
 
@@ -35,9 +34,8 @@ impl<S: Copy + PartialEq> HandedOutMessages<S> {
         self.accounts.entry(account.into()).or_default().extend(keys);
     }
 
-    /// Tries to reserve a message for `session`. Returns `false` if the message was already handed
-    /// out to another session for which `is_connected` returns `true`. That callback tells whether
-    /// a session still exists and its client is connected.
+    /// Tries to reserve a message for `session`. Returns `false` if the message was already handed out to
+    /// another session, and `is_connected` returns `true` for that session.
     pub(super) fn claim(
         &self,
         account: &str,

@@ -36,7 +36,7 @@ use jabiru_util::debug;
 use jabiru_util::supervision::spawn_critical;
 use jabiru_xmpp::jid::{BareJid, FullJid};
 use jabiru_xmpp::stanza::Stanza;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use crate::config::Config;
@@ -61,11 +61,8 @@ const BATCH_BYTES_MAX: usize = 256 << 10;
 /// Assumed maximum difference between the clocks of nodes, in microseconds. This is an unmeasured
 /// default.
 ///
-/// A wrong clock must not disturb the order of the messages. So the home node ignores a message's
-/// sending time, and places the message last, in these cases (`time_for` lists all cases):
-/// - The sending time is more than this limit in the future.
-/// - The message is older than the latest stored message by at least this limit. For a repeated
-///   message, `RETURN_TIME_MAX` applies instead.
+/// A wrong clock must not disturb the order of the messages. So `time_for` places a message last if its
+/// sending time is more than this far in the future, or this far before the latest stored message.
 ///
 /// Smaller clock errors go unnoticed. They can swap two messages from one sender, but only if
 /// different nodes set the two sending times.
@@ -75,14 +72,9 @@ const CLOCK_SKEW_MAX: u64 = 100_000;
 /// correction. No home node would use such a time, so later sending times need not exceed it.
 const SENT_AHEAD_MAX: u64 = 1_000_000;
 
-/// Limit for the delay of a repeated message, in microseconds.
-///
-/// The delay is how much older the message is than the latest stored message. If the delay is below
-/// the limit, the message is normally ordered by its sending time (`time_for`). Otherwise the
-/// message is placed last.
-///
-/// If a home node does not answer, a message may need 10 seconds to reach the new home node
-/// (`CoreSettings::unreachable_max`). The limit must exceed that time.
+/// A repeated message is ordered by its sending time only if it is less than this much older than the latest
+/// stored message, in microseconds. Otherwise it is placed last. The limit must exceed the 10 seconds that a
+/// message can need to reach a new home node (`CoreSettings::unreachable_max`).
 const RETURN_TIME_MAX: u64 = 15_000_000;
 
 /// Maximum number of entries in each of the two maps of [`ReassignedTimes`]. Two full maps take
@@ -142,9 +134,6 @@ pub struct OfflineStore {
     pub(super) recovery: RecoverySender,
     /// The last result of [`OfflineStore::next_sent_time`].
     last_sent_time: AtomicU64,
-    /// The times that this node has put into row keys in place of sending times, for example
-    /// because a message arrived very late. This node needs them to find the existing row when a
-    /// message is repeated.
     reassigned_times: Mutex<ReassignedTimes>,
 }
 
@@ -170,18 +159,10 @@ pub struct OfflineMessage {
 /// The result of storing messages.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct OfflineStoreResult {
-    /// Number of input messages that were either stored or refused. They are the first messages of
-    /// the slice that was passed to [`OfflineStore::store`]. The rest of the slice has failed with
-    /// the error in `failed`.
-    pub count: usize,
-    /// The messages that were refused for lack of space, as indexes into the input slice. All other
-    /// messages among the first `count` are on disk.
-    pub refused: Vec<usize>,
-    /// For each of the first `count` messages, the time in its row key. 0 if the message was
-    /// refused.
+    /// For each message, the time in its row key, or 0 if it was refused for lack of space. After an error,
+    /// the list has only the messages before the first one that has failed.
     pub times: Vec<u64>,
-    /// The error that has interrupted the storing. `None` if every message was either stored or
-    /// refused.
+    /// The error that has interrupted the storing, if any.
     pub failed: Option<ChangeError>,
 }
 
@@ -190,9 +171,7 @@ pub struct OfflineStoreResult {
 struct OfflineBatch {
     entries: Vec<Entry>,
     keys: Vec<Vec<u8>>,
-    /// Indexes of the messages that were refused for lack of space, counted from the first message
-    /// of this batch.
-    refused: Vec<usize>,
+    /// The time in the key of each message. 0 if the message was refused for lack of space.
     times: Vec<u64>,
 }
 
@@ -210,8 +189,7 @@ impl ReassignedTimes {
 }
 
 impl OfflineStore {
-    /// Creates the offline store, and starts the task that removes delivered
-    /// messages.
+    /// Creates the offline store, and starts the task that removes delivered messages.
     pub fn new(
         (cluster, durable, contacts): (&Arc<Cluster>, &Arc<DurableTables>, &Arc<ContactStore>),
         mailboxes: Arc<Mailboxes>,
@@ -245,8 +223,7 @@ impl OfflineStore {
         offline
     }
 
-    /// The channel that returns a message to the router if its delivery token was dropped, for
-    /// example by a panic. The router then routes the message again.
+    /// The channel through which the router gets abandoned messages, to route them again.
     pub fn recovery(&self) -> &RecoverySender {
         &self.recovery
     }
@@ -280,8 +257,8 @@ impl OfflineStore {
             Ok(usage) => usage,
             Err(error) => return OfflineStoreResult { failed: Some(error.into()), ..result },
         };
-        while let Some(rest) = messages.get(result.count..).filter(|rest| !rest.is_empty()) {
-            let OfflineBatch { entries, keys, refused, times } =
+        while let Some(rest) = messages.get(result.times.len()..).filter(|rest| !rest.is_empty()) {
+            let OfflineBatch { entries, keys, times } =
                 self.batch(account, rest, &waiting, &mut usage);
             if !entries.is_empty() {
                 if let Some(holder) = holder {
@@ -297,8 +274,6 @@ impl OfflineStore {
                     return result;
                 }
             }
-            result.refused.extend(refused.into_iter().map(|index| result.count + index));
-            result.count += times.len();
             result.times.extend(times);
         }
         self.quotas.put_back(account, usage);
@@ -328,7 +303,6 @@ impl OfflineStore {
                 continue;
             }
             if !self.quotas.fits(usage, &message.quota_owner, size) {
-                batch.refused.push(batch.times.len());
                 batch.times.push(0);
                 continue;
             }
@@ -347,7 +321,7 @@ impl OfflineStore {
                 }
                 if message.time != 0 {
                     let sent_key = message_key(account, message.time, message.dedup_id);
-                    self.lock_reassigned_times().insert(sent_key, time);
+                    self.reassigned_times.lock().insert(sent_key, time);
                 }
             }
             usage.add(message.quota_owner.clone(), size, time);
@@ -370,17 +344,12 @@ impl OfflineStore {
         })
     }
 
-    /// Registers an offline copy of a message that is being written to `client`. An offline copy is
-    /// a row that preserves the message in case the client never acknowledges it. The offline store
-    /// does not send a registered copy to `client`.
+    /// Registers an offline copy of a message that is being written to `client`, so that the mailbox does not
+    /// send the message to `client` again. The returned value holds `token` until the copy is on disk.
     ///
-    /// This function stores nothing. The returned value holds the message's `token` until the copy
-    /// is on disk. The caller does one of two things:
-    /// - Normally, the caller asks the home node to store the copy, with `time` as the sending
-    ///   time.
-    /// - If another node has perhaps stored a copy already, the caller must not request a second
-    ///   one. The caller then passes 0 as `time`, and calls [`OfflineCopy::note_failed`] with
-    ///   `CopyStage::Unknown`.
+    /// This function stores nothing: the caller asks the home node to store the copy, with `time` as the
+    /// sending time. But if another node might have stored a copy already, the caller passes 0 as `time`, and
+    /// calls [`OfflineCopy::note_failed`] with `CopyStage::Unknown` instead.
     pub fn add_copy(
         &self,
         client: &FullJid,
@@ -412,10 +381,8 @@ impl OfflineStore {
     /// Removes messages from the mailbox, and from the queues of sleeping sessions.
     async fn delete(&self, account: &BareJid, keys: &[Vec<u8>]) -> Result<(), ChangeError> {
         self.remove(keys).await?;
-        self.withdraw(
-            account.as_str(),
-            keys.iter().map(|key| EncodedId::new(dedup_id_of(key))).collect(),
-        );
+        let dedup_ids = keys.iter().map(|key| EncodedId::new(dedup_id_of(key))).collect();
+        self.withdraw(account.as_str(), dedup_ids);
         Ok(())
     }
 
@@ -428,9 +395,9 @@ impl OfflineStore {
         let _ = self.removals.send(key);
     }
 
-    /// Checks whether a message was stored before, even if it has been removed since. If so,
-    /// returns the time in its key. Otherwise returns `None`. Also returns `None` if the store
-    /// cannot be read, so that the message is stored again: a duplicate is better than a loss.
+    /// The time in the key of a message that was stored before, even if it has been removed since. Also
+    /// `None` if the store cannot be read, so that the message is stored again: a duplicate is better than a
+    /// loss.
     fn stored_time(&self, account: &BareJid, message: &OfflineMessage) -> Option<u64> {
         if message.time == 0 {
             return None;
@@ -441,12 +408,8 @@ impl OfflineStore {
         if is_stored(&sent_key) {
             return Some(message.time);
         }
-        let reassigned = self.lock_reassigned_times().get(&sent_key);
+        let reassigned = self.reassigned_times.lock().get(&sent_key);
         reassigned.filter(|time| is_stored(&message_key(account, *time, message.dedup_id)))
-    }
-
-    fn lock_reassigned_times(&self) -> MutexGuard<'_, ReassignedTimes> {
-        self.reassigned_times.lock()
     }
 
     /// Returns the sending time for the next message to a home node, in microseconds since 1970.
@@ -494,10 +457,8 @@ impl OfflineStore {
         )
     }
 
-    /// Number of stored messages that are in one of these states on this node:
-    /// - Being delivered to a session.
-    /// - Delivered, but not yet removed from the store.
-    /// - Given up after too many failed deliveries.
+    /// Number of stored messages that this node is delivering, has delivered but not yet removed, or has
+    /// given up after too many failed deliveries.
     pub fn delivering_count(&self) -> usize {
         self.delivering.len()
     }
@@ -577,10 +538,7 @@ impl OfflineStore {
     }
 }
 
-/// Looks up which quota a sender's offline messages count against, and caches the answers. One
-/// instance serves one recipient account.
-///
-/// Each contact of the account has a quota of its own. Other senders share one quota per domain.
+/// Looks up which quota a message for one account counts against, and caches the answers by sender.
 #[derive(Debug)]
 pub struct SenderQuotas<'a> {
     account: &'a BareJid,

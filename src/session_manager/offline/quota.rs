@@ -1,7 +1,5 @@
-//! Quotas of the offline store. This module counts how much is stored for an account, in total and
-//! by sender, and decides whether another message fits. The module `offline` stores the messages.
-//! Both run on the account's home node, which is the only node that stores messages for the
-//! account.
+//! Quotas of the offline store. The account's home node counts how much is stored for the account, in total
+//! and by sender, and decides whether another message fits.
 //!
 //! A sender may use only a share of the space that other senders leave free, so there is always
 //! space for another sender. A "stranger" is a sender who is not a contact of the account. All
@@ -118,13 +116,12 @@ pub struct OfflineUsage {
 
 impl Default for OfflineUsage {
     fn default() -> Self {
-        let (total, strangers, by_owner) = (Amount::default(), Amount::default(), HashMap::new());
         Self {
-            total,
-            strangers,
+            total: Amount::default(),
+            strangers: Amount::default(),
             guests: Amount::default(),
             groups: Amount::default(),
-            by_owner,
+            by_owner: HashMap::new(),
             latest: 0,
             latest_assigned: 0,
             counted: Instant::now(),
@@ -176,8 +173,7 @@ impl CachedUsage {
 }
 
 impl OfflineQuotas {
-    /// Creates the quotas with the limits from `config`. The cache of each account's usage starts
-    /// empty.
+    /// Creates the quotas with the limits from `config`.
     pub fn new(config: &Config) -> Self {
         let (messages, bytes) = (config.offline_messages_max, config.offline_bytes_max.bytes());
         Self {
@@ -238,9 +234,8 @@ impl OfflineQuotas {
         self.cached.remove(account);
     }
 
-    /// Whether one more message of size `bytes` fits into the account's space, and into the
-    /// sender's quota. `usage` is what is stored for the account. `owner` selects the quota: that
-    /// of one contact, or that of all strangers from one domain.
+    /// Whether one more message of size `bytes` fits into the account's space, and into the quota of `owner`.
+    /// `usage` is what is stored for the account.
     pub fn fits(&self, usage: &OfflineUsage, owner: &QuotaOwner, bytes: usize) -> bool {
         let own = usage.by_owner.get(owner).copied().unwrap_or_default();
         let half = self.limit.halved();

@@ -1,8 +1,6 @@
-//! Delays the delivery of offline messages until this node has fetched the database rows that it
-//! lacks from other nodes. This keeps the messages in order. After a network split, each side has
-//! stored different messages, so a sender's last message may reach this node before the first one.
-//! The wait takes place on the account's home node, which makes all changes to the account and
-//! hands out its offline messages.
+//! Delays the delivery of offline messages until the account's home node has fetched the rows that it lacks
+//! from other nodes. This keeps the messages in order. After a split, each side has stored different
+//! messages, so a sender's last message might reach the home node before the first one.
 //!
 //! If a request for offline messages would have to wait too long, it is answered with "not yet".
 //! The requesting node then knows that this node is alive, and asks again.
@@ -42,9 +40,8 @@ pub(crate) type UnsyncedNodes = BTreeMap<NodeId, u64>;
 /// Tracks how long this node has been waiting for the rows of each other node.
 #[derive(Debug, Default)]
 pub(crate) struct SyncWait {
-    /// The nodes whose rows are missing. Each node maps to a number that identifies its latest join
-    /// (`ClusterMember::arrival`), and to the start of the wait. If the node rejoins the cluster,
-    /// the number changes and the wait begins anew.
+    /// For each node whose rows are missing, its number in `UnsyncedNodes` and the start of the wait. If the
+    /// node rejoins the cluster, the number changes and the wait begins anew.
     since: Mutex<BTreeMap<NodeId, (u64, Instant)>>,
 }
 

@@ -21,7 +21,7 @@ use crate::dedup::{DedupId, EncodedId};
 use crate::delay_stamp::{stamp_if_late, stampers};
 use crate::delivery_token::DeliveryToken;
 use crate::stream_life::StreamEvent;
-use crate::written_stanza::written_attribute;
+use crate::written_stanza::{behind_tag, written_attribute, written_sender};
 
 /// The ids of the held messages that the client has missed, each with its source. They wait for the end of a
 /// round. No other lock is taken while this one is held.
@@ -143,7 +143,7 @@ impl Holds<'_> {
         }
         let from = written_attribute(&item.bytes, b" from='");
         let is_iq_of_server = item.class.is_iq() && from == self.jid.domain().as_bytes();
-        let flow = if is_iq_of_server { 0 } else { flow_of(from) };
+        let flow = if is_iq_of_server { 0 } else { flow_of(&item.bytes) };
         let pushed =
             self.outbox.push_tagged(item, EncodedId::new(dedup_id).0, |_| HoldRule::Always(flow));
         if let Err(OutboxError::Full(item)) = pushed {
@@ -165,11 +165,11 @@ impl Holds<'_> {
         let is_of_server = is_of_account || from == self.jid.domain().as_bytes();
         let may_overtake = self.stream.is_in_handover() && (!is_of_server || is_iq_set(stanza));
         if may_overtake || (class.is_message() && !is_archive_result(stanza)) {
-            HoldRule::Always(flow_of(from))
+            HoldRule::Always(flow_of(stanza))
         } else if is_of_account {
             HoldRule::Never
         } else {
-            HoldRule::BehindFlow(flow_of(from))
+            HoldRule::BehindFlow(flow_of(stanza))
         }
     }
 
@@ -219,7 +219,8 @@ impl Holds<'_> {
         self.missed.lock().push((mark, source));
     }
 
-    /// Decides whether a stanza that the client has missed is held back. It never is if `source` is `None`.
+    /// Decides whether a stanza that the client has missed must wait for the end of a round, and records the
+    /// stanza for sorting if so. A stanza without a `source` never waits.
     pub(super) fn rule_for_missed(
         &self,
         item: &mut OutboxItem<DeliveryToken>,
@@ -241,7 +242,7 @@ impl Holds<'_> {
             }
             Some(source) if must_wait => {
                 self.note_missed(item, dedup_id, source);
-                HoldRule::Always(flow_of(written_attribute(&item.bytes, b" from='")))
+                HoldRule::Always(flow_of(&item.bytes))
             }
             // the `<fin/>` of an archive page must follow the results, which are held if they also came as
             // new stanzas
@@ -258,8 +259,8 @@ impl Holds<'_> {
     /// Notes that a message that the session already has is offered again, as a missed one.
     pub(super) fn note_repetition(&self, dedup_id: DedupId, source: Option<Source>) {
         if let Some(source @ (Source::Queue | Source::BehindGap(_))) = source {
-            // correct the recorded source: a message from before the gap is recorded as `BehindGap` if it
-            // first arrived after the gap was known
+            // prefer the earlier source: a message that precedes the gap has been recorded as `BehindGap` if
+            // the session already knew of the gap when the message first arrived
             let mut missed = self.missed.lock();
             let known = missed
                 .iter_mut()
@@ -321,7 +322,7 @@ pub struct GapHold {
 }
 
 impl GapHold {
-    /// Opens a gap until the value is dropped.
+    /// Holds back new stanzas for `session` until the value is dropped.
     pub fn new(session: Arc<BoundSession>) -> Self {
         session.stream.apply(StreamEvent::OpenGap);
         Self { _messages: session.holds().hold_messages(), session }
@@ -334,28 +335,22 @@ impl Drop for GapHold {
     }
 }
 
-/// The flow of a [`HoldRule`] for the stanzas of `sender`. All resources of a bare JID share one flow.
-fn flow_of(sender: &[u8]) -> u64 {
+/// The flow of a [`HoldRule`] for `stanza`. The stanzas of all resources of a bare JID share one flow.
+fn flow_of(stanza: &[u8]) -> u64 {
     let mut flow = DefaultHasher::new();
-    sender.split(|byte| *byte == b'/').next().hash(&mut flow);
+    written_sender(stanza).hash(&mut flow);
     flow.finish()
 }
 
-/// Whether a message answers an archive query (XEP-0313 §4.2).
-///
-/// While offline messages are delivered, a session holds back new messages (`MessageHold`).
-/// Messages from an archive are treated like IQs, so that a query does not wait.
-///
-/// Only the first child of the message is checked, because a `<result/>` is always the only child.
+/// Whether a message answers an archive query (XEP-0313 §4.2). A hold treats such a message like an IQ, so
+/// that the query need not wait. A `<result/>` is always the only child of its message.
 fn is_archive_result(message: &[u8]) -> bool {
-    let content = memchr::memchr(b'>', message).and_then(|end| message.get(end + 1..));
-    content.is_some_and(|content| content.starts_with(ARCHIVE_RESULT_START))
+    behind_tag(message).starts_with(ARCHIVE_RESULT_START)
 }
 
 /// Whether an IQ is the `<fin/>` that follows the results of an archive query.
 fn is_page_end(stanza: &[u8]) -> bool {
-    let content = memchr::memchr(b'>', stanza).and_then(|end| stanza.get(end + 1..));
-    content.is_some_and(|content| content.starts_with(b"<fin xmlns='urn:xmpp:mam:2'"))
+    behind_tag(stanza).starts_with(b"<fin xmlns='urn:xmpp:mam:2'")
 }
 
 #[cfg(test)]

@@ -1,10 +1,5 @@
-//! A client session on this node: its address, its outbox, its session row, and the presence that
-//! it has sent and received. The outbox is the queue of data to be written to the client. The
-//! session row is the session's entry in the session table, which is shared by all nodes.
-//!
-//! Each queued stanza has a delivery token, which stands for the responsibility to deliver the
-//! stanza. A message that is sent again keeps its deduplication id, so that the session can drop
-//! the second copy.
+//! A client session on this node: its address, its outbox (the queue of data for the client), its row in the
+//! session table, and the presence that it has sent and received.
 //!
 //! The parts of a session are its `stream`, its `presence` and its `holds`.
 
@@ -55,7 +50,7 @@ pub use crate::session_ref::{SessionNumber, SessionRef};
 use crate::shown_roster::ShownRoster;
 use crate::stream_life::{StreamEvent, StreamFacts};
 pub use crate::write_outcome::{SessionWriteError, SessionWriteOutcome};
-use crate::written_stanza::{is_answer_or_push, written_attribute};
+use crate::written_stanza::{behind_tag, is_answer_or_push, written_attribute, written_sender};
 
 /// How far a round of catching up can look back from the moment at which a loss is noticed. It covers the
 /// time until a silent node is given up, plus a margin of 10 s before that node was last heard. This is an
@@ -90,13 +85,11 @@ pub const READS_ARCHIVE: u8 = 64;
 /// archives itself.
 pub const ENTERS_ROOMS: u8 = 128;
 
-/// Maximum number of addresses that a session remembers for directed presence. Recipients and
-/// senders are counted separately. At the limit:
-/// - Presence to a further recipient is refused with `resource-constraint`.
-/// - Presence from a further sender is delivered, but the sender is not remembered.
+/// Maximum number of recipients, and of senders, of directed presence that a session remembers. At the limit,
+/// presence to a further recipient is refused with `resource-constraint`. Presence from a further sender is
+/// delivered, but the sender is not remembered.
 ///
-/// This is an unmeasured default, chosen to be higher than the number of chat rooms that a user
-/// joins.
+/// This is an unmeasured default, higher than the number of rooms that a user joins.
 pub const DIRECTED_MAX: usize = 1_000;
 
 /// The first bytes of the content of a `<message/>` that carries an archive result (XEP-0313).
@@ -111,9 +104,8 @@ pub struct BoundSession {
     /// The session's full JID.
     pub jid: FullJid,
     address: Mutex<SocketAddr>,
-    /// An id that distinguishes the session's account from other accounts that had the same name.
-    /// `None` if the id is unknown, for example because reading it failed, or because an older
-    /// version of the server created the account.
+    /// Distinguishes the session's account from other accounts that had the same name. `None` if it could not
+    /// be read, or if an older version of the server created the account.
     pub incarnation: Option<AccountIncarnation>,
     outbox: Arc<Outbox<DeliveryToken>>,
     row: Mutex<SessionRow>,
@@ -136,7 +128,7 @@ pub struct BoundSession {
     pending_changes: AtomicU32,
     ended_copy: OnceLock<Arc<EndedCopy>>,
     missed: MissedMessages,
-    /// For the cluster and its time. `None` outside a registry.
+    /// Gives access to the cluster time. `None` if no `SessionRegistry` has created the session, as in tests.
     pub(crate) durable: Option<Arc<DurableTables>>,
 }
 
@@ -226,7 +218,8 @@ impl BoundSession {
             || is_disconnected && self.stream.facts(|facts| facts.is_recorded) == Some(true)
     }
 
-    /// Keeps the copy of a session that has no successor until its messages are safe.
+    /// Keeps the session's copy on the backup node until its messages are safe. For a session that ends
+    /// without a successor.
     pub fn keep_copy(&self, all: &Arc<EndedCopies>) {
         if let Some(link) = self.mirror().and_then(|mirror| mirror.leave_copy()) {
             self.ended_copy
@@ -246,7 +239,8 @@ impl BoundSession {
         self.row.lock().flags & DISCONNECTED != 0
     }
 
-    /// Records that the session has received all stanzas with this deduplication id.
+    /// Records that the session has received all stanzas with this deduplication id, and tells the backup
+    /// node.
     pub fn note_seen(&self, dedup_id: DedupId) {
         if self.remember(dedup_id) {
             self.stream.record(SessionStep::Seen(Some(dedup_id)));
@@ -265,8 +259,8 @@ impl BoundSession {
         self.id_of_copied_iq(stanza).is_some_and(|id| self.dedup_window().contains(id))
     }
 
-    /// An id for an IQ that is valid only in this session, because a successor may get an equal IQ much
-    /// later.
+    /// Derives an id from the bytes of an IQ and the number of this session. A successor derives another id,
+    /// because it might get an equal IQ much later, which is no repetition.
     fn id_of_copied_iq(&self, stanza: &[u8]) -> Option<DedupId> {
         StanzaClass::of(stanza)
             .is_iq()
@@ -412,15 +406,14 @@ impl BoundSession {
         self.stream.described(&self.pep_interests)
     }
 
-    /// Returns the issuer of delivery tokens for this client's messages. Only clients without
-    /// stream management (XEP-0198) use this issuer. The first call creates it with the closure
+    /// The issuer of delivery tokens for a client without stream management. The first call creates it with
     /// `new`.
     pub fn unmanaged_tokens(&self, new: impl FnOnce() -> Arc<ClientTokens>) -> &Arc<ClientTokens> {
         self.unmanaged_tokens.get_or_init(new)
     }
 
-    /// When the client logged in, in milliseconds since 1970. If a node of version 0.2.0 began the
-    /// stream, that time is unknown, and the result is when the stream last moved.
+    /// When the client logged in, in milliseconds since 1970. A resumable stream has that time in its id. If
+    /// there is no such id, the result is when this session was created.
     pub fn login_millis(&self) -> u64 {
         let age = u64::try_from(self.age().as_millis()).unwrap_or(u64::MAX);
         let bound = now_millis().saturating_sub(age);
@@ -429,8 +422,7 @@ impl BoundSession {
         begun.flatten().unwrap_or(bound)
     }
 
-    /// An id for the resumption of the stream. It carries [`Self::login_millis`] to other nodes, also
-    /// through those of 0.2.0.
+    /// An id for the resumption of the stream. It carries [`Self::login_millis`] to other nodes.
     pub fn new_resumption_id(&self) -> String {
         let id = format!("{}-{:x}", random_id(&mut rand::rng()), self.login_millis());
         if is_guest(self.jid.as_str()) { stream_id(&self.jid.bare(), &id) } else { id }
@@ -540,21 +532,18 @@ impl BoundSession {
         dedup_id: Option<DedupId>,
         csi_buffer: &CsiBuffer,
     ) {
-        fn sender(stanza: &[u8]) -> Option<&[u8]> {
-            written_attribute(stanza, b" from='").split(|byte| *byte == b'/').next()
-        }
         let domain = self.jid.domain();
         // the queue of a sleeping client is stamped at its resumption
         if !stamp_if_late(message, dedup_id, domain) || csi_buffer.state == CsiState::Disconnected {
             return;
         }
-        let own_sender = sender(message);
+        let sender = written_sender(message);
         self.outbox.change_ready(|items| {
             // stop at the latest stamped message: the earlier ones were checked when it got its stamp
             let mut earlier: Vec<&mut OutboxItem<DeliveryToken>> = items
                 .iter_mut()
                 .rev()
-                .filter(|item| item.class.is_message() && sender(&item.bytes) == own_sender)
+                .filter(|item| item.class.is_message() && written_sender(&item.bytes) == sender)
                 .take_while(|item| !stampers(&item.bytes).any(|from| from == domain.as_bytes()))
                 // only archived messages can be late; this filter avoids needless id lookups, which read the
                 // whole copy
@@ -569,7 +558,8 @@ impl BoundSession {
         });
     }
 
-    /// Whether a message of this time is so recent that the next round of catching up may read it.
+    /// Whether a message with the time `millis` is so recent that the next round of catching up might read it
+    /// from the archive.
     fn may_be_in_next_period(&self, millis: u64) -> bool {
         let Some(durable) = &self.durable else { return false };
         durable.cluster_time_millis().saturating_sub(millis) < LOOK_BACK_MILLIS_MAX
@@ -601,7 +591,7 @@ impl BoundSession {
                 self.check_overflow(Err(OutboxError::Full(OutboxItem { bytes, token, class })));
             return full.map(|()| SessionWriteOutcome::Written);
         }
-        // stamped here, so that the time is in the session's copy
+        // stamp a message for a disconnected client now, so that the session's copy has the stamp too
         let stamp = || stamped(&bytes, dedup_id, self.jid.domain(), SystemTime::now());
         let bytes = is_disconnected.then(stamp).flatten().unwrap_or(bytes);
         let is_reported = is_disconnected || self.stream.was_notified();
@@ -656,15 +646,15 @@ impl BoundSession {
         Ok(())
     }
 
-    /// Lets the caller hold back stanzas, and release them.
+    /// The holds of this session, which delay new stanzas while earlier ones are on their way.
     pub fn holds(&self) -> Holds<'_> {
         let Self { missed, jid, outbox, stream, csi_buffer, .. } = self;
         Holds { missed, jid, outbox, stream, csi_buffer }
     }
 
-    /// Queues a stanza that waits during any hold, such as a stanza that the predecessor had held back. Later
-    /// stanzas of the same sender wait behind it. As an exception, the server's answers overtake the server's
-    /// pings.
+    /// Queues a stanza that must wait until all holds have ended, such as a stanza that the predecessor had
+    /// held back. Later stanzas of the same sender wait behind it, except that the server's answers can
+    /// overtake the server's pings.
     pub fn hold_again(&self, item: OutboxItem<DeliveryToken>, dedup_id: Option<DedupId>) {
         self.holds().hold_again(item, dedup_id, || self.adopted_stamp());
     }
@@ -870,9 +860,7 @@ impl BoundSession {
         [waiting, held_back]
     }
 
-    /// Closes the outbox and returns all queued stanzas in two lists, as [`Self::take_split`] does.
-    /// The first list contains the stanzas that are ready to be written. The second contains new
-    /// messages that were held back so that offline messages are delivered first.
+    /// Like [`Self::take_split`], and also closes the outbox.
     pub fn close_split(&self) -> [Vec<OutboxItem<DeliveryToken>>; 2] {
         let [mut waiting, mut held_back] = self.take_split();
         let [last, last_held_back] = self.outbox.close_separately();
@@ -889,19 +877,6 @@ impl BoundSession {
     /// The queue of data that waits to be written to the client.
     pub fn outbox(&self) -> &Arc<Outbox<DeliveryToken>> {
         &self.outbox
-    }
-
-    /// Limit of the outbox, in bytes.
-    pub fn outbox_bytes_max(&self) -> usize {
-        self.outbox.bytes_max()
-    }
-
-    /// Asks the client to reconnect to another node: sends the stream error `error` and closes the
-    /// stream, as [`BoundSession::end`] does. Stanzas that the client sends before it receives the
-    /// error are still handled (RFC 6120 §4.4).
-    pub fn ask_to_move(&self, error: &StreamError) {
-        self.stream.apply(StreamEvent::Redirect);
-        self.end(error);
     }
 
     /// Writes the queued stanzas and then the error to the client, and closes the stream.
@@ -928,16 +903,14 @@ pub fn may_wake(stanza: &[u8]) -> bool {
 
 /// Whether a stanza that this server has written is an IQ of the type `set`, such as a roster push.
 fn is_iq_set(stanza: &[u8]) -> bool {
-    let tag = stanza.split(|byte| *byte == b'>').next().unwrap_or_default();
-    memchr::memmem::find(tag, b" type='set'").is_some()
+    written_attribute(stanza, b" type='") == b"set"
 }
 
 /// For a result of an archive query, returns the id that marks its message as
 /// [fetched](DedupId::fetched_from), and the message's time in milliseconds. Both are taken from the archive
 /// id.
 fn fetched_id_in(message: &[u8]) -> Option<(DedupId, u64)> {
-    let content = message.get(memchr::memchr(b'>', message)? + 1..)?;
-    let id = written_attribute(content.strip_prefix(ARCHIVE_RESULT_START)?, b" id='");
+    let id = written_attribute(behind_tag(message).strip_prefix(ARCHIVE_RESULT_START)?, b" id='");
     let number = |digits: &[u8]| u64::from_str_radix(str::from_utf8(digits).ok()?, 16).ok();
     let (micros, dedup_id) = id.split_at_checked(16)?;
     let fetched =

@@ -32,7 +32,7 @@ impl SessionStream {
         self.mirror.get()
     }
 
-    /// Carries out an event in the life of the stream. Returns `false` if it does not apply.
+    /// Applies an event to the stream. Returns `false` if the present state refuses the event.
     pub fn apply(&self, event: StreamEvent) -> bool {
         let change = self.life.lock().apply(event);
         if let (Change::Facts, Some(mirror)) = (change, self.mirror()) {
@@ -73,7 +73,7 @@ impl SessionStream {
         self.life.lock().awaited_round()
     }
 
-    /// See [`StreamLife::awaited_merge`].
+    /// Whether the session lacks stanzas that only a merge can bring.
     pub fn awaits_merge(&self) -> bool {
         self.life.lock().awaited_merge().is_some()
     }
@@ -96,7 +96,8 @@ impl SessionStream {
         fork.zip(self.mirror()).is_some_and(|(fork, mirror)| !fork.is_over(mirror.copy(queued)))
     }
 
-    /// See [`StreamEvent::Adopt`].
+    /// Whether the session was made from a copy, and still lacks the stanzas that were on their way to the
+    /// lost node.
     pub fn is_being_adopted(&self) -> bool {
         self.life.lock().is_being_adopted()
     }
@@ -147,7 +148,7 @@ impl SessionStream {
         self.role() == Role::Redirected
     }
 
-    /// Whether earlier stanzas for the client may still be elsewhere. A hold then applies to
+    /// Whether another session might still have earlier stanzas for the client. A hold then applies to
     /// presence and IQs too.
     pub fn is_in_handover(&self) -> bool {
         self.life.lock().has_gap()

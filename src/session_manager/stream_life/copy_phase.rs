@@ -5,18 +5,19 @@
 pub enum CopyPhase {
     /// No other node can keep a copy.
     Missing,
-    /// A backup node gets the session's state.
+    /// The session's state is being sent to a backup node.
     Begun,
-    /// With the steps so far, the backup node can adopt the session.
+    /// All steps that the backup node needs to adopt the session were sent.
     Complete,
-    /// The backup node has those steps.
+    /// The backup node has confirmed that it has all steps that it needs to adopt the session.
     Confirmed,
     /// The session needs no copy any more.
     Ended,
 }
 
 impl CopyPhase {
-    /// Goes to the phase `next`. Returns `false` if that does not follow this one.
+    /// Goes to the phase `next`. Returns `false`, and does nothing, if `next` cannot follow the present
+    /// phase.
     pub fn advance(&mut self, next: Self) -> bool {
         let follows = match next {
             Self::Missing | Self::Begun | Self::Ended => *self != Self::Ended,

@@ -71,25 +71,24 @@ pub struct AdoptedFrom {
     /// the adopting node stood still.
     pub is_silent: bool,
     /// Whether the adopted session has since taken the queue of another session, possibly that of the lost
-    /// node. Encoded separately, at the end of the message that carries the facts. Nodes of 0.2.0 ignore it
-    /// there.
+    /// node. Encoded separately, at the end of the message that carries the facts.
     #[serde(skip)]
     pub has_merged: bool,
 }
 
-/// A silent node might continue the stream too. If the client has been at that node, its count refers to
-/// other stanzas than those that this node has sent.
+/// The state of a stream that a silent node might continue too. If the client has been at that node, the
+/// client's count refers to other stanzas than those that this node has sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fork {
     /// A count up to which both nodes have sent the same stanzas.
     pub common: u32,
-    /// The count of the marker. Once the client has reached this count here, the other node refuses it.
+    /// The client's count once it has received the marker. The other node refuses a client with this count.
     pub marker: u32,
 }
 
 impl Fork {
-    /// Whether a client with the count `h` may have been at the other node. `acknowledged` is its last
-    /// count at this one.
+    /// Whether a client with the count `h` might have received stanzas from the other node. `acknowledged` is
+    /// the client's last count at this node.
     pub fn is_possible(self, acknowledged: u32, h: u32) -> bool {
         !self.is_over(acknowledged) && is_above(h, acknowledged) && is_above(h, self.common)
     }
@@ -113,18 +112,19 @@ fn is_above(one: u32, other: u32) -> bool {
     other.wrapping_sub(one) > u32::MAX / 2
 }
 
-/// How often the client has resumed its stream. Of two sessions, the one with the higher epoch owns it.
+/// How often the client has resumed its stream. Of two sessions, the one with the higher epoch owns the
+/// stream.
 pub type Epoch = u32;
 
 /// Whether a stream has its client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Attachment {
-    /// It has a connection.
+    /// The client is connected.
     Connected,
-    /// It waits to be resumed.
+    /// The stream waits for its client to resume it.
     Suspended(Suspension),
-    /// It was made from the copy of a lost node's session. Until the client resumes it, it loses a contest
-    /// against that original session.
+    /// The session was made from the copy of a lost node's session. Until the client resumes the stream here,
+    /// this session loses a contest against the original.
     Adopted(Suspension, AdoptedFrom),
 }
 
@@ -141,7 +141,7 @@ pub struct StreamFacts {
     pub copies: u32,
     /// The time for resumption that the client has asked for.
     pub seconds_max: Option<u32>,
-    /// Whether it is on record that the client must be woken if the stream is lost.
+    /// Whether a durable record says that the client must be woken if the stream is lost.
     pub is_recorded: bool,
     /// Whether the server might have handled stanzas of the client beyond its `h`. The client will repeat
     /// them.

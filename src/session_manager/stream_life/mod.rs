@@ -24,8 +24,8 @@ pub enum Role {
     /// The session has the stream, and no other session is about to take it.
     #[default]
     Owner,
-    /// The session has the stream, but has told its counts to another session, or got them from one. So a new
-    /// connection needs a successor.
+    /// The session has the stream, but has exchanged its counts with another session, which might take the
+    /// stream. So the client cannot resume in this session: a new connection gets a successor.
     Offered,
     /// This node is finding out whether a later session continues the same stream.
     Contested,
@@ -55,7 +55,7 @@ pub enum Successor {
 pub struct Inheritance {
     /// Distinguishes this wait from a later one.
     pub since: Instant,
-    /// Whether the domain services, such as rooms, know the session.
+    /// Whether the domain services, such as rooms, were told that this session continues the stream.
     pub is_announced: bool,
     /// Which part of the stream arrives during the wait.
     pub part: InheritedPart,
@@ -69,7 +69,7 @@ pub enum InheritedPart {
     Next,
     /// The stanzas that follow a gap. They are older than the new stanzas that the session holds back.
     BehindGap,
-    /// The stanzas of the gap itself, which come from a demanded merge.
+    /// The stanzas of the gap itself. They come from the merge that `StreamEvent::DemandMerge` has asked for.
     Gap,
 }
 
@@ -101,7 +101,7 @@ pub enum StreamEvent {
     Resume(Epoch),
     /// A push notification was sent to the client.
     Push(Since),
-    /// It is on record that the client must be woken if the stream is lost.
+    /// A durable record says that the client must be woken if the stream is lost.
     Record,
     /// A backup node gets a new copy.
     Copy,
@@ -114,7 +114,7 @@ pub enum StreamEvent {
         /// Whether the session is marked as disconnected.
         is_asleep: bool,
     },
-    /// The session has won its contest against one that the client has not used.
+    /// The session has won its contest against a session that the client has not used. That ends the fork.
     EndFork,
     /// The client has acknowledged this many stanzas, which may end a [`Fork`].
     Acknowledge(u32),
@@ -128,7 +128,7 @@ pub enum StreamEvent {
     /// The session has taken the queue of another session of its stream, or has given its own queue to that
     /// session.
     Merge(Instant),
-    /// The merge has not come in time.
+    /// The session stops waiting for a demanded merge, because the wait has timed out.
     ForgoMerge,
     /// The counts or the rank of the stream are told to a session that may take it.
     Offer,
@@ -244,11 +244,6 @@ impl StreamLife {
     /// The time of the latest [`StreamEvent::AwaitRound`], until its round has ended.
     pub fn awaited_round(&self) -> Option<Instant> {
         self.awaited_round
-    }
-
-    /// See [`StreamEvent::AwaitRound`].
-    pub fn awaits_round(&self) -> bool {
-        self.awaited_round.is_some()
     }
 
     /// See [`Inheritance`].

@@ -1,5 +1,4 @@
-//! The form in which the facts of a stream travel between nodes. It is that of release 0.2.0, which
-//! has two optional fields for the attachment.
+//! Encodes an `Attachment` for other nodes, as two optional fields.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
