@@ -8,7 +8,7 @@ use jabiru_cluster::services::appended;
 use jabiru_session_manager::session::SessionNumber;
 use serde::{Deserialize, Serialize};
 
-/// The unused fields keep the encoding of protocol 5. Only reports for nodes of 0.2.0 had values in them.
+/// The unused fields are always empty. They stay because nodes of version 0.3.0 expect them in the encoding.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct MissedReport {
     pub(crate) unused_accounts: Vec<(u64, (u8, Vec<u64>))>,

@@ -44,15 +44,14 @@ impl NodeChanges {
         })
     }
 
-    /// Handles changes to the ephemeral tables. These replicated tables hold state that disappears
-    /// with its node, such as sessions.
+    /// Handles changes to the ephemeral tables, such as the session table.
     pub fn handle_row_changes(&self, changes: &[RowChange]) {
         self.router.adoption.absences.note_logouts(changes);
         self.router.offline.handle_session_rows(changes);
         self.router.services().for_each(|service| service.rows_changed(changes));
     }
 
-    /// Handles a change of the visible nodes.
+    /// Handles a change of the cluster's members.
     pub fn handle_membership_change(&self, members: &Arc<ClusterMembers>) {
         let current: BTreeSet<NodeId> = members.others().map(|member| member.node.id).collect_set();
         let previous = {
@@ -89,7 +88,7 @@ impl NodeChanges {
         // the disk of one has failed
         self.router.local_router.presence_hooks().for_each(PresenceHooks::home_nodes_changed);
         self.modules.offline.home_nodes_changed(members);
-        // a lost node may have begun to remove accounts whose home node is now this one
+        // finishes the removals of accounts that a lost node has begun, if this node is their new home node
         self.router.removal.finish_removals();
         self.router.services().for_each(|service| service.members_changed(members));
     }

@@ -133,11 +133,8 @@ impl Receipts {
             send(unsent.take());
         }
         let answer = unsent.as_ref().map(Stanza::write);
-        let told = self.modules.cluster.call(
-            RECEIPT,
-            node,
-            &Receipt::Refused { envelope, refusal, answer },
-        );
+        let receipt = Receipt::Refused { envelope, refusal, answer };
+        let told = self.modules.cluster.call(RECEIPT, node, &receipt);
         let acknowledgements = (context.token.into_held(), context.receipt);
         let router = self.router.shared();
         spawn(async move {
@@ -194,9 +191,8 @@ impl Receipts {
         Transit::of(self.for_long_wait(token.of_sender().share()).into_held())
     }
 
-    /// Writes a text that no archive has to sessions of this node, and tells the sending node when their
-    /// copies have it. The sending node still keeps the text, so it survives the loss of both nodes of a
-    /// session.
+    /// Writes an unarchived message to sessions of this node, and tells the sending node when their copies
+    /// have it. The sending node still keeps the message, in case both nodes of a session are lost.
     pub(crate) fn write_unarchived(&self, to: &SessionRefs, text: Bytes, context: RouteContext) {
         let open = envelope_of(&context.token);
         let has_arrived = self.router.write_to_local_sessions(to, text, context);
@@ -256,7 +252,7 @@ impl Receipts {
 
     /// Holds `token` while its message waits for the store on `node`.
     fn hold(self: Arc<Self>, node: NodeId, ticket: u64, token: DeliveryToken) {
-        // the sender must not be acknowledged merely because two nodes have the message
+        // the sending client's acknowledgement must wait for the store, even if two nodes have the message
         token.expect_archive();
         let (end, ended) = oneshot::channel();
         self.kept.insert(ticket, end);

@@ -20,8 +20,6 @@ use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use dashmap::DashMap;
-use jabiru_cluster::ephemeral::table::TableEntry;
-use jabiru_cluster::ephemeral_rows::SessionRow;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::services::{CallError, Codec, Service};
 use jabiru_net::ack_tracker::OutboxToken;
@@ -68,8 +66,8 @@ const AWAIT_ANNOUNCEMENT: Service<SessionNumber, ()> =
         .deadline(WAIT_TIME_MAX)
         .repeatable();
 
-/// Asks a node to answer when it knows the given successor, a session of the given account, and has queued
-/// all stanzas for which it had chosen sessions before that.
+/// Asks a node to answer when it sends nothing more to a predecessor: it knows the given successor of the
+/// given account, and has queued all stanzas for which it had chosen sessions before it knew the successor.
 const AWAIT_CHOICES: Service<(Box<str>, SessionRef), ()> =
     Service::new(121, "last stanzas for a former session", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(WAIT_TIME_MAX)
@@ -130,8 +128,8 @@ struct FormerSession {
 /// forwarded immediately.
 type LateStanzas = Option<Vec<OutboxItem<DeliveryToken>>>;
 
-/// Adds a late stanza to the copy of a former session, unless the sending node still keeps the stanza. A
-/// sending node stops keeping an envelope for many sessions, such as a room's, once their copies have it.
+/// Adds a late stanza to the copy of a former session, unless the sending node still keeps the stanza. This
+/// is needed for envelopes to many sessions, such as a room's, whose senders rely on the sessions' copies.
 fn add_to_copy(session: &BoundSession, item: &mut OutboxItem<DeliveryToken>, part: QueuePart) {
     if !item.token.needs_ack()
         && let Some(mirror) = session.mirror()
@@ -140,7 +138,7 @@ fn add_to_copy(session: &BoundSession, item: &mut OutboxItem<DeliveryToken>, par
     }
 }
 
-/// Dropped when the domain services know this successor.
+/// A guard that marks a successor as announced. It is dropped when all domain services know the successor.
 #[derive(Debug)]
 struct Announcement(Arc<BoundSession>);
 
@@ -155,17 +153,15 @@ impl Drop for Announcement {
 /// This is an unmeasured default.
 const HANDOVER_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// How long a successor holds back new stanzas before it asks whether the handover still goes on.
-const HOLD_TIME_MAX: Duration = HANDOVER_TIME_MAX.saturating_mul(2);
+/// How long a successor holds back new stanzas before it asks whether the handover still goes on. Also the
+/// upper bound of [`Resumption::wait_until_settled`], which a node that asks for a stream must allow for.
+pub const SETTLE_TIME_MAX: Duration = HANDOVER_TIME_MAX.saturating_mul(2);
 
 /// How long an adopted session holds back new stanzas at most. A session without a client waits until all
 /// sessions of the lost node are adopted, which takes long if there are many. The limit is high, because
 /// ending thousands of sessions would add to the load, and each wait for a node has its own limit. This is an
 /// unmeasured default.
 const ADOPTION_TIME_MAX: Duration = Duration::from_secs(300);
-
-/// Upper bound of [`Resumption::wait_until_settled`]. A node that asks for a stream must expect this delay.
-pub const SETTLE_TIME_MAX: Duration = HOLD_TIME_MAX;
 
 /// To be called when a session will get [later stanzas](InheritedPart::BehindGap) before earlier ones that
 /// are still missing (the gap). The session holds back both, as during a round of catching up, and puts them
@@ -196,8 +192,6 @@ pub struct Resumption {
     /// Tracks stanzas whose sessions are chosen but that are not queued yet. They might go to a former
     /// session.
     pub(crate) choices: RouteChoices,
-    /// Sessions of this node whose clients have resumed their streams in new sessions. A new
-    /// session can be on any node.
     former_sessions: DashMap<SessionNumber, FormerSession>,
     /// The successors of the former sessions whose handover has not ended.
     unfinished: watch::Sender<HashMap<SessionNumber, SessionRef>>,
@@ -214,7 +208,6 @@ impl Resumption {
         })
     }
 
-    /// Answers the nodes of predecessors.
     pub(super) fn serve(self: &Arc<Self>) {
         self.modules.cluster.serve_async(AWAIT_ANNOUNCEMENT, self, |this, number| async move {
             this.wait_for_announcement(number).await;
@@ -263,12 +256,8 @@ impl Resumption {
 
     /// The sessions of `node` to which unfinished handovers go.
     pub(crate) fn successors_at(&self, node: NodeId) -> Vec<SessionNumber> {
-        self.unfinished
-            .borrow()
-            .values()
-            .filter(|to| to.owner == node)
-            .map(|to| to.number)
-            .collect()
+        let unfinished = self.unfinished.borrow();
+        unfinished.values().filter(|to| to.owner == node).map(|to| to.number).collect()
     }
 
     /// Waits until [`Self::successors_at`] is empty.
@@ -313,17 +302,15 @@ impl Resumption {
         // it as a duplicate
         let all = items.iter().chain(&waiting);
         session.dedup_window().remove_all(all.filter_map(|item| item.token.dedup_id()));
-        let (from_predecessor, late) = (Some(Vec::new()), Some(Vec::new()));
-        let (number, session) = (session.number, Arc::clone(session));
         let former = FormerSession {
-            session,
+            session: Arc::clone(session),
             successor: to,
             waiting,
-            from_predecessor,
-            late,
+            from_predecessor: Some(Vec::new()),
+            late: Some(Vec::new()),
             is_bypassed: false,
         };
-        self.former_sessions.insert(number, former);
+        self.former_sessions.insert(session.number, former);
         self.send_to_successor(items, to);
     }
 
@@ -344,8 +331,8 @@ impl Resumption {
         self.former_sessions.get(&number).map(|former| former.successor)
     }
 
-    /// The sessions of an account that other nodes take to be on this node, the latest of each full
-    /// JID. Some may be former sessions.
+    /// The account's sessions on this node, the latest of each full JID. Includes the former sessions to
+    /// which other nodes may still send broadcasts.
     pub fn sessions_here(&self, account: &str) -> SmallVec<[Arc<BoundSession>; 2]> {
         let table = &self.modules.cluster.tables().sessions;
         let mut numbers = table.numbers_of(self.router.me(), account);
@@ -452,7 +439,6 @@ impl Resumption {
         }
     }
 
-    /// Sends stanzas to the successor of a session.
     fn send_to_successor(&self, items: Vec<OutboxItem<DeliveryToken>>, to: SessionRef) {
         for OutboxItem { bytes, token, .. } in items {
             // A fetch of offline messages must not keep waiting for this message: it would hold up the
@@ -462,11 +448,8 @@ impl Resumption {
             if to.owner == self.router.me() {
                 self.receive_from_predecessor(to.number, bytes, token);
             } else {
-                let header = EnvelopeHeader {
-                    command: EnvelopeCommand::FromPredecessor(to.number),
-                    hops: HOPS_MAX,
-                    dedup_id,
-                };
+                let command = EnvelopeCommand::FromPredecessor(to.number);
+                let header = EnvelopeHeader { command, hops: HOPS_MAX, dedup_id };
                 self.router.send_envelope(to.owner, header.pack(&bytes), token);
             }
         }
@@ -494,66 +477,63 @@ impl Resumption {
             token.delivered();
             return self.end_predecessor_wait(number);
         }
-        let result = match self.modules.sessions.local(number) {
-            Some(session) => {
-                let mut dedup_id = token.dedup_id();
-                if let Some(id) = content_id(&stanza) {
-                    // If the deduplication id is the content id, the stanza comes from a lost node's copy,
-                    // and might have been forwarded before. It is kept only if it is unseen and fills a gap.
-                    if dedup_id == Some(id) {
-                        let is_lacking =
-                            session.stream.inherited_part() == Some(InheritedPart::Gap);
-                        if !is_lacking || session.dedup_window().contains(id) {
-                            return token.delivered();
-                        }
-                        dedup_id = None;
-                    }
-                    session.note_seen(id);
-                }
-                let members = self.modules.cluster.members();
-                let from = match token.duty() {
-                    Some(Duty::Ack(ack_duty, _)) => ack_duty.from(),
-                    _ => members.me(),
-                };
-                let is_remote = from != members.me();
-                // In these cases the envelope is acknowledged as soon as the session's copy has the stanza.
-                // The sending node must not wait for a sleeping client, or repeat a stanza that has no id.
-                // And too many open envelopes would block all acknowledgements, also those of a backup node.
-                let is_released = session.is_asleep()
-                    || !StanzaClass::of(&stanza).is_message()
-                    || self.router.offline.has_too_many_pending_acks();
-                let (sender, token) = match is_remote && is_released {
-                    true => (token, DeliveryToken::default()),
-                    false => (DeliveryToken::default(), token),
-                };
-                let token = match is_remote {
-                    true => {
-                        self.router.offline.token_of_uncertain(&session, &stanza, dedup_id, token)
-                    }
-                    // the content id is removed, or the next successor would drop the stanza as known
-                    false => token.with_dedup_id(dedup_id),
-                };
-                let result = session.write_inherited(OutboxItem::new(stanza, token), dedup_id);
-                session.forward_when_mirrored(sender);
-                result
-            }
+        let written = match self.modules.sessions.local(number) {
+            Some(session) => self.write_inherited(&session, stanza, token),
             None => Err(OutboxItem::new(stanza, token)),
         };
-        match result {
-            Ok(()) => {}
-            Err(item) => {
-                if let Err(item) = self.forward_or_queue(number, item, QueuePart::Ready) {
-                    self.router.reroute_unwritten(vec![item]);
-                }
-            }
+        let forward = |item| self.forward_or_queue(number, item, QueuePart::Ready);
+        if let Err(item) = written.or_else(forward) {
+            self.router.reroute_unwritten(vec![item]);
         }
     }
 
+    /// Writes a stanza of its predecessor to `session`. Returns the stanza if the session has ended.
+    fn write_inherited(
+        &self,
+        session: &BoundSession,
+        stanza: Bytes,
+        mut token: DeliveryToken,
+    ) -> Result<(), OutboxItem<DeliveryToken>> {
+        let mut dedup_id = token.dedup_id();
+        if let Some(id) = content_id(&stanza) {
+            // If the deduplication id is the content id, the stanza comes from a lost node's copy, and might
+            // have been forwarded before. It is kept only if it is unseen and fills a gap.
+            if dedup_id == Some(id) {
+                let is_lacking = session.stream.inherited_part() == Some(InheritedPart::Gap);
+                if !is_lacking || session.dedup_window().contains(id) {
+                    token.delivered();
+                    return Ok(());
+                }
+                // the content id is removed, or the next successor would drop the stanza as known
+                dedup_id = None;
+            }
+            session.note_seen(id);
+        }
+        let mut sender = DeliveryToken::default();
+        if matches!(token.duty(), Some(Duty::Ack(duty, _)) if duty.from() != self.router.me()) {
+            // In these cases the envelope is acknowledged as soon as the session's copy has the stanza. The
+            // sending node must not wait for a sleeping client, or repeat a stanza that has no id. And too
+            // many open envelopes would block all acknowledgements, also those of a backup node.
+            if session.is_asleep()
+                || !StanzaClass::of(&stanza).is_message()
+                || self.router.offline.has_too_many_pending_acks()
+            {
+                sender = std::mem::take(&mut token);
+            }
+            token = self.router.offline.token_of_uncertain(session, &stanza, dedup_id, token);
+        } else {
+            token = token.with_dedup_id(dedup_id);
+        }
+        let written = session.write_inherited(OutboxItem::new(stanza, token), dedup_id);
+        session.forward_when_mirrored(sender);
+        written
+    }
+
     /// Holds back new stanzas for `session`, a successor on this node, until it has received the stanzas of
-    /// its predecessor on `node`, or that node is lost. A successor without a client also finds out which of
-    /// its messages are in the mailbox, and cannot be resumed until it knows.
+    /// its predecessor on `node`, or that node is lost. A successor without a client also fetches the
+    /// mailbox, to learn which of its messages are stored. It cannot be resumed until that fetch has ended.
     pub fn wait_for_predecessor(&self, session: &Arc<BoundSession>, node: NodeId) {
-        self.hold_back(session, node, HOLD_TIME_MAX);
+        self.hold_back(session, node, SETTLE_TIME_MAX);
     }
 
     /// Like [`Self::wait_for_predecessor`], for a session that this node adopts.
@@ -671,8 +651,7 @@ impl Resumption {
         }
     }
 
-    /// Waits until `step` is done, or until `node`, which has to do it, is lost. Returns whether it is
-    /// done.
+    /// Waits for a `step` that `node` has to do. Returns `false` if `node` is lost, or after `time_max`.
     async fn wait_for_step(&self, node: NodeId, time_max: Duration, step: impl Future) -> bool {
         let mut members = self.modules.cluster.watch_members();
         tokio::select! {
@@ -699,10 +678,8 @@ impl Resumption {
     /// Waits until the domain services know the successor `number`, or until its handover is over.
     pub(crate) async fn wait_for_announcement(&self, number: SessionNumber) {
         if let Some(session) = self.current_or_former(number) {
-            session
-                .stream
-                .wait_for(|life| life.inheritance().is_none_or(|it| it.is_announced))
-                .await;
+            let is_known = |life: &StreamLife| life.inheritance().is_none_or(|it| it.is_announced);
+            session.stream.wait_for(is_known).await;
         }
     }
 
@@ -753,20 +730,15 @@ impl Resumption {
         to: SessionRef,
         mut described: Vec<OutboxItem<DeliveryToken>>,
     ) -> bool {
+        let Modules { cluster, sessions, .. } = &*self.modules;
         let copied = async {
             if !described.is_empty()
-                && self
-                    .modules
-                    .cluster
-                    .call(AWAIT_ANNOUNCEMENT, to.owner, &to.number)
-                    .await
-                    .is_err()
+                && cluster.call(AWAIT_ANNOUNCEMENT, to.owner, &to.number).await.is_err()
             {
                 self.router.adoption.wait_until_known(to.owner).await;
             }
         };
         let replaced = async {
-            let cluster = &self.modules.cluster;
             if !self.wait_for_step(to.owner, HANDOVER_TIME_MAX, session.ended()).await
                 && cluster.members().contains(to.owner)
             {
@@ -782,28 +754,23 @@ impl Resumption {
             }
         };
         tokio::join!(replaced, copied);
-        if !self.modules.cluster.members().contains(to.owner) {
+        if !cluster.members().contains(to.owner) {
             self.router.adoption.wait_until_known(to.owner).await;
         }
         // a client that is still disconnected is not reported as online, so its pending push is still sent
-        if self
-            .modules
-            .sessions
-            .successor_of(session)
-            .is_none_or(|row| row.flags & DISCONNECTED == 0)
-        {
+        if sessions.successor_of(session).is_none_or(|row| row.flags & DISCONNECTED == 0) {
             self.router.hooks.report_connected_client(session);
         } else {
             self.router.hooks.report_moved_stream(&session.jid);
         }
-        self.modules.sessions.release(session);
+        sessions.release(session);
         // whether a session with the same full JID exists: `to`, or a session that has resumed `to`
         // and gets the forwarded stanzas from it
-        let has_moved = self.modules.sessions.successor_of(session).is_some();
+        let has_moved = sessions.successor_of(session).is_some();
         let [mut last, mut behind] = session.close_split();
         if !has_moved {
-            session.keep_copy(&self.modules.sessions.ended_copies);
-            self.modules.cluster.remove_row(session.number);
+            session.keep_copy(&sessions.ended_copies);
+            cluster.remove_row(session.number);
             if let Some((_, FormerSession { from_predecessor, waiting, late, .. })) =
                 self.former_sessions.remove(&session.number)
             {
@@ -882,7 +849,7 @@ impl Resumption {
             }
         }
         cluster.remove_row(session.number);
-        // if the successor's node was lost while this row existed, no node has reported the client as gone
+        // if the successor was lost with its node, this row has kept other nodes from reporting the loss
         if !cluster.members().contains(to.owner) {
             self.router.adoption.wait_until_known(to.owner).await;
             if self.modules.sessions.successor_of(session).is_none() {
@@ -906,12 +873,11 @@ impl Resumption {
     ) {
         let entries = self.modules.sessions.of(session.jid.as_jid().bare_str());
         let lost = since_1970(since).saturating_sub(silence).as_millis();
-        let existed =
-            |entry: &TableEntry<SessionRow>| u128::from(bound_at(entry.row.bound)) <= lost;
         // carbon copies at a disconnected session do not count, because that session may expire too
-        let reads_copies =
-            |entry: &TableEntry<SessionRow>| entry.row.flags & (CARBONS | DISCONNECTED) == CARBONS;
-        let has_copies = entries.iter().any(|entry| reads_copies(entry) && existed(entry));
+        let has_copies = entries.iter().any(|entry| {
+            entry.row.flags & (CARBONS | DISCONNECTED) == CARBONS
+                && u128::from(bound_at(entry.row.bound)) <= lost
+        });
         let is_message = |stanza: &Stanza| matches!(stanza.kind, Kind::Message(_));
         let was_copied = |item: &OutboxItem<DeliveryToken>| {
             // the message was stored because no other client was connected, so no other client got
@@ -931,16 +897,11 @@ impl Resumption {
         // the account's other clients got a carbon copy when the message came (XEP-0280)
         let (copied, items): (Vec<_>, Vec<_>) = items.into_iter().partition(was_copied);
         copied.into_iter().for_each(|item| item.token.delivered());
-        let mut others = Vec::new();
-        for mut item in self.router.offline.leave_in_store(items) {
-            let stanza = Stanza::parse_bytes(item.bytes.clone()).ok().filter(is_message);
-            let Some(stanza) = stanza else {
-                others.push(item);
-                continue;
-            };
-            item.bytes =
-                with_delay(&stanza, item.token.dedup_id(), session.jid.as_jid().domain(), since);
-            others.push(item);
+        let mut others = self.router.offline.leave_in_store(items);
+        for OutboxItem { bytes, token, .. } in &mut others {
+            if let Some(message) = Stanza::parse_bytes(bytes.clone()).ok().filter(is_message) {
+                *bytes = with_delay(&message, token.dedup_id(), session.jid.domain(), since);
+            }
         }
         self.router.reroute_unwritten(others);
     }

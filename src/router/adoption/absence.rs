@@ -58,16 +58,15 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// How long a node keeps events for an absent one. This is an unmeasured default.
 const RECORD_TIME_MAX: Duration = Duration::from_secs(15 * 60);
 
-/// Maximum size of the events that are kept for an absent node. Further ones are dropped. This is an
-/// unmeasured default.
+/// Maximum size of the events that are kept for an absent node. Further ones are dropped. Unmeasured default.
 const BACKLOG_BYTES_MAX: usize = 4 << 20;
 
 /// Maximum number of absent nodes that are remembered: the maximum size of a cluster. The one with
 /// the lowest id is forgotten first.
 const ABSENCES_MAX: usize = 256;
 
-/// Maximum size of [`Absences::waiting_clients`]. Further clients are not noted, so their requests that have
-/// waited in a room since before a freeze might get no answer. This is an unmeasured default.
+/// Maximum size of [`Absences::waiting_clients`]. Further clients are not noted, so a room may drop the
+/// requests that they sent before this node froze. This is an unmeasured default.
 const WAITING_CLIENTS_MAX: usize = 1_024;
 
 /// How long a session waits for its merge. A merge takes a few round trips. This is an
@@ -85,7 +84,7 @@ struct Absence {
     backlog_bytes: usize,
 }
 
-/// What this node knows of absent nodes, and of its own absences from others.
+/// What this node knows of absent nodes, and of the times in which other nodes took it for lost.
 #[derive(Debug)]
 pub struct Absences {
     router: RouterRef,
@@ -96,8 +95,8 @@ pub struct Absences {
     members: RwLock<Arc<ClusterMembers>>,
     /// Number of members whose report may be on its way.
     unreported_count: watch::Sender<usize>,
-    /// After each report, this node passes a barrier with all members. These are the unfinished barriers,
-    /// by the number of their report. `None` stands for one that has not begun.
+    /// After each report that it gets, this node passes a barrier with all members. These are the unfinished
+    /// barriers, by the number of their report. `None` stands for a barrier that has not begun.
     returns: Mutex<BTreeMap<usize, Option<BarrierRound>>>,
     /// Number of all reports so far.
     report_count: AtomicUsize,
@@ -105,7 +104,7 @@ pub struct Absences {
     reported_at: Mutex<HashMap<NodeId, Instant>>,
     /// The clients whose streams have left this node with open requests since the latest report.
     waiting_clients: Mutex<BTreeSet<Jid>>,
-    /// [`MissedReport::logged_out`] of all reports, for the sessions that existed at the latest one.
+    /// This node's sessions whose clients have logged out elsewhere, as reported, with their bind stamps.
     logged_out: Mutex<BTreeMap<SessionNumber, u64>>,
     backlog_warning: Mutex<LogRateLimiter>,
 }
@@ -143,13 +142,12 @@ impl Absences {
     pub(super) fn begin(self: &Arc<Self>, node: NodeId) {
         let since = Instant::now();
         let name = self.members.read().get(node).map(|member| member.node.name.clone());
-        let backlog = Some(Vec::new());
         let absence = Absence {
             since,
             name,
             adopted: BTreeSet::new(),
             logouts: Logouts::default(),
-            backlog,
+            backlog: Some(Vec::new()),
             backlog_bytes: 0,
         };
         let mut by_node = self.by_node.write();
@@ -184,7 +182,7 @@ impl Absences {
         }
     }
 
-    /// Must be called in order with the events of the cluster.
+    /// Looks for logouts of the absent nodes' clients. Must be called in order with the cluster's events.
     pub(crate) fn note_logouts(&self, changes: &[RowChange]) {
         for absence in self.by_node.write().values_mut() {
             changes.iter().for_each(|change| absence.logouts.note(change));
@@ -214,12 +212,12 @@ impl Absences {
         }
     }
 
-    /// Whether sessions of a lost node may be missing stanzas.
+    /// Whether this node keeps a backlog for any absent node.
     pub fn is_recording(&self) -> bool {
         !self.nodes().is_empty()
     }
 
-    /// The absent nodes that may have sessions.
+    /// The absent nodes for which this node still keeps a backlog.
     pub fn nodes(&self) -> Vec<NodeId> {
         let by_node = self.by_node.read();
         by_node.iter().filter(|(_, one)| one.backlog.is_some()).map(|(node, _)| *node).collect()
@@ -227,29 +225,23 @@ impl Absences {
 
     /// Whether an absent node may still be running.
     pub fn has_silent_nodes(&self) -> bool {
-        let members = self.modules.cluster.members();
-        self.nodes().iter().any(|node| members.is_silent(*node))
+        !self.silent_nodes().is_empty()
     }
 
-    /// Returns `false` if the backlog of `node` is full.
-    fn keep(&self, node: NodeId, envelope: Bytes) -> bool {
-        let mut by_node = self.by_node.write();
-        if let Some(Absence { backlog: Some(backlog), backlog_bytes, .. }) = by_node.get_mut(&node)
-        {
-            if *backlog_bytes + envelope.len() > BACKLOG_BYTES_MAX {
-                return false;
-            }
-            *backlog_bytes += envelope.len();
-            backlog.push(envelope);
-        }
-        true
+    pub(crate) fn silent_nodes(&self) -> Vec<NodeId> {
+        let members = self.modules.cluster.members();
+        self.nodes().into_iter().filter(|node| members.is_silent(*node)).collect()
     }
 
     /// Keeps an envelope until `node` is back, unless its backlog is full.
     pub fn keep_if_small(&self, node: NodeId, envelope: Bytes) {
-        if !self.keep(node, envelope)
-            && let Some(events) = self.backlog_warning.lock().record_event()
-        {
+        let mut by_node = self.by_node.write();
+        let Some(absence) = by_node.get_mut(&node) else { return };
+        let Some(backlog) = &mut absence.backlog else { return };
+        if absence.backlog_bytes + envelope.len() <= BACKLOG_BYTES_MAX {
+            absence.backlog_bytes += envelope.len();
+            backlog.push(envelope);
+        } else if let Some(events) = self.backlog_warning.lock().record_event() {
             warn!(%node, events, "too many events wait for an absent node: its sessions get only those that leave an item");
         }
     }
@@ -398,16 +390,12 @@ impl Absences {
         let members = self.modules.cluster.members();
         let may_return = |node: &NodeId| members.is_silent(*node) || members.contains(*node);
         let nodes = self.by_node.read().keys().copied().filter(may_return).collect();
-        let is_judged = *self.unreported_count.borrow() == 0
-            && self
-                .modules
-                .sessions
-                .local(number)
-                .is_some_and(|session| !session.stream.awaits_merge());
-        is_judged.then_some(nodes)
+        let has_all_reports = *self.unreported_count.borrow() == 0;
+        let session = self.modules.sessions.local(number)?;
+        (has_all_reports && !session.stream.awaits_merge()).then_some(nodes)
     }
 
-    /// Whether none of `nodes` is a member here. Only then does a session that moves here get their reports.
+    /// Whether none of `nodes` is a member here. A session that moves here would miss a member's report.
     pub async fn are_absent(&self, nodes: &[NodeId]) -> bool {
         for node in nodes {
             // this node may be about to notice the loss
@@ -448,12 +436,11 @@ impl Absences {
         self.waiting_clients.lock().clear();
         {
             let mut logged_out = self.logged_out.lock();
-            logged_out.extend(report.logged_out.clone().unwrap_or_default());
+            logged_out.extend(report.logged_out.unwrap_or_default());
             logged_out.retain(|number, _| self.modules.sessions.local(*number).is_some());
         }
         self.backups.begin_anew(from);
-        // wait for the reports of all members: if this node was frozen, it does not know which of them gave
-        // it up
+        // waits for the reports of all members: a node that was frozen does not know which of them gave it up
         self.hold_until_reported(None);
         self.router.catch_up.hold_messages();
         let (mut unmerged, mut going_on, mut ended_count) = (Vec::new(), Vec::new(), 0);
@@ -488,8 +475,8 @@ impl Absences {
         self.await_merges(node, sessions, time, Self::end);
     }
 
-    /// Like [`Self::demand_merges`], but `forgo` decides what becomes of a session whose merge does not come.
-    /// It returns whether it has ended the session.
+    /// Like [`Self::demand_merges`], but calls `forgo` for each session whose merge does not come. `forgo`
+    /// returns whether it has ended the session.
     fn await_merges(
         self: &Arc<Self>,
         node: NodeId,
@@ -538,8 +525,7 @@ impl Absences {
     }
 
     /// Completes if the session that was adopted from the copy of `session` has ended, so that no merge will
-    /// come. `has_rows` is set when this node has the rows of all members; all sessions of one report share
-    /// that cell.
+    /// come. The sessions of one report share `has_rows`, so that this node waits for the rows only once.
     async fn wait_until_unrivalled(
         &self,
         session: &BoundSession,
@@ -600,7 +586,7 @@ impl Absences {
         self.modules.sessions.release(session);
         let mut queued =
             session.outbox().abort(StreamError::new(StreamCondition::Reset, text).last_words());
-        // the stream goes on in the original, whose client still needs its answers and pushes
+        // if the stream goes on in the original session, the client still needs its IQ answers and pushes
         let has_original = session.stream.adoption().is_some()
             && self.router.adoption.original_of(self.router.me(), &session.row()).is_some();
         let is_needed = |stanza: &[u8]| {

@@ -1,6 +1,6 @@
 //! If an adoption takes several turns, an account with a waiting message is adopted first, like an account
-//! whose client waits (`waiting_clients`). This is needed because a session can fall asleep and wake its
-//! client only after it is released.
+//! whose client waits (`waiting_clients`). Otherwise the push notification for the message would be late,
+//! because an adopted session causes none until it is released.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -54,9 +54,8 @@ fn is_urgent(stanza: &[u8]) -> bool {
 }
 
 impl Adoption {
-    /// Lets an account in `turns` be adopted first when it gets a message. The caller must signal the
-    /// returned channel after each turn, which starts a search of the parked envelopes. If the channel is
-    /// full, a search is due already.
+    /// Lets an account in `turns` be adopted first when it gets a message. After each turn, the caller must
+    /// signal the returned channel, to start a search of the parked envelopes. A full channel does no harm.
     pub(super) fn watch_for_messages(
         self: &Arc<Self>,
         lost: NodeId,

@@ -1,5 +1,4 @@
-//! The sessions that this node has adopted from a lost one, and which of them still need the
-//! envelopes that were parked. Does no I/O.
+//! The sessions that this node has adopted from a lost node, and which of them still need parked envelopes.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -17,7 +16,7 @@ pub(super) struct Adoptees {
     ahead: HashSet<SessionNumber>,
     /// What the sessions in `ahead` have got already: pairs of a session and the hash of an envelope.
     written: HashSet<(SessionNumber, u64)>,
-    /// Set when the parked envelopes arrive. From then on, no session goes ahead.
+    /// The sessions that are not in `ahead`. Fixed when the first parked envelope is passed on to this node.
     rest: Option<Arc<Recipients>>,
 }
 
@@ -32,8 +31,7 @@ pub(super) struct Recipients {
 #[derive(Debug)]
 enum Choice {
     Only(HashSet<SessionNumber>),
-    /// The sessions that were adopted from the given node, or from a node that was adopting them, except the
-    /// listed ones.
+    /// The adopted sessions that come from the given node or are in a handover, except the listed ones.
     AllBut(NodeId, HashSet<SessionNumber>),
 }
 

@@ -27,14 +27,14 @@ struct AbsentSession {
 }
 
 impl Logouts {
-    /// Begins with these rows of the absent node, the latest first.
+    /// Watches the sessions in `rows`, which are those of the absent node, sorted with the latest first.
     pub(super) fn of(rows: &[TableEntry<SessionRow>]) -> Self {
         let mut sessions = BTreeMap::new();
         for entry in rows {
             sessions.entry(entry.row.jid.clone()).or_insert(AbsentSession {
                 number: entry.number,
                 bound: entry.row.bound,
-                // a resumption or a login raises the stamp by more than adoptions do
+                // ignores mere adoptions, which raise the stamp by less than `STAMP_STEP`
                 latest: entry.row.bound.saturating_add(STAMP_STEP),
                 has_logged_out: false,
             });

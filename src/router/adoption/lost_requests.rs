@@ -1,8 +1,8 @@
 //! Sends errors for the requests that a lost node had received and not answered. Clients do not send these
 //! requests again, and would wait for ever.
 //!
-//! An adopted session gives the error only to its successor, so a client that stays at a frozen node gets
-//! only the true answer. A request that was already running can still send its result after the error.
+//! An adopted session sends the errors only when it is resumed, so a client that stays at a frozen node gets
+//! only the true answers. A request that was already running can still be answered after the error.
 
 use std::sync::Arc;
 

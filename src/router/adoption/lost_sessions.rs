@@ -40,7 +40,7 @@ impl Adoption {
         copies: &mut HashMap<SessionNumber, Box<SessionCopy>>,
     ) -> LostSessions {
         let mut lost = LostSessions::new();
-        // for each full JID, the bind stamp of its latest successor, and that row if its copy is missing
+        // by full JID: the bind stamp of the latest successor, and the successor's row if it has no copy
         let mut successors = HashMap::new();
         for entry in rows {
             let copy = copies.remove(&entry.number);
@@ -77,7 +77,7 @@ impl Adoption {
         lost
     }
 
-    /// Finds [`Self::originals`] for those of a lost node's `rows` that are not `adopted`.
+    /// Finds the original session for each of a lost node's `rows` that was an adoption and is not `adopted`.
     pub(super) fn find_originals(
         &self,
         rows: &[TableEntry<SessionRow>],
@@ -95,8 +95,8 @@ impl Adoption {
         originals
     }
 
-    /// If `row` on the node `owner` is an adoption that no client has resumed, returns its original session
-    /// on a member.
+    /// If the node `owner` has adopted the session `row`, and no client has resumed it, returns the session
+    /// from whose copy it was made. Returns `None` while that original session's node is away.
     pub(super) fn original_of(&self, owner: NodeId, row: &SessionRow) -> Option<SessionRef> {
         let account = row.jid.split('/').next().unwrap_or_default();
         let entries = self.modules.cluster.tables().sessions.find(account);

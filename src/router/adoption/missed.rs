@@ -11,6 +11,7 @@ use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
 use jabiru_session_manager::session::{BoundSession, SessionNumber, SessionRef, may_wake};
+use jabiru_session_manager::stream_orders::AdoptedSessions;
 use jabiru_util::compact::CompactCollect;
 use jabiru_util::supervision::for_each_caught;
 use jabiru_util::warn;
@@ -20,7 +21,7 @@ use jabiru_xmpp::stanza::Stanza;
 use parking_lot::Mutex;
 
 use super::adoptees::{Adoptees, Recipients};
-use super::{AdoptedSessions, Adoption, Loss, Stage};
+use super::{Adoption, Loss, Stage};
 use crate::Router;
 use crate::dispatch::HOPS_MAX;
 use crate::domain_service::{Adopted, ReturnedEnvelope, retry_context};
@@ -102,9 +103,8 @@ impl Adoption {
         None
     }
 
-    /// Sends a returned message to the [`Self::originals`] of its sessions. Routing it again is not enough:
-    /// that drops a carbon copy, and a message that another device has. An original drops a duplicate by its
-    /// id.
+    /// Sends a returned message to the [`Self::originals`] of its sessions. Routing the message again is not
+    /// enough, because routing drops carbon copies, and messages that another device has got.
     fn send_to_originals(&self, returned: &ReturnedEnvelope) {
         let EnvelopeCommand::Sessions(all) = &returned.header.command else { return };
         if returned.header.dedup_id.is_none() || !StanzaClass::of(&returned.content).is_message() {
@@ -146,7 +146,7 @@ impl Adoption {
         self.send_missed(to.owner, &envelope, to.owner, token, Transit::default());
     }
 
-    /// `receipt` is kept until a node other than this one has the envelope's stanzas.
+    /// Passes an envelope for `lost` on to `to`. Holds `receipt` until a second node has the stanzas.
     fn send_missed(
         &self,
         to: NodeId,
@@ -163,7 +163,7 @@ impl Adoption {
             return;
         }
         let envelope = EnvelopeHeader::new(EnvelopeCommand::ForAdopted(lost), 1).pack(envelope);
-        // waits for no backup node: an adopted session gets its copy only after these envelopes
+        // `Received` must suffice: an adopted session gets its copy only after these envelopes
         let token = StanzaEnvelopeToken::with_receipt(
             token,
             0,
@@ -212,7 +212,8 @@ impl Adoption {
     /// sessions. Returns the sessions that it has served: none if the envelopes are already being passed on.
     pub(super) fn write_ahead(
         &self,
-        (lost, loss): (NodeId, &Loss),
+        lost: NodeId,
+        loss: &Loss,
         numbers: &[SessionNumber],
         parked: &HashMap<NodeId, Vec<Bytes>>,
     ) -> AdoptedSessions {
@@ -237,8 +238,7 @@ impl Adoption {
         for_each_caught(wanted, |(sender, named, header, bytes)| match named {
             Some(named) => {
                 let sessions = named.iter().filter_map(|number| recipients.sessions.get(number));
-                let item = OutboxItem::from(bytes);
-                self.write_named(sessions, item, &header, false);
+                self.write_named(sessions, OutboxItem::from(bytes), &header, false);
             }
             None => self.write_unnamed(&recipients, sender, &header, bytes),
         });
@@ -255,20 +255,14 @@ impl Adoption {
         let router = &self.router;
         match &header.command {
             EnvelopeCommand::Presence(accounts) => router.parse_from_node(content, |stanza| {
-                router.presence.write_to_accounts_with(
-                    sender,
-                    &stanza,
-                    accounts,
-                    |session, bytes| {
-                        self.write_if_among(recipients, session, bytes);
-                    },
-                );
+                let write = |to: &BoundSession, bytes| self.write_if_among(recipients, to, bytes);
+                router.presence.write_to_accounts_with(sender, &stanza, accounts, write);
             }),
             EnvelopeCommand::AnswerProbe(addresses) => router.parse_from_node(content, |probe| {
-                probe.from.iter().for_each(|viewer| {
+                if let Some(viewer) = &probe.from {
                     let is_asked = |session: &BoundSession| recipients.contains(session);
                     router.presence.answer_probe_for(viewer, addresses, is_asked);
-                });
+                }
             }),
             EnvelopeCommand::PepEvent { node, access } => {
                 router.parse_from_node(content, |event| {
@@ -372,8 +366,7 @@ impl Adoption {
     }
 }
 
-/// The router for extensions that deliver an event again: it writes only to the sessions that were
-/// adopted from one node.
+/// The router as extensions get it for a parked PEP event: it writes only to the given adopted sessions.
 #[derive(Debug)]
 struct ForAdopted(Arc<Router>, Arc<Recipients>);
 

@@ -49,7 +49,6 @@ use jabiru_session_manager::session::{
 use jabiru_session_manager::session_backups::SessionBackups;
 use jabiru_session_manager::sessions::{PUSH_SENT, SessionRegistry};
 use jabiru_session_manager::stream_life::StreamEvent;
-pub use jabiru_session_manager::stream_orders::AdoptedSessions;
 use jabiru_session_manager::stream_orders::StreamOrder;
 use jabiru_util::compact::CompactSort;
 use jabiru_util::supervision::{for_each_caught, is_fault_wanted, spawn};
@@ -90,8 +89,8 @@ const AWAIT_ADOPTIONS: Service<(), bool> =
         .deadline(STEP_TIME_MAX)
         .repeatable();
 
-/// Upper bound for another node to notice the same loss and to answer: longer than a node stays a
-/// member without any link (`CoreSettings::unreachable_max`).
+/// How long another node may take to notice the same loss and to answer. This must exceed the time for which
+/// an unreachable node stays a member (`CoreSettings::unreachable_max`).
 const STEP_TIME_MAX: Duration = Duration::from_secs(15);
 
 /// How long a client waits for all nodes to notice a loss, if no node knows the client's stream. Noticing
@@ -102,12 +101,12 @@ const NOTICE_TIME_MAX: Duration = Duration::from_secs(3);
 /// adopts very many sessions. An adopted session waits long enough for two steps with all their tries.
 const STEP_TRIES_MAX: usize = 8;
 
-/// Maximum number of envelopes that are parked for one lost node: as many as the queue to it holds.
-/// Further ones are handled as if no session had been adopted.
+/// Maximum number of envelopes that are parked for one lost node: as many as the send queue to a node holds.
+/// Further envelopes are routed again, as if no session had been adopted.
 const PARKED_MAX: usize = 262_144;
 
-/// The longest stall in which no node gives this one up: 600 ms of silence, less a tick and the gap
-/// between two heartbeats.
+/// The longest stall that this node can have without being given up. Other nodes give it up after 600 ms of
+/// silence, which includes a tick and the gap between two heartbeats.
 const SHORT_STALL_MILLIS_MAX: u64 = 425;
 
 /// Carries out the steps at the top of this file for each lost node.
@@ -129,14 +128,14 @@ pub struct Adoption {
 #[derive(Debug)]
 struct Loss {
     stage: watch::Sender<Stage>,
-    /// Whether this node has stood still, and has not heard from the lost one since.
+    /// Whether this node noticed the loss right after a standstill, so that its copies may be outdated.
     is_after_standstill: bool,
     adoptees: Mutex<Adoptees>,
-    /// The accounts to adopt in the next turn: one for each request to resume, and some `addressees`.
+    /// The accounts to adopt in the next turn, because a client asks to resume or a message waits for them.
     wishes: mpsc::UnboundedSender<Wish>,
-    /// Set only if this node adopts more sessions than a turn has.
+    /// Finds the accounts for which a message waits. Set only if the adoption takes several turns.
     addressees: OnceLock<Arc<Addressees>>,
-    /// Adopted sessions whose clients wait, and which their rooms know already. They are released next.
+    /// The sessions that `waiting_clients` releases next. Their rooms have been told of the adoption.
     announced: Mutex<Vec<SessionNumber>>,
     /// The parked envelopes of other nodes that `waiting_clients` has fetched.
     read_so_far: Arc<tokio::sync::Mutex<ParkedByNode>>,
@@ -161,7 +160,7 @@ struct Adopters {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
     Noticed,
-    /// This node has adopted what it had copies of.
+    /// This node has made sessions from all its copies of the lost node's sessions.
     Adopted,
     /// This node has passed on its last envelope, and no row of the lost node lingers.
     Forwarded,
@@ -219,8 +218,8 @@ impl Adoption {
         self.absences.serve();
     }
 
-    /// Waits until this node, which is joining, has the rows of the sessions that other nodes are adopting.
-    /// It has never had the lost node's rows, so it would otherwise assume that these sessions have ended.
+    /// Waits until this node has the rows of the sessions that other nodes are adopting. A node that joined
+    /// after the loss has no lingering rows, and would otherwise assume that these sessions have ended.
     pub async fn wait_for_other_nodes(self: Arc<Self>) {
         let answers = self.ask_all(AWAIT_ADOPTIONS, ()).await;
         if answers.iter().any(|(_, was_settling)| *was_settling) {
@@ -228,8 +227,8 @@ impl Adoption {
         }
     }
 
-    /// Waits until the members have heard from `node`, or have adopted its sessions and sent their rows.
-    /// Waits only if this node has never met `node`, because it parks no envelopes for such a node.
+    /// If this node has never met `node`, waits until the members have heard from `node` or have adopted its
+    /// sessions. This node parks no envelopes for an unknown node, so stanzas sent earlier could be lost.
     pub async fn wait_for_unmet_node(&self, node: NodeId) {
         let is_met = self.modules.cluster.members().contains(node)
             || self.router.node_changes.is_known(node)
@@ -263,8 +262,8 @@ impl Adoption {
             || self.loss_of(node).is_some_and(|loss| loss.is_after_standstill)
     }
 
-    /// Maps sessions that the lost `node` had itself adopted to their originals, which need the messages in
-    /// returned envelopes. Sessions that a client has resumed, or that were adopted again, are left out.
+    /// The lost `node` may itself have adopted sessions of a node that is back. Maps each of them to its
+    /// original session, which must get their messages. Leaves out those that were resumed or adopted again.
     pub fn originals(&self, node: NodeId) -> Arc<HashMap<SessionNumber, SessionRef>> {
         let loss = self.loss_of(node);
         let adopters = loss.as_ref().and_then(|loss| loss.adopters.get());
@@ -324,7 +323,7 @@ impl Adoption {
         }
     }
 
-    /// Asks all nodes, and waits for those that are still adopting.
+    /// Calls all members, and repeats the calls that time out. A member that fails is left out of the result.
     async fn ask_all<Q, A>(&self, service: Service<Q, A>, request: Q) -> Vec<(ClusterNode, A)> {
         let cluster = &self.modules.cluster;
         let mut open: Vec<_> = cluster.members().iter().map(|member| member.node.clone()).collect();
@@ -355,8 +354,7 @@ impl Adoption {
         self.losses.lock().get(&node).cloned()
     }
 
-    /// Begins the steps at the top of this file. Must be called in order with the events of the
-    /// cluster.
+    /// Begins the steps at the top of this file. Must be called in order with the events of the cluster.
     pub(crate) fn handle_lost_node(self: &Arc<Self>, node: NodeId) {
         let (wishes, wished) = mpsc::unbounded_channel();
         let loss = Arc::new(Loss {
@@ -459,8 +457,7 @@ impl Adoption {
         let mut lost = resumable;
         lost.retain(|entry| !adopters.by_number.contains_key(&entry.number));
         if !lost.is_empty() {
-            // another session of the same stream may be on a second node, whose loss is the next cluster
-            // event
+            // a second node may be lost too: its sessions must be adopted before `end_incomplete_streams`
             self.behind_returned(|| ()).await;
             self.wait_for_all_losses(Stage::Adopted).await;
         }
@@ -503,9 +500,8 @@ impl Adoption {
     /// lost node.
     fn release(&self, session: &Arc<BoundSession>) {
         if session.stream.adoption().is_none() {
-            // `session` was not adopted: it is the successor of a lost session, and has got the stanzas of
-            // that session's copy. Its wait for predecessors is not ended, as another node may have a later
-            // one.
+            // `session` is the successor of a lost session, and has got that session's queue from its copy.
+            // It keeps waiting for predecessors, because a live node may be handing a later one over to it.
             session.stream.apply(StreamEvent::Merge(Instant::now()));
             self.router.presence.exchange_again(session);
             return;
@@ -551,7 +547,7 @@ impl Adoption {
         }
         let this = Arc::clone(self);
         let loss = Arc::downgrade(loss);
-        // clients may still ask while other nodes adopt; the channel closes when the loss is settled
+        // serves the clients that ask to resume until the loss is settled, which closes the channel
         spawn(async move {
             while let Some(wish) = wishes.recv().await
                 && let Some(loss) = loss.upgrade()
@@ -605,8 +601,7 @@ impl Adoption {
         }
     }
 
-    /// Keeps an envelope that a lost node has not acknowledged, if an adopted session may need it.
-    /// Otherwise returns it.
+    /// Keeps an envelope that a lost node has not acknowledged, or returns it if no adopted session needs it.
     pub(crate) fn park(&self, returned: ReturnedEnvelope) -> Option<ReturnedEnvelope> {
         let is_refused = matches!(returned.reason, ReturnReason::Full | ReturnReason::TooLarge);
         if is_refused || !missed::is_for_sessions(&returned.header.command) {
@@ -634,7 +629,7 @@ impl Adoption {
         }
     }
 
-    /// Passes the parked envelopes on, when the cluster has returned all that were in flight.
+    /// Passes the parked envelopes on, after the cluster has returned those that were still in flight.
     async fn unpark(self: &Arc<Self>, loss: &Arc<Loss>) {
         let this = Arc::clone(self);
         let loss = Arc::clone(loss);
@@ -649,7 +644,7 @@ impl Adoption {
         .await;
     }
 
-    /// Runs `job` in order with the events of the cluster. Returns `None` if it panics.
+    /// Runs `job` after the queued cluster events, such as returned envelopes. Returns `None` if it panics.
     async fn behind_returned<T: Send + 'static>(
         &self,
         job: impl FnOnce() -> T + Send + 'static,

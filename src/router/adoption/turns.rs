@@ -3,7 +3,7 @@
 //!
 //! The other sessions get their parked envelopes only when all are adopted. Releasing them turn by turn would
 //! read all envelopes once for each turn, and the waiting clients would wait behind that. No client has asked
-//! for those sessions, so this delays only a notification about a room's message.
+//! for those sessions, so the wait delays only push notifications for the messages of rooms.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -21,7 +21,7 @@ pub(super) struct Turns {
 }
 
 impl Turns {
-    /// The sessions of an account keep their order.
+    /// Groups `sessions` by account, and keeps their order within each account.
     pub(super) fn new(sessions: LostSessions) -> Self {
         let mut turns = Self::default();
         for (entry, copy) in sessions {

@@ -16,7 +16,7 @@ use jabiru_util::supervision::for_each_caught;
 
 use super::{Adoption, Loss, STEP_TIME_MAX};
 
-/// Asks a node for the envelopes that it has parked for a lost one, from this index on.
+/// Asks a node for the envelopes that it has parked for the given lost node, from the given index on.
 pub(super) const PARKED: Service<(NodeId, usize), Parked> =
     Service::new(157, "parked stanzas for a lost node", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(STEP_TIME_MAX)
@@ -42,8 +42,8 @@ impl Adoption {
         (successors, envelopes.await.flatten().unwrap_or_default())
     }
 
-    /// Releases the sessions that had these numbers on the node `lost`. After a failure, they are
-    /// released with the others.
+    /// Releases the adopted sessions that had these `numbers` on the node `lost`. If this fails, they are
+    /// released later, with all other sessions of that node.
     pub(super) async fn release_ahead(
         self: Arc<Self>,
         lost: NodeId,
@@ -70,7 +70,7 @@ impl Adoption {
         }
         for (node, call) in calls {
             let Ok((successors, envelopes)) = call.await else {
-                // the other sessions do not wait for a node that is lost too
+                // gives up if `node` is still a member; a node that is lost too is skipped
                 cluster.barrier_with(node).await;
                 if cluster.members().contains(node) {
                     return None;
@@ -85,13 +85,13 @@ impl Adoption {
         if cluster.members().contains(lost) {
             return None;
         }
-        // a session with a predecessor is not released ahead: the predecessor's new node is known only when
-        // its row no longer lingers
+        // a session that still has a predecessor is not released ahead: until the predecessor's row stops
+        // lingering, it is unknown which node has adopted the predecessor
         let sessions = loss.adoptees.lock().unreleased(&numbers);
         numbers.retain(|number| {
             sessions.get(number).is_some_and(|it| self.node_of_predecessor(it).is_none())
         });
-        // another lost node may have had the other session of a handover
+        // a second lost node may have had a session of the same stream, which must be adopted first
         if self.losses.lock().len() > 1 {
             let sessions = loss.adoptees.lock().unreleased(&numbers);
             let turns = Vec::from_iter(
@@ -103,7 +103,7 @@ impl Adoption {
         }
         let this = Arc::clone(&self);
         let release = move || {
-            let sessions = this.write_ahead((lost, &loss), &numbers, &parked);
+            let sessions = this.write_ahead(lost, &loss, &numbers, &parked);
             for_each_caught(sessions.values(), |session| this.release(session));
         };
         spawn_blocking(release).await.ok()
