@@ -16,6 +16,7 @@ use jabiru_xmpp::namespaces::{CONFERENCE, MUC_USER};
 use jabiru_xmpp::stanza::Stanza;
 
 use super::OfflineMessages;
+use super::postponed::UnstoredMessages;
 use crate::archive::config::Config as ArchiveConfig;
 use crate::archive::stanza_id::has_stanza_id;
 use crate::extension::WaitingPlace;
@@ -30,15 +31,17 @@ const SHORT_BYTES_MAX: usize = 16 << 10;
 /// An account is dormant if a message has waited for it this long. Unmeasured default.
 const DORMANT_MILLIS: u64 = 7 * 86_400_000;
 
-type Messages = Vec<(Stanza, RouteContext)>;
-
 /// For each message, what its sender was charged.
 pub(super) struct SenderCharges(Vec<Option<(Payer, Cost, Purpose)>>);
 
 impl OfflineMessages {
     /// Removes from `messages` those that are not to be stored, and confirms or returns them. Charges the
     /// senders of the others.
-    pub(super) async fn admit(&self, account: &BareJid, messages: &mut Messages) -> SenderCharges {
+    pub(super) async fn admit(
+        &self,
+        account: &BareJid,
+        messages: &mut UnstoredMessages,
+    ) -> SenderCharges {
         let config = self.modules.settings::<Config>(account.domain());
         // an account without an offline store still uses it while it has a session: the messages of a
         // sleeping session must survive the loss of its nodes
@@ -134,7 +137,7 @@ impl OfflineMessages {
 
     /// Handles messages for an account without an offline store. A message counts as delivered if the archive
     /// or a webhook has taken it. Otherwise its sender gets an error (RFC 6121 §8.5.2.2.1).
-    fn pass_over(&self, account: &BareJid, mut messages: Messages) {
+    fn pass_over(&self, account: &BareJid, mut messages: UnstoredMessages) {
         let is_wanted = |event: ServerEvent<'_>| {
             let listener = self.modules.sessions.events.listener_for(event.kind());
             listener.is_some_and(|listener| listener.wants(event, account.as_str()))
@@ -146,22 +149,15 @@ impl OfflineMessages {
                 || !is_of_operator(message)
                     && is_wanted(ServerEvent::MessageSent(message, None, &no_ids))
         };
-        for (stanza, context) in messages.extract_if(.., |(stanza, _)| !is_taken(stanza)) {
-            self.router.return_to_sender(
-                &stanza,
-                context,
-                StanzaCondition::ServiceUnavailable.into(),
-            );
+        let untaken = messages.extract_if(.., |(stanza, _)| !is_taken(stanza)).collect();
+        self.return_messages(untaken, StanzaCondition::ServiceUnavailable.into());
+        if !messages.is_empty() {
+            self.report_waiting(account, &messages);
+            self.confirm(messages);
         }
-        if messages.is_empty() {
-            return;
-        }
-        self.report_waiting(account, &messages);
-        messages.into_iter().for_each(|(stanza, context)| self.confirm(&stanza, context));
     }
 
-    /// Tells the extensions of messages that are about to be confirmed. An extension can delay the
-    /// confirmation.
+    /// Tells the extensions that `messages` wait for `account`. An extension can delay their confirmation.
     pub(super) fn report_waiting(&self, account: &BareJid, messages: &[(Stanza, RouteContext)]) {
         let receipt = || {
             let all = messages.iter().map(|(_, context)| self.delay_confirmation(context));
@@ -178,13 +174,15 @@ impl OfflineMessages {
         Transit::of((self.router.receipts.delaying(&context.token), context.receipt.clone()))
     }
 
-    /// Confirms a message for an absent account, as soon as its event for webhooks is stored.
-    pub(super) fn confirm(&self, message: &Stanza, context: RouteContext) {
-        let event = ServerEvent::MessageOffline(message, context.dedup_id);
-        let guard = || self.delay_confirmation(&context);
-        match self.modules.sessions.events.report(event, guard) {
-            Ok(()) => context.token.stored(),
-            Err(full) => self.router.return_to_sender(message, context, full.into()),
+    /// Confirms messages for an absent account, each as soon as its event for webhooks is stored.
+    pub(super) fn confirm(&self, messages: UnstoredMessages) {
+        for (message, context) in messages {
+            let event = ServerEvent::MessageOffline(&message, context.dedup_id);
+            let guard = || self.delay_confirmation(&context);
+            match self.modules.sessions.events.report(event, guard) {
+                Ok(()) => context.token.stored(),
+                Err(full) => self.router.return_to_sender(&message, context, full.into()),
+            }
         }
     }
 }

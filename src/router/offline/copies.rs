@@ -1,10 +1,10 @@
 //! Copies messages from a session's queue to the mailbox, so that no sender waits for a client. A message is
 //! copied in three cases:
 //!
-//! - The client's acknowledgement is overdue, and no backup node has released the sender.
+//! - The client's acknowledgement is overdue, and the sender still waits for its confirmation.
 //! - The account's last device falls asleep (`queues`).
-//! - Two nodes have the text, but the client is very late. The text must survive the loss of all nodes, and
-//!   not every client reads archives.
+//! - The session's copy has a chat message, but the client is very late. The message must survive the loss of
+//!   both nodes, and not every client reads archives.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -39,11 +39,11 @@ use crate::route_context::RouteContext;
 /// `cluster/core/inbound`).
 const PENDING_ACKS_MAX: usize = 256;
 
-/// If archives are off, a text that two nodes have is stored after its acknowledgement was found overdue this
-/// many times. That is checked every 0.4 s, and a phone can need a second. Unmeasured default.
+/// If archives are off, a message in a session's copy is stored after this many checks have found it
+/// unacknowledged. The checks are 0.4 s apart, and a phone can need a second. Unmeasured default.
 const OVERDUE_COUNT_MAX: u32 = 3;
 
-/// Like `OVERDUE_COUNT_MAX`, for a text that an archive has: it is stored after 3.2 s. Unmeasured default.
+/// Like `OVERDUE_COUNT_MAX`, for an archived message: it is stored after 3.2 s. Unmeasured default.
 const ARCHIVED_OVERDUE_COUNT_MAX: u32 = 7;
 
 /// Approximate maximum size of the messages in one request to store copies.
@@ -51,7 +51,7 @@ const REQUEST_BYTES_MAX: usize = 256 << 10;
 
 /// Offline copies that are not stored yet. Each pair holds this node's record of the copy's state,
 /// and the message to send to the account's home node.
-pub(crate) type PendingOfflineCopies = Vec<(Arc<OfflineCopy>, MessageToCopy)>;
+pub(super) type PendingOfflineCopies = Vec<(Arc<OfflineCopy>, MessageToCopy)>;
 
 impl OfflineMessages {
     /// Releases the clients and nodes that still wait for `items`, whose acknowledgement is overdue. Returns
@@ -105,8 +105,8 @@ impl OfflineMessages {
         is_done
     }
 
-    /// The duty of `item` if archives are off, and `item` is a text whose sender was released by the backup
-    /// node. A sender on this node is never released that way: its text is stored as soon as it is overdue.
+    /// The duty of `item` if archives are off, and `item` is a message that was confirmed to its sender only
+    /// because the session's copy has it. A sender on this node gets no such confirmation.
     fn mirrored_text<'a>(
         &self,
         session: &BoundSession,
@@ -136,7 +136,7 @@ impl OfflineMessages {
 
     /// Creates the offline copy of a message, without storing it yet. The copy holds the message's
     /// delivery token until the copy is stored.
-    pub(crate) fn create_copy(
+    pub(super) fn create_copy(
         &self,
         session: &BoundSession,
         item: &mut OutboxItem<DeliveryToken>,
@@ -161,7 +161,7 @@ impl OfflineMessages {
     /// If a session is still trying to deliver the original messages, pass that session as
     /// `holder`. No other session gets the copies while that session is connected. If `holder` is
     /// `None`, any session of the account may get them.
-    pub(crate) fn store_copies(
+    pub(super) fn store_copies(
         &self,
         account: BareJid,
         holder: Option<SessionRef>,
@@ -180,8 +180,7 @@ impl OfflineMessages {
                     bytes <= REQUEST_BYTES_MAX
                 };
                 let count = pending.iter().take_while(fits).count().max(1);
-                let (copies, messages) = pending.drain(..count).unzip();
-                this.request_copies(&account, holder, (copies, messages)).await;
+                this.request_copies(&account, holder, pending.drain(..count).collect()).await;
             }
         });
     }
@@ -190,8 +189,9 @@ impl OfflineMessages {
         &self,
         account: &BareJid,
         holder: Option<SessionRef>,
-        (copies, messages): (Vec<Arc<OfflineCopy>>, Vec<MessageToCopy>),
+        pending: PendingOfflineCopies,
     ) {
+        let (copies, messages): (Vec<_>, Vec<_>) = pending.into_iter().unzip();
         let request = OfflineCopyRequest { account: account.as_str().into(), holder, messages };
         let answer = self.modules.cluster.call_home(STORE_COPIES, account.as_str(), &request).await;
         let Ok(times) = answer else {
@@ -288,10 +288,9 @@ pub(super) fn release_when_mirrored(session: &BoundSession, item: &mut OutboxIte
 }
 
 /// Whether a stanza is a message that the offline store keeps for its recipient.
-pub(crate) fn is_worth_storing(item: &OutboxItem<DeliveryToken>) -> bool {
-    let stanza =
-        item.class.is_message().then(|| Stanza::parse_bytes(item.bytes.clone()).ok()).flatten();
-    stanza.is_some_and(|stanza| {
-        !is_from_own_account(&stanza) && decide_offline(&stanza) == OfflineDecision::Store
-    })
+pub(super) fn is_worth_storing(item: &OutboxItem<DeliveryToken>) -> bool {
+    item.class.is_message()
+        && Stanza::parse_bytes(item.bytes.clone()).is_ok_and(|stanza| {
+            !is_from_own_account(&stanza) && decide_offline(&stanza) == OfflineDecision::Store
+        })
 }

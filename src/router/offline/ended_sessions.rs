@@ -16,13 +16,8 @@ impl OfflineMessages {
     pub fn route_messages_of(&self, copy: &SessionCopy) {
         let Some(ended) = SessionDescription::in_copy(copy) else { return };
         let jid = ended.state.jid.as_jid();
-        let has_successor = self
-            .modules
-            .sessions
-            .of(jid.bare_str())
-            .iter()
-            .any(|entry| *entry.row.jid == *jid.as_str() && entry.row.flags & CONTINUED != 0);
-        if has_successor {
+        let entries = self.modules.sessions.of(jid.bare_str());
+        if entries.iter().any(|it| *it.row.jid == *jid.as_str() && it.row.flags & CONTINUED != 0) {
             return;
         }
         let items = copy.stanzas().map(|(bytes, dedup_id)| {

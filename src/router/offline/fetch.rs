@@ -40,7 +40,7 @@ use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
 use crate::extension::reach::Way;
 use crate::session_ref;
 
-/// Asks the home node of this account to offer its stored messages to a session.
+/// Asks the home node of the given account to tell the account's sessions to fetch its mailbox.
 pub(super) const OFFER: Service<Box<str>, ()> =
     Service::new(75, "offer of offline messages", Codec::POSTCARD, Codec::POSTCARD);
 
@@ -118,8 +118,7 @@ impl OfflineMessages {
     }
 
     fn is_home_node_of(&self, account: &BareJid) -> bool {
-        let home = self.modules.cluster.members().home_node(account.as_str().as_bytes());
-        home == self.router.me()
+        self.router.home_node_of(account) == self.router.me()
     }
 
     fn knows_mailbox(&self, account: &BareJid) -> bool {
@@ -145,8 +144,7 @@ impl OfflineMessages {
             || self.modules.offline.mailboxes.has_any(to.bare_str()).unwrap_or(false)
     }
 
-    /// Offers the mailbox, which may have messages that no session has, to one connected session and to
-    /// all sleeping ones.
+    /// Tells one connected session of `account`, and all sleeping ones, to fetch the mailbox.
     pub(crate) fn request_fetch(&self, account: &BareJid) {
         self.offer(account, true);
     }
@@ -212,8 +210,7 @@ impl OfflineMessages {
         let number = session.number;
         let hold = session.holds().hold_messages();
         let job = async move {
-            // the mailbox comes last: it has only some of the messages that a handover or a round brings in
-            // order
+            // a handover or a round brings all messages in order; fetching first would send some ahead
             this.router.resumption.wait_for_handover(number).await;
             this.router.catch_up.wait_for_session(number).await;
             this.fetch_pages(&account, number, home, hold).await;
@@ -275,11 +272,8 @@ impl OfflineMessages {
                 continue;
             };
             // nodes have met since the fetch began: waits for their round, and requests the page again
-            if !page.messages.is_empty()
-                && self
-                    .current_session(number)
-                    .is_some_and(|it| it.stream.awaited_round().is_some())
-            {
+            let awaits_round = |it: Arc<BoundSession>| it.stream.awaited_round().is_some();
+            if !page.messages.is_empty() && self.current_session(number).is_some_and(awaits_round) {
                 self.router.catch_up.wait_for_session(number).await;
                 continue;
             }
@@ -300,7 +294,7 @@ impl OfflineMessages {
         let mut messages = page.messages.into_iter().peekable();
         while messages.peek().is_some() {
             let Some(session) = self.current_session(number) else { return false };
-            let bytes_max = session.outbox_bytes_max() / OUTBOX_SHARE;
+            let bytes_max = session.outbox().bytes_max() / OUTBOX_SHARE;
             // each message holds a clone of `unwritten` until it is written or the connection is lost
             let (unwritten, mut written) = mpsc::channel::<()>(1);
             let mut bytes = 0;
@@ -371,10 +365,8 @@ impl OfflineMessages {
         }
         // if the session has had the message, `write_to` drops it, and that removes it from the mailbox
         let token = DeliveryToken::new(Duty::OfflineStore(delivery));
-        self.modules
-            .sessions
-            .write_to(session, OutboxItem::new(message, token), known.or(Some(dedup_id)))
-            .map(drop)
+        let item = OutboxItem::new(message, token);
+        self.modules.sessions.write_to(session, item, known.or(Some(dedup_id))).map(drop)
     }
 
     /// Hands out stored messages to a session. The request passes the account queue, so that the
@@ -399,16 +391,12 @@ impl OfflineMessages {
             Arc::clone(&self.modules.offline).answer_page_request(request, reply, is_connected);
         spawn(async move {
             for node in readers {
-                // that node may be reporting just now that a client has acknowledged a stored message
+                // a report from `node` that a stored message was delivered may still be on its way
                 self.modules.cluster.barrier_with(node).await;
             }
             // the answer may wait for other nodes, and must not hold up the queue
-            if self
-                .router
-                .account_queues
-                .push(account.as_str(), async { drop(spawn(answer)) })
-                .is_err()
-            {
+            let job = async { drop(spawn(answer)) };
+            if self.router.account_queues.push(account.as_str(), job).is_err() {
                 debug!(%account, "account queue is full; the other node repeats its request");
             }
         });
@@ -426,10 +414,8 @@ impl OfflineMessages {
     }
 
     fn current_session(&self, number: SessionNumber) -> Option<Arc<BoundSession>> {
-        self.modules
-            .sessions
-            .local(number)
-            .filter(|_| self.router.resumption.successor_of(number).is_none())
+        let session = self.modules.sessions.local(number)?;
+        self.router.resumption.successor_of(number).is_none().then_some(session)
     }
 
     /// Returns those of `items` that the caller must route again. `items` are stanzas that a

@@ -54,7 +54,7 @@ impl OfflineMessages {
         self.postponed.lock().count()
     }
 
-    /// Answers the requests of all nodes to this one as a home node.
+    /// Registers the handlers for other nodes' requests about offline messages.
     pub(crate) fn serve(self: &Arc<Self>) {
         let cluster = &self.modules.cluster;
         cluster.serve(STORE_COPIES, self, Self::answer_copy_request);

@@ -37,8 +37,8 @@ use crate::route_context::RouteContext;
 use crate::{Router, session_ref};
 
 impl OfflineMessages {
-    /// Sends a message to the `chosen` sleeping sessions, its carbon `copies` to the others, and the
-    /// message to the mailbox. Its sender gets the mailbox's answer.
+    /// Sends a message to the `chosen` sleeping sessions and to the mailbox, and its carbon `copies` to the
+    /// other sessions. Only the mailbox confirms or refuses the message.
     pub(crate) fn queue_and_store(
         &self,
         message: Stanza,
@@ -55,8 +55,7 @@ impl OfflineMessages {
         self.router.send_to_home_node(message, context);
     }
 
-    /// Passes a message on to the mailbox. Another node has already sent it to the queues of the sleeping
-    /// sessions.
+    /// Passes a message on to the mailbox. Another node has already sent it to the sleeping sessions.
     pub(crate) fn store_queued(&self, message: Stanza, context: RouteContext) {
         if let Some(account) = self.router.loading.awaited(message.to.as_ref()) {
             self.router.loading.wait(account, (message, context), Router::send_to_home_node);
@@ -83,16 +82,10 @@ impl OfflineMessages {
             .iter()
             .filter(|entry| is_for_all && entry.row.flags & (CARBONS | RESUMABLE) == RESUMABLE);
         let chosen: SessionRefs = without_carbons.map(session_ref).collect();
-        let copies = self
-            .router
-            .local_router
-            .copies_for_sessions(&message, CopySide::Received(&entries, &chosen));
-        self.send_stored(
-            &message,
-            chosen,
-            copies,
-            &RouteContext { dedup_id: Some(dedup_id), ..RouteContext::default() },
-        );
+        let side = CopySide::Received(&entries, &chosen);
+        let copies = self.router.local_router.copies_for_sessions(&message, side);
+        let context = RouteContext { dedup_id: Some(dedup_id), ..RouteContext::default() };
+        self.send_stored(&message, chosen, copies, &context);
     }
 
     /// Sends a stored message to the `chosen` sessions, and sends its carbon `copies`. The copies get the id
@@ -119,7 +112,7 @@ impl OfflineMessages {
         let bytes = stanza.write();
         let dedup_id = context.dedup_id;
         for owner in owner_nodes(&to) {
-            // this token waits until two nodes have queued the message; only the mailbox confirms it
+            // delays the sender's confirmation until the session's node and its backup node have the message
             let token = DeliveryToken::default().with_transit(Transit::delaying(&context.token));
             if owner == self.router.me() {
                 self.write_stored(&to, &bytes, dedup_id, token);
@@ -154,22 +147,15 @@ impl OfflineMessages {
         for to in
             to.iter().filter(|to| to.owner == router.me() && !router.is_kept_from(**to, bytes))
         {
-            let session = modules.sessions.local(to.number);
-            let Some(session) = session.or_else(|| router.resumption.former_session(to.number))
-            else {
-                continue;
-            };
+            let Some(session) = router.resumption.current_or_former(to.number) else { continue };
             if is_copy_of_fetched(&session, bytes, dedup_id) {
                 continue;
             }
             router.adoption.note_new_stanza(&session, bytes);
             let token = modules.offline.token_of_stored(&session.jid, dedup_id, 0);
             let tag = session.known_id(dedup_id).unwrap_or(dedup_id);
-            match modules.sessions.write_to(
-                &session,
-                OutboxItem::new(bytes.clone(), token),
-                Some(tag),
-            ) {
+            let item = OutboxItem::new(bytes.clone(), token);
+            match modules.sessions.write_to(&session, item, Some(tag)) {
                 Ok(SessionWriteOutcome::Written | SessionWriteOutcome::Duplicate) => {}
                 Ok(SessionWriteOutcome::AwaitsResumption(message)) => {
                     router.hooks.report_messages_of_session(&session, &[message]);
@@ -264,8 +250,7 @@ impl OfflineMessages {
                 mirror.add_dedup_ids(window.items_mut().chain(&mut *queued));
             }
             for item in window.items_mut().chain(queued) {
-                let is_copied = is_alone && lacks_copy(item) && is_worth_storing(item);
-                if is_copied {
+                if is_alone && lacks_copy(item) && is_worth_storing(item) {
                     pending.push(self.create_copy(session, item));
                 } else {
                     self.release_sender(session, item);

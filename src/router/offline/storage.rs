@@ -1,9 +1,6 @@
 //! Stores messages for offline accounts. This happens on the account's home node, the node that
 //! makes all changes to the account. Messages that arrive during a write to the store are collected
 //! and then stored as one batch. `fetch` later delivers stored messages to a session.
-//!
-//! The holder of a stanza's delivery token is responsible for the stanza, until a client, another
-//! node or a store has taken it over.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -64,23 +61,16 @@ impl OfflineMessages {
     /// A message is queued for storage, returned to its sender or dropped, as the rules for offline
     /// messages decide. Any other stanza is returned to its sender, if the protocol allows that.
     pub(crate) fn store_or_return(&self, stanza: Stanza, context: RouteContext) {
-        let Kind::Message(_) = stanza.kind else {
-            return self.router.return_to_sender(
-                &stanza,
-                context,
-                StanzaCondition::ServiceUnavailable.into(),
-            );
+        let decision = match stanza.kind {
+            Kind::Message(_) if context.is_queued => OfflineDecision::Store,
+            Kind::Message(_) => decide_offline(&stanza),
+            _ => OfflineDecision::Bounce,
         };
-        let decision =
-            if context.is_queued { OfflineDecision::Store } else { decide_offline(&stanza) };
         match decision {
             OfflineDecision::Store => {}
             OfflineDecision::Bounce => {
-                return self.router.return_to_sender(
-                    &stanza,
-                    context,
-                    StanzaCondition::ServiceUnavailable.into(),
-                );
+                let error = StanzaCondition::ServiceUnavailable.into();
+                return self.router.return_to_sender(&stanza, context, error);
             }
             OfflineDecision::Ignore => return context.token.returned(),
         }
@@ -91,27 +81,17 @@ impl OfflineMessages {
             token: context.token.with_queue_duty(self.router.recovery(), &stanza),
             ..context
         };
-        let refused = {
-            let mut unstored = self.unstored_messages.entry(account.as_str().into()).or_default();
-            match unstored.len() {
-                UNSTORED_MAX.. => Some((stanza, context)),
-                _ if !leaves_space(&unstored, &stanza) => Some((stanza, context)),
-                waiting_count => {
-                    unstored.push((stanza, context));
-                    drop(unstored);
-                    if waiting_count == 0 {
-                        self.queue_message_storage(account);
-                    }
-                    None
-                }
-            }
-        };
-        if let Some((stanza, context)) = refused {
-            self.router.return_to_sender(
-                &stanza,
-                context,
-                StanzaCondition::ResourceConstraint.into(),
-            );
+        let mut unstored = self.unstored_messages.entry(account.as_str().into()).or_default();
+        if !has_space(&unstored, &stanza) {
+            drop(unstored);
+            let error = StanzaCondition::ResourceConstraint.into();
+            return self.router.return_to_sender(&stanza, context, error);
+        }
+        let is_first = unstored.is_empty();
+        unstored.push((stanza, context));
+        drop(unstored);
+        if is_first {
+            self.queue_message_storage(account);
         }
     }
 
@@ -129,18 +109,14 @@ impl OfflineMessages {
             this.store_messages(&account, unstored).await;
         });
         if queued.is_err() {
-            self.return_messages(
-                self.take_unstored(&name),
-                StanzaCondition::ResourceConstraint.into(),
-            );
+            let unstored = self.take_unstored(&name);
+            self.return_messages(unstored, StanzaCondition::ResourceConstraint.into());
         }
     }
 
     fn take_unstored(&self, account: &BareJid) -> UnstoredMessages {
-        self.unstored_messages
-            .remove(account.as_str())
-            .map(|(_, unstored)| unstored)
-            .unwrap_or_default()
+        let (_, unstored) = self.unstored_messages.remove(account.as_str()).unwrap_or_default();
+        unstored
     }
 
     async fn store_messages(&self, account: &BareJid, mut unstored: UnstoredMessages) {
@@ -172,12 +148,10 @@ impl OfflineMessages {
         };
         let stored = self.modules.offline.store(account, &offline_messages, None).await;
         self.refund_unstored(charges, &stored.times);
-        let failed = unstored.split_off(stored.count.min(unstored.len()));
-        let (mut refused, mut position) = (UnstoredMessages::new(), 0);
-        refused.extend(unstored.extract_if(.., |_| {
-            position += 1;
-            stored.refused.binary_search(&(position - 1)).is_ok()
-        }));
+        let failed = unstored.split_off(stored.times.len().min(unstored.len()));
+        let mut times = stored.times.iter();
+        let refused: UnstoredMessages =
+            unstored.extract_if(.., |_| times.next() == Some(&0)).collect();
         metrics::add(metrics::OFFLINE_STORED, unstored.len());
         metrics::add(metrics::OFFLINE_REFUSED, refused.len());
         if let Some(error) = stored.failed {
@@ -186,7 +160,7 @@ impl OfflineMessages {
         }
         let full = StanzaError::from(StanzaCondition::ResourceConstraint);
         for (stanza, context) in refused {
-            // also an archived message gets the error (XEP-0160 §2): not all clients read archives
+            // even an archived message is refused (XEP-0160 §2), because not all clients read archives
             let text = if self.router.archive().is_on() && has_stanza_id(&stanza, account) {
                 "the account's offline storage is full: the message is only in its archive"
             } else {
@@ -202,12 +176,12 @@ impl OfflineMessages {
             } else {
                 self.request_fetch(account);
             }
-            unstored.into_iter().for_each(|(stanza, context)| self.confirm(&stanza, context));
+            self.confirm(unstored);
         }
     }
 
-    /// Drops the messages that have come back from a session, but were deleted from the archive meanwhile. If
-    /// a message was deleted only there, the mailbox still has it, so the sessions are told to fetch.
+    /// Drops the messages that a session has returned undelivered, and that were deleted from the archive
+    /// meanwhile. The mailbox may still have a copy of such a message, so the sessions are told to fetch.
     async fn leave_out_erased(&self, account: &BareJid, messages: &mut UnstoredMessages) {
         let archive = Arc::clone(self.router.archive());
         let ids: Vec<ArchiveId> = messages
@@ -232,7 +206,7 @@ impl OfflineMessages {
         self.request_fetch(account);
     }
 
-    /// A message as the mailbox gets it.
+    /// Converts a stanza to the form that the mailbox stores.
     pub(super) fn offline_message(
         &self,
         account: &BareJid,
@@ -315,7 +289,7 @@ impl OfflineMessages {
             })
     }
 
-    fn return_messages(&self, unstored: UnstoredMessages, error: StanzaError) {
+    pub(super) fn return_messages(&self, unstored: UnstoredMessages, error: StanzaError) {
         for (stanza, context) in unstored {
             self.router.return_to_sender(&stanza, context, error);
         }
@@ -325,12 +299,13 @@ impl OfflineMessages {
 /// Whether the sender of `stanza` may add a message to `unstored`, one account's queue of messages
 /// to be stored. Once the queue is half full, each sender is limited to a quarter of the queue's
 /// capacity ([`UNSTORED_MAX`]). So one sender cannot fill the queue.
-fn leaves_space(unstored: &UnstoredMessages, stanza: &Stanza) -> bool {
+fn has_space(unstored: &UnstoredMessages, stanza: &Stanza) -> bool {
     fn sender(stanza: &Stanza) -> Option<&str> {
         stanza.from.as_ref().map(|from| from.bare_str())
     }
     let is_own = |(other, _): &&(Stanza, RouteContext)| sender(other) == sender(stanza);
-    unstored.len() < UNSTORED_MAX / 2 || unstored.iter().filter(is_own).count() < UNSTORED_MAX / 4
+    let has_share = || unstored.iter().filter(is_own).count() < UNSTORED_MAX / 4;
+    unstored.len() < UNSTORED_MAX / 2 || unstored.len() < UNSTORED_MAX && has_share()
 }
 
 /// Serialises a message with a `<delay/>` element (XEP-0203) with the time [`sent_at`]. If the
