@@ -48,8 +48,8 @@ pub(super) struct Absence {
     pub(super) process: Option<NodeId>,
     pub(super) is_silent: bool,
     pub(super) period: Period,
-    /// This node, and the members that were taking copies of its data when the absence began. Empty once the
-    /// two nodes have compared their absences. The entry then only tells third nodes what `node` has lacked.
+    /// This node, and the members that were taking copies of its data when the absence began. Emptied when
+    /// this node has compared its absences with `node`. The entry then serves only for comparing with others.
     pub(super) company: Vec<NodeName>,
     #[serde(skip)]
     pub(super) is_lasting: bool,
@@ -76,7 +76,7 @@ pub(super) struct Debt {
     pub(super) is_lasting: bool,
 }
 
-/// See the top of this file.
+/// The content of the file `absences-1`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Ledger {
     pub(super) absences: Vec<Absence>,
@@ -176,9 +176,9 @@ impl Ledger {
         may_owe || !separations.is_empty()
     }
 
-    /// Lets the period of a debt grow again if it has had no round, and had just ended when a lost node was
-    /// `last_heard`. The merges may have been unfinished then, so stanzas still went to the sessions that the
-    /// lost node had adopted, and were lost with it.
+    /// To be called when a node is lost. Reopens the debts that have had no round and had ended shortly
+    /// before the node was `last_heard`. The node may still have had adopted sessions that were not merged,
+    /// and the stanzas for these sessions were lost with it.
     fn reopen_periods(&mut self, last_heard: u64) {
         for debt in self.debts.iter_mut().filter(|debt| !debt.is_swept) {
             debt.is_lasting |= debt.period.last.saturating_add(UNMERGED_MICROS_MAX) >= last_heard;
@@ -218,8 +218,7 @@ impl Ledger {
         if self.absences.iter().any(|known| known.is_lasting && known.node == *node) {
             return;
         }
-        // a member that is leaving, or whose disk fails, takes no copies, so it lacks what was confirmed
-        // meanwhile
+        // a member that is leaving, or whose disk fails, is no company: it takes no copies of new data
         let company = members.iter().filter(|it| it.node.id == members.me() || is_settled(it));
         self.absences.push(Absence {
             node: node.clone(),
@@ -331,7 +330,7 @@ pub(super) fn latest_period(periods: impl Iterator<Item = Period>) -> Option<Per
     periods.into_iter().rev().reduce(join)
 }
 
-/// What a node tells another one that it meets again.
+/// A node's list of absences, which it sends to a node that it meets again.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Testimony {
     pub(super) node: NodeName,
@@ -387,6 +386,15 @@ mod tests {
 
     fn name(letter: char) -> NodeName {
         letter.to_string().parse().expect("a name")
+    }
+
+    fn member(letter: char, state: NodeState) -> ClusterMember {
+        let node = ClusterNode { id: NodeId::new(letter.into(), 0), name: name(letter) };
+        ClusterMember { node, state, arrival: 0 }
+    }
+
+    fn two_serving_nodes() -> ClusterMembers {
+        ClusterMembers::new(member('a', NodeState::Serving), [member('b', NodeState::Serving)])
     }
 
     /// The absent node, the first and the last second, and the company.
@@ -449,10 +457,6 @@ mod tests {
 
     #[test]
     fn member_that_takes_no_copies_does_not_shorten_the_catch_up() {
-        let member = |letter: char, state| {
-            let node = ClusterNode { id: NodeId::new(letter.into(), 0), name: name(letter) };
-            ClusterMember { node, state, arrival: 0 }
-        };
         let first_second = |state_of_c| {
             let (mut of_a, mut of_b) = (Ledger::default(), Ledger::default());
             let beside_c =
@@ -470,10 +474,6 @@ mod tests {
 
     #[test]
     fn nodes_that_meet_owe_a_round_only_if_both_serve() {
-        let member = |letter: char, state| {
-            let node = ClusterNode { id: NodeId::new(letter.into(), 0), name: name(letter) };
-            ClusterMember { node, state, arrival: 0 }
-        };
         let owes = |(own, other)| {
             let present = ClusterMembers::new(member('a', own), [member('b', other)]);
             let mut ledger = Ledger::default();
@@ -508,11 +508,7 @@ mod tests {
 
     #[test]
     fn catch_up_covers_the_times_of_a_clock_that_was_ahead_meanwhile() {
-        let member = |letter: char| {
-            let node = ClusterNode { id: NodeId::new(letter.into(), 0), name: name(letter) };
-            ClusterMember { node, state: NodeState::Serving, arrival: 0 }
-        };
-        let both = ClusterMembers::new(member('a'), [member('b')]);
+        let both = two_serving_nodes();
         let alone = both.with_others(|_| false);
         let last_second = |meanwhile: u64| {
             let mut ledger = Ledger::default();
@@ -527,11 +523,7 @@ mod tests {
 
     #[test]
     fn period_goes_on_until_the_loss_of_a_node_before_its_round() {
-        let member = |letter: char| {
-            let node = ClusterNode { id: NodeId::new(letter.into(), 0), name: name(letter) };
-            ClusterMember { node, state: NodeState::Serving, arrival: 0 }
-        };
-        let both = ClusterMembers::new(member('a'), [member('b')]);
+        let both = two_serving_nodes();
         let alone = both.with_others(|_| false);
         let last_second = |loss: u64| {
             let mut ledger = Ledger::default();
@@ -547,11 +539,7 @@ mod tests {
 
     #[test]
     fn node_that_was_long_unheard_when_its_end_shows_was_silent_since_then() {
-        let member = |letter: char| {
-            let node = ClusterNode { id: NodeId::new(letter.into(), 0), name: name(letter) };
-            ClusterMember { node, state: NodeState::Serving, arrival: 0 }
-        };
-        let both = ClusterMembers::new(member('a'), [member('b')]);
+        let both = two_serving_nodes();
         let loss = |unnoticed: u64| {
             let mut ledger = Ledger::default();
             ledger.note_members(&both, &both.with_others(|_| false), 20 * SECOND, |_| unnoticed);

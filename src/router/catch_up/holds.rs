@@ -19,9 +19,8 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-/// How long new messages wait for missed ones. After that, a disk that has not answered is ignored, so that
-/// it does not stop all chat. The time equals the bound of the barrier, and is longer than the log takes to
-/// give up an unreadable file.
+/// How long new messages wait for missed ones, so that a hanging disk does not stop all chat. This equals the
+/// deadline of a barrier, and is longer than the log takes to give up an unreadable file.
 const HOLD_TIME_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]

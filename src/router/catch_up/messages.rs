@@ -35,7 +35,7 @@ use crate::extension::{CopySide, Effect};
 use crate::offline::with_delay;
 use crate::{Router, delivery_candidate, room_events, session_ref};
 
-/// Asks the home node of an account or a room for a page. The answer is `None` if it cannot be read.
+/// Asks the home node of an account or a room for a page of its archive. `None` if the read fails.
 pub(super) const READ: Service<(BareJid, Period), Option<ReadPage>> =
     Service::new(144, "messages of a period", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(Duration::from_secs(45))
@@ -83,8 +83,7 @@ impl Recipient {
         let age = now_millis().saturating_sub(session.login_millis());
         let login = router.modules.durable.cluster_time_millis().saturating_sub(age);
         let login = login.saturating_mul(1_000);
-        // a client that reads its archive also gets messages from before its login: its query may have lacked
-        // them
+        // a client that reads its archive also gets messages from before its login, which its query may lack
         let since = if reads_archive(&session) { 0 } else { login };
         Self { session, since, login, pause_count: AtomicU32::new(0), subscribed: Vec::new() }
     }
@@ -117,8 +116,8 @@ impl Recipient {
         }
     }
 
-    /// The time from which the session gets the missed messages of `room`; 0 for all. It is the time of its
-    /// entry if the client reads no archive, or if it has declined history and might have later messages.
+    /// The time from which the session gets the missed messages of `room`. Usually 0, for all. It is the time
+    /// of entering the room if the client reads no archive, or has declined history and got later messages.
     async fn due_since(&self, router: &Router, room: &BareJid, page: &PeriodPage) -> u64 {
         let oldest =
             page.messages.iter().filter(|one| self.lacks(room, one)).map(|one| one.micros).min();
@@ -162,12 +161,8 @@ impl Recipient {
     fn write(&self, router: &Router, message: &Stanza, dedup_id: DedupId, is_next: bool) {
         let session = &self.session;
         let bytes = message.write();
-        let token = router.offline.token_of_uncertain(
-            session,
-            &bytes,
-            Some(dedup_id),
-            DeliveryToken::default(),
-        );
+        let token = DeliveryToken::default();
+        let token = router.offline.token_of_uncertain(session, &bytes, Some(dedup_id), token);
         let is_new = !session.dedup_window().contains(dedup_id);
         let item = OutboxItem::new(bytes.clone(), token);
         // a session that has ended or moved is skipped here; the sweep notices that later
@@ -243,7 +238,7 @@ async fn read(router: &Router, owner: &BareJid, mut period: Period) -> Option<Re
     let (room_reader, mut occupants) = match service {
         Some(service) => {
             let (room_reader, occupants, merged_micros) = service.archive_readers(owner).await?;
-            // extends the period to the room's merge: until then the other side's occupants got nothing
+            // occupants kept missing messages until the two sides of the room were merged
             if merged_micros > period.last {
                 period.last = merged_micros.saturating_add(Sending::WAIT_MICROS_MAX);
             }
@@ -317,8 +312,7 @@ pub(super) async fn deliver(
                 Ok(true) => continue,
                 Err(_) => return Coverage::Partial,
             }
-            // if the missed messages may not fit into the queue, those older than all held messages go out at
-            // once
+            // if the queue may overflow, missed messages that are older than all held ones go out at once
             let outbox = session.outbox();
             let ahead_until = if is_long || outbox.counted_bytes() > outbox.bytes_max() / 4 {
                 session.holds().oldest_held_micros(owner.as_str()).unwrap_or(u64::MAX)

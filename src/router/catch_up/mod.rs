@@ -78,11 +78,13 @@ const OPEN: Service<(), Option<Period>> =
         .deadline(Duration::from_secs(60))
         .repeatable();
 
+/// Asks a node to hold back new messages, and to store and deliver those in transit.
 const PREPARE: Service<Round, bool> =
     Service::new(146, "beginning of catching up", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(Duration::from_secs(60))
         .repeatable();
 
+/// Asks a node to give its sessions what they have missed.
 const SWEEP: Service<Round, bool> =
     Service::new(147, "sessions that catch up", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(PASS_TIME_MAX)
@@ -116,8 +118,7 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_
 /// The pauses between two checks whether any node still needs a round. Sessions hold back messages till then.
 const OPEN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
 
-/// Pause between two tries to serve the sessions that still hold back messages after a pass. This is an
-/// unmeasured default.
+/// Pause between two tries to serve the sessions that still hold back messages. Unmeasured default.
 const REST_PAUSE: Duration = Duration::from_millis(500);
 
 /// Reads the last field of a postcard value, which is left out if it has its default.
@@ -176,11 +177,7 @@ impl CatchUp {
     pub(crate) fn serve(self: &Arc<Self>) {
         let cluster = &self.modules.cluster;
         cluster.serve_async(LEAD, self, |this, (period, members)| this.lead(period, members));
-        cluster.serve_async(
-            OPEN,
-            self,
-            |this, ()| async move { this.separations.open_period().await },
-        );
+        cluster.serve_async(OPEN, &self.separations, async |this, ()| this.open_period().await);
         cluster.serve_async(PREPARE, self, Self::prepare);
         cluster.serve_async(SWEEP, self, Self::sweep);
         cluster.serve_now(MEETING, self, |this: &Self, nodes: Vec<NodeId>| {
@@ -222,8 +219,7 @@ impl CatchUp {
         self.separations.take_over_absences()
     }
 
-    /// Waits until the sessions of all members have got what this node has stored during the absences
-    /// `former`.
+    /// Waits until the sessions of all members have got what this node stored during the `former` absences.
     pub async fn make_up_for(&self, former: &FormerAbsences) {
         let members = self.modules.cluster.members();
         self.separations.owe_former(former, |node| members.named(node).is_some());
@@ -235,8 +231,8 @@ impl CatchUp {
         self.separations.note_work();
     }
 
-    /// Notes which messages the client of `session` has, judging by a request to its own account. To be
-    /// called before the request changes `flag` of the session.
+    /// If `request` is an archive query, notes which message the client of `session` has already. `flag` is
+    /// the session flag that the request sets. To be called before that flag is set.
     pub(crate) fn note_request(&self, session: &BoundSession, request: &Stanza, flag: u8) {
         // after its first archive query, a round also owes the client the messages from before its login
         if flag == READS_ARCHIVE
@@ -275,7 +271,7 @@ impl CatchUp {
         self.separations.is_only_node.load(Ordering::Relaxed)
     }
 
-    /// Keeps new messages behind those that the next round brings.
+    /// Makes all sessions hold back new messages until the next round has brought the missed ones.
     pub(crate) fn hold_messages(&self) {
         self.holds.begin(&self.modules.sessions.all_local());
     }
@@ -289,7 +285,7 @@ impl CatchUp {
     /// Waits until a session no longer holds back messages for a round.
     pub(crate) async fn wait_for_session(&self, number: SessionNumber) {
         if let Some(session) = self.router.resumption.current_or_former(number) {
-            session.stream.wait_for(|life| !life.awaits_round()).await;
+            session.stream.wait_for(|life| life.awaited_round().is_none()).await;
         }
     }
 
@@ -323,8 +319,8 @@ impl CatchUp {
         );
     }
 
-    /// Serves the sessions that a pass has left out, or that have come since. The next pass begins only
-    /// when all nodes have made their corrections, which may wait for a disk. Never returns.
+    /// Brings the missed messages to the sessions that the latest pass has left out. Otherwise they would
+    /// wait for the next pass, which a slow disk on any node can delay. Never returns.
     async fn serve_rest(&self) {
         loop {
             sleep(REST_PAUSE).await;
@@ -430,7 +426,7 @@ impl CatchUp {
         }
         let store =
             || timeout(STORE_TIME_MAX, self.router.archive().store_separation(round.period));
-        // stored early for the clients that log in from now on; the second call below notices a failure
+        // stores the period now, for the clients that log in during the round; a failure is noticed below
         let _ = store().await;
         let mut backoff = BACKOFF;
         for _ in 0..PASSES_MAX {
@@ -469,7 +465,7 @@ impl CatchUp {
         // waits for messages in transit: they would count as missed, and overtake those that are held back
         self.modules.cluster.barrier().await;
         self.router.adoption.absences.wait_for_reports().await;
-        // the holds that have begun so far end with this round, unless they are for a later period
+        // this round ends all holds that began before `begin`, so it must fail if a later period is open
         let begin = Instant::now();
         if self.separations.open_period().await.is_some_and(|open| open.last > round.period.last) {
             return false;

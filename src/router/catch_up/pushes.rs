@@ -1,7 +1,7 @@
 //! Asks the home node of an account for late pushes. The home node pushes only to the sessions that it knows.
-//! It may just have met this node, so a barrier comes first.
+//! If it has only just met this node, it may lack their rows, so this node passes a barrier with it first.
 
-use jabiru_cluster::services::{CallError, Service};
+use jabiru_cluster::services::Service;
 use jabiru_xmpp::jid::BareJid;
 
 use crate::Router;
@@ -12,12 +12,12 @@ pub(super) async fn ask_home_node<Q>(
     service: Service<Q, bool>,
     account: &BareJid,
     request: &Q,
-) -> Result<bool, CallError> {
+) -> bool {
     let cluster = &router.modules.cluster;
     let home = router.home_node_of(account);
     if home != router.me() {
         cluster.barrier_with(home).await;
     }
-    let is_sent = cluster.call_home(service, account.as_str(), request).await?;
-    Ok(is_sent && router.home_node_of(account) == home)
+    cluster.call_home(service, account.as_str(), request).await == Ok(true)
+        && router.home_node_of(account) == home
 }

@@ -91,8 +91,7 @@ fn push_arrived(router: Arc<Router>, keys: &[Vec<u8>], is_item: bool) {
         loop {
             for (account, contacts) in std::mem::take(&mut open) {
                 let late = LateContacts { account, contacts };
-                // sessions on any node count, because the session may have moved; a new session fetches the
-                // whole roster
+                // retries while a session on any node wants pushes, because the session may have moved
                 let is_wanted = !interested_sessions(&router.modules, &late.account).is_empty();
                 if is_wanted && !request_push(&router, &late).await {
                     open.insert(late.account, late.contacts);
@@ -155,11 +154,11 @@ fn remove_shown(
     });
 }
 
-/// Returns whether the sessions of this node get the pushes.
+/// Asks the home node to push the `late` contacts. Returns `false` if the caller must try again.
 async fn request_push(router: &Router, late: &LateContacts) -> bool {
     let Ok(contacts) = late.read(router).await else { return false };
     let request = (late.clone(), RosterSummary::of(&contacts).version());
-    ask_home_node(router, PUSH, &late.account, &request).await == Ok(true)
+    ask_home_node(router, PUSH, &late.account, &request).await
 }
 
 async fn push(router: &Router, late: &LateContacts, version: &str) -> bool {

@@ -79,9 +79,6 @@ pub(super) async fn hide_sessions(
 /// Has the home node push the settings that `account` has changed in `period`. Returns whether that is done.
 pub(super) async fn push_changed(router: &Router, account: &BareJid, period: Period) -> bool {
     let Ok(pushes) = pushes_of(router, account, period).await else { return false };
-    if pushes.is_empty() {
-        return true;
-    }
     let request = (account.clone(), period);
-    ask_home_node(router, PUSH_SETTINGS, account, &request).await == Ok(true)
+    pushes.is_empty() || ask_home_node(router, PUSH_SETTINGS, account, &request).await
 }

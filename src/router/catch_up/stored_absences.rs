@@ -32,13 +32,13 @@ pub(super) const COMPARE: Service<Testimony, Testimony> =
 /// The file in the data directory. Another format gets another name.
 const FILE_NAME: &str = "absences-1";
 
-/// How often a ledger with entries is looked at.
+/// How often a ledger that has entries is updated and saved.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Pause before a member that has not answered is asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// See the top of this file.
+/// This node's ledger, and the tasks that keep it current.
 #[derive(Debug)]
 pub(super) struct Separations {
     router: RouterRef,
@@ -61,7 +61,7 @@ pub(super) struct Separations {
     comparisons: Notify,
 }
 
-/// The times in which a node has run without others, before another node has taken its name.
+/// The absences that a node has noted under its former name, which another node has taken since.
 #[derive(Debug)]
 pub struct FormerAbsences {
     absences: Vec<Absence>,
@@ -106,17 +106,12 @@ impl Separations {
     pub(super) fn serve(self: &Arc<Self>) {
         self.modules.cluster.serve_async(COMPARE, self, |this, theirs| async move {
             let ours = this.testimony().await;
-            let now = this.now();
+            let now = this.modules.cluster_micros();
             for period in ours.periods_apart(&theirs, now) {
                 this.change(|ledger| ledger.owe(&theirs.node, period, now));
             }
             ours
         });
-    }
-
-    /// The cluster time in microseconds since 1970, rounded up.
-    fn now(&self) -> u64 {
-        self.modules.durable.cluster_time_millis().saturating_mul(1_000).saturating_add(999)
     }
 
     fn change<T>(&self, change: impl FnOnce(&mut Ledger) -> T) -> T {
@@ -143,9 +138,9 @@ impl Separations {
         Testimony { node, absences: self.ledger.lock().absences.clone() }
     }
 
-    /// Notes a change of the members. Returns the new members if one of them might have run apart.
+    /// Notes a change of the members. Returns the new members if a round may be needed, and else nothing.
     pub(super) fn note_members(&self, present: &Arc<ClusterMembers>) -> Vec<NodeId> {
-        let now = self.now();
+        let now = self.modules.cluster_micros();
         let unnoticed = |node| {
             u64::try_from(self.modules.cluster.unheard_time(present, node).as_micros()).unwrap_or(0)
         };
@@ -159,8 +154,8 @@ impl Separations {
         let mut arrived = Vec::from_iter(arrived.map(|one| one.node.id));
         if !arrived.is_empty() && self.has_former_name.load(Ordering::Relaxed) {
             self.change(Ledger::owe_again);
-            // The other nodes have noted no absence of this node. An id that no member has stands for its
-            // former process, so that their sessions hold back its offline messages until the round.
+            // The other nodes have noted no absence under this node's new name. An id that no member has
+            // makes them start a hold anyway, so that this node's offline messages wait for the round.
             arrived.push(NodeId::default());
         } else if !may_owe {
             arrived.clear();
@@ -168,7 +163,7 @@ impl Separations {
         arrived
     }
 
-    /// Notes that another member has met `nodes` again. Returns whether that is news.
+    /// Notes that another member has met `nodes` again. Returns whether any of them is new to this node.
     pub(super) fn note_announced(&self, nodes: &[NodeId]) -> bool {
         let members = self.members.lock();
         let mut announced = self.announced.lock();
@@ -184,7 +179,7 @@ impl Separations {
             return;
         }
         self.has_worked.store(true, Ordering::Relaxed);
-        let now = self.now();
+        let now = self.modules.cluster_micros();
         let absent = absent_nodes(&self.modules.cluster);
         let members = self.members.lock();
         for node in absent.iter().filter(|node| members.named(node).is_none()) {
@@ -207,7 +202,7 @@ impl Separations {
         self.has_former_name.store(true, Ordering::Relaxed);
         let mut absences = self.ledger.lock().absences.clone();
         absences.retain(|absence| !absence.is_compared());
-        let former = FormerAbsences { absences, until: self.now() };
+        let former = FormerAbsences { absences, until: self.modules.cluster_micros() };
         self.owe_former(&former, |_| true);
         former
     }
@@ -220,7 +215,7 @@ impl Separations {
     ) {
         let absences = former.absences.iter().filter(|absence| is_other_side(&absence.node));
         let last_loss = absences.max_by_key(|absence| absence.period.first);
-        let now = self.now();
+        let now = self.modules.cluster_micros();
         self.change(|ledger| {
             if let Some(absence) = last_loss {
                 let period = absence.with_margin();
@@ -267,7 +262,7 @@ impl Separations {
                 self.router.adoption.wait_until_no_rows_linger().await;
                 self.modules.cluster.barrier().await;
                 if members.iter().eq(self.modules.cluster.members().iter()) {
-                    let now = self.now();
+                    let now = self.modules.cluster_micros();
                     self.change(|ledger| ledger.end_periods(now));
                 }
             } else {
@@ -281,7 +276,7 @@ impl Separations {
         self.has_debts.notified().await;
     }
 
-    /// Grows when this node has read an archive file again that earlier rounds may have lacked.
+    /// The number of unreadable archive files that this node has restored. Earlier rounds lacked them.
     pub(super) fn restored_count(&self) -> usize {
         self.restored_count.load(Ordering::Relaxed)
     }
@@ -298,7 +293,7 @@ impl Separations {
         });
     }
 
-    /// Runs until the process ends. The disk may hang, so nothing else waits for the file.
+    /// Updates and saves the ledger until the process ends. Saving has its own loop, as the disk may hang.
     pub(super) async fn keep(self: &Arc<Self>) {
         let is_due = Notify::new();
         let tend = async {
@@ -354,7 +349,7 @@ impl Separations {
         if self.restored_count.swap(restored_count, Ordering::Relaxed) != restored_count {
             self.change(Ledger::owe_again);
         }
-        let now = self.now();
+        let now = self.modules.cluster_micros();
         let mut ledger = self.ledger.lock();
         ledger.prolong(now);
         ledger.absences.retain(|absence| !cluster.is_removed(&absence.node));
@@ -378,9 +373,9 @@ impl Separations {
     async fn compare_with(self: Arc<Self>, node: ClusterNode) {
         let ours = self.testimony().await;
         let answer = self.modules.cluster.call(COMPARE, node.id, &ours).await;
-        let apart = answer.map(|theirs| ours.periods_apart(&theirs, self.now()));
-        if let Ok(periods) = apart {
-            let now = self.now();
+        if let Ok(theirs) = answer {
+            let now = self.modules.cluster_micros();
+            let periods = ours.periods_apart(&theirs, now);
             self.change(|ledger| {
                 for period in periods {
                     ledger.owe(&node.name, period, now);

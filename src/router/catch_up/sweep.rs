@@ -17,14 +17,14 @@ use super::{rosters, settings};
 use crate::Router;
 use crate::archive::period::{Coverage, Period};
 
-/// How long one pass waits for the sessions that are being resumed or merged. The next pass has those
-/// that take longer. This is an unmeasured default.
+/// How long one pass waits for the sessions that are being resumed or merged. Sessions that take longer are
+/// left to the next pass. This is an unmeasured default.
 const SETTLE_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// Number of archives that are read at a time for one node. This is an unmeasured default.
 const READING_MAX: usize = 16;
 
-/// See the top of this file.
+/// The progress of this node's sessions in one round.
 #[derive(Debug)]
 pub(super) struct Sweep {
     period: Period,
@@ -34,8 +34,7 @@ pub(super) struct Sweep {
     /// stream may go on at a node that has ended its pass.
     due: BTreeSet<SessionNumber>,
     done: BTreeSet<SessionNumber>,
-    /// The sessions that have got their corrections, but still lack messages from a disk or from absent
-    /// nodes.
+    /// The sessions that have got their corrections, but still lack messages from a disk or an absent node.
     corrected: BTreeSet<SessionNumber>,
 }
 
@@ -89,7 +88,7 @@ impl Sweep {
             subscribed.retain(|one| !rooms.contains(&one.room));
             rooms.extend(subscribed.iter().map(|one| one.room.clone()));
             progress.insert(session.number, (rooms.len() + 1, Coverage::Whole));
-            // rooms first, because many sessions wait for each
+            // `false` sorts the rooms' archives before the accounts', because many sessions wait for a room
             let owners = rooms.into_iter().map(|room| (false, room));
             let mut recipient = Recipient::new(router, session);
             recipient.subscribed = subscribed;
@@ -173,8 +172,7 @@ impl Sweep {
     }
 }
 
-/// Corrects the contacts, presence, occupants and published items that `sessions` show.
-/// Returns whether that is done.
+/// Corrects the contacts, presence, occupants and published items of `sessions`. `false` after a failure.
 async fn correct_states(
     router: &Arc<Router>,
     period: Period,
@@ -192,17 +190,8 @@ async fn correct_states(
     for session in sessions {
         accounts.entry(session.jid.bare()).or_default().push(session);
     }
-    let mut is_done = push_changes(router, period, accounts, rosters).await;
-    let handle = router.handle();
-    let mut steps: Vec<_> =
-        router.services().map(|service| service.catch_up(&separation)).collect();
-    for hooks in router.local_router.presence_hooks() {
-        steps.push(hooks.catch_up(&handle, &separation));
-    }
-    for step in steps {
-        is_done &= step.await;
-    }
-    is_done
+    let has_pushed = push_changes(router, period, accounts, rosters).await;
+    router.presence.correct_rooms_and_items(&separation).await && has_pushed
 }
 
 async fn push_changes(
@@ -218,8 +207,7 @@ async fn push_changes(
             && let Some((account, sessions)) = accounts.pop_first()
         {
             let router = Arc::clone(router);
-            // uses the flags of these sessions, because their streams may have moved to a node that has ended
-            // its pass
+            // the session table is not used: a stream may have moved to a node that has ended its pass
             let lacks = |flag: u8| sessions.iter().all(|session| session.row().flags & flag == 0);
             let has_roster = lacks(INTERESTED) || !doubtful_rosters.contains(&account);
             let has_settings = lacks(BLOCKING);

@@ -43,7 +43,7 @@ const OVERHEAD_BYTES: usize = 128;
 /// recipients that have not been told. This is an unmeasured default.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(60);
 
-/// See the top of this file.
+/// The recipients at other domains to which the cluster's sessions have sent directed presence.
 #[derive(Debug, Default)]
 pub(super) struct ForeignRecipients {
     all: BTreeSet<Direction>,
@@ -105,7 +105,7 @@ impl Presence {
         let calls: Vec<_> = ids.map(|id| cluster.call(SHOWN, id, &request)).collect();
         spawn(async move {
             for call in calls {
-                // a node that was away is told again when it is back
+                // a failure is ignored: a node that was away is told again when it is back
                 let _ = call.await;
             }
         });
@@ -113,15 +113,9 @@ impl Presence {
 
     /// Whether `session` was adopted from a silent node, through which its client may still be in its rooms.
     pub(super) fn may_go_on_elsewhere(&self, session: &BoundSession) -> bool {
-        session.stream.adoption().is_some_and(|from| self.silent_nodes().contains(&from.node))
+        let absences = &self.router.adoption.absences;
+        session.stream.adoption().is_some_and(|from| absences.silent_nodes().contains(&from.node))
             && self.modules.sessions.successor_of(session).is_none()
-    }
-
-    fn silent_nodes(&self) -> Vec<NodeId> {
-        let members = self.modules.cluster.members();
-        let mut absent = self.router.adoption.absences.nodes();
-        absent.retain(|node| members.is_silent(*node));
-        absent
     }
 
     /// Sends unavailable presence to the recipients whose sending session no longer exists. Never returns.
@@ -137,16 +131,15 @@ impl Presence {
             // waits for the rows of adopted sessions and of returned nodes, so that they do not count as gone
             Arc::clone(&self.router.adoption).wait_for_other_nodes().await;
             cluster.barrier().await;
-            if !self.silent_nodes().is_empty() || !members.iter().eq(cluster.members().iter()) {
+            if self.router.adoption.absences.has_silent_nodes()
+                || !members.iter().eq(cluster.members().iter())
+            {
                 continue;
             }
             for (from, to) in self.without_session() {
                 let sender = from.clone().into();
-                self.router.route(empty_presence(
-                    PresenceType::Unavailable,
-                    sender,
-                    Some(to.clone()),
-                ));
+                let farewell = empty_presence(PresenceType::Unavailable, sender, Some(to.clone()));
+                self.router.route(farewell);
                 self.announce_recipients((&from, [&to]), false, None);
             }
         }

@@ -55,7 +55,7 @@ impl KeptPresence {
     }
 }
 
-/// By recipient, and then by sender.
+/// The latest kept stanzas, by recipient and then by sender.
 pub(super) type LatestPresence = BTreeMap<Jid, BTreeMap<Jid, KeptPresence>>;
 
 /// The latest presence from other domains that this node has seen.
@@ -107,8 +107,7 @@ impl ForeignSenders {
         }
     }
 
-    /// Forgets old stanzas. Their age counts from the previous call, because the node may have stood still
-    /// since.
+    /// Forgets the stanzas that were already old at the previous call. So a standstill expires none.
     fn prune(&mut self) {
         let previous = std::mem::replace(&mut self.pruned_at, Instant::now());
         let Some(oldest) = previous.checked_sub(KEPT_TIME_MIN) else { return };
@@ -163,13 +162,14 @@ impl Presence {
 
     /// Whether the local user `to` is subscribed to `from`, or has directed presence to it, as to a room.
     pub(super) fn has_asked_for(&self, to: &Jid, from: &Jid) -> bool {
-        let is_subscribed = || {
-            let contact = self.modules.contacts.contact(&to.bare(), &from.bare());
-            contact.is_ok_and(|contact| contact.is_subscribed_to())
-        };
         let is_shown = |session| self.foreign_recipients.lock().has(session, from);
         to.to_full().is_some_and(is_shown)
-            || self.modules.durable.is_loaded(to.bare_str()) && is_subscribed()
+            || self.modules.durable.is_loaded(to.bare_str()) && self.is_subscribed(to, from)
+    }
+
+    fn is_subscribed(&self, user: &Jid, contact: &Jid) -> bool {
+        let contact = self.modules.contacts.contact(&user.bare(), &contact.bare());
+        contact.is_ok_and(|contact| contact.is_subscribed_to())
     }
 
     /// Keeps a stanza for a local user, if it is presence from another domain.
@@ -232,15 +232,11 @@ impl Presence {
     ) {
         let account = session.jid.bare();
         let login_age = Duration::from_millis(now_millis().saturating_sub(session.login_millis()));
-        let is_probed = |from: &Jid| {
-            let contact = self.modules.contacts.contact(&account, &from.bare());
-            contact.is_ok_and(|contact| contact.is_subscribed_to())
-        };
         let mut due = Vec::new();
         for to in [session.jid.as_jid(), account.as_jid()] {
             for (from, kept) in latest.get(to).into_iter().flatten() {
-                let is_meant =
-                    to.resource().is_some() || session.is_available() && !is_probed(from);
+                let is_meant = to.resource().is_some()
+                    || session.is_available() && !self.is_subscribed(to, from);
                 if is_meant && kept.at.elapsed() <= login_age {
                     due.push((from, to, kept));
                 }
@@ -264,8 +260,7 @@ impl Presence {
             // a stanza to the bare JID is always written, because it may have reached only another session
             if !newest.is_delivered || is_merged || to.resource().is_none() {
                 self.router.write_to_session(session, newest.stanza.clone());
-                // strangers get the lower limit, so that their stanzas from several nodes cannot fill this
-                // node's memory
+                // unknown senders get the lower limit, so that they cannot fill this node's memory
                 let bytes_max = if is_known { BYTES_MAX } else { CROWDED_BYTES };
                 let delivered = KeptPresence { is_delivered: true, ..newest };
                 senders.insert((from, to), delivered, true, bytes_max);

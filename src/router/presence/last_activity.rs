@@ -14,7 +14,7 @@ use jabiru_xmpp::namespaces::{CLIENT, DELAY};
 use jabiru_xmpp::stanza::Stanza;
 
 use super::Presence;
-use crate::im::presence;
+use crate::im::presence::empty_presence;
 use crate::route_context::RouteContext;
 
 impl Presence {
@@ -42,8 +42,7 @@ impl Presence {
     /// last online.
     pub(super) fn send_last_activity(&self, account: &BareJid, viewer: &Jid) {
         let from = Jid::from(account.clone());
-        let mut presence =
-            presence::empty_presence(PresenceType::Unavailable, from, Some(viewer.clone()));
+        let mut presence = empty_presence(PresenceType::Unavailable, from, Some(viewer.clone()));
         if let Ok(Some(last_activity)) = self.modules.last_activity.get(account) {
             let delay = Element::new("delay", DELAY)
                 .attr("from", account.as_str())
@@ -64,6 +63,5 @@ impl Presence {
 /// The status text in a presence stanza.
 fn status(stanza: &Stanza) -> Option<String> {
     let children = Element::parse_all(&stanza.payload, CLIENT).ok()?;
-    let status = children.iter().find(|child| child.is("status", CLIENT));
-    status.map(Element::own_text)
+    children.iter().find(|child| child.is("status", CLIENT)).map(Element::own_text)
 }

@@ -38,12 +38,13 @@ use tokio::sync::{Notify, Semaphore};
 use self::foreign_recipients::ForeignRecipients;
 use self::foreign_senders::ForeignSenders;
 use self::repair::PresenceExchange;
+use self::separation::moved_sessions::WAITING_PROBES_MAX;
 use self::separation::recent::RecentPresence;
 use crate::RouterRef;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader, StanzaEnvelopeToken, address_batches};
 use crate::extension::reach::{self, HookVerdict};
 use crate::extension::{Modules, VisibleAccounts};
-use crate::im::presence;
+use crate::im::presence::{empty_presence, priority};
 use crate::ordered_routing::NextStep;
 use crate::pair_order::{Pair, Way, WayGuard};
 use crate::route_context::RouteContext;
@@ -64,6 +65,7 @@ pub struct Presence {
     presence_exchanges: DashMap<SessionNumber, PresenceExchange, DefaultHashBuilder>,
     /// Wakes the connections that have presence of contacts to write.
     wakes: BeatWakes,
+    /// Limits and counts the corrections of presence that wait in tasks.
     waiting_probes: Arc<Semaphore>,
     recent: Mutex<RecentPresence>,
     foreign_senders: Mutex<ForeignSenders>,
@@ -83,9 +85,7 @@ impl Presence {
             asked_at: Mutex::default(),
             presence_exchanges: DashMap::default(),
             wakes: BeatWakes::default(),
-            waiting_probes: Arc::new(Semaphore::new(
-                separation::moved_sessions::WAITING_PROBES_MAX,
-            )),
+            waiting_probes: Arc::new(Semaphore::new(WAITING_PROBES_MAX)),
             recent: Mutex::new(RecentPresence::new(Instant::now())),
             foreign_senders: Mutex::new(ForeignSenders::new(Instant::now())),
             foreign_recipients: Mutex::default(),
@@ -124,7 +124,7 @@ impl Presence {
             }
             return self.end_presence(session, stanza);
         }
-        let priority = presence::priority(stanza);
+        let priority = priority(stanza);
         let account = session.jid.bare();
         let completed = self.router.local_router.complete_presence(&account, stanza);
         let stanza = &*completed;
@@ -229,10 +229,7 @@ impl Presence {
     pub fn send_unavailable(&self, session: &BoundSession) {
         self.report_end(session);
         let from = session.jid.as_jid().clone();
-        self.end_presence(
-            session,
-            &presence::empty_presence(PresenceType::Unavailable, from, None),
-        );
+        self.end_presence(session, &empty_presence(PresenceType::Unavailable, from, None));
     }
 
     /// Reports that a session has ended for good.
@@ -275,7 +272,8 @@ impl Presence {
             false => BTreeSet::new(),
         };
         if self.may_go_on_elsewhere(session) {
-            // the stream may have come from a node that has not announced these recipients
+            // Foreign recipients get no farewell yet, as the client may still be online at a silent node.
+            // All nodes are told of them, so that `foreign_recipients` can send the farewell later.
             self.announce_recipients((&session.jid, &directed), true, None);
             directed.retain(|to| !self.is_foreign(to));
         }
@@ -313,16 +311,8 @@ impl Presence {
         contacts.watchers(account, |contact| self.modules.is_online(contact))
     }
 
-    /// Whether presence that is broadcast to an account also reaches `to`, an address of that
-    /// account.
-    ///
-    /// When a session ends, the recipients of its directed presence must get unavailable presence.
-    /// A recipient that the session's broadcast reaches needs no separate stanza.
-    ///
-    /// True for:
-    /// - a bare JID,
-    /// - the full JID of an available session,
-    /// - any address on another server. That server is assumed to distribute the broadcast.
+    /// Whether presence that is broadcast to an account also reaches `to`, an address of that account. Such
+    /// an address needs no separate farewell. Another server is assumed to distribute the broadcast itself.
     fn was_reached_by_broadcast(&self, to: &Jid) -> bool {
         let is_available = || to.to_full().is_some_and(|full| self.is_available(&full));
         to.resource().is_none() || !self.modules.serves(to.domain()) || is_available()
@@ -350,12 +340,11 @@ impl Presence {
                 continue;
             }
             copy.to = Some(account.clone().into());
-            if !self.modules.may_reach(reach::Way::FromAccount(&copy)).is_pass() {
+            if !self.may_send(&copy) {
                 if stanza.kind == Kind::Presence(PresenceType::Unavailable) {
                     // the block list may only have been unreadable, so the farewell is kept for `omissions`
-                    self.modules
-                        .unread
-                        .keep_farewells(stanza.from.clone().map(|from| (from, None)));
+                    let farewell = stanza.from.clone().map(|from| (from, None));
+                    self.modules.unread.keep_farewells(farewell);
                 }
                 continue;
             }
@@ -370,13 +359,8 @@ impl Presence {
                 let next: NextStep =
                     |router, stanza, context| router.presence.send_to_account(stanza, context);
                 let token = DeliveryToken::default().with_transit(transit.clone());
-                self.router.order.send_in_order(
-                    pair,
-                    Way::Straight,
-                    copy.clone(),
-                    RouteContext { token, ..RouteContext::default() },
-                    next,
-                );
+                let context = RouteContext { token, ..RouteContext::default() };
+                self.router.order.send_in_order(pair, Way::Straight, copy.clone(), context, next);
                 continue;
             };
             for (owner, guard) in owners.into_iter().zip(guards) {
@@ -390,9 +374,8 @@ impl Presence {
         }
     }
 
-    /// Whether the recipient of an available broadcast is no longer allowed to see it. A broadcast that has
-    /// waited behind the cancellation of the subscription would otherwise undo the farewell, which does not
-    /// wait.
+    /// Whether the recipient of an available broadcast has lost its right to see it. Such a broadcast must be
+    /// dropped: if it has waited in a queue, it would arrive after the farewell that ended the subscription.
     fn is_withdrawn(&self, broadcast: &Stanza) -> bool {
         let (Some(from), Some(to)) = (&broadcast.from, &broadcast.to) else { return false };
         broadcast.kind == Kind::Presence(PresenceType::Available)
@@ -420,11 +403,8 @@ impl Presence {
         let Some(to) = stanza.to.clone().filter(|_| !self.is_withdrawn(&stanza)) else {
             return context.token.returned();
         };
-        match self
-            .router
-            .archive_routing()
-            .filter(|_| self.router.order.must_follow_detour(&stanza))
-        {
+        let archive = self.router.archive_routing();
+        match archive.filter(|_| self.router.order.must_follow_detour(&stanza)) {
             Some(archive) => match self.modules.may_reach(reach::Way::ToAccount(&stanza)) {
                 HookVerdict::Pass => {
                     context.token = context.token.with_transit(self.check_on_arrival(&stanza, &to));
@@ -483,7 +463,7 @@ impl Presence {
         self.write_to_accounts_with(sender, stanza, accounts, write);
     }
 
-    /// Like [`Self::write_to_accounts`], by means of `write`.
+    /// Like [`Self::write_to_accounts`], but calls `write` for each session.
     pub(crate) fn write_to_accounts_with(
         &self,
         sender: NodeId,
@@ -550,9 +530,8 @@ impl Presence {
     /// former session can arrive after the presence of the new session, and must not undo it. A row that
     /// stays for a handover does not count as a new login.
     fn is_replaced(&self, node: NodeId, jid: &FullJid) -> bool {
-        let mut entries = self.modules.sessions.of(jid.as_jid().bare_str());
-        entries.retain(|entry| *entry.row.jid == *jid.as_str());
-        entries.iter().max_by_key(|entry| entry.row.bound).is_some_and(|latest| {
+        let entries = self.modules.sessions.of(jid.as_jid().bare_str());
+        entries.iter().find(|entry| *entry.row.jid == *jid.as_str()).is_some_and(|latest| {
             latest.owner != node
                 && latest.row.priority.is_some()
                 && latest.row.flags & CONTINUED == 0
@@ -582,7 +561,7 @@ impl Presence {
         self.modules.presence_contacts(account)
     }
 
-    /// Like [`Self::contacts`], for the end of these sessions of `account`.
+    /// Like [`Self::contacts`], but if the read fails, keeps the farewells of the `ended` sessions for later.
     fn contacts_for_farewell(&self, account: &BareJid, ended: &[FullJid]) -> PresenceContacts {
         self.modules.contacts.try_presence_contacts(account).unwrap_or_else(|error| {
             self.modules.note_unread(account, read_contacts, &error);

@@ -39,7 +39,7 @@ const READ_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration:
 /// the clients. This is an unmeasured default.
 const REST_MAX: Duration = Duration::from_secs(60);
 
-/// The least time between two copies of the list.
+/// The least time between two updates of the second node's copy of the list of omissions.
 const COPY_PAUSE: Duration = Duration::from_millis(50);
 
 impl Presence {
@@ -82,12 +82,11 @@ impl Presence {
             let omissions = state.borrow_and_update().omissions.clone();
             let present = cluster.members();
             // falls back to any member: a node whose disk fails is no backup node, but can hold this list
-            let next = keeper
+            keeper = keeper
                 .filter(|node| present.contains(*node))
                 .or_else(|| present.backup_node(b"omissions", present.me()))
                 .or_else(|| present.others().next().map(|member| member.node.id));
-            keeper = next;
-            if let Some(node) = next
+            if let Some(node) = keeper
                 && cluster.call(KEEP, node, &omissions).await == Err(CallError::TimedOut)
             {
                 state.mark_changed();
@@ -192,14 +191,7 @@ impl Presence {
                 self.send_requests(session, &self.contacts(&session.jid.bare()));
                 self.router.hooks.report_visible_accounts(session, &VisibleAccounts::All);
             }
-            let mut steps: Vec<_> =
-                self.router.services().map(|service| service.catch_up(&separation)).collect();
-            for hooks in self.router.local_router.presence_hooks() {
-                steps.push(hooks.catch_up(&handle, &separation));
-            }
-            for step in steps {
-                is_done &= step.await;
-            }
+            is_done = self.correct_rooms_and_items(&separation).await;
         }
         let this = Arc::clone(self);
         let send_events = move || {

@@ -1,8 +1,6 @@
 //! Presence probes (RFC 6121 §4.3), by which a new session fetches the presence of its contacts.
 //! When another node reconnects, this module also sends it the presence of this node's sessions
 //! again.
-//!
-//! A viewer is the account or session to which presence is to be sent.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,7 +24,7 @@ use super::Presence;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader, StanzaEnvelopeToken, address_batches};
 use crate::extension::VisibleAccounts;
 use crate::extension::reach::Way;
-use crate::im::presence;
+use crate::im::presence::empty_presence;
 use crate::route_context::RouteContext;
 use crate::unread_rows::read_contacts;
 
@@ -45,8 +43,7 @@ impl Presence {
         for contact in contacts.watched(account, |jid| self.modules.is_online(jid)) {
             if !self.modules.serves(contact.domain()) {
                 let from = Jid::from(account.clone());
-                let probe =
-                    presence::empty_presence(PresenceType::Probe, from, Some(contact.into()));
+                let probe = empty_presence(PresenceType::Probe, from, Some(contact.into()));
                 self.router.route_with(probe, RouteContext::default());
                 continue;
             }
@@ -69,12 +66,8 @@ impl Presence {
                 continue;
             }
             // if the session ends now, the request is sent to the account's next session
-            let _ = self.modules.sessions.write(
-                session.number,
-                request,
-                DeliveryToken::default(),
-                None,
-            );
+            let token = DeliveryToken::default();
+            let _ = self.modules.sessions.write(session.number, request, token, None);
         }
     }
 
@@ -99,7 +92,7 @@ impl Presence {
         let account = to.bare();
         let may_see = match self.modules.may_see(&account, viewer) {
             Ok(may_see) => may_see,
-            // an error is returned, because an `unsubscribed` would end the subscription
+            // answers with an error, because an `unsubscribed` would end a subscription that may exist
             Err(error) => {
                 self.modules.note_unread(&account, read_contacts, &error);
                 return self.router.bounce(stanza, error.into());
@@ -116,7 +109,7 @@ impl Presence {
                 return;
             }
             let (from, to) = (account.into(), viewer.bare().into());
-            let refusal = presence::empty_presence(PresenceType::Unsubscribed, from, Some(to));
+            let refusal = empty_presence(PresenceType::Unsubscribed, from, Some(to));
             return self.router.route_with(refusal, RouteContext::default());
         }
         let owners = self.nodes_with_sessions(&account);
@@ -139,7 +132,7 @@ impl Presence {
             hooks.for_each(|hooks| hooks.remote_viewer_added(account));
             return self.show_to(account, viewer);
         }
-        let probe = presence::empty_presence(PresenceType::Probe, viewer.clone(), None).write();
+        let probe = empty_presence(PresenceType::Probe, viewer.clone(), None).write();
         for owner in self.nodes_with_sessions(&viewer.bare()) {
             if owner == self.router.me() {
                 self.show_here(account, &viewer.bare());
@@ -157,10 +150,8 @@ impl Presence {
         for session in self.modules.sessions.local_sessions(viewer) {
             if session.is_available() {
                 self.show_to(account, session.jid.as_jid());
-                self.router.hooks.report_visible_accounts(
-                    &session,
-                    &VisibleAccounts::New(vec![account.clone()]),
-                );
+                let visible = VisibleAccounts::New(vec![account.clone()]);
+                self.router.hooks.report_visible_accounts(&session, &visible);
             }
         }
     }
@@ -181,7 +172,7 @@ impl Presence {
         probed: BTreeMap<NodeId, Vec<Jid>>,
         transit: &Transit,
     ) {
-        let probe = presence::empty_presence(PresenceType::Probe, viewer.clone(), None);
+        let probe = empty_presence(PresenceType::Probe, viewer.clone(), None);
         for (owner, addresses) in probed {
             if owner == self.router.me() {
                 self.answer_probe_here(viewer, &addresses);
@@ -229,7 +220,7 @@ impl Presence {
                 let mut sent_presence = session.sent_presence();
                 if let Some(last) = &sent_presence.last {
                     let copy = Stanza { to: Some(viewer.clone()), ..last.clone() };
-                    if self.modules.may_reach(Way::FromAccount(&copy)).is_pass() {
+                    if self.may_send(&copy) {
                         self.note_presence_sent(session.number, viewer);
                         self.note_viewer(&mut sent_presence, &account, viewer);
                         self.router.route_with(copy, RouteContext::default());

@@ -25,7 +25,6 @@ use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
 use jabiru_xmpp::stanza::Stanza;
 
 use super::Presence;
-use crate::extension::reach::Way;
 
 /// Interval at which the checks of all new sessions share a barrier. It also lets a login that is
 /// under way on another node finish, so that its presence is not sent twice. This is an unmeasured
@@ -79,7 +78,7 @@ impl Presence {
             let mut checked_groups = None;
             for pause in [Duration::ZERO, RECORD_TIME] {
                 tokio::time::sleep(pause).await;
-                // repairs again if shared groups have changed: nodes learn of that at different times
+                // repairs a second time only if shared groups have changed: a node may learn of that late
                 let (state, shared) = this.modules.contacts.shared().announced_of_account(&account);
                 if checked_groups.replace(state) != Some(state) {
                     contacts.shared = shared;
@@ -90,8 +89,7 @@ impl Presence {
         });
     }
 
-    /// Records that the presence of the session `from` has reached a new session. `number`
-    /// identifies the new session.
+    /// Records that the presence of the session `from` has reached the new session `number`.
     pub(super) fn note_presence_received(&self, number: SessionNumber, from: &FullJid) {
         if let Some(mut exchange) = self.presence_exchanges.get_mut(&number) {
             exchange.received_from.get_or_insert_with(from.as_str(), |from| from.into());
@@ -114,8 +112,7 @@ impl Presence {
         }
     }
 
-    /// Records the session `viewer` as a recipient of a new session's presence. `number` identifies
-    /// the new session.
+    /// Records that the presence of the new session `number` was sent to the session `viewer`.
     pub(super) fn note_presence_sent(&self, number: SessionNumber, viewer: &Jid) {
         if let Some(mut exchange) = self.presence_exchanges.get_mut(&number) {
             exchange.sent_to.extend(viewer.resource().map(|_| viewer.as_str().into()));
@@ -230,9 +227,7 @@ impl Presence {
             let to = Jid::from(viewer.bare());
             let copy = Stanza { to: Some(to.clone()), ..last.clone() };
             // the account may no longer be a contact
-            if !self.may_show(&own_account, &to)
-                || !self.modules.may_reach(Way::FromAccount(&copy)).is_pass()
-            {
+            if !self.may_show(&own_account, &to) || !self.may_send(&copy) {
                 continue;
             }
             self.note_presence_sent(session.number, viewer.as_jid());
@@ -244,12 +239,6 @@ impl Presence {
         }
     }
 
-    /// Available sessions of an account on other nodes.
-    fn sessions_on_other_nodes(&self, account: &BareJid) -> Vec<(NodeId, FullJid)> {
-        let rows = self.rows_that_may_miss(account).filter(|(owner, _)| *owner != self.router.me());
-        rows.filter_map(|(owner, jid)| Some((owner, FullJid::parse(&jid).ok()?))).collect()
-    }
-
     /// The available sessions of an account that a login here may have missed: those on other nodes, and
     /// those that have moved here. A moved session counts because its former node may have ended before
     /// repairing it.
@@ -257,8 +246,8 @@ impl Presence {
         &self,
         account: &BareJid,
     ) -> impl Iterator<Item = (NodeId, Box<str>)> + use<> {
-        let (entries, me) =
-            (self.modules.sessions.of(account.as_str()), self.modules.cluster.me().id);
+        let me = self.router.me();
+        let entries = self.modules.sessions.of(account.as_str());
         let available = entries.into_iter().filter(|entry| entry.row.priority.is_some());
         available
             .filter(move |entry| entry.owner != me || entry.row.flags & CONTINUED != 0)
@@ -271,10 +260,11 @@ impl Presence {
     /// Always `false` if the contact has no available session. Also `false` if the contact has a
     /// session on this node, because only recipients on other nodes are recorded.
     fn has_sent_presence_to_all(&self, number: SessionNumber, account: &BareJid) -> bool {
-        let sessions = self.sessions_on_other_nodes(account);
+        let mut sessions = Vec::from_iter(self.rows_that_may_miss(account));
+        sessions.retain(|(owner, _)| *owner != self.router.me());
         !sessions.is_empty()
             && self.modules.sessions.local_sessions(account).is_empty()
-            && sessions.iter().all(|(_, jid)| self.has_sent_presence_to(number, jid.as_str()))
+            && sessions.iter().all(|(_, jid)| self.has_sent_presence_to(number, jid))
     }
 
     fn has_sent_presence_to(&self, number: SessionNumber, viewer: &str) -> bool {

@@ -81,7 +81,7 @@ impl Presence {
         self.take_over_omissions(node);
     }
 
-    /// Notes that this node sends an event. Absent nodes may miss it, so this counts as having had clients.
+    /// Notes that this node sends a pubsub event. A later round then assumes that this node has had clients.
     pub fn note_event(&self) {
         if self.modules.sessions.may_have_to_catch_up() {
             self.recent.lock().client_left_at = Some(Instant::now());
@@ -178,12 +178,26 @@ impl Presence {
         self.correct_by(period, sessions, answers, own_changes).await
     }
 
+    /// Lets the domain services and the extensions make their corrections. Returns whether all have.
+    pub(crate) async fn correct_rooms_and_items(&self, separation: &Arc<Separation>) -> bool {
+        let handle = self.router.handle();
+        let mut steps = Vec::from_iter(self.router.services().map(|it| it.catch_up(separation)));
+        for hooks in self.router.local_router.presence_hooks() {
+            steps.push(hooks.catch_up(&handle, separation));
+        }
+        let mut is_done = true;
+        for step in steps {
+            is_done &= step.await;
+        }
+        is_done
+    }
+
     fn time_since(&self, period: Period) -> Duration {
         Duration::from_micros(self.modules.cluster_micros().saturating_sub(period.first))
     }
 
-    /// Like [`Self::correct`], by the notes of these nodes. `own_changes` has the addresses that no other
-    /// node has noted.
+    /// Like [`Self::correct`], with the nodes' notes given in `answers`. `own_changes` has the addresses that
+    /// only this node has noted.
     pub(in crate::presence) async fn correct_by(
         self: &Arc<Self>,
         period: Period,
@@ -232,7 +246,7 @@ impl Presence {
             this.direct_again(session, &shared, withdrawn.get(session.jid.as_jid()));
         })
         .await?;
-        // all sessions get this step, because a node without clients also gets presence from other servers
+        // no session is left out here: even a node without clients can have got presence from other servers
         let shared = Arc::clone(&separation);
         let latest = self.fetch_foreign_presence(self.time_since(period)).await?;
         self.correct_each(&all_sessions, move |this, session| {

@@ -6,6 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use jabiru_cluster::ephemeral::table::TableEntry;
+use jabiru_cluster::ephemeral_rows::SessionRow;
 use jabiru_cluster::node::NodeId;
 use jabiru_session_manager::delivery_token::Transit;
 use jabiru_session_manager::session::{BoundSession, CONTINUED};
@@ -34,8 +36,7 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(100);
 const ROUNDS_MAX: usize = 150;
 
 impl Presence {
-    /// Number of corrections that only this node knows to be due. The node does not shut down before they are
-    /// done.
+    /// Number of corrections of presence that wait in tasks. The node does not shut down until they are done.
     pub(crate) fn correction_count(&self) -> usize {
         WAITING_PROBES_MAX - self.waiting_probes.available_permits()
     }
@@ -48,13 +49,13 @@ impl Presence {
         entries
     }
 
+    fn latest_row_of(&self, jid: &FullJid) -> Option<TableEntry<SessionRow>> {
+        self.rows_of(jid).into_iter().max_by_key(|entry| entry.row.bound)
+    }
+
     /// Whether the latest session with the address `jid` is available, at another node than `node`.
     pub(in crate::presence) fn is_superseded(&self, node: NodeId, jid: &FullJid) -> bool {
-        let entries = self.rows_of(jid);
-        entries
-            .iter()
-            .max_by_key(|entry| entry.row.bound)
-            .is_some_and(|latest| latest.owner != node && latest.row.priority.is_some())
+        self.latest_row_of(jid).is_some_and(|it| it.owner != node && it.row.priority.is_some())
     }
 
     /// Whether another session may have later presence of the same client: its successor, a new login, or
@@ -106,8 +107,7 @@ impl Presence {
                 return;
             }
             this.modules.cluster.barrier().await;
-            let latest = this.rows_of(&jid).into_iter().max_by_key(|entry| entry.row.bound);
-            match latest.filter(|entry| entry.row.priority.is_some()) {
+            match this.latest_row_of(&jid).filter(|entry| entry.row.priority.is_some()) {
                 // a new login here needs no correction: its presence takes the same way as the farewell
                 Some(entry)
                     if entry.owner == me && entry.row.flags & CONTINUED == 0 && is_farewell => {}
@@ -139,8 +139,8 @@ impl Presence {
         let reached = Vec::from_iter(self.available_rows(&to).iter().map(session_ref));
         self.after_arrival(move |this| async move {
             this.modules.cluster.barrier().await;
-            // a farewell from an outdated node is undone, unless the viewer is no longer allowed to see the
-            // sender: any node can send the farewell for that
+            // If the sender is available at another node, its farewell is outdated, and is undone. But a
+            // farewell that ends a subscription can come from any node, and must stay.
             let shown =
                 empty_presence(PresenceType::Available, jid.clone().into(), Some(to.clone()));
             if farewell.is_some()
@@ -207,8 +207,7 @@ impl Presence {
                 }
             }
             let _choice = this.router.resumption.choices.begin();
-            let latest = this.rows_of(&jid).into_iter().max_by_key(|entry| entry.row.bound);
-            let Some(latest) = latest else { return };
+            let Some(latest) = this.latest_row_of(&jid) else { return };
             for viewer in viewers {
                 this.send_probes(&viewer, [(latest.owner, vec![jid.as_jid().clone()])].into());
             }

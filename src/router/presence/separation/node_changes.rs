@@ -3,7 +3,6 @@
 //! for an account, such as informing other servers, is done by the account's home node.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -21,18 +20,15 @@ use jabiru_xmpp::kind::{Kind, PresenceType, StanzaClass};
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
-use crate::im::presence;
+use crate::im::presence::empty_presence;
 use crate::presence::Presence;
 use crate::route_context::RouteContext;
 
 /// Available sessions that were lost with their node, by account.
 type SessionsOfLostNode = HashMap<BareJid, Vec<FullJid>>;
 
-/// Maximum size of the set `nodes_to_announce_to`. The set has the nodes that have asked for the
-/// presence of this node's sessions, but are not visible yet.
-///
-/// If the set is full, it is cleared before the next node is added. The limit equals the maximum
-/// size of a cluster.
+/// Maximum number of nodes that have asked for presence before they are members: the maximum size of a
+/// cluster. If there are more, the earlier requests are forgotten.
 const UNANNOUNCED_MAX: usize = 256;
 
 impl Presence {
@@ -120,22 +116,19 @@ impl Presence {
     }
 
     /// Whether a stanza is unavailable presence of a session that is available.
-    pub(crate) fn is_outdated_farewell(&self, stanza: &Bytes) -> bool {
-        let presence =
-            StanzaClass::of(stanza).is_presence().then(|| Stanza::parse_start_tag(stanza).ok());
-        presence.flatten().is_some_and(|presence| {
-            presence.kind == Kind::Presence(PresenceType::Unavailable)
-                && presence
-                    .from
-                    .and_then(|from| from.to_full())
-                    .is_some_and(|from| self.is_available(&from))
-        })
+    fn is_outdated_farewell(&self, stanza: &Bytes) -> bool {
+        if !StanzaClass::of(stanza).is_presence() {
+            return false;
+        }
+        let Ok(Stanza { kind, from, .. }) = Stanza::parse_start_tag(stanza) else { return false };
+        kind == Kind::Presence(PresenceType::Unavailable)
+            && from.and_then(|from| from.to_full()).is_some_and(|from| self.is_available(&from))
     }
 
     /// Tells this node's sessions that the `lost` sessions are offline. Each local session gets
     /// unavailable presence from every lost session whose presence it had received.
     fn tell_local_sessions_of_loss(&self, lost: &SessionsOfLostNode) {
-        let mut watched_by_account: HashMap<BareJid, Arc<Vec<BareJid>>> = HashMap::new();
+        let mut watched_by_account: HashMap<BareJid, Vec<BareJid>> = HashMap::new();
         for_each_caught(self.modules.sessions.all_local(), |session| {
             if session.row().priority.is_none() {
                 return;
@@ -144,16 +137,15 @@ impl Presence {
             let watched = watched_by_account.entry(account.clone()).or_insert_with(|| {
                 let is_lost = |contact: &BareJid| lost.contains_key(contact);
                 let watched = self.contacts(&account).watched(&account, is_lost);
-                Arc::new(watched.into_iter().filter(is_lost).collect())
+                watched.into_iter().filter(is_lost).collect()
             });
-            self.tell_session_of_loss(&session, &account, watched, lost);
+            self.tell_session_of_loss(&session, watched, lost);
         });
     }
 
     fn tell_session_of_loss(
         &self,
         session: &BoundSession,
-        account: &BareJid,
         watched: &[BareJid],
         lost: &SessionsOfLostNode,
     ) {
@@ -167,9 +159,8 @@ impl Presence {
             directed_from.remove(&jid);
             // the loss of a session is reported only once, even if its node comes back and is lost
             // again before the session's presence arrives
-            let to = Some(account.clone().into());
-            let stanza =
-                presence::empty_presence(PresenceType::Unavailable, jid.clone().into(), to);
+            let to = Some(session.jid.bare().into());
+            let stanza = empty_presence(PresenceType::Unavailable, jid.clone().into(), to);
             if !self.is_available(&jid)
                 && self.modules.may_pass(&stanza)
                 && session.lost_sessions().insert(jid)
@@ -197,7 +188,7 @@ impl Presence {
                 for contact in &remote_contacts {
                     let to = Some(contact.clone().into());
                     let from = jid.as_jid().clone();
-                    let stanza = presence::empty_presence(PresenceType::Unavailable, from, to);
+                    let stanza = empty_presence(PresenceType::Unavailable, from, to);
                     if self.modules.may_pass(&stanza) {
                         self.router.route_with(stanza, RouteContext::default());
                     }

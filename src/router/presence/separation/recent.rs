@@ -18,15 +18,15 @@ const BYTES_MAX: usize = 8 << 20;
 /// Maximum number of losses of nodes that are remembered. The oldest are forgotten.
 const LOSSES_MAX: usize = 1_024;
 
-/// A sender whose presence has changed, and optionally a recipient that may no longer be among its viewers.
-/// If both are the same session, that session was merged with another one. A note for a sender of another
-/// domain always has the recipient, and has the sender's resource only if that has become unavailable.
+/// A sender whose presence has changed, and optionally a recipient that may have stopped being its viewer.
+/// If sender and recipient are the same session, the note records a merge of that session. A sender at
+/// another domain is always noted with the recipient: by its full JID for a farewell, else by its bare JID.
 pub(in crate::presence) type Note = (Jid, Option<Jid>);
 
 /// When this node has last noted a change of each address.
 pub(in crate::presence) type ChangeTimes = BTreeMap<Jid, Instant>;
 
-/// The notes since some time.
+/// The notes that one node has made in a recent period.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::presence) struct Notes {
     pub(in crate::presence) all: Vec<Note>,
@@ -36,7 +36,7 @@ pub(in crate::presence) struct Notes {
     pub(in crate::presence) had_clients: bool,
 }
 
-/// See the top of this file.
+/// This node's notes, with the time of each.
 #[derive(Debug)]
 pub(in crate::presence) struct RecentPresence {
     notes: HashMap<Note, Instant>,
@@ -86,7 +86,7 @@ impl RecentPresence {
         self.losses.truncate(LOSSES_MAX);
     }
 
-    /// Whether half of the space is used. The rest is reserved for notes that no stranger can cause.
+    /// Whether half of the space is used. Unknown senders at other domains then cause no more notes.
     pub(in crate::presence) fn is_crowded(&self) -> bool {
         self.bytes >= BYTES_MAX / 2
     }
@@ -111,8 +111,7 @@ impl RecentPresence {
         }
     }
 
-    /// Forgets old notes. Their age counts from the previous call, because the node may have stood still
-    /// since.
+    /// Forgets the notes that were already old at the previous call. So a standstill expires none.
     fn prune(&mut self, now: Instant) {
         let previous = std::mem::replace(&mut self.pruned_at, now);
         let Some(oldest) = previous.checked_sub(KEPT_TIME_MIN) else { return };
@@ -131,15 +130,11 @@ impl RecentPresence {
     pub(super) fn of_last(&self, time: Duration, now: Instant) -> Notes {
         let is_recent = |at: Instant| now.duration_since(at) <= time;
         let recent = self.notes.iter().filter(|(_, at)| is_recent(**at));
+        let losses = self.losses.iter().filter(|(_, at)| is_recent(*at));
         Notes {
             all: recent.map(|(note, _)| note.clone()).collect(),
             is_complete: !is_recent(self.complete_since),
-            lost: self
-                .losses
-                .iter()
-                .filter(|(_, at)| is_recent(*at))
-                .map(|(node, _)| *node)
-                .collect(),
+            lost: losses.map(|(node, _)| *node).collect(),
             had_clients: self.client_left_at.is_some_and(is_recent),
         }
     }

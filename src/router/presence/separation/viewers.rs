@@ -25,9 +25,8 @@ use crate::im::presence::empty_presence;
 use crate::presence::Presence;
 use crate::route_context::RouteContext;
 
-/// Asks a node to end the presence that its sessions have sent to a viewer before the node read that the
-/// viewer has lost its right. Only a session's node knows of that presence, and can send a farewell that
-/// follows it.
+/// Tells a node that a viewer has lost its right to an account's presence, so that the node's sessions send
+/// farewells. Only a session's own node knows what presence it has sent, and can keep the farewell behind it.
 const HIDE: Service<EndOfRight, ()> =
     Service::new(239, "end of the right to presence", Codec::POSTCARD, Codec::POSTCARD)
         .repeatable();
@@ -148,8 +147,7 @@ impl Presence {
                 let mut sent = session.sent_presence();
                 if sent.shown_at.is_none_or(|at| at.elapsed() > age) {
                     let key = key_of(&end.viewer);
-                    // only a local account counts as told, because the way to another server may lead through
-                    // any node
+                    // only a local account counts as told: a farewell to another server may pass any node
                     let is_account =
                         end.viewer.resource().is_none() && self.modules.serves(end.viewer.domain());
                     if !has_moved && is_account && sent.viewers.contains(&key) {
