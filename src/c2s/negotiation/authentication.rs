@@ -4,7 +4,7 @@ use jabiru_accounts::guests::{is_guest, new_guest};
 use jabiru_features::register::request::PresentedInvitation;
 use jabiru_net::ack;
 use jabiru_sasl as sasl;
-use jabiru_sasl::failure::{SaslFailure, SaslRefusal};
+use jabiru_sasl::failure::SaslFailure;
 use jabiru_sasl::mechanism::Mechanism;
 use jabiru_sasl::plain::PlainMessage;
 use jabiru_sasl::scram::{ChannelBindings, ClientFirst};
@@ -20,7 +20,7 @@ use crate::negotiation::sasl_exchange::{
 };
 use crate::negotiation::sasl2::{Sasl2Completion, Sasl2Request};
 use crate::negotiation::states::{
-    ClientStreamContext, ClientStreamEnd, ClientStreamStep, ExpectClientHeader, State, end_stream,
+    ClientStreamContext, ClientStreamStep, ExpectClientHeader, State,
 };
 use crate::negotiation::upgrade::{self, ScramUpgrade};
 use crate::negotiation::{ClientChannel, ClientStreamAction, FailedLogin, SaslAccountLookup};
@@ -86,7 +86,7 @@ impl ExpectAuth {
             }
             // before authentication, no stanza is allowed (RFC 6120 §4.3.5), and no other element
             // either
-            _ => Err(end_stream(StreamCondition::NotAuthorized)),
+            _ => Err(StreamCondition::NotAuthorized.into()),
         }
     }
 
@@ -357,29 +357,12 @@ impl ExpectAuth {
     }
 
     /// Ends the stream if the client has reached the limit of failed attempts to authenticate.
-    pub(super) fn check_attempts(
-        &self,
-        cx: &ClientStreamContext<'_>,
-    ) -> Result<(), ClientStreamEnd> {
+    pub(super) fn check_attempts(&self, cx: &ClientStreamContext<'_>) -> Result<(), StreamError> {
         if self.attempts >= cx.settings.attempts_max {
-            return Err(end_stream(StreamError::new(
-                StreamCondition::PolicyViolation,
-                "too many failed attempts to authenticate",
-            )));
+            let text = "too many failed attempts to authenticate";
+            return Err(StreamError::new(StreamCondition::PolicyViolation, text));
         }
         Ok(())
-    }
-
-    /// Ends an authentication attempt that the domain's external authentication service has
-    /// refused.
-    pub(super) fn refuse_login(
-        mut self,
-        ns: &str,
-        refusal: SaslRefusal,
-        cx: &mut ClientStreamContext<'_>,
-    ) -> ClientStreamStep {
-        self.attempted_account.is_unknown = refusal.is_unknown;
-        self.fail_attempt(ns, refusal.failure, cx)
     }
 
     /// Completes a login after the client has proved its identity. The login still fails if the
@@ -400,7 +383,7 @@ impl ExpectAuth {
         }
         let has_other_from = self.from.as_ref().is_some_and(|from| *from != account);
         match profile {
-            SaslProfile::Sasl1 if has_other_from => Err(end_stream(StreamCondition::InvalidFrom)),
+            SaslProfile::Sasl1 if has_other_from => Err(StreamCondition::InvalidFrom.into()),
             SaslProfile::Sasl1 => {
                 cx.send(messages::success(message.as_deref()));
                 cx.actions.push(ClientStreamAction::Restart);

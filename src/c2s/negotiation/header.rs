@@ -72,16 +72,9 @@ pub fn check(
 /// Whether the version is `1.0` or later. The major and the minor version are separate integers:
 /// `1.10` is later than `1.9` (RFC 6120 §4.7.5).
 fn is_version_1(text: &str) -> bool {
-    let number = |text: &str| {
-        let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-        digits.then(|| text.trim_start_matches('0').to_owned())
-    };
-    match text.split_once('.') {
-        Some((major, minor)) => {
-            number(major).is_some_and(|major| !major.is_empty()) && number(minor).is_some()
-        }
-        None => false,
-    }
+    let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+    text.split_once('.')
+        .is_some_and(|(major, minor)| is_number(major.trim_start_matches('0')) && is_number(minor))
 }
 
 #[cfg(test)]

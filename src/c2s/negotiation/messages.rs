@@ -39,24 +39,16 @@ pub fn features_before_auth(
     domain: &Domain,
     settings: &ClientStreamSettings,
 ) -> Bytes {
-    let content = match channel {
+    let starttls = match channel {
         ClientChannel::Plain if settings.needs_tls(domain) => {
-            format!("<starttls xmlns='{TLS}'><required/></starttls>")
+            return features(&format!("<starttls xmlns='{TLS}'><required/></starttls>"));
         }
-        ClientChannel::Plain => format!(
-            "<starttls xmlns='{TLS}'/>{}{}",
-            mechanisms(channel, domain, settings),
-            registration_features(domain, settings)
-        ),
-        ClientChannel::Tls(_) => {
-            format!(
-                "{}{}",
-                mechanisms(channel, domain, settings),
-                registration_features(domain, settings)
-            )
-        }
+        ClientChannel::Plain => format!("<starttls xmlns='{TLS}'/>"),
+        ClientChannel::Tls(_) => String::new(),
     };
-    features(&content)
+    let mechanisms = mechanisms(channel, domain, settings);
+    let registration = registration_features(domain, settings);
+    features(&format!("{starttls}{mechanisms}{registration}"))
 }
 
 /// Builds the stream features that follow authentication. They consist of resource binding and the

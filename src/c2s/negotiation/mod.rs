@@ -42,7 +42,7 @@ pub struct ClientStreamSettings {
     /// The domains that this server serves. Stream errors are sent in the name of the first one
     /// until the client's stream header is accepted.
     pub domains: Vec<Domain>,
-    /// Finds further domains, and their settings.
+    /// Where the settings of the domain in the client's stream header come from.
     pub lookup: domain_settings::DomainLookup,
     /// Whether TLS is required before authentication.
     pub require_tls: bool,
@@ -420,9 +420,8 @@ impl ClientStreamMachine {
         let mut cx = states::ClientStreamContext { settings: &self.settings, random, actions: out };
         self.state = match state.handle(event, &mut cx) {
             Ok(next) => next,
-            Err(end) => {
-                let (last_bytes, error) = end.into_closing_bytes(&mut cx);
-                cx.actions.push(ClientStreamAction::Close(last_bytes, error));
+            Err(error) => {
+                cx.actions.push(ClientStreamAction::Close(error.last_words(), error));
                 states::State::Over
             }
         };
@@ -433,12 +432,11 @@ impl ClientStreamMachine {
     /// stream header yet, a header precedes the error (RFC 6120 §4.9.1.2).
     pub fn fail(&mut self, error: StreamError, random: &mut dyn RngCore) -> Bytes {
         let state = std::mem::replace(&mut self.state, states::State::Over);
-        let mut out = Vec::new();
-        let mut cx =
-            states::ClientStreamContext { settings: &self.settings, random, actions: &mut out };
-        states::ClientStreamEnd { has_header: state.has_header(), error }
-            .into_closing_bytes(&mut cx)
-            .0
+        if state.has_header() {
+            return error.last_words();
+        }
+        let header = messages::header(self.settings.error_sender(), None, random);
+        [header, error.last_words()].concat().into()
     }
 }
 

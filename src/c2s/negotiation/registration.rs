@@ -15,9 +15,7 @@ use jabiru_xmpp::stanza::Stanza;
 
 use crate::negotiation::ClientStreamAction;
 use crate::negotiation::authentication::ExpectAuth;
-use crate::negotiation::states::{
-    ClientStreamContext, ClientStreamEnd, ClientStreamStep, State, end_stream,
-};
+use crate::negotiation::states::{ClientStreamContext, ClientStreamStep, State};
 
 /// Maximum number of requests to create an account or to present an invitation, per stream. A
 /// further request ends the stream. This is an unmeasured default, chosen so that a user can try
@@ -44,7 +42,7 @@ impl ExpectAuth {
             request.kind.is_request() && is_known && is_to_domain
         };
         let Some(request) = request.filter(is_registration) else {
-            return Err(end_stream(StreamCondition::NotAuthorized));
+            return Err(StreamCondition::NotAuthorized.into());
         };
         // the client is not authenticated, so `from` means nothing
         let request = Stanza { from: None, ..request };
@@ -134,15 +132,13 @@ impl ExpectAuth {
         }
     }
 
-    fn count_registration(&mut self) -> Result<(), ClientStreamEnd> {
+    fn count_registration(&mut self) -> Result<(), StreamError> {
         self.registrations += 1;
-        match self.registrations > REGISTRATIONS_MAX {
-            true => Err(end_stream(StreamError::new(
-                StreamCondition::PolicyViolation,
-                "too many registration requests",
-            ))),
-            false => Ok(()),
+        if self.registrations > REGISTRATIONS_MAX {
+            let text = "too many registration requests";
+            return Err(StreamError::new(StreamCondition::PolicyViolation, text));
         }
+        Ok(())
     }
 
     /// Handles the result of [`ClientStreamAction::Register`].

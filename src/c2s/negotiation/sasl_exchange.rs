@@ -15,7 +15,7 @@ use jabiru_xmpp::namespaces::{CLIENT, SASL, SASL2};
 use crate::negotiation::authentication::{ExpectAuth, decode_message};
 use crate::negotiation::messages;
 use crate::negotiation::sasl2::Sasl2Request;
-use crate::negotiation::states::{ClientStreamContext, ClientStreamStep, State, end_stream};
+use crate::negotiation::states::{ClientStreamContext, ClientStreamStep, State};
 use crate::negotiation::{ClientStreamAction, SaslAccountLookup, VerifiedFastToken};
 
 /// State during an authentication attempt.
@@ -119,7 +119,7 @@ impl Authenticating {
         let ns = self.profile.ns();
         match (raw.name(), &self.profile) {
             // XEP-0388 §2.4: no other element is allowed
-            _ if raw.ns(CLIENT) != ns => Err(end_stream(StreamCondition::NotAuthorized)),
+            _ if raw.ns(CLIENT) != ns => Err(StreamCondition::NotAuthorized.into()),
             ("response", _) => self.handle_response(raw, cx),
             ("abort", _) => match self.exchange {
                 SaslExchange::ExpectEnd(_) => {
@@ -132,7 +132,7 @@ impl Authenticating {
                 self.stream.check_attempts(cx)?;
                 self.stream.handle_auth(raw, cx)
             }
-            _ => Err(end_stream(StreamCondition::NotAuthorized)),
+            _ => Err(StreamCondition::NotAuthorized.into()),
         }
     }
 
@@ -315,7 +315,10 @@ impl Authenticating {
                 let exchange = SaslExchange::ExpectEnd(failure);
                 Ok(State::Authenticating(Self { stream, profile, exchange }))
             }
-            (Err(refusal), _) => stream.refuse_login(profile.ns(), refusal, cx),
+            (Err(refusal), _) => {
+                stream.attempted_account.is_unknown = refusal.is_unknown;
+                stream.fail_attempt(profile.ns(), refusal.failure, cx)
+            }
             (Ok(()), _) => stream.fail_attempt(profile.ns(), SaslFailure::TemporaryAuthFailure, cx),
         }
     }

@@ -36,13 +36,6 @@ pub struct ClientStreamContext<'a> {
     pub(super) actions: &'a mut Vec<ClientStreamAction>,
 }
 
-/// Error with which the server ends the stream.
-#[derive(Debug)]
-pub struct ClientStreamEnd {
-    pub(super) has_header: bool,
-    pub(super) error: StreamError,
-}
-
 /// State of the negotiation of a client's stream.
 #[derive(Debug)]
 pub enum State {
@@ -101,12 +94,19 @@ pub struct ExpectBind {
     attempts: u32,
 }
 
-/// The next state, or the end of the stream.
-pub type ClientStreamStep = Result<State, ClientStreamEnd>;
+/// The next state, or the error that ends the stream. The server must have sent its stream header before
+/// a transition returns an error.
+pub type ClientStreamStep = Result<State, StreamError>;
 
 impl ClientStreamContext<'_> {
     pub(super) fn send(&mut self, bytes: Bytes) {
         self.actions.push(ClientStreamAction::Send(bytes));
+    }
+
+    /// Sends the stream header that must precede an error (RFC 6120 §4.9.1.2).
+    fn send_error_header(&mut self) {
+        let header = messages::header(self.settings.error_sender(), None, self.random);
+        self.send(header);
     }
 
     /// Sends the answer to a stanza from the client. Does nothing if `answer` is `None`.
@@ -129,37 +129,8 @@ impl ClientStreamContext<'_> {
     }
 }
 
-/// Returns the `Err` value with which a state transition ends the stream with `error`. Call this
-/// only after the server has sent its stream header.
-pub fn end_stream(error: impl Into<StreamError>) -> ClientStreamEnd {
-    ClientStreamEnd { has_header: true, error: error.into() }
-}
-
-impl ClientStreamEnd {
-    /// Returns the bytes that close the stream, and the stream error that they contain. If the
-    /// server has not sent its stream header yet, the bytes begin with that header.
-    pub(super) fn into_closing_bytes(
-        self,
-        cx: &mut ClientStreamContext<'_>,
-    ) -> (Bytes, StreamError) {
-        let mut last_bytes = Vec::new();
-        if !self.has_header {
-            last_bytes.extend_from_slice(&messages::header(
-                cx.settings.error_sender(),
-                None,
-                cx.random,
-            ));
-        }
-        last_bytes.extend_from_slice(&self.error.last_words());
-        (last_bytes.into(), self.error)
-    }
-}
-
 impl State {
     /// Processes one event.
-    ///
-    /// # Errors
-    /// [`ClientStreamEnd`] if the stream has to end.
     pub(super) fn handle(
         self,
         event: ClientStreamEvent<'_>,
@@ -227,8 +198,10 @@ impl State {
             (Self::Over, _) => Ok(Self::Over),
             // cannot happen: the caller passes in a result only for an action that was requested
             (state, _) => {
-                let error = StreamCondition::InternalServerError.into();
-                Err(ClientStreamEnd { has_header: state.has_header(), error })
+                if !state.has_header() {
+                    cx.send_error_header();
+                }
+                Err(StreamCondition::InternalServerError.into())
             }
         }
     }
@@ -257,7 +230,7 @@ impl ExpectClientHeader {
             KnownIdentity::Account(account) => Some(account.domain()),
         };
         let client_header = header::check(header, known_domain, cx.settings)
-            .map_err(|error| ClientStreamEnd { has_header: false, error })?;
+            .inspect_err(|_| cx.send_error_header())?;
         let to = client_header.from.as_ref().map(BareJid::as_str);
         let server_header = messages::header(client_header.domain.as_str(), to, cx.random);
         cx.send(server_header);
@@ -274,7 +247,7 @@ impl ExpectClientHeader {
                 if client_header.from.is_some_and(|from| from != account)
                     && !is_guest(account.as_str())
                 {
-                    return Err(end_stream(StreamCondition::InvalidFrom));
+                    return Err(StreamCondition::InvalidFrom.into());
                 }
                 let others = String::from_utf8_lossy(&cx.settings.features).into_owned();
                 cx.send(messages::features_after_auth(&others));
@@ -283,7 +256,7 @@ impl ExpectClientHeader {
             // a client that authenticated for one domain, or started TLS for it, cannot switch to
             // another
             KnownIdentity::Domain(_) | KnownIdentity::Account(_) => {
-                Err(end_stream(StreamCondition::HostUnknown))
+                Err(StreamCondition::HostUnknown.into())
             }
         }
     }
@@ -326,7 +299,7 @@ impl ExpectBind {
                 );
                 return Ok(State::ExpectBind(self));
             }
-            Err(_) => return Err(end_stream(not_a_stanza(raw))),
+            Err(_) => return Err(not_a_stanza(raw)),
         };
         let is_bind = request.child.as_ref().is_some_and(|child| &*child.ns == BIND);
         match request.kind {
@@ -341,7 +314,7 @@ impl ExpectBind {
                 self.refuse(&request, StanzaCondition::BadRequest.into(), cx)
             }
             // RFC 6120 §4.3.5: no stanza is accepted before a session is established
-            _ => Err(end_stream(StreamCondition::NotAuthorized)),
+            _ => Err(StreamCondition::NotAuthorized.into()),
         }
     }
 
@@ -401,7 +374,7 @@ impl ExpectBind {
         self.attempts += 1;
         cx.send_answer(request.error(error));
         if self.attempts >= BIND_ATTEMPTS_MAX {
-            return Err(end_stream(StreamCondition::PolicyViolation));
+            return Err(StreamCondition::PolicyViolation.into());
         }
         Ok(State::ExpectBind(self))
     }

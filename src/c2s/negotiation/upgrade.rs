@@ -14,7 +14,7 @@ use zeroize::Zeroizing;
 
 use crate::negotiation::authentication::ExpectAuth;
 use crate::negotiation::sasl2::{self, Sasl2Completion, Sasl2Request};
-use crate::negotiation::states::{ClientStreamContext, ClientStreamStep, State, end_stream};
+use crate::negotiation::states::{ClientStreamContext, ClientStreamStep, State};
 use crate::negotiation::{ClientChannel, ClientStreamAction, ClientStreamSettings};
 
 /// The name of the upgrade task.
@@ -108,7 +108,7 @@ impl ScramUpgrade {
             ("task-data", SASL2) if self.is_started => Ok(self.finish(raw, cx)),
             ("abort", SASL2) => self.stream.fail_attempt(SASL2, SaslFailure::Aborted, cx),
             // XEP-0388 §2.4: no other element is allowed
-            _ => Err(end_stream(StreamCondition::NotAuthorized)),
+            _ => Err(StreamCondition::NotAuthorized.into()),
         }
     }
 
