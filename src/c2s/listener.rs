@@ -83,7 +83,8 @@ pub struct C2sListener {
     /// holds its saved state.
     pub(super) resumption_table: Arc<ResumptionTable<BareJid, SuspendedC2sStream>>,
     pub(super) whereabouts: Whereabouts,
-    /// The shutdown signal for streams that come here without a connection. `None` once the node shuts down.
+    /// The shutdown signal for streams without a TCP connection of their own. `None` once the node shuts
+    /// down.
     shutdown: Mutex<Option<ShutdownWatch>>,
     this: OnceLock<Weak<Self>>,
     /// TLS configuration for STARTTLS, for each local domain for which a client has started it.
@@ -153,22 +154,9 @@ impl C2sListener {
         negotiation_settings: ClientStreamSettings,
         modules: C2sModules,
     ) -> Result<Self, rustls::Error> {
-        let C2sModules {
-            accounts,
-            cluster_secret,
-            sha1_accounts,
-            sessions,
-            router,
-            cluster,
-            draining,
-            addresses,
-            certificates,
-            client_authorities,
-            uploads,
-        } = modules;
-        let verifier = client_verifier(client_authorities.as_ref());
-        let direct_tls = certificates.server_config_with(None, &[ALPN], verifier)?;
-        let websocket_tls = certificates.server_config(None, &[WEB_ALPN])?;
+        let verifier = client_verifier(modules.client_authorities.as_ref());
+        let direct_tls = modules.certificates.server_config_with(None, &[ALPN], verifier)?;
+        let websocket_tls = modules.certificates.server_config(None, &[WEB_ALPN])?;
         let negotiation_settings = Mutex::new(Arc::new(negotiation_settings));
         Ok(Self {
             resumption_table: ResumptionTable::new(
@@ -180,17 +168,17 @@ impl C2sListener {
             bosh: BoshSessions::new(config.connections_max),
             config,
             negotiation_settings,
-            sha1_accounts,
-            cluster_secret,
-            certificates,
-            client_authorities,
-            accounts,
-            sessions,
-            router,
-            cluster,
-            draining,
-            addresses: Arc::new(addresses),
-            uploads,
+            sha1_accounts: modules.sha1_accounts,
+            cluster_secret: modules.cluster_secret,
+            certificates: modules.certificates,
+            client_authorities: modules.client_authorities,
+            accounts: modules.accounts,
+            sessions: modules.sessions,
+            router: modules.router,
+            cluster: modules.cluster,
+            draining: modules.draining,
+            addresses: Arc::new(modules.addresses),
+            uploads: modules.uploads,
             starttls: Mutex::default(),
             direct_tls,
             websocket_tls,
@@ -242,7 +230,8 @@ impl C2sListener {
         });
     }
 
-    /// Carries out the stream orders. Each order gets its own task, because it must not be cancelled halfway.
+    /// Carries out the contests, handovers and adoptions that lower modules order. Each order gets its own
+    /// task, because it must not be cancelled halfway.
     async fn carry_out_orders(self: Arc<Self>) {
         loop {
             let order = self.sessions.orders.next().await;
@@ -261,11 +250,15 @@ impl C2sListener {
         }
     }
 
-    /// Lets this node accept streams from other nodes, until it shuts down.
-    pub async fn keep_streams(self: Arc<Self>, mut drain: ShutdownWatch) {
+    /// Lets this node accept BOSH sessions, and streams from other nodes. The returned future ends that when
+    /// the node shuts down.
+    pub fn keep_streams(self: Arc<Self>, mut drain: ShutdownWatch) -> impl Future<Output = ()> {
         *self.shutdown.lock() = Some(drain.clone());
-        drain.started().await;
-        *self.shutdown.lock() = None;
+        async move {
+            drain.started().await;
+            *self.shutdown.lock() = None;
+            self.bosh.is_stopping.send_replace(true);
+        }
     }
 
     pub(super) fn shutdown_watch(&self) -> Option<ShutdownWatch> {

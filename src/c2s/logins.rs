@@ -1,4 +1,4 @@
-//! Counts the logins of clients, and logs each failed one in a fixed format, which
+//! Counts the failed logins of clients, and logs each one in a fixed format, which
 //! `config/fail2ban/filter.d/jabiru.conf` reads.
 
 use std::fmt::{self, Display};
@@ -25,7 +25,7 @@ const LINES_PER_SECOND_MAX: u32 = 100;
 /// its beginning is enough for the log.
 const ACCOUNT_CHARACTERS_MAX: usize = 256;
 
-/// Counts the logins of all clients of this node, and logs the failed ones.
+/// Counts and logs the failed logins of all clients of this node.
 #[derive(Debug, Default)]
 pub(super) struct Logins {
     /// Limiter for log lines about password guesses: wrong passwords and unknown accounts. Other
@@ -89,11 +89,6 @@ impl Display for FailedLoginLogLine<'_> {
 }
 
 impl Logins {
-    /// Counts a successful login in the metrics.
-    pub(super) fn count_success(&self) {
-        metrics::add(metrics::LOGINS, 1);
-    }
-
     /// Counts a failed login from this address, and logs it unless too many failed logins were
     /// logged in the same second.
     pub(super) fn record_failure(&self, address: IpAddr, failed: &FailedLogin) {
@@ -105,9 +100,7 @@ impl Logins {
             SaslFailure::NotAuthorized => &self.guesses,
             _ => &self.others,
         };
-        let mut limiter = limiter.lock();
-        let (is_allowed, left_out) = limiter.allow_line(Instant::now());
-        drop(limiter);
+        let (is_allowed, left_out) = limiter.lock().allow_line(Instant::now());
         if left_out > 0 {
             warn!(count = left_out, "too many failed logins in a second: some were not logged");
         }

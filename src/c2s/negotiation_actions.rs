@@ -1,34 +1,30 @@
 //! Carries out the actions that the state machine in `c2s::negotiation` requests while a client
-//! logs in, such as looking up the account, binding a session or resuming one.
+//! logs in, such as looking up the account or binding a session. Resumption is in `resumption`.
 
+use std::fmt::Display;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use jabiru_accounts::accounts::login_tokens::IssuedLoginToken;
-use jabiru_accounts::guests::{guest_of_stream, is_guest};
+use jabiru_accounts::guests::is_guest;
 use jabiru_features::guests::Guests;
 use jabiru_host::thread::spawn_blocking;
-use jabiru_net::connection::StreamConnection;
 use jabiru_sasl::failure::{SaslFailure, SaslRefusal};
 use jabiru_sasl::plain::PlainPasswordCheck;
 use jabiru_sasl::token::{FastTokenLogin, TokenMechanism};
 use jabiru_session_manager::csi::CsiState;
-use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
+use jabiru_session_manager::delivery_token::Transit;
 use jabiru_session_manager::server_events::ServerEvent;
 use jabiru_session_manager::session;
-use jabiru_util::info;
+use jabiru_util::{info, metrics};
 use jabiru_xmpp::date::utc;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::{BareJid, FullJid};
 use jabiru_xmpp::namespaces::FAST;
 
 use crate::login_state::LoginState;
-use crate::negotiation::{
-    ClientResumeRequest, InlineFeatures, LOGIN_OUTDATED, ResumedClientStream, SaslAccountLookup,
-    VerifiedFastToken,
-};
+use crate::negotiation::{InlineFeatures, LOGIN_OUTDATED, SaslAccountLookup, VerifiedFastToken};
 use crate::pending_client::PendingClient;
-use crate::resumption::ResumedSession;
 use crate::stream::stream_management::EnableRequest;
 
 impl PendingClient<'_> {
@@ -40,48 +36,39 @@ impl PendingClient<'_> {
         let after = self.listener.cluster.members();
         self.has_waited_through_silence =
             !had_silent_nodes && before.others().any(|member| after.is_silent(member.node.id));
-        loaded.map_err(|error| {
-            info!(%error, "cannot read an account");
-            SaslFailure::TemporaryAuthFailure
-        })
+        loaded.map_err(unreadable_account)
     }
 
-    /// Counts a successful authentication. It is recorded as a use of the account even if no session follows.
+    /// Counts a successful login, and records a use of the account even if no session follows.
     pub(super) fn count_login(&self) {
-        self.listener.logins.count_success();
+        metrics::add(metrics::LOGINS, 1);
         if let Some(state) = &self.login_state {
             self.listener.router.modules.uses.note(state.account.as_str());
         }
     }
 
-    pub(super) async fn look_up_account(&mut self, account: &BareJid) -> SaslAccountLookup {
-        if self.load_account(account).await.is_err() || self.note_login_state(account).is_err() {
-            return SaslAccountLookup::Unavailable;
-        }
+    pub(super) async fn look_up_account(
+        &mut self,
+        account: &BareJid,
+    ) -> Result<SaslAccountLookup, SaslFailure> {
+        self.load_account(account).await?;
+        self.note_login_state(account)?;
+        let accounts = &self.listener.accounts;
         let is_administrator = self.listener.router.modules.administrators.contains(account);
-        match self.listener.accounts.temporary_passwords(account, is_administrator) {
-            Ok(passwords) => self.temporary_passwords = passwords,
-            Err(error) => {
-                info!(%error, "cannot read an account");
-                return SaslAccountLookup::Unavailable;
-            }
+        self.temporary_passwords =
+            accounts.temporary_passwords(account, is_administrator).map_err(unreadable_account)?;
+        if accounts.auth_service(account).is_some() {
+            return Ok(SaslAccountLookup::External);
         }
-        if self.listener.accounts.auth_service(account).is_some() {
-            return SaslAccountLookup::External;
-        }
-        match self.listener.accounts.login_credentials(account) {
-            Ok(Some(credentials)) if self.temporary_passwords.is_empty() => {
+        Ok(match accounts.login_credentials(account).map_err(unreadable_account)? {
+            Some(credentials) if self.temporary_passwords.is_empty() => {
                 SaslAccountLookup::Known(credentials)
             }
-            Ok(Some(credentials)) => {
+            Some(credentials) => {
                 SaslAccountLookup::KnownWithTemporary(credentials, self.temporary_passwords.clone())
             }
-            Ok(None) => self.look_up_unapproved(account),
-            Err(error) => {
-                info!(%error, "cannot read an account");
-                SaslAccountLookup::Unavailable
-            }
-        }
+            None => self.look_up_unapproved(account),
+        })
     }
 
     /// Whether `password` is a temporary one of the account that was looked up for this attempt.
@@ -92,16 +79,14 @@ impl PendingClient<'_> {
     }
 
     fn note_login_state(&mut self, account: &BareJid) -> Result<(), SaslFailure> {
-        self.login_state = LoginState::read(&self.listener.accounts, account).map_err(|error| {
-            info!(%error, "cannot read an account");
-            SaslFailure::TemporaryAuthFailure
-        })?;
+        self.login_state =
+            LoginState::read(&self.listener.accounts, account).map_err(unreadable_account)?;
         Ok(())
     }
 
     /// Checks that the account is still the one for which the client has authenticated, and has the same
     /// password. Also checks that the account is neither disabled nor in `refused_accounts`.
-    fn check_login_state(&self, account: &BareJid) -> Result<(), StanzaError> {
+    pub(super) fn check_login_state(&self, account: &BareJid) -> Result<(), StanzaError> {
         if self.listener.config.refused_accounts.contains(account) {
             return Err(StanzaError::from(StanzaCondition::NotAllowed)
                 .with_text("this account may not log in"));
@@ -136,7 +121,7 @@ impl PendingClient<'_> {
     /// Such an account is returned as disabled. Only a client with the right password learns of
     /// that state: a wrong password gets the same answer as an unknown account.
     fn look_up_unapproved(&self, account: &BareJid) -> SaslAccountLookup {
-        match self.listener.pending_credentials(account) {
+        match self.listener.invites().pending_credentials(account) {
             Ok(Some(mut credentials)) => {
                 credentials.is_disabled = true;
                 SaslAccountLookup::Known(credentials)
@@ -261,44 +246,12 @@ impl PendingClient<'_> {
         self.stream_management = Some((stream_management, 0));
         enabled
     }
+}
 
-    /// Resumes an earlier session of this client. The error is the `<failed/>` element. Returns `None`
-    /// if the client has closed `socket` meanwhile.
-    pub(super) async fn resume(
-        &mut self,
-        account: BareJid,
-        previous: ClientResumeRequest,
-        socket: &mut StreamConnection<DeliveryToken>,
-    ) -> Result<Option<ResumedClientStream>, Bytes> {
-        let is_first_try = !std::mem::replace(&mut self.has_tried_to_resume, true);
-        let account = if is_guest(account.as_str()) {
-            // a guest gets only one try, because any client can log in as a guest, and each try asks other
-            // nodes
-            guest_of_stream(&previous.id, account.domain()).filter(|_| is_first_try)
-        } else {
-            self.check_login_state(&account).ok().map(|()| account)
-        };
-        let account = account.ok_or_else(|| jabiru_net::ack::failed("item-not-found"))?;
-        let connection = (self.address, &self.outbox);
-        let precedes_silence = self.has_waited_through_silence
-            || !self.listener.router.adoption.absences.has_silent_nodes();
-        let resumed = self
-            .listener
-            .resume(account, previous, precedes_silence, connection, socket, &self.taking)
-            .await?;
-        let Some(resumed) = resumed else { return Ok(None) };
-        let ResumedSession { session, stream_management, h, answer } = resumed;
-        if is_guest(session.jid.as_str()) {
-            let modules = &self.listener.router.modules;
-            Guests::of(modules).note_resumed(modules, &session);
-        }
-        // a session that was resumed in place keeps its own outbox; the connection's outbox is empty and can
-        // be dropped
-        self.outbox = Arc::clone(session.outbox());
-        let jid = session.jid.clone();
-        (self.session, self.stream_management) = (Some(session), Some((stream_management, h)));
-        Ok(Some(ResumedClientStream { jid, resumed_element: answer }))
-    }
+/// Logs a failed read of an account, and returns the failure for the client.
+fn unreadable_account(error: impl Display) -> SaslFailure {
+    info!(%error, "cannot read an account");
+    SaslFailure::TemporaryAuthFailure
 }
 
 /// Builds the `<token/>` element that gives the client a new login token (XEP-0484 §3.3).

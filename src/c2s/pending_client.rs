@@ -34,7 +34,6 @@ use jabiru_xmpp::error::{StreamCondition, StreamError};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{SeedableRng, TryRngCore};
-use rustls::ServerConfig;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
@@ -42,7 +41,7 @@ use crate::listener::C2sListener;
 use crate::login_state::LoginState;
 use crate::negotiation::{
     ClientChannel, ClientStreamAction, ClientStreamEvent, ClientStreamMachine,
-    EstablishedClientStream,
+    EstablishedClientStream, SaslAccountLookup,
 };
 use crate::stream::stream_management::{BOSH_ACK_TIME_MAX, StreamManagementState};
 use crate::stream::{BoundClient, C2sStream};
@@ -75,7 +74,7 @@ pub struct PendingClient<'a> {
     pub(super) transport: C2sTransport,
     pub(super) outbox: Arc<Outbox<DeliveryToken>>,
     framer: Framer,
-    pub(super) machine: ClientStreamMachine,
+    machine: ClientStreamMachine,
     random: StdRng,
     /// The bound session; `None` until a resource is bound. The client may not have received the
     /// answer to its bind request yet.
@@ -88,9 +87,9 @@ pub struct PendingClient<'a> {
     pub(super) stream_management: Option<(StreamManagementState, u32)>,
     /// The state of the account when the last attempt to authenticate began.
     pub(super) login_state: Option<LoginState>,
-    /// The temporary passwords that the account had at that time.
+    /// The temporary passwords that the account had when it was looked up for the login.
     pub(super) temporary_passwords: Vec<TemporaryPassword>,
-    /// Whether the client has logged in with one of those passwords.
+    /// Whether the client has logged in with a temporary password.
     pub(super) has_temporary_password: bool,
     /// Whether the client has asked to resume a stream.
     pub(super) has_tried_to_resume: bool,
@@ -115,14 +114,6 @@ pub(super) enum ClientNegotiationFailure {
     /// The server has closed the stream. Its last bytes, such as an error, are in the outbox and
     /// not yet written.
     Refused,
-}
-
-/// Whether the negotiation is complete, or needs more input from the client.
-enum ClientNegotiationProgress {
-    /// The negotiation is not complete: the client has to send more.
-    NeedsInput,
-    /// The session is established.
-    Established(EstablishedClientStream),
 }
 
 /// Waits until the time for a negotiation, `deadline`, is over. If the client has received a
@@ -177,7 +168,7 @@ impl<'a> PendingClient<'a> {
         mut drain: ShutdownWatch,
     ) -> Option<BoundClient<'a>> {
         let write_timeout = self.listener.config.write_timeout.get();
-        // a BOSH client may be silent for longer
+        // a BOSH client may pause between two requests for longer than the configured timeout
         let write_timeout = match self.transport {
             C2sTransport::Bosh => write_timeout.max(BOSH_ACK_TIME_MAX),
             _ => write_timeout,
@@ -259,66 +250,58 @@ impl<'a> PendingClient<'a> {
             C2sTransport::Stream(ListenerTlsMode::StartTls) => {}
             C2sTransport::Stream(ListenerTlsMode::DirectTls) => {
                 let bindings = self.start_tls(connection, None).await?;
-                let channel = ClientChannel::Tls(bindings);
-                self.machine =
-                    ClientStreamMachine::new(self.listener.negotiation_settings(), channel);
+                self.begin_encrypted(bindings);
             }
-            C2sTransport::Bosh => {
-                // a BOSH session uses several connections, so there are no channel bindings
-                let channel = ClientChannel::Tls(ChannelBindings::default());
-                self.machine =
-                    ClientStreamMachine::new(self.listener.negotiation_settings(), channel);
-            }
+            // a BOSH session uses several connections, so there are no channel bindings
+            C2sTransport::Bosh => self.begin_encrypted(ChannelBindings::default()),
             C2sTransport::Web | C2sTransport::ProxiedWeb => {
                 Box::pin(self.serve_http(connection, permit)).await?
             }
         }
         loop {
             let frame = self.read_frame(connection).await?;
-            let mut out = Vec::new();
+            let mut actions = Vec::new();
             match frame {
                 Frame::Close => return Err(ClientNegotiationFailure::PeerClosed),
                 Frame::Open(header) => {
                     self.must_resume = self.listener.draining.redirects_at_bind();
-                    if !self.must_resume
-                        && let Some(error) = self.redirect_error(connection.as_ref())
-                    {
-                        self.refuse(error);
-                        return Err(ClientNegotiationFailure::Refused);
+                    if !self.must_resume {
+                        self.redirect_new_client(connection.as_ref())?;
                     }
-                    self.machine.handle(
-                        ClientStreamEvent::Opened(*header),
-                        &mut self.random,
-                        &mut out,
-                    );
+                    let event = ClientStreamEvent::Opened(*header);
+                    self.machine.handle(event, &mut self.random, &mut actions);
                 }
                 Frame::Element(raw) => {
-                    self.machine.handle(
-                        ClientStreamEvent::Element(&raw),
-                        &mut self.random,
-                        &mut out,
-                    );
+                    let event = ClientStreamEvent::Element(&raw);
+                    self.machine.handle(event, &mut self.random, &mut actions);
                 }
             }
-            match self.perform_actions(out, connection).await? {
-                ClientNegotiationProgress::NeedsInput => {}
-                ClientNegotiationProgress::Established(established) => return Ok(established),
+            if let Some(established) = self.perform_actions(actions, connection).await? {
+                return Ok(established);
             }
         }
     }
 
-    /// Returns the stream error that redirects the client to another node, or `None` if this node
-    /// accepts new clients.
+    /// Begins the negotiation on a connection that is encrypted before its first stream header.
+    pub(super) fn begin_encrypted(&mut self, bindings: ChannelBindings) {
+        let settings = self.listener.negotiation_settings();
+        self.machine = ClientStreamMachine::new(settings, ClientChannel::Tls(bindings));
+    }
+
+    /// If this node accepts no new clients, ends the stream with an error that redirects the client.
     ///
-    /// If TLS is required, also returns `None` until `connection` uses TLS. Without TLS, the client
-    /// could not tell a real redirect from a forged one (RFC 6120 §4.9.3.19).
-    fn redirect_error(
-        &self,
+    /// If TLS is required, does nothing until `connection` uses TLS. Without TLS, the client could not tell a
+    /// real redirect from a forged one (RFC 6120 §4.9.3.19).
+    fn redirect_new_client(
+        &mut self,
         connection: Option<&StreamConnection<DeliveryToken>>,
-    ) -> Option<StreamError> {
+    ) -> Result<(), ClientNegotiationFailure> {
         let is_secured = connection.is_some_and(StreamConnection::is_secured);
         let may_redirect = is_secured || !self.listener.config.require_tls;
-        may_redirect.then(|| self.listener.draining.new_client_error())?
+        if may_redirect && let Some(error) = self.listener.draining.new_client_error() {
+            return Err(self.refuse(error));
+        }
+        Ok(())
     }
 
     /// Reads the next part of the client's stream: the stream header, an element, or the end. Fails
@@ -332,10 +315,7 @@ impl<'a> PendingClient<'a> {
             match self.framer.next(&mut connection.buffer) {
                 Ok(Some(frame)) => return Ok(frame),
                 Ok(None) => {}
-                Err(error) => {
-                    self.refuse(xml_stream_error(error));
-                    return Err(ClientNegotiationFailure::Refused);
-                }
+                Err(error) => return Err(self.refuse(xml_stream_error(error))),
             }
             match connection.next_event(&self.outbox).await {
                 Ok(ConnectionEvent::Read) => {}
@@ -349,27 +329,24 @@ impl<'a> PendingClient<'a> {
                     let Some(stream_error) = websocket_stream_error(&error) else {
                         return Err(ClientNegotiationFailure::Lost(error));
                     };
-                    self.refuse(stream_error);
-                    return Err(ClientNegotiationFailure::Refused);
+                    return Err(self.refuse(stream_error));
                 }
             }
         }
     }
 
-    /// Carries out the actions that the negotiation's state machine has requested. The result of an
-    /// action is fed back to the state machine, and any further actions that it requests are
-    /// carried out too.
+    /// Carries out the actions that the state machine has requested, and passes their results back to it,
+    /// until it requests no more. Returns `None` if the negotiation needs more input from the client.
     async fn perform_actions(
         &mut self,
         actions: Vec<ClientStreamAction>,
         connection: &mut Option<StreamConnection<DeliveryToken>>,
-    ) -> Result<ClientNegotiationProgress, ClientNegotiationFailure> {
+    ) -> Result<Option<EstablishedClientStream>, ClientNegotiationFailure> {
         let mut actions = VecDeque::from(actions);
         while let Some(action) = actions.pop_front() {
             let event = match action {
                 ClientStreamAction::Send(bytes) => {
-                    // the outbox is full: a client that leaves so much data unread is not
-                    // negotiating
+                    // a client that lets the outbox fill up during the negotiation is treated as gone
                     self.outbox
                         .push(bytes, DeliveryToken::default())
                         .map_err(|_| ClientNegotiationFailure::PeerClosed)?;
@@ -405,16 +382,17 @@ impl<'a> PendingClient<'a> {
                     self.outbox.put_back(elements.into_iter().map(OutboxItem::from).collect());
                     continue;
                 }
-                ClientStreamAction::Established(established) => {
-                    return Ok(ClientNegotiationProgress::Established(established));
-                }
+                ClientStreamAction::Established(established) => return Ok(Some(established)),
                 ClientStreamAction::StartTls(domain) => {
                     let bindings = self.start_tls(connection, Some(domain.as_str())).await?;
                     self.framer.restart();
                     ClientStreamEvent::Secured(bindings)
                 }
                 ClientStreamAction::LookUpAccount(account) => {
-                    ClientStreamEvent::AccountLookedUp(self.look_up_account(&account).await)
+                    let found = self.look_up_account(&account).await;
+                    ClientStreamEvent::AccountLookedUp(
+                        found.unwrap_or(SaslAccountLookup::Unavailable),
+                    )
                 }
                 ClientStreamAction::VerifyPassword(check) => {
                     ClientStreamEvent::PasswordVerified(self.verify_password(check).await)
@@ -462,11 +440,8 @@ impl<'a> PendingClient<'a> {
                     ClientStreamEvent::Resumed(resumed)
                 }
                 ClientStreamAction::Bind(account, resource) => {
-                    if self.must_resume
-                        && let Some(error) = self.redirect_error(connection.as_ref())
-                    {
-                        self.refuse(error);
-                        return Err(ClientNegotiationFailure::Refused);
+                    if self.must_resume {
+                        self.redirect_new_client(connection.as_ref())?;
                     }
                     self.flush(connection).await?;
                     let bound = self.bind(&account, resource.as_deref());
@@ -482,7 +457,7 @@ impl<'a> PendingClient<'a> {
             self.machine.handle(event, &mut self.random, &mut more);
             actions.extend(more);
         }
-        Ok(ClientNegotiationProgress::NeedsInput)
+        Ok(None)
     }
 
     fn apply_authenticated_limits(
@@ -507,16 +482,13 @@ impl<'a> PendingClient<'a> {
         connection.flush(&self.outbox).await.map_err(ClientNegotiationFailure::Lost)
     }
 
-    /// Ends the stream with an error, which is sent after the elements that are already in the
-    /// outbox.
-    pub(super) fn refuse(&mut self, error: StreamError) {
+    /// Ends the stream with an error, which is sent after the elements that are already in the outbox.
+    fn refuse(&mut self, error: StreamError) -> ClientNegotiationFailure {
         debug!(%error, "stream refused");
         self.outbox.finish(self.machine.fail(error, &mut self.random));
+        ClientNegotiationFailure::Refused
     }
-}
 
-// Starts TLS on a client's connection, at once or when the client requests it.
-impl PendingClient<'_> {
     /// Starts TLS and returns the channel bindings.
     ///
     /// Unprocessed data that was read before the handshake is discarded, because an attacker may
@@ -534,7 +506,13 @@ impl PendingClient<'_> {
         };
         let has_extended_secret =
             offers_extended_secret(&tcp).await.map_err(ClientNegotiationFailure::Lost)?;
-        let acceptor = TlsAcceptor::from(self.listener.tls_config(self.transport, domain));
+        let config = match domain.and_then(|domain| self.listener.starttls(domain)) {
+            Some(config) => config,
+            // without a domain, the certificate is chosen by SNI
+            None if self.transport == C2sTransport::Web => Arc::clone(&self.listener.websocket_tls),
+            None => Arc::clone(&self.listener.direct_tls),
+        };
+        let acceptor = TlsAcceptor::from(config);
         let tls = acceptor.accept(tcp).await.map_err(ClientNegotiationFailure::Lost)?;
         let to_failure = |error| ClientNegotiationFailure::Lost(io::Error::other(error));
         let state = tls.get_ref().1;
@@ -554,27 +532,13 @@ impl PendingClient<'_> {
             certified_accounts: accounts.unwrap_or_default(),
         })
     }
-}
 
-impl C2sListener {
-    /// TLS configuration with the certificate of `domain`. If `domain` is `None`, the certificate
-    /// is chosen by SNI.
-    fn tls_config(&self, transport: C2sTransport, domain: Option<&str>) -> Arc<ServerConfig> {
-        let domain_config = domain.and_then(|domain| self.starttls(domain));
-        let default_config =
-            if transport == C2sTransport::Web { &self.websocket_tls } else { &self.direct_tls };
-        domain_config.unwrap_or_else(|| Arc::clone(default_config))
-    }
-}
-
-// Closes client connections whose negotiation has failed.
-impl PendingClient<'_> {
     /// Sends a stream error to a client that has just connected, and closes the connection.
     pub async fn refuse_connection(mut self, tcp: TcpStream, error: StreamError) {
         let write_timeout = self.listener.config.write_timeout.get();
         let connection = StreamConnection::new(Socket::Plain(tcp), write_timeout);
-        self.refuse(error);
-        self.close(Some(connection), ClientNegotiationFailure::Refused).await;
+        let failure = self.refuse(error);
+        self.close(Some(connection), failure).await;
     }
 
     /// Handles a connection that did not lead to a session. If it carries a file transfer or BOSH

@@ -9,16 +9,14 @@ use jabiru_features::register::request::{
     InvitationRequirement, NewAccountRequest, RegistrationRules,
 };
 use jabiru_router::extension::{Modules, RouterHandle};
-use jabiru_sasl::credentials::Credentials;
-use jabiru_store::engine::StoreError;
 use jabiru_xmpp::error::StanzaError;
-use jabiru_xmpp::jid::{BareJid, Domain};
+use jabiru_xmpp::jid::Domain;
 
 use crate::listener::C2sListener;
 use crate::pending_client::PendingClient;
 
-/// Whether registration at a domain currently accepts or requires an invitation, and the rules for
-/// new accounts; `None` if no client can register.
+/// Returns whether registration at `domain` accepts or requires an invitation, and the rules for new
+/// accounts. The rules are `None` if no client can register.
 pub(super) fn offer(
     modules: &Modules,
     domain: &Domain,
@@ -50,20 +48,12 @@ impl PendingClient<'_> {
 }
 
 impl C2sListener {
-    fn invites(&self) -> &Invites {
+    pub(super) fn invites(&self) -> &Invites {
         Invites::of(self.router.modules())
     }
 
     /// What features get to know of a client that has not logged in.
     pub(super) fn client_context(&self, address: IpAddr) -> ClientContext<'_> {
         ClientContext { address, limiter: &self.addresses, router: &self.router }
-    }
-
-    /// The credentials of an account that waits for an administrator's approval.
-    pub(super) fn pending_credentials(
-        &self,
-        account: &BareJid,
-    ) -> Result<Option<Credentials>, StoreError> {
-        self.invites().pending_credentials(account)
     }
 }

@@ -10,6 +10,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_accounts::guests::{guest_of_stream, is_guest};
+use jabiru_features::guests::Guests;
 use jabiru_net::ack;
 use jabiru_net::ack_tracker::OutboxToken;
 use jabiru_net::connection::{ConnectionEvent, StreamConnection};
@@ -21,14 +23,14 @@ use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::{BoundSession, SessionRef};
 use jabiru_session_manager::session_backups::ping;
 use jabiru_session_manager::sessions::STAMP_STEP;
-use jabiru_session_manager::stream_life::{Epoch, Since, StreamEvent};
+use jabiru_session_manager::stream_life::{Since, StreamEvent};
 use jabiru_util::drain::ShutdownWatch;
 use jabiru_util::{debug, info};
 use jabiru_xmpp::jid::BareJid;
-use tokio::sync::Mutex;
 
 use crate::listener::C2sListener;
-use crate::negotiation::ClientResumeRequest;
+use crate::negotiation::{ClientResumeRequest, ResumedClientStream};
+use crate::pending_client::PendingClient;
 use crate::stream::C2sStream;
 use crate::stream::stream_management::StreamManagementState;
 use crate::stream_search::{FoundStream, Purpose, StreamAnswer, StreamSearch, StreamTaking};
@@ -38,57 +40,8 @@ use crate::suspended_stream::SuspendedC2sStream;
 /// This is an unmeasured default.
 const TRIES_MAX: usize = 3;
 
-/// A client's request to resume a stream.
-#[derive(Debug)]
-struct StreamClaim {
-    account: BareJid,
-    id: Box<str>,
-    /// How many stanzas of the stream the client has received from the server.
-    h: u32,
-    /// See [`StreamSearch::precedes_silence`].
-    precedes_silence: bool,
-    /// See [`StreamManagementState::is_resumed_inline`].
-    is_inline: bool,
-}
-
-/// The result of a successful resumption: the new session, and the state of the client's stream.
-pub(super) struct ResumedSession {
-    pub(super) session: Arc<BoundSession>,
-    pub(super) stream_management: StreamManagementState,
-    /// How many stanzas of the stream the client has received from the server.
-    pub(super) h: u32,
-    /// The `<resumed/>` element. It must be written before any stanzas that are queued for the
-    /// client.
-    pub(super) answer: Bytes,
-}
-
-impl StreamClaim {
-    fn search(&self, epoch: Option<Epoch>) -> StreamSearch {
-        StreamSearch {
-            account: self.account.clone(),
-            id: self.id.clone(),
-            h: Some(self.h),
-            epoch,
-            precedes_silence: self.precedes_silence,
-        }
-    }
-
-    fn granted(
-        &self,
-        session: Arc<BoundSession>,
-        mut state: StreamManagementState,
-    ) -> ResumedSession {
-        state.is_resumed_inline = self.is_inline;
-        info!(jid = %session.jid, session = session.number, address = %session.address(), "session resumed");
-        let answer = ack::resumed(&self.id, state.client_tokens.received_count());
-        ResumedSession { session, stream_management: state, h: self.h, answer }
-    }
-
-    fn taking(&self, from: SessionRef, to: SessionRef) -> StreamTaking {
-        let (account, id) = (self.account.clone(), self.id.clone());
-        StreamTaking { account, id, from: from.number, to, purpose: Purpose::Resume(self.h) }
-    }
-}
+/// The session that continues a stream on a new connection, and the state of its stream management.
+pub(super) type ResumedSession = (Arc<BoundSession>, StreamManagementState);
 
 impl C2sStream<'_> {
     /// Keeps the session for resumption after its connection was lost. Returns `false` if the
@@ -104,7 +57,7 @@ impl C2sStream<'_> {
         else {
             return false;
         };
-        // the session may have been removed from the session table
+        // a session that has left the session table has ended, and is not kept
         let listener = self.listener.sessions.local(session.number).and(self.listener.shared());
         let Some(listener) = listener else { return false };
         let silence = connection.time_without_ack();
@@ -135,44 +88,79 @@ async fn wait_for_close(socket: &mut StreamConnection<DeliveryToken>) {
     }
 }
 
-impl C2sListener {
-    /// Resumes a session on a new connection. The session's state may be on any node. `connection` is the
-    /// address and the outbox of the new connection. Returns `None` if the client closes `socket` during the
+impl PendingClient<'_> {
+    /// Resumes an earlier session of this client. Returns `None` if the client closes `socket` during the
     /// search. The stream is then left where it is, because the client might ask for it at another node.
-    /// `taking` is locked while the future must not be dropped.
     ///
     /// # Errors
     /// The `<failed/>` element for the client.
     pub(super) async fn resume(
-        &self,
+        &mut self,
         account: BareJid,
-        previous: ClientResumeRequest,
-        precedes_silence: bool,
-        connection: (SocketAddr, &Arc<Outbox<DeliveryToken>>),
+        request: ClientResumeRequest,
         socket: &mut StreamConnection<DeliveryToken>,
-        taking: &Mutex<()>,
+    ) -> Result<Option<ResumedClientStream>, Bytes> {
+        let is_first_try = !std::mem::replace(&mut self.has_tried_to_resume, true);
+        let account = if is_guest(account.as_str()) {
+            // a guest gets only one try, because any client can log in as a guest, and each try asks other
+            // nodes
+            guest_of_stream(&request.id, account.domain()).filter(|_| is_first_try)
+        } else {
+            self.check_login_state(&account).ok().map(|()| account)
+        };
+        let account = account.ok_or_else(|| ack::failed("item-not-found"))?;
+        let Some((session, mut state)) = self.claim_stream(&account, &request, socket).await?
+        else {
+            return Ok(None);
+        };
+        state.is_resumed_inline = request.is_inline;
+        info!(jid = %session.jid, session = session.number, address = %session.address(), "session resumed");
+        let resumed_element = ack::resumed(&request.id, state.client_tokens.received_count());
+        if is_guest(session.jid.as_str()) {
+            let modules = &self.listener.router.modules;
+            Guests::of(modules).note_resumed(modules, &session);
+        }
+        // a session that was resumed in place keeps its own outbox; the connection's outbox is empty and can
+        // be dropped
+        self.outbox = Arc::clone(session.outbox());
+        let jid = session.jid.clone();
+        self.session = Some(session);
+        self.stream_management = Some((state, request.h));
+        Ok(Some(ResumedClientStream { jid, resumed_element }))
+    }
+
+    /// Finds the requested stream at any node, and brings it to this connection.
+    async fn claim_stream(
+        &self,
+        account: &BareJid,
+        request: &ClientResumeRequest,
+        socket: &mut StreamConnection<DeliveryToken>,
     ) -> Result<Option<ResumedSession>, Bytes> {
-        let ClientResumeRequest { id, h, is_inline } = previous;
-        let claim = StreamClaim { account, id: id.into(), h, precedes_silence, is_inline };
-        let mut epoch = None;
-        self.wait_after_standstill().await;
-        if let Some((session, state)) =
-            self.reattach(&claim.account, &claim.id, h, connection.0).await
-        {
-            return Ok(Some(claim.granted(session, state)));
+        let listener = self.listener;
+        let mut search = StreamSearch {
+            account: account.clone(),
+            id: request.id.as_str().into(),
+            h: Some(request.h),
+            epoch: None,
+            precedes_silence: self.has_waited_through_silence
+                || !listener.router.adoption.absences.has_silent_nodes(),
+        };
+        listener.wait_after_standstill().await;
+        let reattached = listener.reattach(account, &request.id, request.h, self.address).await;
+        if reattached.is_some() {
+            return Ok(reattached);
         }
         for _ in 0..TRIES_MAX {
-            let search = claim.search(epoch);
             let answer = tokio::select! {
                 biased;
                 () = wait_for_close(socket) => return Ok(None),
-                answer = self.find_for_client(&search) => answer,
+                answer = listener.find_for_client(&search) => answer,
             };
             let found = match answer {
                 StreamAnswer::Found(found) => found,
                 StreamAnswer::Ended(handled) => return Err(ack::failed_after(handled)),
                 StreamAnswer::WrongCount { handled, sent } => {
-                    return Err(ack::failed_count(handled, h, sent));
+                    return Err(ack::failed_count(handled, request.h, sent));
                 }
                 StreamAnswer::Unknown
                 | StreamAnswer::Moved(_)
@@ -181,31 +169,39 @@ impl C2sListener {
             };
             // remember the epoch, so that the next search gives up if another connection resumes the stream
             // first
-            epoch = Some(found.description.facts.epoch);
-            let guard = taking.lock().await;
-            if let Some(resumed) = self.take_for_client(&claim, *found, connection).await {
+            search.epoch = Some(found.description.facts.epoch);
+            let guard = self.taking.lock().await;
+            let connection = (self.address, &self.outbox);
+            if let Some(resumed) =
+                listener.take_for_client(account, request, *found, connection).await
+            {
                 return Ok(Some(resumed));
             }
             drop(guard);
             // if a drain is moving the stream to this node, wait until it has arrived; an earlier attempt
             // would fail at once
-            self.whereabouts.wait_for_arrival(&claim.id).await;
+            listener.whereabouts.wait_for_arrival(&request.id).await;
         }
         Err(ack::failed("item-not-found"))
     }
+}
 
+impl C2sListener {
+    /// Creates a successor on the client's new connection, and takes the stream over. Returns `None` if that
+    /// fails, usually because the stream has moved since it was `found`.
     async fn take_for_client(
         &self,
-        claim: &StreamClaim,
+        account: &BareJid,
+        request: &ClientResumeRequest,
         found: FoundStream,
         (address, outbox): (SocketAddr, &Arc<Outbox<DeliveryToken>>),
     ) -> Option<ResumedSession> {
         let FoundStream { from, description, handled, may_repeat, requests, numbering, .. } = found;
-        let _arriving = self.whereabouts.begin_arrival(&claim.id)?;
-        if self.must_merge_first(&claim.account, &claim.id, from) {
+        let _arriving = self.whereabouts.begin_arrival(&request.id)?;
+        if self.must_merge_first(account, &request.id, from) {
             return None;
         }
-        let bound = self.sessions.next_bind_stamp(&claim.account);
+        let bound = self.sessions.next_bind_stamp(account);
         let bound = bound.max(description.bound.saturating_add(STAMP_STEP));
         let session =
             self.sessions.resume(description.state.clone(), bound, address, Arc::clone(outbox));
@@ -213,17 +209,17 @@ impl C2sListener {
         let marker = description.facts.marker_of_adopter();
         let facts = description.facts.resumed();
         let client = self.counted_client(&session, None);
-        let client_tokens = ClientTokens::with_seed(handled, facts.seed, outbox, client);
-        client_tokens.inherit_numbering(numbering.unwrap_or_default());
+        let numbering = numbering.unwrap_or_default();
+        let client_tokens = ClientTokens::with_seed(handled, facts.seed, numbering, outbox, client);
         let question = may_repeat.then(|| client_tokens.expect_repetitions());
-        let copy = SessionCopy::of_successor(handled, claim.h, &description.state.dedup_ids);
+        let copy = SessionCopy::of_successor(handled, request.h, &description.state.dedup_ids);
         let mirror = SessionMirror::new(session.number, copy, Arc::clone(&client_tokens));
         mirror.inherit_requests(requests.unwrap_or_default());
         session.begin_stream(facts, mirror, None);
         if let Some(marker) = marker {
             // record the fork: until the client gets the marker, it could still resume at the silent node
             session.stream.apply(StreamEvent::Fork {
-                acknowledged: claim.h,
+                acknowledged: request.h,
                 marker,
                 is_asleep: false,
             });
@@ -237,17 +233,21 @@ impl C2sListener {
         }
         self.router.resumption.wait_for_predecessor(&session, from.owner);
         let to = SessionRef { owner: self.cluster.me().id, number: session.number };
-        if !self.take_stream(from.owner, &claim.taking(from, to)).await
-            || self.accounts.may_go_on(&claim.account) != Ok(true)
+        let taking = StreamTaking {
+            account: account.clone(),
+            id: request.id.as_str().into(),
+            from: from.number,
+            to,
+            purpose: Purpose::Resume(request.h),
+        };
+        if !self.take_stream(from.owner, &taking).await
+            || self.accounts.may_go_on(account) != Ok(true)
         {
             self.discard_successor(&session);
             return None;
         }
-        let entry = self.resumption_table.insert(claim.id.to_string(), claim.account.clone());
-        if let Some(entry) = &entry {
-            outbox.set_resumable(Arc::clone(&entry.takeover));
-        }
-        if claim.is_inline {
+        let entry = self.make_resumable(&session, request.id.clone());
+        if request.is_inline {
             client_tokens.defer_question();
         } else if let Some(id) = question {
             // queue the ping behind the predecessor's stanzas, so that these keep their positions: a silent
@@ -260,7 +260,7 @@ impl C2sListener {
         }
         self.sessions.publish(&session);
         self.router.resumption.report_resumed_session(&session);
-        Some(claim.granted(session, StreamManagementState::new(client_tokens, entry)))
+        Some((session, StreamManagementState::new(client_tokens, entry)))
     }
 
     /// Ends an unpublished session whose predecessor was not handed over.

@@ -69,7 +69,7 @@ pub struct C2sStream<'a> {
     pub(super) flow_control: ClientFlowControl,
     /// Whether the client has logged in with a temporary password.
     pub(super) has_temporary_password: bool,
-    /// The input that waits for the filter.
+    /// The client's input that waits for the message filter's decision.
     pub(super) undecided: Option<Box<UndecidedInput>>,
 }
 
@@ -110,15 +110,14 @@ impl Drop for C2sStreamGuard<'_> {
         let (client, mut connection) = bound;
         let (session, listener) = (client.session, client.listener);
         let (sessions, router) = (Arc::clone(&listener.sessions), Arc::clone(&listener.router));
-        // Without a panic, this was dropped because the runtime is shutting down.
+        // without a panic, the guard is dropped only when the runtime shuts down
         if thread::panicking() {
             error!(jid = %session.jid, session = session.number, "a session task panicked: please report this bug");
         }
         spawn_on(&runtime, async move {
             sessions.release(&session);
             router.presence.send_unavailable(&session);
-            let window = connection.take_window();
-            let mut unwritten = window.map_or_else(Vec::new, |mut window| window.take_all());
+            let mut unwritten = connection.take_window().unwrap_or_default().take_all();
             unwritten.extend(connection.take_unwritten());
             unwritten.extend(session.close());
             router.reroute_unwritten(session.leftovers(unwritten));
@@ -235,8 +234,7 @@ impl C2sStream<'_> {
             let _ = timeout(STREAM_CLOSE_TIME_MAX, client.read_until_close(&mut connection)).await;
             client.finish_undecided(&mut connection).await;
         }
-        let mut unwritten =
-            connection.take_window().map_or_else(Vec::new, |mut window| window.take_all());
+        let mut unwritten = connection.take_window().unwrap_or_default().take_all();
         unwritten.extend(connection.shutdown().await);
         unwritten.extend(client.session.outbox().close());
         client.listener.router.reroute_unwritten(client.session.leftovers(unwritten));
@@ -254,8 +252,7 @@ impl C2sStream<'_> {
         let can_write = connection.is_between_items();
         // reroute the queue before the wait, because it can contain the client's own messages, which are not
         // safe yet
-        let mut unwritten =
-            connection.take_window().map_or_else(Vec::new, |mut window| window.take_all());
+        let mut unwritten = connection.take_window().unwrap_or_default().take_all();
         unwritten.extend(connection.take_unwritten());
         unwritten.extend(self.session.outbox().close());
         self.listener.router.reroute_unwritten(self.session.leftovers(unwritten));
@@ -276,7 +273,7 @@ impl C2sStream<'_> {
         connection: &mut StreamConnection<DeliveryToken>,
         drain: &mut ShutdownWatch,
     ) -> C2sStreamEnd {
-        // stanzas that arrived together with the bind request
+        // handle the stanzas that arrived together with the bind request
         if let Err(end) = self.process_stanzas(connection) {
             return end;
         }
@@ -294,8 +291,8 @@ impl C2sStream<'_> {
                 // that the stream survives the loss of this node
                 if let Some(mirror) = self.session.mirror() {
                     Box::pin(mirror.wait_for_copy()).await;
-                    // wait for the predecessor's stanzas, because the fork's marker is among them; they can
-                    // arrive after the predecessor's answer
+                    // also wait for the predecessor's stanzas, which can arrive after the handover was
+                    // granted: the fork's marker is among them
                     if self.session.stream.lacks_marker() {
                         let resumption = &self.listener.router.resumption;
                         Box::pin(resumption.wait_until_settled(self.session.number)).await;
@@ -327,7 +324,8 @@ impl C2sStream<'_> {
                 event = next_event(connection, &self.session, standstill, &mut pause, &mut self.undecided) => event,
             };
             if standstill.is_unsettled() {
-                // the takeover signal wakes only one waiter, and `confirm_ownership` must be that waiter
+                // stop waiting for the takeover signal here: it wakes only one waiter, and
+                // `confirm_ownership` needs it
                 takeover.set(wait_for_takeover(None));
                 is_resumable = false;
                 if let Err(end) = Box::pin(self.confirm_ownership(connection)).await {
@@ -369,11 +367,8 @@ impl C2sStream<'_> {
         while self.process_stanzas(connection).is_ok()
             && !self.undecided.as_ref().is_some_and(|input| input.has_end() || input.is_full())
         {
-            match connection.read().await {
-                Ok(ConnectionEvent::Read) => {}
-                Ok(ConnectionEvent::PeerClosed | ConnectionEvent::OutputFinished) | Err(_) => {
-                    return;
-                }
+            if !matches!(connection.read().await, Ok(ConnectionEvent::Read)) {
+                return;
             }
         }
     }
@@ -392,8 +387,8 @@ impl C2sStream<'_> {
             }
         }
         let (mut bytes, mut elements, mut stanzas) = (0, 0, 0);
-        // whether the client has sent an element other than `<a/>`; only that shows that the client has
-        // processed `<resumed/>`, so the deferred ping waits for it
+        // A ping that was deferred at the resumption is sent once the client has processed `<resumed/>`. Any
+        // element from the client except `<a/>` shows that.
         let mut has_spoken = false;
         let result = loop {
             match self.framer.next(&mut connection.buffer) {

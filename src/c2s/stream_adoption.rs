@@ -14,6 +14,7 @@ use jabiru_router::resumption::{SETTLE_TIME_MAX, hold_behind_gap};
 use jabiru_session_manager::client_tokens::ClientTokens;
 use jabiru_session_manager::copy::SessionCopy;
 use jabiru_session_manager::copy::mirror::SessionMirror;
+use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::{BoundSession, DISCONNECTED, SessionRef, content_id};
 use jabiru_session_manager::session_description::SessionDescription;
@@ -63,22 +64,25 @@ impl C2sListener {
         let session = self.sessions.resume(state, bound, description.address, Arc::clone(&outbox));
         self.sessions.restore_interests(&session, description);
         let (facts, client) = (description.facts.clone(), self.counted_client(&session, None));
-        let tokens = ClientTokens::with_seed(copy.handled, facts.seed, &outbox, client);
-        tokens.inherit_numbering(description.numbering.clone());
+        let numbering = description.numbering.clone();
+        let tokens = ClientTokens::with_seed(copy.handled, facts.seed, numbering, &outbox, client);
         if facts.open_fork(copy.acknowledged).is_some() {
             tokens.note_fork();
         }
-        let window = copy.window(|stanza, dedup_id| {
-            self.router.offline.token_of_uncertain(
-                &session,
-                stanza,
-                dedup_id,
-                DeliveryToken::default(),
-            )
-        });
+        let window = copy.window(|stanza, id| self.token_of_copied(&session, stanza, id));
         copy.keep_only_window();
         session.begin_stream(facts, SessionMirror::new(session.number, copy, tokens), None);
         SuspendedC2sStream { session, window, silence: Duration::ZERO }
+    }
+
+    /// The delivery token for a stanza from a copy. The stanza might be in the mailbox too.
+    fn token_of_copied(
+        &self,
+        session: &BoundSession,
+        stanza: &Bytes,
+        id: Option<DedupId>,
+    ) -> DeliveryToken {
+        self.router.offline.token_of_uncertain(session, stanza, id, DeliveryToken::default())
     }
 
     /// Whether a session may go on: its account was not disabled or replaced meanwhile, and its
@@ -92,8 +96,8 @@ impl C2sListener {
             && (description.incarnation.is_none() || incarnation == Ok(description.incarnation))
     }
 
-    /// Publishes a revived session, and keeps it for its client. Ends it if the table is full or this
-    /// node stops.
+    /// Publishes a revived session, and keeps it until its client resumes. Ends the session and returns
+    /// `false` if the resumption table is full or this node stops.
     fn keep_revived(self: &Arc<Self>, suspended: SuspendedC2sStream, id: &str) -> bool {
         let session = Arc::clone(&suspended.session);
         let entry = self.resumption_table.insert(id.to_owned(), session.jid.bare());
@@ -105,8 +109,7 @@ impl C2sListener {
         self.keep_suspended(entry, suspended, drain);
         self.router.adoption.backups.fill(&session);
         self.sessions.publish(&session);
-        // skipped if a later login has already replaced the session, because the rooms' answers would go to
-        // that login
+        // do not report a session that a later login has replaced: the rooms' answers would go to that login
         if self.sessions.local(session.number).is_some() {
             self.router.resumption.report_resumed_session(&session);
         }
@@ -179,8 +182,8 @@ impl C2sListener {
         self.keep_revived(suspended, &taking.id)
     }
 
-    /// Adopts `sessions` in their order. If one of their streams is arriving from another node, waits for
-    /// that arrival. The copy then goes to the arriving successor, unless that successor is discarded.
+    /// Adopts `sessions` in their order. If another node is just handing one of these streams over to this
+    /// node, waits for that handover. If it succeeds, the successor gets the stanzas of the copy.
     pub(super) async fn adopt_all(
         self: Arc<Self>,
         lost: NodeId,
@@ -270,12 +273,7 @@ impl C2sListener {
         }
         for (bytes, dedup_id) in held {
             session.note_from_copy(&bytes);
-            let token = self.router.offline.token_of_uncertain(
-                &session,
-                &bytes,
-                dedup_id,
-                DeliveryToken::default(),
-            );
+            let token = self.token_of_copied(&session, &bytes, dedup_id);
             session.hold_again(OutboxItem::new(bytes, token), dedup_id);
         }
         // what was deferred for an inactive client is the newest part of the queue
@@ -297,8 +295,9 @@ impl C2sListener {
         if session.stream.is_being_adopted() {
             hold_behind_gap(session);
         }
-        // The session must drop repetitions of what the lost one has delivered. The id of a room's envelope
-        // counts as seen even if its message is still queued, so queued ids are left out.
+        // `session` must drop repetitions of what the lost session has delivered. `copy.seen` also has the
+        // ids of room messages that are still queued. These ids are left out, or `session` would drop the
+        // messages below.
         let queued = BTreeSet::from_iter(copy.stanzas().filter_map(|(_, dedup_id)| *dedup_id));
         let gone = copy.seen.iter().filter(|dedup_id| !queued.contains(dedup_id));
         gone.for_each(|dedup_id| session.note_seen(*dedup_id));
@@ -322,12 +321,7 @@ impl C2sListener {
         for (bytes, dedup_id) in
             copy.stanzas().filter(|(bytes, id)| id.is_some() || is_lacking(bytes))
         {
-            let token = self.router.offline.token_of_uncertain(
-                session,
-                bytes,
-                *dedup_id,
-                DeliveryToken::default(),
-            );
+            let token = self.token_of_copied(session, bytes, *dedup_id);
             if let Err(item) =
                 session.write_for_lost(OutboxItem::new(bytes.clone(), token), *dedup_id, bound)
             {
@@ -344,8 +338,9 @@ impl C2sListener {
         let Some(id) = session.stream.facts(|facts| facts.id.clone()) else { return false };
         session.stream.apply(StreamEvent::Leave);
         let request = (session.jid.bare(), id);
-        let mut members = (*self.cluster.members()).clone();
-        members = members
+        let mut members = self
+            .cluster
+            .members()
             .with_others(|member| matches!(member.state, NodeState::Serving | NodeState::Draining));
         if members.others().any(|member| member.state == NodeState::Serving) {
             members = members.with_others(|member| member.state == NodeState::Serving);

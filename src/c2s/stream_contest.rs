@@ -3,16 +3,16 @@
 //! that the client has used last stays, and gets the queue of the other. The earlier session is the
 //! "challenger", and the later one its "rival".
 //!
-//! Until the merge, the later row counts for both sessions, with the higher of their priorities, and with
+//! Until the merge, stanzas are routed to the later session, as if it had the higher priority of the two, and
 //! carbons if either has enabled them (`SessionRegistry::candidates`). If the client has resumed the later
-//! session, and the later session ends before the merge, the earlier session ends too, because it lacks the
+//! session, and that session ends before the merge, the earlier session ends too, because it lacks the
 //! stanzas that went only to the later one.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use jabiru_cluster::ephemeral::table::TableEntry;
-use jabiru_cluster::services::{Codec, Service, appended};
+use jabiru_cluster::services::{Codec, Service};
 use jabiru_router::resumption::SETTLE_TIME_MAX;
 use jabiru_session_manager::session::{BoundSession, SessionNumber, SessionRef};
 use jabiru_session_manager::sessions::STAMP_STEP;
@@ -24,15 +24,14 @@ use tokio::time::sleep;
 use crate::listener::C2sListener;
 use crate::stream_search::{ANSWER_TIME_MAX, Purpose, StreamTaking};
 
-/// Starts a contest. The node of the earlier session sends it to the node of the later session. Two nodes
-/// that meet again often open two links and close one. A request that is lost with that link is repeated, so
-/// that it does not wait for its deadline.
+/// Starts a contest. The challenger's node sends it to the rival's node. The request is repeated if its link
+/// closes, because two nodes that meet again often open two links and then close one.
 const CONTEST: Service<Challenge, Verdict> =
     Service::new(128, "two sessions of one stream", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(ANSWER_TIME_MAX.saturating_add(SETTLE_TIME_MAX))
         .remembered();
 
-/// Pause before the rows are compared again, if nothing was decided. This is an unmeasured default.
+/// Pause after a contest, so that an undecided one is not repeated at once. This is an unmeasured default.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -41,8 +40,7 @@ struct Challenge {
     challenger: SessionRef,
     rank: StreamRank,
     rival: SessionNumber,
-    /// The client's last count at the challenger. Nodes of 0.2.0 do not send it.
-    #[serde(deserialize_with = "appended")]
+    /// The client's last count at the challenger.
     acknowledged: Option<u32>,
 }
 
@@ -163,8 +161,8 @@ impl C2sListener {
             _ => {}
         }
         sleep(RETRY_PAUSE).await;
-        // close an adopted session whose rival is gone: the client has resumed in the rival, and has ended
-        // the stream there before the merge
+        // close an adopted session whose rival is gone: the client has used the rival, and has ended the
+        // stream there before the merge
         if session.stream.adoption().is_some()
             && !matches!(verdict, Ok(Verdict::ChallengerStays(_)))
             && is_current()
@@ -205,12 +203,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn challenge_is_read_with_and_without_the_count_of_the_client() {
+    fn challenge_ends_with_the_count_of_the_client() {
         let challenger = SessionRef { owner: NodeId::new(1, 2), number: 3 };
-        let older = ("id", challenger, StreamRank::default(), 4_u64);
-        let count =
-            |bytes: Vec<u8>| postcard::from_bytes::<Challenge>(&bytes).unwrap().acknowledged;
-        assert_eq!(count(postcard::to_stdvec(&older).unwrap()), None);
-        assert_eq!(count(postcard::to_stdvec(&(older, Some(5_u32))).unwrap()), Some(5));
+        let fields = ("id", challenger, StreamRank::default(), 4_u64, Some(5_u32));
+        let bytes = postcard::to_stdvec(&fields).unwrap();
+        assert_eq!(postcard::from_bytes::<Challenge>(&bytes).unwrap().acknowledged, Some(5));
     }
 }

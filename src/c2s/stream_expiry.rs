@@ -42,7 +42,7 @@ impl C2sListener {
         mut drain: ShutdownWatch,
     ) {
         let (listener, session) = (Arc::clone(self), Arc::clone(&suspended.session));
-        // the shutdown of the node waits until this is dropped
+        // the node's shutdown waits for this clone of `drain`, which is held until the stream has ended
         let unfinished = Arc::new(Mutex::new(Some(drain.clone())));
         let at_end = (Arc::clone(self), Arc::clone(&unfinished));
         // boxed: the task that runs it would reserve its memory twice
@@ -107,8 +107,8 @@ impl C2sListener {
         }
         let Some(facts) = session.stream.facts(Clone::clone) else { return };
         let waking = self.resumption_table.change_state(&facts.id, |suspended| {
-            // for an adopted session, sessions that were bound after its client fell silent do not count as
-            // connected devices: like the adopted session, they can lack older messages
+            // If this session was adopted, a session that was bound after this client fell silent does not
+            // count as a connected device, because it can lack older messages too.
             let since = facts.adoption().and(lost_at(session).checked_sub(suspended.silence));
             self.router.offline.handle_lost_connection(
                 &suspended.session,
@@ -195,8 +195,9 @@ impl C2sListener {
             || facts.adoption().is_some_and(|from| from.is_silent);
         let has_shared_stream = facts.adoption().is_some()
             || matches!(session.stream.role(), Role::Offered | Role::Contested);
-        // a shared stream counts only if the server has closed the session, which removes it from the
-        // registry; a session that expires, or whose client leaves, is still registered here
+        // A session that shares its stream may be outdated only if the server has closed it, which removes it
+        // from the registry. A session that expires, or whose client leaves, is still registered at this
+        // point.
         has_silent_side || has_shared_stream && self.sessions.local(session.number).is_none()
     }
 }

@@ -1,8 +1,8 @@
 //! Resumption of a stream in the session that has it. The session keeps its number and its row, so
 //! no other node is asked.
 //!
-//! The stream needs a successor instead if the client's last stanzas cannot be acknowledged yet, if the queue has
-//! overflowed or may lack stanzas, or if a silent node may continue the stream too.
+//! The stream needs a successor instead if the client's last stanzas cannot be acknowledged yet, if the queue
+//! has overflowed or may lack stanzas, or if a silent node may continue the stream too.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,6 +16,7 @@ use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::stanza::is_stanza;
 
 use crate::listener::C2sListener;
+use crate::resumption::ResumedSession;
 use crate::stream::stream_management::StreamManagementState;
 use crate::stream_expiry::lost_at;
 use crate::suspended_stream::SuspendedC2sStream;
@@ -29,7 +30,7 @@ impl C2sListener {
         id: &str,
         h: u32,
         address: SocketAddr,
-    ) -> Option<(Arc<BoundSession>, StreamManagementState)> {
+    ) -> Option<ResumedSession> {
         let session = self.session_of_stream(account, id)?;
         let mirror = Arc::clone(session.mirror()?);
         session.stream.apply(StreamEvent::Acknowledge(mirror.copy(|copy| copy.acknowledged)));
@@ -66,10 +67,7 @@ impl C2sListener {
         }
         session.put_back(items);
         session.set_address(address);
-        let entry = self.resumption_table.insert(id.to_owned(), account.clone());
-        if let Some(entry) = &entry {
-            session.outbox().set_resumable(Arc::clone(&entry.takeover));
-        }
+        let entry = self.make_resumable(&session, id.to_owned());
         if let Err(SessionWriteError::Overflow(items)) = session.set_csi_state(CsiState::Active) {
             self.sessions.release(&session);
             self.router.reroute_unwritten(items);

@@ -1,8 +1,8 @@
 //! Finds the node that has a stream, and implements that node's side of a resumption: it describes the stream
 //! to the asking node, and then hands the stream over.
 //!
-//! No client gets a session that is still being adopted, is reading its mailbox, or has a later session with
-//! the same address. The request waits instead, for at most half of `[c2s] negotiation_timeout`. A drain also
+//! A client's request waits while the session is being adopted, is reading its mailbox, or has a later
+//! session with the same address. It waits for at most half of `[c2s] negotiation_timeout`. A drain also
 //! waits for the mailbox, for 10 s at each node that it asks. If two open connections ask for the same
 //! stream, either can win.
 //!
@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use jabiru_cluster::node::NodeId;
-use jabiru_cluster::services::{Codec, Service, appended};
+use jabiru_cluster::services::{Codec, Service};
 use jabiru_net::outbox::OutboxItem;
 use jabiru_router::resumption::SETTLE_TIME_MAX;
 use jabiru_session_manager::archive_order;
@@ -74,11 +74,11 @@ const SAFE_TIME_MAX: Duration = Duration::from_millis(900);
 const SEARCH_PAUSE_MIN: Duration = Duration::from_millis(20);
 const SEARCH_PAUSE_MAX: Duration = Duration::from_millis(500);
 
-/// How long a client waits if a node has come back for this node, but is still absent for the node that has
-/// the stream. This is an unmeasured default, below the 5 s for which Smack waits for an answer.
+/// How long a client waits while this node and the node that has the stream disagree on whether a third node
+/// is absent. This is an unmeasured default, below the 5 s for which Smack waits for an answer.
 const MEETING_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// How often a search follows a stream to another node. This is an unmeasured default.
+/// Maximum number of times that a search follows a stream that has moved. This is an unmeasured default.
 const HOPS_MAX: usize = 4;
 
 /// A request to find a stream.
@@ -88,7 +88,7 @@ pub(super) struct StreamSearch {
     pub(super) id: Box<str>,
     /// The client's count. `None` if a node, not the client, wants the stream.
     pub(super) h: Option<u32>,
-    /// If set, the stream is not found once it has a higher epoch.
+    /// The epoch that an earlier search has found. If the stream has a higher one, the answer is `Taken`.
     pub(super) epoch: Option<Epoch>,
     /// Whether it is certain that the client has not resumed at a silent node. That is so if no node was
     /// silent when the client asked, or if the node fell silent while the client was waiting for its login.
@@ -104,16 +104,16 @@ pub(super) enum StreamAnswer {
     /// The stream cannot be resumed. The value is the number of the client's stanzas that the server has
     /// handled.
     Ended(u32),
-    /// Another connection has resumed it meanwhile.
+    /// Another connection has resumed the stream meanwhile.
     Taken,
-    /// The client's count is impossible. The stream stays.
+    /// The client claims more stanzas than were sent to it. The stream can still be resumed with a valid
+    /// count.
     WrongCount {
         handled: u32,
         sent: u32,
     },
     Found(Box<FoundStream>),
-    /// The node has a session of the stream, but cannot hand it over yet. A node of 0.2.0 cannot read
-    /// this answer, and asks the other nodes.
+    /// The node has a session of the stream, but cannot hand it over yet.
     Pending,
 }
 
@@ -137,27 +137,25 @@ pub(super) struct FoundStream {
     /// The client's last count, and the later stanzas that it might have received. The list is empty if the
     /// search came with the client's count.
     pub(super) written: (u32, Vec<(Bytes, EncodedId)>),
-    /// The nodes that have yet to report what the session has missed.
+    /// The absent nodes. When one of them is back, it reports what the session has missed.
     pub(super) absent: Vec<NodeId>,
-    /// The unanswered requests among the handled stanzas. Nodes of 0.2.0 do not send them.
-    #[serde(deserialize_with = "appended")]
+    /// The client's requests that are handled but not answered yet. This field and the next two are always
+    /// `Some`; the option is part of the encoding.
     pub(super) requests: Option<Vec<OpenRequest>>,
-    /// For the ids of the client's further stanzas. Nodes of 0.2.0 do not send it.
-    #[serde(deserialize_with = "appended")]
+    /// How the deduplication ids of the client's further stanzas are computed.
     pub(super) numbering: Option<StanzaNumbering>,
-    /// `AdoptedFrom::has_merged`, which the description does not encode. Nodes of 0.2.0 do not send it.
-    #[serde(deserialize_with = "appended")]
+    /// `AdoptedFrom::has_merged`, which the description does not encode.
     pub(super) has_merged: Option<bool>,
 }
 
 /// Why a stream is taken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Purpose {
-    /// The client resumes it with this count.
+    /// The client resumes the stream with this count.
     Resume(u32),
-    /// Its node drains or stops.
+    /// The stream's node drains or stops.
     Move,
-    /// Another session continues the same stream, and stays.
+    /// The session has lost a contest, and the winner takes its queue.
     Merge,
 }
 
@@ -212,8 +210,8 @@ impl C2sListener {
         }
     }
 
-    /// Finds a stream on the nodes that speak this node's protocol. If its node is lost, waits until
-    /// it is known whether another one has adopted it.
+    /// Finds a stream on any node. If the stream's node is lost, waits until it is known whether another node
+    /// has adopted the stream.
     async fn find_stream(&self, search: &StreamSearch) -> StreamAnswer {
         let me = self.cluster.me().id;
         if self.resumption_table.contains(&search.id)
@@ -303,9 +301,10 @@ impl C2sListener {
     /// Asks `node`, and follows the stream if it has moved.
     async fn find_at(&self, mut node: NodeId, search: &StreamSearch) -> StreamAnswer {
         for _ in 0..HOPS_MAX {
-            let answer = match node == self.cluster.me().id {
-                true => self.find_here(search).await,
-                false => self.find_only_at(node, search).await,
+            let answer = if node == self.cluster.me().id {
+                self.find_here(search).await
+            } else {
+                self.find_only_at(node, search).await
             };
             match answer {
                 StreamAnswer::Moved(to) => node = to,
@@ -315,7 +314,7 @@ impl C2sListener {
         StreamAnswer::Unknown
     }
 
-    /// Asks `node`, and no other.
+    /// Asks `node` without following a stream that has moved. A failed call counts as `Unknown`.
     pub(super) async fn find_only_at(&self, node: NodeId, search: &StreamSearch) -> StreamAnswer {
         self.cluster.call(FIND, node, search).await.unwrap_or(StreamAnswer::Unknown)
     }
@@ -397,7 +396,8 @@ impl C2sListener {
         if absences.wait_for_merge(session.number).await {
             return None;
         }
-        // the counts are checked first, because a wrong one must not close the connection of the true client
+        // check the count before the connection is closed, so that a wrong count cannot disconnect the real
+        // client
         let (acknowledged, queued) = mirror.copy(|copy| (copy.acknowledged, copy.ready.len()));
         // the fork is ignored for a client that asked before the fork began: see the top of this file
         let is_before_fork =
@@ -442,9 +442,10 @@ impl C2sListener {
         let suspension = description.facts.suspension()?;
         let handled = tokens.safe_count();
         let (acknowledged, ready) = mirror.ready_stanzas();
-        // A silent node would still accept this client, and might have another count. Whichever of the two
-        // nodes the client asks second could then tell it a lower count, so the stream ends. `handled` can be
-        // reported, because no node has told the client more.
+        // A silent node would still accept this client, and might have counted more or fewer of its stanzas.
+        // If both nodes resumed the stream, the client's second answer could have a lower count than its
+        // first, so the stream ends. `handled` is safe to report, because no node has told the client a
+        // higher count.
         let h = search.h.unwrap_or(acknowledged);
         if description.facts.open_fork(h).is_some() && tokens.has_passed_fork() {
             info!(jid = %session.jid, "a stream is not resumed: its count is in doubt, because a silent node may have another one");
@@ -494,7 +495,8 @@ impl C2sListener {
         } else {
             self.cluster.call(TAKE, owner, taking).await == Ok(true)
         };
-        // a merge might have raised the predecessor's bind stamp since it was described
+        // raise the successor's bind stamp again: a merge might have raised the predecessor's since the
+        // search
         if is_taken
             && taking.purpose != Purpose::Merge
             && let Some(successor) = self.sessions.local(taking.to.number)
@@ -553,14 +555,14 @@ impl C2sListener {
                 let written = suspension.map_or(0, |state| state.sent.wrapping_sub(acknowledged));
                 let count = (written as usize).min(items.len());
                 described.extend(items.drain(..count));
-                session
-                    .mirror()
-                    .into_iter()
-                    .for_each(|all| all.add_dedup_ids(described.iter_mut()));
+                if let Some(mirror) = session.mirror() {
+                    mirror.add_dedup_ids(described.iter_mut());
+                }
             }
             Purpose::Merge => {
-                // An adoption need not pass on the stanzas of its copy, because the original has them. But if
-                // the adoption has won an earlier merge, that original may be gone.
+                // An adopted session need not pass on the stanzas of its copy, because the original session
+                // has them too. But if the adopted session has won an earlier merge, the original may be
+                // gone.
                 let has_merged = adoption.is_some_and(|from| from.has_merged);
                 session.stream.apply(StreamEvent::Merge(Instant::now()));
                 // the stanzas of the copy are passed on anyway if the original's node is still lost, because
@@ -588,8 +590,9 @@ impl C2sListener {
             if *purpose == Purpose::Merge && adoption.is_some() {
                 self.router.presence.drop_outdated(&session, &mut [&mut *items, later]);
             } else if *purpose == Purpose::Merge {
-                // Only messages have ids. Any other stanza of a session that the client has left may
-                // be older than what the client has now.
+                // Only the messages of the losing session are passed on, because the winner can drop
+                // repetitions by their ids. Any other stanza may be older than what the client has received
+                // from the winner.
                 let is_outdated = |item: &mut OutboxItem<DeliveryToken>| !item.class.is_message();
                 items.extract_if(.., is_outdated).for_each(|item| item.token.delivered());
             }

@@ -8,8 +8,7 @@ use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::BoundSession;
 
-/// State of a stream whose connection was lost, kept for its resumption. The rest of it is in the
-/// session.
+/// What a stream keeps of its lost connection until it is resumed.
 pub(super) struct SuspendedC2sStream {
     pub(super) session: Arc<BoundSession>,
     /// Stanzas that were written to the client, or may have been, and are not yet acknowledged.

@@ -148,7 +148,6 @@ pub(super) fn serve_clients(
     drain: &ShutdownWatch,
     cluster: &Arc<Cluster>,
 ) {
-    spawn_critical("BOSH", Arc::clone(c2s).serve_bosh(drain.clone()));
     spawn_critical("streams of other nodes", Arc::clone(c2s).keep_streams(drain.clone()));
     for listener in listeners {
         let (closed, slow_join): (_, SlowJoin) = match listener.1 {

@@ -137,8 +137,7 @@ impl AckProxy {
             {
                 (*acknowledged, *is_ack_requested) = (received, false);
                 // the counter wraps around at 2^32 (XEP-0198 §4)
-                let h = received.saturating_sub(*stanzas_before) & u64::from(u32::MAX);
-                Some(ack::answer(u32::try_from(h).unwrap_or(u32::MAX)))
+                Some(ack::answer(received.saturating_sub(*stanzas_before) as u32))
             }
             _ => None,
         }

@@ -89,9 +89,9 @@ pub(crate) struct BadRequest;
 /// Error: the payload of a request is refused. The server then ends the BOSH session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BoshPayloadError {
-    /// It is not a sequence of well-formed elements.
+    /// The payload is not a sequence of well-formed elements.
     Malformed,
-    /// It exceeds a limit of requests.
+    /// The payload exceeds a limit on the size of a request.
     TooLarge,
 }
 

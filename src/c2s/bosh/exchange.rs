@@ -198,7 +198,7 @@ impl BoshExchange {
     ) -> Vec<BoshBody> {
         let rid = request.rid;
         if self.end == Some(BoshSessionEnd::Finished) {
-            // this fails if the connection of the request is lost
+            // a failure is ignored: it means that the client has closed the connection of the request
             let _ = reply.send(terminate_body(Some("item-not-found")));
             return Vec::new();
         }

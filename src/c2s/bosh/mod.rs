@@ -7,14 +7,10 @@ pub(super) mod body;
 pub(super) mod exchange;
 pub(super) mod session;
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use dashmap::DashMap;
 use jabiru_cluster::node::NodeId;
-use jabiru_net::connections::address_limiter::AddressPermit;
-use parking_lot::Mutex;
-use tokio::io::DuplexStream;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
 use crate::bosh::session::BoshRequest;
@@ -24,10 +20,6 @@ use crate::bosh::session::BoshRequest;
 /// unauthenticated clients can occupy.
 pub(super) const SMALL_REQUEST_BYTES_MAX: usize = 32 << 10;
 const LARGE_MAX: usize = 64;
-
-/// Maximum number of new sessions that may be waiting for a task to serve their XMPP streams.
-/// Further sessions are refused. This is an unmeasured default.
-const NEW_STREAMS_MAX: usize = 1_024;
 
 /// BOSH sessions of this node, by session id.
 #[derive(Debug)]
@@ -39,18 +31,8 @@ pub(super) struct BoshSessions {
     /// a handle cancels the request. The key is the forwarding node and the number that it gave to
     /// the request.
     pub(super) forwarded: DashMap<(NodeId, u64), oneshot::Sender<()>>,
-    pub(super) new_streams: mpsc::Sender<NewBoshStream>,
-    pub(super) new_stream_receiver: Mutex<Option<mpsc::Receiver<NewBoshStream>>>,
     /// Whether this node is stopping.
     pub(super) is_stopping: watch::Sender<bool>,
-}
-
-/// The XMPP stream of a new BOSH session, while it waits for a task to serve it.
-#[derive(Debug)]
-pub(super) struct NewBoshStream {
-    pub(super) stream: DuplexStream,
-    pub(super) address: SocketAddr,
-    pub(super) address_permit: AddressPermit,
 }
 
 /// Guard for one entry in this node's map of BOSH sessions. Dropping the guard removes the entry.
@@ -69,14 +51,11 @@ impl Drop for BoshSessionEntry {
 impl BoshSessions {
     /// Creates an empty map of BOSH sessions, with a limit of `sessions_max` sessions.
     pub(super) fn new(sessions_max: usize) -> Self {
-        let (new_streams, new_stream_receiver) = mpsc::channel(NEW_STREAMS_MAX);
         Self {
             sessions: Arc::default(),
             sessions_max,
             large_request_permits: Semaphore::new(LARGE_MAX),
             forwarded: DashMap::new(),
-            new_streams,
-            new_stream_receiver: Mutex::new(Some(new_stream_receiver)),
             is_stopping: watch::Sender::new(false),
         }
     }

@@ -152,7 +152,7 @@ impl BoshSession {
         let bytes_max =
             if self.is_trusted { usize::MAX } else { self.limits.unauthenticated_bytes_max };
         if let Err(error) = body.read_payload(&bytes, bytes_max, self.limits.element) {
-            // this fails if the connection of the request is lost
+            // a failure is ignored: it means that the client has closed the connection of the request
             let _ = reply.send(terminate_body(Some(error.condition())));
             return self.exchange.finish(error.condition());
         }

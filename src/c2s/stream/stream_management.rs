@@ -79,13 +79,13 @@ pub(crate) struct StreamManagementState {
     ack_timer: AnswerTimer,
     /// The `h` of the client's last acknowledgement.
     acknowledged: Option<u32>,
-    /// How many of the messages after that count were already reported to extensions such as push
-    /// notifications.
+    /// How many unacknowledged messages were already reported to extensions such as push notifications.
     reported_count: usize,
 }
 
 impl StreamManagementState {
-    /// Prepares the stream's connection. For `acknowledged`, see [`StreamConnection::enable_acks`].
+    /// Enables acknowledgements on the stream's connection. `acknowledged` is the client's count if counting
+    /// has already begun, or `None` if it begins at `<enabled/>`.
     pub(crate) fn attach(
         &self,
         listener: &C2sListener,
@@ -289,12 +289,12 @@ impl C2sListener {
     ) -> (StreamManagementState, Bytes) {
         let (outbox, usual) = (session.outbox(), self.config.resume_time_max.get());
         let entry = (request.is_resumable && !usual.is_zero())
-            .then(|| self.resumption_table.insert(session.new_resumption_id(), session.jid.bare()));
+            .then(|| self.make_resumable(session, session.new_resumption_id()));
         let client = self.counted_client(session, lang);
         let Some(entry) = entry.flatten() else {
             let enabled = ack::enabled(None);
             if !request.is_inline {
-                // the client counts only the stanzas after this element; a full outbox ends the stream
+                // a failure is ignored: a full outbox ends the stream
                 let _ = outbox.push(enabled.clone(), DeliveryToken::default());
             }
             return (
@@ -302,7 +302,6 @@ impl C2sListener {
                 enabled,
             );
         };
-        outbox.set_resumable(Arc::clone(&entry.takeover));
         let facts = StreamFacts::new(
             entry.id().into(),
             rand::random(),
@@ -313,14 +312,25 @@ impl C2sListener {
             false => usual,
         };
         let enabled = ack::enabled(Some((entry.id(), facts.granted(longest).as_secs())));
-        let client_tokens = ClientTokens::with_seed(0, facts.seed, outbox, client);
-        client_tokens.inherit_numbering(StanzaNumbering::of_new_stream());
+        let numbering = StanzaNumbering::of_new_stream();
+        let client_tokens = ClientTokens::with_seed(0, facts.seed, numbering, outbox, client);
         let mirror =
             SessionMirror::new(session.number, SessionCopy::default(), Arc::clone(&client_tokens));
         session.begin_stream(facts, mirror, (!request.is_inline).then(|| enabled.clone()));
         self.sessions.set_flag(session, RESUMABLE, true);
         self.router.adoption.backups.fill(session);
         (StreamManagementState::new(client_tokens, Some(entry)), enabled)
+    }
+
+    /// Enters the stream `id` of `session` in the resumption table. Returns `None` if the table refuses it.
+    pub(crate) fn make_resumable(
+        &self,
+        session: &BoundSession,
+        id: String,
+    ) -> Option<ResumptionEntry<BareJid, SuspendedC2sStream>> {
+        let entry = self.resumption_table.insert(id, session.jid.bare())?;
+        session.outbox().set_resumable(Arc::clone(&entry.takeover));
+        Some(entry)
     }
 
     /// Collects what [`ClientTokens`] needs to count and track a client's stanzas. `lang` is the

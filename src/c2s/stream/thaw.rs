@@ -1,10 +1,10 @@
 //! What a stream does first after a standstill of its node. The client might have resumed at another node
 //! meanwhile, and have sent the stanzas that wait in this socket there too.
 //!
-//! The stream waits until each member has answered or is lost, and until its session is merged with any
-//! adoption of it. If the session has lost the stream, only the acknowledgements in the socket are handled.
-//! The same applies if a node is absent and the client has closed the connection without ending its stream,
-//! because the client might have resumed at that node.
+//! The stream waits until each member has answered or is lost. If another node has adopted the session, the
+//! stream also waits for the merge. If the session has lost the stream, only the acknowledgements in the
+//! socket are handled. The same applies if a node is absent and the client has closed the connection without
+//! ending its stream, because the client might have resumed at that node.
 
 use std::future::poll_fn;
 use std::io;
@@ -44,9 +44,9 @@ async fn is_abandoned(connection: &mut StreamConnection<DeliveryToken>) -> bool 
     false
 }
 
-/// Writes the outbox of `session` until the next event of its connection. Messages that have waited
-/// there during a standstill are stamped first. Progress of the input that waits for the filter
-/// counts as a read.
+/// Writes the outbox of `session` until the next event of its connection. Messages that have waited there
+/// during a standstill first get a `<delay/>`. A decision of the filter is reported as
+/// `ConnectionEvent::Read`.
 pub(super) fn next_event<'a>(
     connection: &'a mut StreamConnection<DeliveryToken>,
     session: &'a BoundSession,
@@ -120,8 +120,8 @@ impl C2sStream<'_> {
             }
             () = decided => {
                 // No member knows whether the client has resumed at an absent node. So if the client has
-                // left, its waiting messages are not handled: they would get later times than those that it
-                // has sent there since.
+                // left, its messages in the socket are not handled: they would get later times than the
+                // messages that it has sent at that node since.
                 if absent_nodes(&listener.cluster).is_empty() || !is_abandoned(connection).await {
                     // stamp the queued messages, which might have become late because nothing was written
                     // during the wait

@@ -26,11 +26,11 @@ use crate::stream::{C2sStream, C2sStreamEnd};
 /// While this many bytes wait, the server does not read from the client. Unmeasured default.
 const BYTES_MAX: usize = 64 << 10;
 
-/// The elements that wait. It exists only while there are some.
+/// The client's elements that wait for the filter. A stream has this value only while some elements wait.
 #[derive(Default)]
 pub(crate) struct UndecidedInput {
     queue: DecisionQueue<Raw>,
-    /// Runs while an `<r/>` in the queue has had no answer.
+    /// Limits the wait for the answer to a queued `<r/>`. `None` if no queued `<r/>` is unanswered.
     ack_timer: Option<Pin<Box<Sleep>>>,
     /// Set if the stream or the connection has ended after the waiting elements.
     end: Option<C2sStreamEnd>,

@@ -9,8 +9,7 @@ use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use axum::http::header::{
-    ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN,
-    ACCESS_CONTROL_MAX_AGE, ALLOW, CACHE_CONTROL, CONNECTION, CONTENT_TYPE, ORIGIN, VARY,
+    ACCESS_CONTROL_ALLOW_ORIGIN, ALLOW, CACHE_CONTROL, CONNECTION, CONTENT_TYPE, ORIGIN, VARY,
     X_CONTENT_TYPE_OPTIONS,
 };
 use axum::http::{HeaderValue, Method, Request, Response, StatusCode};
@@ -18,27 +17,27 @@ use bytes::{Bytes, BytesMut};
 use hyper::body::{Body as _, Incoming};
 use jabiru_cluster::node::{NodeId, NodeState};
 use jabiru_cluster::services::{CallError, Codec, MESSAGE_BYTES_MAX, Reply, Service};
-use jabiru_net::connections::address_limiter::AddressRefusal;
+use jabiru_net::connections::address_limiter::{AddressPermit, AddressRefusal};
 use jabiru_net::connections::config::STANZA_BYTES_MAX;
 use jabiru_net::socket::Socket;
 use jabiru_util::drain::ShutdownWatch;
 use jabiru_util::log::Instrument;
 use jabiru_util::supervision::spawn;
-use jabiru_util::{debug, debug_span, warn};
+use jabiru_util::{debug, debug_span};
 use rand::seq::IteratorRandom as _;
-use tokio::io::duplex;
+use tokio::io::{DuplexStream, duplex};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use crate::bosh::body::{BoshBody, BoshPurpose, BoshSessionParameters, terminate_body};
 use crate::bosh::exchange::{BoshExchange, BoshReply};
 use crate::bosh::session::{BoshLimits, BoshRequest, BoshSession};
-use crate::bosh::{BoshSessionEntry, NewBoshStream, SMALL_REQUEST_BYTES_MAX};
+use crate::bosh::{BoshSessionEntry, SMALL_REQUEST_BYTES_MAX};
 use crate::listener::C2sListener;
 use crate::pending_client::{C2sTransport, PendingClient};
 use crate::stream::C2sStream;
 use crate::web::progress::HttpProgress;
-use crate::web::request::{is_allowed_origin, refuse};
+use crate::web::request::{is_allowed_origin, preflight_answer, refuse};
 
 /// URL path of BOSH requests that the server announces.
 pub(super) const PATH: &str = "/http-bind";
@@ -49,8 +48,8 @@ pub(super) fn is_bosh_path(path: &str) -> bool {
     matches!(path.strip_suffix('/').unwrap_or(path), PATH | "/bosh")
 }
 
-/// Forwards a client's HTTP request, with a number for it, to the node that has the session. That
-/// node may hold the request for up to a minute while it waits for data for the client.
+/// Forwards a client's HTTP request to the node that has the session. The number identifies the request in a
+/// later `LOST`. That node may hold the request for up to a minute while it waits for data for the client.
 const FORWARD: Service<(u64, Bytes), Bytes> =
     Service::new(34, "BOSH request", Codec::POSTCARD, Codec::BYTES)
         .deadline(Duration::from_secs(75));
@@ -116,7 +115,7 @@ pub(super) async fn answer(
             progress.count_request();
             answer
         }
-        Method::OPTIONS => preflight_answer(),
+        Method::OPTIONS => preflight_answer("POST, OPTIONS", "Content-Type"),
         _ => {
             let why = "BOSH clients (XEP-0124) connect here by POST";
             let mut answer = refuse(StatusCode::METHOD_NOT_ALLOWED, why).map(Body::from);
@@ -138,19 +137,6 @@ pub(super) async fn answer(
         _ => {
             headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, HeaderValue::from_static("*"));
         }
-    }
-    answer
-}
-
-/// Answer to a CORS preflight request.
-fn preflight_answer() -> Response<Body> {
-    let mut answer = Response::default();
-    for (name, value) in [
-        (ACCESS_CONTROL_ALLOW_METHODS, "POST, OPTIONS"),
-        (ACCESS_CONTROL_ALLOW_HEADERS, "Content-Type"),
-        (ACCESS_CONTROL_MAX_AGE, "86400"),
-    ] {
-        answer.headers_mut().insert(name, HeaderValue::from_static(value));
     }
     answer
 }
@@ -288,17 +274,16 @@ impl C2sListener {
             }
         })?;
         let (stream, session_stream) = duplex(PIPE_BYTES);
-        let new_stream = NewBoshStream { stream, address: peer, address_permit };
-        self.bosh.new_streams.try_send(new_stream).map_err(|_| too_many_sessions)?;
+        let (listener, drain) =
+            self.shared().zip(self.shutdown_watch()).ok_or(too_many_sessions)?;
+        spawn(listener.serve_bosh_stream(stream, peer, address_permit, drain));
         let sid = format!("{:016x}-{:032x}", self.cluster.me().id.random, rand::random::<u128>());
         let (sender, requests) = mpsc::channel(REQUESTS_MAX);
         self.bosh.sessions.insert(sid.clone(), sender);
         let entry = BoshSessionEntry(Arc::clone(&self.bosh.sessions), sid.clone());
         let exchange = BoshExchange::new(&sid, rid, parameters, reply, tokio::time::Instant::now());
         let session = BoshSession::new(exchange, &parameters.header, self.bosh_limits());
-        spawn(async move {
-            session.run(session_stream, requests, entry).await;
-        });
+        spawn(session.run(session_stream, requests, entry));
         Ok(())
     }
 
@@ -326,7 +311,12 @@ impl C2sListener {
     async fn forward_bosh_request(&self, sid: &str, body: Bytes) -> Result<Bytes, BoshRefusal> {
         let not_found = terminate_body(Some("item-not-found"));
         let Some(node) = self.bosh_session_node(sid) else { return Ok(not_found) };
-        let mut forwarded = ForwardedBoshRequest::new(self, node);
+        let mut forwarded = ForwardedBoshRequest {
+            listener: self,
+            node,
+            number: rand::random(),
+            is_answered: false,
+        };
         let result = self.cluster.call(FORWARD, node, &(forwarded.number, body)).await;
         forwarded.is_answered = true;
         match result {
@@ -385,33 +375,22 @@ impl C2sListener {
         });
     }
 
-    /// Serves the streams of BOSH sessions until this node shuts down.
-    pub async fn serve_bosh(self: Arc<Self>, mut drain: ShutdownWatch) {
-        let new_streams = self.bosh.new_stream_receiver.lock().take();
-        let Some(mut new_streams) = new_streams else { return warn!("BOSH is served already") };
-        loop {
-            let new_stream = tokio::select! {
-                new_stream = new_streams.recv() => new_stream,
-                () = drain.started() => {
-                    self.bosh.is_stopping.send_replace(true);
-                    return;
-                }
-            };
-            let Some(NewBoshStream { stream, address, address_permit: mut permit }) = new_stream
-            else {
-                return;
-            };
-            let (listener, drain) = (Arc::clone(&self), drain.clone());
-            let serve = async move {
-                let client = PendingClient::new(&listener, address, C2sTransport::Bosh);
-                let socket = Socket::InProcess(stream);
-                if let Some(bound) = Box::pin(client.run(socket, &mut permit, drain.clone())).await
-                {
-                    Box::pin(C2sStream::run(bound, drain)).await;
-                }
-            };
-            spawn(serve.instrument(debug_span!("bosh", %address)));
-        }
+    /// Negotiates and serves the XMPP stream of a BOSH session.
+    async fn serve_bosh_stream(
+        self: Arc<Self>,
+        stream: DuplexStream,
+        address: SocketAddr,
+        mut permit: AddressPermit,
+        drain: ShutdownWatch,
+    ) {
+        let serve = async {
+            let client = PendingClient::new(&self, address, C2sTransport::Bosh);
+            let socket = Socket::InProcess(stream);
+            if let Some(bound) = Box::pin(client.run(socket, &mut permit, drain.clone())).await {
+                Box::pin(C2sStream::run(bound, drain)).await;
+            }
+        };
+        serve.instrument(debug_span!("bosh", %address)).await;
     }
 }
 
@@ -423,12 +402,6 @@ struct ForwardedBoshRequest<'a> {
     /// Identifies the request to the other node.
     number: u64,
     is_answered: bool,
-}
-
-impl<'a> ForwardedBoshRequest<'a> {
-    fn new(listener: &'a C2sListener, node: NodeId) -> Self {
-        Self { listener, node, number: rand::random(), is_answered: false }
-    }
 }
 
 impl Drop for ForwardedBoshRequest<'_> {

@@ -11,8 +11,7 @@ use std::task::{Context, Poll, ready};
 
 use axum::body::Body;
 use axum::http::header::{
-    ACCEPT_RANGES, ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS,
-    ACCESS_CONTROL_ALLOW_ORIGIN, ACCESS_CONTROL_MAX_AGE, ALLOW, CACHE_CONTROL, CONNECTION,
+    ACCEPT_RANGES, ACCESS_CONTROL_ALLOW_ORIGIN, ALLOW, CACHE_CONTROL, CONNECTION,
     CONTENT_DISPOSITION, CONTENT_RANGE, CONTENT_SECURITY_POLICY, CONTENT_TYPE, RANGE,
     X_CONTENT_TYPE_OPTIONS,
 };
@@ -28,7 +27,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use crate::listener::C2sListener;
 use crate::web::progress::HttpProgress;
-use crate::web::request::refuse;
+use crate::web::request::{preflight_answer, refuse};
 
 /// The HTTP methods that are supported for files.
 const METHODS: &str = "GET, HEAD, PUT, OPTIONS";
@@ -76,7 +75,7 @@ pub(super) async fn answer(
     let uploads = &listener.uploads;
     let open = || open_slot(listener, client, &request);
     let result = match *request.method() {
-        Method::OPTIONS => Ok(preflight_answer()),
+        Method::OPTIONS => Ok(preflight_answer(METHODS, "Content-Type, Range")),
         Method::PUT => match open() {
             Ok(opened) => put(uploads, opened, request, progress).await,
             Err(refusal) => Err(refusal),
@@ -95,19 +94,6 @@ pub(super) async fn answer(
         answer.headers_mut().insert(ALLOW, HeaderValue::from_static(METHODS));
     }
     for (name, value) in COMMON_HEADERS {
-        answer.headers_mut().insert(name, HeaderValue::from_static(value));
-    }
-    answer
-}
-
-/// The answer to a CORS preflight request.
-fn preflight_answer() -> Response<Body> {
-    let mut answer = Response::default();
-    for (name, value) in [
-        (ACCESS_CONTROL_ALLOW_METHODS, METHODS),
-        (ACCESS_CONTROL_ALLOW_HEADERS, "Content-Type, Range"),
-        (ACCESS_CONTROL_MAX_AGE, "86400"),
-    ] {
         answer.headers_mut().insert(name, HeaderValue::from_static(value));
     }
     answer
@@ -162,7 +148,8 @@ async fn put(
         }
         None => return Err((StatusCode::LENGTH_REQUIRED, "the Content-Length header is missing")),
     }
-    // in a task, because this future is dropped if the client disconnects after its last byte
+    // receive in a separate task, so that the upload completes even if the client disconnects after its last
+    // byte
     let (uploads, progress) = (Arc::clone(uploads), Arc::clone(progress));
     let received = spawn(async move {
         let _permits = permits;

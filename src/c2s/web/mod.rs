@@ -34,7 +34,6 @@ use tokio::time::sleep;
 
 use crate::bosh::BoshSessions;
 use crate::listener::C2sListener;
-use crate::negotiation::{ClientChannel, ClientStreamMachine};
 use crate::pending_client::{C2sTransport, ClientNegotiationFailure, PendingClient};
 use crate::web::progress::{HttpProgress, UNSENT_BYTES_MAX};
 
@@ -173,10 +172,7 @@ impl PendingClient<'_> {
         let websocket = WebSocket::new(socket, &read_buf, bytes_max, ping_interval);
         *connection =
             Some(StreamConnection::new(Socket::WebSocket(Box::new(websocket)), write_timeout));
-        self.machine = ClientStreamMachine::new(
-            self.listener.negotiation_settings(),
-            ClientChannel::Tls(bindings),
-        );
+        self.begin_encrypted(bindings);
         Ok(())
     }
 }

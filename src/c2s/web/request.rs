@@ -4,8 +4,8 @@
 use std::net::{IpAddr, SocketAddr};
 
 use axum::http::header::{
-    ACCESS_CONTROL_ALLOW_ORIGIN, ALLOW, CONNECTION, CONTENT_TYPE, HOST, ORIGIN,
-    SEC_WEBSOCKET_PROTOCOL,
+    ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN,
+    ACCESS_CONTROL_MAX_AGE, ALLOW, CONNECTION, CONTENT_TYPE, HOST, ORIGIN, SEC_WEBSOCKET_PROTOCOL,
 };
 use axum::http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use jabiru_net::network::Network;
@@ -56,6 +56,22 @@ pub(super) fn with_connection_close(mut answer: Response<String>) -> Response<St
 pub(super) fn refuse(status: StatusCode, why: &str) -> Response<String> {
     let mut answer = Response::new(format!("{why}\n"));
     *answer.status_mut() = status;
+    answer
+}
+
+/// The answer to a CORS preflight request, which allows these methods and request headers.
+pub(super) fn preflight_answer<B: Default>(
+    methods: &'static str,
+    headers: &'static str,
+) -> Response<B> {
+    let mut answer = Response::default();
+    for (name, value) in [
+        (ACCESS_CONTROL_ALLOW_METHODS, methods),
+        (ACCESS_CONTROL_ALLOW_HEADERS, headers),
+        (ACCESS_CONTROL_MAX_AGE, "86400"),
+    ] {
+        answer.headers_mut().insert(name, HeaderValue::from_static(value));
+    }
     answer
 }
 
