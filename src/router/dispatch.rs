@@ -371,6 +371,10 @@ impl Router {
                 && matches!(token.of_sender().duty(), Some(Duty::Ack(..)))
         };
         let account = session.jid.as_jid().bare_str();
+        let dedup_id = match dedup_id {
+            Some(id) if class.is_message() => Some(self.id_in_session(session, &bytes, id)),
+            other => other,
+        };
         let Some(mirror) = session
             .mirror()
             .filter(|_| has_sender && (self.is_safe_in_queue(account, &bytes) || is_kept_here()))
@@ -393,6 +397,24 @@ impl Router {
         };
         mirror.report_when_mirrored(message);
         Ok(outcome)
+    }
+
+    /// The deduplication id under which `message` is written to `session`.
+    ///
+    /// If the addressed session ends, its messages go to the account's other sessions, which also get carbon
+    /// copies of them. The form that arrives second takes the id of the first, so the session drops it.
+    ///
+    /// The exception is a text that no archive has, while its carbon copy is unacknowledged. The carbon copy
+    /// would end with the session, and only the original would go to the mailbox.
+    fn id_in_session(&self, session: &BoundSession, message: &[u8], dedup_id: DedupId) -> DedupId {
+        let account = session.jid.as_jid().bare_str();
+        let is_carbon_copy = || written_attribute(message, b" from='") == account.as_bytes();
+        let may_drop = |known: &DedupId| {
+            is_carbon_copy()
+                || self.is_safe_in_queue(account, message)
+                || !session.is_queued(*known)
+        };
+        session.known_id(dedup_id).filter(may_drop).unwrap_or(dedup_id)
     }
 
     /// Whether a stanza for `account` is a message that is safe enough in a session's queue and its copy,

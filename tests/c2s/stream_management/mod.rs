@@ -278,6 +278,41 @@ fn messages_of_an_expired_session_are_not_repeated_after_carbons() {
     assert!(!received_after_phone_expires(true).contains("<delay"));
 }
 
+/// A phone logs out without acknowledging its messages, so they go to the account's other client. That
+/// client has a carbon copy of the first message, and must get only the second.
+fn check_logout_after_carbons(node_count: usize) {
+    let nodes = start(node_count, "");
+    let mut phone = ResumableClient::online(&nodes, 0, "phone");
+    let mut desk = ResumableClient::online(&nodes, node_count - 1, "desk");
+    desk.raw.send(b"<iq type='set' id='c'><enable xmlns='urn:xmpp:carbons:2'/></iq>");
+    desk.read_until("id='c'");
+    let mut juliet = juliet(&nodes, 0);
+    juliet.read_until("from='romeo@localhost/phone'");
+    send_numbered(&mut juliet, "romeo@localhost/phone", 1);
+    juliet.send(
+        b"<message to='romeo@localhost/phone' type='chat' id='m2'><body>word 2.</body>\
+          <no-copy xmlns='urn:xmpp:hints'/></message>",
+    );
+    desk.read_until("word 1.");
+    phone.read_until("word 2.");
+    phone.raw.send(b"</stream:stream>");
+    phone.raw.read_until_closed();
+    desk.read_until("word 2.");
+    assert_eq!(message_numbers(&desk.received), [1, 2], "{}", desk.received);
+}
+
+#[test]
+fn messages_of_a_closed_session_are_not_repeated_after_carbons() {
+    simulated!();
+    check_logout_after_carbons(1);
+}
+
+#[test]
+fn messages_of_a_closed_session_are_not_repeated_after_carbons_at_another_node() {
+    simulated!();
+    check_logout_after_carbons(2);
+}
+
 #[test]
 fn invalid_requests_are_refused() {
     simulated!();
