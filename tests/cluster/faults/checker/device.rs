@@ -19,8 +19,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::history::{
-    DeviceHistory, DeviceKind, Passage, Publication, ROOM, Receipt, Seen, Sent, Setback,
-    SetbackKind, Stay,
+    DeviceHistory, DeviceKind, Interruption, Passage, Publication, ROOM, Receipt, Seen, Sent,
+    Setback, SetbackKind, Stay,
 };
 use super::timeline;
 use crate::support::wire::{Wire, attribute, trust};
@@ -246,8 +246,14 @@ impl Device {
     }
 
     fn interrupt(&self, what: String) {
+        let jid = self.history().jid();
+        self.notice(jid, what);
+    }
+
+    /// Records an interruption of the device `jid`.
+    fn notice(&self, jid: String, what: String) {
         self.note(&format!("notices: {what}"));
-        self.history().interruptions.push(what);
+        self.history().interruptions.push(Interruption { jid, at: SystemTime::now(), what });
     }
 
     fn record_setback(&self, kind: SetbackKind) {
@@ -678,7 +684,7 @@ impl Device {
                 history.statuses.insert(from.to_owned(), status);
             } else if kind == Some("unavailable") && history.statuses.remove(from).is_some() {
                 drop(history);
-                self.interrupt(format!("{from} is unavailable"));
+                self.notice(from.to_owned(), format!("{from} is unavailable"));
             }
         }
     }

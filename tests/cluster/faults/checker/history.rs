@@ -111,6 +111,15 @@ pub struct Setback {
     pub stays: Vec<Stay>,
 }
 
+/// Something that a user would have noticed.
+#[derive(Debug, Clone)]
+pub struct Interruption {
+    /// The address of the device whose session or stay in the room has ended.
+    pub jid: String,
+    pub at: SystemTime,
+    pub what: String,
+}
+
 /// A node has logged that it gives up a stream because a count is in doubt.
 #[derive(Debug, Clone)]
 pub struct Doubt {
@@ -191,7 +200,7 @@ pub struct DeviceHistory {
     /// The status of each available device of its contacts.
     pub statuses: BTreeMap<String, String>,
     /// What a user would have noticed: new sessions, entries into the room, unavailable contacts.
-    pub interruptions: Vec<String>,
+    pub interruptions: Vec<Interruption>,
     pub setbacks: Vec<Setback>,
     /// The elements that have told it a lower count of its stanzas than it knew.
     pub lower_counts: Vec<String>,

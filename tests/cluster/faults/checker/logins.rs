@@ -2,12 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Display};
-use std::time::UNIX_EPOCH;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 
 use super::deliveries::MEETING_TIME_MAX;
-use super::history::{DeviceHistory, Doubt, History, PastFault, Setback, SetbackKind, Stay};
+use super::history::{
+    DeviceHistory, Doubt, History, Interruption, PastFault, Setback, SetbackKind, Stay,
+};
 use super::schedule::Fault;
 use super::timeline::time_of_log_line;
 
@@ -63,13 +65,30 @@ pub fn doubt_in(line: &str) -> Option<Doubt> {
     Some(Doubt { jid: jid.to_owned(), at: time_of_log_line(line)? })
 }
 
-/// Whether a node has logged a doubt about the stream since its device last got it.
-fn is_in_doubt(history: &History, device: &DeviceHistory, setback: &Setback) -> bool {
-    let Some(last) = setback.stays.iter().find(|stay| stay.until.is_none()) else { return false };
+/// When a node has first logged a doubt about the stream, since its device last got it.
+fn first_doubt(history: &History, device: &DeviceHistory, setback: &Setback) -> Option<SystemTime> {
+    let last = setback.stays.iter().find(|stay| stay.until.is_none())?;
     let jid = device.jid();
-    history.doubts.iter().any(|doubt| {
+    let is_about_it = |doubt: &&Doubt| {
         (last.since..=setback.at).contains(&doubt.at)
             && (doubt.jid == jid || jid.split('/').next() == Some(&doubt.jid))
+    };
+    history.doubts.iter().filter(is_about_it).map(|doubt| doubt.at).min()
+}
+
+fn is_in_doubt(history: &History, device: &DeviceHistory, setback: &Setback) -> bool {
+    first_doubt(history, device, setback).is_some()
+}
+
+/// Whether `interruption` is the end of a stream whose count was in doubt. It must lie between the doubt and
+/// the time by which the other devices have heard of the new login.
+pub fn follows_doubt(history: &History, interruption: &Interruption) -> bool {
+    let Some(device) = history.devices.iter().find(|it| it.jid() == interruption.jid) else {
+        return false;
+    };
+    device.setbacks.iter().filter(|it| it.kind == SetbackKind::Login).any(|login| {
+        first_doubt(history, device, login)
+            .is_some_and(|doubt| (doubt..=login.at + MEETING_TIME_MAX).contains(&interruption.at))
     })
 }
 
@@ -143,7 +162,7 @@ pub fn needless_setbacks(history: &History) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::{Duration, SystemTime};
+    use std::time::Duration;
 
     use super::super::history::Onset;
     use super::*;
@@ -218,6 +237,25 @@ mod tests {
             history.doubts.extend(doubt_in(&line));
             assert_eq!(Logins::of(&history).in_doubt, in_doubt, "{line}");
             assert_eq!(needless_setbacks(&history).len(), 1 - in_doubt, "{line}");
+        }
+    }
+
+    #[test]
+    fn doubt_excuses_only_the_end_of_its_own_stream() {
+        let laptop = "a@localhost/laptop";
+        let mut history = history(Fault::Isolate, &[stay(1, 0, None)]);
+        let interruption =
+            |jid: &str, at| Interruption { jid: jid.into(), at: time(at), what: String::new() };
+        assert!(!follows_doubt(&history, &interruption(laptop, 20)));
+        history.doubts.push(Doubt { jid: laptop.into(), at: time(19) });
+        for (jid, at, is_excused) in [
+            (laptop, 18, false),
+            (laptop, 19, true),
+            (laptop, 21, true),
+            (laptop, 22, false),
+            ("b@localhost/laptop", 20, false),
+        ] {
+            assert_eq!(follows_doubt(&history, &interruption(jid, at)), is_excused, "{jid} {at}");
         }
     }
 }

@@ -8,7 +8,7 @@ use jabiru::router::archive::id::ArchiveId;
 use super::absences::{repeated_departures, unreported_absences};
 use super::deliveries::{misdelivered, overtaken, repeated, wrongly_shown};
 use super::history::{DeviceHistory, DeviceKind, ErrandHistory, History, Publication, ROOM, Seen};
-use super::logins::needless_setbacks;
+use super::logins::{follows_doubt, needless_setbacks};
 use super::schedule::Fault;
 
 /// Number of messages that a room sends to a newcomer.
@@ -48,7 +48,8 @@ pub enum Invariant {
     Roster,
     /// Every device knows the status of its contacts.
     Presence,
-    /// Every stream resumes, no contact becomes unavailable, and nobody enters the room again.
+    /// Every stream resumes, no contact becomes unavailable, and nobody enters the room again. The only
+    /// exception is a stream whose count is in doubt.
     Seamless,
     /// Every device lists all devices as the occupants of the room.
     Occupants,
@@ -354,7 +355,8 @@ fn wrong_statuses(history: &History) -> Vec<String> {
 
 fn interruptions(history: &History) -> Vec<String> {
     let of = |device: &DeviceHistory| {
-        Vec::from_iter(device.interruptions.iter().map(|what| format!("{}: {what}", device.jid())))
+        let needless = device.interruptions.iter().filter(|one| !follows_doubt(history, one));
+        Vec::from_iter(needless.map(|one| format!("{}: {}", device.jid(), one.what)))
     };
     history.devices.iter().filter(|device| is_online(device)).flat_map(of).collect()
 }
@@ -421,7 +423,8 @@ mod tests {
     use std::time::{Instant, SystemTime};
 
     use super::super::history::{
-        Change, Probe, Sent, Setback, SetbackKind, State, Subject, SubjectKind, Upload,
+        Change, Interruption, Probe, Sent, Setback, SetbackKind, State, Subject, SubjectKind,
+        Upload,
     };
     use super::*;
 
@@ -522,7 +525,10 @@ mod tests {
             (Invariant::Rooms, |all| drop(all.devices[1].seen.pop())),
             (Invariant::Roster, |all| all.devices[0].added.extend(["c".to_owned()])),
             (Invariant::Presence, |all| all.devices[0].status = "away".into()),
-            (Invariant::Seamless, |all| all.devices[0].interruptions.push("new session".into())),
+            (Invariant::Seamless, |all| {
+                let (jid, at) = (all.devices[0].jid(), SystemTime::now());
+                all.devices[0].interruptions.push(Interruption { jid, at, what: "a login".into() });
+            }),
         ];
         let invariants = defects.map(|(invariant, _)| invariant);
         assert!(judge(&good_history(), &invariants).is_empty());
