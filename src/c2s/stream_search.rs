@@ -366,7 +366,7 @@ impl C2sListener {
         match self.whereabouts.exit_of(id, account) {
             Some(StreamExit::Moved(node, _)) => StreamAnswer::Moved(node),
             Some(StreamExit::Ended(handled)) => StreamAnswer::Ended(handled),
-            Some(StreamExit::Ending(tokens)) => StreamAnswer::Ended(tokens.safe_count()),
+            Some(StreamExit::Ending(tokens)) => StreamAnswer::Ended(tokens.last_count()),
             None => StreamAnswer::Unknown,
         }
     }

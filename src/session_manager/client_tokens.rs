@@ -117,8 +117,8 @@ struct StanzaCounts {
     /// The count that this node could acknowledge when the fork began ([`ClientTokens::note_fork`]).
     at_fork: Option<u64>,
     resending: Option<Resending>,
-    /// The number of the first message that got a temporary error after [`ClientTokens::close`].
-    first_refused: Option<u64>,
+    /// The number of the first stanza that is never acknowledged: see [`ClientTokens::last_count`].
+    first_excluded: Option<u64>,
     /// Dropped when all stanzas are safe.
     on_all_safe: Option<oneshot::Sender<()>>,
 }
@@ -287,10 +287,14 @@ impl ClientTokens {
     /// [`Self::last_count`].
     pub async fn close(&self) {
         *self.is_closed.write().await = true;
+        let mut count = self.lock();
+        let next = count.received + 1;
+        count.exclude_from(next);
     }
 
-    /// The count for the last acknowledgement of the stream. If a message got a temporary error that could
-    /// not reach the client, the count stops before that message, so that the client sends it again.
+    /// The count for the last acknowledgement of the stream. It stops before a message whose temporary error
+    /// could not reach the client, so that the client sends the message again. It also leaves out what the
+    /// client sends after [`Self::close`]: a room would refuse that, and the client would not know.
     pub fn last_count(&self) -> u32 {
         to_wire_count(self.lock().taken())
     }
@@ -541,8 +545,12 @@ impl StanzaCounts {
     }
 
     fn taken(&self) -> u64 {
-        self.first_refused
+        self.first_excluded
             .map_or(self.safe, |first| self.safe.min(first - 1).max(self.acknowledged))
+    }
+
+    fn exclude_from(&mut self, number: u64) {
+        self.first_excluded = Some(self.first_excluded.map_or(number, |first| first.min(number)));
     }
 
     fn mirrorable(&self) -> u64 {
@@ -592,8 +600,7 @@ impl ClientToken {
     pub(super) fn refuse(&self, send_error: impl FnOnce()) {
         let open = self.client_tokens.is_closed.try_read().ok().filter(|is_closed| !**is_closed);
         if open.is_none() {
-            let mut count = self.client_tokens.lock();
-            count.first_refused = Some(count.first_refused.unwrap_or(u64::MAX).min(self.number));
+            self.client_tokens.lock().exclude_from(self.number);
         }
         send_error();
     }
@@ -692,6 +699,16 @@ mod tests {
         assert_eq!(tokens.requested_ack(), Some(2));
         tokens.count_other();
         assert!(sent(&outbox).is_empty(), "no new request");
+    }
+
+    #[tokio::test]
+    async fn stanzas_after_the_end_of_the_stream_are_not_acknowledged() {
+        let tokens = new_tokens(0, &Arc::new(Outbox::new(1_000)));
+        let before = tokens.count_message(Bytes::new());
+        tokens.close().await;
+        tokens.count_message(Bytes::new()).done();
+        before.done();
+        assert_eq!(tokens.last_count(), 1);
     }
 
     #[test]
