@@ -8,12 +8,12 @@ use std::time::{Duration, UNIX_EPOCH};
 use bytes::Bytes;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::erasure::{ErasureSet, Scope, TextCopy};
+use jabiru_router::room_events;
 use jabiru_session_manager::dedup::{DedupId, salted_hash};
 use jabiru_util::compact::CompactCollect;
-use jabiru_xml::element::Element;
 use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::kind::{Kind, MessageType};
-use jabiru_xmpp::namespaces::{CLIENT, STANZA_ID};
+use jabiru_xmpp::namespaces::CLIENT;
 use jabiru_xmpp::stanza::Stanza;
 use memchr::memmem;
 
@@ -172,9 +172,9 @@ pub(crate) fn dedup_id_of(message: &Bytes, room: &BareJid) -> Option<DedupId> {
         .or_else(|| u64::from_str_radix(&id, 16).ok().map(DedupId::from_bits))
 }
 
-/// The deduplication id under which the room might resend `message`, so that a session can drop the
-/// repetition. `Some` only for messages that first reach a session under a different deduplication id: the
-/// subject that is sent on entering, and texts without a stanza id.
+/// A second deduplication id, by which a session recognises `message` if the room sends it again. Only two
+/// kinds of message have one: the subject that is sent on entering, and a text without a stanza id. All
+/// other messages are resent with the deduplication id that they had the first time.
 pub(crate) fn repetition_id(message: &Stanza) -> Option<DedupId> {
     if message.kind != Kind::Message(MessageType::Groupchat) {
         return None;
@@ -202,9 +202,7 @@ pub(crate) fn archive_id(past: &HistoryMessage, room: &BareJid) -> Option<Archiv
 /// The stanza id that `room` has given to a message, and whether the message has no body.
 fn identify(message: &Bytes, room: &BareJid) -> Option<(String, bool)> {
     let elements = children_of(message);
-    let is_of_room =
-        |id: &&Element| id.is("stanza-id", STANZA_ID) && id.attribute("by") == Some(room.as_str());
-    let id = elements.iter().find(is_of_room)?.attribute("id")?;
+    let id = room_events::stanza_id(&elements, room)?;
     Some((id.to_owned(), !elements.iter().any(|element| element.is("body", CLIENT))))
 }
 
@@ -344,6 +342,8 @@ pub(crate) fn drop_former_messages(state: &mut RoomState, start: Option<u64>) ->
 
 #[cfg(test)]
 mod tests {
+    use jabiru_xmpp::namespaces::STANZA_ID;
+
     use super::*;
     use crate::parts::StoredRoom;
 

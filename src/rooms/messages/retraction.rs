@@ -188,14 +188,8 @@ pub(crate) fn author_of_named(message: &Bytes, name: &str) -> Option<String> {
 /// Whether `message` has the stanza id `id`, assigned by `room` (XEP-0359).
 pub(crate) fn has_stanza_id(message: &Bytes, room: &BareJid, id: &str) -> bool {
     // the ids of a room are hexadecimal digits, which are never escaped
-    if memchr::memmem::find(message, id.as_bytes()).is_none() {
-        return false;
-    }
-    children_of(message).iter().any(|element| {
-        element.is("stanza-id", STANZA_ID)
-            && element.attribute("by") == Some(room.as_str())
-            && element.attribute("id") == Some(id)
-    })
+    memchr::memmem::find(message, id.as_bytes()).is_some()
+        && stanza_id_of(message, room).as_deref() == Some(id)
 }
 
 impl RoomHandler<'_> {
