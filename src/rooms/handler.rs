@@ -131,21 +131,6 @@ pub(super) struct RoomHandler<'a> {
     pub(super) defers_departures: bool,
 }
 
-/// Handles a stanza and updates the room's state. Changes nothing if the room has handled the same
-/// stanza before.
-pub fn handle_stanza(
-    state: &mut RoomState,
-    input: &RoomInput,
-    context: RoomContext<'_>,
-) -> RoomStep {
-    let mut pass = |is_stored| {
-        let access = RowAccess { rows: None, is_stored };
-        handle_with_rows(state, input, context, (access, Origin::User))
-    };
-    let step = pass(false);
-    if step.row_changes.is_empty() { step } else { pass(true) }
-}
-
 /// Runs one of the two passes over a stanza (`rows::row_access`), with access to the room's further rows.
 /// Changes nothing if the room has handled the same stanza before.
 pub fn handle_with_rows(

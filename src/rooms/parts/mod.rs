@@ -265,7 +265,7 @@ mod tests {
         let room = |owners: &[&str]| {
             let entry = |owner: &&str| {
                 let affiliation = Affiliation::Owner;
-                let entry = AffiliationEntry { affiliation, nick: "".into(), reason: "".into() };
+                let entry = AffiliationEntry::of(affiliation);
                 (BareJid::parse(owner).expect("an address"), entry)
             };
             let affiliations = owners.iter().map(entry).collect();

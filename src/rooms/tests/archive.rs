@@ -87,13 +87,15 @@ fn who_may_enter_may_read_the_archive() {
         scenario.configure("ann", configuration);
         scenario.archive = RoomArchiveState::On(FIRST);
         let query = "<query xmlns='urn:xmpp:mam:2'/>";
-        let query = format!("<iq to='hall@conference.im' type='set' id='i'>{query}</iq>");
-        let received = scenario.send(reader, &query);
+        let received = scenario.request(reader, "set", query);
         let visibility = scenario.last.archive_access.ok_or(received.join(""));
         let expected = expected.map_err(|condition| format!("{reader}: not {condition}"));
         assert_eq!(visibility, expected, "{reader} {configuration:?}");
         scenario.archive = RoomArchiveState::Off;
-        check(scenario.send(reader, &query), &[&format!("{reader}: not service-unavailable")]);
+        check(
+            scenario.request(reader, "set", query),
+            &[&format!("{reader}: not service-unavailable")],
+        );
     }
 }
 
@@ -125,9 +127,6 @@ fn owner_turns_the_archive_on_and_off() {
     let mut answer_to = |archive: RoomArchiveState, ns: &str| {
         scenario.archive = archive;
         scenario.query("ann", "get", ns, "");
-        let query = format!("<query xmlns='http://jabber.org/protocol/{ns}'/>");
-        scenario
-            .send("ann", &format!("<iq to='hall@conference.im' type='get' id='i'>{query}</iq>"));
         format!("{:?}", scenario.last.outputs)
     };
     for (archive, is_offered, is_on) in [
@@ -158,19 +157,15 @@ fn moderator_retracts_a_message_from_history_and_archive() {
     }
     let message = scenario.archived[1].1.message.clone();
     let id = stanza_id(&message).expect("an id");
-    let to_room =
-        |inside: String| format!("<iq to='hall@conference.im' type='set' id='i'>{inside}</iq>");
-    let request = |id: &str| {
+    let moderate = |id: &str| {
         let retract = "<retract xmlns='urn:xmpp:message-retract:1'/><reason>spam</reason>";
-        to_room(format!(
-            "<moderate xmlns='urn:xmpp:message-moderate:1' id='{id}'>{retract}</moderate>"
-        ))
+        format!("<moderate xmlns='urn:xmpp:message-moderate:1' id='{id}'>{retract}</moderate>")
     };
-    check(scenario.send("bob", &request(&id)), &["bob: not forbidden"]);
-    check(scenario.send("ann", &request("unknown")), &["ann: not item-not-found"]);
+    check(scenario.request("bob", "set", &moderate(&id)), &["bob: not forbidden"]);
+    check(scenario.request("ann", "set", &moderate("unknown")), &["ann: not item-not-found"]);
     let announced = ["ann: the room ", "bob: the room ", "ann: result"];
     scenario.archived_message = Some(message);
-    check(scenario.send("ann", &request(&id)), &announced);
+    check(scenario.request("ann", "set", &moderate(&id)), &announced);
     let (replaced, tombstone) = scenario.last.tombstone.clone().expect("a tombstone");
     assert_eq!(replaced, id);
     for remaining in [&tombstone, &scenario.state.history[1].message] {
@@ -197,7 +192,7 @@ fn moderator_retracts_a_message_from_history_and_archive() {
     let retract = "<retract xmlns='urn:xmpp:message-retract:0'/>";
     let moderate = format!("<moderate xmlns='urn:xmpp:message-moderate:0'>{retract}</moderate>");
     let older = format!("<apply-to xmlns='urn:xmpp:fasten:0' id='{id}'>{moderate}</apply-to>");
-    check(scenario.send("ann", &to_room(older)), &announced);
+    check(scenario.request("ann", "set", &older), &announced);
     assert_eq!(scenario.last.tombstone, None);
     assert!(!String::from_utf8_lossy(&scenario.state.history[2].message).contains("<body"));
 }

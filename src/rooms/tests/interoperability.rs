@@ -27,17 +27,12 @@ fn sent_stanzas(step: &RoomStep) -> Vec<Stanza> {
     stanzas.map(|stanza| Stanza::parse_bytes(stanza).expect("a stanza")).collect()
 }
 
-fn to_room(inside: &str) -> String {
-    let x = format!("<x xmlns='http://jabber.org/protocol/muc#user'>{inside}</x>");
-    format!("<message to='hall@conference.im'>{x}</message>")
-}
-
 #[test]
 fn invitation_is_mediated_and_direct() {
     let mut scenario = RoomScenario::with_occupants("roomsecret=sesame", &["ann"]);
     let invite =
         "<invite to='cyd@im'><reason>tea &amp; cake</reason><continue thread='t'/></invite>";
-    check(scenario.send("ann", &to_room(invite)), &["cyd: the room invite"]);
+    check(scenario.mediate("ann", invite), &["cyd: the room invite"]);
     let [message] = &sent_stanzas(&scenario.last)[..] else { panic!("one message") };
     let elements = message.elements().expect("elements");
     let of = |name: &str, ns: &str| {
@@ -81,9 +76,9 @@ fn affiliation_of_an_absent_account_is_announced() {
     }
     // an invitation makes the invited user a member as well
     let mut scenario = RoomScenario::with_occupants("membersonly=1 whois=anyone", &["ann"]);
-    let invite = to_room("<invite to='cyd@im'/>");
-    check(scenario.send("ann", &invite), &["cyd: the room invite", "ann: the room item"]);
-    check(scenario.send("ann", &invite), &["cyd: the room invite"]);
+    let invite = "<invite to='cyd@im'/>";
+    check(scenario.mediate("ann", invite), &["cyd: the room invite", "ann: the room item"]);
+    check(scenario.mediate("ann", invite), &["cyd: the room invite"]);
 }
 
 #[test]
@@ -134,9 +129,6 @@ fn disco_info_shows_invitation_and_subject_rights() {
     ] {
         let mut scenario = RoomScenario::with_occupants(configuration, &["ann"]);
         scenario.query("ann", "get", "disco#info", "");
-        let query = "<query xmlns='http://jabber.org/protocol/disco#info'/>";
-        scenario
-            .send("ann", &format!("<iq to='hall@conference.im' type='get' id='i'>{query}</iq>"));
         let info = sent_stanzas(&scenario.last).pop().expect("an answer");
         let info = String::from_utf8_lossy(&info.payload).into_owned();
         for (field, value) in [
@@ -230,9 +222,7 @@ fn vcard_answer_comes_from_the_addressed_nickname() {
 
 #[test]
 fn private_message_is_archived_once() {
-    let mut scenario = RoomScenario::with_occupants("", &["ann"]);
-    scenario.enter_as("bob/a", "bob", super::JOIN);
-    scenario.enter_as("bob/b", "bob", super::JOIN);
+    let mut scenario = RoomScenario::with_occupants("", &["ann", "bob/a", "bob/b"]);
     let whisper = "<message to='hall@conference.im/bob' type='chat'><body>hush</body></message>";
     check(scenario.send("ann", whisper), &["bob/a: ann said hush", "bob/b: ann said hush"]);
     let private = scenario.last.private_message.take().expect("it is kept once");
@@ -264,7 +254,7 @@ fn new_moderator_gets_real_addresses() {
 fn adding_and_inviting_a_member_sends_one_invitation() {
     let mut scenario = RoomScenario::with_occupants("membersonly=1", &["ann"]);
     let added = scenario.administer("ann", "jid='cyd@im' affiliation='member'");
-    let invited = scenario.send("ann", &to_room("<invite to='cyd@im'/>"));
+    let invited = scenario.mediate("ann", "<invite to='cyd@im'/>");
     let all = [added, invited].concat();
     assert_eq!(all.iter().filter(|line| line.contains("invite")).count(), 1, "{all:?}");
 }
@@ -272,14 +262,11 @@ fn adding_and_inviting_a_member_sends_one_invitation() {
 #[test]
 fn owner_changes_the_avatar_of_the_room() {
     let mut scenario = RoomScenario::with_occupants("", &["ann", "bob"]);
-    let request = |kind: &str, inside: &str| {
-        format!("<iq to='hall@conference.im' type='{kind}' id='i'>{inside}</iq>")
-    };
     let photo = "<PHOTO><TYPE>image/png</TYPE><BINVAL>QQ==</BINVAL></PHOTO>";
     let vcard = format!("<vCard xmlns='vcard-temp'>{photo}</vCard>");
-    check(scenario.send("bob", &request("set", &vcard)), &["bob: not forbidden"]);
+    check(scenario.request("bob", "set", &vcard), &["bob: not forbidden"]);
     let long = vcard.replace("QQ==", &"Q".repeat(131_072));
-    check(scenario.send("ann", &request("set", &long)), &["ann: not not-acceptable"]);
+    check(scenario.request("ann", "set", &long), &["ann: not not-acceptable"]);
     let changed = [
         "ann: result",
         "ann: the room status 104",
@@ -287,11 +274,12 @@ fn owner_changes_the_avatar_of_the_room() {
         "ann: +the room",
         "bob: +the room",
     ];
-    check(scenario.send("ann", &request("set", &vcard)), &[]);
+    check(scenario.request("ann", "set", &vcard), &[]);
     assert_eq!(scenario.last.vcard_change.as_deref(), Some(vcard.as_bytes()));
     let stored = scenario.last.vcard_change.clone().expect("checked before");
     // what the room service does after it has stored the vCard
-    let stanza = Stanza::parse_bytes(request("set", &vcard).into()).expect("a stanza");
+    let request = format!("<iq to='hall@conference.im' type='set' id='i'>{vcard}</iq>");
+    let stanza = Stanza::parse_bytes(request.into()).expect("a stanza");
     let stanza = Stanza { from: Some(jid("ann")), ..stanza };
     let input =
         RoomInput { stanza, session_ref: None, dedup_id: DedupId::from_bits(5_000), sending: None };
@@ -311,12 +299,12 @@ fn owner_changes_the_avatar_of_the_room() {
         let answer = String::from_utf8_lossy(&answer.payload).into_owned();
         assert!(answer.contains(expected), "{answer}");
     }
-    scenario.send("ann", &request("set", "<vCard xmlns='vcard-temp'/>"));
+    scenario.request("ann", "set", "<vCard xmlns='vcard-temp'/>");
     assert_eq!(scenario.last.vcard_change.as_deref(), Some(&b""[..]));
 }
 
 /// Sends the room an IQ request with the child element `inside`, and returns the answer.
 fn query_room(scenario: &mut RoomScenario, inside: &str) -> Option<Stanza> {
-    scenario.send("bob", &format!("<iq to='hall@conference.im' type='get' id='i'>{inside}</iq>"));
+    scenario.request("bob", "get", inside);
     sent_stanzas(&scenario.last).pop()
 }

@@ -23,10 +23,6 @@ fn too_long_text_is_refused_with_its_limit() {
     let reason = format!("<reason>{long}</reason>");
     let invite = format!("<invite to='dan@im'>{reason}</invite>");
     let decline = format!("<decline to='hall@conference.im/ann'>{reason}</decline>");
-    let message = |inside: &str| {
-        let x = format!("<x xmlns='http://jabber.org/protocol/muc#user'>{inside}</x>");
-        format!("<message to='hall@conference.im'>{x}</message>")
-    };
     let item = |what: &str| format!("<item {what}>{reason}</item>");
     let actions: [(&str, UserAction<'_>); 10] = [
         ("4096", &|scenario| {
@@ -42,8 +38,8 @@ fn too_long_text_is_refused_with_its_limit() {
         ("4096", &|scenario| {
             scenario.query("ann", "set", "muc#admin", &item("jid='bob@im' affiliation='outcast'"));
         }),
-        ("4096", &|scenario| drop(scenario.send("ann", &message(&invite)))),
-        ("4096", &|scenario| drop(scenario.send("dan", &message(&decline)))),
+        ("4096", &|scenario| drop(scenario.mediate("ann", &invite))),
+        ("4096", &|scenario| drop(scenario.mediate("dan", &decline))),
         ("1023", &|scenario| drop(scenario.configure("ann", &format!("roomname={long}")))),
         ("1023", &|scenario| drop(scenario.configure("ann", &format!("roomsecret={long}")))),
         ("8192", &|scenario| drop(scenario.speak("ann", &format!("<subject>{long}</subject>")))),
@@ -73,9 +69,7 @@ fn too_long_text_is_refused_with_its_limit() {
 
 #[test]
 fn closing_reason_is_encoded_once() {
-    let mut scenario = RoomScenario::new();
-    scenario.enter("ann");
-    scenario.configure("ann", "");
+    let mut scenario = RoomScenario::with_occupants("", &["ann"]);
     for number in 0..300 {
         scenario.enter(&format!("guest{number}"));
     }
@@ -90,16 +84,12 @@ fn closing_reason_is_encoded_once() {
 #[test]
 fn full_room_refuses_additions_and_allows_removals() {
     let mut scenario = RoomScenario::with_occupants("membersonly=1", &["ann"]);
-    let x = |invites: &str| {
-        let x = format!("<x xmlns='http://jabber.org/protocol/muc#user'>{invites}</x>");
-        format!("<message to='hall@conference.im'>{x}</message>")
-    };
     let account = |number: usize| format!("{}{number}@im", "a".repeat(1_000));
     let invitations = |first: usize| -> String {
         (first..first + 50).map(|number| format!("<invite to='{}'/>", account(number))).collect()
     };
     let refused = (0..26).find(|batch| {
-        let received = scenario.send("ann", &x(&invitations(batch * 50)));
+        let received = scenario.mediate("ann", &invitations(batch * 50));
         assert!(scenario.state.sizes().row <= ROW_BYTES_MAX);
         received.first().is_some_and(|line| line == "ann: not resource-constraint")
     });

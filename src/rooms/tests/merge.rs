@@ -31,7 +31,7 @@ fn write(room: &mut StoredRoom, what: usize, value: usize) {
         _ => {
             let account = BareJid::parse(&format!("user{what}@im")).expect("an address");
             let affiliation = Affiliation::read(WORDS[value % WORDS.len()]).expect("a word");
-            let entry = AffiliationEntry { affiliation, nick: "".into(), reason: "".into() };
+            let entry = AffiliationEntry::of(affiliation);
             match affiliation {
                 Affiliation::None => drop(room.affiliations.remove(&account)),
                 _ => drop(room.affiliations.insert(account, entry)),
@@ -53,8 +53,7 @@ fn affiliation(room: &StoredRoom, account: &BareJid) -> Affiliation {
 
 fn owned() -> StoredRoom {
     let owner = BareJid::parse("owner@im").expect("an address");
-    let entry =
-        AffiliationEntry { affiliation: Affiliation::Owner, nick: "".into(), reason: "".into() };
+    let entry = AffiliationEntry::of(Affiliation::Owner);
     StoredRoom { affiliations: [(owner, entry)].into(), ..StoredRoom::default() }
 }
 
@@ -114,8 +113,7 @@ fn split(configuration: &str, people: &[&str]) -> (RoomScenario, RoomScenario) {
     let mut local = RoomScenario::with_occupants(configuration, people);
     local.state.begin_fork("there");
     local.copy = local.state.clone();
-    let mut remote = RoomScenario::new();
-    (remote.state, remote.copy) = (local.state.clone(), local.state.clone());
+    let mut remote = RoomScenario::of(local.state.clone());
     // each side has its own deduplication ids
     (remote.dedup_id, remote.now) = (1_000, local.now);
     (local, remote)
@@ -201,11 +199,7 @@ fn thousands_of_bans_survive_the_merge() {
         if is_split_noticed_before {
             local.begin_fork("there");
         }
-        let ban = AffiliationEntry {
-            affiliation: Affiliation::Outcast,
-            nick: "".into(),
-            reason: "".into(),
-        };
+        let ban = AffiliationEntry::of(Affiliation::Outcast);
         for account in accounts.iter().chain(&others) {
             local.apply(&RoomChange::Affiliation(account.clone(), Some(ban.clone())));
         }
@@ -395,9 +389,7 @@ fn merged_row_applies_to_occupants() {
     let mut scenario = RoomScenario::with_occupants("persistentroom=1", &["ann", "bob"]);
     let known = scenario.state.stored.clone();
     let mut row = known.clone();
-    let mut other = RoomScenario::new();
-    other.state = RoomState::new(scenario.state.jid.clone(), known.clone());
-    other.copy = other.state.clone();
+    let mut other = RoomScenario::of(RoomState::new(scenario.state.jid.clone(), known.clone()));
     other.administer("ann", "jid='bob@im' affiliation='outcast'");
     row.affiliations = other.state.stored.affiliations.clone();
     scenario.configure("ann", "roomname=Hall");
@@ -414,24 +406,30 @@ fn merged_row_applies_to_occupants() {
     );
 }
 
+/// Merges into `state` a copy of the room, or only the copy's row, that has got a password. `is_same`: the
+/// copy was not created separately.
+fn merge_password(state: &mut RoomState, is_same: bool, is_row: bool) {
+    let known = state.stored.clone();
+    let mut other = RoomState::new(state.jid.clone(), known.clone());
+    other.home.creation = Creation(u32::from(!is_same));
+    other.begin_fork("n1");
+    let mut settings = known.settings.clone();
+    settings.password = "word".into();
+    other.apply(&RoomChange::Settings(settings));
+    if is_row {
+        merge_row(state, &known, &other.stored, is_same, DedupId::from_bits(5_000));
+    } else {
+        merge_replicas(state, other, 5_000);
+    }
+}
+
 #[test]
 fn lost_guest_gets_behind_a_merged_password_only_in_the_same_room() {
     for (is_same, is_row) in [(true, true), (false, true), (true, false), (false, false)] {
         let mut state = RoomScenario::with_occupants("persistentroom=1", &["ann", "bob"]).state;
         let lost = state.lost_sessions(0, |known| known == session_ref("bob")).remove(0);
         state.apply(&RoomChange::Left("bob".into()));
-        let known = state.stored.clone();
-        let mut other = RoomState::new(state.jid.clone(), known.clone());
-        other.home.creation = Creation(u32::from(!is_same));
-        other.begin_fork("n1");
-        let mut settings = known.settings.clone();
-        settings.password = "word".into();
-        other.apply(&RoomChange::Settings(settings));
-        if is_row {
-            merge_row(&mut state, &known, &other.stored, is_same, DedupId::from_bits(5_000));
-        } else {
-            merge_replicas(&mut state, other, 5_000);
-        }
+        merge_password(&mut state, is_same, is_row);
         assert_eq!(&*state.stored.settings.password, "word");
         assert_eq!(
             readmit(&mut state, lost, DedupId::from_bits(5_001)).is_some(),
@@ -449,18 +447,7 @@ fn lost_guest_of_a_mixed_room_gets_behind_a_password_only_if_it_had_one() {
         let mut lost = state.lost_sessions(0, |known| known == session_ref("bob")).remove(0);
         lost.was_private = is_private;
         state.apply(&RoomChange::Left("bob".into()));
-        let known = state.stored.clone();
-        let mut other = RoomState::new(state.jid.clone(), known.clone());
-        other.home.creation = Creation(1);
-        other.begin_fork("n1");
-        let mut settings = known.settings.clone();
-        settings.password = "word".into();
-        other.apply(&RoomChange::Settings(settings));
-        if is_row {
-            merge_row(&mut state, &known, &other.stored, false, DedupId::from_bits(5_000));
-        } else {
-            merge_replicas(&mut state, other, 5_000);
-        }
+        merge_password(&mut state, false, is_row);
         assert_eq!(
             readmit(&mut state, lost, DedupId::from_bits(5_001)).is_some(),
             is_private,

@@ -101,20 +101,16 @@ fn subject_is_sent_last_on_entry() {
 
 #[test]
 fn invitations_pass_through_the_room() {
-    let message = |inside: &str| {
-        let x = format!("<x xmlns='http://jabber.org/protocol/muc#user'>{inside}</x>");
-        format!("<message to='hall@conference.im'>{x}</message>")
-    };
     let mut scenario = RoomScenario::with_occupants("membersonly=1", &["ann"]);
     scenario.administer("ann", "jid='bob@im' affiliation='member'");
     scenario.enter("bob");
-    let invite = message("<invite to='cyd@im'><reason>come</reason></invite>");
-    check(scenario.send("bob", &invite), &["bob: not forbidden"]);
-    check(scenario.send("dan", &invite), &["dan: not not-acceptable"]);
-    check(scenario.send("ann", &invite), &["cyd: the room invite", "ann: the room item"]);
-    let decline = message("<decline to='hall@conference.im/ann'/>");
-    check(scenario.send("cyd", &decline), &["ann: the room decline"]);
-    check(scenario.send("cyd", &message("<decline to='eve@im'/>")), &[]);
+    let invite = "<invite to='cyd@im'><reason>come</reason></invite>";
+    check(scenario.mediate("bob", invite), &["bob: not forbidden"]);
+    check(scenario.mediate("dan", invite), &["dan: not not-acceptable"]);
+    check(scenario.mediate("ann", invite), &["cyd: the room invite", "ann: the room item"]);
+    let decline = "<decline to='hall@conference.im/ann'/>";
+    check(scenario.mediate("cyd", decline), &["ann: the room decline"]);
+    check(scenario.mediate("cyd", "<decline to='eve@im'/>"), &[]);
     assert_eq!(scenario.enter("cyd").len(), 6, "an invited user becomes a member");
-    check(scenario.send("ann", &message("")), &["ann: not bad-request"]);
+    check(scenario.mediate("ann", ""), &["ann: not bad-request"]);
 }

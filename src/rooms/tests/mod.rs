@@ -43,12 +43,12 @@ use crate::state::step::{RoomOutput, RoomRecipients, RoomStep};
 const JOIN: &str = "<x xmlns='http://jabber.org/protocol/muc'/>";
 
 /// A room under test (`state`), and a backup copy that changes only by the room's steps (`copy`).
-struct RoomScenario {
-    state: RoomState,
+pub(crate) struct RoomScenario {
+    pub(crate) state: RoomState,
     copy: RoomState,
     config: Config,
-    now: SystemTime,
-    dedup_id: u64,
+    pub(crate) now: SystemTime,
+    pub(crate) dedup_id: u64,
     creation_error: Option<StanzaError>,
     is_admin: bool,
     origin: Origin,
@@ -77,14 +77,15 @@ fn session_ref(name: &str) -> SessionRef {
 impl RoomScenario {
     fn new() -> Self {
         let room = BareJid::parse("hall@conference.im").expect("an address");
-        let state = RoomState::new(room, StoredRoom::default());
-        let now = UNIX_EPOCH + Duration::from_secs(1_790_000_000);
-        let copy = state.clone();
+        Self::of(RoomState::new(room, StoredRoom::default()))
+    }
+
+    pub(crate) fn of(state: RoomState) -> Self {
         Self {
+            copy: state.clone(),
             state,
-            copy,
             config: Config::default(),
-            now,
+            now: UNIX_EPOCH + Duration::from_secs(1_790_000_000),
             dedup_id: 0,
             creation_error: None,
             is_admin: false,
@@ -117,37 +118,42 @@ impl RoomScenario {
     /// Lets the room under test handle a stanza, and returns the resulting step. Does not apply the
     /// step to the scenario's backup copy, `self.copy`.
     fn handle(&mut self, from: &Jid, stanza: &str) -> RoomStep {
+        let name = from.as_str().replace("@im", "").replace("/x", "");
+        self.handle_from(from, session_ref(&name), stanza)
+    }
+
+    pub(crate) fn handle_from(
+        &mut self,
+        from: &Jid,
+        session: SessionRef,
+        stanza: &str,
+    ) -> RoomStep {
         let stanza = Stanza::parse_bytes(Bytes::copy_from_slice(stanza.as_bytes()));
         let stanza = Stanza { from: Some(from.clone()), ..stanza.expect("a stanza") };
         self.dedup_id += 1;
         self.now += Duration::from_secs(1);
-        let session_ref = session_ref(&from.as_str().replace("@im", "").replace("/x", ""));
         let input = RoomInput {
             stanza,
-            session_ref: Some(session_ref),
+            session_ref: Some(session),
             dedup_id: DedupId::from_bits(self.dedup_id),
             sending: None,
         };
-        let (config, now) = (&self.config, self.now);
-        let (creation_error, is_admin, archive) =
-            (self.creation_error, self.is_admin, self.archive);
-        let (archived_message, vcard) = (self.archived_message.as_ref(), self.vcard.as_ref());
         let context = RoomContext {
             is_nick_taken: false,
             is_nick_abandoned: false,
             unwilling: &[],
             unregistered: &[],
             nonce: None,
-            config,
+            config: &self.config,
             secret: b"secret",
-            now,
-            creation_error,
-            is_admin,
+            now: self.now,
+            creation_error: self.creation_error,
+            is_admin: self.is_admin,
             is_local: true,
-            archive,
+            archive: self.archive,
             stored_archive_choice: self.stored_archive_choice,
-            archived_message,
-            vcard,
+            archived_message: self.archived_message.as_ref(),
+            vcard: self.vcard.as_ref(),
             query: &Default::default(),
         };
         let access = RowAccess::default();
@@ -203,7 +209,11 @@ impl RoomScenario {
 
     fn query(&mut self, who: &str, kind: &str, ns: &str, content: &str) -> Vec<String> {
         let query = format!("<query xmlns='http://jabber.org/protocol/{ns}'>{content}</query>");
-        self.send(who, &format!("<iq to='hall@conference.im' type='{kind}' id='i'>{query}</iq>"))
+        self.request(who, kind, &query)
+    }
+
+    fn request(&mut self, who: &str, kind: &str, child: &str) -> Vec<String> {
+        self.send(who, &format!("<iq to='hall@conference.im' type='{kind}' id='i'>{child}</iq>"))
     }
 
     /// Submits the configuration form as the user `who`. `words` lists the fields, separated by

@@ -1,12 +1,9 @@
 //! Who is in a room after pings, lost nodes and splits.
 
-use bytes::Bytes;
-use jabiru_router::archive::rooms::RoomArchiveState;
 use jabiru_session_manager::dedup::DedupId;
-use jabiru_xmpp::stanza::Stanza;
+use jabiru_session_manager::session::SessionRef;
 
 use super::{JOIN, RoomScenario, check, jid, session_ref};
-use crate::handler::{RoomContext, RoomInput, handle_stanza};
 use crate::merge::replica_merge::merge_replicas;
 use crate::occupancy::exit::{SESSION_ENDED_ID, remove_lost_sessions};
 
@@ -41,53 +38,17 @@ fn exit_is_confirmed_unless_the_session_has_ended() {
 fn sessions_of_a_lost_node_leave_once_and_others_stay() {
     let mut scenario = RoomScenario::with_occupants("", &["ann", "bob", "cyd/a", "cyd/b"]);
     let lost = [session_ref("bob"), session_ref("cyd/b")];
-    let step = remove_lost_sessions(
-        &mut scenario.state,
-        |session_ref| lost.contains(&session_ref),
-        DedupId::from_bits(1_000),
-    );
+    let is_lost = |session: SessionRef| lost.contains(&session);
+    let step = remove_lost_sessions(&mut scenario.state, is_lost, DedupId::from_bits(1_000));
     check(
         scenario.deliver(&step),
         &["ann: -bob 333", "cyd/a: -bob 333", "ann: +cyd participant cyd@im/a"],
     );
-    let step = remove_lost_sessions(
-        &mut scenario.state,
-        |session_ref| lost.contains(&session_ref),
-        DedupId::from_bits(1_001),
-    );
+    let step = remove_lost_sessions(&mut scenario.state, is_lost, DedupId::from_bits(1_001));
     assert!(!step.is_replicated());
     // a late presence of an ended session does not remove a new one with the same address
     let stanza = "<presence to='hall@conference.im/ann' type='unavailable'/>";
-    let stanza = Stanza::parse_bytes(Bytes::from_static(stanza.as_bytes())).expect("a presence");
-    let stanza = Stanza { from: Some(jid("ann")), ..stanza };
-    let input = RoomInput {
-        stanza,
-        session_ref: Some(session_ref("other")),
-        dedup_id: DedupId::from_bits(1_002),
-        sending: None,
-    };
-    let (config, now) = (&scenario.config, scenario.now);
-    let archive = RoomArchiveState::Unavailable;
-    let (creation_error, is_admin) = (None, false);
-    let context = RoomContext {
-        config,
-        secret: b"",
-        now,
-        creation_error,
-        is_admin,
-        is_local: true,
-        archive,
-        is_nick_taken: false,
-        is_nick_abandoned: false,
-        unwilling: &[],
-        unregistered: &[],
-        nonce: None,
-        stored_archive_choice: None,
-        archived_message: None,
-        vcard: None,
-        query: &Default::default(),
-    };
-    assert!(!handle_stanza(&mut scenario.state, &input, context).is_replicated());
+    assert!(!scenario.handle_from(&jid("ann"), session_ref("other"), stanza).is_replicated());
     assert_eq!(scenario.state.occupant_count(), 2);
 }
 

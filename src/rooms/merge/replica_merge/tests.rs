@@ -4,28 +4,24 @@
 //! side must be in the room, or be notified of the removal.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
-use bytes::Bytes;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::replicated::ReplicatedState;
-use jabiru_router::archive::rooms::RoomArchiveState;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::session::SessionRef;
 use jabiru_xmpp::jid::{BareJid, Jid};
-use jabiru_xmpp::stanza::Stanza;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
 use crate::affiliation::Affiliation;
-use crate::config::Config;
-use crate::handler::{RoomContext, RoomInput, handle_stanza};
 use crate::merge::replica_merge::merge_replicas;
 use crate::occupancy::exit::remove_lost_sessions;
 use crate::parts::StoredRoom;
 use crate::state::RoomState;
 use crate::state::step::{RoomOutput, RoomRecipients, RoomStep};
+use crate::tests::RoomScenario;
 
 /// Number of users besides the owner. Those with even numbers are connected to one node, the rest
 /// to the other.
@@ -55,42 +51,6 @@ fn jid(user: usize) -> Jid {
 
 fn node(number: usize) -> NodeId {
     NodeId::new(1 + number as u64 % 2, 0)
-}
-
-/// Passes a room a stanza of the user `name`, who is connected to the node `at`.
-fn handle(
-    state: &mut RoomState,
-    (name, at): (&str, usize),
-    stanza: &str,
-    dedup_id: u64,
-) -> RoomStep {
-    let stanza = Stanza::parse_bytes(Bytes::copy_from_slice(stanza.as_bytes()));
-    let from = Some(Jid::parse(&format!("{name}@im/x")).expect("an address"));
-    let stanza = Stanza { from, ..stanza.expect("a stanza") };
-    let session_ref = Some(SessionRef { owner: node(at), number: 1 });
-    let context = RoomContext {
-        config: &Config::default(),
-        secret: b"secret",
-        now: UNIX_EPOCH + Duration::from_secs(1_790_000_000 + dedup_id),
-        creation_error: None,
-        is_admin: false,
-        is_local: true,
-        archive: RoomArchiveState::Unavailable,
-        is_nick_taken: false,
-        is_nick_abandoned: false,
-        unwilling: &[],
-        unregistered: &[],
-        nonce: None,
-        stored_archive_choice: None,
-        archived_message: None,
-        vcard: None,
-        query: &Default::default(),
-    };
-    handle_stanza(
-        state,
-        &RoomInput { stanza, session_ref, dedup_id: DedupId::from_bits(dedup_id), sending: None },
-        context,
-    )
 }
 
 /// Settings and affiliations by name, as an owner would list them.
@@ -138,8 +98,13 @@ impl Run {
         at: usize,
         stanza: &str,
     ) -> RoomStep {
-        self.dedup_id += 1;
-        handle(state, (name, at), stanza, self.dedup_id)
+        let mut scenario = RoomScenario::of(state.clone());
+        scenario.dedup_id = self.dedup_id;
+        scenario.now += Duration::from_secs(self.dedup_id);
+        let from = Jid::parse(&format!("{name}@im/x")).expect("an address");
+        let step = scenario.handle_from(&from, SessionRef { owner: node(at), number: 1 }, stanza);
+        (*state, self.dedup_id) = (scenario.state, scenario.dedup_id);
+        step
     }
 
     fn send_owner_request(&mut self, state: &mut RoomState, ns: &str, content: &str) {
