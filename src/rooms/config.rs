@@ -6,8 +6,8 @@ use jabiru_util::units::Size;
 use jabiru_xmpp::jid::{BareJid, Domain};
 use serde::{Deserialize, Serialize};
 
+use crate::settings::RoomSettings;
 use crate::settings::options::{PrivateMessages, RoomOptions, SLOW_MODE_SECONDS_MAX, is_language};
-use crate::settings::{RoomSettings, Whois};
 
 /// The section `[muc]`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -130,10 +130,7 @@ impl RoomDefaults {
             is_public: self.public,
             is_members_only: self.members_only,
             is_moderated: self.moderated,
-            whois: match self.whois {
-                AddressViewers::Moderators => Whois::Moderators,
-                AddressViewers::Anyone => Whois::Anyone,
-            },
+            whois: self.whois,
             members_invite: self.members_invite,
             anyone_changes_subject: self.anyone_changes_subject,
             occupants_max: self.occupants_max,

@@ -11,7 +11,6 @@ use jabiru_xmpp::namespaces::{
 };
 
 use crate::iq::vcard::avatar_hashes;
-use crate::settings::Whois;
 use crate::settings::form::{self, VOICE_REQUEST};
 use crate::stanzas::pages::RSM;
 use crate::stanzas::{LIST_VERSIONS, children_of};
@@ -101,7 +100,7 @@ impl RoomState {
             either(settings.is_members_only, "muc_membersonly", "muc_open"),
             either(settings.is_moderated, "muc_moderated", "muc_unmoderated"),
             either(!settings.password.is_empty(), "muc_passwordprotected", "muc_unsecured"),
-            either(settings.whois == Whois::Anyone, "muc_nonanonymous", "muc_semianonymous"),
+            either(settings.shows_addresses(), "muc_nonanonymous", "muc_semianonymous"),
         ];
         let subject = self.subject_text();
         let subject = shows_subject.then_some(subject.as_str());

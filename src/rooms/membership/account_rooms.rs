@@ -19,7 +19,6 @@ use crate::parts::subscriber::Subscriber;
 use crate::rows::fields::ROOMS;
 use crate::rows::row_access::RowAccess;
 use crate::rows::tables::{ACCOUNT_ROOMS, MEMBERS, SUBSCRIBERS};
-use crate::settings::Whois;
 
 /// How many accounts `index` updates concurrently, so that their writes share commits.
 const PARALLEL_MAX: usize = 256;
@@ -94,7 +93,7 @@ pub async fn standing(
     Ok(Some(Standing {
         room: room.clone(),
         name: name.unwrap_or_default().to_owned(),
-        shows_addresses: stored.settings.whois == Whois::Anyone,
+        shows_addresses: stored.settings.shows_addresses(),
         affiliation,
         subscription,
     }))

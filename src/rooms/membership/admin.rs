@@ -19,7 +19,7 @@ use crate::occupancy::entry::SelfPresence;
 use crate::parts::nickname::FoldedNick;
 use crate::parts::{AffiliationEntry, Occupant};
 use crate::rows::row_access::RowChanges;
-use crate::settings::{RoomSettings, Whois};
+use crate::settings::RoomSettings;
 use crate::stanzas::fan_out::FanOut;
 use crate::stanzas::pages::{PagePlace, PageRequest};
 use crate::stanzas::{self, PresenceDetails};
@@ -453,7 +453,7 @@ impl RoomHandler<'_> {
     pub(super) fn may_see_affiliations(&self, wanted: Affiliation) -> bool {
         let own = self.authority();
         own >= Affiliation::Admin
-            || self.state.stored.settings.whois == Whois::Anyone
+            || self.state.stored.settings.shows_addresses()
                 && wanted >= Affiliation::Member
                 && (own >= Affiliation::Member || self.state.occupant_by_jid(&self.from).is_some())
     }

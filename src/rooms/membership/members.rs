@@ -79,8 +79,8 @@ impl StoredRoom {
         let (accounts, mut rows) =
             self.surplus_members(room, Founder::ANY, RowAccess::default())?;
         accounts.iter().for_each(|account| drop(self.affiliations.remove(account)));
-        // nodes of 0.3.0 index the room's members again when this row is gone, so it is removed only after
-        // all rows of members exist
+        // without its row in `INDEXED`, a room is indexed again by nodes of 0.3.0. The removal comes last, so
+        // that they find all rows of members.
         rows.push(INDEXED.remove(room.as_str(), &()));
         Ok(rows)
     }

@@ -121,8 +121,8 @@ fn merge_settings(base: &RoomSettings, ours: &RoomSettings, theirs: &RoomSetting
 /// Combines `then` and `otherwise`. A setting or an affiliation comes from `then` if its value in `row`
 /// equals that in `base`, the state before a split. Everything else comes from `otherwise`.
 ///
-/// A side that sets a field back to its value in `base` seems to have changed nothing. Only the row, whose
-/// fields have times, shows that this write came after a change on the other side.
+/// `row` is needed because a side that has set a field back to its value in `base` seems to have changed
+/// nothing. In `row` the latest write of each field wins, so `row` shows whether that reset came last.
 pub(super) fn where_row_has_base(
     (row, base): (&StoredRoom, &StoredRoom),
     then: &StoredRoom,
@@ -236,7 +236,7 @@ fn remove_strangers(
         return;
     }
     if state.exists() {
-        // changes the creation, so that occupants lost to silent nodes count as strangers too (`readmit`)
+        // marks the room as mixed, so that `readmit` also keeps out strangers that were on a silent node
         state.home.creation = Creation::MIXED;
     }
     let strangers = state.occupants().filter(|one| !row.affiliations.contains_key(&one.account));

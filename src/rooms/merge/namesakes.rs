@@ -175,8 +175,8 @@ pub(crate) fn time_in(rows: &OwnerRows<'_>, key: &str) -> Result<Option<u64>, St
         .map(|Granted(Detail(micros), _)| micros.parse().unwrap_or(u64::MAX)))
 }
 
-/// Where the archive of this founder's room begins, in microseconds since 1970, if the room was created
-/// while absent nodes may have run a namesake. Earlier messages are hidden from it instead of deleted.
+/// The time before which archived messages are hidden from this founder's room, in microseconds since 1970.
+/// Set if the room was created while nodes were absent: earlier messages might belong to a namesake there.
 ///
 /// # Errors
 /// [`StoreError`].

@@ -89,8 +89,8 @@ fn remove_sessions(state: &mut RoomState, left: &HashSet<Jid>) -> Vec<RoomChange
     changes
 }
 
-/// Lets the sessions enter that only `other` has, and that have not `left`. `is_same_room`: the copies
-/// have a common past.
+/// Adds to `state` the sessions that only `other` has, except those in `left`. They can keep their roles
+/// only if `is_same_room`, that is, if the two copies were one room before the split.
 fn admit_sessions(
     state: &mut RoomState,
     other: &RoomState,

@@ -6,7 +6,6 @@ use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 
 use crate::affiliation::Role;
 use crate::handler::RoomHandler;
-use crate::settings::Whois;
 
 impl RoomHandler<'_> {
     /// Checks that the sender of a request may read the room's archive. The sender need not be an
@@ -27,7 +26,7 @@ impl RoomHandler<'_> {
         // users who are not in the room get the role that they would have after entering
         let role = Role::initial(affiliation, settings.is_moderated);
         let role = occupant.map_or(role, |occupant| occupant.role);
-        let sees_all = settings.whois == Whois::Anyone || role == Role::Moderator;
+        let sees_all = settings.shows_addresses() || role == Role::Moderator;
         self.step.archive_access =
             Some(if sees_all { SenderVisibility::Addresses } else { SenderVisibility::Nicknames });
         Ok(())

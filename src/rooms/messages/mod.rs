@@ -28,7 +28,6 @@ use crate::parts::occupant_id::occupant_id;
 use crate::parts::rates::Traffic;
 use crate::parts::subscriber::EventNode;
 use crate::parts::{HistoryMessage, Occupant};
-use crate::settings::Whois;
 use crate::stanzas;
 use crate::stanzas::fan_out;
 use crate::state::RoomState;
@@ -144,7 +143,7 @@ impl RoomHandler<'_> {
         }
         let id = occupant_id(self.context.secret, &self.state.jid, &account, self.context.nonce);
         // the username serves as a nickname only if the room shows real addresses anyway
-        let name = account.local().filter(|_| settings.whois == Whois::Anyone);
+        let name = account.local().filter(|_| settings.shows_addresses());
         let reserved = self.reserved_nick(&account)?;
         let [short, long] = [8, id.len()].map(|digits| format!("member-{}", &id[..digits]));
         let nicks =

@@ -17,7 +17,6 @@ use crate::parts::occupant_id::occupant_id;
 use crate::parts::rates::Traffic;
 use crate::parts::{AffiliationEntry, Occupant, OccupantSession};
 use crate::rows::row_access::RowChanges;
-use crate::settings::Whois;
 use crate::settings::options::RoomOptions;
 use crate::stanzas::{self, PresenceDetails};
 use crate::state::RoomState;
@@ -166,7 +165,7 @@ impl RoomHandler<'_> {
             return Ok(());
         }
         let mut codes = Vec::new();
-        if self.state.stored.settings.whois == Whois::Anyone {
+        if self.state.stored.settings.shows_addresses() {
             codes.push(100);
         }
         codes.extend(is_new.then_some(201));
@@ -344,7 +343,7 @@ impl RoomHandler<'_> {
         let except: Box<str> = nick.unwrap_or_else(|| occupant.address.resource().into());
         let with_addresses = stanzas::presence(self.state, occupant, details, (true, false));
         self.send_last(RoomRecipients::SeeingAddresses { except: except.clone() }, &with_addresses);
-        if self.state.stored.settings.whois != Whois::Anyone {
+        if !self.state.stored.settings.shows_addresses() {
             let without_addresses =
                 stanzas::presence(self.state, occupant, details, (false, false));
             self.send_last(RoomRecipients::NotSeeingAddresses { except }, &without_addresses);

@@ -40,7 +40,7 @@ impl EventNode {
     pub const USUAL: [Self; 5] =
         [Self::Messages, Self::Subject, Self::Affiliations, Self::Config, Self::System];
 
-    /// The last part of the node's name.
+    /// The part of the event node's URI after `NODE_PREFIX`.
     pub fn word(self) -> &'static str {
         match self {
             Self::Messages => "messages",

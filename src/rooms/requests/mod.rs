@@ -177,7 +177,7 @@ pub enum RoomAnswer {
     Unused(bool),
     /// `None` if the account is not at least a member.
     Membership(Option<AccountRoom>),
-    /// Options, by the names of their fields.
+    /// Whether each option is on, by the name of its form field.
     FurtherOptions(Vec<(String, bool)>),
     /// The time and the XML of each message.
     History(Vec<(String, String)>),

@@ -198,7 +198,7 @@ fn owners(parts: &FieldValues) -> Vec<u8> {
 /// affiliation wins only if it is a ban. For the settings that open the room up (public, whois, invitations,
 /// subject), the earlier value wins if it is off. For other fields, it wins if the later value is unset.
 fn keeps_earlier(name: &[u8], earlier: &[u8], later: &[u8]) -> bool {
-    // `false`, 0, an empty text, and `Whois::Moderators`
+    // `false`, 0, an empty text, and `AddressViewers::Moderators`
     const UNSET: &[u8] = &[0];
     match (name, entry_in(name, earlier)) {
         (_, Some((_, affiliation, ..))) => affiliation == Affiliation::Outcast,
@@ -220,9 +220,9 @@ mod tests {
     use jabiru_xmpp::jid::BareJid;
 
     use super::*;
+    use crate::config::AddressViewers;
     use crate::limits::ROW_BYTES_MAX;
     use crate::parts::AffiliationEntry;
-    use crate::settings::Whois;
 
     fn room(accounts: &[&str]) -> StoredRoom {
         let entry = |account: &&str| {
@@ -233,7 +233,7 @@ mod tests {
         let settings = RoomSettings {
             name: "Hall".into(),
             is_persistent: true,
-            whois: Whois::Anyone,
+            whois: AddressViewers::Anyone,
             occupants_max: 300,
             ..RoomSettings::default()
         };

@@ -223,7 +223,7 @@ impl Said {
 }
 
 impl Wakes {
-    /// Counts a message that the occupants are being sent.
+    /// Records a message for the next pass over the absent members, and starts the room's task if none runs.
     pub(super) fn tell_absent_members(
         self: &Arc<Self>,
         room: &BareJid,

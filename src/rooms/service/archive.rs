@@ -357,7 +357,7 @@ impl MucService {
         // the time in the room's queue counts, so that the waits of queued requests do not add up
         let begun = request_start();
         loop {
-            // stops if other nodes have created the room while this node stood still: its messages must stay
+            // stops if other nodes have created the room during a standstill: the new room's messages stay
             let work = self.router.archive().clear_room(name, clearing);
             let work = self.modules.durable.unless_overtaken(ROOMS.schema(), name.as_str(), work);
             let error = match Box::pin(work).await? {

@@ -28,7 +28,6 @@ use tokio::sync::oneshot;
 
 use crate::actions::RoomError;
 use crate::affiliation::Affiliation;
-use crate::config::AddressViewers;
 use crate::handler::{Origin, RoomInput};
 use crate::merge::namesakes::{encode_row, stored_founder};
 use crate::parts::subscriber::EventNode;
@@ -40,10 +39,10 @@ use crate::requests::{
 use crate::rows::fields::ROOMS;
 use crate::rows::row_access::{RowAccess, RowChanges};
 use crate::service::{MucService, passing};
+use crate::settings::RoomSettings;
 use crate::settings::form::{archive_choice, parse_configuration};
 use crate::settings::options::{PUBLIC_LIST, RoomOptions};
 use crate::settings::voice::VoiceReason;
-use crate::settings::{RoomSettings, Whois};
 use crate::stanzas::fan_out::STANZAS_MAX;
 use crate::stanzas::pages::{PAGE_MAX, PagePlace};
 use crate::state::RoomState;
@@ -537,10 +536,7 @@ fn shown_settings(state: &RoomState, archive: bool, history_max: usize) -> Shown
         public: settings.is_public,
         members_only: settings.is_members_only,
         moderated: settings.is_moderated,
-        whois: match settings.whois {
-            Whois::Moderators => AddressViewers::Moderators,
-            Whois::Anyone => AddressViewers::Anyone,
-        },
+        whois: settings.whois,
         members_invite: settings.members_invite,
         anyone_changes_subject: settings.anyone_changes_subject,
         occupants_max: settings.occupants_max,

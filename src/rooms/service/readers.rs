@@ -11,7 +11,6 @@ use crate::parts::StoredRoom;
 use crate::rows::row_access::RowAccess;
 use crate::rows::tables::SUBSCRIBERS;
 use crate::service::MucService;
-use crate::settings::Whois;
 use crate::state::RoomState;
 
 /// What a room shows to an account that may read it.
@@ -66,7 +65,7 @@ impl MucService {
         if affiliation != Affiliation::Owner && !(knows_password && is_admitted) {
             return Ok(None);
         }
-        let shows_addresses = settings.whois == Whois::Anyone;
+        let shows_addresses = settings.shows_addresses();
         let title = RoomState::new(room.clone(), stored).title().to_owned();
         Ok(Some(ReadingRight {
             reader,

@@ -302,7 +302,7 @@ impl Subscribers {
         };
         let mut named = named_accounts(stanza, subscribes_members);
         named.retain(|account| *account != sender && self.service.modules.serves(account.domain()));
-        // counts all as unwilling without reading their accounts, because the room refuses such a request
+        // the room refuses a request that names so many accounts, so reading their rows would be wasted
         if !manages && named.len() > INVITED_MAX {
             return Ok(named);
         }

@@ -4,8 +4,9 @@ use jabiru_xml::element::Element;
 use jabiru_xmpp::data_form::{Field, FieldType, Form, SubmittedForm, invalid_form};
 use jabiru_xmpp::error::StanzaError;
 
+use crate::config::AddressViewers;
 use crate::limits::SETTING_LIMIT;
-use crate::settings::{RoomSettings, Whois};
+use crate::settings::RoomSettings;
 
 /// The `FORM_TYPE` of a voice request.
 pub(crate) const VOICE_REQUEST: &str = "http://jabber.org/protocol/muc#request";
@@ -45,7 +46,7 @@ pub(crate) fn configuration_form(
     let field =
         |name, kind, label, value: &str| Field::new(&var(name), kind).label(label).value(value);
     let flag = |name, label, value| Field::boolean(&var(name), value).label(label);
-    let whois = if settings.whois == Whois::Anyone { "anyone" } else { "moderators" };
+    let whois = if settings.shows_addresses() { "anyone" } else { "moderators" };
     let occupants = occupants_max.to_string();
     let occupants =
         field("maxusers", FieldType::ListSingle, "Maximum number of people", &occupants);
@@ -131,8 +132,8 @@ pub(crate) fn parse_configuration(
         password,
         whois: match value("whois")?.as_deref() {
             None => before.whois,
-            Some("anyone") => Whois::Anyone,
-            Some("moderators") => Whois::Moderators,
+            Some("anyone") => AddressViewers::Anyone,
+            Some("moderators") => AddressViewers::Moderators,
             Some(_) => return Err(invalid_form("whois must be moderators or anyone")),
         },
         members_invite: bit("allowinvites", before.members_invite)?,

@@ -8,15 +8,7 @@ use jabiru_cluster::support::hash::stable_hash;
 use serde::{Deserialize, Serialize};
 
 use crate::affiliation::Affiliation;
-
-/// Who may see the real addresses of occupants.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Whois {
-    /// Moderators: the room is semi-anonymous.
-    Moderators,
-    /// All occupants: the room is non-anonymous.
-    Anyone,
-}
+use crate::config::AddressViewers;
 
 /// The configuration of one room.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,7 +28,7 @@ pub struct RoomSettings {
     /// The password for entering; empty if there is none.
     pub password: Box<str>,
     /// Who may see real addresses.
-    pub whois: Whois,
+    pub whois: AddressViewers,
     /// Members may invite others to a members-only room.
     pub members_invite: bool,
     /// Every occupant with a voice may change the subject.
@@ -51,14 +43,19 @@ impl RoomSettings {
         affiliation >= if self.is_members_only { Affiliation::Member } else { Affiliation::None }
     }
 
+    /// Whether all occupants see real addresses: the room is non-anonymous, not semi-anonymous.
+    pub fn shows_addresses(&self) -> bool {
+        self.whois == AddressViewers::Anyone
+    }
+
     /// Returns the status code that announces the change from `before` to `self`
     /// (XEP-0045 §10.2.1). A change of the room's anonymity concerns privacy, and has the code 172
     /// or 173. All other changes have 104.
     pub(super) fn status_code(&self, before: &Self) -> u16 {
         match (self.whois == before.whois, self.whois) {
             (true, _) => 104,
-            (false, Whois::Anyone) => 172,
-            (false, Whois::Moderators) => 173,
+            (false, AddressViewers::Anyone) => 172,
+            (false, AddressViewers::Moderators) => 173,
         }
     }
 
@@ -84,7 +81,7 @@ impl Default for RoomSettings {
             is_members_only: false,
             is_moderated: false,
             password: "".into(),
-            whois: Whois::Moderators,
+            whois: AddressViewers::Moderators,
             members_invite: false,
             anyone_changes_subject: false,
             occupants_max: 0,

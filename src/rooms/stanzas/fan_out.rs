@@ -71,7 +71,7 @@ impl FanOut {
         self.add(count * (self.seeing_sessions + self.search))
     }
 
-    /// Counts what a new moderator with this many sessions gets: the real addresses of all others.
+    /// Counts the presences that tell the `sessions` of a new moderator the real addresses of the occupants.
     pub(crate) fn add_moderator(&mut self, sessions: usize) -> Result<(), StanzaError> {
         self.seeing_sessions += sessions;
         self.add(sessions * self.all_presence)

@@ -27,7 +27,6 @@ use crate::parts::sizes::{self, Sizes};
 use crate::parts::{AffiliationEntry, HistoryMessage, Occupant, StoredRoom};
 use crate::rows::row_cache::HomeState;
 use crate::rows::tables::Counted;
-use crate::settings::Whois;
 use crate::state::fork::{Fork, PreviousValues};
 use crate::state::step::{RoomChange, RoomStep};
 
@@ -318,7 +317,7 @@ impl RoomState {
 
     /// Whether `occupant` may see the real addresses of the others.
     pub fn may_see_addresses(&self, occupant: &Occupant) -> bool {
-        self.stored.settings.whois == Whois::Anyone || occupant.role == Role::Moderator
+        self.stored.settings.shows_addresses() || occupant.role == Role::Moderator
     }
 
     /// Whether the room has recently handled the stanza with this deduplication id.

@@ -17,7 +17,6 @@ use crate::parts::AffiliationEntry;
 use crate::parts::subscriber::{
     EventNode, ListedSubscriber, Subscriber, SubscriberChoice, SubscriberList,
 };
-use crate::settings::Whois;
 use crate::stanzas::exit_item;
 use crate::stanzas::step_stanzas::SubscriberEvent;
 use crate::state::RoomState;
@@ -76,7 +75,7 @@ impl RoomState {
             SubscriberChoice::NotSeeingAddresses(node) => (*node, Some(false)),
             SubscriberChoice::Former(accounts) => return accounts.as_slice().into(),
         };
-        let is_named = self.stored.settings.whois == Whois::Anyone;
+        let is_named = self.stored.settings.shows_addresses();
         let is_chosen = |(account, listed): &(&BareJid, &ListedSubscriber)| {
             listed.subscriber.nodes.has(node)
                 && self.admitted_as(account, listed).is_some_and(|affiliation| {
@@ -157,7 +156,7 @@ impl RoomState {
             EventNode::Messages
         };
         let item = match author {
-            Some(author) if !is_of_room && self.stored.settings.whois == Whois::Anyone => {
+            Some(author) if !is_of_room && self.stored.settings.shows_addresses() => {
                 room_events::with_author(stanza, author.as_str())
             }
             _ => stanza.clone(),

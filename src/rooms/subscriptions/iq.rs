@@ -17,7 +17,7 @@ use crate::parts::AffiliationEntry;
 use crate::parts::rates::Traffic;
 use crate::parts::subscriber::{MEMBERSHIP_REASON, Subscriber};
 use crate::rows::row_access::RowChanges;
-use crate::settings::{RoomSettings, Whois};
+use crate::settings::RoomSettings;
 use crate::stanzas::PresenceDetails;
 use crate::state::step::RoomChange;
 
@@ -193,7 +193,7 @@ impl RoomHandler<'_> {
         if !is_moderator && self.state.subscriber(&self.account()).is_none() {
             return Err(not_a_moderator());
         }
-        let shows_addresses = is_moderator || self.state.stored.settings.whois == Whois::Anyone;
+        let shows_addresses = is_moderator || self.state.stored.settings.shows_addresses();
         let mut list = Element::new("subscriptions", MUC_SUB);
         for (account, subscriber) in self.state.subscribers() {
             list = list.child(subscription_element(shows_addresses.then_some(account), subscriber));

@@ -23,8 +23,8 @@ use crate::parts::subscriber::{EventNode, ListedSubscriber, Subscriber, Subscrib
 use crate::rows::granted::Granted;
 use crate::rows::row_access::RowChanges;
 use crate::rows::tables::{Counted, SUBSCRIBERS};
+use crate::settings::RoomSettings;
 use crate::settings::options::RoomOptions;
-use crate::settings::{RoomSettings, Whois};
 use crate::stanzas::fan_out::STANZAS_MAX;
 
 /// What a change of affiliations or settings does to subscriptions.
@@ -78,7 +78,7 @@ impl RoomHandler<'_> {
     pub(super) fn default_nick(&self, account: &BareJid) -> Result<Box<str>, StanzaError> {
         let reserved = self.reserved_nick(account)?;
         // the username serves as a nickname only if the room shows real addresses anyway
-        let name = account.local().filter(|_| self.state.stored.settings.whois == Whois::Anyone);
+        let name = account.local().filter(|_| self.state.stored.settings.shows_addresses());
         let nick = if reserved.is_empty() { name.unwrap_or_default() } else { &*reserved };
         let address = self.state.jid.with_resource(nick).ok();
         let address = address.filter(|one| self.check_nick(account, one.resource()).is_ok());
@@ -194,7 +194,7 @@ impl RoomHandler<'_> {
             if is_few {
                 self.announce_subscriber("subscribe", &account, &subscriber);
             }
-            // if the request is a message, it is an invitation already, and no second one is needed
+            // an IQ causes an invitation; a message that adds a member is already an invitation
             if matches!(self.input.stanza.kind, Kind::Iq(_)) {
                 self.invite_member(account);
             }
@@ -223,7 +223,7 @@ impl RoomHandler<'_> {
         let item = Element::new(name, MUC_SUB).attr("nick", &*one.nick);
         let with_address = item.clone().attr("jid", account.as_str()).to_bytes(CLIENT);
         self.send_event(SubscriberChoice::SeeingAddresses(node), node, &with_address);
-        if self.state.stored.settings.whois != Whois::Anyone {
+        if !self.state.stored.settings.shows_addresses() {
             let item = item.to_bytes(CLIENT);
             self.send_event(SubscriberChoice::NotSeeingAddresses(node), node, &item);
         }

@@ -79,7 +79,7 @@ impl HistoryChecks {
         }
     }
 
-    /// Starts a comparison in place of any earlier one.
+    /// Starts to compare the room's history with its archive. A comparison that is still running ends.
     pub(in crate::service) fn check_history_again(self: &Arc<Self>, name: &BareJid) {
         let number = rand::random();
         self.service.replicas.update(name.as_str(), |home| home.local.history_check = number);

@@ -622,8 +622,8 @@ impl Separations {
     async fn take_back(&self, name: &BareJid, lost: LostSession) -> Option<()> {
         let session = lost.occupant.sessions.first()?.clone();
         let rows = self.service.modules.durable.load(name.as_str()).await.ok()?;
-        // sends a recalled session recent messages: no node repeats what was in transit when both nodes of
-        // the room fell silent
+        // a recalled session also gets the latest messages: they might have been in transit when the room's
+        // home node and backup node fell silent, and no other node resends them
         let now = self.service.modules.durable.cluster_time_millis() / 1_000;
         let loaded_since = (session.is_recalled()
             && self.service.history_checks.catches_up(name)(&session.jid))
