@@ -372,7 +372,7 @@ impl Router {
         };
         let account = session.jid.as_jid().bare_str();
         let dedup_id = match dedup_id {
-            Some(id) if class.is_message() => Some(self.id_in_session(session, &bytes, id)),
+            Some(id) if class.is_message() => Some(Self::id_in_session(session, &bytes, id)),
             other => other,
         };
         let Some(mirror) = session
@@ -404,15 +404,15 @@ impl Router {
     /// If the addressed session ends, its messages go to the account's other sessions, which also get carbon
     /// copies of them. The form that arrives second takes the id of the first, so the session drops it.
     ///
-    /// The exception is a text that no archive has, while its carbon copy is unacknowledged. The carbon copy
-    /// would end with the session, and only the original would go to the mailbox.
-    fn id_in_session(&self, session: &BoundSession, message: &[u8], dedup_id: DedupId) -> DedupId {
+    /// An original with content is dropped only if the client is known to have acknowledged the carbon copy.
+    /// Otherwise the carbon copy might end with the session, and only an original goes to the mailbox.
+    fn id_in_session(session: &BoundSession, message: &[u8], dedup_id: DedupId) -> DedupId {
         let account = session.jid.as_jid().bare_str();
         let is_carbon_copy = || written_attribute(message, b" from='") == account.as_bytes();
         let may_drop = |known: &DedupId| {
             is_carbon_copy()
-                || self.is_safe_in_queue(account, message)
-                || !session.is_queued(*known)
+                || (session.mirror().is_some() && !session.is_queued(*known))
+                || !Description::of_written(message).has_content()
         };
         session.known_id(dedup_id).filter(may_drop).unwrap_or(dedup_id)
     }

@@ -279,7 +279,8 @@ fn messages_of_an_expired_session_are_not_repeated_after_carbons() {
 }
 
 /// A phone logs out without acknowledging its messages, so they go to the account's other client. That
-/// client has a carbon copy of the first message, and must get only the second.
+/// client has acknowledged a carbon copy of the first text, and has one of a receipt. So it must get only the
+/// second text.
 fn check_logout_after_carbons(node_count: usize) {
     let nodes = start(node_count, "");
     let mut phone = ResumableClient::online(&nodes, 0, "phone");
@@ -289,16 +290,23 @@ fn check_logout_after_carbons(node_count: usize) {
     let mut juliet = juliet(&nodes, 0);
     juliet.read_until("from='romeo@localhost/phone'");
     send_numbered(&mut juliet, "romeo@localhost/phone", 1);
+    desk.read_until("word 1.");
+    desk.acknowledge();
+    desk.raw.send(b"<iq type='get' id='acknowledged'><ping xmlns='urn:xmpp:ping'/></iq>");
+    desk.read_until("id='acknowledged'");
     juliet.send(
-        b"<message to='romeo@localhost/phone' type='chat' id='m2'><body>word 2.</body>\
+        b"<message to='romeo@localhost/phone' type='chat' id='r'>\
+          <received xmlns='urn:xmpp:receipts' id='of-romeo'/></message>\
+          <message to='romeo@localhost/phone' type='chat' id='m2'><body>word 2.</body>\
           <no-copy xmlns='urn:xmpp:hints'/></message>",
     );
-    desk.read_until("word 1.");
+    desk.read_until("of-romeo");
     phone.read_until("word 2.");
     phone.raw.send(b"</stream:stream>");
     phone.raw.read_until_closed();
     desk.read_until("word 2.");
     assert_eq!(message_numbers(&desk.received), [1, 2], "{}", desk.received);
+    assert_eq!(desk.received.matches("of-romeo").count(), 1, "{}", desk.received);
 }
 
 #[test]
