@@ -106,8 +106,7 @@ pub(super) enum StreamAnswer {
     Ended(u32),
     /// Another connection has resumed the stream meanwhile.
     Taken,
-    /// The client claims more stanzas than were sent to it. The stream can still be resumed with a valid
-    /// count.
+    /// The client's count is impossible. The stream can still be resumed with a valid count.
     WrongCount {
         handled: u32,
         sent: u32,
@@ -590,7 +589,7 @@ impl C2sListener {
             if *purpose == Purpose::Merge && adoption.is_some() {
                 self.router.presence.drop_outdated(&session, &mut [&mut *items, later]);
             } else if *purpose == Purpose::Merge {
-                // Only the messages of the losing session are passed on, because the winner can drop
+                // Of the loser's `items`, only the messages are passed on, because the winner can drop
                 // repetitions by their ids. Any other stanza may be older than what the client has received
                 // from the winner.
                 let is_outdated = |item: &mut OutboxItem<DeliveryToken>| !item.class.is_message();

@@ -91,7 +91,7 @@ pub(crate) struct BadRequest;
 pub(crate) enum BoshPayloadError {
     /// The payload is not a sequence of well-formed elements.
     Malformed,
-    /// The payload exceeds a limit on the size of a request.
+    /// The payload exceeds a limit on size or structure.
     TooLarge,
 }
 
