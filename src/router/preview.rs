@@ -6,9 +6,11 @@ use jabiru_session_manager::description::{Description, Part};
 use jabiru_xml::element::Element;
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{IqType, Kind, MessageType};
-use jabiru_xmpp::namespaces::{CARBONS, CLIENT, FORWARD, MUC_USER, OCCUPANT_ID, STANZA_ID};
+use jabiru_xmpp::namespaces::{CARBONS, CLIENT, FORWARD, MUC_USER, OCCUPANT_ID};
 use jabiru_xmpp::stanza::Stanza;
 use serde::{Deserialize, Serialize};
+
+use crate::archive::stanza_id::find_stanza_id;
 
 /// A longer text is cut. Lock screens show less, and push vendors allow 4 KiB for the whole notification.
 const TEXT_BYTES_MAX: usize = 1 << 10;
@@ -179,9 +181,7 @@ impl Preview {
         });
         let is_message = description.has_content() && !description.is_amendment();
         let reason = call.map(|(reason, _)| reason).or(is_message.then_some(WakeReason::Message))?;
-        let is_own_id =
-            |one: &&Element| one.is("stanza-id", STANZA_ID) && one.attribute("by") == Some(archive);
-        let archive_id = children.iter().rfind(is_own_id).and_then(|one| id_in(one, "id"));
+        let archive_id = find_stanza_id(children, archive).and_then(|one| id_in(one, "id"));
         // a call's preview has no text: calls ring even in a muted conversation, whose texts must not show
         let text = if call.is_none() { text_of(children) } else { None };
         let name = archive_id.as_deref().or(id);

@@ -5,9 +5,11 @@ use jabiru_session_manager::description::Description;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{Kind, MessageType};
-use jabiru_xmpp::namespaces::{CLIENT, MUC_USER, PUBSUB_EVENT, STANZA_ID};
+use jabiru_xmpp::namespaces::{CLIENT, MUC_USER, PUBSUB_EVENT};
 use jabiru_xmpp::stanza::Stanza;
 use memchr::memmem;
+
+use crate::archive::stanza_id::find_stanza_id;
 
 /// The common prefix of the node names in these events.
 pub const NODE_PREFIX: &str = "urn:xmpp:mucsub:nodes:";
@@ -119,10 +121,7 @@ pub fn with_author(message: &Bytes, author: &str) -> Bytes {
 
 /// The id that `room` has given to the message with these children (XEP-0359).
 pub fn stanza_id<'a>(children: &'a [Element], room: &BareJid) -> Option<&'a str> {
-    let is_own = |child: &&Element| {
-        child.is("stanza-id", STANZA_ID) && child.attribute("by") == Some(room.as_str())
-    };
-    children.iter().rfind(is_own)?.attribute("id")
+    find_stanza_id(children, room.as_str())?.attribute("id")
 }
 
 /// Whether the message to all occupants with these children sets the subject (XEP-0045 §8.1).

@@ -1,5 +1,5 @@
 //! The `<stanza-id/>` elements of messages (XEP-0359): removes forged ones that claim to be from an
-//! account's own archive, and adds genuine ones.
+//! account's own archive, adds genuine ones, and finds them again.
 
 use std::sync::LazyLock;
 
@@ -85,11 +85,16 @@ pub(crate) fn has_stanza_id(message: &Stanza, account: &BareJid) -> bool {
 
 /// The id that [`with_stanza_id`] has added.
 pub(crate) fn stanza_id_of(message: &Stanza, account: &BareJid) -> Option<ArchiveId> {
-    let is_own = |child: &&View<'_>| {
-        child.is("stanza-id", STANZA_ID)
-            && child.attribute("by").as_deref() == Some(account.as_str())
-    };
-    message.inspect(|children| children.iter().find(is_own)?.attribute("id")?.parse().ok()).ok()?
+    let by = account.as_str();
+    message.inspect(|children| find_stanza_id(children, by)?.attribute("id")?.parse().ok()).ok()?
+}
+
+/// The `<stanza-id/>` that the account or room `by` has given to the message with these children. The last
+/// match counts, because an archive adds its id at the end.
+pub(crate) fn find_stanza_id<'a, E: Inspect>(children: &'a [E], by: &str) -> Option<&'a E> {
+    children.iter().rfind(|child| {
+        child.is("stanza-id", STANZA_ID) && child.attribute("by").as_deref() == Some(by)
+    })
 }
 
 /// Adds the id that the message has in the account's archive.

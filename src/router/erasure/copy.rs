@@ -1,7 +1,5 @@
 //! Describes a copy of a text in the same terms for all parts of the server that keep texts. No I/O.
 
-use std::borrow::Cow;
-
 use bytes::Bytes;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::description::Description;
@@ -10,12 +8,13 @@ use jabiru_xml::view::Inspect;
 use jabiru_xmpp::date;
 use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::kind::{Kind, MessageType};
-use jabiru_xmpp::namespaces::{CLIENT, DELAY, FORWARD, MAM, MUC_USER, RETRACTION, STANZA_ID};
+use jabiru_xmpp::namespaces::{CLIENT, DELAY, FORWARD, MAM, MUC_USER, RETRACTION};
 use jabiru_xmpp::stanza::Stanza;
 
 use super::facts::MessageFacts;
 use crate::archive::content::retraction;
 use crate::archive::id::{ArchiveId, ID_MICROS_MAX};
+use crate::archive::stanza_id::find_stanza_id;
 use crate::room_events;
 
 /// What decides whether an erasure deletes a copy of a text.
@@ -105,7 +104,7 @@ impl TextCopy {
         });
         // only the server's wrappers are opened: what a sender forwards is part of the sender's own message
         let is_of_server = !children.iter().any(|child| child.is("body", CLIENT))
-            && stanza_id(&children, account).is_none();
+            && find_stanza_id(&children, account).and_then(|id| id.attribute("id")).is_none();
         let is_of_account = stanza.from.as_ref().is_none_or(|from| from.as_str() == account);
         let is_wrapper = |(wrapper, _): &(&Element, _)| is_of_account || wrapper.is("result", MAM);
         let Some((wrapper, inner)) = wrapped.filter(|found| is_of_server && is_wrapper(found))
@@ -139,8 +138,8 @@ impl TextCopy {
             true => (from, None),
             false => (account, Some(if from == account { to } else { from })),
         };
-        let copy =
-            Self::of_text(owner, party, stanza_id(children, owner).as_deref()).kept_for(account);
+        let archive_id = find_stanza_id(children, owner).and_then(|id| id.attribute("id"));
+        let copy = Self::of_text(owner, party, archive_id.as_deref()).kept_for(account);
         let has = |name, ns| children.iter().any(|child| child.is(name, ns));
         let is_notice = retraction(children).is_some() || has("retracted", RETRACTION);
         let description = Description::of_children(children);
@@ -187,11 +186,4 @@ impl TextCopy {
     pub fn has_text(&self) -> bool {
         self.has_text
     }
-}
-
-fn stanza_id<'a, E: Inspect>(children: &'a [E], owner: &str) -> Option<Cow<'a, str>> {
-    let is_own = |child: &&E| {
-        child.is("stanza-id", STANZA_ID) && child.attribute("by").as_deref() == Some(owner)
-    };
-    children.iter().rfind(is_own)?.attribute("id")
 }
