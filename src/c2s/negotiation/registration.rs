@@ -50,7 +50,7 @@ impl ExpectAuth {
             self.count_registration()?;
             let closed = StanzaError::from(StanzaCondition::ServiceUnavailable)
                 .with_text("this server does not offer registration");
-            return Ok(self.refuse_request(&request, closed, cx));
+            return Ok(self.answer_request(&request, Err(closed), cx));
         };
         if request.child.as_ref().is_some_and(|child| &*child.ns == PREAUTH) {
             return self.handle_invitation(request, cx);
@@ -89,7 +89,7 @@ impl ExpectAuth {
                 cx.actions.push(ClientStreamAction::Register(registration));
                 Ok(State::Registering(self, request))
             }
-            Err(error) => Ok(self.refuse_request(&request, error, cx)),
+            Err(error) => Ok(self.answer_request(&request, Err(error), cx)),
         }
     }
 
@@ -103,7 +103,7 @@ impl ExpectAuth {
         let preauth = preauth.filter(|element| element.is("preauth", PREAUTH));
         let token = preauth.as_ref().and_then(|preauth| preauth.attribute("token"));
         match token.filter(|_| request.kind == Kind::Iq(IqType::Set)) {
-            None => Ok(self.refuse_request(&request, StanzaCondition::BadRequest.into(), cx)),
+            None => Ok(self.answer_request(&request, Err(StanzaCondition::BadRequest.into()), cx)),
             Some(token) => {
                 self.count_registration()?;
                 let invitation = PresentedInvitation::new(token);
@@ -126,9 +126,9 @@ impl ExpectAuth {
             Ok(username) => {
                 self.invitation =
                     Some(PresentedInvitation { username, is_checked: true, ..invitation });
-                self.confirm_request(request, cx)
+                self.answer_request(request, Ok(()), cx)
             }
-            Err(error) => self.refuse_request(request, error, cx),
+            Err(error) => self.answer_request(request, Err(error), cx),
         }
     }
 
@@ -141,31 +141,17 @@ impl ExpectAuth {
         Ok(())
     }
 
-    /// Handles the result of [`ClientStreamAction::Register`].
-    pub(super) fn handle_registration_result(
+    /// Confirms or refuses a request for a registration or an invitation, and waits for the next element.
+    pub(super) fn answer_request(
         self,
         request: &Stanza,
         result: Result<(), StanzaError>,
         cx: &mut ClientStreamContext<'_>,
     ) -> State {
-        match result {
-            Ok(()) => self.confirm_request(request, cx),
-            Err(error) => self.refuse_request(request, error, cx),
-        }
-    }
-
-    fn confirm_request(self, request: &Stanza, cx: &mut ClientStreamContext<'_>) -> State {
-        cx.send_answer(request.result(Bytes::new()));
-        State::ExpectAuth(self)
-    }
-
-    fn refuse_request(
-        self,
-        request: &Stanza,
-        error: StanzaError,
-        cx: &mut ClientStreamContext<'_>,
-    ) -> State {
-        cx.send_answer(request.error(error));
+        cx.send_answer(match result {
+            Ok(()) => request.result(Bytes::new()),
+            Err(error) => request.error(error),
+        });
         State::ExpectAuth(self)
     }
 }

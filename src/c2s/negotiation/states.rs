@@ -148,7 +148,7 @@ impl State {
                 ClientStreamEvent::InvitationChecked(result),
             ) => Ok(state.handle_invitation_result(&request, invitation, result, cx)),
             (Self::Registering(state, request), ClientStreamEvent::Registered(result)) => {
-                Ok(state.handle_registration_result(&request, result, cx))
+                Ok(state.answer_request(&request, result, cx))
             }
             (Self::StartingTls(domain), ClientStreamEvent::Secured(bindings)) => {
                 Ok(Self::ExpectHeader(ExpectClientHeader {
