@@ -26,8 +26,8 @@ pub(super) const START_TAG_BYTES_MAX: usize = 16 << 10;
 /// Maximum number of child elements of `<body/>`. This is an unmeasured default.
 const PAYLOAD_ELEMENTS_MAX: usize = 8_192;
 
-/// Maximum number of bytes by which the child elements of a request grow when they get copies of
-/// the namespace declarations of `<body/>`. This is an unmeasured default.
+/// Each child element of a request gets a copy of the namespace declarations that it inherits from `<body/>`.
+/// This is the maximum number of bytes that these copies add to a request, an unmeasured default.
 const INHERITED_BYTES_MAX: usize = 64 << 10;
 
 /// Number of bytes that the framer gets at a time. The value is small because the framer copies its input
@@ -41,8 +41,7 @@ pub(crate) struct BoshBody {
     pub(crate) rid: u64,
     /// Session id. `None` if the request starts a new session.
     pub(crate) sid: Option<String>,
-    /// The client has received the responses to all requests up to and including the one with this
-    /// id (attribute `ack`, XEP-0124 §9). `None` if the attribute is missing.
+    /// The id of the request up to which the client has received all responses (XEP-0124 §9).
     pub(crate) ack: Option<u64>,
     /// What the client wants besides transferring `payload`.
     pub(crate) purpose: BoshPurpose,
@@ -106,13 +105,11 @@ impl BoshPayloadError {
 }
 
 impl BoshBody {
-    /// Parses the start tag in the body of an HTTP request. That is enough to find the session,
-    /// which knows the limits for the rest: see [`Self::read_payload`].
+    /// Parses only the start tag of `<body/>`, which names the session. The limits for the child elements
+    /// depend on the session, so [`Self::read_payload`] parses them later.
     ///
     /// # Errors
-    ///
-    /// The body does not begin a `<body/>` element of BOSH, or one of its attributes is missing or
-    /// invalid.
+    /// The request does not begin with a `<body/>` of BOSH, or an attribute is missing or invalid.
     pub(crate) fn read_start_tag(request: &[u8]) -> Result<Self, BadRequest> {
         let start = request.get(..START_TAG_BYTES_MAX).unwrap_or(request);
         let Ok(Prolog::Ends(length)) = declaration(start) else { return Err(BadRequest) };
@@ -145,8 +142,7 @@ impl BoshBody {
     /// connection.
     ///
     /// # Errors
-    ///
-    /// [`BoshPayloadError`].
+    /// The child elements are malformed, or the request is too large.
     pub(crate) fn read_payload(
         &mut self,
         request: &[u8],
@@ -242,8 +238,7 @@ fn number(body: &Raw, name: &str) -> Result<Option<u64>, BadRequest> {
     body.attribute(name).map(|text| text.parse().map_err(|_| BadRequest)).transpose()
 }
 
-/// Returns the value of the attribute `name` in the XEP-0206 namespace, whichever prefix the client
-/// uses for that namespace. Returns `None` if there is no such attribute.
+/// The value of the attribute `name` in the namespace of XEP-0206, whichever prefix the client uses.
 fn xbosh_attribute(body: &Raw, name: &str) -> Option<String> {
     let declared = body.attributes().filter(|(_, uri)| attribute_value(uri) == XBOSH);
     let mut prefixes = declared.filter_map(|(name, _)| name.strip_prefix("xmlns:"));
@@ -263,8 +258,7 @@ fn stream_header(body: &Raw) -> Result<Bytes, BadRequest> {
     decode_message(open.into()).map_err(|_| BadRequest)
 }
 
-/// Serialises a `<body/>` element. `attributes` are pairs of name and value, and `payload` holds
-/// the child elements.
+/// Serialises a `<body/>` element whose child elements are `payload`.
 pub(super) fn write_body(attributes: &[(&str, String)], payload: &[Bytes]) -> Bytes {
     let mut out = format!("<body xmlns='{HTTP_BIND}'").into_bytes();
     // clients expect stream features and errors with the prefix `stream`
@@ -298,14 +292,19 @@ mod tests {
     use super::*;
 
     fn read(attributes: &str, payload: &str) -> Result<BoshBody, BadRequest> {
-        let text = format!("<body xmlns='{HTTP_BIND}' {attributes}>{payload}</body>");
-        read_whole(&text)
+        read_whole(&format!("<body xmlns='{HTTP_BIND}' {attributes}>{payload}</body>"))
     }
 
     fn read_whole(text: &str) -> Result<BoshBody, BadRequest> {
         let mut body = BoshBody::read_start_tag(text.as_bytes())?;
         body.read_payload(text.as_bytes(), 1 << 20, Limits::client()).map_err(|_| BadRequest)?;
         Ok(body)
+    }
+
+    fn session_parameters(attributes: &str) -> BoshSessionParameters {
+        let request = read(&format!("rid='4' to='a' {attributes}"), "").expect("a request");
+        let BoshPurpose::Begin(parameters) = request.purpose else { panic!("{attributes}") };
+        parameters
     }
 
     #[test]
@@ -327,16 +326,10 @@ mod tests {
             payload: vec![],
         };
         assert_eq!(request, expected);
-        let BoshPurpose::Begin(parameters) =
-            read("rid='4' to='a' ack='1'", "").expect("a request").purpose
-        else {
-            panic!("a session begins");
-        };
+        let parameters = session_parameters("ack='1'");
         assert!(parameters.acknowledges && parameters.hold == 1);
         for (ver, expected) in [("1.5", (1, 5)), ("1.10", (1, 6)), ("2.0", (1, 6)), ("x", (1, 6))] {
-            let request = read(&format!("rid='4' to='a' ver='{ver}'"), "").expect("a request");
-            let BoshPurpose::Begin(parameters) = request.purpose else { panic!("{ver}") };
-            assert_eq!(parameters.version, expected, "{ver}");
+            assert_eq!(session_parameters(&format!("ver='{ver}'")).version, expected, "{ver}");
         }
         assert!(parameters.header.ends_with(b" to='a' version='1.0'>"), "{:?}", parameters.header);
     }
