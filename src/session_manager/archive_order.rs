@@ -145,19 +145,26 @@ mod tests {
         assert_eq!((restore(&mut items), items.len()), (None, 9));
     }
 
+    /// The result of `restore_missed` for a queue of `stanzas`, in which the missed ones have a source.
+    fn restored_order<const N: usize>(
+        stanzas: [(String, Option<Source>); N],
+    ) -> Option<Vec<usize>> {
+        let (mut items, mut missed) = (Vec::new(), Vec::new());
+        for ((stanza, source), dedup_id) in stanzas.into_iter().zip((1..).map(DedupId::from_bits)) {
+            let token = DeliveryToken::default().with_dedup_id(dedup_id);
+            items.push(OutboxItem::new(stanza.into(), token));
+            missed.extend(source.map(|source| (dedup_id, source)));
+        }
+        restore_missed(&mut items, &missed)
+    }
+
     #[test]
     fn stanzas_behind_a_gap_are_between_those_of_the_gap_and_new_ones() {
         let [earlier, later, last] =
             [Source::Queue, Source::BehindGap(1), Source::BehindGap(2)].map(Some);
-        let (mut items, mut missed) = (Vec::new(), Vec::new());
-        for (source, dedup_id) in
-            [None, last, earlier, later, earlier].into_iter().zip((1..).map(DedupId::from_bits))
-        {
-            let token = DeliveryToken::default().with_dedup_id(dedup_id);
-            items.push(OutboxItem::new("<message/>".into(), token));
-            missed.extend(source.map(|source| (dedup_id, source)));
-        }
-        assert_eq!(restore_missed(&mut items, &missed), Some(vec![2, 4, 3, 1, 0]));
+        let sources = [None, last, earlier, later, earlier];
+        let stanzas = sources.map(|source| ("<message/>".to_owned(), source));
+        assert_eq!(restored_order(stanzas), Some(vec![2, 4, 3, 1, 0]));
     }
 
     #[test]
@@ -183,12 +190,6 @@ mod tests {
             (archived(5), Some(Source::Archive)),
             (archived(1), Some(Source::Archive)),
         ];
-        let (mut items, mut missed) = (Vec::new(), Vec::new());
-        for ((stanza, source), dedup_id) in stanzas.into_iter().zip((1..).map(DedupId::from_bits)) {
-            let token = DeliveryToken::default().with_dedup_id(dedup_id);
-            items.push(OutboxItem::new(stanza.into(), token));
-            missed.extend(source.map(|source| (dedup_id, source)));
-        }
-        assert_eq!(restore_missed(&mut items, &missed), Some(vec![5, 2, 3, 6, 4, 7, 0, 1]));
+        assert_eq!(restored_order(stanzas), Some(vec![5, 2, 3, 6, 4, 7, 0, 1]));
     }
 }

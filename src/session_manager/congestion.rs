@@ -495,6 +495,7 @@ mod tests {
     use jabiru_util::wire_format::WireFormatTest;
 
     use super::*;
+    use crate::wire_format::check_postcard;
 
     #[test]
     fn throttle_notices_keep_their_wire_format() {
@@ -502,18 +503,12 @@ mod tests {
         wire_format.check_encoding("topic", &[SESSION_NOTICE.topic()]);
         for (name, waits) in [("waits", true), ("goes on", false)] {
             let notice = SessionThrottleNotice { session: 300, waits };
-            let encode =
-                |notice: &SessionThrottleNotice| postcard::to_stdvec(notice).expect("plain");
-            wire_format
-                .check_codec(name, &notice, encode, |bytes| postcard::from_bytes(bytes).ok());
+            check_postcard(&mut wire_format, name, &notice);
         }
         wire_format.check_encoding("topic of domains", &[DOMAIN_NOTICE.topic()]);
         for (name, waits) in [("a domain waits", true), ("a domain goes on", false)] {
             let notice = DomainThrottleNotice { domain: "example.org".into(), waits };
-            let encode =
-                |notice: &DomainThrottleNotice| postcard::to_stdvec(notice).expect("plain");
-            wire_format
-                .check_codec(name, &notice, encode, |bytes| postcard::from_bytes(bytes).ok());
+            check_postcard(&mut wire_format, name, &notice);
         }
         wire_format.finish();
     }

@@ -19,15 +19,13 @@ use crate::session::SessionRef;
 
 const FILE: &str = "session_manager";
 
-fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("plain")
-}
-
-fn check_postcard<T: Serialize + for<'a> Deserialize<'a> + Debug>(
+/// Checks that postcard encodes `value` as the test vector `name`, and decodes the vector to `value`.
+pub(crate) fn check_postcard<T: Serialize + for<'a> Deserialize<'a> + Debug>(
     wire_format: &mut WireFormatTest,
     name: &str,
     value: &T,
 ) {
+    let encode = |value: &T| postcard::to_stdvec(value).expect("plain");
     wire_format.check_codec(name, value, encode, |bytes| postcard::from_bytes(bytes).ok());
 }
 

@@ -308,6 +308,7 @@ mod tests {
     use jabiru_util::wire_format::WireFormatTest;
 
     use super::*;
+    use crate::wire_format::check_postcard;
 
     #[test]
     fn offline_copy_requests_keep_their_wire_format() {
@@ -321,11 +322,9 @@ mod tests {
             message,
         }];
         let request = OfflineCopyRequest { account: "romeo@example.org".into(), holder, messages };
-        let encode = |request: &OfflineCopyRequest| postcard::to_stdvec(request).expect("plain");
-        wire_format.check_codec("keep", &request, encode, |bytes| postcard::from_bytes(bytes).ok());
+        check_postcard(&mut wire_format, "keep", &request);
         let answer: OfflineCopyAnswer = vec![Some(1_790_000_000_000_000), None];
-        let encode = |answer: &OfflineCopyAnswer| postcard::to_stdvec(answer).expect("plain");
-        wire_format.check_codec("kept", &answer, encode, |bytes| postcard::from_bytes(bytes).ok());
+        check_postcard(&mut wire_format, "kept", &answer);
         wire_format.finish();
     }
 }

@@ -329,19 +329,16 @@ mod tests {
     fn offline_usage_is_cached_until_messages_are_removed() {
         let quotas = quotas(2);
         let account = BareJid::parse("a@b").expect("an address");
+        let empty = || Ok(OfflineUsage::default());
         let never = || -> Result<OfflineUsage, StoreError> { panic!("it is cached") };
-        let mut usage = quotas
-            .take_usage(&account, |_| false, || Ok(OfflineUsage::default()))
-            .expect("counted");
+        let mut usage = quotas.take_usage(&account, |_| false, empty).expect("counted");
         usage.add(owner("c@d", true), 5, 7);
         quotas.put_back(&account, usage);
         let usage = quotas.take_usage(&account, |_| false, never).expect("cached");
         assert_eq!(usage.latest, 7);
         quotas.put_back(&account, usage);
         quotas.invalidate("a@b");
-        let usage = quotas
-            .take_usage(&account, |_| false, || Ok(OfflineUsage::default()))
-            .expect("counted");
+        let usage = quotas.take_usage(&account, |_| false, empty).expect("counted");
         assert_eq!(usage.latest, 0, "messages were removed in the meantime");
         quotas.invalidate("a@b");
         quotas.put_back(&account, usage);
@@ -358,11 +355,8 @@ mod tests {
     fn old_count_of_many_offline_messages_only_admits() {
         let quotas = quotas(100);
         let account = BareJid::parse("a@b").expect("an address");
-        let take = |admits: bool| {
-            quotas
-                .take_usage(&account, |_| admits, || Ok(OfflineUsage::default()))
-                .expect("counted")
-        };
+        let empty = || Ok(OfflineUsage::default());
+        let take = |admits: bool| quotas.take_usage(&account, |_| admits, empty).expect("counted");
         for (messages, admits, expected) in [(20, true, 20), (20, false, 0), (1, true, 0)] {
             let mut usage = take(false);
             usage.total.messages = messages;
