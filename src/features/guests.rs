@@ -1,5 +1,9 @@
 //! Guests: clients that log in with SASL ANONYMOUS (XEP-0175). A guest has a session and no
 //! account. It chats with the accounts and in the rooms of its domain, and can store nothing.
+//!
+//! A guest can resume its session at any node. While it has no connection, its messages wait, and
+//! another user can take its nickname in a room. If the guest does not resume, the waiting messages go
+//! back to their senders.
 
 use std::collections::HashMap;
 use std::net::IpAddr;

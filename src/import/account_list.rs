@@ -2,6 +2,10 @@
 //!
 //! A line that is not understood may have its password anywhere. So a message repeats nothing of a
 //! line but an address that cannot be the password.
+//!
+//! A line has an account and its password, separated by a tab, `;`, `,`, `|`, `:` or spaces. The file
+//! may be UTF-8 or UTF-16. A header may name a separate column `domain`. A password that contains the
+//! separator, or begins or ends with a space, is in quotation marks, inside which `""` stands for `"`.
 
 use std::collections::HashMap;
 use std::io::{self, BufRead};

@@ -1,5 +1,7 @@
 //! The actions of operators on the nodes of services and of accounts. Changes are requests of
 //! XEP-0060 with the rights of an owner, so they have the same checks and events as those of users.
+//!
+//! An API token that is limited to certain domains can subscribe only accounts of those domains.
 
 use std::collections::BTreeMap;
 

@@ -5,6 +5,11 @@
 //! (`lapse`), and up to seven bytes for the request that has created the node and for the rules of
 //! subscriptions. The access model `authorize` is stored as `whitelist` with a later field, so a
 //! version without it admits fewer users.
+//!
+//! With `subscribe = false`, users cannot subscribe themselves; existing subscriptions stay, and an
+//! owner can still subscribe people. `presence_based_delivery` does not apply to subscribers on other
+//! servers, whose presence is unknown. An item that passes `item_expire` disappears without an event.
+//! Unknown fields of a configuration form are ignored.
 
 use std::collections::BTreeSet;
 

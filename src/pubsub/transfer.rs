@@ -1,5 +1,7 @@
 //! The nodes of services in exports and imports. XEP-0227 has no place for them, so each part of a
 //! node is in a `<pubsub-node/>`, in the form that XEP-0227 §4.10 has for the nodes of accounts.
+//!
+//! An import skips a node if one of the same name was created in Jabiru.
 
 use std::collections::BTreeMap;
 

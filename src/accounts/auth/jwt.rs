@@ -1,5 +1,8 @@
 //! Accounts whose clients log in with a signed token instead of a password (RFC 7519). This server
 //! checks the signature itself, with the issuer's keys from a file or a URL.
+//!
+//! If accounts are named by the email address in the token, a token with `email_verified: false` is
+//! refused.
 
 use std::time::Duration;
 

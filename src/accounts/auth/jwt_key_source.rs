@@ -1,5 +1,8 @@
 //! Keeps the keys of an issuer of signed tokens current, from a file or from a URL. Whatever is not
 //! a usable set of keys leaves the old ones in use.
+//!
+//! A change from public keys to a shared secret needs a restart. Such a secret has at least 32
+//! characters.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -1,5 +1,9 @@
 //! Accounts in a company's directory (LDAP). This server searches the directory for the entry of an
 //! account, and checks a password by logging in to the directory with that entry (bind).
+//!
+//! The node binds as `bind_dn` to find the person's entry, and then checks the client's password by
+//! binding as that entry. If `ca_file` is the directory's own certificate, its host name is not
+//! checked.
 
 use std::fmt;
 use std::sync::Arc;

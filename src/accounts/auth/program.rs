@@ -1,6 +1,9 @@
 //! Authentication by an external program. This server writes questions to the program's standard
 //! input and reads the answers from its standard output, in the protocol of ejabberd's external
 //! authentication. Each question and each answer begins with its length in two bytes.
+//!
+//! A question is a text such as `auth:romeo:example.org:r0m30`, and the answer is 1 or 0. The program
+//! gets no secrets in its environment, and its standard error goes to the log.
 
 use std::io;
 use std::process::{ExitStatus, Stdio};

@@ -2,6 +2,10 @@
 //!
 //! Only the fields in [`OBJECT_FIELDS`] are logged, so a new input cannot bring a password or the
 //! text of a message into the log.
+//!
+//! The targets for `[log] level` are `jabiru::admin::socket` for commands, `jabiru::admin::api` for the
+//! HTTP API and the help desk, `jabiru::admin::api::messages` for messages by the API, and
+//! `jabiru::admin::ad_hoc_commands` for an administrator's XMPP client.
 
 use std::fmt::Write as _;
 

@@ -2,6 +2,9 @@
 //!
 //! There is no index, so a search reads each message. A message matches if its text contains all words,
 //! also within longer ones, because many scripts have no spaces. No I/O.
+//!
+//! Encrypted and retracted messages never match, nor does the quote in a reply. If a message was
+//! corrected, both its old and its new text are searched.
 
 mod folding;
 mod limit;

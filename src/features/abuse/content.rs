@@ -1,4 +1,7 @@
 //! Finds links and files in what a stranger sends. Pure functions.
+//!
+//! Besides plain messages, the checks cover formatted text, status texts, invitations and their room
+//! names, and guests' private messages in rooms.
 
 use jabiru_session_manager::description::Description;
 use jabiru_session_manager::description::texts::has_link;

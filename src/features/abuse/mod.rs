@@ -3,6 +3,9 @@
 //!
 //! A sender is a stranger to an account if the account neither has the sender in its roster nor has
 //! written to the sender. `features/abuse/reporting` applies the rules to stanzas.
+//!
+//! The rules do not limit typing notifications, receipts and calls. For `strangers_max`, a room on
+//! another server counts as one stranger.
 
 mod account_end;
 pub mod actions;

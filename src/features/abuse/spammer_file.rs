@@ -1,5 +1,7 @@
 //! Finds the entries in the operator's file of spammers: a plain list, or a table from a
 //! spreadsheet.
+//!
+//! A table has its entries in a column `jid` or `domain`.
 
 use jabiru_util::text_lines::{column_name, lines, trim};
 

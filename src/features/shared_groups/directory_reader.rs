@@ -1,5 +1,11 @@
 //! Reads groups and their members from a company's directory (LDAP), for use as shared roster
 //! groups. Each domain of this server may have its own directory.
+//!
+//! A group has those of its members who match `[auth.ldap] filter`, including the members of nested
+//! groups and the accounts that have it as their primary group. The object classes `groupOfNames`,
+//! `group`, `groupOfUniqueNames` and `posixGroup` work. Groups of the same name are merged, also with a
+//! group that was made in Jabiru. Groups over the limits (1,000 groups, 10,000 members each, 100,000 in
+//! all) are not updated, and the log names them.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::time::Duration;

@@ -1,5 +1,8 @@
 //! An S3 bucket for uploaded files. An object has the name that its file has on a node's disk, so
 //! a listing is in the order of age.
+//!
+//! Objects that are not Jabiru's are left alone. Each node tests the bucket once a minute by writing an
+//! object `.probe-…`.
 
 #[cfg(feature = "s3")]
 mod client;
