@@ -2,6 +2,9 @@
 //!
 //! Each line that is not blank is a secret, without the white space around it. A file is read at
 //! each use, so a secret that has been replaced needs neither a reload nor a restart.
+//!
+//! A file may be UTF-8 or UTF-16. A user's password that is given to a command is not such a secret: it
+//! keeps the white space around it.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};

@@ -1,6 +1,9 @@
 //! Hashes the passwords of imported accounts, with one thread per CPU core. More threads would not
 //! be faster, and would take CPU time from connected clients. Each thread takes its next password
 //! directly from a queue, so it never waits for the async runtime.
+//!
+//! Hashing the passwords that the old server has stored as plain text takes most of an import's time.
+//! `[sasl] iterations = 4096` more than halves that time, but makes stolen hashes easier to crack.
 
 use std::collections::VecDeque;
 

@@ -6,6 +6,17 @@
 //! and never restores a removed one. An interrupted import can therefore be repeated without
 //! undoing what users have done in the meantime. The row of the account itself is written first,
 //! because the other rows refer to it.
+//!
+//! Where an access restriction cannot be reproduced exactly, the import chooses the stricter result:
+//! - An account with an unknown status is banned.
+//! - A room with an unsupported restriction is members-only and hidden.
+//! - A PEP or pubsub node with an unsupported access model is readable only by its owner and by users with
+//!   an affiliation to it.
+//! - PEP items without their node's options are private, except avatars, nicknames, vCards and public keys.
+//! - A shared group's member who has no account is left out, so that a later account with that name does
+//!   not join the group.
+//! - The name of a deleted account cannot be taken for `[register] removed_names_kept`, and the name of a
+//!   deleted room for 30 days.
 
 pub(crate) mod converter;
 mod domain_data;

@@ -4,6 +4,18 @@
 //! to `output`. The `report` lists the whole tree, so a key that nothing has read is named too.
 //!
 //! A rule that cannot be expressed closes, and no data is deleted sooner than by ejabberd.
+//!
+//! The rules that cannot be expressed have these results:
+//! - If `mod_register` is limited to some networks or names, or needs a CAPTCHA, registration is off. If its
+//!   rule only denies a list of names, registration stays on for all other names.
+//! - If a rule denies some users rooms, uploads or roster changes (`access`), archive preferences
+//!   (`access_preferences`) or registering in rooms (`access_register`), that feature is off for all users
+//!   of the domain. Roster changes are off in all domains.
+//! - Only accounts that `access_create`, `access_persistent` and `access_mam` all allow can create rooms.
+//!   With `regexp_room_id`, only administrators can.
+//! - A client port whose `access` rule denies patterns or whole domains is not opened.
+//!
+//! Macros are resolved, including those from `EJABBERD_MACRO_` variables.
 
 mod access;
 mod authentication;

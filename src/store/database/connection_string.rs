@@ -2,6 +2,10 @@
 //! PostgreSQL 18, §32.1.1). The driver's parser knows few of the parameters.
 //!
 //! An error names a parameter but no value, which could be a part of the password.
+//!
+//! Unlike libpq, a node reads no `PG…` variables and no files in the home directory, but it does read
+//! `passfile`. Of several hosts it always uses the primary. It looks for the host name only in the subject
+//! alternative names of a certificate, and not at all if `sslrootcert` is the server's own certificate.
 
 use std::collections::BTreeMap;
 
