@@ -1,5 +1,8 @@
 //! What the description of the API says of text fields that have the same name, and so the same
 //! form, in many inputs.
+//!
+//! The formats `xmpp-account` and `xmpp-room` mean `name@domain`. An `xmpp-bare-address` may also be a
+//! domain alone, and an `xmpp-address` may also end with `/resource`. A `time-span` is written like `90d`.
 
 use serde_json::{Value, json};
 

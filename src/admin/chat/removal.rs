@@ -4,6 +4,8 @@
 //! (XEP-0424) in the author's name to that party alone. The retraction passes no filter, so neither a ban nor
 //! a block stops it. In a room, the room says a moderation (XEP-0425). Each step can be repeated, and the
 //! message that the caller has named goes last, so a repeated request completes one that has failed.
+//!
+//! In a room without an archive, a removal succeeds even if no message has that id.
 
 use std::sync::Arc;
 use std::time::Duration;

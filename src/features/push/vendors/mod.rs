@@ -1,5 +1,9 @@
 //! Sends wake-ups to the push services of Apple (APNs), Google (FCM) and browsers (Web Push).
 //! Which device is woken, and whether a failure is tried again, is the caller's business.
+//!
+//! A service that hangs does not delay the others. If a device is out of reach, its service keeps the wake-up
+//! for a call briefly or not at all, so that it does not ring late: 10 s for a VoIP device, a minute for a
+//! silent FCM device or a browser, and not at all for other devices.
 
 mod apns;
 mod commands;
