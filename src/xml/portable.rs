@@ -4,7 +4,7 @@
 //! - expat has the names of the fourth edition of XML 1.0. The fifth allows more characters.
 //! - It refuses a namespace name with the character that its user has chosen to separate that from the
 //!   local name: `}` in slixmpp, and a line feed in ejabberd. A space passes, as on other servers,
-//!   because applications have such namespaces.
+//!   because applications have such namespaces. The library aioxmpp fails on such a space.
 
 use crate::error::XmlError;
 use crate::escape::attribute_value;

@@ -4,6 +4,10 @@
 //! The node binds as `bind_dn` to find the person's entry, and then checks the client's password by
 //! binding as that entry. If `ca_file` is the directory's own certificate, its host name is not
 //! checked.
+//!
+//! A failed search, a referral, and a bind result that does not refuse the person, such as 13 (TLS
+//! required) or 51 (busy), count as an outage. The next server is asked if `bind_dn` or the
+//! certificate is refused, or if there is no connection, no answer in time, or one that is not LDAP.
 
 use std::fmt;
 use std::sync::Arc;

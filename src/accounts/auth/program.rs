@@ -4,6 +4,9 @@
 //!
 //! A question is a text such as `auth:romeo:example.org:r0m30`, and the answer is 1 or 0. The program
 //! gets no secrets in its environment, and its standard error goes to the log.
+//!
+//! Other output, two answers to one question, no answer in time and the program's exit count as an
+//! outage. The program is then started again.
 
 use std::io;
 use std::process::{ExitStatus, Stdio};

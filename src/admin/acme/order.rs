@@ -3,6 +3,8 @@
 //!
 //! Private keys and account credentials are stored encrypted ("sealed") with the cluster's cookie,
 //! a secret that all nodes share.
+//!
+//! If the authority does not know the stored account, a new account is created.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;

@@ -7,6 +7,9 @@
 //! node failed. It places an urgent order itself if the home node does not.
 //!
 //! Private keys are stored encrypted with the cluster's cookie, a secret that all nodes share.
+//!
+//! If the request for a suggested time fails, the last suggestion holds, and the authority is asked
+//! again in an hour.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

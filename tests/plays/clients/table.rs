@@ -8,19 +8,16 @@ use super::servers::TestServer;
 /// The whole page.
 pub fn page(scenarios: &[Scenario], servers: &[TestServer], results: &ScenarioResults) -> String {
     let names: Vec<&str> = servers.iter().map(|server| server.name).collect();
-    let mut page = format!(
+    let mut page = String::from(
         "# Clients\n\n\
-         What each client can do on {}. The test that writes this page does not run\n\
-         the clients. It sends what each of them sends, and checks that it gets the answers that the client\n\
-         needs. The first line of each scenario in `tests/plays/clients` has the version of the client, and says\n\
-         whether its behaviour was recorded or taken from its source.\n\n\
-         Jabiru runs as three nodes, and each connection goes to another node than the one before. ejabberd\n\
-         23.01 and Prosody 0.12 are those of Debian 12, configured as in `tests/plays/clients/servers.rs`. The\n\
-         scenarios run one after the other. To repeat the test:\n\n\
-         \x20   cargo test --test plays clients_on_jabiru_ejabberd_and_prosody -- --ignored\n\n\
-         A letter means that the client gets all these answers; `-` means that its scenario does not\n\
-         contain this part.\n\n",
-        names.join(", ")
+         The table shows which tasks of each client work on Jabiru and, for comparison, on two other servers.\n\
+         A test replays the requests that the client sends for a task, and checks the server's answers.\n\
+         The test does not run the clients themselves.\n\n\
+         Jabiru ran as three nodes. The other servers were ejabberd 23.01 and Prosody 0.12, from Debian 12.\n\
+         [The test's description](../../tests/plays/clients/README.md) says how to repeat the test, and where\n\
+         to find each client's version.\n\n\
+         A cell has a letter for each server on which the task works. `-` means that the task was not tested\n\
+         for that client. The task \"keys\" is publishing encryption keys, and \"encrypt\" is an encrypted room.\n\n",
     );
     let letters = names.iter().map(|name| format!("{} = {name}", letter(name)));
     page += &format!("{}\n\n", letters.collect::<Vec<_>>().join(", "));
