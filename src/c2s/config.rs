@@ -170,8 +170,8 @@ impl From<PublicAddress> for String {
 }
 
 impl Config {
-    /// Raises `unauthenticated_bytes_max`, if it has its default, so that a signed token of 32 KiB
-    /// fits into one element in Base64.
+    /// Raises `unauthenticated_bytes_max` so that a login with a signed token of 32 KiB, in Base64, fits into
+    /// one element. Does nothing if the operator has changed that limit.
     pub fn make_room_for_tokens(&mut self) {
         if self.unauthenticated_bytes_max == Self::default().unauthenticated_bytes_max {
             self.unauthenticated_bytes_max = Size::kibibytes(48).min(self.stanza_bytes_max);

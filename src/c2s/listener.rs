@@ -83,11 +83,11 @@ pub struct C2sListener {
     /// holds its saved state.
     pub(super) resumption_table: Arc<ResumptionTable<BareJid, SuspendedC2sStream>>,
     pub(super) whereabouts: Whereabouts,
-    /// The shutdown signal for streams without a TCP connection of their own. `None` once the node shuts
-    /// down.
+    /// The shutdown signal for BOSH streams and for streams taken from other nodes, which have no TCP
+    /// connection to get it from. `None` once the node shuts down.
     shutdown: Mutex<Option<ShutdownWatch>>,
     this: OnceLock<Weak<Self>>,
-    /// TLS configuration for STARTTLS, for each local domain for which a client has started it.
+    /// Cache of the TLS configurations for STARTTLS, by local domain.
     starttls: Mutex<HashMap<String, Arc<ServerConfig>>>,
     pub(super) direct_tls: Arc<ServerConfig>,
     pub(super) websocket_tls: Arc<ServerConfig>,
@@ -250,8 +250,8 @@ impl C2sListener {
         }
     }
 
-    /// Lets this node accept BOSH sessions, and streams from other nodes. The returned future ends that when
-    /// the node shuts down.
+    /// Lets this node accept BOSH sessions, and streams from other nodes. The returned future waits for the
+    /// node's shutdown, and then makes the node refuse both.
     pub fn keep_streams(self: Arc<Self>, mut drain: ShutdownWatch) -> impl Future<Output = ()> {
         *self.shutdown.lock() = Some(drain.clone());
         async move {

@@ -105,8 +105,7 @@ impl Logins {
             warn!(count = left_out, "too many failed logins in a second: some were not logged");
         }
         if is_allowed {
-            // logged without the connection's span, which exists only at some log levels and would change the
-            // format
+            // log outside the connection's span, which at some log levels would change the line's format
             let line = FailedLoginLogLine { address, failed };
             info!(target: TARGET, parent: None::<jabiru_util::log::Id>, "{line}");
         }

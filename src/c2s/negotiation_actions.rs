@@ -32,7 +32,7 @@ impl PendingClient<'_> {
         let had_silent_nodes = self.listener.router.adoption.absences.has_silent_nodes();
         let before = self.listener.cluster.members();
         let loaded = self.listener.accounts.load_credentials(account).await;
-        // compare the members, because `absences` records a silent node only some time after its loss
+        // check the member list for a newly silent node, because `absences` records one only after a delay
         let after = self.listener.cluster.members();
         self.has_waited_through_silence =
             !had_silent_nodes && before.others().any(|member| after.is_silent(member.node.id));
@@ -84,8 +84,8 @@ impl PendingClient<'_> {
         Ok(())
     }
 
-    /// Checks that the account is still the one for which the client has authenticated, and has the same
-    /// password. Also checks that the account is neither disabled nor in `refused_accounts`.
+    /// Checks that the account was not removed, created again or given another password since the client
+    /// authenticated. Also checks that the account is neither disabled nor in `refused_accounts`.
     pub(super) fn check_login_state(&self, account: &BareJid) -> Result<(), StanzaError> {
         if self.listener.config.refused_accounts.contains(account) {
             return Err(StanzaError::from(StanzaCondition::NotAllowed)
@@ -109,7 +109,7 @@ impl PendingClient<'_> {
             return Ok(());
         }
         self.listener.accounts.log_in(account, password).await?;
-        // the first login creates the account's row
+        // the first login of an external account has just created its row, so read the state again
         if self.login_state.is_none() {
             self.note_login_state(account)?;
         }
@@ -177,8 +177,8 @@ impl PendingClient<'_> {
         device: &str,
         mechanism: TokenMechanism,
     ) -> Bytes {
-        // no token after a temporary password or a change of the account: the token would be bound to a
-        // password that the client might not know
+        // Issue no token if the client has used a temporary password, or if the account has changed since.
+        // The token would be bound to the current password, which the client might not know.
         if self.has_temporary_password || self.check_login_state(account).is_err() {
             return Bytes::new();
         }
@@ -214,8 +214,8 @@ impl PendingClient<'_> {
             session.note_failed_resumption();
         }
         let started = ServerEvent::SessionStarted(&session.jid, session.row().bound);
-        // an error is ignored: the webhook's outbox later compares its sessions with the live ones, and
-        // reports the missing event
+        // An error is ignored. Webhooks later compare the sessions that they have reported with the live
+        // ones, and then report the missing start.
         let _ = listener.sessions.events.report(started, Transit::default);
         let jid = session.jid.clone();
         self.session = Some(session);
@@ -231,7 +231,7 @@ impl PendingClient<'_> {
             self.listener.sessions.set_flag(session, session::CARBONS, true);
         }
         if features.is_inactive {
-            // a new session has no delayed stanzas that could fail to be written
+            // cannot fail: a new session has no held-back stanzas to write
             let _ = session.set_csi_state(CsiState::Inactive);
         }
         let Some(is_resumable) = features.stream_management else { return Bytes::new() };

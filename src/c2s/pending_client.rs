@@ -93,7 +93,8 @@ pub struct PendingClient<'a> {
     pub(super) has_temporary_password: bool,
     /// Whether the client has asked to resume a stream.
     pub(super) has_tried_to_resume: bool,
-    /// Whether a node fell silent while the client was waiting for its login, and no node was silent before.
+    /// Whether a node fell silent while this client's login waited for its account, and no node was silent
+    /// before. The client then cannot have resumed its stream at a silent node.
     pub(super) has_waited_through_silence: bool,
     /// Whether the client has received a registration form.
     has_form: Arc<AtomicBool>,
@@ -204,9 +205,9 @@ impl<'a> PendingClient<'a> {
             },
             Ok(Err(failure)) => failure,
             Err(error) => {
-                // A client that has tried to resume gets no stream error when this node stops, because some
-                // clients would forget the session that another node could resume. BOSH always gets the
-                // error, because there an end without an error means a logout.
+                // When this node stops, a client that has tried to resume gets no stream error: some clients
+                // would then forget their session, which another node could resume. A BOSH client always gets
+                // the error, because it would take an end without an error for a logout.
                 let may_resume =
                     self.has_tried_to_resume && error.condition == StreamCondition::Reset;
                 if !may_resume || self.transport == C2sTransport::Bosh {
@@ -432,8 +433,8 @@ impl<'a> PendingClient<'a> {
                     self.flush(connection).await?;
                     let socket = connection.as_mut().ok_or(ClientNegotiationFailure::PeerClosed)?;
                     let resumed = Box::pin(self.resume(account, previous, socket)).await;
-                    // the client has closed the connection; if this were reported as a refusal, SASL2 would
-                    // bind a new session that replaces the resumable one
+                    // `None` means that the client has closed the connection. Do not report that as a failed
+                    // resumption: SASL2 would then bind a new session, which replaces the resumable one.
                     let Some(resumed) = resumed.transpose() else {
                         return Err(ClientNegotiationFailure::PeerClosed);
                     };
@@ -562,7 +563,7 @@ impl<'a> PendingClient<'a> {
             ClientNegotiationFailure::PeerClosed => self.outbox.finish("</stream:stream>".into()),
             ClientNegotiationFailure::Refused => {}
         }
-        // no effect if the outbox was finished with other bytes before
+        // close the outbox; this changes nothing if it already ends with an error or a closing tag
         self.outbox.finish("".into());
         let Some(mut connection) = connection else { return };
         if self.transport != C2sTransport::Stream(ListenerTlsMode::StartTls)
@@ -571,7 +572,7 @@ impl<'a> PendingClient<'a> {
             // the client expects TLS, which has not started: nothing can be sent
             return;
         }
-        // a peer that does not read misses these last bytes
+        // a timeout is ignored: the client is not reading, and misses these last bytes
         let _ = timeout(STREAM_CLOSE_TIME_MAX, connection.write_to_end(&self.outbox)).await;
         let mut unwritten = connection.shutdown().await;
         unwritten.extend(self.outbox.close());

@@ -64,8 +64,8 @@ impl C2sStream<'_> {
         let window = connection.take_window().unwrap_or_default();
         session.put_back(connection.take_unwritten());
         session.stream.apply(StreamEvent::Suspend { sent: window.sent_count(), now: Since::now() });
-        // count the queued stanzas as written, so that a fetch from the mailbox stops waiting for the client
-        // and queues the remaining messages
+        // A delivery of offline messages waits until its earlier messages are written. Mark the queued
+        // stanzas as written, so that it queues the remaining messages while the client is away.
         session
             .outbox()
             .change_tokens(|items| items.iter().for_each(|item| item.token.note_written()));
@@ -89,8 +89,8 @@ async fn wait_for_close(socket: &mut StreamConnection<DeliveryToken>) {
 }
 
 impl PendingClient<'_> {
-    /// Resumes an earlier session of this client. Returns `None` if the client closes `socket` during the
-    /// search. The stream is then left where it is, because the client might ask for it at another node.
+    /// Resumes an earlier session of this client. Returns `None` if the client closes `socket` while this
+    /// node searches for the stream. The stream then stays where it is: the client might ask at another node.
     ///
     /// # Errors
     /// The `<failed/>` element for the client.
@@ -102,8 +102,7 @@ impl PendingClient<'_> {
     ) -> Result<Option<ResumedClientStream>, Bytes> {
         let is_first_try = !std::mem::replace(&mut self.has_tried_to_resume, true);
         let account = if is_guest(account.as_str()) {
-            // a guest gets only one try, because any client can log in as a guest, and each try asks other
-            // nodes
+            // a guest gets only one try: any client can log in as a guest, and each try queries other nodes
             guest_of_stream(&request.id, account.domain()).filter(|_| is_first_try)
         } else {
             self.check_login_state(&account).ok().map(|()| account)
@@ -120,8 +119,8 @@ impl PendingClient<'_> {
             let modules = &self.listener.router.modules;
             Guests::of(modules).note_resumed(modules, &session);
         }
-        // a session that was resumed in place keeps its own outbox; the connection's outbox is empty and can
-        // be dropped
+        // use the session's outbox: a session that was not replaced by a successor still has its old one, and
+        // this connection's outbox is empty
         self.outbox = Arc::clone(session.outbox());
         let jid = session.jid.clone();
         self.session = Some(session);
@@ -167,8 +166,7 @@ impl PendingClient<'_> {
                 | StreamAnswer::Taken
                 | StreamAnswer::Pending => break,
             };
-            // remember the epoch, so that the next search gives up if another connection resumes the stream
-            // first
+            // remember the epoch, so that a retry gives up if another connection has resumed the stream
             search.epoch = Some(found.description.facts.epoch);
             let guard = self.taking.lock().await;
             let connection = (self.address, &self.outbox);
@@ -178,8 +176,7 @@ impl PendingClient<'_> {
                 return Ok(Some(resumed));
             }
             drop(guard);
-            // if a drain is moving the stream to this node, wait until it has arrived; an earlier attempt
-            // would fail at once
+            // if a drain is moving the stream to this node, a retry would fail until the stream has arrived
             listener.whereabouts.wait_for_arrival(&request.id).await;
         }
         Err(ack::failed("item-not-found"))
@@ -250,8 +247,9 @@ impl C2sListener {
         if request.is_inline {
             client_tokens.defer_question();
         } else if let Some(id) = question {
-            // queue the ping behind the predecessor's stanzas, so that these keep their positions: a silent
-            // node might count the same positions
+            // Queue the ping that marks the end of the client's repeated stanzas. It must follow the
+            // predecessor's stanzas: a silent node might have these too, and count them at the same
+            // positions.
             session.hold_again(ping(&session, &id), None);
         }
         self.router.hooks.report_connected_client(&session);
@@ -263,7 +261,7 @@ impl C2sListener {
         Some((session, StreamManagementState::new(client_tokens, entry)))
     }
 
-    /// Ends an unpublished session whose predecessor was not handed over.
+    /// Ends a successor that could not take the stream over. It has not been published yet.
     pub(super) fn discard_successor(&self, session: &BoundSession) {
         self.sessions.release(session);
         self.router.reroute_unwritten(session.take_waiting());

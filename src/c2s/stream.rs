@@ -49,8 +49,8 @@ use crate::stream::stream_management::{StreamManagementState, wait_for_overdue_a
 use crate::stream::thaw::next_event;
 use crate::stream::undecided_input::UndecidedInput;
 
-/// How long the end of a stream waits until the client's messages are safe. An unmeasured default,
-/// longer than a write waits for a second disk.
+/// When a client closes its stream, the last acknowledgement waits at most this long for the client's
+/// messages to be safe. This is an unmeasured default, longer than a write waits for a second disk.
 const LAST_ACK_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// An established session of a client, with the state of its stream.
@@ -129,14 +129,14 @@ impl C2sStream<'_> {
     /// Serves the session until its connection ends. Then keeps the session for resumption, or ends
     /// it and routes its undelivered stanzas again.
     pub fn run(bound: BoundClient<'_>, mut drain: ShutdownWatch) -> impl Future<Output = ()> {
-        // not boxed: the session shares one allocation with its task, because each separate
-        // allocation costs a cache miss when the client is rarely active
+        // move the session out of its box, into the task's own allocation: each separate allocation costs a
+        // cache miss when the client is rarely active
         let mut guard = C2sStreamGuard(Some(*bound));
-        // an `async fn` would reserve memory for its arguments twice
+        // return an `async` block, because an `async fn` would reserve memory for its arguments twice
         async move {
             let Some((client, connection)) = &mut guard.0 else { return };
             let end = client.process_events(connection, &mut drain).await;
-            // boxed: its memory is needed only at the end
+            // boxed, so that this future takes memory only when the stream ends
             Box::pin(Self::suspend_or_end(guard, end, drain)).await;
         }
     }
@@ -161,8 +161,8 @@ impl C2sStream<'_> {
                 | C2sStreamEnd::Overrun
                 | C2sStreamEnd::Lost(_)
         );
-        // a leaving node sends no stream error, because Gajim and Smack forget their session at any stream
-        // error, even at `see-other-host`
+        // a draining or stopping node sends no stream error, because Gajim and Smack forget their session at
+        // any stream error, even at `see-other-host`
         let is_leaving = client.session.stream.is_leaving();
         // after a partly written stanza, further elements would be invalid XML
         let can_send_error = matches!(end, C2sStreamEnd::ResumedElsewhere)
@@ -183,7 +183,7 @@ impl C2sStream<'_> {
         let outbox = Outbox::new(0);
         let error = StreamError::new(StreamCondition::Conflict, "the stream was resumed elsewhere");
         outbox.finish(error.last_words());
-        // a client that does not read misses these last bytes
+        // a timeout is ignored: the client is not reading, and misses these last bytes
         let _ = timeout(STREAM_CLOSE_TIME_MAX, connection.write_to_end(&outbox)).await;
         let _ = connection.shutdown().await;
     }
@@ -225,12 +225,11 @@ impl C2sStream<'_> {
                 client.session.outbox().finish(error.last_words());
             }
         }
-        // a client that does not read misses these last bytes
+        // a timeout is ignored: the client is not reading, and misses these last bytes
         let _ =
             timeout(STREAM_CLOSE_TIME_MAX, connection.write_to_end(client.session.outbox())).await;
         if has_moved && is_input_whole {
-            // stanzas that the client sent before it knew of the end are still accepted (RFC 6120
-            // §4.4)
+            // still accept the stanzas that the client sent before it saw the stream error (RFC 6120 §4.4)
             let _ = timeout(STREAM_CLOSE_TIME_MAX, client.read_until_close(&mut connection)).await;
             client.finish_undecided(&mut connection).await;
         }
@@ -240,9 +239,8 @@ impl C2sStream<'_> {
         client.listener.router.reroute_unwritten(client.session.leftovers(unwritten));
     }
 
-    /// Ends a stream that the client has closed while some of its messages are not safe. The last
-    /// acknowledgement waits for these messages, and leaves out any that are still not safe at the time
-    /// limit.
+    /// Ends a stream that the client has closed before all of its messages were safe. Waits for these
+    /// messages up to `LAST_ACK_TIME_MAX`, and then acknowledges those that have become safe.
     async fn close_when_safe(
         self,
         mut connection: StreamConnection<DeliveryToken>,
@@ -250,8 +248,8 @@ impl C2sStream<'_> {
     ) {
         let _ = timeout(STREAM_CLOSE_TIME_MAX, connection.flush(self.session.outbox())).await;
         let can_write = connection.is_between_items();
-        // reroute the queue before the wait, because it can contain the client's own messages, which are not
-        // safe yet
+        // Route the undelivered stanzas again before waiting. They can include messages from this very
+        // client, which would otherwise never become safe.
         let mut unwritten = connection.take_window().unwrap_or_default().take_all();
         unwritten.extend(connection.take_unwritten());
         unwritten.extend(self.session.outbox().close());
@@ -278,7 +276,7 @@ impl C2sStream<'_> {
             return end;
         }
         let mut shutdown = pin!(drain.started());
-        // never fires while the stream has no id with which another connection could resume it
+        // waits for ever at first; the loop sets the real signal once the stream can be resumed
         let mut takeover = pin!(wait_for_takeover(None));
         let mut is_resumable = false;
         loop {
@@ -291,8 +289,8 @@ impl C2sStream<'_> {
                 // that the stream survives the loss of this node
                 if let Some(mirror) = self.session.mirror() {
                     Box::pin(mirror.wait_for_copy()).await;
-                    // also wait for the predecessor's stanzas, which can arrive after the handover was
-                    // granted: the fork's marker is among them
+                    // if the marker of a fork is not queued yet, also wait for the predecessor's stanzas: the
+                    // marker is among them, and they can arrive after the handover was granted
                     if self.session.stream.lacks_marker() {
                         let resumption = &self.listener.router.resumption;
                         Box::pin(resumption.wait_until_settled(self.session.number)).await;
@@ -324,8 +322,8 @@ impl C2sStream<'_> {
                 event = next_event(connection, &self.session, standstill, &mut pause, &mut self.undecided) => event,
             };
             if standstill.is_unsettled() {
-                // stop waiting for the takeover signal here: it wakes only one waiter, and
-                // `confirm_ownership` needs it
+                // give up this loop's wait for the takeover signal: the signal wakes only one waiter, which
+                // must be `confirm_ownership`
                 takeover.set(wait_for_takeover(None));
                 is_resumable = false;
                 if let Err(end) = Box::pin(self.confirm_ownership(connection)).await {
@@ -387,8 +385,8 @@ impl C2sStream<'_> {
             }
         }
         let (mut bytes, mut elements, mut stanzas) = (0, 0, 0);
-        // A ping that was deferred at the resumption is sent once the client has processed `<resumed/>`. Any
-        // element from the client except `<a/>` shows that.
+        // After a resumption with SASL2, the ping that marks the end of repeated stanzas is deferred until
+        // the client has processed `<resumed/>`. Any element from the client except `<a/>` shows that it has.
         let mut has_spoken = false;
         let result = loop {
             match self.framer.next(&mut connection.buffer) {
@@ -464,9 +462,9 @@ impl C2sStream<'_> {
         Ok(())
     }
 
-    /// Gives a stanza its sender and its language.
+    /// Sets the stanza's `from`, and gives it the stream's default language if it has none.
     fn complete(&self, stanza: &mut Stanza) {
-        // RFC 6120 §8.1.2.1: the full address, except for subscriptions
+        // the sender is the full JID, or the bare JID for a subscription stanza (RFC 6120 §8.1.2.1)
         stanza.from = Some(match stanza.kind.is_subscription() {
             true => self.session.jid.bare().into(),
             false => self.session.jid.as_jid().clone(),
@@ -476,8 +474,8 @@ impl C2sStream<'_> {
         }
     }
 
-    /// Records in the session's copy a request that this server answers. The client then gets an error if
-    /// this node is lost, and does not wait for ever.
+    /// If `stanza` is an IQ request that this server itself answers, records it in the session's copy. If
+    /// this node is lost before it answers, the client then gets an error instead of waiting for ever.
     fn note_request(&self, stanza: &Stanza) {
         let modules = &self.listener.router.modules;
         let is_for_server = |to: &Jid| {
@@ -497,8 +495,7 @@ impl C2sStream<'_> {
             && !stanza.kind.is_subscription()
             && !self.session.stream.role().has_stream()
         {
-            // drop the presence: the session was already announced as unavailable, or a later session has its
-            // address
+            // drop the presence: this session was announced as unavailable, or a later one has its address
             return;
         }
         let is_answered =

@@ -14,11 +14,12 @@
 //!
 //! Limits:
 //! - A client waits at most 4 s for a backup node that does not answer but is not lost yet.
-//! - If both nodes of a session are lost, only stored messages are left. A text is in the mailbox when its
-//!   client has been silent for three seconds; until then it is only in the archive (`router/offline/copies`).
-//! - The count at a fork is not in the copy. If this node is lost too while its client lacks the marker, the
-//!   adopted session might tell the client a higher count than the first silent node would tell it
-//!   afterwards.
+//! - If both nodes of a session are lost, only stored messages are left. A chat message goes to the mailbox
+//!   after its client has not acknowledged it for three seconds; until then it is only in the archive
+//!   (`router/offline/copies`).
+//! - The copy does not record the server's count at the start of a fork. If this node is lost too before its
+//!   client has the marker, the adopted session might tell the client a higher count than the first silent
+//!   node would tell it afterwards.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -52,7 +53,8 @@ use crate::session_description::SessionDescription;
 use crate::sessions::SessionRegistry;
 use crate::stream_life::StreamEvent;
 
-/// Tells a node that the copies that it has sent over its link with this epoch are gone.
+/// A backup node sends this notice to a node whose session copies it has lost. The value is the epoch (the
+/// serial number) of the link over which those copies came.
 const COPIES_LOST: Service<u64, ()> =
     Service::new(123, "lost copies of sessions", Codec::POSTCARD, Codec::POSTCARD);
 
@@ -68,10 +70,11 @@ pub struct SessionBackups {
     header: Bytes,
     /// At most one working link for each node. A failed link stays here until its sessions have other links.
     ///
-    /// The tokens and guards that wait in a link have no limit of their own, because dropping one would
-    /// confirm a stanza that no copy has. Their senders limit them instead: another node's envelopes stay in
-    /// that node's limited queue. A failed link is closed after a barrier with its node, of at most 30 s, and
-    /// one [`Self::refill`]; streams of this node are throttled while that node answers no barrier.
+    /// A link keeps delivery tokens and guards until the backup node has their stanzas. It sets no limit on
+    /// them, because dropping one would confirm a stanza that no copy has. The senders are limited instead:
+    /// another node keeps its unacknowledged envelopes in a limited queue, and this node throttles its
+    /// streams while the backup node answers no barrier. A failed link is closed after one barrier (at most
+    /// 30 s) and one [`Self::refill`].
     links: RwLock<Vec<Arc<BackupLink>>>,
     last_epoch: AtomicU64,
     /// Held by the task that looks for sessions without a backup node.
@@ -80,7 +83,7 @@ pub struct SessionBackups {
     pub copies: MirrorCopies<SessionCopy>,
 }
 
-/// Reports that a batch has arrived. It is dropped if the batch is returned.
+/// Signals that the backup node has processed a batch. If the delivery fails, it is dropped without a signal.
 #[derive(Debug)]
 struct BatchObserver(oneshot::Sender<()>);
 
@@ -97,7 +100,7 @@ impl EnvelopeObserver for BatchObserver {
 }
 
 impl SessionBackups {
-    /// Creates the backups of a node without sessions, and registers their service.
+    /// Creates the state without any links or copies, and registers the handler for `COPIES_LOST`.
     pub fn new(
         cluster: &Arc<Cluster>,
         sessions: &Arc<SessionRegistry>,
@@ -127,8 +130,8 @@ impl SessionBackups {
         }
     }
 
-    /// Like [`Self::fill`], and waits for the copy. For a successor, before it takes the stream from another
-    /// node.
+    /// Calls [`Self::fill`], and waits until the copy exists. Call this for a successor before it takes the
+    /// stream from another node.
     pub async fn fill_ahead(self: &Arc<Self>, session: &BoundSession) {
         self.fill(session);
         if let Some(mirror) = session.mirror() {
@@ -158,7 +161,7 @@ impl SessionBackups {
         }
     }
 
-    /// Ends `token` as forwarded when the backup nodes have all stanzas that are queued so far.
+    /// Ends `token` as forwarded, but only once the backup nodes have all stanzas that are queued so far.
     pub fn forward_when_mirrored(&self, token: DeliveryToken) {
         if token.duty().is_none() {
             return token.forwarded();
@@ -202,7 +205,7 @@ impl SessionBackups {
         self.refilling.try_lock().is_err()
     }
 
-    /// Whether the backup nodes have all steps so far.
+    /// Whether all changes of this node's sessions have reached their backup nodes.
     pub fn is_idle(&self) -> bool {
         self.links.read().iter().all(|link| link.is_idle())
     }
@@ -234,7 +237,7 @@ impl SessionBackups {
         while !link.has_failed() {
             link.due().await;
             match pace.pause() {
-                // yield, because the task that has woken this one might add more steps to the batch
+                // yield, because the task that has woken this one might add more changes to the batch
                 Duration::ZERO => yield_now().await,
                 pause => sleep(pause).await,
             }
@@ -276,21 +279,20 @@ impl SessionBackups {
                 });
             }
         }
-        // the link has failed; wait until its node answers or is lost, and only then give the sessions new
-        // links
+        // the link has failed: give its sessions new links, but only after its node has answered or is lost
         self.cluster.barrier_with(link.to()).await;
         Arc::clone(&self).refill().await;
         self.close_link(&link);
     }
 
-    /// Closes a failed link. The tokens and guards that wait in it then wait for the new copies on the other
-    /// links. If there is no other link, they end at once.
+    /// Closes a failed link. The delivery tokens and guards that waited for its backup node move to the other
+    /// links, and wait there for the new copies. If there is no other link, they end at once.
     fn close_link(&self, link: &Arc<BackupLink>) {
         let mut links = self.links.write();
         links.retain(|other| !Arc::ptr_eq(other, link));
         let held: Held = Arc::new(link.close());
         links.iter().for_each(|other| other.postpone(&held));
-        // unlock before `held` is dropped, because that runs code of the senders
+        // unlock first: dropping `held` can end tokens, which runs the code that waits for them
         drop(links);
     }
 
@@ -301,14 +303,14 @@ impl SessionBackups {
         let former = mirror.last_backup_node();
         let members = self.cluster.members();
         if let Some(former) = former.filter(|former| members.is_silent(*former)) {
-            // in an existing fork, keep the first silent node: the next backup node might have fallen silent
-            // before it got a copy
+            // If the stream already has a fork, keep the first silent node on record, instead of `former`:
+            // `former` might have fallen silent before it got a copy.
             if session.stream.facts(|facts| facts.fork).flatten().is_none()
                 || mirror.silent_backup_node().is_none_or(|first| !members.is_silent(first))
             {
                 mirror.note_silent_backup(former);
             }
-            // this fails if the session is ending
+            // an error only means that the session is ending
             let _ = session.write_missed(ping(session, MARKER_ID), None);
             let (acknowledged, queued) =
                 mirror.copy(|copy| (copy.acknowledged, copy.ready.len() as u32));
@@ -365,7 +367,8 @@ fn iq_to(session: &BoundSession, kind: IqType, id: &str, payload: Bytes) -> Byte
     Stanza { id: Some(id.into()), ..iq }.write()
 }
 
-/// Turns each waiting ping with [`MARKER_ID`] into a result, which the client counts and does not answer.
+/// Replaces each queued marker ping ([`MARKER_ID`]) with an IQ result. The result raises the client's count
+/// just as the ping would, but the client does not answer it.
 pub fn silence_markers(session: &BoundSession) {
     let marker = ping(session, MARKER_ID).bytes;
     session.outbox().change_ready(|items| {

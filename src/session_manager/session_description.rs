@@ -13,12 +13,11 @@ use crate::session_handover::SessionHandover;
 use crate::stanza_numbering::StanzaNumbering;
 use crate::stream_life::StreamFacts;
 
-/// Maximum size of a description that is sent to a backup node, which keeps a batch below the size
-/// of an envelope. Only a client with hundreds of the longest addresses in its directed presence
-/// exceeds it.
+/// Maximum size of a description that is sent to a backup node. The limit lets a batch fit into an envelope.
+/// Only a client that has sent directed presence to hundreds of very long addresses exceeds it.
 const DESCRIPTION_BYTES_MAX: usize = 1 << 20;
 
-/// The byte that follows the encoded numbering if [`StreamFacts::has_merged`] is true.
+/// This byte ends an encoded description, after `numbering`, if [`StreamFacts::has_merged`] is true.
 const MERGED: u8 = 1;
 
 /// The state of a resumable session, without its queue and its counts.
@@ -36,9 +35,9 @@ pub struct SessionDescription {
     pub bound: u64,
     /// Whether the row is marked as disconnected.
     pub is_asleep: bool,
-    /// The hash of the client's capabilities, and the PEP nodes that they name.
+    /// The hash of the client's capabilities (XEP-0115), and the PEP nodes whose events the client wants.
     pub interests: (Box<str>, Vec<Box<str>>),
-    /// Encoded separately, at the end of the message that carries the description.
+    /// The rules for deduplication ids. They are encoded at the end of the message that has the description.
     #[serde(skip)]
     pub numbering: StanzaNumbering,
 }
@@ -75,7 +74,7 @@ impl SessionDescription {
         (bytes.len() <= DESCRIPTION_BYTES_MAX).then(|| bytes.into())
     }
 
-    /// The description in a copy, with the ids of all stanzas that the copy knows.
+    /// Decodes the description in `copy`, and adds the deduplication ids that the copy has seen or queued.
     pub fn in_copy(copy: &SessionCopy) -> Option<Self> {
         let (mut description, rest) = postcard::take_from_bytes::<Self>(&copy.description).ok()?;
         let (numbering, rest) = postcard::take_from_bytes(rest).unwrap_or_default();

@@ -19,7 +19,7 @@ pub struct SessionHandover {
     pub jid: FullJid,
     /// The session's priority. `None` if the session is not available.
     pub priority: Option<i8>,
-    /// Flags of the session's row, such as `CARBONS`, but none of those about its stream.
+    /// Flags of the session's row, such as `CARBONS`, except `DISCONNECTED`, `RESUMABLE` and `CONTINUED`.
     pub flags: u8,
     /// The session's last broadcast presence, serialised. Empty if the session is not available.
     pub presence: Bytes,
@@ -29,9 +29,9 @@ pub struct SessionHandover {
     pub directed_from: BTreeSet<FullJid>,
     /// The full JIDs that were reported to this client as unavailable because their node was lost.
     pub lost_sessions: BTreeSet<FullJid>,
-    /// Ids of the latest messages that the client has received, so that the successor drops repetitions.
-    /// Messages that have yet to be handed over are left out: if the handover fails, they reach the successor
-    /// by another way.
+    /// Ids of the latest messages that the client has received, so that the successor drops repetitions. The
+    /// ids of messages that are still queued are left out: if the handover fails, these messages reach the
+    /// successor by another route, and must not be dropped.
     pub dedup_ids: Vec<EncodedId>,
 }
 

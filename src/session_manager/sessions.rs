@@ -56,19 +56,19 @@ const RESOURCE_BITS: u32 = 96;
 /// milliseconds since 1970. The counter orders the sessions that were bound in the same millisecond.
 const STAMP_COUNTER_BITS: u32 = 16;
 
-/// Minimum distance of a new bind stamp from all known stamps of the account. An adopted session gets the
-/// stamp of the lost session plus 1. The distance keeps it from replacing a session that was bound meanwhile.
+/// A new bind stamp exceeds all known stamps of the account by at least this much. An adopted session gets
+/// the lost session's stamp plus 1, so it cannot replace a session that was bound meanwhile.
 pub const STAMP_STEP: u64 = 16;
 
-/// Maximum number of different sets of PEP interests that adopted sessions share. A full table is
-/// cleared. This is an unmeasured default, far above the number of different clients in use.
+/// Adopted sessions with equal PEP interests share one set in memory. The table of these sets is cleared when
+/// it has this many. This is an unmeasured default, far above the number of client programs in use.
 const SHARED_INTERESTS_MAX: usize = 256;
 
 /// Minimum time for which a node remembers that a session of another node was replaced. It is longer than a
 /// handover takes, plus the time until the loss of a node is known.
 const REPLACED_MEMORY_TIME: Duration = Duration::from_secs(30);
 
-/// Resumable sessions, with their bind stamps, that were seen beside a later session with the same
+/// The resumable sessions, with their bind stamps, for which this node has seen a later session with the same
 /// full JID.
 #[derive(Debug)]
 struct ReplacedSessions {
@@ -101,9 +101,10 @@ pub const PUSH_SENT: Service<SessionNumber, ()> =
 /// The session rows of one account, each with the node and the number of its session.
 pub type SessionEntries = SmallVec<[TableEntry<SessionRow>; 2]>;
 
-/// State outside the sessions that must reach a backup node no later than the sessions' stanzas do.
+/// State that is not part of a session's copy, but must reach a backup node no later than the session's
+/// stanzas do. Push notifications use this for their counts of messages.
 pub trait AheadOfCopies: Debug + Send + Sync {
-    /// Sends the changes so far. Called for each batch of steps, after it is made and before it is sent.
+    /// Sends the pending changes of the state. Called just before each batch goes to a backup node.
     fn send_ahead(&self, cluster: &Arc<Cluster>);
 }
 
@@ -116,15 +117,15 @@ pub struct SessionRegistry {
     /// Where all layers report what happens to accounts, their sessions and their messages.
     pub events: ServerEvents,
     local: DashMap<SessionNumber, Arc<BoundSession>, DefaultHashBuilder>,
-    /// Released sessions that still pass stanzas to another node, and so need their copies.
+    /// Sessions that were released, but still forward stanzas to another node. Their copies are kept current.
     handing_over: Mutex<BTreeMap<SessionNumber, Arc<BoundSession>>>,
     next: AtomicU64,
     config: Config,
-    /// Work on resumable streams, which the listener for clients carries out.
+    /// The queue of contests, moves and adoptions of streams that `c2s` has to carry out.
     pub orders: StreamOrders,
-    /// The copies that outlast their sessions.
+    /// The copies of ended sessions, which stay on the backup nodes until their messages are safe.
     pub ended_copies: Arc<EndedCopies>,
-    /// Set by the extension that counts the messages of sleeping sessions.
+    /// Set by the push extension, which counts the messages for sleeping sessions.
     pub ahead_of_copies: OnceLock<Arc<dyn AheadOfCopies>>,
     /// Whether this node knows that sessions may have missed stanzas, and have not caught up yet.
     pub is_catching_up: AtomicBool,
@@ -216,8 +217,7 @@ impl SessionRegistry {
     /// Gives a successor the PEP interests of the session in `description`.
     pub fn restore_interests(&self, session: &BoundSession, description: &SessionDescription) {
         let (caps_hash, nodes) = &description.interests;
-        // restore nothing from an empty list: the client might just not have answered the query for its
-        // capabilities yet
+        // skip an empty list: the client might not have answered the query for its capabilities yet
         if nodes.is_empty() {
             return;
         }
@@ -239,7 +239,7 @@ impl SessionRegistry {
         self.extra_ids.share(is_needed.then(|| self.count()));
     }
 
-    /// Whether sessions currently remember more ids ([`Self::remember_more_ids`]).
+    /// Whether a round of catching up might come, as last set by [`Self::remember_more_ids`].
     pub fn may_have_to_catch_up(&self) -> bool {
         self.extra_ids.are_needed()
     }
@@ -334,8 +334,7 @@ impl SessionRegistry {
             } else {
                 self.cluster.remove_row(number);
             }
-            // a session that was handed over stops waiting for its predecessor only at the end of the
-            // handover
+            // a handed-over session keeps its mirror, and its wait for a predecessor, until the handover ends
             if !session.stream.is_handed_over() {
                 session.stream.apply(StreamEvent::EndInheritance);
                 session.stream.end_mirror();
@@ -418,11 +417,11 @@ impl SessionRegistry {
         (entries, hidden)
     }
 
-    /// Like [`Self::of`], for choosing which sessions get a stanza. The result differs if the latest session
-    /// of a full JID continues the stream of an earlier one:
-    /// - If it was adopted and not resumed, and its original on a live node has another priority or carbons
-    ///   flag, the original is returned instead.
-    /// - If it was adopted and not resumed, and its node is lost, the session that this node still serves is
+    /// Like [`Self::of`], but for choosing which sessions get a stanza. If the latest session of a full JID
+    /// continues the stream of an earlier session, the result differs:
+    /// - If the latest session was adopted and not resumed, and its original on a live node has another
+    ///   priority or carbons flag, the original is returned instead.
+    /// - If it was adopted and not resumed, and its node is lost, this node's own session of the stream is
     ///   returned instead.
     /// - Otherwise it is returned with the highest priority and the carbons flag of the earlier sessions.
     pub fn candidates(&self, account: &str) -> SessionEntries {
@@ -453,9 +452,9 @@ impl SessionRegistry {
     /// again if the session's node were lost.
     ///
     /// Normally the result is the latest session. But that session might continue a stream that this node
-    /// still serves, and its node might be lost before the two sessions are merged. Then a message goes to
-    /// both sessions, and the merge drops the duplicate. Any other stanza goes to the session that the client
-    /// has used last, which is never an adoption that the client has not resumed.
+    /// still serves, and its node might be lost before the two sessions are merged. So a message goes to both
+    /// sessions, and the merge drops the duplicate. Any other stanza goes to the session that the client has
+    /// used last: this node's session, if the latest one was adopted and has not been resumed.
     pub fn recipients(&self, jid: &Jid, is_message: bool) -> SessionEntries {
         let mut entries = self.cluster.tables().sessions.find_reachable(jid.bare_str());
         entries.retain(|entry| *entry.row.jid == *jid.as_str());
@@ -523,7 +522,7 @@ impl SessionRegistry {
         dedup_id: Option<DedupId>,
     ) -> Result<SessionWriteOutcome, SessionWriteError> {
         let outbox = session.outbox();
-        // a sleeping client must not slow its senders for hours
+        // do not slow the senders of a sleeping client: its outbox can stay half full for hours
         if outbox.is_half_full() && !session.is_asleep() {
             self.congestion.note_stanza((session.number, Arc::clone(outbox)), &item.bytes);
         }
@@ -548,8 +547,8 @@ impl SessionRegistry {
         sessions.len()
     }
 
-    /// At most `sessions_max` wanted sessions of this node, in no particular order. A caller that
-    /// closes these sessions and calls this function again can close all sessions in batches.
+    /// Returns up to `sessions_max` sessions of this node for which `is_wanted` is true, in any order. To
+    /// close all such sessions in batches, close the returned ones and call this function again.
     pub fn some_local(
         &self,
         sessions_max: usize,
@@ -588,8 +587,8 @@ impl SessionRegistry {
         }
     }
 
-    /// Records as replaced the sessions that a client has left for `successor`. The successor's row might be
-    /// gone already, in which case the table never shows both rows together.
+    /// Adds to `replaced` the earlier sessions of the client that has resumed in `successor`.
+    /// `close_conflicting` would miss them if the successor's row has already left the session table.
     fn note_predecessors(&self, account: &str, successor: &SessionRow) {
         for entry in self.cluster.tables().sessions.find_reachable(account) {
             if entry.row.jid == successor.jid
@@ -600,8 +599,8 @@ impl SessionRegistry {
         }
     }
 
-    /// Closes all sessions of this node that have a conflict, as in `check_changes`. Needed when
-    /// this node reconnects to other nodes, because they may have sessions with the same full JIDs.
+    /// Calls [`Self::close_conflicting`] for each account with a session on this node. Needed when this node
+    /// reconnects to other nodes, because they may have sessions with the same full JIDs.
     pub fn close_all_conflicting(&self) {
         let accounts: Vec<_> = self.local.iter().map(|entry| entry.jid.bare()).collect();
         accounts.iter().for_each(|account| self.close_conflicting(account));
@@ -631,9 +630,9 @@ impl SessionRegistry {
                 && rival.owner != self.me()
             {
                 if session.stream.apply(StreamEvent::Contest) {
-                    // An adoption might have been made after its rival's row arrived, so it is recorded as
-                    // replaced here. A rival with the same stamp is left out: it is another adoption, and
-                    // would be mistaken for a successor that has ended.
+                    // Record an adopted session as replaced here, because the rival's row might have arrived
+                    // before the adoption. Skip this if both have the same stamp: the rival is then adopted
+                    // too, and `has_outlived_successor` would mistake it for an ended successor.
                     if session.stream.adoption().is_some()
                         && rival.row.bound > to_close.entry.row.bound
                     {
@@ -675,7 +674,7 @@ impl SessionRegistry {
     ) -> Result<FullJid, StanzaError> {
         let Some(resource) = resource else { return Ok(random_resource(account)) };
         let jid = account.with_resource(resource).map_err(|_| StanzaCondition::BadRequest)?;
-        // a sleeping session must not keep its own client out for days
+        // a sleeping session does not occupy its resource, or its own client would be locked out for days
         let is_holder = |entry: &TableEntry<SessionRow>| {
             *entry.row.jid == *jid.as_str() && entry.row.flags & DISCONNECTED == 0
         };
@@ -704,10 +703,10 @@ pub fn bound_at(stamp: u64) -> u64 {
     stamp >> STAMP_COUNTER_BITS
 }
 
-/// If `later` is an unused adoption whose original has another priority or carbons flag, returns the
-/// original. `hidden` lists the earlier sessions, the earliest first. The client has changed the original
-/// since the copy was made, so the original must decide which messages the client gets. The merge cannot pass
-/// on a message that the adoption never got.
+/// Returns the original session of `later`, if `later` was adopted and not resumed, and the two differ in
+/// priority or carbons flag. `hidden` lists the earlier sessions, the earliest first. Such a difference means
+/// that the client has changed the original since the copy was made. So the original must decide which
+/// messages the client gets: the merge cannot pass on a message that the adopted session never got.
 fn changed_original<'a>(
     later: &SessionRow,
     mut hidden: impl Iterator<Item = &'a TableEntry<SessionRow>>,

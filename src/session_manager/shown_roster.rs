@@ -1,20 +1,20 @@
-//! What a session's client was shown of its roster, as hashes of what was written to it. A round of catching
-//! up pushes only the contacts that may differ from that.
+//! Remembers hashes of the roster and the roster pushes that a session's client was sent. A round of catching
+//! up uses them to push only those contacts for which the client might have outdated data.
 
 use jabiru_cluster::support::hash::stable_hash;
 
 use crate::written_stanza::{behind_tag, written_attribute};
 
-/// Number of contacts whose latest push is remembered. Earlier ones may be pushed again. This is an
-/// unmeasured default.
+/// Number of contacts whose latest roster push is remembered. Catching up might push the other contacts
+/// again. This is an unmeasured default.
 const PUSHES_MAX: usize = 16;
 
 /// Hashes of the roster and the pushes that a client was sent. Known only to the session's node.
 #[derive(Debug, Clone, Default)]
 pub struct ShownRoster {
-    /// The hash of the items of the latest roster, unless a push has followed it.
+    /// The hash of the items in the last complete roster that the client was sent. `None` after a push.
     whole: Option<u64>,
-    /// The hashes of the address and the item of each contact that was pushed since, oldest first.
+    /// For each contact pushed since that roster, the hashes of its address and of its item; oldest first.
     pushed: Vec<(u64, u64)>,
     /// Set permanently if the client might have got roster stanzas in another order, or ignored one of them.
     is_unknown: bool,
@@ -50,8 +50,8 @@ impl ShownRoster {
         }
     }
 
-    /// Whether the client already has the roster in the `<query/>` that `query` returns. `query` is called
-    /// only if the client's whole roster is known.
+    /// Whether the client already has the current roster. `query` returns that roster as a `<query/>`, and is
+    /// called only if the hash of the client's whole roster is known.
     pub fn has_roster<Q: AsRef<[u8]>>(&self, query: impl FnOnce() -> Option<Q>) -> bool {
         !self.is_unknown
             && self.whole.is_some()
@@ -65,7 +65,7 @@ impl ShownRoster {
     }
 }
 
-/// The content of a `<query/>`, which the end tag of its IQ may follow.
+/// Returns the content of a `<query/>` element. The input may end with an additional `</iq>`.
 fn items_of(query: &[u8]) -> &[u8] {
     let content = behind_tag(query);
     let content = content.strip_suffix(b"</iq>").unwrap_or(content);

@@ -1,7 +1,8 @@
-//! What goes into the deduplication id of a client's stanza, besides the seed of its stream and its count.
+//! Defines how a client's stanza contributes to its deduplication id.
 //!
-//! A new stanza can get the number of an earlier one, as after an adoption, and simple clients use an
-//! `id` again. So the deduplication id also depends on the recipient, the `id` and the content.
+//! The id is based on the stream's seed and the stanza's number in the stream. But a new stanza can get the
+//! number of an earlier one, as after an adoption, and simple clients reuse their `id` attributes. So the
+//! deduplication id also depends on the recipient, the `id` and the content.
 
 use jabiru_cluster::support::hash::stable_hash;
 use jabiru_xmpp::jid::Jid;
@@ -16,13 +17,12 @@ pub(super) fn recipient_hash(stanza: &Stanza) -> u64 {
 }
 
 /// The rules for the deduplication ids of a stream's stanzas. They move with the stream, so that all nodes
-/// give a stanza the same id. The values differ from those of a new stream only if the stream has been on a
-/// node of 0.3.0 or older.
+/// give a stanza the same id. They vary only for streams that have been on a node of version 0.3.0 or older.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StanzaNumbering {
-    /// Added to the count of stanzas to get a stanza's number. Only nodes of 0.3.0 raise it.
+    /// Added to the count of stanzas to get a stanza's number. Only nodes of version 0.3.0 raise it.
     pub(super) offset: u32,
-    /// The stanzas for which a node of 0.3.0 might raise the offset. This version only passes them on.
+    /// The stanzas for which version 0.3.0 might raise `offset`. This version only passes the list on.
     uncertain: Vec<u64>,
     /// Whether the content goes into the id. `false` for a stream that began on a node of 0.3.0 while the
     /// cluster had a node of 0.2.0.

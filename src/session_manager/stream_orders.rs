@@ -12,13 +12,13 @@ use tokio::sync::{Mutex, mpsc, oneshot};
 use crate::copy::SessionCopy;
 use crate::session::{BoundSession, SessionNumber, SessionRef};
 
-/// The sessions that this node has adopted from a lost one, by their numbers there.
+/// The sessions that this node has adopted. The key is the session's number on the lost node.
 pub type AdoptedSessions = HashMap<SessionNumber, Arc<BoundSession>>;
 
 /// The rows and the copies of sessions of a lost node.
 pub type LostSessions = Vec<(TableEntry<SessionRow>, Box<SessionCopy>)>;
 
-/// One piece of work.
+/// A job for `c2s` that concerns resumable streams.
 #[derive(Debug)]
 pub enum StreamOrder {
     /// Find out whether the later session (second field) continues the stream of the local session. If so,
@@ -27,7 +27,7 @@ pub enum StreamOrder {
     /// Close the connection of the session, and make another node keep the session for its client. The answer
     /// says whether a node has taken it.
     Move(Arc<BoundSession>, oneshot::Sender<bool>),
-    /// Turn the copies into published sessions that hold back new stanzas.
+    /// Adopt a lost node's sessions: turn each copy into a published session that holds back new stanzas.
     Adopt(NodeId, LostSessions, oneshot::Sender<AdoptedSessions>),
 }
 

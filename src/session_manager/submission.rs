@@ -16,7 +16,7 @@ pub struct Submission {
     waits_only_for_stores: bool,
     is_withdrawn: AtomicBool,
     refusal: Mutex<Option<StanzaError>>,
-    /// The accounts that have archived the message on this node, each with the id.
+    /// The ids that this node has given the message in archives, each with the archive's account.
     archive_ids: Mutex<Vec<(BareJid, String)>>,
 }
 
@@ -47,7 +47,7 @@ impl Submission {
         self.safe.initialized()
     }
 
-    /// Notes that the sender will send the message again, so it must not be routed if it still waits.
+    /// Cancels the routing of the message if that has not begun, because the sender will send it again.
     pub fn withdraw(&self) {
         self.is_withdrawn.store(true, Ordering::SeqCst);
     }

@@ -30,12 +30,11 @@ pub enum SessionWriteError {
 }
 
 impl SessionWriteError {
-    /// Adds the stanza `item` to this error, so that the caller gets it back. Needed if the error arose
-    /// before `item` was queued, while the stanzas that were held back for an inactive client were written.
+    /// Adds the stanza `item` to this error, so that the caller gets it back. A session first queues the
+    /// stanzas that it has held back for an inactive client, and can fail there before it gets to `item`.
     pub(super) fn with_item(self, item: OutboxItem<DeliveryToken>) -> Self {
         match self {
-            // the held-back stanzas are dropped: they are presence and chat states, which end with
-            // the session
+            // drop the held-back stanza: presence and chat states are of no use once the session has ended
             Self::SessionEnded(_) => Self::SessionEnded(item),
             Self::Overflow(mut items) => {
                 items.push(item);

@@ -5,8 +5,8 @@ use jabiru_xmpp::kind::StanzaClass;
 /// Prefix of the id of a push: an IQ that tells a session of a change of its roster or block list.
 pub const PUSH_ID_START: &str = "push-";
 
-/// An attribute of a stanza that this server has written, still escaped; empty if it has none.
-/// `start` is what precedes the value, with the quote, such as ` from='`.
+/// Returns the value of an attribute, still escaped, from a stanza that this server has written. Empty if the
+/// attribute is missing. `start` is the text before the value, such as ` from='`.
 pub fn written_attribute<'a>(stanza: &'a [u8], start: &[u8]) -> &'a [u8] {
     let tag = memchr::memchr(b'>', stanza).and_then(|end| stanza.get(..end)).unwrap_or(stanza);
     let mut parts = memchr::memchr_iter(b'\'', tag).map(|quote| tag.split_at(quote + 1));

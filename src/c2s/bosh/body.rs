@@ -41,7 +41,7 @@ pub(crate) struct BoshBody {
     pub(crate) rid: u64,
     /// Session id. `None` if the request starts a new session.
     pub(crate) sid: Option<String>,
-    /// The id of the request up to which the client has received all responses (XEP-0124 §9).
+    /// The client has received the responses to all requests up to this request id (XEP-0124 §9).
     pub(crate) ack: Option<u64>,
     /// What the client wants besides transferring `payload`.
     pub(crate) purpose: BoshPurpose,
@@ -153,7 +153,7 @@ impl BoshBody {
             return Err(BoshPayloadError::TooLarge);
         }
         let elements = read_children(request, limits)?;
-        // the payload of these requests is ignored (XEP-0206 §5)
+        // the payload of a request that begins or restarts the stream is ignored (XEP-0206 §5)
         if !matches!(self.purpose, BoshPurpose::Begin(_) | BoshPurpose::Restart(_)) {
             self.payload = elements;
         }
@@ -204,7 +204,7 @@ fn read_children(request: &[u8], limits: Limits) -> Result<Vec<Bytes>, BoshPaylo
                 {
                     return Err(TooLarge);
                 }
-                // a slice would keep the whole buffer of the framer alive
+                // copy the bytes, because a slice would keep the whole buffer of the framer alive
                 elements
                     .push(Bytes::copy_from_slice(&decode_element(element).map_err(|_| Malformed)?));
             }

@@ -176,7 +176,7 @@ impl BoshExchange {
             ("xmpp:version", "1.0".into()),
             ("xmpp:restartlogic", "true".into()),
         ];
-        // this request waits: the stream features or an error will follow shortly
+        // hold the session's first request, so that its answer can carry the stream features or an error
         exchange.pending.push_back(PendingBoshRequest { rid, reply, since: now, is_lost: false });
         exchange
     }
@@ -206,8 +206,7 @@ impl BoshExchange {
             self.answer_repeated(rid, reply);
             return Vec::new();
         }
-        // one more request than `requests` is allowed, to pause or to end the session (XEP-0124
-        // §11)
+        // a client may exceed `requests_max` by one request, to pause or to end the session (XEP-0124 §11)
         if rid > self.next_rid + self.requests_max() {
             let _ = reply.send(terminate_body(Some("item-not-found")));
             self.finish("item-not-found");
@@ -229,8 +228,8 @@ impl BoshExchange {
     /// Adds an accepted request to those that wait for an answer.
     fn add_pending(&mut self, request: &BoshBody, reply: BoshReply, now: Instant) {
         let rid = request.rid;
-        // a client without data to send makes its next request only after the last answer, so such a request
-        // confirms all answers (XEP-0124 §10)
+        // A client that has no data sends its next request only after it has received the last answer. So an
+        // empty request, with none pending, confirms all answers (XEP-0124 §10).
         let has_all_answers = self.pending.is_empty() && (request.is_empty() || self.acknowledges);
         match request.ack {
             Some(ack) => self.confirmations.confirm_until(ack.min(rid)),
@@ -240,8 +239,7 @@ impl BoshExchange {
         self.idle_max = INACTIVITY_MAX;
         self.pending.push_back(PendingBoshRequest { rid, reply, since: now, is_lost: false });
         if let BoshPurpose::Pause(time) = request.purpose {
-            // answer all pending requests without elements, because a pausing client might not receive these
-            // answers
+            // give all pending requests empty answers, because a pausing client might not receive them
             (0..self.pending.len()).for_each(|_| self.answer_oldest(Vec::new(), now));
             self.idle_max = time.min(PAUSE_MAX);
         }
@@ -348,7 +346,7 @@ impl BoshExchange {
             // an early answer makes the client send a new request, which confirms the earlier answers
             let needs_ack = self.is_ack_requested && !self.confirmations.unconfirmed.is_empty();
             match (first.is_lost, is_last) {
-                // the client will repeat this request or send the next one
+                // the only request lost its connection: wait until the client repeats it or sends another
                 (true, true) => break,
                 (true, false) => self.answer_oldest(Vec::new(), now),
                 _ if exceeds_hold || is_due || has_data || needs_ack => {

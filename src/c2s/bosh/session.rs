@@ -56,8 +56,8 @@ pub(crate) struct BoshRequest {
 pub(crate) struct BoshLimits {
     /// Maximum size of a request until the client has authenticated.
     pub(crate) unauthenticated_bytes_max: usize,
-    /// Limits of each element: those for an authenticated client, because one request can carry both the
-    /// login and stanzas. Before the login, the XMPP stream applies its stricter limits itself.
+    /// Limits for each element. They are always those of an authenticated client, because one request can
+    /// carry both the login and stanzas. Before the login, the XMPP stream applies stricter limits itself.
     pub(crate) element: Limits,
 }
 
@@ -111,7 +111,7 @@ impl BoshSession {
                     self.handle_request(request);
                 }
                 written = writer.write_buf(&mut self.unwritten), if !self.unwritten.is_empty() => {
-                    // the stream has ended; its last bytes are still read below
+                    // a failed write means that the stream has ended; the next branch reads its last bytes
                     if written.is_err() {
                         self.unwritten.clear();
                     }

@@ -228,8 +228,7 @@ impl ExpectAuth {
                         cx.actions.push(ClientStreamAction::LookUpAccount(account));
                         Ok(State::Authenticating(state))
                     }
-                    // handle an invalid name like that of a missing account, so that the answers do
-                    // not differ
+                    // treat an invalid name as a missing account, so that both get the same answers
                     None => state.handle_account(SaslAccountLookup::Unknown, cx),
                 }
             }
@@ -257,8 +256,8 @@ impl ExpectAuth {
         authorization: &str,
     ) -> Result<ClaimedIdentity, SaslFailure> {
         let account = BareJid::of_account(name, &self.domain).ok();
-        // a guest's address counts as invalid, so that no password opens it, even if an external service
-        // accepts one
+        // treat a guest's address as invalid, so that a client cannot log in to it with a password, even one
+        // that an external service accepts
         let account = account.filter(|account| !is_guest(account.as_str()));
         if !authorization.is_empty() {
             let requested = BareJid::parse(authorization).ok();

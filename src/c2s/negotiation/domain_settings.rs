@@ -1,5 +1,5 @@
-//! Gives a stream the settings of the domain that its header names. Domains come and go with a
-//! reload of the configuration, so they are looked up for each stream.
+//! Gives a stream the settings of the domain in its header. They are looked up for each stream, because a
+//! reload of the configuration can add and remove domains.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ pub trait DomainSource: Send + Sync {
     /// Whether clients may log in at a domain.
     fn is_open(&self, domain: &Domain) -> bool;
 
-    /// Sets those of `settings` that differ by domain.
+    /// Overwrites the domain-specific fields of `settings` with the values for `domain`.
     fn fill(&self, domain: &Domain, settings: &mut ClientStreamSettings);
 }
 
@@ -29,10 +29,10 @@ pub enum DomainLookup {
     Done(Arc<dyn DomainSource>),
 }
 
-/// Replaces `settings` if `event` is a header that names another domain.
+/// If `event` is a stream header that names a new domain, replaces `settings` with those of that domain.
 ///
 /// # Errors
-/// If the domain of the stream was removed.
+/// The stream's domain was removed.
 pub(super) fn follow(
     settings: &mut Arc<ClientStreamSettings>,
     event: &ClientStreamEvent<'_>,
@@ -54,8 +54,8 @@ pub(super) fn follow(
         return Ok(());
     };
     if !source.is_open(&domain) {
-        // a domain that is not in `settings` is refused later by `header::check`, which first looks for other
-        // mistakes
+        // Refuse the domain here only if `settings` still list it. Otherwise `header::check` refuses it
+        // later, after it has looked for other mistakes.
         return match settings.domains.contains(&domain) {
             true => Err(StreamCondition::HostUnknown.into()),
             false => Ok(()),

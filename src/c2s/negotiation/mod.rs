@@ -33,7 +33,7 @@ use jabiru_xmpp::jid::{BareJid, Domain, FullJid};
 use rand::RngCore;
 use zeroize::Zeroizing;
 
-/// Text of the error with which binding fails if the client's authentication is not valid any more.
+/// The error text for a client whose account or password has changed between authentication and binding.
 pub const LOGIN_OUTDATED: &str = "the account or its password has changed: log in again";
 
 /// Settings for the negotiation of clients' streams.
@@ -171,7 +171,7 @@ pub enum ClientStreamAction {
     /// fields are the account, the id of the client's device, and the mechanism that the token is
     /// for.
     CreateFastToken(BareJid, String, TokenMechanism),
-    /// The client has proved by SCRAM that it knows a temporary password.
+    /// Record that the client has authenticated, by SCRAM, with a temporary password.
     NoteTemporaryPassword,
     /// Allow more time for the negotiation: the client has received the registration form, and a
     /// person has to fill it in.

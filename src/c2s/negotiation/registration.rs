@@ -23,7 +23,7 @@ use crate::negotiation::states::{ClientStreamContext, ClientStreamStep, State};
 const REGISTRATIONS_MAX: u32 = 10;
 
 impl ExpectAuth {
-    /// Handles a registration request before authentication. Without `rules`, registration is closed.
+    /// Handles a registration request before authentication. `rules` is `None` if registration is closed.
     pub(super) fn handle_registration(
         mut self,
         raw: &Raw,
@@ -44,7 +44,7 @@ impl ExpectAuth {
         let Some(request) = request.filter(is_registration) else {
             return Err(StreamCondition::NotAuthorized.into());
         };
-        // the client is not authenticated, so `from` means nothing
+        // ignore `from`, because the client is not authenticated
         let request = Stanza { from: None, ..request };
         let Some(rules) = rules else {
             self.count_registration()?;
@@ -57,7 +57,7 @@ impl ExpectAuth {
         }
         let result = RegisterQuery::read(&request).and_then(|query| match query {
             RegisterQuery::Fields => Ok(None),
-            // there is no account that could be removed (§3.2)
+            // a client that has not logged in has no account to remove (XEP-0077 §3.2)
             RegisterQuery::Remove => Err(StanzaCondition::UnexpectedRequest.into()),
             RegisterQuery::Set { username, password, invitation } => {
                 let invitation = invitation.map(|token| PresentedInvitation::new(token.as_str()));
@@ -141,7 +141,7 @@ impl ExpectAuth {
         Ok(())
     }
 
-    /// Confirms or refuses a request for a registration or an invitation, and waits for the next element.
+    /// Answers a request to register or to check an invitation, and returns to waiting for the next element.
     pub(super) fn answer_request(
         self,
         request: &Stanza,

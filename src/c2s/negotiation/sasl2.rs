@@ -144,8 +144,8 @@ impl Sasl2Request {
         let element =
             Element::parse(&raw.bytes, CLIENT).map_err(|_| SaslFailure::MalformedRequest)?;
         if element.attribute("upgrade").is_some() {
-            // any upgrade in this attribute (XEP-0388 §2.3) is unsupported: the server offers only the
-            // upgrade of XEP-0480, which a client requests with a child element
+            // the attribute `upgrade` (XEP-0388 §2.3) is not supported: the server offers only the upgrade of
+            // XEP-0480, which a client requests with a child element
             return Err(SaslFailure::InvalidMechanism);
         }
         let first = element.find("initial-response", SASL2).map(Element::own_text);

@@ -118,7 +118,7 @@ impl Authenticating {
     ) -> ClientStreamStep {
         let ns = self.profile.ns();
         match (raw.name(), &self.profile) {
-            // XEP-0388 §2.4: no other element is allowed
+            // during the exchange, only elements of its SASL namespace are allowed (XEP-0388 §2.4)
             _ if raw.ns(CLIENT) != ns => Err(StreamCondition::NotAuthorized.into()),
             ("response", _) => self.handle_response(raw, cx),
             ("abort", _) => match self.exchange {
@@ -162,7 +162,7 @@ impl Authenticating {
                 Err(failure) => stream.fail_attempt(profile.ns(), failure, cx),
             },
             SaslExchange::ExpectEnd(failure) => stream.send_failure(profile.ns(), failure, cx),
-            // cannot happen: the caller reads nothing while it carries out an action
+            // cannot happen: these states wait for the result of an action, and no input is read meanwhile
             SaslExchange::FindForScram(..)
             | SaslExchange::FindForPlain(..)
             | SaslExchange::FindForCertificate(_)

@@ -20,7 +20,7 @@ use crate::negotiation::{ClientChannel, ClientStreamAction, ClientStreamSettings
 /// The name of the upgrade task.
 const TASK: &str = "UPGR-SCRAM-SHA-512";
 
-/// State while an authenticated client carries out the task.
+/// State while an authenticated client carries out the upgrade task.
 #[derive(Debug)]
 pub struct ScramUpgrade {
     stream: ExpectAuth,
@@ -61,7 +61,7 @@ pub(super) fn upgrade_feature(
     }
 }
 
-/// Whether an `<authenticate/>` element requests the task.
+/// Whether an `<authenticate/>` element requests the upgrade task.
 pub(super) fn is_requested(authenticate: &Element) -> bool {
     let mut requested =
         authenticate.elements().filter(|element| element.is("upgrade", SASL_UPGRADE));

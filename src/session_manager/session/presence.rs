@@ -15,7 +15,8 @@ use parking_lot::Mutex;
 use crate::delivery_token::DeliveryToken;
 use crate::written_stanza::written_attribute;
 
-/// What a session must know to correct presence later. It is part of the session's description.
+/// Records who has got presence from a session, and whose presence the session has got, so that the server
+/// can correct either later. This state is part of the session's description.
 #[derive(Debug, Default)]
 pub(super) struct SessionPresence {
     pub(super) sent: Mutex<SentPresence>,
@@ -37,16 +38,16 @@ pub struct SentPresence {
     pub last: Option<Stanza>,
     /// Addresses that were sent directed presence (RFC 6121 §4.6).
     pub directed_to: BTreeSet<Jid>,
-    /// The addresses in `directed_to` that are in rooms of this server, where the room has not answered yet.
-    /// Known only to this node.
+    /// The room addresses in `directed_to` for which a room of this server has not yet answered the session's
+    /// request to enter. Known only to this node.
     pub entering: BTreeSet<Jid>,
-    /// The content of the directed presence that each user of this server in `directed_to` has got. Known
-    /// only to this node.
+    /// For each user of this server in `directed_to`, the content of the directed presence that this user was
+    /// sent. Known only to this node.
     pub directed_content: BTreeMap<Jid, Bytes>,
     /// The viewers: the subscribers that might have got `last`, as hashes. Known only to this node.
     pub viewers: BTreeSet<u64>,
-    /// The viewers to which a home node has sent unavailable presence, each with that node. They stay in
-    /// `viewers`, because that presence might get lost. Known only to this node.
+    /// Maps a viewer to the home node that has already told it that this session is unavailable. The viewer
+    /// stays in `viewers`, because that presence might get lost. Known only to this node.
     pub told_viewers: BTreeMap<u64, NodeId>,
     /// When `last` was last broadcast, or sent to a viewer. Known only to this node.
     pub shown_at: Option<Instant>,
@@ -59,8 +60,8 @@ impl SentPresence {
     }
 }
 
-/// The sender of an available or unavailable presence. A later presence of the same sender makes this one
-/// obsolete. `None` for other stanzas, and for a room's presence about the occupant itself (status 110).
+/// Returns the sender of `stanza` if it is an available or unavailable presence, which that sender's next
+/// presence makes obsolete. A room's presence about the client itself (status 110) gives `None`.
 fn replaceable_sender(stanza: &[u8]) -> Option<&[u8]> {
     let is_replaceable = StanzaClass::of(stanza).is_presence()
         && matches!(written_attribute(stanza, b" type='"), b"" | b"unavailable")
@@ -73,8 +74,8 @@ fn message_sender(item: &OutboxItem<DeliveryToken>) -> Option<&[u8]> {
     item.class.is_message().then(|| written_attribute(&item.bytes, b" from='"))
 }
 
-/// Drops from `outbox` the presence that one of the `newer` stanzas replaces, unless a message of its
-/// sender follows it.
+/// Drops each presence from `outbox` whose sender has another presence in `newer`. A presence stays if a
+/// message from the same sender is queued after it.
 pub(super) fn drop_replaced(outbox: &Outbox<DeliveryToken>, newer: &[Bytes]) {
     let mut senders: HashSet<&[u8]> =
         newer.iter().filter_map(|stanza| replaceable_sender(stanza)).collect();

@@ -17,7 +17,7 @@ use crate::stream_life::{
     Successor, Suspension,
 };
 
-/// A session's [`StreamLife`], shared between tasks. The backup node learns of changes to its facts.
+/// A session's [`StreamLife`], shared between tasks. Changes to its `StreamFacts` go to the backup node.
 #[derive(Debug, Default)]
 pub struct SessionStream {
     /// No other lock is taken while this one is held.
@@ -42,7 +42,7 @@ impl SessionStream {
         change != Change::Refused
     }
 
-    /// Waits for a state in the life of the stream. `is_reached` must take no lock.
+    /// Waits until `is_reached` returns `true` for the stream's state. `is_reached` must take no lock.
     pub async fn wait_for(&self, is_reached: impl Fn(&StreamLife) -> bool) {
         loop {
             let changed = self.life_changed.notified();
@@ -58,12 +58,12 @@ impl SessionStream {
         self.life.lock().inheritance().is_some()
     }
 
-    /// `None` unless the session [waits for a predecessor](Self::awaits_predecessor).
+    /// Returns which stanzas the session is getting from its predecessor, or `None` if it waits for none.
     pub fn inherited_part(&self) -> Option<InheritedPart> {
         self.life.lock().inheritance().map(|inheritance| inheritance.part)
     }
 
-    /// Whether the session gets the stanzas [behind a gap](InheritedPart::BehindGap).
+    /// Whether the stanzas that now arrive from the predecessor [follow a gap](InheritedPart::BehindGap).
     pub fn is_behind_gap(&self) -> bool {
         self.inherited_part() == Some(InheritedPart::BehindGap)
     }
@@ -122,13 +122,13 @@ impl SessionStream {
         self.facts(StreamFacts::suspension)?
     }
 
-    /// Whether the client was sent a push notification since it lost its connection. Such a session does not
-    /// report its queue at its next node, so each new stanza must be reported separately.
+    /// Whether the client was sent a push notification since it lost its connection. If so, extensions are
+    /// not told of the whole queue again when the stream moves, so the caller must report each new message.
     pub fn was_notified(&self) -> bool {
         self.suspension().is_some_and(|suspension| suspension.pushed.is_some())
     }
 
-    /// Where the session was adopted from, unless its client has resumed it since.
+    /// Returns the origin of an adopted session. `None` if it was not adopted, or the client has resumed it.
     pub fn adoption(&self) -> Option<AdoptedFrom> {
         self.facts(StreamFacts::adoption)?
     }
@@ -148,8 +148,8 @@ impl SessionStream {
         self.role() == Role::Redirected
     }
 
-    /// Whether another session might still have earlier stanzas for the client. A hold then applies to
-    /// presence and IQs too.
+    /// Whether another session might still have earlier stanzas for the client. If so, this session holds
+    /// back not only new messages, but also presence and IQs.
     pub fn is_in_handover(&self) -> bool {
         self.life.lock().has_gap()
     }
@@ -160,8 +160,8 @@ impl SessionStream {
         self.role().successor() == Some(Successor::Remote)
     }
 
-    /// See [`ClientTokens::hold_latest`](crate::client_tokens::ClientTokens::hold_latest).
-    /// A session that cannot be resumed holds nothing.
+    /// Keeps the backup node from counting the client's latest stanza as handled, until the result is dropped
+    /// (see `ClientTokens::hold_latest`). Has no effect if the stream cannot be resumed.
     pub fn hold_latest_stanza(&self) -> Transit {
         self.mirror().map(|mirror| mirror.client_tokens.hold_latest()).unwrap_or_default()
     }
@@ -189,7 +189,7 @@ impl SessionStream {
     }
 }
 
-/// A locked part of a session's description. The backup node learns of changes to it.
+/// Lock guard for a field of a session's description. Changes made through it are sent to the backup node.
 #[derive(Debug)]
 pub struct DescribedPart<'a, T> {
     guard: MutexGuard<'a, T>,
@@ -206,8 +206,7 @@ impl<T> Deref for DescribedPart<'_, T> {
 
 impl<T> DerefMut for DescribedPart<'_, T> {
     fn deref_mut(&mut self) -> &mut T {
-        // the change can be noted in advance, because the description cannot be read until this lock is
-        // released
+        // noting the change before it is made is safe: the mirror cannot read the field until it is unlocked
         self.mirror.take().into_iter().for_each(|mirror| mirror.note_description_changed());
         &mut self.guard
     }

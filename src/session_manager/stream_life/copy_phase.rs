@@ -1,23 +1,22 @@
-//! How far the copy of a session on its backup node has come.
+//! Tracks the progress of copying a session to its backup node.
 
-/// The state of a session's copy, as its own node knows it.
+/// The state of a session's copy, as the session's own node knows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CopyPhase {
     /// No other node can keep a copy.
     Missing,
     /// The session's state is being sent to a backup node.
     Begun,
-    /// All steps that the backup node needs to adopt the session were sent.
+    /// All that the backup node needs to adopt the session was sent, but is not confirmed yet.
     Complete,
-    /// The backup node has confirmed that it has all steps that it needs to adopt the session.
+    /// The backup node has confirmed that it has all that it needs to adopt the session.
     Confirmed,
     /// The session needs no copy any more.
     Ended,
 }
 
 impl CopyPhase {
-    /// Goes to the phase `next`. Returns `false`, and does nothing, if `next` cannot follow the present
-    /// phase.
+    /// Goes to the phase `next`. Returns `false`, and does nothing, if `next` cannot follow this phase.
     pub fn advance(&mut self, next: Self) -> bool {
         let follows = match next {
             Self::Missing | Self::Begun | Self::Ended => *self != Self::Ended,
@@ -30,12 +29,12 @@ impl CopyPhase {
         follows
     }
 
-    /// Whether a step that is sent now reaches a copy that can be adopted.
+    /// Whether the whole session was sent to the backup node, so later changes reach an adoptable copy.
     pub fn is_complete(self) -> bool {
         matches!(self, Self::Complete | Self::Confirmed)
     }
 
-    /// Whether a copy is on its way.
+    /// Whether a copy was begun, and the backup node has not confirmed it yet.
     pub fn is_pending(self) -> bool {
         matches!(self, Self::Begun | Self::Complete)
     }

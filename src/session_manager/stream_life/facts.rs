@@ -1,17 +1,16 @@
-//! What is known about a resumable stream (XEP-0198 §5) beyond its session. It goes with the stream
-//! from node to node.
+//! The state of a resumable stream (XEP-0198 §5) that moves with the stream from session to session.
 
 use std::time::{Duration, Instant};
 
 use jabiru_cluster::node::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// How many stanzas a client may have received that the backup node has not heard of. A higher count is
-/// rejected as wrong. This is an unmeasured default: about what a client with the default `outbox_bytes_max`
-/// may leave unacknowledged.
+/// If a session's node is killed, its client may have received more stanzas than the copy shows. A count that
+/// exceeds the copy by more than this is rejected. This is an unmeasured default: about as many stanzas as a
+/// client can leave unacknowledged with the default `outbox_bytes_max`.
 const UNMIRRORED_MAX: u32 = 8_192;
 
-/// A past moment. Other nodes get its age, because their clocks may differ.
+/// A moment in the past. It is sent to other nodes as an age, because their clocks may differ.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Since {
     /// The age at the time `at`.
@@ -42,7 +41,7 @@ impl Since {
 pub struct Suspension {
     /// Number of stanzas that were written to the client.
     pub sent: u32,
-    /// `false` if the stream's node was killed. It may have written more stanzas than `sent`.
+    /// Whether `sent` is exact. If the stream's node was killed, that node may have written more stanzas.
     pub is_exact: bool,
     /// When the connection was found to be lost.
     pub lost: Since,
@@ -51,8 +50,8 @@ pub struct Suspension {
 }
 
 impl Suspension {
-    /// For a client that resumes with the count `h`: how many stanzas it has received beyond its earlier
-    /// count `acknowledged`. `None` if `h` is impossible.
+    /// Returns how many of the written stanzas a client newly acknowledges by resuming with the count `h`.
+    /// `acknowledged` is its previous count. `None` if the client cannot have received `h` stanzas.
     pub fn received_count(&self, acknowledged: u32, h: u32) -> Option<u32> {
         let (more, written) = (h.wrapping_sub(acknowledged), self.sent.wrapping_sub(acknowledged));
         let unknown_max = if self.is_exact { 0 } else { UNMIRRORED_MAX };
@@ -60,7 +59,7 @@ impl Suspension {
     }
 }
 
-/// Where a stream comes from that was adopted, and not resumed since.
+/// The origin of an adopted stream. It is kept until the client resumes the stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdoptedFrom {
     /// The lost node, which may still run the stream.
@@ -76,11 +75,11 @@ pub struct AdoptedFrom {
     pub has_merged: bool,
 }
 
-/// The state of a stream that a silent node might continue too. If the client has been at that node, the
-/// client's count refers to other stanzas than those that this node has sent.
+/// Exists while a silent node might have a second session of this stream. If the client has resumed at that
+/// node, the client's count includes stanzas that this node has not sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fork {
-    /// A count up to which both nodes have sent the same stanzas.
+    /// Up to this count of the client, both nodes have sent it the same stanzas.
     pub common: u32,
     /// The client's count once it has received the marker. The other node refuses a client with this count.
     pub marker: u32,
@@ -137,21 +136,21 @@ pub struct StreamFacts {
     pub seed: u64,
     /// See [`Epoch`].
     pub epoch: Epoch,
-    /// How many copies of the session were begun. Of two adopted copies, the later one is valid.
+    /// How many copies of the session were begun. If two copies are adopted, the higher number wins.
     pub copies: u32,
-    /// The time for resumption that the client has asked for.
+    /// The longest time for which the client wants the stream to stay resumable, in seconds.
     pub seconds_max: Option<u32>,
     /// Whether a durable record says that the client must be woken if the stream is lost.
     pub is_recorded: bool,
-    /// Whether the server might have handled stanzas of the client beyond its `h`. The client will repeat
-    /// them.
+    /// Whether the server might have handled more of the client's stanzas than the server's count says. The
+    /// client will send those stanzas again.
     pub may_repeat: bool,
     pub(super) attachment: Attachment,
     /// See [`Fork`].
     pub fork: Option<Fork>,
 }
 
-/// Orders two sessions that continue the same stream: the greater one stays.
+/// The rank of a session in a contest for its stream. The session with the greater rank stays.
 pub type StreamRank = (Epoch, bool, bool, u32);
 
 impl StreamFacts {
@@ -176,13 +175,13 @@ impl StreamFacts {
         Self { epoch, may_repeat: false, attachment: Attachment::Connected, ..self }
     }
 
-    /// The facts after the adoption of a copy in which the client's count is `acknowledged`.
+    /// Returns the facts for a session that is made from a copy. `acknowledged` is the client's count there.
     pub fn adopted(self, from: AdoptedFrom, acknowledged: u32, now: Since) -> Self {
         let sent = acknowledged.wrapping_add(from.known_count);
         let unknown = Suspension { sent, is_exact: false, lost: now, pushed: None };
         let mut suspension = self.suspension().unwrap_or(unknown);
         if matches!(self.attachment, Attachment::Suspended(_)) && !from.is_silent {
-            // the client may have resumed its session since the last batch
+            // the copy may be outdated: the client may have resumed at the killed node after its last batch
             suspension = Suspension { sent, is_exact: false, ..suspension };
         }
         suspension.is_exact |= from.is_silent;
@@ -231,20 +230,20 @@ impl StreamFacts {
         }
     }
 
-    /// The [`Fork`], if its silent node still accepts a client with the count `h`.
+    /// Returns the [`Fork`], but only if a client with the count `h` could still resume at the silent node.
     pub fn open_fork(&self, h: u32) -> Option<Fork> {
         self.fork.filter(|fork| !fork.is_over(h))
     }
 
-    /// For a stream that was adopted from a silent node, the count of the marker: the first stanza that the
-    /// client cannot have received from that node.
+    /// If the stream was adopted from a silent node, returns the client's count that serves as the fork's
+    /// marker: one more than the number of stanzas that the copy shows as sent.
     pub fn marker_of_adopter(&self) -> Option<u32> {
         let suspension = self.adoption().filter(|from| from.is_silent).and(self.suspension())?;
         Some(suspension.sent.wrapping_add(1))
     }
 
-    /// How many stanzas after the count `h` must keep their places in the queue. They precede a marker, so a
-    /// silent node might apply the client's count to its own copies of them.
+    /// Returns how many queued stanzas after the count `h` precede a fork's marker. They must keep their
+    /// positions, because the silent node might apply the client's count to its own copies of them.
     pub fn fixed_count(&self, h: u32) -> usize {
         let markers = self.marker_of_adopter().into_iter().chain(self.fork.map(|fork| fork.marker));
         let ahead = markers.filter(|marker| is_above(*marker, h));
@@ -257,7 +256,8 @@ impl StreamFacts {
         (self.epoch, self.adoption().is_none(), self.suspension().is_none(), self.copies)
     }
 
-    /// Brings the ages up to date for encoding, and adds `time` to them.
+    /// Makes the suspension's times (`lost`, `pushed`) older by `time`. Call this before encoding the facts,
+    /// even with zero, because the encoded ages are those of the last call.
     pub fn add_age(&mut self, time: Duration) {
         if let Some(suspension) = self.suspension_mut() {
             suspension.lost = suspension.lost.older_by(time);
@@ -274,7 +274,7 @@ impl StreamFacts {
         after_push.map_or(left, |after_push| after_push.min(left))
     }
 
-    /// `time`, or less if the client has asked for less.
+    /// Limits `time` to the resumption time that the client has asked for, if it has asked for one.
     pub fn granted(&self, time: Duration) -> Duration {
         self.seconds_max.map_or(time, |seconds| time.min(Duration::from_secs(seconds.into())))
     }

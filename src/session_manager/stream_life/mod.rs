@@ -50,7 +50,7 @@ pub enum Successor {
     Remote,
 }
 
-/// A session waits for the stanzas of its predecessor.
+/// The state of a session that waits for the stanzas of its predecessor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Inheritance {
     /// Distinguishes this wait from a later one.
@@ -73,15 +73,14 @@ pub enum InheritedPart {
     Gap,
 }
 
-/// Whether a session and another one of its stream have joined their queues.
+/// Whether a session has merged its queue with that of another session of the same stream.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum MergePhase {
     #[default]
     None,
     /// Since this time, the session has lacked stanzas that the other session has.
     Awaited(Instant),
-    /// The merge took place at this time. The time lets the session ignore a demand that the merge has
-    /// already met.
+    /// The merge took place at this time. A `DemandMerge` that this merge has already met is refused.
     Done(Instant),
 }
 
@@ -97,7 +96,7 @@ pub enum StreamEvent {
         /// The present moment.
         now: Since,
     },
-    /// The client, whose stream had this epoch, goes on in the same session.
+    /// The client resumes the stream in the same session. The value is the epoch before the resumption.
     Resume(Epoch),
     /// A push notification was sent to the client.
     Push(Since),
@@ -130,7 +129,7 @@ pub enum StreamEvent {
     Merge(Instant),
     /// The session stops waiting for a demanded merge, because the wait has timed out.
     ForgoMerge,
-    /// The counts or the rank of the stream are told to a session that may take it.
+    /// The session tells its counts or its rank to another session, which may then take the stream.
     Offer,
     /// A later session with the same full JID may continue the stream.
     Contest,
@@ -140,7 +139,7 @@ pub enum StreamEvent {
     Leave,
     /// Another session takes the stream.
     HandOver(Successor),
-    /// From this moment on, the session waits for the stanzas of a predecessor.
+    /// From the given moment on, the session waits for the stanzas of a predecessor.
     Inherit(Instant),
     /// See [`Inheritance::is_announced`].
     Announce,
@@ -156,10 +155,9 @@ pub enum StreamEvent {
     OpenGap,
     /// Ends one [`Self::OpenGap`].
     CloseGap,
-    /// From this moment on, the session waits for the messages of a round of catching up.
+    /// From the given moment on, the session waits for the messages of a round of catching up.
     AwaitRound(Instant),
-    /// Ends the wait for a round. Refused if the wait began after this moment, because it is then for a later
-    /// round.
+    /// Ends the wait for a round. Refused if the wait began after the given moment: it is for a later round.
     EndRound(Instant),
 }
 
@@ -185,7 +183,7 @@ pub struct StreamLife {
     is_leaving: bool,
     merge: MergePhase,
     inheritance: Option<Inheritance>,
-    /// Number of the waits for a merge or a predecessor that have begun. It wraps around.
+    /// How many times the session has begun to wait for a merge or a predecessor. It wraps around.
     wait_count: u16,
     awaited_round: Option<Instant>,
 }
@@ -211,8 +209,8 @@ impl StreamLife {
         self.role
     }
 
-    /// Whether the session has ever had [`Role::Leaving`]. A contest ends that role, but the handover goes
-    /// on.
+    /// Whether the session has ever had [`Role::Leaving`]. The handover goes on even if a contest ends that
+    /// role.
     pub fn is_leaving(&self) -> bool {
         self.is_leaving
     }

@@ -1,4 +1,4 @@
-//! The table of states, and what holds after any sequence of events.
+//! Tests the table of roles, and the invariants that hold after any sequence of events.
 
 use jabiru_cluster::node::NodeId;
 use proptest::prelude::*;
@@ -258,7 +258,7 @@ proptest! {
             if before.role.successor().is_some() {
                 prop_assert!(life.has_gap() && (!is_handover || change == Change::Refused));
             }
-            // a session that was told the counts must find them unchanged
+            // another session may have been told the counts, so the client must not resume here any more
             if before.role != Role::Owner {
                 prop_assert_ne!(life.role, Role::Owner);
                 prop_assert_eq!(facts_of(&life).epoch, facts_of(&before).epoch);

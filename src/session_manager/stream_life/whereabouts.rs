@@ -1,5 +1,5 @@
-//! What a node knows of the streams that none of its sessions has: those that are arriving, and
-//! those that have last moved away or ended.
+//! Tracks the streams that have no session on this node: those that are about to arrive, and those that have
+//! recently moved away or ended.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -13,12 +13,12 @@ use tokio::sync::watch;
 
 use crate::client_tokens::ClientTokens;
 
-/// A node remembers at least this many of the streams that have last left it, and at most twice as
-/// many. This is an unmeasured default.
+/// A node remembers between this many and twice this many of the streams that have most recently moved away
+/// or ended. This is an unmeasured default.
 const DEPARTED_HALF_MAX: usize = 16_384;
 
-/// How long a node says where a stream has moved. Until other nodes learn of the move, they may still
-/// ask this node for the stream. This is an unmeasured default, far longer than that delay.
+/// How long a node refers requests for a moved stream to its new node. Other nodes may still ask here until
+/// they learn of the move. This is an unmeasured default, far longer than that takes.
 const MOVED_STREAM_TIME: Duration = Duration::from_secs(10);
 
 /// How a stream has left this node.
@@ -28,12 +28,12 @@ pub enum StreamExit {
     Moved(NodeId, Instant),
     /// The stream has ended. The value is the number of the client's stanzas that were safe.
     Ended(u32),
-    /// The stream has ended while some of the client's messages were not safe, so the count can still grow.
+    /// The stream has ended while some of the client's messages were not safe. The safe count can still grow.
     Ending(Arc<ClientTokens>),
 }
 
 impl StreamExit {
-    /// The exit of a stream whose client's stanzas `tokens` has counted.
+    /// Returns `Ended` if all of the client's stanzas in `tokens` are safe, and otherwise `Ending`.
     pub fn ended(tokens: &Arc<ClientTokens>) -> Self {
         let handled = tokens.safe_count();
         if handled == tokens.received_count() {
@@ -60,8 +60,8 @@ struct StreamsById {
 pub struct Arrival<'a>(&'a Whereabouts, Box<str>);
 
 impl Whereabouts {
-    /// Notes that this node takes a stream from another one, or from an earlier connection. Returns
-    /// `None` if it is doing so already.
+    /// Notes that this node begins to take the stream `id` from another node, or from an earlier connection.
+    /// Returns `None` if the stream is already arriving.
     pub fn begin_arrival(&self, id: &str) -> Option<Arrival<'_>> {
         match self.0.lock().arriving.entry(id.into()) {
             Entry::Occupied(_) => return None,
@@ -104,7 +104,7 @@ impl Whereabouts {
         recent.insert(id.into(), (account, exit));
     }
 
-    /// How a stream of `account` has last left this node.
+    /// Returns where the stream `id` of `account` has moved, or how it has ended, if this node still knows.
     pub fn exit_of(&self, id: &str, account: &BareJid) -> Option<StreamExit> {
         let streams = self.0.lock();
         let (owner, exit) = streams.departed.iter().find_map(|half| half.get(id))?;
